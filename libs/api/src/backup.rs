@@ -18,11 +18,11 @@ pub const RETENTION_MS: u64 = 7 * 24 * 3_600 * 1_000;
 /// A change to the configuration of backups, as forwarded by gateways and coordinators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ChangeBackup {
-    /// The change.
+    /// The change to apply.
     pub change: BackupChange,
 }
 
-/// The result of the change.
+/// The result of a change to the configuration of backups.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct BackupChanged {
     /// The state of the change at the time of the response.
@@ -103,7 +103,7 @@ impl BackupStopped {
     }
 }
 
-/// Names the backup that a request is about.
+/// Identifies the backup that a request applies to.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct WhichBackup {
     /// Defaults to the destination of the continuous backup.
@@ -121,11 +121,11 @@ pub struct JobStarted {
 /// The last failure of a job. The job is retried.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct JobError {
-    /// What failed.
+    /// The error message.
     pub message: String,
     /// True if retrying cannot help until an operator acts.
     pub needs_operator: bool,
-    /// When it failed, in milliseconds since 1970.
+    /// The time of the failure, in Unix milliseconds.
     pub unix_ms: u64,
 }
 
@@ -147,7 +147,7 @@ pub struct JobStatus {
     pub rows: u64,
     /// The size of the objects written or read so far, in bytes.
     pub bytes: u64,
-    /// The part that is done, if known.
+    /// The estimated progress from 0 to 100, if known.
     pub percent: Option<u32>,
     /// The restorable point of a finished backup, or the point being restored.
     pub point: Option<Point>,
@@ -168,7 +168,7 @@ pub struct JobStatus {
 /// The state of the continuous backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ContinuousStatus {
-    /// Its settings.
+    /// The settings of the continuous backup.
     pub settings: Continuous,
     /// The current timeline, once it has begun.
     pub timeline: Option<String>,
@@ -186,11 +186,11 @@ pub struct ContinuousStatus {
     pub gateway: Option<String>,
     /// The last failure, unless an upload has succeeded since.
     pub error: Option<JobError>,
-    /// Why the previous timeline ended, if that was not ordered.
+    /// Why the previous timeline ended, unless an operator ended it.
     pub interruption: Option<JobError>,
 }
 
-/// `GET /v1/backup`.
+/// The state of the continuous backup and of the latest backup jobs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct BackupStatus {
     /// The continuous backup, if it is on.
@@ -214,9 +214,9 @@ pub struct BackupStatus {
 /// One unbroken history in a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct TimelineSummary {
-    /// Its name.
+    /// The timeline's name.
     pub id: String,
-    /// The cluster that wrote it, if any of it is readable.
+    /// The cluster that wrote the timeline, if any of its objects is readable.
     pub cluster: Option<ClusterId>,
     /// True for a one-off backup, which never expires.
     pub once: bool,
@@ -228,7 +228,7 @@ pub struct TimelineSummary {
     pub snapshots: u64,
     /// The number of objects.
     pub objects: u64,
-    /// Their size, in bytes.
+    /// The total size of the objects, in bytes.
     pub bytes: u64,
     /// True if the timeline is long, so that only samples of it were examined. The three numbers are then estimates.
     #[serde(default)]
@@ -240,7 +240,7 @@ pub struct TimelineSummary {
 /// The timelines of a backup.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Timelines {
-    /// Oldest first.
+    /// The backup's timelines, oldest first.
     pub timelines: Vec<TimelineSummary>,
 }
 

@@ -18,7 +18,7 @@ pub struct ChecksumRequest {
     pub epoch: Epoch,
     /// The version to read at.
     pub version: Version,
-    /// The keys.
+    /// The range of keys to read.
     pub range: KeyRange,
     /// Stop after this many rows, or once they hold 256 times as many bytes. Clamped to between 1 and 16,384.
     pub limit: u32,
@@ -27,7 +27,7 @@ pub struct ChecksumRequest {
 /// An amount of data in one replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct DataSize {
-    /// Users' keys.
+    /// The number of users' keys.
     pub keys: u64,
     /// Bytes of users' keys and values, before compression.
     pub bytes: u64,
@@ -59,7 +59,7 @@ pub struct Checksum {
 pub struct ScrubRequest {
     /// The caller's epoch.
     pub epoch: Epoch,
-    /// The storage's directory. Another one under its name refuses.
+    /// The id of the storage's data directory. A storage with another directory refuses the request.
     pub store: StoreId,
     /// Identifies the pass. The storage continues its scrub, or begins again if that was for another pass. With null it
     /// reads nothing, and reports only the damage that it already knows of.
@@ -85,7 +85,7 @@ pub struct EstimateRequest {
 /// The approximate amount of data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Estimate {
-    /// The amount.
+    /// The estimated number and size of the keys.
     pub size: DataSize,
     /// True if the keys were few enough to count, false if the figures come from a sample or the engine's statistics.
     pub counted: bool,
@@ -108,9 +108,9 @@ pub enum DamageKind {
 /// A replica that failed the check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ReplicaDamage {
-    /// The storage.
+    /// The storage that holds the damaged replica.
     pub service: ServiceRef,
-    /// The storage's directory.
+    /// The id of the storage's data directory.
     pub store: StoreId,
     /// The team in which the damage was found.
     pub tag: Tag,
@@ -154,9 +154,9 @@ impl fmt::Display for ReplicaDamage {
 /// A replica that was left out of part of a pass.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct SkippedReplica {
-    /// The storage.
+    /// The storage that was skipped.
     pub service: ServiceRef,
-    /// The storage's directory.
+    /// The id of the storage's data directory.
     pub store: StoreId,
     /// The first error.
     pub reason: String,
@@ -208,7 +208,7 @@ pub struct Checkpoint {
     pub epoch: Epoch,
     /// Orders the checkpoints of one epoch.
     pub sequence: u64,
-    /// The state.
+    /// The state of the replica check.
     pub status: CheckStatus,
 }
 

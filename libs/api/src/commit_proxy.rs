@@ -9,51 +9,51 @@ use serde::{Deserialize, Serialize};
 use crate::sequencer::{CommittedRequest, CommittedVersion};
 use crate::{Endpoint, Nothing};
 
-/// A peer of the epoch: who, and which process.
+/// A service of the epoch, with the process that runs it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Peer {
-    /// The service.
+    /// The service's name and node.
     pub service: ServiceRef,
-    /// Which process.
+    /// The process that runs the service.
     pub pid: Pid,
 }
 
 /// A resolver and its keys.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ResolverPeer {
-    /// The resolver.
+    /// The resolver's service and process.
     pub peer: Peer,
-    /// Its keys.
+    /// The range of keys in which the resolver detects conflicts.
     pub range: KeyRange,
 }
 
 /// A log and its tags.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct LogPeer {
-    /// The log.
+    /// The log's service and process.
     pub peer: Peer,
-    /// The tags whose mutations it holds.
+    /// The tags whose mutations the log holds.
     pub tags: Vec<Tag>,
 }
 
-/// Takes up an epoch, closed to clients.
+/// Assigns a commit proxy to an epoch. The proxy refuses clients until it is opened.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Assignment {
-    /// The epoch.
+    /// The epoch to serve.
     pub epoch: Epoch,
     /// The director of the epoch.
     pub director: Incarnation,
-    /// RV.
+    /// The recovery version: the last version of earlier epochs that the recovery keeps.
     pub recovery_version: Version,
     /// The version of the first batch.
     pub first_version: Version,
-    /// The sequencer.
+    /// The sequencer's service and process.
     pub sequencer: Peer,
-    /// The resolvers.
+    /// Every resolver of the epoch.
     pub resolvers: Vec<ResolverPeer>,
     /// Every log of the epoch.
     pub logs: Vec<LogPeer>,
-    /// Which tag a key belongs to.
+    /// The map from keys to tags.
     pub shards: ShardMap,
     /// How long a peer may take to answer, in milliseconds.
     pub peer_timeout_ms: u64,
@@ -75,7 +75,7 @@ pub struct Assignment {
 /// Opens the proxy to clients.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Opening {
-    /// The epoch.
+    /// The caller's epoch.
     pub epoch: Epoch,
     /// The director of the epoch.
     pub director: Incarnation,
@@ -84,60 +84,60 @@ pub struct Opening {
 /// A transaction to commit.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CommitRequest {
-    /// The epoch whose proxy is meant.
+    /// The caller's epoch.
     pub epoch: Epoch,
-    /// The version at which it read; none where it read nothing.
+    /// The transaction's read version; null if it read nothing.
     #[serde(default)]
     pub read_version: Option<Version>,
-    /// What it read.
+    /// The ranges of keys that the transaction read.
     #[serde(default)]
     pub reads: Vec<KeyRange>,
-    /// What conflicts with it, beyond what its mutations change.
+    /// Ranges that count as written in conflict detection, in addition to the keys of the mutations.
     #[serde(default)]
     pub writes: Vec<KeyRange>,
-    /// What it does, in order.
+    /// The transaction's mutations, in order.
     pub mutations: Vec<Mutation>,
-    /// Where its versionstamp is to be written in what it sets.
+    /// The positions in the mutations that receive the versionstamp.
     #[serde(default)]
     pub stamps: Vec<StampPlace>,
-    /// Whether it is the system transaction, which alone passes a closed proxy.
+    /// True for the system transaction, which is the only one that a closed proxy accepts.
     #[serde(default)]
     pub system: bool,
-    /// Whether it begins with this commit: it has asked for no read version of its own.
+    /// True if the transaction has not requested a read version, so that this commit counts as its beginning.
     #[serde(default)]
     pub begins: bool,
-    /// Whether its last mutation is an attempt's key, which the client also finds in the row of its batch.
+    /// True if the last mutation is the key of a commit attempt, which the client can also find in the row of its batch.
     #[serde(default)]
     pub has_attempt: bool,
 }
 
-/// Ten bytes of a [`Mutation::Set`] that the transaction's versionstamp replaces.
+/// The ten bytes of a `set` mutation that the transaction's versionstamp replaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct StampPlace {
-    /// Which mutation, counted from 0.
+    /// The index of the mutation, counted from 0.
     pub mutation: u32,
-    /// In its key or in its value.
+    /// Whether the versionstamp goes into the key or the value.
     pub part: StampPart,
-    /// From which byte on.
+    /// The offset of the first replaced byte.
     pub offset: u32,
 }
 
-/// A side of a [`Mutation::Set`].
+/// The key or the value of a `set` mutation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum StampPart {
     /// Its key.
     Key,
-    /// Its value.
+    /// The mutation's value.
     Value,
 }
 
-/// A transaction was committed.
+/// The result of a successful commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Committed {
-    /// At this version.
+    /// The commit version.
     pub version: Version,
-    /// Its place among the transactions that share the version; always 0 from format level 9 on.
+    /// The transaction's position among those that share the version; always 0 from format level 9 on.
     pub index: u16,
 }
 
@@ -152,9 +152,9 @@ impl Committed {
 /// Asks for a version to read at.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ReadVersionRequest {
-    /// The epoch whose proxy is meant.
+    /// The caller's epoch.
     pub epoch: Epoch,
-    /// How many transactions wait for it.
+    /// The number of transactions that are waiting for the read version.
     #[serde(default = "one")]
     pub count: u32,
 }
@@ -166,9 +166,9 @@ fn one() -> u32 {
 /// A version to read at: no commit acknowledged before the request is above it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ReadVersion {
-    /// The version.
+    /// The read version.
     pub version: Version,
-    /// How many of those that wait may begin now; all of them where it is absent.
+    /// The number of waiting transactions that may begin now. If absent, all may begin.
     #[serde(default)]
     pub granted: Option<u32>,
 }
@@ -176,18 +176,17 @@ pub struct ReadVersion {
 /// Reports the storages' progress to a proxy, which admits commits accordingly.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Rate {
-    /// The epoch.
+    /// The caller's epoch.
     pub epoch: Epoch,
     /// The director of the epoch.
     pub director: Incarnation,
     /// Ignored. Directors of earlier releases send a limit on transactions here.
     #[serde(default)]
     pub per_second: Option<u64>,
-    /// Why there is no room for more data: what only deletes is committed all the same. Absent where there
-    /// is room.
+    /// Why the cluster has no space for more data; absent if it has. Transactions that only delete are still committed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub no_room: Option<String>,
-    /// How far the storages are. Commits are not limited while this is absent.
+    /// The versions that the storages have reached. Commits are not limited while this is absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub progress: Option<StorageProgress>,
     /// How long the response may wait for the proxy to need a newer report, in milliseconds.
@@ -198,9 +197,9 @@ pub struct Rate {
 /// The versions that the storages which limit commits have reached.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct StorageProgress {
-    /// Applied, and therefore readable.
+    /// The newest version that is applied, and therefore readable.
     pub applied: Version,
-    /// On disk.
+    /// The newest version that is on disk.
     pub durable: Version,
 }
 
@@ -236,10 +235,10 @@ pub struct RateAnswer {
     pub throttling: Option<Throttling>,
 }
 
-/// `GET /v1/status`.
+/// The status of a commit proxy.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Status {
-    /// The epoch; 0 before the first.
+    /// The current epoch; 0 before the first assignment.
     pub epoch: Epoch,
     /// Whether clients are served.
     pub open: bool,
@@ -247,7 +246,7 @@ pub struct Status {
     pub committed: Version,
     /// Transactions committed since the epoch began.
     pub transactions: u64,
-    /// Transactions that have begun since then: read versions given out, and commits without one.
+    /// Transactions begun in this epoch: read versions given out, and commits without one.
     #[serde(default)]
     pub begun: u64,
     /// Commits admitted per second while they are held back; absent otherwise.

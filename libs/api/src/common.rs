@@ -10,9 +10,9 @@ use crate::{Endpoint, Nothing};
 pub struct Info {
     /// The service's name.
     pub service: ServiceRef,
-    /// The node that it runs on.
+    /// The node that the process runs on.
     pub node: NodeId,
-    /// The process.
+    /// The process that runs the service.
     pub pid: Pid,
     /// The service's current epoch, or 0 if it has none.
     pub epoch: Epoch,
@@ -21,7 +21,7 @@ pub struct Info {
     /// The release of Plinth.
     #[serde(default)]
     pub release: String,
-    /// Milliseconds since it started.
+    /// Milliseconds since the process started.
     pub uptime_ms: u64,
     /// The disk that holds the service's data; absent if it stores none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -78,7 +78,7 @@ impl MonitorLine {
 /// A named check of `/readyz`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Check {
-    /// Its name.
+    /// The name of the check.
     pub name: String,
     /// Whether the check passed.
     pub ok: bool,
@@ -87,7 +87,7 @@ pub struct Check {
     pub detail: Option<String>,
 }
 
-/// `GET /readyz`.
+/// The readiness of a service, with the checks that determine it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Readiness {
     /// Whether every check passed.

@@ -38,7 +38,7 @@ impl utoipa::PartialSchema for ParameterChanges {
 
 impl utoipa::ToSchema for ParameterChanges {}
 
-/// `PATCH /v1/config`.
+/// A request to change parameters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ConfigPatch {
     /// The parameters to change. Others keep their values.

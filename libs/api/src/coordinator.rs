@@ -17,7 +17,7 @@ use crate::{Endpoint, Nothing};
 /// The latest appointment of a director.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Appointed {
-    /// The epoch.
+    /// The epoch that the director was appointed for.
     pub epoch: Epoch,
     /// The director's service.
     pub service: ServiceRef,
@@ -47,13 +47,13 @@ pub struct Bootstrap {
     pub waiting_for: Option<String>,
 }
 
-/// `GET /v1/status`.
+/// The status of a coordinator, and its view of the cluster.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[schema(as = CoordinatorStatus)]
 pub struct Status {
     /// The coordinator that responds.
     pub service: ServiceRef,
-    /// The cluster.
+    /// The cluster's id.
     pub cluster: ClusterId,
     /// The id of the Raft group; null until the group is founded.
     pub group: Option<GroupId>,
@@ -101,7 +101,7 @@ pub struct Nodes {
 /// The coordinators' state, read linearizably.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CoordinatedState {
-    /// The cluster.
+    /// The cluster's id.
     pub cluster: ClusterId,
     /// The id of the Raft group.
     pub group: GroupId,
@@ -146,16 +146,16 @@ pub struct ReadyRequest {
     /// The configuration that was proved durable. The request is stale if another one has been recorded since.
     #[serde(default)]
     pub config_version: Option<ConfigVersion>,
-    /// What happened.
+    /// The record of the recovery that began the epoch.
     pub recovery: Recovery,
 }
 
 /// A completed recovery.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Recovery {
-    /// The epoch.
+    /// The epoch that the recovery began.
     pub epoch: Epoch,
-    /// Its director.
+    /// The director that ran the recovery.
     pub director: ServiceRef,
     /// The reason for the recovery.
     pub cause: String,
@@ -195,14 +195,14 @@ pub struct TeamChange {
 /// The recoveries, newest first.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Recoveries {
-    /// The last 32 recoveries at most.
+    /// Up to 32 recoveries, newest first.
     pub recoveries: Vec<Recovery>,
 }
 
 /// Begins a new epoch.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct BeginRecovery {
-    /// The reason, in 1 to 512 characters.
+    /// The reason for the recovery, in 1 to 512 characters.
     #[schema(min_length = 1, max_length = 512)]
     pub reason: String,
 }
@@ -244,7 +244,7 @@ pub struct RecoveryPlan {
 /// A range of keys that a manual recovery empties, or that may lose its last commits.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Loss {
-    /// The first key.
+    /// The first key of the range.
     pub from: Key,
     /// The key after the last; null for the end of users' keys.
     pub to: Option<Key>,
@@ -305,11 +305,11 @@ pub struct ClusterHealth {
 /// A director's report of why it is about to exit.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct EpochEnded {
-    /// Its epoch.
+    /// The epoch that ends.
     pub epoch: Epoch,
-    /// The director.
+    /// The director's process.
     pub director: Incarnation,
-    /// The reason.
+    /// Why the director exits.
     pub reason: String,
     /// Peers that did not answer.
     #[serde(default)]
@@ -328,13 +328,13 @@ pub struct EpochEnded {
 /// A process of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ProcessRow {
-    /// Its service name.
+    /// The name of the service that the process runs.
     pub service: String,
-    /// Its node.
+    /// The node that the process runs on.
     pub node: NodeId,
     /// The operating system's process id.
     pub os_pid: u32,
-    /// The URL of its API.
+    /// The URL of the process's API.
     pub url: String,
     /// `active` or `standby` for a director, `leader` or `follower` for a coordinator, and `serving` for other
     /// services.
@@ -351,52 +351,52 @@ pub struct Processes {
 /// The state that a coordinator reports to its peers during bootstrap.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct BootstrapReport {
-    /// The coordinator.
+    /// The coordinator's service name and node, such as `coordinator-1@node-1`.
     pub service: ServiceRef,
-    /// Its Raft identity, which is created with its store.
+    /// The coordinator's Raft id, which is chosen at random when its store is created.
     pub raft_id: u64,
-    /// The group that it belongs to; null if its Raft store is empty.
+    /// The Raft group that the coordinator belongs to, if any.
     pub group: Option<GroupId>,
-    /// What its Raft store records.
+    /// The epoch and number of the configuration in the coordinator's Raft store.
     pub recorded: Option<(Epoch, ConfigVersion)>,
-    /// The latest epoch its Raft store knows.
+    /// The latest epoch in the coordinator's Raft store.
     pub epoch: Epoch,
-    /// The highest ballot it has promised.
+    /// The highest ballot that the coordinator has promised.
     pub promised: u64,
-    /// The founding that it has accepted but not yet adopted.
+    /// The founding that the coordinator has accepted but not yet adopted.
     #[serde(default)]
     pub formatted: Option<GroupId>,
-    /// Whether it has renounced its group, and never acts in it again.
+    /// Whether the coordinator has permanently renounced its group.
     #[serde(default)]
     pub renounced: bool,
-    /// Whether it has voted or accepted entries in its group.
+    /// Whether the coordinator has voted or accepted entries in its group.
     #[serde(default)]
     pub running: bool,
-    /// The voting members of its group.
+    /// The voting members of the coordinator's group.
     #[serde(default)]
     pub members: Vec<ServiceRef>,
     /// The new members during a membership change, otherwise empty.
     #[serde(default)]
     pub next_members: Vec<ServiceRef>,
-    /// The group that it is waiting to join.
+    /// The group that the coordinator is waiting to join.
     #[serde(default)]
     pub joining: Option<GroupId>,
-    /// The configuration in its Raft store, including unapplied entries.
+    /// The configuration in the coordinator's Raft store, including unapplied entries.
     #[serde(default)]
     pub configuration: Option<Recorded>,
-    /// The nodes that have reported to it lately.
+    /// The nodes that have recently reported to the coordinator.
     #[serde(default)]
     pub nodes: Vec<NodeReport>,
 }
 
-/// A founding: membership and id of a Raft group, and what it starts from.
+/// The id, members and initial configuration of a new Raft group.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Founding {
-    /// The group.
+    /// The id of the Raft group.
     pub group: GroupId,
-    /// Its members.
+    /// The members of the new group.
     pub members: Vec<FoundingMember>,
-    /// The configuration it starts from; none at a cold start.
+    /// The group's initial configuration; null at a cold start.
     pub recorded: Option<Recorded>,
     /// No epoch of the group is at or below this.
     pub epoch_floor: Epoch,
@@ -407,47 +407,47 @@ pub struct Founding {
     pub loss_floor: Option<Version>,
     /// Where the configuration came from.
     pub source: String,
-    /// The storage it came from.
+    /// The storage that supplied the configuration.
     #[serde(default)]
     pub storage: Option<ServiceRef>,
 }
 
-/// A member of a founding.
+/// A member of the coordinators' Raft group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct FoundingMember {
-    /// The coordinator.
+    /// The coordinator's service name and node, such as `coordinator-1@node-1`.
     pub service: ServiceRef,
-    /// Its identity in Raft.
+    /// The coordinator's Raft id, which is chosen at random when its store is created.
     pub raft_id: u64,
-    /// `host:port`.
+    /// The coordinator's address, as `host:port`. The host name is resolved for each connection.
     pub address: String,
 }
 
 /// Asks for a promise to take part in no lower ballot.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PromiseRequest {
-    /// The ballot.
+    /// The ballot number.
     pub ballot: u64,
     /// Groups that are permanently lost. A member of one renounces it durably.
     #[serde(default)]
     pub renounce: Vec<GroupId>,
 }
 
-/// The promise, durable.
+/// A coordinator's durable response to a request for a promise.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Promise {
     /// The highest ballot promised.
     pub promised: u64,
-    /// Whether that is the requested ballot.
+    /// Whether the coordinator has promised the requested ballot.
     pub granted: bool,
-    /// What was accepted in an earlier ballot.
+    /// The founding that was accepted in an earlier ballot, with that ballot's number.
     pub accepted: Option<(u64, Founding)>,
-    /// The group it already belongs to.
+    /// The Raft group that the coordinator belongs to, if any.
     pub group: Option<GroupId>,
-    /// Its identity in Raft.
+    /// The coordinator's Raft id, which is chosen at random when its store is created.
     #[serde(default)]
     pub raft_id: u64,
-    /// Every group reported to it as permanently lost. It accepts no founding of these.
+    /// The groups that are known to be permanently lost. The coordinator accepts no founding of these.
     #[serde(default)]
     pub void: BTreeSet<GroupId>,
 }
@@ -455,13 +455,13 @@ pub struct Promise {
 /// Asks to accept a founding.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct AcceptRequest {
-    /// The ballot.
+    /// The ballot number.
     pub ballot: u64,
-    /// The founding.
+    /// The founding to accept.
     pub founding: Founding,
 }
 
-/// Whether it was accepted, durably.
+/// A coordinator's durable response to a proposed founding.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Accepted {
     /// True if the founding was accepted.
@@ -488,16 +488,16 @@ pub struct Members {
 pub struct Voter {
     /// The id of the Raft group.
     pub group: GroupId,
-    /// The newest configuration that it has applied.
+    /// The newest configuration that the coordinator has applied.
     pub stamp: Stamp,
 }
 
 /// The address of a coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CoordinatorContact {
-    /// The coordinator.
+    /// The coordinator's service name and node, such as `coordinator-1@node-1`.
     pub service: ServiceRef,
-    /// `host:port`. The host name is resolved for each connection.
+    /// The coordinator's address, as `host:port`. The host name is resolved for each connection.
     pub address: String,
 }
 
@@ -506,7 +506,7 @@ pub struct CoordinatorContact {
 /// identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct JoinRequest {
-    /// The group.
+    /// The id of the Raft group.
     pub group: GroupId,
     /// The coordinator that joins.
     pub member: FoundingMember,

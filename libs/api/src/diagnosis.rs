@@ -15,14 +15,14 @@ pub struct Finding {
     /// `critical` if service has stopped or data is at risk, `warning` if an operator should act, and `info` if the
     /// cluster resolves it by itself.
     pub severity: String,
-    /// The nodes that cause it, if known.
+    /// The nodes that cause the problem, if known.
     pub nodes: Vec<NodeId>,
-    /// What has happened.
+    /// A description of what has happened.
     pub cause: String,
-    /// What it means for clients and data.
+    /// The problem's effect on clients and data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub effect: Option<String>,
-    /// What an operator should do.
+    /// The remedy that an operator should apply.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub action: Option<String>,
 }
@@ -37,7 +37,7 @@ impl fmt::Display for Finding {
 /// The releases of Plinth that the processes of one node run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct NodeReleases {
-    /// The node.
+    /// The node's name.
     pub node: NodeId,
     /// The distinct releases, as `plinth version` prints them. A node may run several during an upgrade.
     pub releases: Vec<String>,
@@ -56,7 +56,7 @@ pub struct Census {
     pub stopped: Vec<ServiceRef>,
     /// The number of voting coordinators.
     pub coordinators: u32,
-    /// The number of those that are running.
+    /// The number of voting coordinators that are running.
     pub coordinators_up: u32,
     /// The `replication` parameter.
     pub replication: u32,

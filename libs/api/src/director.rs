@@ -34,13 +34,13 @@ pub struct Appointment {
 /// A node that has slowed down or ended an epoch although its services were running.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct FaultyNode {
-    /// The node.
+    /// The node's name.
     pub node: NodeId,
     /// The last fault, as a clause such as `its disk took 1500 ms to sync`.
     pub reason: String,
     /// Whether recoveries keep the commit path off the node.
     pub excluded: bool,
-    /// How often it has been excluded lately.
+    /// The number of times that the node has been excluded recently.
     pub exclusions: u32,
     /// Milliseconds until an excluded node is tested again, or until any other is forgotten.
     pub remaining_ms: u64,
@@ -61,16 +61,16 @@ pub struct Dismissal {
 /// A phase of a recovery.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PhaseTime {
-    /// Its name.
+    /// The name of the phase.
     pub name: String,
-    /// When it began, in milliseconds after the appointment.
+    /// The start of the phase, in milliseconds after the director's appointment.
     pub started_ms: u64,
     /// The duration in milliseconds; absent while the phase is in progress.
     #[serde(default)]
     pub duration_ms: Option<u64>,
 }
 
-/// `GET /v1/status`.
+/// The status of a director and of its epoch.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[schema(as = DirectorStatus)]
 pub struct Status {
@@ -106,7 +106,7 @@ pub struct RateStatus {
     /// Commits admitted per second while they are slowed down; absent otherwise. Reads are never limited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub per_second: Option<u64>,
-    /// The service that limits them.
+    /// The service that limits the commit rate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limited_by: Option<ServiceRef>,
     /// The reason for the limit.
@@ -142,11 +142,11 @@ pub struct ServiceDisk {
 /// The lag and queue size of a storage.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct StorageStanding {
-    /// The storage.
+    /// The storage's service.
     pub service: ServiceRef,
     /// The age of the oldest commit that the storage has not made durable, in milliseconds.
     pub lag_ms: u64,
-    /// Bytes of versions that it holds in memory.
+    /// The size of the recent versions that the storage holds in memory, in bytes.
     pub queue_bytes: u64,
     /// Whether commits are throttled for this storage. False while it is catching up or has stopped making progress.
     pub heeded: bool,
@@ -155,11 +155,11 @@ pub struct StorageStanding {
 /// The progress of a storage that is joining a team.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CopyProgress {
-    /// The tag.
+    /// The tag of the shard that is being copied.
     pub tag: Tag,
     /// The joining storage.
     pub service: ServiceRef,
-    /// Its directory.
+    /// The id of the storage's data directory.
     pub store: StoreId,
     /// The member that leaves when the copy is complete; absent if the team is growing.
     #[serde(default)]
@@ -168,18 +168,18 @@ pub struct CopyProgress {
     pub keys: u64,
     /// Bytes of keys and values copied.
     pub bytes: u64,
-    /// The approximate number of bytes that the logs retain for it.
+    /// The approximate number of bytes that the logs retain for the joining storage.
     pub backlog_bytes: u64,
-    /// `waiting`, `copying`, `catching_up` or `whole`.
+    /// The state of the copy: `waiting`, `copying`, `catching_up` or `whole`.
     pub state: String,
 }
 
 /// A service's reference and its process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Placed {
-    /// The service.
+    /// The service's name and node.
     pub service: ServiceRef,
-    /// The process.
+    /// The process that runs the service.
     pub pid: Pid,
 }
 

@@ -175,14 +175,14 @@ impl utoipa::ToSchema for ErrorCode {}
 /// RFC 9457 problem details.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Problem {
-    /// `urn:plinth:problem:<code>`.
+    /// The error code as a URI: `urn:plinth:problem:<code>`.
     #[serde(rename = "type")]
     pub kind: String,
     /// A readable form of the code.
     pub title: String,
     /// The HTTP status.
     pub status: u16,
-    /// The stable code.
+    /// A stable error code, for programs to test.
     pub code: ErrorCode,
     /// What happened, and what to do.
     pub detail: String,

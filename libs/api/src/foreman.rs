@@ -29,17 +29,17 @@ pub enum WorkerState {
 /// A worker of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Worker {
-    /// Its name on the node.
+    /// The worker's name on its node.
     pub name: ServiceName,
     /// The worker's state.
     pub state: WorkerState,
     /// The running process.
     pub pid: Option<Pid>,
-    /// The id of its data directory, if it stores data.
+    /// The id of the worker's data directory, if it stores data.
     pub store: Option<StoreId>,
-    /// True if it was started externally and not by the foreman.
+    /// True if the worker was started externally and not by the foreman.
     pub announced: bool,
-    /// The number of times that it has exited by itself since the foreman started.
+    /// The number of times that the worker has exited by itself since the foreman started.
     pub exits: u32,
     /// The exit reason of the previous process.
     pub last_exit: Option<String>,
@@ -54,17 +54,17 @@ pub struct Worker {
 /// The report that a node sends to the coordinators every second and after each change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct NodeReport {
-    /// The node.
+    /// The node's name.
     pub node: NodeId,
     /// The node's failure zone.
     pub zone: Zone,
-    /// Its foreman.
+    /// The process of the node's foreman.
     pub foreman: Pid,
     /// The cluster id recorded in the foreman's directory.
     pub cluster: Option<ClusterId>,
     /// The kinds of worker that the foreman can start.
     pub kinds: Vec<ServiceKind>,
-    /// Its workers.
+    /// The node's workers.
     pub workers: Vec<Worker>,
     /// Whether every worker with a data directory on this node has registered or failed.
     pub settled: bool,
@@ -82,7 +82,7 @@ pub struct NodeReport {
 /// The condition of a node's TLS certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CertificateStatus {
-    /// When the first certificate of its chain expires, in milliseconds since 1970.
+    /// The earliest expiry time in the certificate's chain, in Unix milliseconds.
     pub expires_unix_ms: Option<u64>,
     /// Expiry within 30 days and refused replacements, each with its remedy.
     #[serde(default)]
@@ -162,11 +162,11 @@ pub struct Workers {
 /// Starts a worker, or returns the existing one with this name.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CreateWorker {
-    /// Its name.
+    /// The worker's name on its node.
     pub name: ServiceName,
-    /// The epoch that requests it.
+    /// The epoch of the director that makes the request.
     pub epoch: Epoch,
-    /// How long to wait until it has announced itself, in milliseconds.
+    /// How long to wait until the worker has announced itself, in milliseconds.
     #[serde(default)]
     pub wait_ms: u64,
 }
@@ -176,25 +176,25 @@ pub struct CreateWorker {
 /// directory, and deletes it an hour later.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct RetireWorker {
-    /// Its name.
+    /// The worker's name on its node.
     pub name: ServiceName,
-    /// The id of its directory. A different directory with the same name is not removed.
+    /// The id of the worker's data directory. A different directory with the same name is not removed.
     pub store: StoreId,
-    /// The epoch of the director that orders it.
+    /// The epoch of the director that makes the request.
     pub epoch: Epoch,
 }
 
 /// A worker's registration, sent at startup and then every second.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Announcement {
-    /// Its name.
+    /// The worker's name on its node.
     pub name: ServiceName,
-    /// The process.
+    /// The worker's process.
     pub pid: Pid,
-    /// The id of its data directory, if it stores data.
+    /// The id of the worker's data directory, if it stores data.
     #[serde(default)]
     pub store: Option<StoreId>,
-    /// The highest format level that it supports, if it reports one.
+    /// The highest format level that the worker supports, if it reports one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub format_level: Option<u32>,
 }
@@ -225,7 +225,7 @@ pub struct AnnounceResponse {
 /// Asks for health.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, utoipa::ToSchema, utoipa::IntoParams)]
 pub struct HealthQuery {
-    /// How long to wait for it, such as `5s` or `500ms`.
+    /// How long to wait for the node to become healthy, such as `5s` or `500ms`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wait: Option<String>,
 }
@@ -236,7 +236,7 @@ pub struct Health {
     /// Whether every durable worker that has a directory here has announced itself. A node without
     /// workers is healthy.
     pub healthy: bool,
-    /// Those that have not.
+    /// The durable workers that have not announced themselves.
     pub missing: Vec<ServiceName>,
 }
 

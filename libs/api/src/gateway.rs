@@ -58,7 +58,7 @@ pub enum DeletionInTransaction {
     Noted(Nothing),
 }
 
-/// `GET /v1/read_version`.
+/// A version at which to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ReadVersionAnswer {
     /// A version that includes every commit acknowledged before the request.
@@ -69,9 +69,9 @@ pub struct ReadVersionAnswer {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(untagged, expecting = "expected a whole number, text, or {\"b64\": \"…\"} for other bytes")]
 pub enum Operand {
-    /// A number.
+    /// An integer, which is encoded as eight little-endian bytes.
     Number(i64),
-    /// Bytes.
+    /// A byte string.
     Bytes(ValueBytes),
 }
 
@@ -90,9 +90,9 @@ impl Operand {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Setting {
-    /// The key.
+    /// The key to write.
     pub key: Key,
-    /// Its new value.
+    /// The key's new value.
     #[schema(value_type = ValueBytes)]
     pub value: Value,
     /// The key expires after this time, such as `30s`, unless it is overwritten first.
@@ -115,7 +115,7 @@ impl Setting {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Clearing {
-    /// The key.
+    /// The key to delete.
     pub key: Key,
 }
 
@@ -133,9 +133,9 @@ pub struct RangeClearing {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Operating {
-    /// The key.
+    /// The key whose value is changed.
     pub key: Key,
-    /// The operand.
+    /// The operand that is combined with the stored value.
     pub operand: Operand,
 }
 
@@ -143,9 +143,9 @@ pub struct Operating {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Stamping {
-    /// The key.
+    /// The key to write.
     pub key: Key,
-    /// Its new value.
+    /// The key's new value.
     #[schema(value_type = ValueBytes)]
     pub value: Value,
     /// The offset of the ten bytes that the versionstamp replaces. If omitted, the versionstamp is appended, unless the
@@ -176,13 +176,13 @@ pub enum Change {
     /// Stores the larger of value and operand, as unsigned integers.
     #[schema(title = "MaxChange")]
     Max(Operating),
-    /// Bitwise and.
+    /// Stores the bitwise AND of the value and the operand.
     #[schema(title = "AndChange")]
     And(Operating),
-    /// Bitwise or.
+    /// Stores the bitwise OR of the value and the operand.
     #[schema(title = "OrChange")]
     Or(Operating),
-    /// Bitwise exclusive or.
+    /// Stores the bitwise exclusive OR of the value and the operand.
     #[schema(title = "XorChange")]
     Xor(Operating),
     /// Appends the operand, unless the value would exceed 100,000 bytes.
@@ -199,11 +199,11 @@ pub enum Change {
     SetVersionstampedValue(Stamping),
 }
 
-/// `POST /v1/keys/{key}/atomic`.
+/// An atomic operation on one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AtomicRequest {
-    /// The operation.
+    /// The operation to apply.
     pub op: AtomicName,
     /// The operand; for versionstamped operations, the value.
     pub operand: Operand,
@@ -223,11 +223,11 @@ pub enum AtomicName {
     Min,
     /// Stores the larger of value and operand, as unsigned integers.
     Max,
-    /// Bitwise and.
+    /// Stores the bitwise AND of the value and the operand.
     And,
-    /// Bitwise or.
+    /// Stores the bitwise OR of the value and the operand.
     Or,
-    /// Bitwise exclusive or.
+    /// Stores the bitwise exclusive OR of the value and the operand.
     Xor,
     /// Appends the operand, unless the value would exceed 100,000 bytes.
     AppendIfFits,
@@ -336,7 +336,7 @@ fn stamp_room(bytes: Bytes, offset: Option<u32>) -> (Bytes, usize) {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Reading {
-    /// A key.
+    /// The key to read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<Key>,
     /// The start of the range, inclusive.
@@ -398,7 +398,7 @@ impl Comparison {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Checking {
-    /// The key.
+    /// The key to check.
     pub key: Key,
     /// The value to compare with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -488,13 +488,13 @@ pub struct ClusterStatus {
     pub health: String,
     /// The latest epoch.
     pub epoch: Epoch,
-    /// The phase of its recovery.
+    /// The recovery phase of the latest epoch.
     pub phase: String,
     /// Whether commits are accepted.
     pub ready: bool,
     /// Each finding as one sentence.
     pub problems: Vec<String>,
-    /// What is wrong, root cause first.
+    /// The cluster's problems, root cause first.
     #[serde(default)]
     pub findings: Vec<crate::diagnosis::Finding>,
     /// Advice that does not indicate a fault, such as a format level that can be raised.

@@ -34,9 +34,9 @@ pub struct BeginImport {
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ImportedKey {
-    /// The key.
+    /// The key to store.
     pub key: Key,
-    /// Its value.
+    /// The key's value.
     #[schema(value_type = ValueBytes)]
     pub value: Value,
     /// The revision that created the key.
@@ -54,7 +54,7 @@ pub struct ImportedKey {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ImportedLease {
-    /// etcd's id.
+    /// The lease's id in etcd.
     pub id: i64,
     /// How long the lease lasts after each renewal.
     pub ttl: Ttl,
@@ -68,7 +68,7 @@ pub struct ImportedLease {
 pub struct ImportBatch {
     /// The import's name.
     pub id: String,
-    /// The keys.
+    /// The keys to store.
     #[serde(default)]
     pub keys: Vec<ImportedKey>,
     /// The leases. Send each after all its keys, or it could expire without removing them.
@@ -96,7 +96,7 @@ pub struct ImportStep {
 /// Begins an epoch whose versions are above this one.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct SkipVersions {
-    /// At most [`REVISION_LIMIT`].
+    /// The version that the new epoch begins above. It must not exceed the highest revision that can be imported.
     pub above: Version,
 }
 

@@ -12,7 +12,7 @@ use crate::{Endpoint, ErrorCode, Problem};
 /// A change to an issuer, as forwarded by gateways and coordinators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ChangeIssuer {
-    /// The `iss` claim of its tokens.
+    /// The `iss` claim of the issuer's tokens.
     pub name: String,
     /// The new settings, or null to remove the issuer.
     pub issuer: Option<Issuer>,
@@ -30,7 +30,7 @@ impl ChangeIssuer {
     }
 }
 
-/// The result of the change.
+/// The result of a change to an issuer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct IssuerChanged {
     /// The state of the change at the time of the response.
@@ -43,7 +43,7 @@ pub struct IssuerChanged {
 
 crate::config::outcome!(IssuerChanged);
 
-/// `GET /v1/issuers`.
+/// The identity providers whose tokens the cluster accepts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Issuers {
     /// The issuers, by their `iss` claim.
@@ -59,7 +59,7 @@ pub struct Issuers {
 pub struct KeyReport {
     /// The keys that verify tokens, by `kid` or position.
     pub used: Vec<String>,
-    /// All other keys, each with the reason.
+    /// The keys that cannot be used, each with the reason.
     pub refused: Vec<String>,
     /// The error of the last fetch from the JWKS URL, if it failed.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -15,9 +15,9 @@ use crate::director::{LiveLayout, Placed};
 pub struct LayoutUpdateQuery {
     /// The layout's epoch.
     pub epoch: Epoch,
-    /// Its index.
+    /// The index of the caller's layout.
     pub index: u64,
-    /// The number of its configuration.
+    /// The number of the caller's configuration.
     pub config_version: ConfigVersion,
     /// How long to wait for another layout, in milliseconds. At most 30,000.
     pub wait_ms: u64,
@@ -44,10 +44,10 @@ impl LayoutUpdateQuery {
     }
 }
 
-/// The response to a [`LayoutUpdateQuery`].
+/// The response to a request that waits for a new layout.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct LayoutUpdate {
-    /// Absent if the caller's layout is current.
+    /// The change of the layout; absent if the caller's layout is current.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub change: Option<LayoutChange>,
 }

@@ -104,7 +104,7 @@ pub enum KeyLease {
     Granted(LeaseId),
 }
 
-/// `POST /v1/leases`.
+/// A request for a new lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LeaseRequest {
@@ -123,7 +123,7 @@ pub struct LeaseAnswer {
     pub version: Version,
 }
 
-/// `GET /v1/leases/{lease}`.
+/// A lease, and a page of its keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct LeaseStatus {
     /// The lease's id.
@@ -132,9 +132,9 @@ pub struct LeaseStatus {
     pub ttl: Ttl,
     /// The version of the grant or last renewal.
     pub renewed: Version,
-    /// Up to 1,000 of its keys, in order.
+    /// Up to 1,000 of the lease's keys, in order.
     pub keys: Vec<Key>,
-    /// True if it may have further keys. Pass the last one as `after` to list them.
+    /// True if the lease may have further keys. Pass the last one as `after` to list them.
     #[serde(default)]
     pub more: bool,
 }

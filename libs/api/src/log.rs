@@ -9,10 +9,10 @@ use crate::{Endpoint, ErrorCode, Nothing, Problem};
 /// The state, in its monitor lines, of a log that runs and takes part in nothing: its store is damaged.
 pub const DAMAGED: &str = "damaged";
 
-/// Locks the log for an epoch: from the answer on it accepts nothing of an earlier one.
+/// Locks the log for an epoch. Once the log has responded, it accepts nothing from earlier epochs.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct LockRequest {
-    /// The epoch.
+    /// The epoch that takes the lock.
     pub epoch: Epoch,
     /// The director of the epoch; another one of the same epoch is refused.
     pub director: Incarnation,
@@ -21,46 +21,46 @@ pub struct LockRequest {
 /// A generation of the log: one epoch's part of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Generation {
-    /// The epoch.
+    /// The generation's epoch.
     pub epoch: Epoch,
-    /// RV: nothing of earlier epochs above it survives.
+    /// The recovery version: the last version of earlier epochs that the recovery keeps.
     pub recovery_version: Version,
     /// The epoch's first version.
     pub first_version: Version,
 }
 
-/// What a locked log holds.
+/// The state of a locked log.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct LockAnswer {
-    /// The directory.
+    /// The id of the log's data directory.
     pub store: StoreId,
-    /// The newest version it holds, fsynced.
+    /// The newest version that the log has on disk.
     pub end: Version,
-    /// The newest known committed version it has heard of.
+    /// The newest version that the log knows to be committed.
     pub known_committed: Version,
-    /// The generation that it last took part in.
+    /// The last generation that the log took part in.
     pub generation: Option<Generation>,
-    /// The tags it holds.
+    /// The tags that the log holds, with the extent of each.
     pub tags: Vec<TagExtent>,
-    /// The newest configuration that it durably keeps.
+    /// The newest configuration that the log has on disk.
     pub config: Option<Recorded>,
-    /// Whether it keeps one that can't be read. That one's epoch is no later than `generation`.
+    /// True if the log's stored configuration is unreadable. Its epoch is no later than `generation`.
     #[serde(default)]
     pub config_damaged: bool,
-    /// Whether it dropped a damaged end when it opened its store, of which nothing shows that it had been
-    /// synced. The last batches that it acknowledged may have been there.
+    /// True if the log dropped a damaged tail at startup, without evidence that the tail had been synced. The last
+    /// acknowledged batches may have been in it.
     #[serde(default)]
     pub torn_end: bool,
 }
 
-/// What a log holds of a tag.
+/// The part of a tag that a log holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct TagExtent {
-    /// The tag.
+    /// The shard's tag, which names its stream of mutations in the logs.
     pub tag: Tag,
-    /// Everything up to here has been dropped: it is durable in every member.
+    /// The version up to which the log has dropped the tag's data, because every member has it on disk.
     pub popped: Version,
-    /// Bytes of what is left, about.
+    /// The approximate size of the remaining data, in bytes.
     #[serde(default)]
     pub bytes: u64,
 }
@@ -74,27 +74,28 @@ pub fn bytes_of(tags: &[TagExtent]) -> u64 {
 /// A copy of a generation's data for a log that lacks it.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CopySource {
-    /// The log that has it.
+    /// The log to copy from.
     pub pid: Pid,
-    /// Which tags to take from there.
+    /// The tags to copy.
     pub tags: Vec<Tag>,
 }
 
-/// Takes up an epoch: truncates above RV, copies what it lacks, then accepts its pushes.
+/// Assigns a log to an epoch. The log truncates above the recovery version, copies the data that it lacks, and then accepts
+/// pushes.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Assignment {
-    /// The epoch.
+    /// The epoch to serve.
     pub epoch: Epoch,
     /// The director that holds the lock.
     pub director: Incarnation,
     /// The generation that begins.
     pub generation: Generation,
-    /// The tags that it holds, each with the members that must have popped before data is dropped.
+    /// The log's tags, each with the storages that must have popped data before it is dropped.
     pub tags: Vec<TagMembers>,
-    /// Where to copy (popped, RV] from; empty for a log that has it.
+    /// The sources of the unpopped data up to the recovery version; empty if the log has that data.
     pub copy: Vec<CopySource>,
-    /// Where an operator has given the earlier logs up, up to where the storages have each tag: whatever is
-    /// here is dropped, and the tags begin there.
+    /// If an operator has given up the earlier logs, the version up to which the storages have each tag. The log drops its
+    /// data and begins the tags there.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub given_up: Vec<TagExtent>,
     /// The tags that begin with this epoch. No log has anything of them to copy.
@@ -105,18 +106,18 @@ pub struct Assignment {
 /// The members of a tag's team.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct TagMembers {
-    /// The tag.
+    /// The shard's tag, which names its stream of mutations in the logs.
     pub tag: Tag,
-    /// Their directories.
+    /// The ids of the members' data directories.
     pub members: Vec<StoreId>,
 }
 
 /// One tag's mutations of a batch, in order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct TagMutations {
-    /// The tag.
+    /// The shard's tag, which names its stream of mutations in the logs.
     pub tag: Tag,
-    /// Its mutations.
+    /// The tag's mutations, in order.
     pub mutations: Vec<Mutation>,
     /// The transactions that the first mutations belong to, in order. The remaining mutations have the batch's version.
     #[serde(default)]
@@ -128,7 +129,7 @@ pub struct TagMutations {
 pub struct EarlierCommit {
     /// The transaction's version.
     pub version: Version,
-    /// The number of its mutations in this tag.
+    /// The number of the transaction's mutations in this tag.
     pub mutations: u32,
 }
 
@@ -153,17 +154,17 @@ impl TagMutations {
 /// A batch as a log keeps it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Entry {
-    /// The epoch that pushed it.
+    /// The epoch that pushed the batch.
     pub epoch: Epoch,
-    /// The version before it.
+    /// The version of the previous batch.
     pub prev: Version,
-    /// Its version.
+    /// The batch's version.
     pub version: Version,
-    /// The newest version that its proxy knew to be committed.
+    /// The newest version that the batch's proxy knew to be committed.
     pub known_committed: Version,
     /// Mutations by tag; empty for a batch that only carries `known_committed`.
     pub messages: Vec<TagMutations>,
-    /// The W3C trace context of the commit, where it is sampled: the storage that applies it joins its trace.
+    /// The W3C trace context of the commit, if it is sampled. The storages that apply the batch join this trace.
     #[serde(default)]
     pub traceparent: Option<String>,
     /// True if storages derive the create version, change count and lease of the rows that the entry writes. It is the
@@ -172,7 +173,7 @@ pub struct Entry {
     pub row_fields: bool,
 }
 
-/// The log has the entry, fsynced.
+/// Confirms that the log has fsynced an entry.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PushAnswer {
     /// The newest version that is fsynced.
@@ -182,51 +183,51 @@ pub struct PushAnswer {
 /// Asks for a tag's entries after a version.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema, utoipa::IntoParams)]
 pub struct PullQuery {
-    /// The tag.
+    /// The shard's tag, which names its stream of mutations in the logs.
     pub tag: Tag,
     /// The puller's epoch, as of its last assignment.
     pub epoch: Epoch,
-    /// Entries above this version.
+    /// Return the entries above this version.
     pub after: Version,
-    /// The known committed version that the puller has: a newer one is worth an answer.
+    /// The caller's known committed version. The log also responds when it learns of a newer one.
     pub known_committed: Version,
     /// How long to wait for something new, in milliseconds. At most 30,000.
     pub wait_ms: u64,
-    /// About how many bytes to answer with.
+    /// The approximate maximum size of the response, in bytes.
     pub limit_bytes: u64,
 }
 
-/// A tag's entries, in order, only those with something for the tag.
+/// The entries that have mutations for a tag, in order.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PullAnswer {
     /// The entries, with the mutations of this tag only.
     pub entries: Vec<Entry>,
-    /// Nothing but `entries` is between the request's `after` and here.
+    /// The version up to which `entries` is complete.
     pub end: Version,
     /// The newest known committed version.
     pub known_committed: Version,
-    /// The newest generation: where its epoch is above the puller's, versions above its RV that the
-    /// puller has are void.
+    /// The newest generation. If its epoch is above the caller's, the caller must discard its versions above the recovery
+    /// version.
     pub generation: Option<Generation>,
 }
 
-/// A member has everything up to a version durably.
+/// Reports that a member of a team has the tag's data on disk up to a version.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PopRequest {
     /// The member's epoch, as of its last assignment.
     pub epoch: Epoch,
-    /// The tag.
+    /// The shard's tag, which names its stream of mutations in the logs.
     pub tag: Tag,
-    /// The member.
+    /// The id of the member's data directory.
     pub store: StoreId,
-    /// Up to here.
+    /// The version up to which the member has the tag's data on disk.
     pub version: Version,
 }
 
 /// One shard's part of a shared pull.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ShardPull {
-    /// The pull.
+    /// The shard's pull request.
     pub query: PullQuery,
     /// True if commits to other tags do not end the wait.
     pub is_lazy: bool,
@@ -235,7 +236,7 @@ pub struct ShardPull {
 /// The pulls of several shards of one storage. All are answered as soon as one would be.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct SharedPull {
-    /// The pulls.
+    /// One pull request for each shard.
     pub pulls: Vec<ShardPull>,
 }
 
@@ -249,7 +250,7 @@ pub struct SharedPullAnswer {
 /// The pops of several shards of one storage.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct SharedPop {
-    /// The pops.
+    /// One pop request for each shard.
     pub pops: Vec<PopRequest>,
 }
 
@@ -263,29 +264,29 @@ pub struct SharedPopAnswer {
 /// Asks whether the log still serves this epoch.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema, utoipa::IntoParams)]
 pub struct ConfirmQuery {
-    /// The epoch.
+    /// The caller's epoch.
     pub epoch: Epoch,
 }
 
-/// Has a log or storage keep a configuration durably.
+/// Asks a log or storage to store a configuration on disk.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct KeepRequest {
-    /// The epoch that recorded it.
+    /// The epoch that recorded the configuration.
     pub epoch: Epoch,
     /// The director of the epoch.
     pub director: Incarnation,
-    /// The configuration.
+    /// The configuration to store.
     pub recorded: Recorded,
 }
 
-/// Has a log or storage keep the configuration that follows the one it keeps.
+/// Asks a log or storage to apply a change to its stored configuration.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct KeepDeltaRequest {
     /// The epoch that recorded both configurations.
     pub epoch: Epoch,
     /// The director of the epoch.
     pub director: Incarnation,
-    /// The difference between the two.
+    /// The difference between the stored configuration and the new one.
     #[schema(value_type = Object)]
     pub delta: ConfigDelta,
 }
@@ -307,65 +308,65 @@ impl KeepDeltaRequest {
     }
 }
 
-/// What a worker keeps.
+/// The configuration that a log or storage has on disk.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Kept {
-    /// The configuration; none was ever kept where this is absent.
+    /// The stored configuration; absent if the worker has never stored one.
     pub recorded: Option<Recorded>,
 }
 
-/// What the log keeps of a tag for one of its members.
+/// The data of a tag that a log retains for one member of the team.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct MemberBacklog {
-    /// The tag.
+    /// The shard's tag, which names its stream of mutations in the logs.
     pub tag: Tag,
-    /// The member.
+    /// The id of the member's data directory.
     pub store: StoreId,
-    /// It has everything up to here durably.
+    /// The version up to which the member has the tag's data on disk.
     pub popped: Version,
-    /// Bytes of what it has yet to make durable, about.
+    /// The approximate size of the data that the member does not have on disk yet, in bytes.
     pub bytes: u64,
 }
 
-/// `GET /v1/status`.
+/// The status of a log.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Status {
-    /// The directory.
+    /// The id of the log's data directory.
     pub store: StoreId,
-    /// The epoch that locked it; 0 before the first.
+    /// The epoch that holds the log's lock; 0 before the first.
     pub locked: Epoch,
-    /// Whether it accepts that epoch's pushes.
+    /// Whether the log accepts pushes from the epoch that locked it.
     pub open: bool,
-    /// The newest version it holds.
+    /// The newest version that the log has on disk.
     pub end: Version,
     /// The newest known committed version.
     pub known_committed: Version,
-    /// The generations it still holds data of.
+    /// The generations of which the log still holds data.
     pub generations: Vec<Generation>,
-    /// Tags and what was dropped of them.
+    /// The tags that the log holds, with the extent of each.
     pub tags: Vec<TagExtent>,
     /// Bytes held in memory for pullers.
     pub queue_bytes: u64,
-    /// Where it has more of them, it takes no more.
+    /// The value of `queue_bytes` above which the log refuses pushes.
     #[serde(default)]
     pub queue_limit_bytes: u64,
-    /// Whether its disk is full: it takes nothing until there is room.
+    /// True if the log's disk is full. The log accepts nothing until space is freed.
     #[serde(default)]
     pub disk_full: bool,
-    /// How long its disk takes to sync.
+    /// The durations of the log's latest syncs.
     #[serde(default)]
     pub syncs: SyncTimes,
-    /// How far each member is behind, and each newcomer that is given a copy.
+    /// The backlog of each member, and of each storage that is joining a team.
     #[serde(default)]
     pub backlogs: Vec<MemberBacklog>,
-    /// The newest configuration that it keeps: epoch and number.
+    /// The epoch and number of the log's stored configuration.
     pub config: Option<(Epoch, ConfigVersion)>,
 }
 
 /// The duration of a log's latest syncs, in milliseconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct SyncTimes {
-    /// Up to [`SyncTimes::KEPT`] completed syncs, oldest first.
+    /// The durations of the latest completed syncs in milliseconds, oldest first.
     pub recent_ms: Vec<u64>,
     /// The age of the write in flight; 0 if there is none.
     pub pending_ms: u64,

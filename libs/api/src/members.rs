@@ -14,7 +14,7 @@ use crate::{Endpoint, ErrorCode, Problem};
 pub struct AddMember {
     /// The coordinator, such as `coordinator-1@node-4`.
     pub service: ServiceRef,
-    /// Its address, as `host:port`. The host name is resolved for each connection.
+    /// The coordinator's address, as `host:port`. The host name is resolved for each connection.
     #[schema(min_length = 3, max_length = 261)]
     pub address: String,
 }
@@ -22,9 +22,9 @@ pub struct AddMember {
 /// Adds a coordinator to the group, or removes one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct OrderMember {
-    /// The coordinator.
+    /// The coordinator's service name and node, such as `coordinator-1@node-1`.
     pub service: ServiceRef,
-    /// Its address, as `host:port`. If omitted, the coordinator is removed.
+    /// The coordinator's address, as `host:port`. If omitted, the coordinator is removed.
     #[serde(default)]
     pub address: Option<String>,
     /// Validate the change without applying it.
@@ -53,9 +53,9 @@ pub struct MemberOrdered {
     pub config_version: ConfigVersion,
     /// The epoch in which the change was made.
     pub epoch: Epoch,
-    /// The coordinator.
+    /// The coordinator's service name and node, such as `coordinator-1@node-1`.
     pub service: ServiceRef,
-    /// Whether it is a member after the change.
+    /// Whether the coordinator is a member after the change.
     pub member: bool,
     /// The members after the change.
     pub members: Vec<FoundingMember>,

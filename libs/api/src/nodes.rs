@@ -10,7 +10,7 @@ use crate::{Endpoint, ErrorCode, Problem};
 /// Changes the state of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct OrderNode {
-    /// The node.
+    /// The node's name.
     pub node: NodeId,
     /// The requested state.
     pub standing: NodeState,
@@ -54,7 +54,7 @@ pub struct NodeOrdered {
     pub config_version: ConfigVersion,
     /// The epoch in which the change was made.
     pub epoch: Epoch,
-    /// The node.
+    /// The node's name.
     pub node: NodeId,
     /// The node's state after the change.
     pub standing: NodeState,
@@ -67,7 +67,7 @@ crate::config::outcome!(NodeOrdered);
 /// A node that is draining, drained or removed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ListedNode {
-    /// The node.
+    /// The node's name.
     pub node: NodeId,
     /// The requested state.
     pub standing: NodeState,

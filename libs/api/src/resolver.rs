@@ -8,15 +8,15 @@ use crate::{Endpoint, Nothing};
 /// Starts an epoch with an empty history.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Assignment {
-    /// The epoch.
+    /// The epoch to serve.
     pub epoch: Epoch,
     /// The director of the epoch.
     pub director: Incarnation,
-    /// RV: the `prev` of the epoch's first batch.
+    /// The recovery version: the last version of earlier epochs that the recovery keeps.
     pub recovery_version: Version,
     /// The version of the first batch; reads below are too old.
     pub first_version: Version,
-    /// The key range that it is responsible for.
+    /// The range of keys in which the resolver detects conflicts.
     pub range: KeyRange,
     /// Width of the conflict window, in versions.
     pub window_versions: u64,
@@ -30,22 +30,22 @@ pub struct Assignment {
 pub struct Footprint {
     /// The read version; null if the transaction read nothing.
     pub read_version: Option<Version>,
-    /// What it read.
+    /// The ranges of keys that the transaction read.
     pub reads: Vec<KeyRange>,
-    /// What it writes.
+    /// The ranges of keys that the transaction writes.
     pub writes: Vec<KeyRange>,
 }
 
 /// A batch to be decided, in `prev` order.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Resolution {
-    /// The epoch.
+    /// The caller's epoch.
     pub epoch: Epoch,
     /// The version of the batch before.
     pub prev: Version,
     /// The batch's version.
     pub version: Version,
-    /// Its transactions, in order.
+    /// The batch's transactions, in order.
     pub transactions: Vec<Footprint>,
 }
 
@@ -70,10 +70,10 @@ pub struct Verdicts {
     pub verdicts: Vec<Verdict>,
 }
 
-/// `GET /v1/status`.
+/// The status of a resolver.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Status {
-    /// The epoch; 0 before the first.
+    /// The current epoch; 0 before the first assignment.
     pub epoch: Epoch,
     /// The newest batch resolved.
     pub version: Version,

@@ -8,11 +8,11 @@ use crate::{Endpoint, Nothing};
 /// Starts an epoch.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Assignment {
-    /// The epoch.
+    /// The epoch to serve.
     pub epoch: Epoch,
     /// The director of the epoch.
     pub director: Incarnation,
-    /// The recovery version.
+    /// The recovery version: the last version of earlier epochs that the recovery keeps.
     pub recovery_version: Version,
     /// The version of the first batch.
     pub first_version: Version,
@@ -21,9 +21,9 @@ pub struct Assignment {
 /// Asks for the version of a batch. The same (proxy, request) always gets the same answer.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CommitVersionRequest {
-    /// The epoch.
+    /// The caller's epoch.
     pub epoch: Epoch,
-    /// Which proxy asks.
+    /// The proxy that makes the request.
     pub proxy: Incarnation,
     /// The proxy's requests are numbered from 1 without gaps.
     pub request: u64,
@@ -36,11 +36,11 @@ pub struct CommitVersionRequest {
 /// A batch's place in the order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CommitVersion {
-    /// The version before it.
+    /// The version of the previous batch.
     pub prev: Version,
-    /// Its version.
+    /// The batch's version.
     pub version: Version,
-    /// The proxy may hand out the versions up to here by itself.
+    /// The last version that the proxy may hand out by itself.
     #[serde(default)]
     pub reserved: Version,
 }
@@ -48,30 +48,30 @@ pub struct CommitVersion {
 /// Reports a batch as committed: every log has acknowledged it.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CommittedRequest {
-    /// The epoch.
+    /// The caller's epoch.
     pub epoch: Epoch,
-    /// The version.
+    /// The batch's version.
     pub version: Version,
 }
 
 /// The latest committed version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CommittedVersion {
-    /// The version.
+    /// The latest committed version.
     pub version: Version,
 }
 
 /// Asks for the latest committed version.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema, utoipa::IntoParams)]
 pub struct ReadVersionQuery {
-    /// The epoch.
+    /// The caller's epoch.
     pub epoch: Epoch,
 }
 
-/// `GET /v1/status`.
+/// The status of a sequencer.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Status {
-    /// The epoch; 0 before the first.
+    /// The current epoch; 0 before the first assignment.
     pub epoch: Epoch,
     /// The newest version handed out or reserved.
     pub handed_out: Version,

@@ -10,7 +10,7 @@ use crate::common::DiskSpace;
 use crate::config::PatchState;
 use crate::{Endpoint, ErrorCode, Nothing, Problem};
 
-/// `GET /v1/shards`.
+/// The cluster's shards, and their distribution over the nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Shards {
     /// The configuration that this listing shows.
@@ -37,7 +37,7 @@ pub struct Shards {
 pub struct Shard {
     /// The shard's number, which is its tag. A split or merge assigns new numbers.
     pub shard: Tag,
-    /// The first key.
+    /// The first key of the shard.
     pub from: Key,
     /// The first key of the next shard; null for the last shard.
     pub to: Option<Key>,
@@ -66,7 +66,7 @@ pub struct ShardMove {
     pub to: NodeId,
     /// Why the copy is made.
     pub reason: String,
-    /// `waiting`, `copying`, `catching_up` or `collecting_history`.
+    /// The state of the copy: `waiting`, `copying`, `catching_up` or `collecting_history`.
     pub state: String,
     /// Estimated progress, from 0 to 100.
     pub percent: u32,
@@ -75,24 +75,24 @@ pub struct ShardMove {
 /// The shards on one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ShardNode {
-    /// The node.
+    /// The node's name.
     pub node: NodeId,
-    /// Its zone.
+    /// The node's failure zone, such as a rack.
     pub zone: Zone,
-    /// The number of shards of which it has a copy.
+    /// The number of shards of which the node has a copy.
     pub shards: u32,
-    /// The total size of these shards.
+    /// The total size of the node's shards, in bytes.
     pub bytes: u64,
-    /// Free space on its disk; null until measured.
+    /// Free space on the node's disk, in bytes; null until measured.
     pub free_bytes: Option<u64>,
-    /// The part of that space that is kept for deletions and compaction; null until measured.
+    /// The free space that is reserved for deletions and compaction, in bytes; null until measured.
     pub reserve_bytes: Option<u64>,
 }
 
 /// The keys at which shards are split or merged.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Boundaries {
-    /// Each is the first key of a shard.
+    /// The boundaries, each given as the first key of a shard.
     pub keys: Vec<Key>,
 }
 
@@ -103,7 +103,7 @@ pub struct MoveShard {
     pub shard: Tag,
     /// The node that gives up its copy.
     pub from: NodeId,
-    /// The node that receives one.
+    /// The node that receives the copy.
     pub to: NodeId,
 }
 
@@ -114,19 +114,19 @@ pub struct AbandonShard {
     pub shard: Tag,
 }
 
-/// An order, as a gateway forwards it to the director.
+/// A request to change shards, as a gateway forwards it to the director.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ChangeShards {
-    /// The order.
+    /// The change to apply.
     pub change: ShardChange,
 }
 
-/// The response to an order. The order is stored; `GET /v1/shards` shows when it has been carried out.
+/// Confirms that a request to change shards is stored. `GET /v1/shards` shows when it has been carried out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ShardsChanged {
-    /// `durable`, or `unchanged` if the order was already in force.
+    /// `durable`, or `unchanged` if the request was already in force.
     pub state: PatchState,
-    /// The configuration that contains the order.
+    /// The number of the configuration that contains the request.
     pub config_version: ConfigVersion,
     /// The current epoch.
     pub epoch: Epoch,
@@ -153,7 +153,7 @@ pub struct Measurement {
 /// One copy of a shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct MeasuredShard {
-    /// The shard.
+    /// The shard's tag, which names its stream of mutations in the logs.
     pub tag: Tag,
     /// The approximate number of users' keys.
     pub keys: u64,

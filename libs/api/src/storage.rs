@@ -30,9 +30,9 @@ pub use rows::{
 /// A shard group that the storage holds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct TagAssignment {
-    /// Its stream in the logs.
+    /// The shard's tag, which names its stream of mutations in the logs.
     pub tag: Tag,
-    /// Its keys.
+    /// The tag's ranges of keys.
     pub ranges: Vec<KeyRange>,
     /// Where the storage gets a copy from, while it joins the tag's team; none for a member. A tag
     /// that is being joined is not read here, even once the copy is whole.
@@ -70,26 +70,27 @@ pub struct Joining {
 /// A member that others may copy from.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CopySource {
-    /// Its directory.
+    /// The id of the storage's data directory.
     pub store: StoreId,
     /// The storage and its process.
     pub peer: Peer,
 }
 
-/// Takes up an epoch: drops back to RV where it is past it, then pulls from the epoch's logs.
+/// Assigns a storage to an epoch. The storage discards versions above the recovery version, and then pulls from the epoch's
+/// logs. A lower epoch, or another director of the same epoch, is refused.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Assignment {
-    /// The epoch.
+    /// The epoch to serve.
     pub epoch: Epoch,
     /// The director of the epoch.
     pub director: Incarnation,
     /// The generation that begins.
     pub generation: Generation,
-    /// The configuration that this comes from. One from an earlier configuration of the epoch comes late, and is
-    /// refused.
+    /// The number of the configuration that the assignment reflects. An assignment from an earlier configuration of the
+    /// epoch is refused.
     #[serde(default)]
     pub config_version: ConfigVersion,
-    /// What it holds.
+    /// The tags that the storage holds.
     pub tags: Vec<TagAssignment>,
     /// Every log of the epoch.
     pub logs: Vec<LogPeer>,
@@ -101,7 +102,7 @@ pub struct Assignment {
     /// Reads and watches at lower versions are refused, because commits may have been lost.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loss_floor: Option<Version>,
-    /// How much history it keeps on disk.
+    /// The limits of the storage's history on disk.
     #[serde(default)]
     pub history: HistoryLimits,
 }
@@ -120,10 +121,10 @@ pub struct HistoryLimits {
 pub struct ReadRequest {
     /// The reader's epoch.
     pub epoch: Epoch,
-    /// The version. Ahead of the storage, it waits; older than the window, it is too old.
+    /// The version to read at. The storage waits for a version that has not arrived, and refuses one that is older than its
+    /// window.
     pub version: Version,
-    /// Rather at the newest version that is known here to be committed, if that is later. So a read
-    /// at version 0 is served by whatever the storage has.
+    /// Read at the newest version that the storage knows to be committed, if that is later than `version`.
     #[serde(default)]
     pub newest: bool,
     /// Keys to read.
@@ -137,11 +138,11 @@ pub struct ReadRequest {
 /// A range to read.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct RangeRead {
-    /// The keys.
+    /// The range of keys to read.
     pub range: KeyRange,
-    /// At most so many.
+    /// The maximum number of keys to return.
     pub limit: u32,
-    /// From the end.
+    /// Return the keys in descending order.
     #[serde(default)]
     pub reverse: bool,
 }
@@ -149,35 +150,35 @@ pub struct RangeRead {
 /// A key with its value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct KeyValue {
-    /// The key.
+    /// The key that was read.
     pub key: Key,
-    /// Its value.
+    /// The key's value.
     #[schema(value_type = ValueBytes)]
     pub value: Value,
 }
 
-/// What was read of a range.
+/// The result of reading a range.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct RangeAnswer {
-    /// In the order asked for.
+    /// The keys and values, in the requested order.
     pub items: Vec<KeyValue>,
-    /// Whether the limit cut it short.
+    /// True if a limit was reached before the end of the range.
     pub more: bool,
 }
 
-/// What was read, in the order asked for.
+/// The results of the reads, in request order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ReadAnswer {
-    /// The version it was read at.
+    /// The read version.
     pub version: Version,
-    /// A value a key; none where the key has none.
+    /// One value for each key; null if the key does not exist.
     #[schema(value_type = Vec<Option<ValueBytes>>)]
     pub values: Vec<Option<Value>>,
-    /// An answer a range.
+    /// One result for each range.
     pub ranges: Vec<RangeAnswer>,
 }
 
-/// Reads users' keys at a version that may be too old for a [`ReadRequest`].
+/// Reads users' keys from the history, at a version that may be older than the storage's window.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PastRead {
     /// The reader's epoch.
@@ -191,16 +192,16 @@ pub struct PastRead {
 /// A key as it was at an older version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PastRow {
-    /// The key.
+    /// The key that was read.
     pub key: Key,
-    /// Its value then.
+    /// The key's value at the requested version.
     #[schema(value_type = ValueBytes)]
     pub value: Value,
     /// The version that wrote this value, if known.
     pub mod_version: Option<Version>,
 }
 
-/// The result of a [`PastRead`].
+/// The result of a read from the history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PastRows {
     /// The keys that existed, in the requested order.
@@ -213,37 +214,37 @@ pub struct PastRows {
 /// The most keys of a [`ReadBatch`] or a [`KeyRowsRequest`].
 pub const READ_BATCH_KEYS: usize = 256;
 
-/// Reads keys for several readers, each at its own version. At most [`READ_BATCH_KEYS`] in all.
+/// Reads keys for several readers, each at its own version. At most 256 keys in all.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ReadBatch {
     /// The readers' epoch.
     pub epoch: Epoch,
-    /// What each of them reads.
+    /// One read for each reader.
     pub reads: Vec<KeysRead>,
 }
 
 /// Keys to read at one version.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct KeysRead {
-    /// As in a [`ReadRequest`], but the wait for it is short.
+    /// The version to read at. The storage waits only briefly for a version that has not arrived.
     pub version: Version,
-    /// As in a [`ReadRequest`].
+    /// Read at the newest version that the storage knows to be committed, if that is later than `version`.
     #[serde(default)]
     pub newest: bool,
     /// Keys to read.
     pub keys: Vec<Key>,
 }
 
-/// What one of a batch came to.
+/// The result of one read in a batch.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct KeysAnswer {
-    /// The version it was read at.
+    /// The read version.
     pub version: Version,
-    /// A value a key; none where the key has none. Empty where there is a problem.
+    /// One value for each key; null if the key does not exist. Empty if the read failed.
     #[serde(default)]
     #[schema(value_type = Vec<Option<ValueBytes>>)]
     pub values: Vec<Option<Value>>,
-    /// Why it is not answered.
+    /// The reason why the read failed.
     #[serde(default, with = "crate::error::anywhere")]
     #[schema(value_type = Option<Problem>)]
     pub problem: Option<Problem>,
@@ -254,72 +255,71 @@ pub struct KeysAnswer {
 pub struct SizeRequest {
     /// The caller's epoch.
     pub epoch: Epoch,
-    /// The keys.
+    /// The range of keys to read.
     pub range: KeyRange,
 }
 
-/// How much a range has, from its beginning on.
+/// The size of the first part of a range.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Size {
-    /// Keys with a value.
+    /// The number of keys.
     pub keys: u64,
     /// Bytes of keys and values.
     pub bytes: u64,
-    /// The first key that is not counted; none where all are.
+    /// The first key that was not counted; null if the whole range was.
     pub next: Option<Key>,
 }
 
-/// What a batch came to, in the order asked for.
+/// The results of the reads, in request order.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ReadBatchAnswer {
-    /// An answer a read.
+    /// One result for each read.
     pub reads: Vec<KeysAnswer>,
 }
 
-/// Waits until a key has another value than the caller has seen.
+/// Waits until a key's value differs from the one that the caller has seen.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct WatchRequest {
     /// The caller's epoch.
     pub epoch: Epoch,
-    /// The key.
+    /// The watched key.
     pub key: Key,
-    /// The value that the caller has seen; none where the key had none.
+    /// The value that the caller has seen; null if the key did not exist.
     #[schema(value_type = Option<ValueBytes>)]
     pub seen: Option<Value>,
-    /// The version that it was seen at: nothing earlier is compared with it.
+    /// The version at which the caller saw the key. Earlier states are not compared.
     pub from: Version,
     /// How long to wait, in milliseconds. At most 30,000.
     pub wait_ms: u64,
 }
 
-/// What a watch came to.
+/// The result of a watch of one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct WatchAnswer {
-    /// Whether the key has another value; only values known to be committed count.
+    /// True if a committed value of the key differs from the caller's.
     pub changed: bool,
-    /// The value, where it has changed; none where the key has none now.
+    /// The new value; null if the key does not exist or has not changed.
     #[schema(value_type = Option<ValueBytes>)]
     pub value: Option<Value>,
-    /// The version that the answer is about; where nothing changed, up to here.
+    /// The version of the new value, or the version up to which the key is unchanged.
     pub version: Version,
 }
 
 /// A committed change of a key, or the removal of a range.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct KeyChange {
-    /// The version that it was committed at.
+    /// The commit version.
     pub version: Version,
-    /// The key; of a range that was removed, the first.
+    /// The key, or the first key of a removed range.
     pub key: Key,
-    /// Its value; null where it has none any more.
+    /// The new value; null for a removal.
     #[schema(value_type = Option<ValueBytes>)]
     pub value: Option<Value>,
-    /// The value before. Absent where there was none, where it was not asked for, and in the rare case that it was
-    /// too large to be kept.
+    /// The replaced value. Absent if there was none, if it was not requested, and in the rare case that it was not kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<ValueBytes>)]
     pub previous: Option<Value>,
-    /// Only where many keys were removed at once: the first key after them.
+    /// The first key after a removed range.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<Key>,
 }
@@ -329,9 +329,9 @@ pub struct KeyChange {
 pub struct ChangesRequest {
     /// The caller's epoch.
     pub epoch: Epoch,
-    /// Whose changes. All within one shard.
+    /// The watched ranges, all within one shard.
     pub ranges: Vec<KeyRange>,
-    /// Everything up to here is known.
+    /// Return the changes after this version.
     pub after: Version,
     /// A version that the caller knows to be committed. The response reaches it if possible, even if the storage has
     /// not yet learnt that from the logs.
@@ -341,14 +341,14 @@ pub struct ChangesRequest {
     pub wait_ms: u64,
 }
 
-/// The changes that were asked for.
+/// Consecutive changes of the watched ranges.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ChangesAnswer {
-    /// In the order of commits.
+    /// The changes, in commit order.
     pub changes: Vec<KeyChange>,
-    /// There is no other change up to here.
+    /// The version up to which `changes` is complete.
     pub version: Version,
-    /// Whether there are more, which did not fit into the answer.
+    /// True if further changes did not fit into the response.
     pub more: bool,
 }
 
@@ -384,25 +384,25 @@ impl ChangesAnswer {
     }
 }
 
-/// Where a tag stands.
+/// The progress of one tag at a storage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct TagStatus {
-    /// The tag.
+    /// The shard's tag, which names its stream of mutations in the logs.
     pub tag: Tag,
-    /// Readable up to here.
+    /// The newest readable version.
     pub version: Version,
-    /// On disk up to here.
+    /// The newest version that is on disk.
     pub durable: Version,
     /// The epoch of the durable version's generation.
     pub durable_epoch: Epoch,
     /// The oldest readable version.
     pub oldest: Version,
-    /// The newest known committed version that it heard of.
+    /// The newest version that the storage knows to be committed.
     pub known_committed: Version,
-    /// How far the copy is that it takes from a member; none for a whole one.
+    /// The progress of the copy from a member; absent once the copy is complete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copying: Option<CopyStatus>,
-    /// The oldest version that its history covers.
+    /// The oldest version that the tag's history covers.
     #[serde(default)]
     pub history: Version,
     /// True while a new copy fetches earlier history from the members.
@@ -416,42 +416,42 @@ pub struct TagStatus {
     pub flushed: Version,
 }
 
-/// How far a copy is.
+/// The progress of a copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CopyStatus {
-    /// Keys that have come, durably.
+    /// The number of keys that have been copied to disk.
     pub keys: u64,
-    /// Bytes of keys and values that have come, durably.
+    /// The size of the keys and values that have been copied to disk, in bytes.
     pub bytes: u64,
-    /// Whether everything has come, and only the logs have to be caught up with.
+    /// True if all keys are copied, and the storage is catching up with the logs.
     pub catching_up: bool,
-    /// The copy is whole once the logs have been followed to here; 0 before anything has come.
+    /// The version up to which the storage must follow the logs to complete the copy; 0 before the first page.
     pub whole_at: Version,
 }
 
-/// `GET /v1/status`.
+/// The status of a storage.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Status {
-    /// The directory.
+    /// The id of the storage's data directory.
     pub store: StoreId,
     /// The epoch; 0 before the first assignment of this process.
     pub epoch: Epoch,
     /// The configuration of the assignment that this status reflects; 0 before the first one. Earlier releases omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub config_version: Option<ConfigVersion>,
-    /// Where its tags stand.
+    /// The progress of each of the storage's tags.
     pub tags: Vec<TagStatus>,
     /// The entries of `tags` that the storage no longer follows. It discards their data if it rejoins their team.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub released: BTreeSet<Tag>,
-    /// Bytes of versions that it holds in memory.
+    /// The size of the recent versions that the storage holds in memory, in bytes.
     #[serde(default)]
     pub queue_bytes: u64,
     /// Tags that it should hold as a member but cannot serve without a new copy: its data is incomplete, or the logs have
     /// dropped the mutations that come next.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub lacks: BTreeSet<Tag>,
-    /// Its disk is full, and takes nothing more for now.
+    /// True if the storage's disk is full, so that it applies no mutations.
     #[serde(default)]
     pub is_full: bool,
     /// The cluster's format level as this storage last kept it. Earlier releases omit it.
@@ -476,37 +476,36 @@ pub struct ShardConfigQuery {
 /// The configuration as the system shard holds it on disk.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ShardConfig {
-    /// The directory.
+    /// The id of the storage's data directory.
     pub store: StoreId,
     /// The durable version.
     pub version: Version,
     /// The epoch of the durable version's generation.
     pub epoch: Epoch,
-    /// The value of `\xff/system/config`; none where it has none.
+    /// The value of `\xff/system/config`; null if the key does not exist.
     #[schema(value_type = Option<ValueBytes>)]
     pub config: Option<Value>,
     /// The rows below `\xff/system/layout/shards/`.
     pub shards: Vec<KeyValue>,
 }
 
-/// Asks a member for a part of what it has on disk. Not a read at a version: each page is as of the
-/// version that the member says, which is known to be committed, and a later one is as of the same
-/// or a later version.
+/// Asks a member for a page of its data on disk. The member chooses a committed version for each page, and later pages
+/// never have an earlier one.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PageRequest {
-    /// The epoch of both.
+    /// The epoch of both storages.
     pub epoch: Epoch,
-    /// The member's directory; another one under its name refuses.
+    /// The id of the storage's data directory. A storage with another directory refuses the request.
     pub source: StoreId,
-    /// The directory that the copy is for.
+    /// The id of the data directory that receives the copy.
     pub newcomer: StoreId,
-    /// The tag.
+    /// The tag of the shard that is being copied.
     pub tag: Tag,
-    /// The keys that are still to come, from the first one on. Within one of the tag's ranges.
+    /// The keys that remain to be copied, within one of the tag's ranges.
     pub range: KeyRange,
-    /// As of this version at the earliest.
+    /// The lowest version that the page may have.
     pub at_least: Version,
-    /// About so many bytes, and at least one key.
+    /// The approximate maximum size of the page, in bytes. A page has at least one key.
     pub limit_bytes: u64,
     /// How long the member may wait until it has that version on disk, in milliseconds. At most
     /// 30,000.
@@ -521,22 +520,22 @@ pub struct PageRequest {
     pub with_rows: bool,
 }
 
-/// A part of what a member has on disk.
+/// A page of a member's data on disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Page {
-    /// The member's directory.
+    /// The id of the storage's data directory.
     pub source: StoreId,
-    /// The directory that asked.
+    /// The id of the data directory that receives the copy.
     pub newcomer: StoreId,
-    /// The tag.
+    /// The tag of the shard that is being copied.
     pub tag: Tag,
-    /// The version that the page is as of.
+    /// The version at which the page was read.
     pub version: Version,
-    /// The epoch of that version.
+    /// The epoch of the page's version.
     pub epoch: Epoch,
-    /// The keys that the page is about: from the first that was asked for to where it was cut short.
+    /// The part of the requested range that the page covers.
     pub range: KeyRange,
-    /// Every key of the range that has a value, in their order.
+    /// The keys and values of the range, in order.
     pub items: Vec<KeyValue>,
     /// The version of each item's last change, or 0 if unknown. Only if the request asked for them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -544,7 +543,7 @@ pub struct Page {
     /// The keys with their rows, in place of `items` and `versions`. Only if the request asked for them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rows: Option<Vec<KeyRow>>,
-    /// CRC-32C over everything above.
+    /// The CRC-32C of the page's other fields, except `unchanged_since`.
     pub checksum: u32,
     /// No key of the tag has changed between this version and `version`, so the newcomer's history can begin here. Only
     /// the last page of a range has it. The checksum omits it, because earlier releases do not know the field.

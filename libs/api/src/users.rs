@@ -15,9 +15,9 @@ pub const TOKEN_PREFIX: &str = "plinth-";
 /// A change to a user, as forwarded by gateways and coordinators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ChangeUser {
-    /// The user.
+    /// The user's name.
     pub name: UserName,
-    /// The change.
+    /// The change to apply.
     pub change: UserChange,
 }
 
@@ -35,7 +35,7 @@ impl ChangeUser {
     }
 }
 
-/// The result of the change.
+/// The result of a change to a user.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct UserChanged {
     /// The state of the change at the time of the response.
@@ -59,13 +59,13 @@ pub struct ListedUser {
     pub grants: BTreeSet<Grant>,
     /// The number of valid tokens: two during a rotation.
     pub tokens: usize,
-    /// The expiry time of its tokens, in Unix milliseconds.
+    /// The expiry time of the user's tokens, in Unix milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_unix_ms: Option<u64>,
     /// The maximum requests per second at each gateway.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requests_per_second: Option<u32>,
-    /// The storage quota for its writable prefixes, in bytes of keys and values.
+    /// The storage quota for the user's writable prefixes, in bytes of keys and values.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage_bytes: Option<u64>,
 }
@@ -91,30 +91,30 @@ impl ListedUser {
     }
 }
 
-/// `GET /v1/users`.
+/// The cluster's users.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Users {
     /// The users. If there are none, every client may read and write all keys.
     pub users: Vec<ListedUser>,
 }
 
-/// `POST /v1/users`.
+/// A request to add a user.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewUser {
-    /// The user. `anonymous` stands for callers without a token.
+    /// The user's name. `anonymous` stands for callers without a token.
     pub name: UserName,
     /// The user's grants.
     #[serde(default)]
     pub grants: BTreeSet<Grant>,
-    /// The expiry time of its tokens, in Unix milliseconds. If omitted, they never expire.
+    /// The expiry time of the user's tokens, in Unix milliseconds. If omitted, they never expire.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_unix_ms: Option<u64>,
     /// The maximum requests per second at each gateway, at least 1. Unlimited if omitted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1)]
     pub requests_per_second: Option<u32>,
-    /// The storage quota for its writable prefixes, in bytes of keys and values, at least 1. Unlimited if omitted.
+    /// The storage quota for the user's writable prefixes, in bytes of keys and values, at least 1. Unlimited if omitted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1)]
     pub storage_bytes: Option<u64>,
@@ -123,13 +123,13 @@ pub struct NewUser {
 /// A user's new token. The cluster does not store it and cannot show it again.
 #[derive(Clone, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct UserToken {
-    /// The user.
+    /// The user that the token authenticates.
     pub user: ListedUser,
     /// The token, to be sent as `Authorization: Bearer …`. Absent for `anonymous`.
     pub token: Option<String>,
 }
 
-/// `PUT /v1/users/{name}/token`.
+/// A request to replace a user's tokens with a given one.
 #[derive(Clone, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SetToken {

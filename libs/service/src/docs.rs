@@ -33,14 +33,14 @@ fn routes() -> Routes {
 
 /// Returns a page for browsing this API.
 #[utoipa::path(get, path = "/docs", tag = "process",
-    responses((status = 303, description = "The page is at `/docs/index.html`", headers(("location" = String, description = "Where the page is")))))]
+    responses((status = 303, description = "The page is at `/docs/index.html`", headers(("location" = String, description = "The URL of the page")))))]
 async fn docs() -> Redirect {
     Redirect::to("/docs/index.html")
 }
 
 /// Returns a file of the API browser.
 #[utoipa::path(get, path = "/docs/{file}", tag = "process",
-    params(("file" = String, Path, description = "Such as index.html")),
+    params(("file" = String, Path, description = "The file's name, such as index.html")),
     responses((status = 200, description = "The file", content((Vec<u8> = "text/html"), (Vec<u8> = "text/css"), (Vec<u8> = "text/javascript"), (Vec<u8> = "image/png"), (Vec<u8> = "application/json")))))]
 async fn file(Path(name): Path<String>) -> Result<Response, Failure> {
     let found = utoipa_swagger_ui::serve(&name, Arc::clone(&PAGE))

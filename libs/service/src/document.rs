@@ -197,7 +197,7 @@ pub(crate) fn finish(parts: &[Arc<OpenApi>]) -> OpenApi {
     );
     let bearer = HttpBuilder::new()
         .scheme(HttpAuthScheme::Bearer)
-        .description(Some("Proves the administrator."));
+        .description(Some("The token of an administrator."));
     components.add_security_scheme(CLUSTER_SECRET, SecurityScheme::ApiKey(ApiKey::Header(secret)));
     components.add_security_scheme(BEARER, SecurityScheme::Http(bearer.build()));
     let mut openapi = schemas::name(openapi);

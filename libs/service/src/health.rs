@@ -23,7 +23,7 @@ use crate::{
 pub struct ReleaseInfo {
     /// Always `plinth`.
     pub name: String,
-    /// The release.
+    /// The release of Plinth.
     pub version: String,
 }
 

@@ -24,11 +24,11 @@ pub enum AtomicOp {
     Min,
     /// The larger number.
     Max,
-    /// Bitwise and.
+    /// Stores the bitwise AND of the value and the operand.
     And,
-    /// Bitwise or.
+    /// Stores the bitwise OR of the value and the operand.
     Or,
-    /// Bitwise exclusive or.
+    /// Stores the bitwise exclusive OR of the value and the operand.
     Xor,
     /// The value followed by the operand, or the value alone where that would be over
     /// 100,000 bytes.

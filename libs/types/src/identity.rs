@@ -406,20 +406,19 @@ hex_id!(
     StoreId, u128, "32", "a store id (32 hexadecimal digits)"
 );
 
-/// One living process of a service. It dies with the process and is never persisted in a
-/// configuration.
+/// A running process of a service. A Pid is valid only while its process lives, and is never stored in a configuration.
 #[derive(
     Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, utoipa::ToSchema,
 )]
 pub struct Pid {
-    /// The machine it runs on.
+    /// The node that the process runs on.
     pub node: NodeId,
-    /// The operating system's process id, or the task id where a cluster runs in one process.
-    /// Never an identity: in a container it is always 1.
+    /// The operating system's process id, or the task id if services share a process. It is not unique: in a container it
+    /// is always 1.
     pub os_pid: u32,
-    /// What tells this process from every other one.
+    /// A random number that distinguishes this process from all others.
     pub incarnation: Incarnation,
-    /// Where it answers: `host:port`, the host resolved at each connect.
+    /// The process's address, as `host:port`. The host name is resolved for each connection.
     pub address: String,
 }
 

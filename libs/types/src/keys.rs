@@ -234,14 +234,14 @@ impl Key {
     }
 }
 
-/// Keys from `from` (inclusive) to `to` (exclusive; `None` is the end of the key space).
+/// The keys from `from` (inclusive) to `to` (exclusive).
 #[derive(
     Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, utoipa::ToSchema,
 )]
 pub struct KeyRange {
-    /// The first key.
+    /// The first key of the range.
     pub from: Key,
-    /// The first key after the range, or the end of the key space.
+    /// The first key after the range; null for the end of the key space.
     pub to: Option<Key>,
 }
 

@@ -8,66 +8,67 @@ use crate::{AtomicOp, Key, KeyRange, LeaseId, Row, Value, ValueBytes, Version};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Mutation {
-    /// The key has this value.
+    /// Sets a key to a value.
     Set {
-        /// The key.
+        /// The key to write.
         key: Key,
-        /// Its new value.
+        /// The key's new value.
         #[schema(value_type = ValueBytes)]
         value: Value,
     },
-    /// The key has no value.
+    /// Deletes a key.
     Clear {
-        /// The key.
+        /// The key to delete.
         key: Key,
     },
-    /// No key of the range has a value.
+    /// Deletes all keys in a range.
     ClearRange(KeyRange),
-    /// The key has what the operation makes of its value.
+    /// Applies an atomic operation to a key's value.
     Atomic {
-        /// The key.
+        /// The key whose value is changed.
         key: Key,
-        /// The operation.
+        /// The operation to apply.
         op: AtomicOp,
-        /// Its other side.
+        /// The operand that is combined with the stored value.
         #[schema(value_type = ValueBytes)]
         operand: Value,
     },
     /// Writes a row from a backup exactly as it was. The key's lease is left alone, and no history is recorded. Only a
     /// cluster that is being restored uses this; it needs format level 10.
     Restore {
-        /// The key.
+        /// The key to write.
         key: Key,
-        /// Its value, or null to remove it.
+        /// The key's value, or null to delete the key.
         #[schema(value_type = Option<ValueBytes>)]
         value: Option<Value>,
         /// The version that wrote the value in the original cluster, if known.
         changed: Option<Version>,
     },
-    /// Sets a key, and names a lease in its row. From format level 13 on, the commit proxy makes this of a `Set` that is
-    /// followed by one of the key's [`Key::lease_row`]. Clients cannot send it.
+    /// Sets a key, and names a lease in its row. From format level 13 on, the commit proxy derives this from a `Set` that
+    /// is followed by one of the key's lease row. Clients cannot send it.
     SetLeased {
-        /// The key.
+        /// The key to write.
         key: Key,
-        /// Its new value.
+        /// The key's new value.
         #[schema(value_type = ValueBytes)]
         value: Value,
-        /// The lease.
+        /// The id of the key's lease.
         lease: LeaseId,
     },
-    /// Writes a row with its whole header. The key's [`Key::lease_row`] is left alone, and no history is recorded. Needs
-    /// format level 13.
+    /// Writes a row with its whole header. The key's lease row is left alone, and no history is recorded. Needs format
+    /// level 13.
     RestoreRow {
-        /// The key.
+        /// The key to write.
         key: Key,
-        /// Its row. Boxed, so that the common mutations stay small.
+        /// The key's value and header.
+        // Boxed, so that the common mutations stay small.
         row: Box<Row>,
     },
-    /// Removes a key and its [`Key::lease_row`] if they name this lease. Needs format level 16.
+    /// Removes a key and its lease row if they name this lease. Needs format level 16.
     ClearLeased {
-        /// The key.
+        /// The key to delete.
         key: Key,
-        /// The lease.
+        /// The id of the key's lease.
         lease: LeaseId,
     },
 }

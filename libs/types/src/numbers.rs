@@ -29,7 +29,7 @@ pub fn version_step(elapsed: Duration) -> u64 {
     u64::try_from(versions).unwrap_or(u64::MAX).clamp(1, MAX_VERSION_STEP)
 }
 
-/// The time that one director recovers and watches the cluster. Strictly increasing; 0 means "before the first epoch".
+/// The number of the period from one recovery to the next. Epochs strictly increase; 0 means that none has begun.
 #[derive(
     Clone,
     Copy,

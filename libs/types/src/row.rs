@@ -35,9 +35,9 @@ pub struct Row {
 /// A key with its row.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct KeyRow {
-    /// The key.
+    /// The key that was read.
     pub key: Key,
-    /// Its row.
+    /// The key's value and header.
     pub row: Row,
 }
 

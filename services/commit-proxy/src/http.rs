@@ -92,7 +92,7 @@ fn routes() -> Routes<Shared> {
         })
 }
 
-/// Takes up an epoch, closed to clients. A lower one, and the same one of another director, are
+/// Assigns the proxy to an epoch, still closed to clients. A lower epoch, or another director of the same epoch, is
 /// refused.
 #[utoipa::path(put, path = "/v1/assignment", tag = "commit-proxy", request_body = Assignment,
     responses((status = 200, body = Nothing)))]
@@ -112,8 +112,8 @@ async fn open(State(handle): State<Handle>, Json(opening): Json<Opening>) -> Ans
     Ok(Json(Nothing {}))
 }
 
-/// Commits a transaction. Answered once every log has it on disk, or once it is known that it was
-/// not and never will be committed; `commit_unknown_result` if neither can be told.
+/// Commits a transaction. Responds once every log has it on disk, or once it is certain never to commit. Otherwise the
+/// error is `commit_unknown_result`.
 #[utoipa::path(post, path = "/v1/commits", tag = "commit-proxy", request_body = CommitRequest,
     responses((status = 200, body = Committed)))]
 async fn commit(
@@ -154,7 +154,7 @@ async fn release(
     Ok(Json(Nothing {}))
 }
 
-/// A version to read at: no commit that was acknowledged before the request is above it.
+/// Returns a read version that includes every commit acknowledged before the request.
 #[utoipa::path(post, path = "/v1/read_versions", tag = "commit-proxy", request_body = ReadVersionRequest,
     responses((status = 200, body = ReadVersion)))]
 async fn read_version(
@@ -187,7 +187,7 @@ async fn rate(State(handle): State<Handle>, Json(rate): Json<Rate>) -> Answer<Ra
     handle.answer(|reply| Event::Rate(rate, reply)).await
 }
 
-/// Where the commit proxy stands.
+/// Returns the commit proxy's status.
 #[utoipa::path(get, path = "/v1/status", tag = "commit-proxy", responses((status = 200, body = Status)))]
 async fn status(State(handle): State<Handle>) -> Answer<Status> {
     handle.answer(Event::Status).await

@@ -327,7 +327,7 @@ async fn change_backup(
     path = "/v1/members",
     operation_id = "record_members",
     request_body = RecordMembers,
-    responses((status = 200, description = "It is recorded, and in storage", body = MembersRecorded))
+    responses((status = 200, description = "The membership is recorded and stored", body = MembersRecorded))
 )]
 async fn record_members(
     State(handle): State<DirectorHandle>,
@@ -336,7 +336,7 @@ async fn record_members(
     make(&handle, order).await
 }
 
-/// The phases of the recovery with their times.
+/// Returns the director's status, including the phases of its recovery.
 #[utoipa::path(
     get,
     path = "/v1/status",

@@ -123,8 +123,8 @@ pub fn openapi() -> utoipa::openapi::OpenApi {
     shared_routes().openapi()
 }
 
-/// The node's workers.
-#[utoipa::path(get, path = "/v1/workers", tag = "foreman", params(("kind" = inline(Option<ServiceKind>), Query, description = "Only of this kind")),
+/// Lists the node's workers.
+#[utoipa::path(get, path = "/v1/workers", tag = "foreman", params(("kind" = inline(Option<ServiceKind>), Query, description = "List only the workers of this kind")),
     responses((status = 200, body = Workers)))]
 async fn list(State(handle): State<Handle>, Query(query): Query<WorkersQuery>) -> Answer<Workers> {
     let workers = handle.snapshot.borrow().report.workers.clone();
@@ -132,9 +132,9 @@ async fn list(State(handle): State<Handle>, Query(query): Query<WorkersQuery>) -
     Ok(Json(Workers { workers: workers.into_iter().filter(asked).collect() }))
 }
 
-/// One of the node's workers.
+/// Returns one of the node's workers.
 #[utoipa::path(get, path = "/v1/workers/{name}", tag = "foreman",
-    params(("name" = String, Path, description = "Such as storage-1")),
+    params(("name" = String, Path, description = "The worker's name, such as storage-1")),
     responses((status = 200, body = Worker)))]
 async fn show(State(handle): State<Handle>, Path(name): Path<String>) -> Answer<Worker> {
     let name = parse_name(&name)?;
@@ -172,7 +172,7 @@ async fn create(State(handle): State<Handle>, Json(request): Json<CreateWorker>)
 
 /// Stops a stateless worker permanently.
 #[utoipa::path(delete, path = "/v1/workers/{name}", tag = "foreman",
-    params(("name" = String, Path, description = "Such as sequencer-1")),
+    params(("name" = String, Path, description = "The worker's name, such as sequencer-1")),
     responses((status = 200, body = Deleted)))]
 async fn remove(State(handle): State<Handle>, Path(name): Path<String>) -> Answer<Deleted> {
     let name = parse_name(&name)?;

@@ -56,7 +56,7 @@ fn routes() -> Routes<Handle> {
         .linked(&log::CONFIRM, |handle, query| confirm(State(handle), Query(query)))
 }
 
-/// Locks the log for an epoch: from the answer on it accepts nothing of an earlier one.
+/// Locks the log for an epoch. Once the log has responded, it accepts nothing from earlier epochs.
 #[utoipa::path(post, path = "/v1/locks", tag = "log", request_body = LockRequest,
     responses((status = 200, body = LockAnswer)))]
 async fn lock(
@@ -66,7 +66,8 @@ async fn lock(
     handle.answer(|reply| Command::Lock(request, reply)).await
 }
 
-/// Takes up an epoch: truncates above the recovery version, copies what it lacks, accepts pushes.
+/// Assigns a log to an epoch. The log truncates above the recovery version, copies the data that it lacks, and then accepts
+/// pushes.
 #[utoipa::path(put, path = "/v1/assignment", tag = "log", request_body = Assignment,
     responses((status = 200, body = Nothing)))]
 async fn assign(
@@ -76,7 +77,7 @@ async fn assign(
     handle.answer(|reply| Command::Assign(assignment, reply)).await
 }
 
-/// Appends an entry; answered once it is fsynced, and with it all before.
+/// Appends an entry, and responds once it and all earlier ones are fsynced.
 #[utoipa::path(post, path = "/v1/entries", tag = "log", request_body = Entry,
     responses((status = 200, body = PushAnswer)))]
 async fn push(State(handle): State<Handle>, Json(entry): Json<Entry>) -> Answer<PushAnswer> {
@@ -85,7 +86,7 @@ async fn push(State(handle): State<Handle>, Json(entry): Json<Entry>) -> Answer<
     handle.answer(|reply| Command::Push(entry, span, reply)).await
 }
 
-/// A tag's entries after a version; waits for something new.
+/// Returns a tag's entries after a version, and waits if there are none.
 #[utoipa::path(get, path = "/v1/entries", tag = "log", params(PullQuery),
     responses((status = 200, body = PullAnswer)))]
 async fn pull(State(handle): State<Handle>, Query(query): Query<PullQuery>) -> Answer<PullAnswer> {
@@ -112,7 +113,7 @@ async fn shared_pop(
     handle.answer(|reply| Command::SharedPop(request, reply)).await
 }
 
-/// Notes that a member of a tag's team has everything up to a version durably.
+/// Reports that a member of a team has the tag's data on disk up to a version.
 #[utoipa::path(post, path = "/v1/pops", tag = "log", request_body = PopRequest,
     responses((status = 200, body = Nothing)))]
 async fn pop(State(handle): State<Handle>, Json(request): Json<PopRequest>) -> Answer<Nothing> {
@@ -139,14 +140,14 @@ async fn probe(
     handle.answer(|reply| Command::Probe(request, reply)).await
 }
 
-/// Keeps a configuration durably.
+/// Stores a configuration on disk.
 #[utoipa::path(put, path = "/v1/system_config", tag = "log", request_body = KeepRequest,
     responses((status = 200, body = Nothing)))]
 async fn keep(State(handle): State<Handle>, Json(request): Json<KeepRequest>) -> Answer<Nothing> {
     handle.answer(|reply| Command::Keep(Box::new(request), reply)).await
 }
 
-/// Keeps the configuration that results from a change of the kept one.
+/// Applies a change to the stored configuration.
 #[utoipa::path(patch, path = "/v1/system_config", tag = "log", request_body = KeepDeltaRequest,
     responses((status = 200, body = Nothing)))]
 async fn keep_delta(
@@ -158,14 +159,14 @@ async fn keep_delta(
     keep(State(handle), Json(request)).await
 }
 
-/// The configuration that the log keeps.
+/// Returns the stored configuration.
 #[utoipa::path(get, path = "/v1/system_config", tag = "log",
     responses((status = 200, body = Kept)))]
 async fn kept(State(handle): State<Handle>) -> Answer<Kept> {
     handle.answer(Command::Kept).await
 }
 
-/// Where the log stands.
+/// Returns the log's status.
 #[utoipa::path(get, path = "/v1/status", tag = "log", responses((status = 200, body = Status)))]
 async fn status(State(handle): State<Handle>) -> Answer<Status> {
     handle.answer(Command::Status).await

@@ -25,7 +25,7 @@ fn routes() -> Routes<Handle> {
         .linked(&RESOLVE, |handle, batch| resolve(State(handle), Json(batch)))
 }
 
-/// Takes up an epoch with an empty history. A lower one, and the same one of another director, are
+/// Assigns the resolver to an epoch, with an empty history. A lower epoch, or another director of the same epoch, is
 /// refused.
 #[utoipa::path(put, path = "/v1/assignment", tag = "resolver", request_body = Assignment,
     responses((status = 200, body = Nothing)))]
@@ -46,7 +46,7 @@ async fn resolve(State(handle): State<Handle>, Json(batch): Json<Resolution>) ->
     Ok(Json(Verdicts { verdicts }))
 }
 
-/// Where the resolver stands.
+/// Returns the resolver's status.
 #[utoipa::path(get, path = "/v1/status", tag = "resolver", responses((status = 200, body = Status)))]
 async fn status(State(handle): State<Handle>) -> Answer<Status> {
     handle.answer(Event::Status).await

@@ -93,7 +93,8 @@ fn routes() -> Routes<Handle> {
         .linked(&storage::READ_BATCH, |handle, batch| read_batch(State(handle), Json(batch)))
 }
 
-/// Takes up an epoch. A lower one, and the same one of another director, are refused.
+/// Assigns a storage to an epoch. The storage discards versions above the recovery version, and then pulls from the epoch's
+/// logs. A lower epoch, or another director of the same epoch, is refused.
 #[utoipa::path(put, path = "/v1/assignment", tag = "storage", request_body = Assignment,
     responses((status = 200, body = Nothing)))]
 async fn assign(
@@ -113,8 +114,8 @@ async fn read(
     compat::read(&handle, request).await.map(Json)
 }
 
-/// Reads keys for several readers at once. What is wrong with one read is said in its answer. The
-/// wait for a version that has not arrived is shorter than that of a read alone.
+/// Reads keys for several readers at once. Each read succeeds or fails on its own, and waits only briefly for a version
+/// that has not arrived.
 #[utoipa::path(post, path = "/v1/read_batches", tag = "storage", request_body = ReadBatch,
     responses((status = 200, body = ReadBatchAnswer)))]
 async fn read_batch(
@@ -141,8 +142,8 @@ async fn size(State(handle): State<Handle>, Json(request): Json<SizeRequest>) ->
     rows::size(&handle, request).await.map(Json)
 }
 
-/// Waits until a key has another value than the caller has seen, and that value is known to be
-/// committed. A watch ends with its epoch: `stale_epoch` says to begin it again.
+/// Waits until a key has a committed value that differs from the caller's. A watch ends with its epoch; after
+/// `stale_epoch`, begin it again.
 #[utoipa::path(post, path = "/v1/watches", tag = "storage", request_body = WatchRequest,
     responses((status = 200, body = WatchAnswer)))]
 async fn watch(
@@ -203,7 +204,7 @@ async fn range_rows(
     rows::range_rows(&handle, request).await.map(Json)
 }
 
-/// A part of what is on disk, for a storage that takes a copy of the tag.
+/// Returns a page of the data on disk, for a storage that copies the tag.
 #[utoipa::path(post, path = "/v1/pages", tag = "storage", request_body = PageRequest,
     responses((status = 200, body = Page)))]
 async fn page(State(handle): State<Handle>, Json(request): Json<PageRequest>) -> Answer<Page> {
@@ -220,8 +221,8 @@ async fn summary(
     handle.answer(|reply| Command::Summary(request, reply)).await
 }
 
-/// The configuration as the system shard holds it on disk, assigned or not. It can wait until a
-/// version is durable.
+/// Returns the configuration that the system shard has on disk, even before an assignment. Can wait until a version is
+/// durable.
 #[utoipa::path(get, path = "/v1/shard_config", tag = "storage", params(ShardConfigQuery),
     responses((status = 200, body = ShardConfig)))]
 async fn shard_config(
@@ -248,14 +249,14 @@ async fn sweep(State(handle): State<Handle>, Json(request): Json<SweepRequest>) 
     handle.answer(|reply| Command::Sweep(request, reply)).await
 }
 
-/// Keeps a configuration durably. An older one than is kept already is refused.
+/// Stores a configuration on disk. One that is older than the stored one is refused.
 #[utoipa::path(put, path = "/v1/system_config", tag = "storage", request_body = KeepRequest,
     responses((status = 200, body = Nothing)))]
 async fn keep(State(handle): State<Handle>, Json(request): Json<KeepRequest>) -> Answer<Nothing> {
     handle.answer(|reply| Command::Keep(Box::new(request), reply)).await
 }
 
-/// Keeps the configuration that results from a change of the kept one.
+/// Applies a change to the stored configuration.
 #[utoipa::path(patch, path = "/v1/system_config", tag = "storage", request_body = KeepDeltaRequest,
     responses((status = 200, body = Nothing)))]
 async fn keep_delta(
@@ -267,13 +268,13 @@ async fn keep_delta(
     keep(State(handle), Json(request)).await
 }
 
-/// The configuration that is kept.
+/// Returns the stored configuration.
 #[utoipa::path(get, path = "/v1/system_config", tag = "storage", responses((status = 200, body = Kept)))]
 async fn kept(State(handle): State<Handle>) -> Answer<Kept> {
     handle.answer(Command::Kept).await
 }
 
-/// Where the storage stands.
+/// Returns the storage's status.
 #[utoipa::path(get, path = "/v1/status", tag = "storage", responses((status = 200, body = Status)))]
 async fn status(State(handle): State<Handle>) -> Answer<Status> {
     handle.answer(Command::Status).await

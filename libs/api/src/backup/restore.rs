@@ -41,7 +41,7 @@ pub struct RestoreRequest {
     pub dry_run: bool,
 }
 
-/// What a restore reads.
+/// The parts of a backup that a restore reads.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct RestorePlan {
     /// The chosen timeline, snapshot and point.
@@ -50,7 +50,7 @@ pub struct RestorePlan {
     pub snapshot_rows: u64,
     /// The number of objects in the snapshot and in the log up to the point.
     pub objects: u64,
-    /// Their size, in bytes.
+    /// The total size of the objects, in bytes.
     pub bytes: u64,
 }
 
@@ -68,15 +68,15 @@ pub enum TtlKeys {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[schema(as = RestoreKeyCounts)]
 pub struct KeyCounts {
-    /// The keys that exist afterwards.
+    /// The number of keys that exist after the restore.
     pub restored: u64,
-    /// The restored keys that have a TTL.
+    /// The number of restored keys that have a TTL.
     pub with_ttl: u64,
-    /// The restored keys that existed before, with the same value or another.
+    /// The number of restored keys that existed before, with the same value or another.
     pub replaced: u64,
-    /// The keys that existed before, and do not afterwards.
+    /// The number of keys that the restore deletes.
     pub deleted: u64,
-    /// The backup's keys that are not restored, because they had a TTL.
+    /// The number of keys in the backup that are not restored, because they had a TTL.
     pub left_out: u64,
 }
 

@@ -26,14 +26,14 @@ pub struct KeyFields {
 /// A key and its value, returned if the client accepts JSON.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct KeyAnswer {
-    /// The key.
+    /// The key that was read.
     pub key: Key,
-    /// Its value.
+    /// The key's value.
     #[schema(value_type = ValueBytes)]
     pub value: Value,
     /// The read version.
     pub version: Version,
-    /// The key's fields.
+    /// The key's versions, change count and lease.
     #[serde(flatten)]
     pub fields: KeyFields,
 }
@@ -41,12 +41,12 @@ pub struct KeyAnswer {
 /// A key with its value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Item {
-    /// The key.
+    /// The key that was read.
     pub key: Key,
-    /// Its value.
+    /// The key's value.
     #[schema(value_type = ValueBytes)]
     pub value: Value,
-    /// The key's fields.
+    /// The key's versions, change count and lease.
     #[serde(flatten)]
     pub fields: KeyFields,
 }
@@ -66,11 +66,11 @@ pub struct Page {
 /// A key without its value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ListedKey {
-    /// The key.
+    /// The key that was read.
     pub key: Key,
-    /// The length of its value.
+    /// The length of the key's value, in bytes.
     pub value_bytes: u64,
-    /// The key's fields.
+    /// The key's versions, change count and lease.
     #[serde(flatten)]
     pub fields: KeyFields,
 }
@@ -100,19 +100,19 @@ pub struct KeyCount {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(untagged)]
 pub enum ReadResult {
-    /// A key.
+    /// The result of reading one key.
     #[schema(title = "KeyRead")]
     Key {
-        /// The key.
+        /// The key that was read.
         key: Key,
         /// The value, or null if the key does not exist.
         #[schema(value_type = Option<ValueBytes>)]
         value: Option<Value>,
-        /// The key's fields.
+        /// The key's versions, change count and lease.
         #[serde(flatten)]
         fields: KeyFields,
     },
-    /// A range.
+    /// The result of reading a range.
     #[schema(title = "RangeRead")]
     Range {
         /// The start of the range, inclusive.
@@ -144,7 +144,7 @@ impl ReadResult {
 /// An event from a watch of one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct WatchEvent {
-    /// The key.
+    /// The watched key.
     pub key: Key,
     /// The value, or null if the key does not exist.
     #[schema(value_type = Option<ValueBytes>)]
@@ -153,7 +153,7 @@ pub struct WatchEvent {
     pub version: Version,
     /// True if the value differs from the one that the client supplied.
     pub changed: bool,
-    /// The key's fields.
+    /// The key's versions, change count and lease.
     #[serde(flatten)]
     pub fields: KeyFields,
 }

@@ -30,7 +30,7 @@ pub struct HistoryRequest {
     /// Continues from the same member's previous response.
     #[schema(value_type = Option<ValueBytes>)]
     pub cursor: Option<Value>,
-    /// The bytes of changes in the response, about.
+    /// The approximate maximum size of the response, in bytes.
     pub limit_bytes: u64,
 }
 

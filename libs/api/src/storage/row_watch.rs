@@ -11,12 +11,12 @@ use crate::Endpoint;
 pub struct RowWatchRequest {
     /// The caller's epoch.
     pub epoch: Epoch,
-    /// The key.
+    /// The watched key.
     pub key: Key,
     /// The row that the caller has seen; null if the key did not exist. Its value is compared, or its version if the
     /// value is left out.
     pub seen: Option<Row>,
-    /// The version at which it was seen. No earlier state is compared with it.
+    /// The version at which the caller saw the key. Earlier states are not compared.
     pub from: Version,
     /// How long to wait, in milliseconds. At most 30,000.
     pub wait_ms: u64,

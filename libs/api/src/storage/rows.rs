@@ -17,7 +17,7 @@ pub const ROW_RESPONSE_BYTES: usize = 4 << 20;
 pub struct KeyRowsRequest {
     /// The readers' epoch.
     pub epoch: Epoch,
-    /// The reads.
+    /// One read for each reader.
     pub reads: Vec<KeyRowsRead>,
     /// Waits about a second for a version that has not arrived. Otherwise the wait is short, so that one reader does
     /// not delay the others.
@@ -28,12 +28,12 @@ pub struct KeyRowsRequest {
 /// Keys to read at one version.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct KeyRowsRead {
-    /// The version.
+    /// The version to read at.
     pub version: Version,
     /// Reads at the newest version that the storage knows to be committed, if that is later.
     #[serde(default)]
     pub newest: bool,
-    /// The keys.
+    /// The keys to read.
     pub keys: Vec<Key>,
     /// Values of more bytes than this are left out.
     pub value_limit: u32,
@@ -42,7 +42,7 @@ pub struct KeyRowsRead {
 /// The result of one read of keys.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct KeyRows {
-    /// The version that was read at.
+    /// The read version.
     pub version: Version,
     /// The rows of the first keys; null for a key that does not exist. The list is cut short, possibly to nothing, once
     /// the response has 4 MiB. At least one read of a response has a row or a problem.
@@ -64,7 +64,7 @@ pub struct KeyRowsAnswer {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum RangeContent {
-    /// The rows.
+    /// Return the rows.
     Rows {
         /// Values of more bytes than this are left out.
         value_limit: u32,
@@ -78,13 +78,13 @@ pub enum RangeContent {
 pub struct RangeRowsRequest {
     /// The reader's epoch.
     pub epoch: Epoch,
-    /// The version.
+    /// The version to read at.
     pub version: Version,
     /// The keys, all within one shard.
     pub read: RangeRead,
     /// The response ends with the row at which its keys and values reach this size, or 4 MiB.
     pub limit_bytes: u32,
-    /// What to return.
+    /// Whether to return the rows or their number.
     pub content: RangeContent,
     /// Reads users' keys from the history, so the version may be older than the window.
     #[serde(default)]
@@ -123,9 +123,9 @@ pub struct RowChange {
 /// Consecutive changes of some ranges.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct RowChanges {
-    /// In the order of commits. The changes of one version are never divided between responses.
+    /// The changes, in commit order. Those of one version are never divided between responses.
     pub changes: Vec<RowChange>,
-    /// There is no other change up to this version.
+    /// The version up to which `changes` is complete.
     pub version: Version,
     /// True if further changes did not fit.
     pub more: bool,

@@ -3,7 +3,7 @@
 use plinth_types::{ConfigVersion, Epoch, ServiceRef, StoreId};
 use serde::{Deserialize, Serialize};
 
-/// Where a coordinator had the configuration from.
+/// The source from which a coordinator took the configuration.
 #[derive(
     Clone,
     Copy,

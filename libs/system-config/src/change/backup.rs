@@ -70,13 +70,13 @@ impl Location {
     }
 }
 
-/// A change to [`Backups`](crate::backup::Backups). Each is idempotent.
+/// A change to the configuration of backups. Each is idempotent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum BackupChange {
     /// Starts the continuous backup, or changes its settings.
     Start {
-        /// The destination.
+        /// The backup's destination.
         location: Location,
         /// The retention period, in milliseconds.
         retention_ms: u64,

@@ -19,9 +19,9 @@ pub const WORKERS_PER_NODE: u64 = 8;
 pub struct NodeSupply {
     /// The node.
     pub node: NodeId,
-    /// Its zone.
+    /// The node's failure zone, such as a rack.
     pub zone: Zone,
-    /// The kinds of worker that its foreman can make.
+    /// The kinds of worker that the node's foreman can start.
     pub makes: BTreeSet<ServiceKind>,
     /// How many workers of each kind run on it.
     pub runs: BTreeMap<ServiceKind, u64>,
@@ -117,15 +117,15 @@ impl ChangeError {
     }
 }
 
-/// A parameter that is to be another.
+/// The change of one parameter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[schema(as = ChangedParameter)]
 pub struct Changed {
-    /// Its name.
+    /// The parameter's name.
     pub name: String,
-    /// What it was.
+    /// The parameter's previous value.
     pub from: u64,
-    /// What it is from now on.
+    /// The parameter's new value.
     pub to: u64,
     /// How the change takes effect.
     pub applied: Applied,

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{BOUNDARY_BYTES, Feature, MOST_SHARDS, Move, NodeEntry, Recorded, Unsupported};
 
-/// An order about shards. Each is idempotent.
+/// A request to change shards. Each is idempotent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ShardChange {
@@ -17,11 +17,11 @@ pub enum ShardChange {
     Merge(BTreeSet<Key>),
     /// Moves one copy of a shard.
     Move {
-        /// The shard.
+        /// The shard's tag, which names its stream of mutations in the logs.
         tag: Tag,
         /// The node that gives up its copy.
         from: NodeId,
-        /// The node that receives one.
+        /// The node that receives the copy.
         to: NodeId,
     },
     /// Replaces a lost shard with an empty one.

@@ -16,35 +16,35 @@ pub(crate) const GRANTS: usize = 100;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum UserChange {
-    /// There is to be a new user.
+    /// Adds the user.
     Add(User),
-    /// It is to be no more.
+    /// Removes the user.
     Remove,
-    /// It has a new token.
+    /// Gives the user a new token.
     Token {
         /// The token's hash.
         hash: TokenHash,
-        /// Whether the last one goes on to count, until there is another new one.
+        /// Keep the previous token valid until the next rotation.
         keep_last: bool,
     },
-    /// Other things about it change.
+    /// Changes the user's grants or limits.
     Amend(Amendment),
 }
 
-/// What is to be otherwise about a user. What is left out stays.
+/// A change to a user's grants or limits. Omitted fields keep their values.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Amendment {
-    /// What it may do from now on.
+    /// The grants to add.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub grant: BTreeSet<Grant>,
-    /// What it may do no more, as it was granted.
+    /// The grants to remove, each exactly as it was granted.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub revoke: BTreeSet<Grant>,
-    /// Requests a second that each gateway takes of it; 0 for any number.
+    /// The user's maximum requests per second at each gateway; 0 removes the limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub requests_per_second: Option<u32>,
-    /// Bytes of keys and values that may stand below the prefixes it may write; 0 for any number.
+    /// The storage quota for the user's writable prefixes, in bytes of keys and values; 0 removes the quota.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub storage_bytes: Option<u64>,
 }

@@ -17,7 +17,7 @@ pub struct LastRecovery {
     pub started_unix_ms: u64,
     /// How long it took up to the system transaction, in milliseconds.
     pub duration_ms: u64,
-    /// RV: nothing above it survives of earlier epochs.
+    /// The recovery version: the last version of earlier epochs that the recovery keeps.
     pub recovery_version: Version,
     /// The version of the epoch's first batch.
     pub first_version: Version,

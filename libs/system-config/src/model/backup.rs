@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[schema(as = BackupLocation)]
 pub struct Location {
-    /// `s3://bucket/prefix` or `file:///directory`.
+    /// The backup's URL: `s3://bucket/prefix` or `file:///directory`.
     pub url: String,
     /// The URL of an S3-compatible server. Defaults to `AWS_ENDPOINT_URL`, then to Amazon S3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -30,9 +30,9 @@ pub struct Location {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[schema(as = BackupPoint)]
 pub struct Point {
-    /// The version.
+    /// The version of the restorable state.
     pub version: Version,
-    /// Milliseconds since 1970, by a gateway's clock.
+    /// A time at which the version was already committed, in Unix milliseconds by a gateway's clock.
     pub unix_ms: u64,
 }
 
@@ -42,7 +42,7 @@ pub struct Point {
 pub struct Continuous {
     /// The configuration that chose this destination and key. A new number begins a new timeline.
     pub since: ConfigVersion,
-    /// The destination.
+    /// The backup's destination.
     pub location: Location,
     /// How far back the backup stays restorable, in milliseconds.
     pub retention_ms: u64,
@@ -57,7 +57,7 @@ pub struct Continuous {
 pub struct Target {
     /// The prefix in the backup.
     pub prefix: Key,
-    /// The prefix that replaces it in the cluster.
+    /// The prefix that replaces `prefix` in the restored keys.
     pub into: Key,
     /// True if existing keys below `into` are deleted first.
     pub overwrite: bool,
@@ -69,11 +69,11 @@ pub struct Target {
 /// A restore that is in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Restore {
-    /// A random name.
+    /// The restore's random name.
     pub id: String,
-    /// The backup.
+    /// The backup to restore from.
     pub location: Location,
-    /// The timeline in that backup.
+    /// The timeline to restore from.
     pub timeline: String,
     /// The snapshot to load.
     pub snapshot: u64,

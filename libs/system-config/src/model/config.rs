@@ -14,88 +14,87 @@ use serde::{Deserialize, Serialize};
 use super::backup::Backups;
 use crate::{Issuer, NodeState, Sharding, User, VersionMarks};
 
-/// A service as memory knows it.
+/// A service, identified by its process if it is running, and otherwise by its name.
 #[derive(
     Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema,
 )]
 #[serde(rename_all = "snake_case")]
 #[schema(title = "Service")]
 pub enum Service {
-    /// It runs.
+    /// The service is running as this process.
     #[schema(title = "ServiceUp")]
     Up(Pid),
-    /// It does not run; this is who it was.
+    /// The service with this name is not running.
     #[schema(title = "ServiceDown")]
     Down(ServiceRef),
 }
 
-/// The whole configuration of a cluster, shards excepted (see [`ShardMap`]).
+/// The configuration of a cluster, except for the shard map.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct SystemConfig<S = Service> {
-    /// The cluster.
+    /// The cluster's id.
     pub cluster_id: ClusterId,
-    /// The founding of the coordinators' Raft group that wrote it.
+    /// The id of the coordinators' Raft group that recorded the configuration.
     pub group_id: GroupId,
-    /// The level of the written form; see the codec.
+    /// The format level, which determines the stored formats that the cluster may use.
     pub format_level: u32,
-    /// The epoch whose director wrote it.
+    /// The epoch whose director wrote the configuration.
     pub epoch: Epoch,
     /// The number of this configuration.
     pub config_version: ConfigVersion,
     /// The Raft members.
     pub coordinators: Vec<Coordinator>,
-    /// The members that Raft is to have instead, or has already. Empty, and left out, but during a
-    /// change of the membership: then either may be Raft's.
+    /// The new Raft members during a membership change, when either set may be in force. Omitted otherwise.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub next_coordinators: Vec<Coordinator>,
-    /// Every parameter.
+    /// The cluster's parameters.
     pub parameters: Parameters,
-    /// Policies.
+    /// The policies for placing services and data.
     pub policies: Policies,
-    /// The nodes that were ever seen, those that were removed included.
+    /// All nodes that have ever been part of the cluster, including removed ones.
     pub nodes: BTreeMap<NodeId, NodeEntry>,
-    /// Who may do what with which keys. Left out where there are none: then everybody may do everything.
+    /// The users, by name. Omitted if there are none; every client may then read and write all keys.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub users: BTreeMap<UserName, User>,
-    /// Whose signed tokens prove users too, by what they say in `iss`. Left out where there are none.
+    /// The identity providers whose tokens are accepted, by their `iss` claim. Omitted if there are none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub issuers: BTreeMap<String, Issuer>,
     /// The continuous backup and the restore in progress. Left out if there are none.
     #[serde(default, skip_serializing_if = "Backups::is_empty")]
     pub backups: Backups,
-    /// Orders about shards, and the splits, merges and moves in progress. Left out if there are none.
+    /// The requested and ongoing splits, merges and moves of shards. Omitted if there are none.
     #[serde(default, skip_serializing_if = "Sharding::is_empty")]
     pub sharding: Sharding,
     /// The start of the epoch and the last loss of commits. Left out below format level 16.
     #[serde(default, skip_serializing_if = "VersionMarks::is_empty")]
     pub versions: VersionMarks,
-    /// Which service has which role.
+    /// The assignment of roles to services.
     pub layout: Layout<S>,
-    /// Number and checksum of the shards, which are written apart.
+    /// The size and checksum of the shard map, which is stored separately.
     pub shards: ShardSummary,
 }
 
 /// A member of the coordinators' Raft group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Coordinator {
-    /// Which service.
+    /// The coordinator's service name and node, such as `coordinator-1@node-1`.
     pub service: ServiceRef,
-    /// Its identity in Raft: random, made with its store.
+    /// The coordinator's Raft id, which is chosen at random when its store is created.
     pub raft_id: u64,
-    /// Where it answers, `host:port`, the host resolved at each connect. None where an earlier level
-    /// has written it.
+    /// The coordinator's address, as `host:port`. The host name is resolved for each connection. Absent in early format
+    /// levels.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
 }
 
-/// What is known of a node.
+/// The configuration of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct NodeEntry {
-    /// What it fails together with.
+    /// The node's failure zone, such as a rack.
     pub zone: Zone,
-    /// The kinds of worker that its foreman can make.
+    /// The kinds of worker that the node's foreman can start.
     pub kinds: Vec<ServiceKind>,
-    /// What the administrator has ordered about it. Left out where that is nothing.
+    /// The node state that an administrator has requested. Omitted for a node in normal use.
     #[serde(default, skip_serializing_if = "NodeState::is_in_use")]
     pub standing: NodeState,
 }
@@ -117,36 +116,34 @@ pub enum SpreadPolicy {
     Zone,
 }
 
-/// Policies.
+/// The policies for placing services and data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Policies {
-    /// Of replicas, logs and coordinators.
+    /// How replicas, logs and coordinators are spread.
     #[serde(default)]
     pub spread: SpreadPolicy,
 }
 
-/// Every parameter of a cluster, with its unit in its name. A change of one is applied live, or begins
-/// an epoch.
+/// The parameters of a cluster. Each name includes its unit. A change is either applied live or begins an epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default)]
 pub struct Parameters {
-    /// Copies of every shard, and logs that hold every tag. 1 to 5, and no more than nodes. A change
-    /// begins an epoch; storages take or leave copies after it.
+    /// The number of copies of each shard, in storages and in logs. 1 to 5, and at most the number of nodes. A change
+    /// begins an epoch, after which copies are added or removed.
     pub replication: u32,
-    /// Logs of an epoch. At least `replication`, at most 100, and 8 a node. A change begins an epoch.
+    /// The number of logs. At least `replication`, at most 100, and at most 8 per node. A change begins an epoch.
     pub logs: u32,
-    /// Commit proxies. 1 to 100, at most 8 a node. A change begins an epoch.
+    /// The number of commit proxies. 1 to 100, and at most 8 per node. A change begins an epoch.
     pub commit_proxies: u32,
-    /// Resolvers. 1 to 100, at most 8 a node. A change begins an epoch.
+    /// The number of resolvers. 1 to 100, and at most 8 per node. A change begins an epoch.
     pub resolvers: u32,
-    /// Storages that hold `\xff/system`. 1 to 5, and no more than nodes. Applied live.
+    /// The number of storages that hold `\xff/system`. 1 to 5, and at most the number of nodes. Applied live.
     pub config_team: u32,
-    /// How long a watched service may be silent, which tells of itself every 100 ms. 300 to 60,000.
-    /// Applied live.
+    /// How long a service may send no heartbeat before it is considered failed. 300 to 60,000. Applied live.
     pub failure_timeout_ms: u64,
     /// How long recovery waits for more logs once enough have answered. 0 to 60,000. Applied live.
     pub rejoin_grace_ms: u64,
-    /// The same within 5 s of the start of the coordinators' group. 0 to 60,000. Applied live.
+    /// How long recovery waits for more logs within 5 s of the coordinators' start. 0 to 60,000. Applied live.
     pub start_grace_ms: u64,
     /// How long a component waits for an answer from a peer of its epoch before it exits. 300 to
     /// 60,000. A change begins an epoch.
@@ -158,8 +155,7 @@ pub struct Parameters {
     pub window_versions: u64,
     /// Log bytes that a storage may lag behind before it is dropped. 1 MiB to 1 TiB. Applied live.
     pub max_log_backlog_bytes: u64,
-    /// How long a storage must have been gone before another one is given a copy in its place. 1,000
-    /// to 604,800,000 (a week). Applied live.
+    /// How long a storage may be down before its shards are copied to another. 1,000 to 604,800,000 (a week). Applied live.
     pub storage_lost_ms: u64,
     /// 1 if a versionstamp without an offset replaces the first ten bytes, 0 if it is appended. Format levels up to 4
     /// always replace, and raising such a cluster sets this to 1. Left out if 0. Applied live.
@@ -236,59 +232,58 @@ impl Default for Parameters {
     }
 }
 
-/// The transaction system of an epoch and its storages: which service has which role.
+/// The services of an epoch, and the role of each.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Layout<S = Service> {
-    /// The epoch.
+    /// The epoch that the layout describes.
     pub epoch: Epoch,
-    /// RV: nothing above it survives of earlier epochs.
+    /// The recovery version: the last version of earlier epochs that the recovery keeps.
     pub recovery_version: Version,
-    /// The epoch's first batch is (prev = RV, version = this).
+    /// The version of the epoch's first batch.
     pub first_version: Version,
     /// The director that recovered it.
     pub director: S,
     /// Hands out versions.
     pub sequencer: S,
-    /// Take commits.
+    /// The commit proxies, which accept commits and serve read versions.
     pub commit_proxies: Vec<S>,
-    /// Detect conflicts; their ranges cover the key space without overlap.
+    /// The resolvers, which detect conflicts. Their ranges cover the key space without overlap.
     pub resolvers: Vec<ResolverEntry<S>>,
-    /// Hold the ordered record.
+    /// The logs, which store committed batches in order.
     pub logs: Vec<LogEntry<S>>,
-    /// Hold the data; one team a tag.
+    /// The storages that hold the data, in one team for each tag.
     pub storage_teams: Vec<StorageTeam<S>>,
 }
 
 /// A resolver and its keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ResolverEntry<S = Service> {
-    /// The resolver.
+    /// The resolver's service.
     pub service: S,
-    /// Which keys.
+    /// The range of keys in which the resolver detects conflicts.
     pub range: KeyRange,
 }
 
 /// A log and its tags.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct LogEntry<S = Service> {
-    /// Which directory.
+    /// The id of the log's data directory.
     pub store: StoreId,
-    /// The log.
+    /// The log's service.
     pub service: S,
-    /// The tags whose mutations it holds.
+    /// The tags whose mutations the log holds.
     pub tags: Vec<Tag>,
 }
 
 /// The storages of a tag.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct StorageTeam<S = Service> {
-    /// Its stream in the logs.
+    /// The shard's tag, which names its stream of mutations in the logs.
     pub tag: Tag,
-    /// The copies: each has everything, or what it lacks is in the logs.
+    /// The storages that have a complete copy, apart from the mutations that the logs retain for them.
     pub members: Vec<StorageMember<S>>,
-    /// Storages that are being given a copy. The logs keep the tag's data for them; they are not
-    /// read, and count for nothing. Left out where there are none, so that a release that does not
-    /// know them reads the same.
+    /// The storages that are receiving a copy. The logs retain the tag's data for them, but they serve no reads and do not
+    /// count as replicas. Omitted if there are none.
     #[serde(default = "Vec::new", skip_serializing_if = "Vec::is_empty")]
     pub joining: Vec<JoiningMember<S>>,
 }
@@ -296,11 +291,11 @@ pub struct StorageTeam<S = Service> {
 /// A storage that is being given a copy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct JoiningMember<S = Service> {
-    /// Which directory.
+    /// The id of the storage's data directory.
     pub store: StoreId,
-    /// The storage.
+    /// The storage's service.
     pub service: S,
-    /// The member that leaves once it has one; none where the team grows.
+    /// The member that leaves when the copy is complete; absent if the team is growing.
     #[serde(default = "Option::default", skip_serializing_if = "Option::is_none")]
     pub replaces: Option<StoreId>,
 }
@@ -308,33 +303,31 @@ pub struct JoiningMember<S = Service> {
 /// A storage in a team.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct StorageMember<S = Service> {
-    /// Which directory.
+    /// The id of the storage's data directory.
     pub store: StoreId,
-    /// The storage.
+    /// The storage's service.
     pub service: S,
 }
 
-/// Which tag each key belongs to: the start key of each shard and its tag, to the next start key.
-/// The first shard starts at the empty key.
+/// The first key and the tag of each shard. A shard ends where the next begins, and the first begins at the empty key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(transparent)]
 pub struct ShardMap(pub Vec<(Key, Tag)>);
 
-/// What stands in the configuration for the shards.
+/// The size and checksum of the shard map, which is stored separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ShardSummary {
-    /// How many.
+    /// The number of entries in the shard map.
     pub count: u32,
-    /// CRC-32C over their keys and tags.
+    /// The CRC-32C of the shard map's keys and tags.
     pub checksum: u32,
 }
 
-/// What the coordinators record, and every log and storage keeps: the configuration in its written
-/// form, and the shards.
+/// The configuration and the shard map, as the coordinators record them and every log and storage stores them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Recorded {
-    /// The configuration.
+    /// The configuration, with services identified by name.
     pub config: SystemConfig<ServiceRef>,
-    /// The shards.
+    /// The map from keys to tags.
     pub shards: ShardMap,
 }

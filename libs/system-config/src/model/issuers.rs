@@ -5,19 +5,19 @@ use std::collections::BTreeMap;
 use plinth_types::UserName;
 use serde::{Deserialize, Serialize};
 
-/// An issuer as the configuration has it, under what its tokens say in `iss`.
+/// The settings of an identity provider whose tokens (JWT) are accepted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Issuer {
-    /// Its public keys: PEM, or a JWK as text. Several while one is being replaced.
+    /// The issuer's public keys, each in PEM or as the text of a JWK. There are several during a rotation.
     #[serde(default)]
     pub keys: Vec<String>,
-    /// What a token must say in `aud`. A token for another service is none for this cluster.
+    /// The value that a token must have in its `aud` claim.
     pub audience: String,
-    /// Which claim has the user's name.
+    /// The claim that contains the user's name.
     #[serde(default = "subject")]
     pub claim: String,
-    /// Where gateways fetch its keys, in addition to `keys`.
+    /// Where gateways fetch the issuer's keys, in addition to `keys`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub jwks: Option<JwksSource>,
     /// Maps values of the claim to users. One `*` in a value matches any text. An unmapped value is itself the user's name.

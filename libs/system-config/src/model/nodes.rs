@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{NodeEntry, SystemConfig};
 
-/// What the administrator has ordered about a node.
+/// The state that an administrator has requested for a node.
 #[derive(
     Clone,
     Copy,

@@ -7,8 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Recorded, ShardMap, SystemConfig};
 
-/// Which of two configurations of a cluster is newer: first by epoch, then by number. A later
-/// epoch's director has read what an earlier one recorded, so its configuration supersedes it.
+/// Orders the configurations of a cluster: first by epoch, and then by number.
 #[derive(
     Clone,
     Copy,
@@ -24,7 +23,7 @@ use crate::{Recorded, ShardMap, SystemConfig};
     utoipa::ToSchema,
 )]
 pub struct Stamp {
-    /// The epoch whose director wrote it.
+    /// The epoch whose director wrote the configuration.
     pub epoch: Epoch,
     /// The number of the configuration.
     pub config_version: ConfigVersion,

@@ -46,11 +46,11 @@ pub struct Sharding {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[schema(as = OrderedMove)]
 pub struct Move {
-    /// The shard.
+    /// The shard's tag, which names its stream of mutations in the logs.
     pub tag: Tag,
     /// The node that gives up its copy.
     pub from: NodeId,
-    /// The node that receives one.
+    /// The node that receives the copy.
     pub to: NodeId,
     /// Why the copy moves.
     pub reason: String,
@@ -59,24 +59,24 @@ pub struct Move {
 /// How a tag came to hold its keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct TagOrigin {
-    /// The tag.
+    /// The shard's tag, which names its stream of mutations in the logs.
     pub tag: Tag,
-    /// The tags that held its keys before. Empty if it replaced an abandoned shard.
+    /// The tags that held this tag's keys before. Empty if it replaced an abandoned shard.
     pub parents: Vec<Tag>,
     /// The tag's first epoch.
     pub epoch: Epoch,
-    /// That epoch's recovery version. The parents have no mutation after it.
+    /// The recovery version of the tag's first epoch. The parents have no mutation after it.
     pub recovery_version: Version,
-    /// That epoch's first version. The tag has no mutation before it.
+    /// The first version of the tag's first epoch. The tag has no mutation before it.
     pub first_version: Version,
 }
 
 /// The parent of a split or merge.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct RetiredTag {
-    /// The tag.
+    /// The shard's tag, which names its stream of mutations in the logs.
     pub tag: Tag,
-    /// The keys that it held.
+    /// The keys that the tag held.
     pub ranges: Vec<KeyRange>,
 }
 

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 /// The user that stands for callers without a token. It has none.
 pub const ANONYMOUS: &str = "anonymous";
 
-/// What a user may do.
+/// An operation that a grant can allow.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema,
 )]
@@ -42,15 +42,15 @@ impl Permission {
     }
 }
 
-/// Lets a user do something.
+/// A permission of a user, for the keys with a prefix.
 #[derive(
     Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema,
 )]
 #[serde(deny_unknown_fields)]
 pub struct Grant {
-    /// What.
+    /// The operation that this grant allows.
     pub permission: Permission,
-    /// With the keys that begin with this; with all users' keys where it is left out. `administer` has none.
+    /// The prefix of the keys that the grant covers. If omitted, it covers all users' keys. `administer` takes no prefix.
     #[serde(default, skip_serializing_if = "is_empty")]
     pub prefix: Key,
 }
@@ -109,22 +109,22 @@ impl utoipa::PartialSchema for TokenHash {
 }
 impl utoipa::ToSchema for TokenHash {}
 
-/// A user as the configuration has it.
+/// A user, as stored in the configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct User {
-    /// By which tokens it is known, the newest last. Two while one is being replaced.
+    /// The hashes of the user's valid tokens, newest last. There are two during a rotation.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tokens: Vec<TokenHash>,
-    /// What it may do.
+    /// The user's grants.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub grants: BTreeSet<Grant>,
-    /// Until when its tokens count, in milliseconds since 1970; for ever where it is left out.
+    /// The expiry time of the user's tokens, in Unix milliseconds. If omitted, they never expire.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_unix_ms: Option<u64>,
-    /// Requests a second that each gateway takes of it.
+    /// The user's maximum requests per second at each gateway.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requests_per_second: Option<u32>,
-    /// Bytes of keys and values that may stand below the prefixes it may write.
+    /// The storage quota for the user's writable prefixes, in bytes of keys and values.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage_bytes: Option<u64>,
 }

@@ -89,7 +89,7 @@ pub(super) async fn add(
     operation_id = "remove_member",
     tag = "members",
     summary = "Removes a coordinator from the group",
-    params(("service" = ServiceRef, Path, description = "Such as coordinator-1@node-1"), PatchQuery),
+    params(("service" = ServiceRef, Path, description = "The coordinator, such as coordinator-1@node-1"), PatchQuery),
     responses((status = 200, description = "The change is durable, was not needed, or passed a dry run", body = MemberOrdered))
 )]
 pub(super) async fn remove(

@@ -23,7 +23,7 @@ pub(super) const REFUSALS: &[ErrorCode] =
     operation_id = "drain_node",
     tag = "nodes",
     summary = "Moves all services and data off a node",
-    params(("node" = NodeId, Path, description = "Such as node-4"), PatchQuery),
+    params(("node" = NodeId, Path, description = "The node's name, such as node-4"), PatchQuery),
     responses(
         (status = 200, description = "The change is durable, was not needed, or passed a dry run", body = NodeOrdered),
         (status = 202, description = "No epoch is ready. The coordinators recorded the change, and the next epoch will store it", body = NodeOrdered),
@@ -45,7 +45,7 @@ pub(super) async fn drain(
     operation_id = "use_node_again",
     tag = "nodes",
     summary = "Returns a draining or removed node to service",
-    params(("node" = NodeId, Path, description = "Such as node-4"), PatchQuery),
+    params(("node" = NodeId, Path, description = "The node's name, such as node-4"), PatchQuery),
     responses(
         (status = 200, description = "The change is durable, was not needed, or passed a dry run", body = NodeOrdered),
         (status = 202, description = "No epoch is ready. The coordinators recorded the change, and the next epoch will store it", body = NodeOrdered),
@@ -67,7 +67,7 @@ pub(super) async fn use_again(
     operation_id = "remove_node",
     tag = "nodes",
     summary = "Removes a drained node, which is then not used even if it reports",
-    params(("node" = NodeId, Path, description = "Such as node-4"), PatchQuery),
+    params(("node" = NodeId, Path, description = "The node's name, such as node-4"), PatchQuery),
     responses(
         (status = 200, description = "The change is durable, was not needed, or passed a dry run", body = NodeOrdered),
         (status = 202, description = "No epoch is ready. The coordinators recorded the change, and the next epoch will store it", body = NodeOrdered),

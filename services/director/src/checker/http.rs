@@ -16,7 +16,7 @@ pub(crate) fn routes() -> Routes<DirectorHandle> {
 }
 
 /// Returns the state of the replica check.
-#[utoipa::path(get, path = "/v1/check", responses((status = 200, description = "The state", body = CheckStatus)))]
+#[utoipa::path(get, path = "/v1/check", responses((status = 200, description = "The state of the check", body = CheckStatus)))]
 async fn get_check(State(handle): State<DirectorHandle>) -> Answer<CheckStatus> {
     let status = handle.check.borrow().clone();
     status.map(Json).ok_or_else(|| {

@@ -38,9 +38,9 @@ async fn list_shards(State(handle): State<DirectorHandle>) -> Answer<Shards> {
     listing.map(Json).ok_or_else(not_ready)
 }
 
-/// Stores an order about shards.
+/// Stores a request to split, merge or move shards.
 #[utoipa::path(put, path = "/v1/shards", request_body = ChangeShards,
-    responses((status = 200, description = "The order is durable, or was not needed", body = ShardsChanged)))]
+    responses((status = 200, description = "The request is durable, or was not needed", body = ShardsChanged)))]
 async fn change_shards(
     State(handle): State<DirectorHandle>,
     Json(order): Json<ChangeShards>,

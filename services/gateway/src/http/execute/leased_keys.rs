@@ -31,7 +31,7 @@ pub(crate) struct LeasePage {
 /// A key and its lease.
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 struct LeasedKey {
-    /// The key.
+    /// A key that has a lease.
     key: Key,
     /// The lease's full time to live, not the time that remains. `1s` if the lease has ended and the key is about to be
     /// removed.

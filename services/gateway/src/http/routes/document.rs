@@ -86,7 +86,7 @@ fn split_watch(get: &mut Operation) -> Operation {
     let json = ContentBuilder::new().schema(Some(event)).build();
     let text = ContentBuilder::new().schema(Some(String::schema())).build();
     let answer = ResponseBuilder::new()
-        .description("the key's value, and whether it has changed")
+        .description("The key's value, and whether it has changed")
         .content("application/json", json)
         .content("text/event-stream", text)
         .build();

@@ -112,9 +112,9 @@ async fn begin(admitted: Admitted, _: Parsed<()>) -> Answer<Begun> {
 /// Reads a key as the transaction sees it.
 #[utoipa::path(
     get, path = "/v1/transactions/{id}/keys/{*key}", operation_id = "get_key_in_transaction", tag = "transactions",
-    params(("id" = String, Path, description = "the transaction"),
-        ("key" = String, Path, description = "the key, percent-encoded"), KeyQuery),
-    responses((status = 200, description = "the value",
+    params(("id" = String, Path, description = "The transaction's id"),
+        ("key" = String, Path, description = "The key, percent-encoded"), KeyQuery),
+    responses((status = 200, description = "The key's value",
         content((KeyAnswer = "application/json"), (String = "application/octet-stream"))))
 )]
 async fn get_in(
@@ -128,8 +128,8 @@ async fn get_in(
 /// Reads a range of keys as the transaction sees it, a page at a time.
 #[utoipa::path(
     get, path = "/v1/transactions/{id}/keys", operation_id = "list_keys_in_transaction", tag = "transactions",
-    params(("id" = String, Path, description = "the transaction"), ListInQuery),
-    responses((status = 200, description = "a page; the value itself where `key_b64` names one key",
+    params(("id" = String, Path, description = "The transaction's id"), ListInQuery),
+    responses((status = 200, description = "A page of the range, or the value if `key_b64` names one key",
         content((Page = "application/json"), (String = "application/octet-stream"))))
 )]
 async fn get_keys_in(
@@ -142,10 +142,10 @@ async fn get_keys_in(
 /// Writes a key in the transaction.
 #[utoipa::path(
     put, path = "/v1/transactions/{id}/keys/{*key}", operation_id = "put_key_in_transaction", tag = "transactions",
-    params(("id" = String, Path, description = "the transaction"),
-        ("key" = String, Path, description = "the key, percent-encoded"), KeyQuery),
-    request_body(content = String, description = "the value: any bytes", content_type = "application/octet-stream"),
-    responses((status = 200, description = "buffered until the commit", body = Nothing))
+    params(("id" = String, Path, description = "The transaction's id"),
+        ("key" = String, Path, description = "The key, percent-encoded"), KeyQuery),
+    request_body(content = String, description = "The value, which may be any bytes", content_type = "application/octet-stream"),
+    responses((status = 200, description = "The write is buffered until the commit", body = Nothing))
 )]
 async fn put_in(
     admitted: Admitted,
@@ -160,9 +160,9 @@ async fn put_in(
 /// Writes a key given in the query, in the transaction.
 #[utoipa::path(
     put, path = "/v1/transactions/{id}/keys", operation_id = "put_key_b64_in_transaction", tag = "transactions",
-    params(("id" = String, Path, description = "the transaction"), KeyQuery),
-    request_body(content = String, description = "the value: any bytes", content_type = "application/octet-stream"),
-    responses((status = 200, description = "buffered until the commit", body = Nothing))
+    params(("id" = String, Path, description = "The transaction's id"), KeyQuery),
+    request_body(content = String, description = "The value, which may be any bytes", content_type = "application/octet-stream"),
+    responses((status = 200, description = "The write is buffered until the commit", body = Nothing))
 )]
 async fn put_key_b64_in(
     admitted: Admitted,
@@ -175,9 +175,9 @@ async fn put_key_b64_in(
 /// Deletes a key in the transaction.
 #[utoipa::path(
     delete, path = "/v1/transactions/{id}/keys/{*key}", operation_id = "delete_key_in_transaction", tag = "transactions",
-    params(("id" = String, Path, description = "the transaction"),
-        ("key" = String, Path, description = "the key, percent-encoded"), KeyQuery),
-    responses((status = 200, description = "buffered until the commit", body = Nothing))
+    params(("id" = String, Path, description = "The transaction's id"),
+        ("key" = String, Path, description = "The key, percent-encoded"), KeyQuery),
+    responses((status = 200, description = "The write is buffered until the commit", body = Nothing))
 )]
 async fn delete_in(
     admitted: Admitted,
@@ -195,8 +195,8 @@ async fn delete_in(
 /// Deletes a range of keys, or a key given in the query, in the transaction.
 #[utoipa::path(
     delete, path = "/v1/transactions/{id}/keys", operation_id = "delete_keys_in_transaction", tag = "transactions",
-    params(("id" = String, Path, description = "the transaction"), DeleteQuery),
-    responses((status = 200, description = "buffered until the commit, or the result of a dry run", body = DeletionInTransaction))
+    params(("id" = String, Path, description = "The transaction's id"), DeleteQuery),
+    responses((status = 200, description = "The buffered deletion, or the result of a dry run", body = DeletionInTransaction))
 )]
 async fn delete_keys_in(
     admitted: Admitted,
@@ -208,7 +208,7 @@ async fn delete_keys_in(
 /// Executes any number of reads and then mutations in the transaction.
 #[utoipa::path(
     post, path = "/v1/transactions/{id}/operations", operation_id = "operate_in_transaction", tag = "transactions", request_body = Steps,
-    params(("id" = String, Path, description = "the transaction")),
+    params(("id" = String, Path, description = "The transaction's id")),
     responses((status = 200, body = StepsAnswer))
 )]
 async fn operate(
@@ -224,10 +224,10 @@ async fn operate(
 /// retried until it returns an outcome, even if the transaction's gateway has exited.
 #[utoipa::path(
     post, path = "/v1/transactions/{id}/commit", operation_id = "commit_transaction", tag = "transactions",
-    params(("id" = String, Path, description = "the transaction"),
-        ("Idempotency-Key" = Option<String>, Header, description = "the header form of `idempotency_id`")),
+    params(("id" = String, Path, description = "The transaction's id"),
+        ("Idempotency-Key" = Option<String>, Header, description = "The idempotency key, as an alternative to `idempotency_id`")),
     request_body = Option<CommitTransaction>,
-    responses((status = 200, description = "committed", body = TransactionAnswer))
+    responses((status = 200, description = "The write is committed", body = TransactionAnswer))
 )]
 async fn commit(
     admitted: Admitted,
@@ -264,8 +264,8 @@ async fn commit(
 /// Rolls the transaction back.
 #[utoipa::path(
     delete, path = "/v1/transactions/{id}", operation_id = "abort_transaction", tag = "transactions",
-    params(("id" = String, Path, description = "the transaction")),
-    responses((status = 200, description = "rolled back", body = Nothing))
+    params(("id" = String, Path, description = "The transaction's id")),
+    responses((status = 200, description = "The transaction is rolled back", body = Nothing))
 )]
 async fn abort(
     admitted: Admitted,

@@ -44,13 +44,13 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
         .user(routes!(read_version).fails(READ))
 }
 
-/// Reads a key. Raw, with the version in `Plinth-Version`; with `Accept: application/json` both in
-/// JSON. A key that ends in `/watch` is written with `%2Fwatch`.
+/// Reads a key. The body is the raw value, and the header `Plinth-Version` has the read version. With `Accept:
+/// application/json`, both are returned as JSON. If the key ends in `/watch`, write that as `%2Fwatch`.
 #[utoipa::path(
     get, path = "/v1/keys/{*key}", tag = "keys",
-    params(("key" = String, Path, description = "the key, percent-encoded"), GetQuery),
+    params(("key" = String, Path, description = "The key, percent-encoded"), GetQuery),
     responses(
-        (status = 200, description = "the value", content((KeyAnswer = "application/json"), (String = "application/octet-stream"))),
+        (status = 200, description = "The key's value", content((KeyAnswer = "application/json"), (String = "application/octet-stream"))),
     )
 )]
 async fn get_key(admitted: Admitted, Parsed(request): Parsed<GetKey>) -> Result<Response, Failure> {
@@ -68,11 +68,11 @@ async fn get_key(admitted: Admitted, Parsed(request): Parsed<GetKey>) -> Result<
     }
 }
 
-/// Reads a range of keys, a page at a time; `cursor` asks for the next page of the same version. With `watch` it tells
-/// every committed change of the range, in order.
+/// Reads a range of keys, a page at a time. Pass `cursor` to read the next page at the same version. With `watch`, returns
+/// the committed changes of the range in order.
 #[utoipa::path(
     get, path = "/v1/keys", operation_id = "list_keys", tag = "keys", params(ListQuery),
-    responses((status = 200, description = "a page; the value itself where `key_b64` names one key",
+    responses((status = 200, description = "A page of the range, or the value if `key_b64` names one key",
         content((Listed = "application/json"), (String = "application/octet-stream"),
             (String = "text/event-stream"))))
 )]
@@ -110,13 +110,13 @@ async fn get_keys(
 #[utoipa::path(
     put, path = "/v1/keys/{*key}", tag = "keys",
     params(
-        ("key" = String, Path, description = "the key, percent-encoded"), PutQuery,
-        ("If-Match" = Option<String>, Header, description = "only if the key has a value with one of these entity tags; `*`: any value"),
-        ("If-None-Match" = Option<String>, Header, description = "only if it has none with one of these; `*`: only if there is no such key"),
-        ("Idempotency-Key" = Option<String>, Header, description = "makes the request take effect only once, however often it is sent"),
+        ("key" = String, Path, description = "The key, percent-encoded"), PutQuery,
+        ("If-Match" = Option<String>, Header, description = "Apply the request only if the key has one of these ETags, or with `*` if it exists"),
+        ("If-None-Match" = Option<String>, Header, description = "Apply the request only if the key has none of these ETags, or with `*` if it does not exist"),
+        ("Idempotency-Key" = Option<String>, Header, description = "Requests with the same idempotency key take effect only once"),
     ),
-    request_body(content = String, description = "the value: any bytes", content_type = "application/octet-stream"),
-    responses((status = 200, description = "committed", body = Written))
+    request_body(content = String, description = "The value, which may be any bytes", content_type = "application/octet-stream"),
+    responses((status = 200, description = "The write is committed", body = Written))
 )]
 async fn put_key(
     admitted: Admitted,
@@ -133,12 +133,12 @@ async fn put_key(
     put, path = "/v1/keys", tag = "keys",
     params(
         PutQuery,
-        ("If-Match" = Option<String>, Header, description = "only if the key has a value with one of these entity tags; `*`: any value"),
-        ("If-None-Match" = Option<String>, Header, description = "only if it has none with one of these; `*`: only if there is no such key"),
-        ("Idempotency-Key" = Option<String>, Header, description = "makes the request take effect only once, however often it is sent"),
+        ("If-Match" = Option<String>, Header, description = "Apply the request only if the key has one of these ETags, or with `*` if it exists"),
+        ("If-None-Match" = Option<String>, Header, description = "Apply the request only if the key has none of these ETags, or with `*` if it does not exist"),
+        ("Idempotency-Key" = Option<String>, Header, description = "Requests with the same idempotency key take effect only once"),
     ),
-    request_body(content = String, description = "the value: any bytes", content_type = "application/octet-stream"),
-    responses((status = 200, description = "committed", body = Written))
+    request_body(content = String, description = "The value, which may be any bytes", content_type = "application/octet-stream"),
+    responses((status = 200, description = "The write is committed", body = Written))
 )]
 async fn put_key_b64(
     admitted: Admitted,
@@ -148,15 +148,15 @@ async fn put_key_b64(
     put_key(admitted, put, body).await
 }
 
-/// Removes a key. Removing a key that is not there is no error.
+/// Deletes a key. Also succeeds if the key does not exist.
 #[utoipa::path(
     delete, path = "/v1/keys/{*key}", tag = "keys",
     params(
-        ("key" = String, Path, description = "the key, percent-encoded"), KeyQuery,
-        ("If-Match" = Option<String>, Header, description = "only if the key has a value with one of these entity tags; `*`: any value"),
-        ("Idempotency-Key" = Option<String>, Header, description = "makes the request take effect only once, however often it is sent"),
+        ("key" = String, Path, description = "The key, percent-encoded"), KeyQuery,
+        ("If-Match" = Option<String>, Header, description = "Apply the request only if the key has one of these ETags, or with `*` if it exists"),
+        ("Idempotency-Key" = Option<String>, Header, description = "Requests with the same idempotency key take effect only once"),
     ),
-    responses((status = 200, description = "committed", body = Written))
+    responses((status = 200, description = "The write is committed", body = Written))
 )]
 async fn delete_key(admitted: Admitted, delete: Parsed<Delete>) -> Result<Response, Failure> {
     delete_keys(admitted, delete).await
@@ -167,9 +167,9 @@ async fn delete_key(admitted: Admitted, delete: Parsed<Delete>) -> Result<Respon
     delete, path = "/v1/keys", tag = "keys",
     params(
         DeleteQuery,
-        ("Idempotency-Key" = Option<String>, Header, description = "makes the request take effect only once, however often it is sent"),
+        ("Idempotency-Key" = Option<String>, Header, description = "Requests with the same idempotency key take effect only once"),
     ),
-    responses((status = 200, description = "committed, or what would be", body = Deletion))
+    responses((status = 200, description = "The committed deletion, or the result of a dry run", body = Deletion))
 )]
 async fn delete_keys(
     admitted: Admitted,
@@ -191,13 +191,13 @@ async fn delete_keys(
 #[utoipa::path(
     post, path = "/v1/keys/{*key}", operation_id = "atomic_operation", tag = "keys",
     params(
-        ("key" = String, Path, description = "the key, percent-encoded"), KeyQuery,
-        ("If-Match" = Option<String>, Header, description = "only if the key has a value with one of these entity tags; `*`: any value"),
-        ("If-None-Match" = Option<String>, Header, description = "only if it has none with one of these; `*`: only if there is no such key"),
-        ("Idempotency-Key" = Option<String>, Header, description = "makes the request take effect only once, however often it is sent"),
+        ("key" = String, Path, description = "The key, percent-encoded"), KeyQuery,
+        ("If-Match" = Option<String>, Header, description = "Apply the request only if the key has one of these ETags, or with `*` if it exists"),
+        ("If-None-Match" = Option<String>, Header, description = "Apply the request only if the key has none of these ETags, or with `*` if it does not exist"),
+        ("Idempotency-Key" = Option<String>, Header, description = "Requests with the same idempotency key take effect only once"),
     ),
     request_body = AtomicRequest,
-    responses((status = 200, description = "committed", body = Written))
+    responses((status = 200, description = "The write is committed", body = Written))
 )]
 async fn atomic(
     admitted: Admitted,
@@ -214,7 +214,7 @@ async fn atomic(
     respond::written(writes::write(&scoped, &plan, key.as_ref()).await)
 }
 
-/// The latest committed version: no commit that was acknowledged before the request is above it.
+/// Returns a read version that includes every commit acknowledged before the request.
 #[utoipa::path(
     get, path = "/v1/read_version", tag = "keys",
     responses((status = 200, body = ReadVersionAnswer))

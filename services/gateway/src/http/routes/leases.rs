@@ -26,7 +26,7 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
 
 /// Grants a lease. Its keys are deleted when it expires, which is shortly after its TTL and never earlier.
 #[utoipa::path(post, path = "/v1/leases", operation_id = "grant_lease", tag = "leases",
-    params(("Idempotency-Key" = Option<String>, Header, description = "a retry with this key returns the same lease")),
+    params(("Idempotency-Key" = Option<String>, Header, description = "A retry with this idempotency key returns the same lease")),
     request_body = LeaseRequest, responses((status = 200, body = LeaseAnswer)))]
 async fn grant(
     admitted: Admitted,
@@ -39,7 +39,7 @@ async fn grant(
 
 /// Renews a lease, restarting its TTL.
 #[utoipa::path(put, path = "/v1/leases/{lease}", operation_id = "renew_lease", tag = "leases",
-    params(("lease" = LeaseId, Path, description = "the lease")),
+    params(("lease" = LeaseId, Path, description = "The lease's id")),
     responses((status = 200, body = LeaseAnswer)))]
 async fn renew(admitted: Admitted, Path(id): Path<String>, _: Parsed<()>) -> Answer<LeaseAnswer> {
     let id = parsed(&id)?;
@@ -48,8 +48,8 @@ async fn renew(admitted: Admitted, Path(id): Path<String>, _: Parsed<()>) -> Ans
 
 /// Returns a lease and a page of its keys.
 #[utoipa::path(get, path = "/v1/leases/{lease}", operation_id = "get_lease", tag = "leases",
-    params(("lease" = LeaseId, Path, description = "the lease"),
-        ("after" = Option<String>, Query, description = "lists the keys after this one")),
+    params(("lease" = LeaseId, Path, description = "The lease's id"),
+        ("after" = Option<String>, Query, description = "List the keys after this one")),
     responses((status = 200, body = LeaseStatus)))]
 async fn lease(
     admitted: Admitted,
@@ -63,8 +63,8 @@ async fn lease(
 /// Ends a lease at once, and responds when its keys are removed. After `deadline_exceeded` the lease has ended, and
 /// repeating the request waits for the remaining keys.
 #[utoipa::path(delete, path = "/v1/leases/{lease}", operation_id = "revoke_lease", tag = "leases",
-    params(("lease" = LeaseId, Path, description = "the lease")),
-    responses((status = 200, description = "it has ended", body = Nothing)))]
+    params(("lease" = LeaseId, Path, description = "The lease's id")),
+    responses((status = 200, description = "The lease has ended", body = Nothing)))]
 async fn revoke(admitted: Admitted, Path(id): Path<String>, _: Parsed<()>) -> Answer<Nothing> {
     let id = parsed(&id)?;
     revoke_lease(&admitted.authenticate(&()).await?, id).await?;

@@ -71,7 +71,7 @@ async fn settings(State(gateway): State<HttpGateway>) -> Json<PageSettings> {
 
 /// Returns a file of the status page.
 #[utoipa::path(get, path = "/page/{file}", operation_id = "get_page_file", tag = "cluster",
-    params(("file" = String, Path, description = "Such as page.js")),
+    params(("file" = String, Path, description = "The file's name, such as page.js")),
     responses((status = 200, description = "The file", content((String = "text/css"), (String = "text/javascript")))))]
 async fn file(Path(name): Path<String>) -> Result<Response, Failure> {
     let found = FILES.iter().find(|(file, ..)| *file == name);

@@ -25,8 +25,8 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
 /// Commits a transaction at one version, or not at all. The gateway retries it after a conflict.
 #[utoipa::path(
     post, path = "/v1/transactions", tag = "transactions", request_body = TransactionRequest,
-    params(("Idempotency-Key" = Option<String>, Header, description = "the header form of `idempotency_id`")),
-    responses((status = 200, description = "committed", body = TransactionAnswer))
+    params(("Idempotency-Key" = Option<String>, Header, description = "The idempotency key, as an alternative to `idempotency_id`")),
+    responses((status = 200, description = "The write is committed", body = TransactionAnswer))
 )]
 async fn transact(
     admitted: Admitted,

@@ -42,7 +42,7 @@ async fn issuers(State(gateway): State<HttpGateway>) -> Answer<Issuers> {
 /// Adds an issuer or replaces its settings. Every given key must be usable, and a JWKS URL must yield a usable key.
 #[utoipa::path(
     put, path = "/v1/issuers/{issuer}", operation_id = "put_issuer", tag = "users",
-    params(("issuer" = String, Path, description = "The `iss` claim of its tokens, percent-encoded")),
+    params(("issuer" = String, Path, description = "The issuer's `iss` claim, percent-encoded")),
     request_body = Issuer,
     responses((status = 200, description = "The change is durable, and reaches other gateways within a second", body = KeyReport))
 )]
@@ -73,7 +73,7 @@ async fn put(
 /// Stops accepting the tokens of an identity provider.
 #[utoipa::path(
     delete, path = "/v1/issuers/{issuer}", operation_id = "remove_issuer", tag = "users",
-    params(("issuer" = String, Path, description = "The `iss` claim of its tokens, percent-encoded")),
+    params(("issuer" = String, Path, description = "The issuer's `iss` claim, percent-encoded")),
     responses((status = 200, description = "The change is durable, and reaches other gateways within a second", body = Nothing))
 )]
 async fn remove(State(gateway): State<HttpGateway>, Path(name): Path<String>) -> Answer<Nothing> {

@@ -60,7 +60,7 @@ async fn add(
 /// Removes a coordinator from the group, and returns when the change is durable.
 #[utoipa::path(
     delete, path = "/v1/members/{service}", operation_id = "remove_member", tag = "cluster",
-    params(("service" = ServiceRef, Path, description = "Such as coordinator-1@node-1"), PatchQuery),
+    params(("service" = ServiceRef, Path, description = "The coordinator, such as coordinator-1@node-1"), PatchQuery),
     responses((status = 200, description = "The change is durable, was not needed, or passed a dry run", body = MemberOrdered))
 )]
 async fn remove(

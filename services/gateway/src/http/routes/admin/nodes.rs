@@ -36,7 +36,7 @@ async fn nodes(State(gateway): State<HttpGateway>) -> Result<Response, Failure> 
 /// Moves all services and data off a node. `ordered` in `GET /v1/nodes` shows what remains.
 #[utoipa::path(
     post, path = "/v1/nodes/{node}/drain", operation_id = "drain_node", tag = "cluster",
-    params(("node" = NodeId, Path, description = "Such as node-4"), PatchQuery),
+    params(("node" = NodeId, Path, description = "The node's name, such as node-4"), PatchQuery),
     responses(
         (status = 200, description = "The change is durable, was not needed, or passed a dry run", body = NodeOrdered),
         (status = 202, description = "No epoch is ready. The coordinators recorded the change, and the next epoch will store it", body = NodeOrdered),
@@ -53,7 +53,7 @@ async fn drain(
 /// Returns a draining or removed node to service.
 #[utoipa::path(
     delete, path = "/v1/nodes/{node}/drain", operation_id = "use_node_again", tag = "cluster",
-    params(("node" = NodeId, Path, description = "Such as node-4"), PatchQuery),
+    params(("node" = NodeId, Path, description = "The node's name, such as node-4"), PatchQuery),
     responses(
         (status = 200, description = "The change is durable, was not needed, or passed a dry run", body = NodeOrdered),
         (status = 202, description = "No epoch is ready. The coordinators recorded the change, and the next epoch will store it", body = NodeOrdered),
@@ -70,7 +70,7 @@ async fn use_again(
 /// Removes a drained node, which is then not used even if it reports.
 #[utoipa::path(
     delete, path = "/v1/nodes/{node}", operation_id = "remove_node", tag = "cluster",
-    params(("node" = NodeId, Path, description = "Such as node-4"), PatchQuery),
+    params(("node" = NodeId, Path, description = "The node's name, such as node-4"), PatchQuery),
     responses(
         (status = 200, description = "The change is durable, was not needed, or passed a dry run", body = NodeOrdered),
         (status = 202, description = "No epoch is ready. The coordinators recorded the change, and the next epoch will store it", body = NodeOrdered),

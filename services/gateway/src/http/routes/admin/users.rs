@@ -69,7 +69,7 @@ async fn add(State(gateway): State<HttpGateway>, Json(new): Json<NewUser>) -> An
 /// Changes a user's grants or limits.
 #[utoipa::path(
     patch, path = "/v1/users/{name}", operation_id = "amend_user", tag = "users",
-    params(("name" = UserName, Path, description = "Such as billing")),
+    params(("name" = UserName, Path, description = "The user's name, such as billing")),
     request_body = AmendUser,
     responses((status = 200, description = "The change is durable, and reaches other gateways within a second", body = ListedUser))
 )]
@@ -84,7 +84,7 @@ async fn amend(
 /// Removes a user and revokes its tokens. Removing the last user opens the cluster to everyone.
 #[utoipa::path(
     delete, path = "/v1/users/{name}", operation_id = "remove_user", tag = "users",
-    params(("name" = UserName, Path, description = "Such as billing")),
+    params(("name" = UserName, Path, description = "The user's name, such as billing")),
     responses((status = 200, description = "The change is durable, and reaches other gateways within a second", body = UserRemoved))
 )]
 async fn remove(
@@ -116,7 +116,7 @@ struct RenewQuery {
 /// Rotates a user's token and returns the new one, which cannot be shown again.
 #[utoipa::path(
     post, path = "/v1/users/{name}/token", operation_id = "renew_token", tag = "users",
-    params(("name" = UserName, Path, description = "Such as billing"), RenewQuery),
+    params(("name" = UserName, Path, description = "The user's name, such as billing"), RenewQuery),
     responses((status = 200, description = "The change is durable, and reaches other gateways within a second", body = UserToken))
 )]
 async fn renew(
@@ -138,7 +138,7 @@ async fn renew(
 /// changes nothing.
 #[utoipa::path(
     put, path = "/v1/users/{name}/token", operation_id = "set_token", tag = "users",
-    params(("name" = UserName, Path, description = "Such as billing")),
+    params(("name" = UserName, Path, description = "The user's name, such as billing")),
     request_body = SetToken,
     responses((status = 200, description = "The change is durable, and reaches other gateways within a second", body = ListedUser))
 )]
