@@ -139,6 +139,75 @@ pub struct LeaseStatus {
     pub more: bool,
 }
 
+/// A page of leases.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct LeaseList {
+    /// The leases, ordered by id, or with `prefix` by key. With `lock`, the holder comes first, and the waiters follow in
+    /// their order of arrival.
+    pub leases: Vec<ListedLease>,
+    /// Pass this as `cursor`, with the same `prefix`, to read the next page. Absent on the last page.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cursor: Option<String>,
+    /// With `lock`, true if ordinary data is stored below `NAME/`. Clients of etcd cannot acquire such a lock, and
+    /// waiters may be missing from the list.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub prefix_has_data: bool,
+    /// The version at which this page was read.
+    pub version: Version,
+}
+
+/// A lease and its holder. Only administrators and the lease's owner see `lease`, `etcd_id`, `user` and `address`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct ListedLease {
+    /// The id with which the lease can be revoked.
+    pub lease: Option<LeaseId>,
+    /// The API through which the lease was granted.
+    pub api: LeaseApi,
+    /// The id in hexadecimal, as `etcdctl` prints it; null for a lease of the HTTP API.
+    pub etcd_id: Option<String>,
+    /// The user who owns the lease, or `*` for the administrator's token; null if it was granted without credentials.
+    pub user: Option<String>,
+    /// The IP address and port of the client that requested the lease; null if they were not recorded.
+    pub address: Option<String>,
+    /// The seconds since the grant, by the gateways' clocks; null if its time was not recorded.
+    pub age_seconds: Option<u64>,
+    /// The time to live after the grant or a renewal.
+    pub ttl: Ttl,
+    /// The seconds until the lease expires unless it is renewed, rounded up.
+    pub remaining_seconds: u64,
+    /// Up to five of the lease's keys that the caller may read. With `prefix` or `lock`, only keys that match.
+    pub keys: Vec<Key>,
+    /// True if the lease may have further such keys.
+    pub more_keys: bool,
+    /// The lock or election in which one of `keys` takes part, if any.
+    pub lock: Option<LockRole>,
+}
+
+/// The API through which a lease was granted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum LeaseApi {
+    /// Plinth's HTTP API.
+    Http,
+    /// The etcd API.
+    Etcd,
+}
+
+/// The part that a lease has in a lock or an election.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct LockRole {
+    /// The name of the lock or election.
+    pub name: Key,
+    /// True for the holder or leader, and false for a waiter.
+    pub holds: bool,
+    /// The client's description of itself: the host name and process id for Plinth's locks, or a candidate's proposal in
+    /// an election. Null if it is empty or longer than 256 bytes.
+    pub label: Option<String>,
+}
+
+/// Plinth's clients queue for the lock `NAME` with a key that consists of `NAME/`, this text and a random suffix.
+pub const LOCK_TICKET: &str = "plinth-lock-";
+
 #[cfg(test)]
 mod tests {
     use super::*;

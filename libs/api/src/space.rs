@@ -1,1 +1,112 @@
-//! The space that prefixes take.
+//! The space that a prefix and its folders take.
+
+use plinth_types::{Epoch, Key, KeyRange};
+use serde::{Deserialize, Serialize};
+
+use crate::Endpoint;
+
+/// The largest number of folders in one response.
+pub const MAX_FOLDERS: usize = 1_000;
+
+/// The size of a prefix and of its largest folders. Sizes are those of one copy, before compression and without history.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct SpaceUsage {
+    /// The prefix that was measured.
+    pub prefix: Key,
+    /// The bytes of all keys with the prefix, and of their values.
+    pub bytes: u64,
+    /// The number of keys with the prefix.
+    pub keys: u64,
+    /// True if every key was counted. Otherwise the totals are estimates.
+    pub exact: bool,
+    /// The largest folders directly below the prefix, largest first. The remainder of the totals belongs to smaller
+    /// folders and to keys in no folder.
+    pub folders: Vec<FolderUsage>,
+    /// The ranges that are missing from the figures, in key order. Normally empty.
+    pub unmeasured: Vec<UnmeasuredRange>,
+}
+
+/// The size of a folder: the keys that are equal up to the first delimiter after the requested prefix.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct FolderUsage {
+    /// The folder's whole prefix, which ends with the delimiter.
+    pub prefix: Key,
+    /// The bytes of the folder's keys and values.
+    pub bytes: u64,
+    /// The number of keys in the folder and its subfolders.
+    pub keys: u64,
+    /// True if every key of the folder was counted. Otherwise its figures are estimates.
+    pub exact: bool,
+}
+
+/// A range whose size is unknown, because its shard is unavailable or its storages have just started.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct UnmeasuredRange {
+    /// The keys that were not measured.
+    pub range: KeyRange,
+    /// A message that explains why the range was not measured.
+    pub reason: String,
+}
+
+/// The rule that assigns keys to folders.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct FolderQuery {
+    /// The prefix that all measured keys have.
+    pub prefix: Key,
+    /// The bytes that end a folder's name.
+    pub delimiter: Key,
+    /// The number of folders to return.
+    pub limit: usize,
+}
+
+impl FolderQuery {
+    /// Returns the folder of a key that has the prefix, or `None` if no delimiter follows the prefix.
+    #[must_use]
+    pub fn folder_of<'k>(&self, key: &'k Key) -> Option<&'k [u8]> {
+        let (key, delimiter) = (key.as_bytes(), self.delimiter.as_bytes());
+        let start =
+            (self.prefix.0.len()..key.len()).find(|at| key[*at..].starts_with(delimiter))?;
+        Some(&key[..start + delimiter.len()])
+    }
+
+    /// Drops the folders of a range that cannot be among the largest. `folders` must be in key order, and stays so. The
+    /// first and the last are kept, because they may continue in the adjacent ranges.
+    pub fn prune(&self, folders: &mut Vec<FolderUsage>) {
+        if let [_, inner @ .., _] = folders.as_mut_slice()
+            && inner.len() > self.limit
+        {
+            inner.sort_by_key(|folder| std::cmp::Reverse(folder.bytes));
+            inner[..self.limit].sort_by(|a, b| a.prefix.cmp(&b.prefix));
+            let last = folders.len() - 1;
+            folders.drain(self.limit + 1..last);
+        }
+    }
+}
+
+/// Asks a storage to estimate a range and its folders from its sample of keys.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct FolderEstimateRequest {
+    /// The caller's epoch.
+    pub epoch: Epoch,
+    /// The keys to measure, all within one shard.
+    pub range: KeyRange,
+    /// The rule that assigns these keys to folders.
+    pub query: FolderQuery,
+}
+
+/// The size of a range and of its largest folders.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct RangeUsage {
+    /// The bytes of the range's keys and values.
+    pub bytes: u64,
+    /// The number of keys in the range.
+    pub keys: u64,
+    /// The first, the last and the largest folders, in key order.
+    pub folders: Vec<FolderUsage>,
+}
+
+/// The path at a gateway where `GET` returns a [`SpaceUsage`].
+pub const SPACE_PATH: &str = "/v1/space";
+/// `POST /v1/folder_estimates` at a storage.
+pub const ESTIMATE_FOLDERS: Endpoint<FolderEstimateRequest, RangeUsage> =
+    Endpoint::post("/v1/folder_estimates");

@@ -99,6 +99,8 @@ features! {
     RemovalConflicts = 17, "compares that do not conflict with overwrites";
     /// `replication` can grow with the number of nodes.
     AutomaticReplication = 17, "an automatic number of copies";
+    /// Every gateway removes the row with a lease's origin when the lease ends.
+    LeaseOrigins = 17, "the addresses and ages of leases";
 }
 
 /// The cluster's format level is too low for a feature.
