@@ -77,7 +77,7 @@ pub use serve::{
     Handler, Handshake, Peer, Port, PortServer, PortSettings, RequestBody, StallPolicy, Urgency,
 };
 pub use shared_shell::SharedShell;
-pub use shell::ExcessConnection;
+pub use shell::{ExcessConnection, PeerAddress};
 pub use tagged::tagged;
 pub use text::decode_text;
 pub use transport::{Sender, Transport};

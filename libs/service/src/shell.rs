@@ -63,8 +63,8 @@ pub(crate) struct Shell {
 }
 
 /// The address of a request's sender, among its extensions.
-#[derive(Clone, Copy)]
-pub(crate) struct PeerAddress(pub(crate) SocketAddr);
+#[derive(Clone, Copy, Debug)]
+pub struct PeerAddress(pub SocketAddr);
 
 /// Among a request's extensions if its connection is beyond the port's limit: see [`Peer::is_excess`].
 #[derive(Clone, Copy, Debug)]

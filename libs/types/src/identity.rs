@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
@@ -105,7 +106,7 @@ string_form!(NodeId, "^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$");
 /// with a letter or digit.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct UserName(String);
+pub struct UserName(Arc<str>);
 
 impl UserName {
     /// Returns true for 1 to 63 of `a-z`, `0-9` and `-`: the only names before format level 8.
@@ -127,7 +128,7 @@ impl FromStr for UserName {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"@|:._+-".contains(&byte);
         let starts_well = text.starts_with(|first: char| first.is_ascii_alphanumeric());
         if starts_well && text.len() <= 255 && text.bytes().all(is_allowed) {
-            Ok(UserName(text.to_owned()))
+            Ok(UserName(text.into()))
         } else {
             Err(ParseError::new(
                 text,

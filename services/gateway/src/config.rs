@@ -80,6 +80,8 @@ pub struct Config {
     pub backup: plinth_backup::Limits,
     /// How long a request may take before it is answered as unavailable. 100 ms to 60 s.
     pub deadline: Duration,
+    /// The duration from which a request is recorded as slow.
+    pub slow_request: Duration,
     /// The settings of etcd's API, if it has a port.
     pub etcd: EtcdConfig,
     /// Connections to the HTTP API, at least 1.
@@ -117,6 +119,7 @@ impl Config {
             destinations: Arc::new(MemoryBucket::default()),
             backup: plinth_backup::Limits::default(),
             deadline,
+            slow_request: Duration::from_millis(100),
             etcd: EtcdConfig::default(),
             connections: PortSettings::default().connections,
             requests: 4_096,

@@ -1,9 +1,11 @@
 //! Admits a request for data and exchanges its credentials for a [`Scoped`] handle.
 
+use std::net::SocketAddr;
+
 use axum::extract::FromRequestParts;
 use http::request::Parts;
 use plinth_api::ErrorCode;
-use plinth_service::{Caller, ExcessConnection, Failure, KnownUser};
+use plinth_service::{Caller, ExcessConnection, Failure, KnownUser, PeerAddress};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::forward::ON_BEHALF_OF;
@@ -20,6 +22,7 @@ pub(super) struct Admitted {
     gateway: HttpGateway,
     _permit: OwnedSemaphorePermit,
     _write: Option<WritePermit>,
+    client: Option<SocketAddr>,
     credentials: Credentials,
     has_idempotency_key: bool,
     is_rate_limited: bool,
@@ -61,6 +64,7 @@ impl FromRequestParts<HttpGateway> for Admitted {
             gateway: gateway.clone(),
             _permit: permit,
             _write: write.flatten(),
+            client: parts.extensions.get::<PeerAddress>().map(|peer| peer.0),
             credentials: Credentials {
                 caller,
                 user: KnownUser::of(&parts.extensions),
@@ -76,6 +80,11 @@ impl FromRequestParts<HttpGateway> for Admitted {
 impl Admitted {
     pub(super) fn gateway(&self) -> &HttpGateway {
         &self.gateway
+    }
+
+    /// Returns the address that the request came from.
+    pub(super) fn client(&self) -> Option<SocketAddr> {
+        self.client
     }
 
     /// Exempts a request that ends a transaction, since refusing it would waste the requests already served.
