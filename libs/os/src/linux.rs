@@ -19,7 +19,7 @@ use rustix::process::{
 };
 
 /// The unit of times in `/proc/PID/stat`, which is the same on every architecture that Linux still has.
-const TICK: Duration = Duration::from_millis(10);
+const TICK_MS: u64 = 10;
 
 /// Refers to one process, even after its id is reused. The descriptor becomes readable when the process exits.
 #[derive(Debug)]
@@ -114,9 +114,9 @@ impl StatLine<'_> {
     }
 
     fn cpu_time(&self) -> Option<Duration> {
-        let user: u32 = self.field(14)?;
-        let system: u32 = self.field(15)?;
-        Some(TICK * user.checked_add(system)?)
+        let user: u64 = self.field(14)?;
+        let system: u64 = self.field(15)?;
+        Some(Duration::from_millis(user.checked_add(system)?.checked_mul(TICK_MS)?))
     }
 
     /// Returns `None` for a zombie or a dead process.
@@ -286,6 +286,8 @@ mod tests {
     fn a_command_with_spaces_and_parentheses_does_not_shift_the_fields() {
         let stat = "7 (a ) b) S 1 7 7 0 -1 4194560 99 0 0 0 250 31 0 0 20 0 9 0 80 1 2 3";
         assert_eq!(StatLine(stat).cpu_time(), Some(Duration::from_millis(2_810)));
+        let old = stat.replace(" 250 31 ", " 5000000000 0 ");
+        assert_eq!(StatLine(&old).cpu_time(), Some(Duration::from_secs(50_000_000)));
         assert_eq!(StatLine("7 (a) S 1").cpu_time(), None);
         assert_eq!(StatLine("").cpu_time(), None);
     }

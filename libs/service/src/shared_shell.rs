@@ -79,6 +79,17 @@ impl SharedShell {
         self.shell.metrics.observe(&Method::POST, route, Some(successes), status, took);
     }
 
+    /// Returns the response to `GET /metrics`, which anyone may read.
+    pub async fn scrape(&self) -> http::Response<String> {
+        crate::health::scrape(&self.shell.context).await
+    }
+
+    /// Returns the number of connections that count against the limit of the service's own port.
+    #[must_use]
+    pub fn connections(&self) -> usize {
+        self.shell.context.connections().count()
+    }
+
     /// Writes a refused POST to the audit log. `status` is 401 or 403.
     pub fn audit_refusal(
         &self,

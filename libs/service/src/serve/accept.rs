@@ -61,6 +61,13 @@ impl PortServer {
         PortServer { accepting: scope.spawn("accepting connections", acceptor.run()), connections }
     }
 
+    /// Returns a function that reports how many connections count against the port's limit.
+    #[must_use]
+    pub fn connection_counter(&self) -> Box<dyn Fn() -> usize + Send + Sync> {
+        let connections = self.connections.clone();
+        Box::new(move || connections.count())
+    }
+
     /// Closes the socket, and waits up to `limit` for the requests in flight.
     pub async fn drain(self, limit: Duration) {
         self.connections.close();

@@ -59,6 +59,11 @@ impl Engine {
         }
     }
 
+    /// Returns the numbers of open watches of the HTTP API and of etcd's.
+    pub(crate) fn open_watches(&self) -> (usize, usize) {
+        self.watches.count()
+    }
+
     pub(crate) fn scoped(&self, principal: Principal) -> Scoped<'_> {
         Scoped { engine: self, principal }
     }

@@ -66,6 +66,11 @@ impl Watches {
         Watches { database, deadline: config.deadline, permits, grouped_permits, feeds }
     }
 
+    /// Returns the numbers of open watches: those that stand alone, and those in groups.
+    pub(super) fn count(&self) -> (usize, usize) {
+        (self.permits.issued(), self.grouped_permits.issued())
+    }
+
     /// Admits a watch of one key. The caller reads the key itself, and checks the permit after each read.
     pub(crate) fn key(
         &self,

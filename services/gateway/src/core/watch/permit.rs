@@ -13,6 +13,7 @@ use crate::access::{Gatekeeper, Principal};
 pub(super) struct WatchPermits {
     gatekeeper: Arc<Gatekeeper>,
     slots: Arc<Semaphore>,
+    limit: usize,
 }
 
 /// One caller's permission to watch one range.
@@ -25,7 +26,11 @@ pub(crate) struct WatchPermit {
 
 impl WatchPermits {
     pub(super) fn new(gatekeeper: Arc<Gatekeeper>, watches: usize) -> WatchPermits {
-        WatchPermits { gatekeeper, slots: Arc::new(Semaphore::new(watches)) }
+        WatchPermits { gatekeeper, slots: Arc::new(Semaphore::new(watches)), limit: watches }
+    }
+
+    pub(super) fn issued(&self) -> usize {
+        self.limit - self.slots.available_permits()
     }
 
     pub(super) fn issue(
