@@ -46,4 +46,4 @@ pub use spans::{
     record_epoch, record_error, record_status, record_version, recovery_span, server_span,
     step_span,
 };
-pub use system_traces::{SYSTEM_TRACE_PREFIX, begin_system_trace};
+pub use system_traces::{begin_system_trace, is_system_trace};

@@ -3,10 +3,11 @@
 //! A system trace covers a recovery, a configuration change, a backup job or another administrative action. These are
 //! rare and are looked up days later, so a trace store must not evict them to make space for requests. A store receives
 //! a trace in pieces from many processes, and the root span comes last, or never if its process is killed. The trace id
-//! is the only thing that every piece carries, so the mark is a prefix of the id. `monitoring/jaeger.yaml` matches the
-//! same prefix.
+//! is the only thing that every piece carries, so the mark is a part of the id. `monitoring/jaeger.yaml` matches the
+//! same mark.
 
 use std::cell::Cell;
+use std::ops::Range;
 
 use opentelemetry::Context;
 use opentelemetry::trace::{SpanBuilder, SpanId, TraceId, Tracer};
@@ -14,8 +15,16 @@ use opentelemetry_sdk::trace::{IdGenerator, RandomIdGenerator, SdkTracer};
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
-/// The first bytes of a system trace's id. The other twelve are random; W3C Trace Context asks for seven.
-pub const SYSTEM_TRACE_PREFIX: [u8; 4] = [0x5e, 0x57, 0xe0, 0x00];
+/// The bytes that mark a system trace's id. The other twelve are random.
+const MARK: [u8; 4] = [0x5e, 0x57, 0xe0, 0x00];
+/// Jaeger abbreviates an id to its first seven digits, and W3C Trace Context asks for seven random bytes at its end.
+const MARK_POSITION: Range<usize> = 4..8;
+
+/// Returns true if a trace id has the mark of a system trace. Release 0.2.0 puts the mark first.
+#[must_use]
+pub fn is_system_trace(id: &[u8]) -> bool {
+    id.get(MARK_POSITION) == Some(MARK.as_slice()) || id.starts_with(&MARK)
+}
 
 /// A value in the otherwise empty parent context of a system trace's root.
 #[derive(Debug)]
@@ -45,7 +54,7 @@ impl Tracer for MarkingTracer {
     }
 }
 
-/// Generates random ids, with [`SYSTEM_TRACE_PREFIX`] for system traces.
+/// Generates random ids, with [`MARK`] for system traces.
 #[derive(Debug, Default)]
 pub(crate) struct TraceIds(RandomIdGenerator);
 
@@ -53,7 +62,7 @@ impl IdGenerator for TraceIds {
     fn new_trace_id(&self) -> TraceId {
         let mut id = self.0.new_trace_id().to_bytes();
         if IS_SYSTEM_ROOT.get() {
-            id[..SYSTEM_TRACE_PREFIX.len()].copy_from_slice(&SYSTEM_TRACE_PREFIX);
+            id[MARK_POSITION].copy_from_slice(&MARK);
         }
         TraceId::from_bytes(id)
     }

@@ -16,11 +16,11 @@ use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::common::v1::{KeyValue, any_value};
 use opentelemetry_proto::tonic::trace::v1::Span as ProtoSpan;
 use plinth_telemetry::{
-    ClientCall, FlushError, InitError, Options, SYSTEM_TRACE_PREFIX, ServerCall, Telemetry,
-    backup_span, begin_system_trace, build, client_span, config_change_span, current_trace_id,
-    current_traceparent, init, inject, inject_from, record_epoch, record_error, record_status,
-    recovery_span, server_span, set_parent, set_parent_from_traceparent, step_span, trace_id,
-    traceparent,
+    ClientCall, FlushError, InitError, Options, ServerCall, Telemetry, backup_span,
+    begin_system_trace, build, client_span, config_change_span, current_trace_id,
+    current_traceparent, init, inject, inject_from, is_system_trace, record_epoch, record_error,
+    record_status, recovery_span, server_span, set_parent, set_parent_from_traceparent, step_span,
+    trace_id, traceparent,
 };
 use prost::Message;
 use tokio::sync::watch;
@@ -217,12 +217,13 @@ async fn one_trace_runs_through_a_call_and_what_is_done_later() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_system_traces_have_the_prefix_that_jaeger_matches() {
+async fn only_system_traces_have_the_mark_that_jaeger_matches() {
     let receiver = Receiver::start();
     let (_guard, _telemetry) = start(options(Some(&receiver.url)));
-    let prefix = format!("{:08x}", u32::from_be_bytes(SYSTEM_TRACE_PREFIX));
+    let is_marked =
+        |id: &str| is_system_trace(&u128::from_str_radix(id, 16).unwrap().to_be_bytes());
     let jaeger = include_str!("../../../monitoring/jaeger.yaml");
-    assert!(jaeger.contains(&format!(r#"not IsMatch(trace_id.string, "^{prefix}")"#)));
+    assert!(jaeger.contains(r#"not IsMatch(trace_id.string, "^(.{8})?5e57e000")"#));
 
     let (method, service) = (Method::PATCH, "director-1@node-1");
     let administrative = || {
@@ -239,11 +240,12 @@ async fn only_system_traces_have_the_prefix_that_jaeger_matches() {
     let mut ids = std::collections::BTreeSet::new();
     for root in roots {
         let id = trace_id(&root).unwrap();
-        assert!(id.starts_with(&prefix) && traceparent(&root).is_some(), "{root:?}: {id}");
-        assert!(ids.insert(id), "two traces have the same id");
+        assert!(is_marked(&id) && traceparent(&root).is_some(), "{root:?}: {id}");
+        assert_eq!(&id[8..16], "5e57e000");
+        assert!(ids.insert(id[..7].to_owned()), "Jaeger abbreviates two ids alike");
         // The mark must not leak to the thread's next trace.
         let request = server_span(server_call(&method, "/v1/keys/{key}"));
-        assert!(!trace_id(&request).unwrap().starts_with(&prefix));
+        assert!(!is_marked(&trace_id(&request).unwrap()));
     }
 
     let joined = administrative();

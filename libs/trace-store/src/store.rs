@@ -7,7 +7,7 @@ use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::resource::v1::Resource;
 use opentelemetry_proto::tonic::trace::v1::{ResourceSpans, ScopeSpans, Span};
-use plinth_telemetry::{CONFIG_CHANGE, RECOVERY, SYSTEM_TRACE_PREFIX};
+use plinth_telemetry::{CONFIG_CHANGE, RECOVERY, is_system_trace};
 use prost::Message;
 
 pub(super) type TraceId = [u8; 16];
@@ -120,8 +120,8 @@ impl Trace {
         if span.parent_span_id.is_empty() {
             self.root = Some(id);
         }
-        // The id lacks the prefix if a caller or an earlier release began the trace.
-        self.is_system |= span.trace_id.starts_with(&SYSTEM_TRACE_PREFIX)
+        // The id lacks the mark if a caller or an earlier release began the trace.
+        self.is_system |= is_system_trace(&span.trace_id)
             || [RECOVERY, CONFIG_CHANGE].contains(&span.name.as_str());
         self.bytes += bytes;
         if let Some(replaced) = self.spans.insert(id, StoredSpan { span, process, bytes }) {
@@ -384,7 +384,7 @@ mod tests {
     }
 
     fn system_id(number: u128) -> u128 {
-        u128::from(u32::from_be_bytes(SYSTEM_TRACE_PREFIX)) << 96 | number
+        (0x5e57_e000_u128 << 64) | number
     }
 
     #[test]
@@ -397,6 +397,8 @@ mod tests {
             (system_id(2), 999, "recovery.lock_logs"),
             (system_id(3), 0, "PATCH /v1/config"),
             (4, 999, CONFIG_CHANGE),
+            // Release 0.2.0 puts the mark first.
+            (system_id(5) << 32, 0, "backup.snapshot"),
         ];
         for (trace, parent, name) in kept {
             let steps = (2..200).map(|id| span(trace, id, 1, "step"));

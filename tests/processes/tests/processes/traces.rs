@@ -199,12 +199,12 @@ fn a_change_of_the_configuration_is_one_trace_through_the_pipeline() -> Outcome 
     let others: Vec<&Span> = roots.filter(|span| !expected.contains(&&*span.name)).collect();
     ensure!(others.is_empty(), "heartbeats began traces: {others:#?}");
 
-    // Trace stores keep the ids with this prefix longer. A refused request must not get it.
-    ensure!(id.starts_with("5e57e000"), "{id}");
+    // Trace stores keep the ids with this mark longer. A refused request must not get it.
+    ensure!(id.get(8..16) == Some("5e57e000"), "{id}");
     let request = cluster.http().patch(format!("{}/v1/config", cluster.gateway()?));
     let refused = request.header("if-match", "*").json(&body).send()?;
     let link = refused.headers().get(plinth_api::HEADER_TRACE).context("no link")?.to_str()?;
-    ensure!(refused.status() == 401 && !link.contains("/trace/5e57e000"), "{link}");
+    ensure!(refused.status() == 401 && !link.contains("5e57e000"), "{link}");
     cluster.stop()
 }
 
