@@ -70,7 +70,7 @@ pub use known::KnownCoordinators;
 pub use mailbox::{Mailbox, Reply};
 pub use monitor::{MonitorEnd, watch};
 pub use request_info::RequestId;
-pub use request_metrics::SuccessSeries;
+pub use request_metrics::{LongPoll, SuccessSeries};
 pub use routes::{Routes, SharedRoutes};
 pub use secrets::{SECRET_MAX, SECRET_MIN, Secret, SecretError, Secrets};
 pub use serve::{

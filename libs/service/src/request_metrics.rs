@@ -14,6 +14,11 @@ use crate::document::Statuses;
 #[derive(Default)]
 pub struct SuccessSeries(OnceLock<(Counter, Histogram)>);
 
+/// An extension of a response that has waited for an event on purpose. Such a response is counted but not timed, because
+/// it would hide the latency of its route's other requests.
+#[derive(Clone, Copy, Debug)]
+pub struct LongPoll;
+
 /// Requests, by route.
 pub(crate) struct RequestMetrics {
     requests: CounterVec,
@@ -35,7 +40,7 @@ impl RequestMetrics {
             )?,
             seconds: metrics.histogram_vec(
                 "http_request_seconds",
-                "Time from a request's head to the head of its answer, by route.",
+                "Time from a request's head to the head of its response, by route. Watches of the HTTP API are left out.",
                 &LATENCY_SECONDS,
                 &["method", "route"],
             )?,
@@ -66,6 +71,11 @@ impl RequestMetrics {
             Some(successes) => count(successes.0.get_or_init(find)),
             None => count(&find()),
         }
+    }
+
+    /// Counts a [`LongPoll`].
+    pub(crate) fn count_untimed(&self, method: &Method, route: &str, status: StatusCode) {
+        self.series(method_label(method), route, status).0.inc();
     }
 
     fn series(&self, method: &str, route: &str, status: StatusCode) -> (Counter, Histogram) {

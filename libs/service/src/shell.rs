@@ -30,7 +30,7 @@ use crate::caller::{Access, Identity, StateIsOpen, identify};
 use crate::failure::{PROBLEM_JSON, code_of_status, document};
 use crate::rebinding::refuse_foreign_page;
 use crate::request_info::{REQUEST_ID, RequestId, RequestInfo};
-use crate::request_metrics::RequestMetrics;
+use crate::request_metrics::{LongPoll, RequestMetrics};
 use crate::router::{Operation, Route, unhandled};
 use crate::serve::{Handler, Peer, RequestBody};
 use crate::{Caller, Context, Failure, SMALL_BODY};
@@ -206,6 +206,11 @@ impl Shell {
             response = with_problem(context, response, &id, &span).await;
         }
         self.add_headers(&mut response, id, &span);
+        if response.extensions().get::<LongPoll>().is_some() {
+            self.metrics.count_untimed(&method, name, response.status());
+            return response;
+        }
+
         // HEAD is answered by GET's operation, and counted apart.
         let successes = operation.filter(|it| it.method == method).map(|it| &it.successes);
         self.metrics.observe(&method, name, successes, response.status(), started.elapsed());
