@@ -1,7 +1,8 @@
-"""Upgrades three nodes one after the other under load, and checks that nothing acknowledged is lost or applied twice.
+"""Upgrades three nodes one after the other under load, rolls them back, and upgrades them again.
 
-The previous release founds the cluster, splits a shard and starts a backup. Both releases then run side by side, the
-format level is raised, and all processes are killed. Finally the backup that both have written is restored.
+The previous release founds the cluster and starts a backup. Each release must read all that the other has stored, and
+nothing acknowledged may be lost or applied twice. Then the format level is raised, after which the previous release
+must refuse the data and leave it intact. Each release also restores the backup that both have written.
 """
 
 import argparse
@@ -9,12 +10,24 @@ import shutil
 import signal
 import sys
 import tempfile
+from dataclasses import dataclass
 from pathlib import Path
 
 from harness import CheckError, require, wait_for
 
 from .cluster import NODES, Cluster
-from .load import PREFIXES, Load, differences
+from .contents import Contents, verify_values
+from .load import PREFIXES, TRANSACTIONS, Load, differences, transaction
+
+
+@dataclass
+class Backup:
+    """A copy of the backup, the release that must restore it, and the expected contents."""
+
+    directory: Path
+    reader: Path
+    ledger: dict[str, str]
+    values: dict[str, str]
 
 
 def level(cluster: Cluster) -> int:
@@ -35,60 +48,108 @@ def compare(cluster: Cluster, ledger: dict[str, str], what: str) -> None:
     print(f"{what} has all {len(ledger)} acknowledged transactions, each once")
 
 
-def roll(cluster: Cluster, load: Load, new: Path) -> None:
+def roll(cluster: Cluster, load: Load, executable: Path, name: str) -> None:
+    """Moves each node to another release. The second is killed, so that the other release replays its logs."""
     old_level = level(cluster)
-    cluster.executable = new
+    cluster.executable = executable
 
     for node in NODES:
-        cluster.stop(node)
+        if node == 1:
+            cluster.kill(node)
+        else:
+            cluster.stop(node)
         load.advance()
         cluster.start(node)
         cluster.wait_until_ready()
         load.advance()
+
         if node != NODES[-1]:
             early = cluster.attempt("config", "raise", str(old_level + 1))
             require(early.returncode != 0, "the format level was raised beside a node of the previous release")
         require(level(cluster) == old_level, "the format level has changed by itself")
-        print(f"node-{node + 1} runs the new release")
-
-    # A node reports the level of its workers some moments after they have started.
-    wait_for("the format level can be raised", lambda: cluster.attempt("config", "raise").returncode == 0)
-    load.advance()
-    print(f"the format level was {old_level}, and is {level(cluster)}")
+        print(f"node-{node + 1} runs the {name} release")
 
 
-def upgrade(cluster: Cluster, new: Path, backup: str) -> dict[str, str]:
-    """Returns the ledger, all of which is in the backup."""
+def check_refusal(cluster: Cluster, old: Path) -> None:
+    """Starts the previous release on the data of a raised level, and then the new one again."""
+    new = cluster.executable
+    cluster.crash()
+    cluster.executable = old
+    for node in NODES:
+        cluster.start(node)
+
+    def is_refused(name: str) -> bool:
+        logs = (cluster.directory / name).glob("*.log")
+        return any("run a newer release" in log.read_text(errors="replace") for log in logs)
+
+    wait_for("every node asks for a newer release", lambda: all(map(is_refused, cluster.names)))
+    for node in NODES:
+        response = cluster.request(node, TRANSACTIONS, transaction("refused"))
+        require("code" in response, f"the previous release has committed at the raised level: {response}")
+    print("the previous release refuses the raised level")
+
+    cluster.crash()
+    cluster.executable = new
+    cluster.start_all()
+
+
+def upgrade(cluster: Cluster, new: Path, backup: str) -> list[Backup]:
+    """Returns the backup as it was before the level was raised, and at the end."""
+    old = Path(cluster.executable)
     cluster.start_all()
     cluster.run("shards", "split", PREFIXES[1])
     cluster.wait_until_ready()
     cluster.run("backup", "start", backup)
     wait_for_backup(cluster, 0)
+    contents = Contents(cluster)
 
     load = Load(cluster)
     try:
+        contents.change()
+        for executable, name in (new, "new"), (old, "previous"), (new, "new"):
+            roll(cluster, load, executable, name)
+            contents.verify()
+            contents.change()
+        early = back_up(cluster, load, contents, old, backup)
+
+        # A node reports the level of its workers some moments after they have started.
+        load.start()
+        wait_for("the format level can be raised", lambda: cluster.attempt("config", "raise").returncode == 0)
         load.advance()
-        roll(cluster, load, new)
-        cluster.crash()
-        cluster.start_all()
+        print(f"the format level is raised to {level(cluster)}")
+        contents.change()
+
+        check_refusal(cluster, old)
         load.advance()
-        ledger = load.finish()
+        contents.verify()
+        return [early, back_up(cluster, load, contents, new, backup)]
     finally:
         load.ending.set()
 
-    compare(cluster, ledger, "the upgraded cluster")
+
+def back_up(cluster: Cluster, load: Load, contents: Contents, reader: Path, backup: str) -> Backup:
+    """Ends the load, and copies the backup once it has every commit. All nodes restart, so that the copy is whole."""
+    load.advance()
+    ledger = load.finish()
+    compare(cluster, ledger, "the cluster")
     wait_for_backup(cluster, max(map(int, ledger.values())))
-    return ledger
 
-
-def restore(cluster: Cluster, ledger: dict[str, str]) -> None:
+    copy = cluster.directory.with_name(f"backup-{len(ledger)}")
+    cluster.crash()
+    shutil.copytree(backup.removeprefix("file://"), copy)
     cluster.start_all()
-    compare(cluster, ledger, "the restored cluster")
+    return Backup(copy, reader, ledger, dict(contents.values))
+
+
+def restore(cluster: Cluster, backup: Backup) -> None:
+    cluster.start_all()
+    compare(cluster, backup.ledger, f"the cluster that {backup.reader} has restored")
+    verify_values(cluster, backup.values)
 
     # The control: the comparison must notice a loss.
-    key = PREFIXES[0] + next(iter(ledger))
+    key = PREFIXES[0] + next(iter(backup.ledger))
     cluster.run("delete", key)
-    require(differences(cluster, ledger) == [f"{key} is lost"], "the comparison has missed a deleted key")
+    require(differences(cluster, backup.ledger) == [f"{key} is lost"], "the comparison has missed a deleted key")
 
 
 def main() -> None:
@@ -102,10 +163,10 @@ def main() -> None:
     backup = f"file://{work}/backup"
     cluster = Cluster(work / "original", old)
     try:
-        ledger = upgrade(cluster, new, backup)
-        cluster.crash()
-        cluster = Cluster(work / "restored", new, f"--from={backup}")
-        restore(cluster, ledger)
+        for copy in upgrade(cluster, new, backup):
+            cluster.crash()
+            cluster = Cluster(work / f"restored-{copy.directory.name}", copy.reader, f"--from=file://{copy.directory}")
+            restore(cluster, copy)
     except CheckError as error:
         sys.exit(f"FAILED: {error}\nthe data and logs are in {work}")
     finally:

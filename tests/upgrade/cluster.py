@@ -37,6 +37,9 @@ class Cluster(harness.Cluster):
         self.foremen[node].wait(TIMEOUT_SECONDS)
         del self.foremen[node]
 
+    def kill(self, node: int) -> None:
+        harness.kill_trees([self.foremen.pop(node)])
+
     def crash(self) -> None:
         """Kills every process at one moment."""
         try:

@@ -32,10 +32,15 @@ class Load:
         self.ledgers: list[dict[str, str]] = [{} for _ in NODES]
         self.ending = threading.Event()
         self.pool = ThreadPoolExecutor(len(NODES))
+        self.start()
+
+    def start(self) -> None:
+        """Starts the writers, or lets them continue after `finish`."""
+        self.ending.clear()
         self.writers = [self.pool.submit(self.write, node) for node in NODES]
 
     def write(self, node: int) -> None:
-        for number in itertools.count():
+        for number in itertools.count(len(self.ledgers[node])):
             name = f"{node}-{number:06}"
             # Retries go to the other gateways too, which may run the other release.
             for gateway in itertools.islice(itertools.cycle(NODES), node, None):
