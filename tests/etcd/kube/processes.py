@@ -38,14 +38,3 @@ class Plinth(Cluster):
             is_ready = self.reports_ready(process, TIMEOUT_SECONDS)
             check(is_ready and process.poll() is None, "Plinth starts", f"exit status {process.poll()}")
             yield
-
-
-@contextlib.contextmanager
-def etcd(executable: Path, work: Path) -> Iterator[str]:
-    """Runs a real etcd, and yields its URL."""
-    port = 12379
-    url = f"http://127.0.0.1:{port}"
-    flags = [f"--data-dir={work}/etcd", f"--listen-client-urls={url}", f"--advertise-client-urls={url}"]
-    with running([executable, *flags, "--listen-peer-urls=http://127.0.0.1:12380"], work / "etcd.log"):
-        eventually("etcd starts", lambda: get_json(port, "/health")["health"] == "true")
-        yield url
