@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .DELETE_ON_ERROR:
 .PHONY: help setup setup-test up down build test check fix deny sim soak test-power test-compose test-image test-upgrade \
-  test-kubernetes test-helm test-connections test-large bench cost profile scale release package test-package
+  test-kubernetes test-helm test-connections test-snapshot test-large bench cost profile scale release package test-package
 
 # Builds the target/debug/plinth that the tests run. Selecting the workspace and a test gives the dependencies
 # the same features as in `make test`, so nothing is compiled twice.
@@ -109,11 +109,11 @@ test-image: ## build the image from a fresh clone, and run the tour
 	@tools/test-image
 
 PREVIOUS ?= fbb1c8ad
-test-upgrade: setup ## upgrade the previous release under load
+test-upgrade: setup ## upgrade the previous release under load, and roll it back
 	$(BUILD)
 	@previous=$$(tools/previous-release $(PREVIOUS)) && tools/isolate $(PYTHON) -m upgrade "$$previous" target/debug/plinth
 
-GIGABYTES ?= 3
+test-kubernetes: GIGABYTES ?= 3
 test-kubernetes: TRIALS ?= controllers move kubeadm
 test-kubernetes: setup-test ## run a Kubernetes control plane
 	$(BUILD)
@@ -129,6 +129,11 @@ TTL ?= 60
 test-connections: setup ## restart a gateway with many watches and leases
 	$(BUILD)
 	tools/isolate $(PYTHON) -m connections target/debug/plinth --connections $(CONNECTIONS) --ttl $(TTL)
+
+test-snapshot: GIGABYTES ?= 5
+test-snapshot: setup-test ## save a large snapshot beside writers, and restore it in etcd
+	$(BUILD)
+	tools/isolate $(PYTHON) -m large_snapshot target/debug/plinth --gigabytes $(GIGABYTES) $(if $(VALUE_BYTES),--value-bytes $(VALUE_BYTES))
 
 KEYS ?= 20000000
 MEMORY_MIB ?= 1024

@@ -16,6 +16,41 @@ use crate::kv::COMPACTED;
 type Rows = Vec<(Vec<u8>, Vec<u8>, [i64; 4])>;
 
 #[test]
+fn every_node_of_a_protected_cluster_gives_snapshots_only_to_administrators() -> Outcome {
+    let plinth = Plinth::start(&["up", "--nodes", "3", "--one-process", "--tls"])?;
+    let directory = tempfile::tempdir()?;
+    plinth.cli.run(&["shards", "split", "m"])?;
+    plinth.cli.run(&["put", "a", "1"])?;
+    plinth.cli.run(&["put", "z", "2"])?;
+    let operator = plinth.cli.run(&["users", "add", "operator", "--administer"])?;
+    let reader = plinth.cli.run(&["users", "add", "reader", "--read="])?;
+    let authority = plinth.cluster.directory().join("tls/ca.pem").display().to_string();
+
+    assert_eq!(plinth.cluster.ready.etcd.len(), 3);
+    for (node, url) in plinth.cluster.ready.etcd.iter().enumerate() {
+        let path = directory.path().join(format!("{node}.db"));
+        let file = path.display().to_string();
+        let save = ["snapshot", "save", &file];
+        let anonymous = etcdctl(url)?.with(&["--cacert", &authority]);
+        let as_reader = anonymous.with(&["--user", "reader", "--password", &reader]);
+        eventually("the users are known", || {
+            anonymous.fails(&["get", "a"], "user name is empty")?;
+            as_reader.run(&["get", "a"])
+        })?;
+
+        // Even the grant to read every key does not suffice, because the file has the ids of all leases.
+        as_reader.fails(&save, "permission denied")?;
+        anonymous.fails(&save, "user name is empty")?;
+        assert!(!path.exists());
+
+        anonymous.with(&["--user", "operator", "--password", &operator]).run(&save)?;
+        let etcd = Etcd::restore(&file)?;
+        assert_eq!(etcdctl(&etcd.url)?.run(&["get", "--from-key", "a"])?, "a\n1\nz\n2");
+    }
+    Ok(())
+}
+
+#[test]
 fn a_snapshot_goes_to_etcd_and_back() -> Outcome {
     let (plinth, directory) = (Plinth::dev()?, tempfile::tempdir()?);
     let file = directory.path().join("snapshot.db").display().to_string();
