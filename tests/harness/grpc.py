@@ -26,7 +26,7 @@ DEFAULT_WINDOW = 65_535
 POST_OVER_HTTP, POST_OVER_HTTPS = b"\x83\x86", b"\x83\x87"
 
 MESSAGE_HEAD = struct.Struct(">BI")
-# This window is never renewed, so it limits what a connection can receive in all.
+# Only the connection's window is renewed, so this limits what one stream can receive in all.
 RECEIVE_WINDOW = 2_000_000_000
 TIMEOUT_SECONDS = 120
 
@@ -70,6 +70,7 @@ class Connection(asyncio.Protocol):
         self._has_responded = asyncio.Event()
 
         self._unread = b""
+        self._received_bytes = 0  # since the window was renewed
         self._frames: list[bytes] = []
         self._unsent: deque[tuple[int, bytes, bool]] = deque()
         self._window = self._initial_stream_window = DEFAULT_WINDOW
@@ -156,11 +157,17 @@ class Connection(asyncio.Protocol):
             if end > len(data):
                 break
 
+            if kind == DATA:
+                self._received_bytes += end - body
             if stream_id:
                 self._on_stream_frame(kind, flags, stream_id, data[body:end])
             else:
                 self._on_connection_frame(kind, flags, data[body:end])
             at = end
+
+        if self._received_bytes > RECEIVE_WINDOW // 2:
+            self._send_frame(WINDOW_UPDATE, 0, 0, self._received_bytes.to_bytes(4))
+            self._received_bytes = 0
 
         self._unread = data[at:]
         self._send_within_windows()

@@ -23,7 +23,7 @@ fn every_node_of_a_protected_cluster_gives_snapshots_only_to_administrators() ->
     plinth.cli.run(&["put", "a", "1"])?;
     plinth.cli.run(&["put", "z", "2"])?;
     let operator = plinth.cli.run(&["users", "add", "operator", "--administer"])?;
-    let reader = plinth.cli.run(&["users", "add", "reader", "--read="])?;
+    let reader = plinth.cli.run(&["users", "add", "reader", "--read"])?;
     let authority = plinth.cluster.directory().join("tls/ca.pem").display().to_string();
 
     assert_eq!(plinth.cluster.ready.etcd.len(), 3);
