@@ -97,14 +97,15 @@ fn the_packaged_manual_contains_the_files_that_it_links_to() -> Outcome {
 #[test]
 fn the_commands_of_the_manual_succeed() -> Outcome {
     let terminal = Terminal::open()?;
-    let pages: [(&str, &[&str]); 4] = [
+    let pages: [(&str, &[&str]); 5] = [
         ("docs/cli.md", &["Keys", "Conditions", "Leases", "Locks", "Transactions", "Scripts"]),
         (
             "docs/persistent-configuration.md",
             &["What is stored", "Where a coordinator takes it from"],
         ),
-        ("docs/api.md", &["Health", "Changes to the cluster", "The format level", "Parameters"]),
-        ("docs/operations.md", &["Operations", "Upgrades", "Parameters"]),
+        ("docs/api.md", &["Health", "Changes to the cluster", "Parameters"]),
+        ("docs/operations.md", &["Operations", "Parameters"]),
+        ("docs/upgrades.md", &["Raise the format level", "With curl"]),
     ];
     for (page, headings) in pages {
         terminal.run(page, headings)?;
