@@ -1,10 +1,14 @@
-// The status page's entry point. Polls the cluster's state and draws it; shards, keys and users have their own modules.
+// The status page's entry point. Polls the cluster's state and draws it; the larger sections have their own modules.
 
+import { loadSlowRequests, loadTop } from './activity.js';
 import { json, needsToken } from './api.js';
+import { loadEvents } from './events.js';
 import { browse } from './keys.js';
+import { loadLeases } from './leases.js';
 import { drawShards } from './shards.js';
+import { loadSpace } from './space.js';
 import { drawUsers } from './users.js';
-import { $, ago, el, ms, note, number, plural, show, spaced } from './view.js';
+import { $, ago, el, ms, note, number, plural, show, spaced, utc } from './view.js';
 
 const PHASE_COLOURS = ['#4e79a7', '#f28e2b', '#59a14f', '#e15759', '#76b7b2', '#b07aa1', '#edc948', '#9c755f', '#8cd17d', '#499894', '#d37295'];
 
@@ -228,7 +232,7 @@ function drawRecoveries() {
 
 function drawBackup() {
   const { continuous, create, verify, restore, origin } = value('backup') ?? {};
-  const time = (point) => `${new Date(point.unix_ms).toISOString().slice(0, 19).replace('T', ' ')} UTC`;
+  const time = (point) => utc(point.unix_ms);
   const job = (title, it) => it && figure(title, it.state === 'running' && it.percent !== null ? `${it.percent}%` : it.state,
     note(it.error?.message ?? it.problems[0] ?? `${number(it.rows)} rows, ${it.url}`));
   $('backup-note').textContent = heard.backup.error ?? continuous?.settings.location.url ?? 'off; start it with plinth backup start';
@@ -284,6 +288,11 @@ function load() {
   refresh();
   browse();
   drawUsers();
+  loadSlowRequests();
+  loadTop();
+  loadSpace();
+  loadLeases();
+  loadEvents();
 }
 
 load();

@@ -16,11 +16,15 @@ export function el(name, properties = {}, ...children) {
   return element;
 }
 
-/** Replaces an element's content. If a link in it had the keyboard focus, the new link to the same place gets it. */
+const identity = (control) => control.href ?? control.ariaLabel ?? control.textContent;
+
+/** Replaces an element's content. A link or button keeps the keyboard focus, and a long list its scroll position. */
 export function show(id, ...children) {
-  const href = $(id).contains(document.activeElement) && document.activeElement.href;
+  const focused = $(id).contains(document.activeElement) && identity(document.activeElement);
+  const scrolled = $(id).querySelector('.long')?.scrollTop;
   $(id).replaceChildren(...children);
-  if (href) [...$(id).querySelectorAll('a')].find((link) => link.href === href)?.focus({ preventScroll: true });
+  if (scrolled) $(id).querySelector('.long')?.scrollTo(0, scrolled);
+  if (focused) [...$(id).querySelectorAll('a, button')].find((control) => identity(control) === focused)?.focus({ preventScroll: true });
 }
 
 export const note = (content) => el('span', { className: 'soft' }, content);
@@ -33,13 +37,18 @@ export const failure = (error) => (needsToken(error) ? [error.message, ' ', butt
 
 export const number = (count) => count.toLocaleString('en');
 export const ms = (count) => (count < 1000 ? `${Math.round(count)} ms` : `${(count / 1000).toFixed(1)} s`);
-export const ago = (unix) => {
+export const utc = (unix) => `${new Date(unix).toISOString().slice(0, 19).replace('T', ' ')} UTC`;
+
+export function duration(seconds) {
+  if (seconds < 90) return `${Math.round(seconds)} s`;
+  if (seconds < 5400) return `${Math.round(seconds / 60)} min`;
+  return seconds < 172800 ? `${Math.round(seconds / 3600)} h` : `${Math.round(seconds / 86400)} days`;
+}
+
+export function ago(unix) {
   const seconds = Math.max(0, (Date.now() - unix) / 1000);
-  if (seconds < 90) return `${Math.round(seconds)} s ago`;
-  if (seconds < 5400) return `${Math.round(seconds / 60)} min ago`;
-  if (seconds < 172800) return `${Math.round(seconds / 3600)} h ago`;
-  return new Date(unix).toISOString().slice(0, 16).replace('T', ' ');
-};
+  return seconds < 172800 ? `${duration(seconds)} ago` : utc(unix);
+}
 
 export const spaced = (name) => name.replaceAll('_', ' ');
 export const plural = (count, noun) => `${count} ${noun}${count === 1 ? '' : 's'}`;

@@ -291,6 +291,31 @@ def folders_come_first(page: Page, api: Api) -> None:
     assert not page.find("#more").is_displayed()
 
 
+def questions_are_answered(page: Page, api: Api) -> None:
+    """Plants a hot key, a large folder and a held lock, all named with markup. The page has the administrator's token."""
+    api.put({f"bulk/{MARKUP}/{number}".encode(): b"x" * 50_000 for number in range(20)})
+    page.press("Measure")
+    page.press("Show space for bulk/")
+    page.shows_line("space-content", rf"bulk/{re.escape(MARKUP)}/\s+1.0 MB 20")
+
+    for _ in range(100):
+        api.put({f"busy/{MARKUP}".encode(): b""})
+    page.find("#hot [name=prefix]").send_keys("busy/", Keys.ENTER)
+    page.shows("hot-content", f"busy/{MARKUP}")
+
+    lease = api.post("/v1/leases", ttl="10m")["lease"]
+    api.put({f"jobs/{MARKUP}".encode(): b"web-1 pid 42"}, lease=lease)
+    page.find("#leases [name=lock]").send_keys(f"jobs/{MARKUP}", Keys.ENTER)
+    for text in [f"holds the lock jobs/{MARKUP}", "web-1 pid 42", "(administrator)", "10 min", lease]:
+        page.shows("leases-content", text)
+
+    page.find("#events select").send_keys("config")
+    page.shows_line("events-content", r".*Ann\+ops@example.com.* by .*")
+    assert not page.driver.find_elements(By.CSS_SELECTOR, "main img"), "a key is taken for markup"
+    for width in [400, 1400]:
+        page.fits(width)
+
+
 def trace_is_apart_from_the_cause(page: Page) -> None:
     """The trace is a link if the gateway knows a trace UI, and otherwise an id."""
     for settings, trace in [("{}", "trace [0-9a-f]{32}"), ("{ traces: '/jaeger' }", "trace")]:
@@ -304,7 +329,10 @@ def long_texts_wrap(page: Page, api: Api) -> None:
     api.put({f"{word}/{word}".encode(): b"", f"{word}/{word}/1".encode(): b""})
     recovery = {"epoch": 1, "duration_ms": 1, "started_unix_ms": 0, "phases": [], "cause": word}
     location = {"url": f"s3://bucket/{word}"}
+    stages = [{"ms": 900, "description": word}]
+    slow = {"key": word, "user": word, "outcome": "ok", "duration_ms": 900, "age_ms": 0, "stages": stages}
     replaced = {
+        "/v1/slow_requests?limit=10": {"requests": [{"operation": "put", "gateway": word, **slow}]},
         "/v1/status": {"findings": [{"severity": "warning", "cause": word, "effect": word, "action": f"`{word}`"}]},
         "/v1/recoveries": {
             "recoveries": [{**recovery, "changes": [{"config_version": 1, "unix_ms": 0, "what": word}]}]
@@ -321,6 +349,7 @@ def long_texts_wrap(page: Page, api: Api) -> None:
         for element in ["problems", "nodes", "shards", "recoveries", "backup", "changes", "key-list", "users"]:
             page.shows(element, word)
         page.shows("source", word)
+        page.shows("slow", f"put {word}")
         for width in [400, 700, 1400]:
             page.fits(width)
 
@@ -442,12 +471,13 @@ def main() -> None:
         folders_are_skipped_and_searched(page, api)
         folders_come_first(page, api)
         users(page, token)
+        questions_are_answered(page, api)
         trace_is_apart_from_the_cause(page)
         long_texts_wrap(page, api)
         errors = [entry for entry in driver.get_log("browser") if entry["level"] == "SEVERE"]
-        # Before there is a token, the page finds out that users are the administrator's.
+        # Before there is a token, the page finds out that users and events are the administrator's.
         # The conflicts above are refused on purpose.
-        expected = "/v1/users .*status of 401|/v1/transactions .*status of 409"
+        expected = "/v1/(users|events).*status of 401|/v1/transactions .*status of 409"
         errors = [entry for entry in errors if not re.search(expected, entry["message"])]
         assert not errors, errors
         docs_open_with_keys(api)

@@ -18,15 +18,20 @@ const POLICY: HeaderValue = HeaderValue::from_static(
 
 const INDEX: &str = include_str!("../../../page/index.html");
 const SCRIPT: &str = "text/javascript; charset=utf-8";
-const FILES: [(&str, &str, &str); 10] = [
+const FILES: [(&str, &str, &str); 15] = [
     ("page.css", "text/css; charset=utf-8", include_str!("../../../page/page.css")),
+    ("activity.js", SCRIPT, include_str!("../../../page/activity.js")),
     ("api.js", SCRIPT, include_str!("../../../page/api.js")),
     ("bytes.js", SCRIPT, include_str!("../../../page/bytes.js")),
     ("editor.js", SCRIPT, include_str!("../../../page/editor.js")),
+    ("events.js", SCRIPT, include_str!("../../../page/events.js")),
     ("keys.js", SCRIPT, include_str!("../../../page/keys.js")),
+    ("leases.js", SCRIPT, include_str!("../../../page/leases.js")),
     ("listing.js", SCRIPT, include_str!("../../../page/listing.js")),
     ("page.js", SCRIPT, include_str!("../../../page/page.js")),
+    ("report.js", SCRIPT, include_str!("../../../page/report.js")),
     ("shards.js", SCRIPT, include_str!("../../../page/shards.js")),
+    ("space.js", SCRIPT, include_str!("../../../page/space.js")),
     ("users.js", SCRIPT, include_str!("../../../page/users.js")),
     ("view.js", SCRIPT, include_str!("../../../page/view.js")),
 ];

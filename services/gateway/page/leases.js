@@ -1,0 +1,46 @@
+// Shows leases, and the holders and waiters of locks.
+
+import { escaped, fromJson, toQuery, unescaped } from './bytes.js';
+import { filterButton, keyName, remark, report, table, tokenHint, warning } from './report.js';
+import { $, button, duration, el, note } from './view.js';
+
+function subject({ lock, keys, more_keys: hasMore }) {
+  if (lock) {
+    const role = lock.holds ? el('b', {}, 'holds') : el('span', { className: 'warn' }, 'waits for');
+    return [role, ' the lock ', filterButton('leases', 'lock', escaped(fromJson(lock.name)), keyName(lock.name))];
+  }
+  return keys.length ? [keyName(keys[0]), keys.length > 1 || hasMore ? note(' and other keys') : null] : note('no keys');
+}
+
+const row = (lease) => [
+  subject(lease),
+  [lease.lock?.label, ' ', note(lease.address ?? '')],
+  lease.user === '*' ? '(administrator)' : lease.user,
+  lease.age_seconds === null ? null : duration(lease.age_seconds),
+  duration(lease.remaining_seconds),
+  lease.lease && el('code', {}, lease.lease),
+];
+
+/** Holders come first, then waiters, then other leases. */
+const rank = ({ lock }) => (lock ? Number(!lock.holds) : 2);
+
+function drawLeases({ leases, cursor, prefix_has_data: hasData }) {
+  const isFiltered = $('leases').querySelector('form').elements.lock.value !== '';
+  const rows = [...leases].sort((a, b) => rank(a) - rank(b)).map(row);
+
+  return [
+    rows.length
+      ? el('div', { className: 'long' }, table(['Lease', 'Host', 'User', 'Age', 'Time left', 'Id'], rows))
+      : remark(isFiltered ? 'Nobody holds this lock.' : cursor ? 'This page has no leases that you may see.' : 'There are no leases that you may see.'),
+    hasData && warning('Ordinary keys are stored below the name of this lock, so clients of etcd cannot acquire it.'),
+    leases.some((lease) => !lease.lease) && tokenHint("The administrator's token shows each lease's user, address and id."),
+    leases.some((lease) => lease.lock?.holds) && remark('To free a lock, stop its holder, or run ', el('code', {}, 'plinth lease revoke ID'), '.'),
+    remark(isFiltered ? filterButton('leases', 'lock', '', 'All leases') : null,
+      cursor ? button('Next page', () => loadLeases(`&cursor=${encodeURIComponent(cursor)}`)) : null),
+  ];
+}
+
+export const loadLeases = report('leases', {
+  path: ({ lock }) => (lock.value ? `/v1/leases?lock=${toQuery(unescaped(lock.value))}` : '/v1/leases?limit=100'),
+  draw: drawLeases,
+});
