@@ -28,7 +28,7 @@ use rocksdb::properties::NUM_DELETES_ACTIVE_MEM_TABLE;
 use tokio::time::Instant;
 
 use self::schedule::{Conditions, Outcome, Pending, QUIET, Scope};
-use crate::blobs::Progress;
+use crate::blobs::reclaim::Progress;
 use crate::deleted_ranges::DeletedRange;
 use crate::deleted_runs::compact_if_in_run;
 use crate::engine::{BLOB_BYTES, Engine};

@@ -7,7 +7,7 @@ use rocksdb::properties::{BACKGROUND_ERRORS, LIVE_SST_FILES_SIZE};
 use rocksdb::{CStrLike, ColumnFamily, DB, ErrorKind};
 
 use crate::blobs::Blobs;
-use crate::damage::Damage;
+use crate::damage::{Damage, is_missing_file};
 use crate::ffi::Jobs;
 use crate::memory::FileSizes;
 use crate::range_cache::RangeCache;
@@ -131,11 +131,6 @@ impl Engine {
 /// Returns a figure of a table, or 0 if RocksDB does not report it.
 fn property(db: &DB, table: Table, name: impl CStrLike) -> u64 {
     db.cf_handle(table).and_then(|it| db.property_int_value_cf(it, name).ok()?).unwrap_or(0)
-}
-
-/// Returns true if RocksDB's message says that a file which it wants to read does not exist.
-pub(crate) fn is_missing_file(error: &str) -> bool {
-    error.contains("No such file or directory") && !error.contains("for appending")
 }
 
 /// Measures a store's table files and blob files.

@@ -16,7 +16,7 @@ use rocksdb::properties::ESTIMATE_PENDING_COMPACTION_BYTES;
 use rocksdb::{DB, DEFAULT_COLUMN_FAMILY_NAME};
 
 use crate::compaction::Compactor;
-use crate::damage::DamageMonitor;
+use crate::damage::monitor::DamageMonitor;
 use crate::engine::{Engine, GARBAGE_BYTES, classify};
 use crate::ffi::{self, Jobs};
 use crate::files::{self, STORE_LOCK};
