@@ -9,7 +9,7 @@
 
 use plinth_types::{Epoch, ServiceRef, StoreId, Tag};
 
-use super::{Inputs, Keeper, Kept, Known, Manifest, Missing, refound};
+use super::{Inputs, Keeper, Kept, Known, Manifest, Missing, survey};
 use crate::{LogEntry, Recorded};
 
 /// Whether it is shown. `recorded` must be the newest configuration that anybody has.
@@ -28,7 +28,7 @@ pub(super) fn show_newest(inputs: &Inputs, recorded: &Recorded) -> bool {
 pub(super) fn that_may_show_newest(inputs: &Inputs, recorded: &Recorded) -> Vec<Missing> {
     let layout = &recorded.config.layout;
     let is_unheard =
-        |log: &&LogEntry<ServiceRef>| refound::is_unheard(inputs, &log.service, log.store);
+        |log: &&LogEntry<ServiceRef>| survey::is_unheard(inputs, &log.service, log.store);
     let may_show = |tag: &Tag| {
         let mut logs = layout.logs_of(*tag);
         logs.all(|log| is_unheard(&log) || vouches(inputs, log.store, recorded))

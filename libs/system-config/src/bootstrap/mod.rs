@@ -19,6 +19,7 @@
 
 mod decide;
 mod decision;
+mod group;
 mod inputs;
 mod logs;
 mod manifests;

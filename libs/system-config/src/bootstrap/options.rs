@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use plinth_types::{Epoch, GroupId, NodeId, ServiceRef, StoreId, Tag};
 
-use super::decide::Group;
-use super::refound::{is_majority, newest};
+use super::group::{Group, is_majority};
+use super::refound::newest;
 use super::survey::{
     Survey, configurations, floor, is_ambiguous, newest_epoch_start, newest_version,
 };

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use plinth_types::{ServiceRef, StoreId};
 
-use super::decide::{Group, census};
-use super::survey::{Found, Survey, floor, is_ambiguous};
-use super::{Decision, Inputs, Keeper, Known, Missing, Obstacle, logs};
+use super::group::{Group, census, is_majority};
+use super::survey::{Found, Survey, floor, is_ambiguous, is_unheard};
+use super::{Decision, Inputs, Keeper, Missing, Obstacle, logs};
 use crate::{Recorded, Stamp, StorageMember};
 
 /// The newest configuration of all, and the worker that keeps it, if it is a worker's. Equal ones
@@ -118,20 +118,4 @@ fn silent(inputs: &Inputs, recorded: &Recorded) -> Vec<Missing> {
     let silent = named.into_iter().filter(|(store, service)| is_unheard(inputs, service, *store));
     let keeper = |(store, service): (_, &ServiceRef)| Keeper { service: service.clone(), store };
     silent.map(|one| Missing::Worker(keeper(one))).collect()
-}
-
-/// Whether a worker may still answer. One whose foreman has answered without naming its directory is
-/// gone.
-pub(super) fn is_unheard(inputs: &Inputs, service: &ServiceRef, store: StoreId) -> bool {
-    match inputs.workers.get(&store) {
-        Some(worker) => worker.kept == Known::Unknown,
-        None => inputs
-            .foremen
-            .get(&service.node)
-            .is_none_or(|foreman| foreman.workers.iter().any(|manifest| manifest.store == store)),
-    }
-}
-
-pub(super) fn is_majority(some: usize, all: usize) -> bool {
-    some > all / 2
 }

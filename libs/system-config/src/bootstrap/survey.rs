@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use plinth_types::{Epoch, ServiceKind, StoreId, VERSION_GAP, Version};
+use plinth_types::{Epoch, ServiceKind, ServiceRef, StoreId, VERSION_GAP, Version};
 
 use super::{
     EPOCH_GAP, Floor, Inputs, Keeper, Kept, Known, Missing, Rejected, VERSION_GAPS, WorkerReport,
@@ -140,4 +140,16 @@ pub(super) fn newest_epoch_start(inputs: &Inputs) -> Option<EpochStart> {
     let recorded = configurations(inputs).filter_map(|it| it.config.versions.epoch_start);
     let held = inputs.own_manifests().filter_map(|manifest| manifest.held.as_ref()?.epoch_start);
     recorded.chain(held).max_by_key(|start| start.version)
+}
+
+/// Whether a worker may still answer. One whose foreman has answered without naming its directory is
+/// gone.
+pub(super) fn is_unheard(inputs: &Inputs, service: &ServiceRef, store: StoreId) -> bool {
+    match inputs.workers.get(&store) {
+        Some(worker) => worker.kept == Known::Unknown,
+        None => inputs
+            .foremen
+            .get(&service.node)
+            .is_none_or(|foreman| foreman.workers.iter().any(|manifest| manifest.store == store)),
+    }
 }
