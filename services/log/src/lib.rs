@@ -31,6 +31,7 @@
 //! It does not decide what is committed, nor what the recovery version is. It does not serve a
 //! damaged directory: it then says so and still answers the configuration that it keeps.
 
+mod backlog;
 mod config;
 mod copy;
 mod driver;
@@ -40,6 +41,7 @@ pub mod machine;
 mod probe;
 pub mod records;
 mod refusal;
+mod spilled;
 mod startup;
 
 use std::sync::Arc;

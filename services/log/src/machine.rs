@@ -10,7 +10,6 @@
 //! So a storage that stays down costs disk space, and not the log. Compaction limits that
 //! space to the data of the storage's own tags.
 
-mod backlog;
 mod compaction;
 mod members;
 mod pops;
@@ -22,22 +21,21 @@ use std::sync::Arc;
 
 use plinth_api::log::{
     Assignment, Entry, Generation, KeepRequest, LockAnswer, LockRequest, Status, SyncTimes,
-    TagExtent, TagMutations,
+    TagExtent,
 };
 use plinth_system_config::{Recorded, encode_stored};
 use plinth_types::{Epoch, Incarnation, StoreId, Tag, Version};
 
+use crate::backlog::{ENTRY_OVERHEAD, message_bytes};
 use crate::config::Limits;
 use crate::records::{Found, Lock, Row, State, TagRecord};
 use crate::refusal::Refusal;
 
-pub use self::backlog::Sizes;
-pub use self::compaction::{Compaction, SpilledSizes};
-pub use self::pulls::Spilled;
+pub use self::compaction::Compaction;
 pub use self::take_up::{Copied, Holdings, merge_by_version};
+pub use crate::backlog::{Sizes, entry_bytes};
+pub use crate::spilled::{Spilled, SpilledSizes};
 
-/// What an entry costs beside its mutations, in bytes.
-const ENTRY_OVERHEAD: u64 = 64;
 /// Entries that a log without tags keeps before it drops them.
 const KEPT_WITHOUT_TAGS: usize = 1_000;
 
@@ -96,16 +94,6 @@ impl Held {
         let bytes = entry_bytes(&entry);
         Held { entry, bytes }
     }
-}
-
-/// What an entry costs in memory, about, in bytes.
-#[must_use]
-pub fn entry_bytes(entry: &Entry) -> u64 {
-    entry.messages.iter().map(message_bytes).sum::<u64>() + ENTRY_OVERHEAD
-}
-
-fn message_bytes(message: &TagMutations) -> u64 {
-    message.mutations.iter().map(|mutation| mutation.size() as u64 + 8).sum()
 }
 
 /// The log.

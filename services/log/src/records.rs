@@ -9,12 +9,15 @@ use plinth_service::read_kept_config;
 use plinth_store::record::{self, RecordError};
 use plinth_store::{Batch, Direction, Store, StoreError, Table};
 use plinth_system_config::{DecodeError, Recorded};
-use plinth_types::{Epoch, Incarnation, StoreId, Tag, Version};
+use plinth_types::{Epoch, Incarnation, Tag, Version};
 use serde::{Deserialize, Serialize};
 
+use crate::backlog::{Sizes, entry_bytes};
 use crate::entry_format;
-use crate::machine::{Sizes, Spilled, SpilledSizes, entry_bytes};
 use crate::refusal::Refusal;
+use crate::spilled::{Spilled, SpilledSizes};
+
+pub use crate::backlog::TagRecord;
 
 /// Entries by version.
 pub const ENTRIES: Table = "entries";
@@ -36,17 +39,6 @@ pub struct Lock {
     pub epoch: Epoch,
     /// Its director.
     pub director: Incarnation,
-}
-
-/// What a log knows of a tag.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TagRecord {
-    /// Everything up to here has been dropped.
-    pub popped: Version,
-    /// Those who must have popped before data is dropped, and how far they have.
-    pub members: BTreeMap<StoreId, Version>,
-    /// Whether the newest generation's assignment names the tag.
-    pub assigned: bool,
 }
 
 /// What a log knows beside its entries.

@@ -13,7 +13,6 @@
 //! batch that also records the popped versions, so after a crash a message is either still there or known to be popped.
 //! The steps therefore need no sync, and an interrupted compaction needs no repair. The journal reclaims the space.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use plinth_api::log::{Entry, Generation, TagMutations};
@@ -41,38 +40,12 @@ pub struct Compaction {
     through: Version,
 }
 
-/// The sizes of the entries that are on disk alone.
-#[derive(Clone, Debug, Default)]
-pub struct SpilledSizes {
-    by_version: BTreeMap<Version, u64>,
-    total: u64,
-}
-
-impl SpilledSizes {
-    pub(crate) fn insert(&mut self, version: Version, bytes: u64) {
-        self.total += bytes;
-        self.total -= self.by_version.insert(version, bytes).unwrap_or(0);
-    }
-
-    fn remove(&mut self, version: Version) {
-        self.total -= self.by_version.remove(&version).unwrap_or(0);
-    }
-
-    pub(super) fn drop_through(&mut self, through: Version) {
-        while let Some(first) = self.by_version.first_entry()
-            && *first.key() <= through
-        {
-            self.total -= first.remove();
-        }
-    }
-}
-
 impl Machine {
     /// Returns true if the log has more garbage than needed data, beyond some slack. A compaction then reads at most
     /// twice as much as it frees. Returns false if nothing was pushed or popped since the last call.
     pub fn check_garbage(&mut self) -> bool {
         let has_changed = std::mem::take(&mut self.may_have_garbage);
-        let stored = self.bytes + self.spilled_sizes.total;
+        let stored = self.bytes + self.spilled_sizes.total();
         let excess = stored.saturating_sub(self.limits.memory_bytes / SLACK_DIVISOR);
         let needed = |tag: &Tag| self.sizes.stored_bytes(*tag);
         has_changed && excess > 0 && excess > 2 * self.tags.keys().map(needed).sum::<u64>()

@@ -7,25 +7,12 @@ use plinth_types::{Tag, Version};
 
 use super::{ENTRY_OVERHEAD, Held, Machine, entry_bytes, message_bytes};
 use crate::refusal::Refusal;
+use crate::spilled::Spilled;
 
 /// The most entries that one pull reads from disk.
 const READ_MOST: usize = 1_000;
 /// The most bytes that it reads there, of whatever tag; the last entry may go beyond.
 const READ_BYTES: u64 = 8 << 20;
-
-/// The entries on disk.
-pub trait Spilled {
-    /// The first entry above `after` and up to `through`. One at a time: each may be as large as a batch.
-    ///
-    /// # Errors
-    /// It can't be read.
-    fn next(&self, after: Version, through: Version) -> Result<Option<Entry>, Refusal>;
-
-    /// Whether [`Spilled::next`] can answer for this range now. If not, the pull ends before it.
-    fn has(&self, _after: Version, _through: Version) -> bool {
-        true
-    }
-}
 
 /// An answer while it grows.
 struct Page<'a> {

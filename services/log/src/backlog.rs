@@ -4,16 +4,37 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use plinth_api::log::Entry;
-use plinth_types::{Tag, Version};
+use plinth_api::log::{Entry, TagMutations};
+use plinth_types::{StoreId, Tag, Version};
+use serde::{Deserialize, Serialize};
 
-use super::{ENTRY_OVERHEAD, message_bytes};
-use crate::records::TagRecord;
-
+/// What an entry costs beside its mutations, in bytes.
+pub(crate) const ENTRY_OVERHEAD: u64 = 64;
 /// Bytes that are counted together.
 const CHUNK: u64 = 64 << 10;
 /// Versions, a second of them, after which a tag's next entry is counted apart: much of other tags may be before it.
 const GAP: u64 = 1_000_000;
+
+/// What an entry costs in memory, about, in bytes.
+#[must_use]
+pub fn entry_bytes(entry: &Entry) -> u64 {
+    entry.messages.iter().map(message_bytes).sum::<u64>() + ENTRY_OVERHEAD
+}
+
+pub(crate) fn message_bytes(message: &TagMutations) -> u64 {
+    message.mutations.iter().map(|mutation| mutation.size() as u64 + 8).sum()
+}
+
+/// What a log knows of a tag.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TagRecord {
+    /// Everything up to here has been dropped.
+    pub popped: Version,
+    /// Those who must have popped before data is dropped, and how far they have.
+    pub members: BTreeMap<StoreId, Version>,
+    /// Whether the newest generation's assignment names the tag.
+    pub assigned: bool,
+}
 
 /// The sizes of what was pushed, by tag.
 #[derive(Clone, Debug, Default)]
@@ -101,7 +122,7 @@ impl Sizes {
     }
 
     /// Returns at least the size that the tag's undropped entries would have without other tags. Takes constant time.
-    pub(super) fn stored_bytes(&self, tag: Tag) -> u64 {
+    pub(crate) fn stored_bytes(&self, tag: Tag) -> u64 {
         let ends = self.0.get(&tag).and_then(|chunks| chunks.front().zip(chunks.back()));
         ends.map_or(0, |(first, last)| last.stored.1 - first.stored.0)
     }
@@ -117,7 +138,6 @@ impl Sizes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use plinth_api::log::TagMutations;
     use plinth_types::{Epoch, Mutation};
 
     fn entry(version: u64, bytes: usize) -> Entry {
