@@ -27,7 +27,7 @@ use plinth_types::{KeyRange, Pid, Tag, VERSIONS_PER_SECOND, Version};
 use tokio::time::timeout;
 
 use crate::attempts::{Attempt, Attempts, Deadline};
-use crate::raw::check_origin;
+use crate::origin::check_origin;
 use crate::replicas::no_storage;
 use crate::{ClientError, Database, Topology, compat};
 

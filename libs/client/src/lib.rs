@@ -50,6 +50,7 @@ mod history;
 mod idempotency;
 mod key_reads;
 mod leases;
+mod origin;
 mod overlay;
 mod point_reads;
 mod range_progress;

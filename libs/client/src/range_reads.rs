@@ -10,7 +10,7 @@ use plinth_types::{Key, KeyRange, Row, Tag, Version};
 use tokio::time::Instant;
 
 use crate::attempts::{Attempt, Attempts, Deadline};
-use crate::raw::check_origin;
+use crate::origin::check_origin;
 use crate::replicas::{PEER, no_storage};
 use crate::rows::Projection;
 use crate::{ClientError, Database, RowOptions, RowPage, Topology, compat};

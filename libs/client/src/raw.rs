@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use plinth_api::commit_proxy::StampPlace;
-use plinth_api::storage::OLDEST_VERSION;
 use plinth_api::storage::PastRows;
-use plinth_api::{ErrorCode, Problem};
 use plinth_runtime::Scope;
 use plinth_types::{Key, KeyRange, Mutation, Value, Version};
 
@@ -127,24 +125,5 @@ impl Database {
         let commit =
             Commit { read_version, reads, mutations, stamps, is_marked: true, ..Commit::default() };
         Ok(self.commit_once(commit, Deadline::after(within)).await?.version)
-    }
-}
-
-/// Refuses a version from before the cluster was restored. It belongs to the original, or shows a partial restore.
-pub(crate) fn check_origin(
-    topology: &crate::Topology,
-    version: Version,
-) -> Result<(), ClientError> {
-    match &topology.backups().origin {
-        Some(origin) if version < origin.completed => {
-            let detail = format!(
-                "version {version} is from before this cluster was restored, at version {}: read the keys again",
-                origin.completed
-            );
-            let problem = Problem::new(ErrorCode::HistoryGone, detail)
-                .with(OLDEST_VERSION, origin.completed.0);
-            Err(ClientError::Refused(Box::new(problem)))
-        }
-        _ => Ok(()),
     }
 }

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use tonic::Code;
 
 use crate::shape::{JsonScanner, Shape};
-use crate::status::Status;
+use crate::status::{Status, malformed};
 
 /// The largest request in bytes of protobuf, whichever encoding carried it. This is etcd's default.
 pub const REQUEST_LIMIT: usize = 3 << 19;
@@ -19,8 +19,6 @@ pub const STREAM_MESSAGE_LIMIT: usize = 32 << 10;
 
 /// The bytes before a gRPC message.
 const PREFIX: usize = 5;
-/// The most characters of a parser's error to return, since it may quote the request.
-const ERROR_LIMIT: usize = 300;
 
 /// A message of the API.
 pub trait Message: prost::Message + Default + Serialize + DeserializeOwned + 'static {
@@ -221,11 +219,6 @@ fn check_size(size: usize, limit: usize) -> Result<(), Status> {
 
 fn truncated() -> Status {
     malformed("the body ends before the end of a message")
-}
-
-pub(crate) fn malformed(error: impl ToString) -> Status {
-    let cause: String = error.to_string().chars().take(ERROR_LIMIT).collect();
-    Status::new(Code::InvalidArgument, format!("plinth: malformed request: {cause}"))
 }
 
 /// Parses a message. Few clients write integers as `30.0`, so only a refused message is searched for them.

@@ -6,8 +6,7 @@
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use tonic::Code;
 
-use crate::encoding::malformed;
-use crate::status::Status;
+use crate::status::{Status, malformed};
 
 /// The most transactions that may be nested, counting the outermost.
 pub const DEPTH_LIMIT: usize = 32;

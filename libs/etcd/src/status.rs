@@ -5,6 +5,9 @@ use std::fmt;
 
 use tonic::Code;
 
+/// The most characters of a parser's error to return, since it may quote the request.
+const ERROR_LIMIT: usize = 300;
+
 /// The error that ends a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
@@ -93,3 +96,9 @@ impl fmt::Display for Status {
 }
 
 impl std::error::Error for Status {}
+
+/// Returns the error for a request that cannot be parsed.
+pub(crate) fn malformed(error: impl ToString) -> Status {
+    let cause: String = error.to_string().chars().take(ERROR_LIMIT).collect();
+    Status::new(Code::InvalidArgument, format!("plinth: malformed request: {cause}"))
+}

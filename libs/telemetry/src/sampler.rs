@@ -10,7 +10,7 @@ use opentelemetry::trace::{Link, SpanKind, TraceContextExt, TraceId, TraceState}
 use opentelemetry::{Context, KeyValue};
 use opentelemetry_sdk::trace::{SamplingDecision, SamplingResult, ShouldSample};
 
-use crate::spans::HTTP_ROUTE;
+use crate::spans::{BACKUP, HTTP_ROUTE};
 
 /// The name of the span that begins a recovery's trace. A root span of this name, or one that
 /// begins with it and a dot, is always sampled.
@@ -18,9 +18,6 @@ pub const RECOVERY: &str = "recovery";
 
 /// The name of the span that covers a change of the configuration. A root span of this name is always sampled.
 pub const CONFIG_CHANGE: &str = "config_change";
-
-/// The prefix of the names of backup jobs' root spans, which are always sampled.
-pub(crate) const BACKUP: &str = "backup.";
 
 /// Routes that many callers ask all the time and that say nothing about a user's request. A trace
 /// that begins at one of them, or below it, is never sampled.

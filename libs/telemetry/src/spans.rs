@@ -10,6 +10,9 @@ use tracing_opentelemetry::OpenTelemetrySpanExt;
 
 use crate::begin_system_trace;
 
+/// The prefix of the names of backup jobs' root spans, which are always sampled.
+pub(crate) const BACKUP: &str = "backup.";
+
 pub(crate) const HTTP_ROUTE: &str = "http.route";
 const STATUS_CODE: &str = "http.response.status_code";
 const EPOCH: &str = "plinth.epoch";
@@ -104,7 +107,7 @@ pub fn config_change_span(service: &str, epoch: u64, change: &str) -> Span {
 /// The root of an always sampled trace of a backup job, such as `backup.snapshot` or `backup.restore`.
 #[must_use]
 pub fn backup_span(step: &str, service: &str) -> Span {
-    let name = format!("{}{step}", crate::sampler::BACKUP);
+    let name = format!("{BACKUP}{step}");
     system_root(
         info_span!(parent: None, "step", otel.name = name.as_str(), plinth.service = service),
     )

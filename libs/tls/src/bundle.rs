@@ -12,8 +12,8 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
 use crate::certificate::CertificateInfo;
+use crate::crypto::provider;
 use crate::error::CredentialsError;
-use crate::verifier::provider;
 
 #[derive(Debug)]
 pub(crate) struct BundleVerifier {
@@ -94,7 +94,7 @@ mod tests {
     use rcgen::{BasicConstraints, Certificate, CertificateParams, IsCa, KeyPair, date_time_ymd};
 
     use super::*;
-    use crate::verifier::roots;
+    use crate::crypto::roots;
 
     fn self_signed() -> Certificate {
         let mut params = CertificateParams::new(["s3.example".to_owned()]).unwrap();

@@ -12,19 +12,8 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::Credentials;
 use crate::incoming::Incoming;
+use crate::plaintext::Plaintext;
 use crate::verifier::server_name;
-
-/// What is done without TLS.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Plaintext {
-    /// Nothing.
-    #[default]
-    Refused,
-    /// Callers without it are served.
-    Accepted,
-    /// So they are, and who does not speak it is called without: for as long as a cluster is being changed over.
-    Both,
-}
 
 /// The network, with TLS on every connection.
 pub struct TlsNetwork {

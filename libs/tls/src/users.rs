@@ -15,11 +15,11 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::certificate::CertificateInfo;
 use crate::credentials::{Credentials, RELOAD_INTERVAL};
+use crate::crypto::{provider, roots};
 use crate::error::CredentialsError;
 use crate::files::PemFiles;
 use crate::incoming::Incoming;
-use crate::network::Plaintext;
-use crate::verifier::{provider, roots};
+use crate::plaintext::Plaintext;
 
 /// Performs the server's side of handshakes, with the node's certificate.
 pub struct UserAcceptor {

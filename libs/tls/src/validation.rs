@@ -16,9 +16,10 @@ use rustls::{CertificateError, ClientConfig, Error, ServerConfig};
 
 use crate::CLUSTER_NAME;
 use crate::certificate::{CertificateInfo, exceeded_authority, first_to_expire, format_time};
+use crate::crypto::{provider, roots};
 use crate::error::CredentialsError;
 use crate::files::PemFiles;
-use crate::verifier::{ClusterVerifier, provider, roots};
+use crate::verifier::ClusterVerifier;
 
 /// The purpose of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -93,7 +93,7 @@ impl Etcd {
     }
 
     async fn leader_index(&self) -> anyhow::Result<usize> {
-        let client = crate::system::client(Duration::from_secs(1))?;
+        let client = crate::http::client(Duration::from_secs(1))?;
         let deadline = Instant::now() + ELECTION;
         while Instant::now() < deadline {
             for (index, url) in self.urls.iter().enumerate() {
@@ -112,7 +112,7 @@ impl Etcd {
 
     /// Waits until every node says that it is healthy.
     pub(crate) async fn all_healthy(&self) -> anyhow::Result<()> {
-        let client = crate::system::client(Duration::from_secs(1))?;
+        let client = crate::http::client(Duration::from_secs(1))?;
         let deadline = Instant::now() + ELECTION;
         for url in &self.urls {
             loop {

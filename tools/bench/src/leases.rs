@@ -107,7 +107,7 @@ impl Trial {
 pub(crate) async fn run(bench: &Bench) -> anyhow::Result<Value> {
     let mut plinth = Plinth::start(&bench.plinth, &bench.fresh("leases")?)?;
     plinth.settled().await?;
-    let client = crate::system::client(Duration::from_secs(30))?;
+    let client = crate::http::client(Duration::from_secs(30))?;
     let trial = Trial { client, url: plinth.urls()[0].clone(), locks: Cell::new(0) };
     let (present, period) = (bench.extent.headline_keys / 2, bench.extent.measure);
     let mut rows = vec![("alone".to_owned(), trial.locks(LOCK_TTL).await?, String::new())];

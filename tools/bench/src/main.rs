@@ -19,6 +19,7 @@ mod figure;
 mod fill;
 mod headline;
 mod history;
+mod http;
 mod kubernetes;
 mod large;
 mod leases;

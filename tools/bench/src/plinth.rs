@@ -70,7 +70,7 @@ impl Plinth {
         let up = Process::spawn_logged(&mut command, &log)?;
 
         let urls = (first..first + 3).map(|port| format!("http://127.0.0.1:{port}")).collect();
-        let client = crate::system::client(Duration::from_secs(5))?;
+        let client = crate::http::client(Duration::from_secs(5))?;
         Ok(Plinth {
             up,
             urls,

@@ -24,7 +24,7 @@ pub(crate) struct StatusClient {
 
 impl StatusClient {
     pub(crate) fn new(url: &str) -> anyhow::Result<StatusClient> {
-        let client = crate::system::client(Duration::from_secs(5))?;
+        let client = crate::http::client(Duration::from_secs(5))?;
         Ok(StatusClient { client, url: url.to_owned() })
     }
 

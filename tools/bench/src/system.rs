@@ -13,6 +13,7 @@ use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 
 use crate::etcd::Etcd;
+use crate::http::client;
 use crate::plinth::Plinth;
 use crate::{Bench, processes};
 
@@ -22,12 +23,6 @@ const FIRST_WRITE: Duration = Duration::from_secs(120);
 const ATTEMPT: Duration = Duration::from_secs(1);
 /// Between two attempts.
 const PAUSE: Duration = Duration::from_millis(3);
-
-/// A client for requests that take no longer than this.
-pub(crate) fn client(limit: Duration) -> anyhow::Result<reqwest::Client> {
-    let trusted = plinth_tls::Trust::Nobody.config()?;
-    Ok(reqwest::Client::builder().tls_backend_preconfigured(trusted).timeout(limit).build()?)
-}
 
 /// Plinth, after etcd if that is there.
 pub(crate) fn kinds(bench: &Bench) -> &'static [Protocol] {

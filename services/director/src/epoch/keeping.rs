@@ -1,9 +1,7 @@
 //! Sends a configuration to the logs and storages that keep it: as a delta if they have the previous one, otherwise whole.
 
-use std::sync::OnceLock;
-
 use plinth_api::commit_proxy::Peer;
-use plinth_api::log::{KEEP_DELTA, KeepDeltaRequest, KeepRequest};
+use plinth_api::log::{KEEP_DELTA, KeepRequest};
 use plinth_api::{CallError, Endpoint, Nothing};
 use serde_json::value::{RawValue, to_raw_value};
 
@@ -13,21 +11,6 @@ use crate::epoch::plan::Plan;
 
 /// [`plinth_api::log::KEEP`] for a request that is already encoded.
 const KEEP_ENCODED: Endpoint<Box<RawValue>, Nothing> = Endpoint::put("/v1/system_config");
-
-/// The requests that carry one configuration.
-#[derive(Debug, Default)]
-pub(crate) struct KeepRequests {
-    /// `None` for the epoch's first configuration.
-    delta: Option<KeepDeltaRequest>,
-    /// The [`KeepRequest`]. Encoding megabytes for each of 50 storages would keep the director from its heartbeats.
-    whole: OnceLock<Result<Box<RawValue>, CallError>>,
-}
-
-impl KeepRequests {
-    pub(crate) const fn with_delta(delta: KeepDeltaRequest) -> KeepRequests {
-        KeepRequests { delta: Some(delta), whole: OnceLock::new() }
-    }
-}
 
 /// Has a log or storage keep the plan's configuration on disk.
 pub(crate) async fn keep(ctx: &EpochContext, plan: &Plan, peer: &Peer) -> Result<(), CallError> {

@@ -7,6 +7,7 @@ pub(crate) mod fatal;
 pub(crate) mod faulty_nodes;
 pub(crate) mod handle;
 pub(crate) mod history;
+mod keep_requests;
 pub(crate) mod keeping;
 mod layout_updates;
 pub(crate) mod live;

@@ -19,7 +19,7 @@ use plinth_types::{
 };
 
 use crate::config::HEAVY_BACKLOG_BYTES;
-use crate::epoch::keeping::KeepRequests;
+use crate::epoch::keep_requests::KeepRequests;
 use crate::epoch::registry::{Registry, WorkerStatus};
 use crate::epoch::team_changes::TeamChanges;
 

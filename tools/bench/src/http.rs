@@ -1,0 +1,9 @@
+//! The HTTP client for requests to a system under test.
+
+use std::time::Duration;
+
+/// A client for requests that take no longer than this.
+pub(crate) fn client(limit: Duration) -> anyhow::Result<reqwest::Client> {
+    let trusted = plinth_tls::Trust::Nobody.config()?;
+    Ok(reqwest::Client::builder().tls_backend_preconfigured(trusted).timeout(limit).build()?)
+}
