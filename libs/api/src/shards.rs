@@ -10,6 +10,9 @@ use crate::common::DiskSpace;
 use crate::config::PatchState;
 use crate::{Endpoint, ErrorCode, Nothing, Problem};
 
+/// The number of reads that cost a storage as much processor time as one mutation.
+pub const WRITE_COST: u64 = 3;
+
 /// The cluster's shards, and their distribution over the nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Shards {
@@ -133,12 +136,15 @@ pub struct ShardsChanged {
 }
 
 /// Asks a storage for the sizes of its shards.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct MeasureRequest {
     /// The caller's epoch.
     pub epoch: Epoch,
     /// Also return the keys that cut each shard into pieces of about this size.
     pub piece_bytes: Option<u64>,
+    /// The shards whose accessed keys the storage should sample until the next request.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub sampled: BTreeSet<Tag>,
 }
 
 /// A storage's shards and disk.
@@ -165,6 +171,9 @@ pub struct MeasuredShard {
     pub reads: u64,
     /// Mutations that this process has applied to the shard.
     pub writes: u64,
+    /// A sample of the keys read or written since the previous request, if that request asked for one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub accessed: Vec<Key>,
 }
 
 /// Tells a storage to delete the tags that it no longer holds.

@@ -135,6 +135,7 @@ impl Simulation {
     /// fault points go by that name.
     #[must_use]
     pub fn runtime_of(&self, host: &str, process: &str) -> Runtime {
+        let processors = self.processors.lock().unwrap_or_else(PoisonError::into_inner);
         Runtime::new(
             self.random(process),
             Arc::new(HostClock::new(BEGINNING_UNIX_MS, self.clock(host))),
@@ -143,13 +144,14 @@ impl Simulation {
                 self.faults.at(process),
                 self.trace.clone(),
                 self.traffic.clone(),
-                self.processors.lock().unwrap_or_else(PoisonError::into_inner).get(host).cloned(),
+                processors.get(process).or_else(|| processors.get(host)).cloned(),
             )),
             self.faults.at(process),
         )
     }
 
     /// Makes the processes that start on a host from now on pay for their messages. Otherwise computing takes no time.
+    /// The name of a process in place of `host` gives that process a processor of its own.
     #[must_use]
     pub fn limit_processor(&self, host: &str, cost: MessageCost) -> Processor {
         let mut processors = self.processors.lock().unwrap_or_else(PoisonError::into_inner);

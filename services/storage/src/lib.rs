@@ -30,7 +30,7 @@
 //! | `driver`; `routes` | the order of events; the endpoints, which reach the driver through `command` |
 //! | `ingest`, `flush`, `read`, `feed`, `retention`, `collector`, `movement`, `conversion`, `statistics`, `scrub`, `kept_config` | their waiting requests, tasks and disk operations |
 //! | `shards` | the assignment, and one `Shard` with all state of each tag |
-//! | [`stream`], [`window`], [`history`], [`copy`], `counts` | one tag's data, without tasks or timers |
+//! | [`stream`], [`window`], [`history`], [`copy`], `counts`, `load` | one tag's data, without tasks or timers |
 //! | [`records`], [`large_values`], [`tables`], [`value_keys`], [`row`] | the formats on disk |
 //!
 //! # Invariants
@@ -75,6 +75,7 @@ pub mod history;
 mod ingest;
 mod kept_config;
 pub mod large_values;
+mod load;
 mod meters;
 mod movement;
 mod mutations;

@@ -82,7 +82,7 @@ impl Statistics {
     /// Returns the size and load of each shard that the scan has passed.
     pub(crate) fn measure(
         &mut self,
-        shards: &Shards,
+        shards: &mut Shards,
         request: &MeasureRequest,
     ) -> Result<Measurement, Refusal> {
         shards.orders().serves(request.epoch)?;
@@ -91,7 +91,11 @@ impl Statistics {
         if is_converted {
             self.ensure_sample();
         }
-        let measure = |stream: &Stream| {
+        let measure = |stream: &mut Stream| {
+            let is_sampled = request.sampled.contains(&stream.tag());
+            let seed = is_sampled.then(|| self.env.context.runtime().random_u64());
+            let accessed = stream.load.take_sample(seed);
+
             let range = stream.served_ranges().first()?.intersection(&KeyRange::user_keys())?;
             let is_complete =
                 |it: &&Sample| is_converted && stream.is_readable() && it.covers(&range);
@@ -106,9 +110,10 @@ impl Statistics {
                 cuts: pieces.map(|it| sample.cuts(&range, size.bytes, it)).unwrap_or_default(),
                 reads: stream.load.reads,
                 writes: stream.load.writes,
+                accessed,
             })
         };
-        let shards = shards.streams().filter_map(measure).collect();
+        let shards = shards.streams_mut().filter_map(measure).collect();
         Ok(Measurement { shards, disk: self.env.disk_space() })
     }
 

@@ -24,11 +24,11 @@ use plinth_store::{Reader, StoreError};
 use plinth_types::{Epoch, KeyRange, Mutation, Tag, VERSIONS_SINCE, Version};
 
 pub use self::flush::{Flush, Urgency};
-use self::shard::Load;
 use crate::copy::Copying;
 use crate::counts::KeyCounts;
 use crate::history::Recent;
 use crate::history::archive::Archive;
+use crate::load::Load;
 use crate::mutations::{KeptRows, Scope, applied};
 use crate::pins::Pins;
 use crate::records::Position;
@@ -494,7 +494,7 @@ impl Stream {
         }
         self.rows = Some(rows);
         self.version = last;
-        self.load.writes += transactions.iter().map(|(_, it)| it.len() as u64).sum::<u64>();
+        transactions.iter().for_each(|(_, mutations)| self.load.record_writes(mutations));
         Ok(())
     }
 

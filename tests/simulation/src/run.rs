@@ -170,6 +170,9 @@ fn switch_on_at_random(world: &Simulation, setup: &Setup) {
         // So that the leader often makes a change itself, past a director that recovers.
         world.faults().switch_on("coordinator.impatient", When::OneIn(2));
     }
+    if setup.balances_load {
+        world.faults().switch_on("director.exaggerates_load", When::Always);
+    }
     // Where a recovery takes long, more of what happens happens meanwhile.
     if world.random("lingering").next_u64().is_multiple_of(3) {
         world.faults().switch_on("director.lingers", When::OneIn(4));
@@ -260,6 +263,7 @@ fn drive(
                     && is_enough(history, journal, now - heal_at) =>
             {
                 nemesis.heal(sim, cluster);
+                world.faults().switch_off("director.exaggerates_load");
                 stage.send_replace(Stage::Healed);
             }
             (Stage::Working, Some(nemesis)) => {
@@ -307,7 +311,9 @@ impl Seen {
     /// Returns the run's nemesis, without the faults that would be too much beside what the run is about.
     fn nemesis(&self, setup: &Setup, latency: Duration, now: Duration) -> Nemesis {
         let (weather, told) = (self.weather.clone(), (self.history.clone(), self.journal.clone()));
-        let mut nemesis = Nemesis::new(&self.world, weather, told, latency, &setup.faults, now);
+        // The director needs a few undisturbed measurements, so these faults begin at about the time of the split.
+        let start = if setup.balances_load { now + Duration::from_secs(4) } else { now };
+        let mut nemesis = Nemesis::new(&self.world, weather, told, latency, &setup.faults, start);
         if setup.loses_a_node {
             nemesis.spare_majorities();
         }

@@ -46,6 +46,8 @@ pub struct Setup {
     pub has_fixed_shards: bool,
     /// Whether shards are split, merged and moved meanwhile.
     pub changes_shards: bool,
+    /// Whether the director exaggerates the load until the faults end, so that it splits and moves shards for it.
+    pub balances_load: bool,
     /// The script that replaces the seed's choice of workloads and faults.
     pub scenario: Option<Scenario>,
     /// The variant that this setup belongs to.
@@ -76,7 +78,7 @@ pub(crate) fn switch_on(faults: &Faults, control: &str, when: When) {
 impl Setup {
     /// Returns the default setup of a seed. One seed in sixteen has rare faults, and one in seven of the others is a
     /// [`Variant`]. Of the rest, about one in eight each loses a node, drains nodes, changes parameters, changes
-    /// coordinators and changes shards, and one in sixteen has fixed shards.
+    /// coordinators and changes shards, and one in sixteen each has fixed shards and balances load.
     #[must_use]
     pub fn of(seed: u64) -> Setup {
         if let Some(variant) = Variant::of(seed).filter(|_| seed % 16 != RARE) {
@@ -89,6 +91,7 @@ impl Setup {
             4 | 12 => Setup { changes_parameters: Some(true), ..Setup::default() },
             3 | 13 => Setup::changing_shards(seed / 16),
             5 => Setup::with_fixed_shards(),
+            11 => Setup::balancing_load(),
             RARE => Setup::rare(seed / 16),
             _ => Setup::default(),
         }
@@ -194,6 +197,20 @@ impl Setup {
         Setup { shape, has_fixed_shards: true, ..Setup::default() }
     }
 
+    /// Five nodes with one shard, which only its load can split.
+    #[must_use]
+    pub fn balancing_load() -> Setup {
+        let parameters = Parameters { history_ms: 60_000, ..Parameters::default() };
+        Setup {
+            shape: Shape { nodes: 5, parameters, ..Shape::default() },
+            // A split needs some seconds without a recovery, which changes of parameters would not leave.
+            chaos: Duration::from_secs(16)..=Duration::from_secs(24),
+            changes_parameters: Some(false),
+            balances_load: true,
+            ..Setup::default()
+        }
+    }
+
     /// Five nodes whose shards are split, merged and moved, by orders and automatically. Depending on `variant`, a node
     /// is also lost, or nodes are drained.
     #[must_use]
@@ -245,6 +262,7 @@ impl Default for Setup {
             changes_members: false,
             has_fixed_shards: false,
             changes_shards: false,
+            balances_load: false,
             scenario: None,
             variant: None,
         }

@@ -5,16 +5,18 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use plinth_api::commit_proxy::Peer;
-use plinth_api::shards::{MEASURE, MeasureRequest, MeasuredShard, Measurement};
+use plinth_api::shards::{MEASURE, MeasureRequest, MeasuredShard, Measurement, WRITE_COST};
 use plinth_types::{NodeId, StoreId, Tag};
 use tokio::time::Instant;
 
-use super::teams::{ShardSize, Sizes, View};
+use super::teams::{LoadHistory, Loads, Reading, ShardSize, Sizes, View};
 use crate::config::{PROBE_LIMIT, REPLICATION_PERIOD};
 use crate::epoch::context::EpochContext;
 
 /// The time after a move in which its source has probably not freed the space yet.
 const COMPACTION: Duration = Duration::from_secs(15);
+/// The factor by which a simulation can exaggerate loads and their duration, since its runs are light and short.
+const EXAGGERATION: u32 = 100;
 
 #[derive(Default)]
 pub(super) struct Meter {
@@ -42,10 +44,10 @@ impl Meter {
         self.sources.extend(recorded.config.sharding.moves.iter().map(|it| (it.from.clone(), now)));
         self.sources.retain(|_, at| now < *at + COMPACTION);
         self.sizes.compacting = self.sources.keys().cloned().collect();
-        let is_large = || {
-            ctx.progress.data().is_some_and(|it| it.bytes > recorded.config.parameters.shard_bytes)
-        };
-        if !(recorded.shards.is_split() || is_large() && view.can_spread()) {
+        if !recorded.shards.is_split() && !view.can_spread() {
+            self.sizes.load = LoadHistory::default();
+            self.measured_at = None;
+            self.counters.clear();
             return self.sizes.shards.clear();
         }
         let elapsed = self.measured_at.map(|at| now - at);
@@ -55,9 +57,11 @@ impl Meter {
         // The target follows the total size, so cuts are of use only once that is known.
         let is_measured =
             recorded.shards.user_shards().all(|(_, it)| self.sizes.shards.contains_key(&it));
+        let loads = Loads::latest(view);
         let request = &MeasureRequest {
             epoch: ctx.epoch,
             piece_bytes: is_measured.then(|| view.target_bytes()),
+            sampled: loads.hot_shards(),
         };
         let responding = storages.iter().filter(|(store, _)| view.statuses.contains_key(store));
         let calls = responding.map(|(store, peer)| async move {
@@ -65,17 +69,22 @@ impl Meter {
             Some((*store, (peer.service.node.clone(), measurement)))
         });
         let measurements = join_all(calls).await.into_iter().flatten().collect();
-        self.record(view, &measurements, elapsed.unwrap_or(Duration::MAX));
+        let mut readings = self.record(view, &measurements, elapsed.unwrap_or(Duration::MAX));
         self.measured_at = Some(now);
+
+        let is_exaggerated = ctx.service.runtime().fault("director.exaggerates_load");
+        let factor = if is_exaggerated { EXAGGERATION } else { 1 };
+        readings.iter_mut().for_each(|(_, reading)| reading.load *= u64::from(factor));
+        self.sizes.load.record(elapsed.unwrap_or_default() * factor, readings, loads.warm());
     }
 
-    /// A shard that no member has reported keeps its last size.
+    /// Records the sizes and returns the loads. A shard that no member has reported keeps its last size.
     fn record(
         &mut self,
         view: &View<'_>,
         measurements: &BTreeMap<StoreId, (NodeId, Measurement)>,
         elapsed: Duration,
-    ) {
+    ) -> Vec<(Tag, Reading)> {
         let disks = measurements.values().filter_map(|(node, it)| Some((node.clone(), it.disk?)));
         self.sizes.disks.extend(disks);
         // A node whose storage is gone may come back with an empty disk, which it reports only once it has a shard.
@@ -87,8 +96,10 @@ impl Meter {
         });
         let before = std::mem::take(&mut self.counters);
         let per_second = |count: u64| (count as f64 / elapsed.as_secs_f64()).round() as u64;
+        let mut readings = Vec::new();
         for team in view.recorded.current_teams() {
             let (mut first, mut reads, mut writes) = (None::<&MeasuredShard>, 0, 0);
+            let (mut reporting, mut accessed) = (0, Vec::new());
             for store in team.members.iter().map(|member| member.store) {
                 let mut shards =
                     measurements.get(&store).into_iter().flat_map(|(_, it)| &it.shards);
@@ -96,6 +107,8 @@ impl Meter {
                 if let Some((old_reads, old_writes)) = before.get(&(store, team.tag)) {
                     reads += shard.reads.saturating_sub(*old_reads);
                     writes = shard.writes.saturating_sub(*old_writes).max(writes);
+                    reporting += 1;
+                    accessed.extend_from_slice(&shard.accessed);
                 }
                 self.counters.insert((store, team.tag), (shard.reads, shard.writes));
                 first.get_or_insert(shard);
@@ -107,6 +120,13 @@ impl Meter {
                     ShardSize { keys, bytes, cuts, reads_per_second, writes_per_second },
                 );
             }
+
+            // The copies share the reads, but each applies every write.
+            if let Some(reads) = reads.checked_div(reporting) {
+                let load = per_second(reads + WRITE_COST * writes);
+                readings.push((team.tag, Reading { load, keys: accessed }));
+            }
         }
+        readings
     }
 }

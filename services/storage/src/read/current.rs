@@ -216,7 +216,8 @@ fn record_demand(shards: &mut Shards, query: &Query, now: Instant) {
     let first = query.keys.first().or(query.ranges.first().map(|read| &read.range.from));
     let Some(tag) = first.and_then(|key| shards.serving(key).ok()).map(Stream::tag) else { return };
     if let Some(Shard { stream, pull, .. }) = shards.get_mut(tag) {
-        stream.load.reads += (query.keys.len() + query.ranges.len()) as u64;
+        let starts = query.ranges.iter().map(|read| &read.range.from);
+        query.keys.iter().chain(starts).for_each(|key| stream.load.record_read(key));
         pull.record_read(now);
     }
     shards.want(tag, query.version);

@@ -4,13 +4,6 @@ use plinth_types::{KeyRange, Version};
 
 use super::{RECENT_BYTES, Stream};
 
-/// The work that this process has done for a tag.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Load {
-    pub(crate) reads: u64,
-    pub(crate) writes: u64,
-}
-
 impl Stream {
     /// Returns true if the tag is assigned and has only some of the users' keys.
     pub(crate) fn is_partial(&self) -> bool {

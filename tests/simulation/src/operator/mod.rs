@@ -56,7 +56,8 @@ impl Operator {
         backup: Option<Backup>,
         nemesis: Sender<Directive>,
     ) -> Operator {
-        let (variant, changes_shards) = (setup.variant, setup.changes_shards);
+        let (variant, changes_shards) =
+            (setup.variant, setup.changes_shards || setup.balances_load);
         Operator { variant, changes_shards, backup, nemesis, released: watch::Sender::new(false) }
     }
 

@@ -1,4 +1,4 @@
-//! Orders splits, merges and moves so that every node holds about the same number of bytes. Pure.
+//! Orders splits, merges and moves so that every node holds about the same number of bytes, and none is overloaded. Pure.
 //!
 //! Nothing is balanced while a copy is missing. Sizes are estimates, so every rule leaves a margin in which nothing happens.
 
@@ -8,6 +8,7 @@ use std::time::Duration;
 use plinth_system_config::{Feature, MOST_SHARDS, Move, Sharding};
 use plinth_types::{Key, NodeId, Tag};
 
+use super::load::{Loads, Relief};
 use super::placement::Team;
 use super::{Change, Step, View, service_shard};
 use crate::epoch::history::premature_merges;
@@ -16,11 +17,17 @@ use crate::epoch::history::premature_merges;
 const SHARDS_PER_NODE: u64 = 8;
 /// Boundaries change at most this often, since each change ends the epoch.
 const RESHAPE_INTERVAL: Duration = Duration::from_secs(600);
+/// A hot shard waits only this long after another split.
+const HOT_INTERVAL: Duration = Duration::from_secs(120);
+/// Shards are merged once they have been cold for this long.
+const COOLING: Duration = Duration::from_secs(1_800);
+/// The shortest time for which shards must have been cold to be merged in the recovery of a split by size.
+const MIN_COOLING: Duration = Duration::from_secs(60);
 /// A shard of this many times the target size does not wait for that interval.
 const URGENT_FACTOR: u64 = 4;
 /// The age of an epoch before it is ended automatically.
 const LEAST_EPOCH: Duration = Duration::from_secs(3);
-/// Two nodes count as balanced while they differ by less than the mean load divided by this.
+/// Two nodes count as balanced while they differ by less than their mean size divided by this.
 const TOLERANCE: u64 = 7;
 const FOR_MERGE: &str = "to be merged with its neighbour";
 
@@ -115,8 +122,26 @@ pub(crate) fn next(view: &View<'_>, epoch_age: Duration) -> Option<Step> {
         let is_automatic = !view.recorded.config.sharding.paused
             && !view.should_reshape()
             && view.recorded.shards.user_shards().all(is_measured);
-        is_automatic.then(|| reshape(view, epoch_age).or_else(|| balance(view)))?
+        is_automatic.then(|| automatic(view, epoch_age))?
     })
+}
+
+fn automatic(view: &View<'_>, epoch_age: Duration) -> Option<Step> {
+    let loads = Loads::sustained(view);
+    let relief = loads.relief(&view.beside(&view.recorded.config.sharding.merges));
+    let reshape = reshape(view, &loads, epoch_age, relief.is_none());
+    let for_size = || balance(view, &loads);
+    let for_load = || {
+        let Relief { tag, from, to, reason } = relief?;
+        view.order_move(tag, from, to, reason)
+    };
+
+    // A full disk stops writes, whereas an overloaded node only slows them.
+    if view.sizes.disks.keys().any(|node| view.sizes.is_nearly_full(node)) {
+        reshape.or_else(for_size).or_else(for_load)
+    } else {
+        reshape.or_else(for_load).or_else(for_size)
+    }
 }
 
 /// Moves a shard to the nodes of the one before it, since a merge copies nothing.
@@ -154,13 +179,68 @@ fn align(view: &View<'_>) -> Option<Step> {
     }
 }
 
-/// Orders the splits of large shards and the merges of small ones, all for the same recovery.
-fn reshape(view: &View<'_>, epoch_age: Duration) -> Option<Step> {
-    let (recorded, target) = (view.recorded, view.target_bytes());
+/// Orders the splits of large and hot shards and the merges of small, cold ones, all for the same recovery.
+fn reshape(
+    view: &View<'_>,
+    loads: &Loads<'_>,
+    epoch_age: Duration,
+    may_split_hot: bool,
+) -> Option<Step> {
+    let (recorded, measured_for) = (view.recorded, view.sizes.load.age);
     let sharding = &recorded.config.sharding;
-    let (mut splits, mut is_urgent) = (BTreeSet::new(), false);
     let room =
         MOST_SHARDS.saturating_sub(recorded.shards.user_shards().count() + sharding.splits.len());
+    let (mut splits, is_urgent) = size_splits(view, room);
+    let mut reasons = Vec::new();
+    if !splits.is_empty() {
+        reasons.push(format!("shards exceed the target size of {} bytes", view.target_bytes()));
+    }
+
+    // Steady growth ends every epoch before the cooling is over. Being cold for most of the epoch then has to suffice.
+    let cooling = match splits.is_empty() {
+        true => COOLING,
+        false => (measured_for * 3 / 4).clamp(MIN_COOLING, COOLING),
+    };
+    let mut merges = mergeable(view, loads, cooling);
+    if !merges.is_empty() {
+        reasons.push("neighbouring shards are small and cold".to_owned());
+    }
+
+    // After a merge, the whole interval shows whether hot spots still move.
+    let origins = sharding.origins.iter().filter(|it| it.epoch == recorded.config.layout.epoch);
+    let (mut wait, hot_wait) = match origins.map(|it| it.parents.len()).max() {
+        None => (LEAST_EPOCH, LEAST_EPOCH),
+        Some(0 | 1) => (RESHAPE_INTERVAL, HOT_INTERVAL),
+        Some(_) => (RESHAPE_INTERVAL, RESHAPE_INTERVAL),
+    };
+    if may_split_hot && measured_for >= hot_wait {
+        for (tag, cuts) in loads.splits(mergeable(view, loads, Duration::ZERO).len()) {
+            // Leave a quarter of the shards for growth.
+            if splits.len() + cuts.len() + MOST_SHARDS / 4 <= room {
+                splits.extend(cuts);
+                reasons.push(format!("shard {tag} overloads its nodes"));
+                wait = LEAST_EPOCH;
+            }
+        }
+    }
+
+    if epoch_age < if is_urgent { LEAST_EPOCH } else { wait }
+        || (splits.is_subset(&sharding.splits) && merges.is_subset(&sharding.merges))
+    {
+        return None;
+    }
+    let (added, removed, reasons) = (splits.len(), merges.len(), reasons.join("; "));
+    let what = format!("shard boundaries to add: {added}, to remove: {removed} ({reasons})");
+    view.order(what, |sharding| {
+        sharding.splits.append(&mut splits);
+        sharding.merges.append(&mut merges);
+    })
+}
+
+/// Returns at most `room` cuts of large shards, and whether they are urgent.
+fn size_splits(view: &View<'_>, room: usize) -> (BTreeSet<Key>, bool) {
+    let (recorded, target) = (view.recorded, view.target_bytes());
+    let (mut splits, mut is_urgent) = (BTreeSet::new(), false);
     let can_spread = view.can_spread();
     for (range, tag) in recorded.shards.user_shards().filter(|_| can_spread) {
         let is_large = |size: &&super::ShardSize| size.bytes > target + target / 2;
@@ -176,48 +256,50 @@ fn reshape(view: &View<'_>, epoch_age: Duration) -> Option<Step> {
                 !size.cuts.is_empty() && (is_cramped || size.bytes > URGENT_FACTOR * target);
         }
     }
+    (splits, is_urgent)
+}
+
+/// Returns the boundaries between small shards that are cold, and have been for `cooling`.
+fn mergeable(view: &View<'_>, loads: &Loads<'_>, cooling: Duration) -> BTreeSet<Key> {
+    let (recorded, history, target) = (view.recorded, &view.sizes.load, view.target_bytes());
+    let hosts: BTreeSet<&NodeId> = view.hosts().collect();
+    let measure = |tag| (view.sizes.bytes(tag), history.latest(tag).unwrap_or(0));
+    let is_cold = |tag| history.cold_for(tag) >= cooling && measure(tag).1 < loads.warm();
+
     let (mut merges, mut run) = (BTreeSet::new(), None);
     for (left, key, right) in view.boundaries() {
-        let bytes = run.take().unwrap_or_else(|| view.sizes.bytes(left)) + view.sizes.bytes(right);
-        let is_free = || [left, right].into_iter().all(|tag| recorded.is_settled(tag));
+        let (before, own) = (run.take().unwrap_or_else(|| measure(left)), measure(right));
+        let (bytes, load) = (before.0 + own.0, before.1 + own.1);
+        let is_free =
+            || [left, right].into_iter().all(|tag| is_cold(tag) && recorded.is_settled(tag));
         // Members that differ must be able to move, or the order would be withdrawn and given again for ever.
         let can_align = || {
             let to = recorded.config.layout.team(left).iter().map(|it| &it.service.node);
             recorded.stores_of(left) == recorded.stores_of(right)
-                || to.into_iter().all(|node| {
-                    view.sizes.has_room(node, bytes) && view.hosts().any(|it| it == node)
-                })
+                || to
+                    .into_iter()
+                    .all(|node| view.sizes.has_room(node, bytes) && hosts.contains(node))
         };
-        if bytes < target / 2 && !sharding.pinned.contains(&key) && is_free() && can_align() {
+        let is_small = bytes < target / 2 && load < loads.piece();
+        if is_small && !recorded.config.sharding.pinned.contains(&key) && is_free() && can_align() {
             merges.insert(key);
-            run = Some(bytes);
+            run = Some((bytes, load));
         }
     }
-    let has_reshaped = sharding.origins.iter().any(|it| it.epoch == recorded.config.layout.epoch);
-    let wait = if has_reshaped && !is_urgent { RESHAPE_INTERVAL } else { LEAST_EPOCH };
-    if epoch_age < wait
-        || (splits.is_subset(&sharding.splits) && merges.is_subset(&sharding.merges))
-    {
-        return None;
-    }
-    let what = format!("shard boundaries to add: {}, to remove: {}", splits.len(), merges.len());
-    view.order(what, |sharding| {
-        sharding.splits.append(&mut splits);
-        sharding.merges.append(&mut merges);
-    })
+    merges
 }
 
 /// Orders one move, from a nearly full node or from one that holds more than another.
-fn balance(view: &View<'_>) -> Option<Step> {
+fn balance(view: &View<'_>, loads: &Loads<'_>) -> Option<Step> {
     let (recorded, target) = (view.recorded, view.target_bytes());
     let sharding = &recorded.config.sharding;
     // An operator splits ahead of an import, and wants those shards spread while they are still empty.
     let pinned = view.beside(&sharding.pinned);
     let weight =
         |tag| view.sizes.bytes(tag).max(if pinned.contains(&tag) { target / 2 } else { 0 });
-    let mut loads: Vec<(&NodeId, u64)> = view.loads(weight).into_iter().collect();
-    loads.sort_by_key(|(node, load)| (view.sizes.is_nearly_full(node), *load));
-    let mean = loads.iter().map(|(_, load)| load).sum::<u64>() / loads.len().max(1) as u64;
+    let mut held: Vec<(&NodeId, u64)> = view.loads(weight).into_iter().collect();
+    held.sort_by_key(|(node, bytes)| (view.sizes.is_nearly_full(node), *bytes));
+    let mean = held.iter().map(|(_, bytes)| bytes).sum::<u64>() / held.len().max(1) as u64;
 
     let merging = view.beside(&sharding.merges);
     let mut movable: BTreeMap<&NodeId, Vec<&Team>> = BTreeMap::new();
@@ -234,10 +316,8 @@ fn balance(view: &View<'_>) -> Option<Step> {
     }
     let teams: BTreeSet<_> = view.teams().map(|team| view.holders(team)).collect();
     let hosts: BTreeSet<&NodeId> = view.hosts().collect();
-    let is_idle =
-        |node: &NodeId| sharding.moves.iter().all(|it| it.from != *node && it.to != *node);
-    loads.retain(|(node, _)| is_idle(node));
-    let pairs = loads.iter().rev().flat_map(|from| loads.iter().map(move |to| (*from, *to)));
+    held.retain(|(node, _)| view.is_idle(node));
+    let pairs = held.iter().rev().flat_map(|from| held.iter().map(move |to| (*from, *to)));
     pairs.filter(|(_, (to, _))| hosts.contains(to)).find_map(|((from, more), (to, less))| {
         let is_shedding = view.sizes.is_nearly_full(from) && !view.sizes.compacting.contains(from);
         let difference = more.saturating_sub(less);
@@ -249,15 +329,14 @@ fn balance(view: &View<'_>) -> Option<Step> {
             // Moving an empty shard would free no space, and delay the moves that do.
             (!view.sizes.is_nearly_full(from) || bytes >= target / 16)
                 && (is_shedding || weight(team.tag) <= difference - difference / 4)
-                && team.members.iter().all(|member| member.service.node != *to)
+                && (is_shedding || loads.allows_move(team.tag, to))
                 && (view.sizes.has_room(to, bytes)
                     || is_shedding && view.sizes.relieves(from, to, bytes))
-                && view.neighbours(team, to, Some(from)) <= view.neighbours(team, from, Some(from))
+                && view.keeps_spread(team, from, to)
         };
         // The more distinct teams there are, the likelier it is that any three lost disks make up one of them.
         let rank = |team: &&&Team| {
-            let after =
-                view.holders(team).into_iter().filter(|it| *it != from).chain([to]).collect();
+            let after = view.holders_after(team, from, to);
             (!teams.contains(&after), weight(team.tag).abs_diff(difference / 2))
         };
         let team = movable.get(from)?.iter().filter(fits).min_by_key(rank)?;

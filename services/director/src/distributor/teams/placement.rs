@@ -37,6 +37,27 @@ impl View<'_> {
         nodes
     }
 
+    /// Returns the nodes that would hold a tag after one more move.
+    pub(super) fn holders_after<'t>(
+        &'t self,
+        team: &'t Team,
+        from: &NodeId,
+        to: &'t NodeId,
+    ) -> BTreeSet<&'t NodeId> {
+        self.holders(team).into_iter().filter(|it| *it != from).chain([to]).collect()
+    }
+
+    /// Returns true if a node takes part in no ordered move.
+    pub(super) fn is_idle(&self, node: &NodeId) -> bool {
+        self.recorded.config.sharding.moves.iter().all(|it| it.from != *node && it.to != *node)
+    }
+
+    /// Returns true if a move puts no more copies of a shard on one node or into one zone.
+    pub(super) fn keeps_spread(&self, team: &Team, from: &NodeId, to: &NodeId) -> bool {
+        team.members.iter().all(|member| member.service.node != *to)
+            && self.neighbours(team, to, Some(from)) <= self.neighbours(team, from, Some(from))
+    }
+
     /// Returns the total weight of each node's shards.
     pub(super) fn loads(&self, weight: impl Fn(Tag) -> u64) -> BTreeMap<&NodeId, u64> {
         let mut loads: BTreeMap<&NodeId, u64> = self.hosts().map(|node| (node, 0)).collect();

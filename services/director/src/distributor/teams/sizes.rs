@@ -5,10 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use plinth_api::common::DiskSpace;
 use plinth_types::{Key, NodeId, Tag};
 
-/// The latest measurements. Empty while the cluster has one shard and no reason to split it.
+use super::load_history::LoadHistory;
+
+/// The latest measurements. Empty while the cluster has one shard and no node to spread it to.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sizes {
     pub(crate) shards: BTreeMap<Tag, ShardSize>,
+    pub(crate) load: LoadHistory,
     pub(crate) disks: BTreeMap<NodeId, DiskSpace>,
     /// Nodes that have just given a shard away. Its space is free only after a compaction.
     pub(crate) compacting: BTreeSet<NodeId>,

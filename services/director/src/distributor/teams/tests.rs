@@ -2,6 +2,7 @@ mod balance;
 mod copy_progress;
 mod drain;
 mod history;
+mod load;
 mod repair;
 mod stale_reports;
 

@@ -1,7 +1,7 @@
 //! Automatic splits and moves, with every order carried out at once.
 
 use plinth_api::common::DiskSpace;
-use plinth_system_config::{NodeState, Sharding};
+use plinth_system_config::{Move, NodeState, Sharding};
 use plinth_types::{Key, NodeId};
 
 use super::*;
@@ -11,19 +11,18 @@ const GIB: u64 = 1 << 30;
 const OLD_EPOCH: Duration = Duration::from_secs(3_600);
 
 /// Returns a cluster of `nodes` nodes whose first three hold `shards` shards of 1 GiB.
-fn cluster(nodes: u128, shards: u32) -> Scene {
+pub(super) fn cluster(nodes: u128, shards: u32) -> Scene {
     let mut scene = Scene::new();
     scene.reports =
         (1..=nodes).map(|on| report(&format!("node-{on}"), vec![storage(1, 10 + on)])).collect();
     let boundaries = (1..shards).map(|it| Key::from(format!("{it:03}").as_str()));
     scene.recorded.config.sharding.splits = boundaries.collect();
-    scene.recorded.reshape();
-    let config = &mut scene.recorded.config;
-    config.layout.storage_teams.retain(|team| !config.sharding.is_retired(team.tag));
-    scene.recorded.prune_sharding();
+    scene.reshape();
     for (_, tag) in scene.recorded.shards.user_shards() {
         scene.sizes.shards.insert(tag, ShardSize { bytes: GIB, ..ShardSize::default() });
     }
+    let idle = scene.sizes.shards.keys().map(|tag| (*tag, Reading { load: 0, keys: Vec::new() }));
+    scene.sizes.load.record(OLD_EPOCH, idle.collect(), 1);
     scene
 }
 
@@ -32,13 +31,33 @@ fn id(number: u128) -> NodeId {
 }
 
 impl Scene {
+    pub(super) fn reshape(&mut self) {
+        self.recorded.reshape();
+        let config = &mut self.recorded.config;
+        config.layout.storage_teams.retain(|team| !config.sharding.is_retired(team.tag));
+        self.recorded.prune_sharding();
+    }
+
+    pub(super) fn carry_out(&mut self, order: &Move) {
+        let teams = self.recorded.config.layout.storage_teams.iter_mut();
+        let members = teams.filter(|team| team.tag == order.tag).flat_map(|team| &mut team.members);
+        for member in members.filter(|member| member.service.node == order.from) {
+            member.store = StoreId(10 + order.to.as_str()[5..].parse::<u128>().unwrap());
+            member.service.node = order.to.clone();
+        }
+    }
+
     fn next_orders(&mut self) -> Option<Sharding> {
+        self.orders_at(OLD_EPOCH)
+    }
+
+    pub(super) fn orders_at(&mut self, epoch_age: Duration) -> Option<Sharding> {
         let held: Vec<_> =
             self.recorded.current_teams().map(|team| tag_status(team.tag.0, None)).collect();
         for store in 11..11 + self.reports.len() as u128 {
             self.statuses.insert(StoreId(store), Status { tags: held.clone(), ..whole(store) });
         }
-        match self.look(|view| balance::next(view, OLD_EPOCH))? {
+        match self.look(|view| balance::next(view, epoch_age))? {
             Step::Change(Change::Orders { sharding, .. }) => Some(*sharding),
             other => panic!("{other:?}"),
         }
@@ -49,13 +68,7 @@ impl Scene {
         for count in 0..500 {
             let Some(orders) = self.next_orders() else { return count };
             let [order] = &orders.moves[..] else { panic!("{orders:?}") };
-            let teams = self.recorded.config.layout.storage_teams.iter_mut();
-            let members =
-                teams.filter(|team| team.tag == order.tag).flat_map(|team| &mut team.members);
-            for member in members.filter(|member| member.service.node == order.from) {
-                member.store = StoreId(10 + order.to.as_str()[5..].parse::<u128>().unwrap());
-                member.service.node = order.to.clone();
-            }
+            self.carry_out(order);
         }
         panic!("the balancer does not stop");
     }
