@@ -98,6 +98,7 @@ pub(crate) struct Shared {
     pub(crate) read_versions: ReadVersions,
     pub(crate) key_reads: KeyReads,
     pub(crate) replica_health: ReplicaHealth,
+    pub(crate) expiry: plinth_expiry::LeaseExpiry,
     /// Which commit proxy it keeps to.
     pub(crate) lot: u64,
     /// Keeps the tasks of a connection from outside; a service's live in its own scope.
@@ -147,6 +148,7 @@ impl Database {
             followed,
             read_versions,
             key_reads,
+            expiry: plinth_expiry::LeaseExpiry::default(),
             lot,
             _connection: connection,
         };

@@ -40,7 +40,9 @@ impl LeaseExpiry {
 
 /// Takes part in expiring leases for as long as the scope lives. Every gateway calls this.
 pub fn expire_leases(scope: &Scope, database: Database) -> LeaseExpiry {
-    LeaseExpiry(plinth_expiry::expire_leases(scope, database))
+    let expiry = database.shared.expiry.clone();
+    plinth_expiry::expire_leases(scope, database, &expiry);
+    LeaseExpiry(expiry)
 }
 
 /// Removes expired records of idempotency ids for as long as the scope lives. Every gateway calls this.
@@ -77,6 +79,10 @@ impl Cluster for Database {
 
     async fn is_readable(&self, key: &Key, within: Duration) -> bool {
         self.get(key, within).boxed().await.is_ok()
+    }
+
+    async fn applied_version(&self, key: &Key, within: Duration) -> Option<Version> {
+        self.get_stale(key, within).boxed().await.ok().map(|read| read.version)
     }
 
     async fn read_version(&self, deadline: Instant) -> Result<Version, ClientError> {

@@ -70,6 +70,13 @@ pub trait Cluster: Clone + Send + Sync + 'static {
     /// Returns true if a strictly serializable read of the key succeeds in time.
     fn is_readable(&self, key: &Key, within: Duration) -> impl Future<Output = bool> + Send;
 
+    /// Returns the version that one storage of the key has reached, if it responds in time. It may be stale.
+    fn applied_version(
+        &self,
+        key: &Key,
+        within: Duration,
+    ) -> impl Future<Output = Option<Version>> + Send;
+
     /// Returns the latest committed version.
     fn read_version(
         &self,

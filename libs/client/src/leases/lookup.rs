@@ -46,8 +46,15 @@ impl Database {
         Ok(ids.map(|id| LeaseId(u128::from_be_bytes(*id))).collect())
     }
 
-    /// Returns the time until a lease is due, by the lease clock as it was saved at a recent version. The saved clock is
-    /// behind by up to a thousandth of the shortest TTL, within 0.15 to 5 s.
+    /// Builds the current lease clock from its rows at a recent version.
+    #[must_use]
+    pub fn lease_clock(&self, rows: &[(crate::Key, crate::Value)]) -> crate::StoredClock {
+        crate::StoredClock::with_reading(rows, self.shared.expiry.reading())
+    }
+
+    /// Returns the time until a lease is due, from rows at a recent version. In a gateway, the result is too high by up
+    /// to a thousandth of the shortest TTL, within 0.4 to 5 s. Other programs see only the saved clock, which in an idle
+    /// cluster is behind by up to 1/32 of the shortest TTL, and at most five minutes.
     ///
     /// # Errors
     /// As [`Transaction::get`](crate::Transaction::get).
@@ -57,6 +64,13 @@ impl Database {
         version: Version,
         within: Duration,
     ) -> Result<Duration, ClientError> {
-        plinth_expiry::leases::remaining(self, lease, version, Deadline::after(within).at).await
+        plinth_expiry::leases::remaining(
+            self,
+            self.shared.expiry.reading(),
+            lease,
+            version,
+            Deadline::after(within).at,
+        )
+        .await
     }
 }

@@ -5,71 +5,45 @@
 //! over if the reading stays the same for too long. The reading was saved before it was seen, so a takeover can lose
 //! time but never gain any. For the same reason a deposed leader needs no fencing: its own clock is still not ahead
 //! of real time.
+//!
+//! A probe involves a commit proxy, every log and a storage. While nothing is committed, most probes are replaced by
+//! a single request, which asks a storage whether that is still so.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use plinth_api::leases::Ttl;
-use plinth_types::{Epoch, KeyRange, Mutation, Version};
+use plinth_types::{KeyRange, Mutation, Version};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-use super::Shared;
 use super::rows::{self, ClockRecord, Due, Mark};
-use super::timeline::{PRECISION, Timeline};
+use super::stored_clock::Reading;
+use super::timeline::Timeline;
+use super::uptime::Uptime;
+use super::{Shared, saving};
 use crate::cluster::deadline;
 use crate::{Cluster, Commit};
 
 /// The interval between probes. A lease can be late by two of these: one until its mark, and one until it is found.
 const PROBE: Duration = Duration::from_millis(200);
-/// The interval between probes while there are no leases.
+/// The interval between probes while there are no leases, and between the requests that replace probes.
 const IDLE_PROBE: Duration = Duration::from_millis(400);
-/// Bounds on the interval between saves of the clock, which otherwise follows the shortest TTL. Each save is a commit.
-const SAVE_MS: (u64, u64) = (150, 5_000);
+/// How long probes may be skipped while there are no leases.
+const LONGEST_REST: Duration = Duration::from_secs(5);
 /// How long a save may be overdue before another process takes over.
 const TAKEOVER_MS: u64 = 400;
 /// The interval between corrections of `least_ttl`.
 const RECOUNT: Duration = Duration::from_secs(20);
-/// The most time that counts between two probes. A renewal would have stalled just as the probe did.
-const LONGEST_STEP: Duration = Duration::from_millis(700);
-/// A longer failure is an outage, after which holders need time to reconnect.
-const OUTAGE: Duration = Duration::from_secs(1);
-/// How long the clock stands still after an outage.
-const GRACE: Duration = Duration::from_secs(2);
 /// Marks read by one request.
 const MARK_ROWS: usize = 5_000;
-
-/// Measures the time during which leases could be renewed.
-#[derive(Debug, Default)]
-struct Uptime {
-    last_probe: Option<(Instant, Epoch)>,
-    has_failed: bool,
-    grace: Duration,
-}
-
-impl Uptime {
-    /// Notes a successful probe, and returns how much of the time since the previous one counts.
-    fn probed(&mut self, now: Instant, epoch: Epoch) -> Duration {
-        let has_failed = std::mem::take(&mut self.has_failed);
-        let Some((then, last_epoch)) = self.last_probe.replace((now, epoch)) else {
-            // This may be the first gateway after all of them were down.
-            self.grace = GRACE;
-            return Duration::ZERO;
-        };
-        let gap = now - then;
-        if has_failed || epoch != last_epoch || gap > GRACE {
-            if gap > OUTAGE {
-                self.grace = GRACE;
-            }
-            return Duration::ZERO;
-        }
-        let step = gap.min(LONGEST_STEP);
-        let waived = step.min(self.grace);
-        self.grace -= waived;
-        step - waived
-    }
-}
+/// The search for the earliest deadline gives up after this many requests. Each covers at least one TTL.
+const DUE_PAGES: usize = 64;
+/// Leases read by one such request.
+const DUE_ROWS: usize = 256;
+/// Such searches take at most one part in this many of the time.
+const SEARCH_PAUSE_FACTOR: u32 = 200;
 
 pub(super) struct Keeper<C> {
     cluster: C,
@@ -81,7 +55,12 @@ pub(super) struct Keeper<C> {
     id: u64,
     /// The record as it was last read or saved.
     record: ClockRecord,
-    now_ms: u64,
+    /// The clock. It keeps fractions of a millisecond, which add up to minutes in a day.
+    now: Duration,
+    /// True if this process has not counted all the time since `record` was saved.
+    is_behind: bool,
+    /// When the earliest deadline may be searched for again.
+    next_search: Instant,
     /// Marks made since `record`.
     unsaved: Vec<Mark>,
     /// Marks that were thinned out and are still stored.
@@ -106,7 +85,9 @@ impl<C: Cluster> Keeper<C> {
             timeline,
             uptime: Uptime::default(),
             record: ClockRecord::default(),
-            now_ms: 0,
+            now: Duration::ZERO,
+            is_behind: false,
+            next_search: Instant::now(),
             unsaved: Vec::new(),
             obsolete: Vec::new(),
             least_ttl: None,
@@ -116,19 +97,22 @@ impl<C: Cluster> Keeper<C> {
     }
 
     pub(super) async fn run(mut self) {
+        let mut last_version = None;
         loop {
             let began = Instant::now();
-            match self.step().await {
-                Ok(()) => {}
-                Err(error) if C::is_conflict(&error) => {}
+            let version = match self.step().await {
+                Ok(version) => Some(version),
+                Err(error) if C::is_conflict(&error) => None,
                 Err(error) => {
                     tracing::debug!(%error, "the lease clock stands still");
-                    self.uptime.has_failed = true;
+                    self.uptime.fail();
+                    None
                 }
-            }
+            };
+            self.share_reading();
 
-            let is_idle = self.least_ttl.is_none();
-            let is_responsible = !self.uptime.has_failed && (is_idle || self.is_leader());
+            let has_leases = self.least_ttl.is_some();
+            let is_responsible = version.is_some() && (!has_leases || self.is_leader());
             if is_responsible && self.next_recount <= began {
                 self.next_recount = began + self.recount_pause;
                 self.recount_pause = (2 * self.recount_pause).min(RECOUNT);
@@ -137,19 +121,61 @@ impl<C: Cluster> Keeper<C> {
                 }
             }
 
-            if is_idle {
-                let _ = timeout_at(began + IDLE_PROBE, self.shared.granted.notified()).await;
-            } else {
-                sleep_until(began + PROBE).await;
+            let is_idle = std::mem::replace(&mut last_version, version) == version;
+            let mut rest_end = began + self.allowed_rest();
+            if is_responsible {
+                rest_end = rest_end.min(self.next_recount);
+            }
+            match version {
+                Some(version) if is_idle && began + IDLE_PROBE <= rest_end => {
+                    self.rest(version, began, rest_end).await;
+                }
+                _ if has_leases => sleep_until(began + PROBE).await,
+                _ => drop(timeout_at(began + IDLE_PROBE, self.shared.granted.notified()).await),
             }
         }
+    }
+
+    /// Returns how long an idle cluster needs no probe. A failure can cost the clock that much time.
+    fn allowed_rest(&self) -> Duration {
+        let Some(least_ttl) = self.least_ttl else { return LONGEST_REST };
+        let save_ms = saving::next_save_ms(self.record, least_ttl, &self.unsaved);
+        let left_ms = save_ms.min(self.record.first_due_ms).saturating_sub(self.now_ms());
+        Duration::from_millis(left_ms.min(saving::busy_interval_ms(least_ttl)))
+    }
+
+    /// Skips probes until `end`, or until something may have been committed after `version`.
+    async fn rest(&mut self, version: Version, mut last: Instant, end: Instant) {
+        let key = rows::least_ttl_key();
+        while timeout_at(last + IDLE_PROBE, self.shared.granted.notified()).await.is_err() {
+            last = Instant::now();
+            if last + IDLE_PROBE > end {
+                return;
+            }
+
+            let applied = self.cluster.applied_version(&key, PROBE).await;
+            if applied.is_none_or(|it| it > version) || !self.uptime.skip(Instant::now()) {
+                return;
+            }
+            self.share_reading();
+        }
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.now.as_millis() as u64
+    }
+
+    fn share_reading(&self) {
+        let now_ms = (self.now + self.uptime.skipped()).as_millis() as u64;
+        self.shared.reading.send_replace(Reading { now_ms, mark: self.unsaved.first().copied() });
     }
 
     fn is_leader(&self) -> bool {
         self.record.leader == self.id
     }
 
-    async fn step(&mut self) -> Result<(), C::Error> {
+    /// Probes the cluster and saves the clock if that is due. Returns the probe's version.
+    async fn step(&mut self) -> Result<Version, C::Error> {
         let deadline = deadline();
         let version = self.cluster.read_version(deadline).await?;
         let keys = [ClockRecord::key(), rows::least_ttl_key()];
@@ -167,25 +193,33 @@ impl<C: Cluster> Keeper<C> {
 
         let Some(least_ttl) = least_ttl else {
             // No holder needs time to reconnect, and no lease needs a mark.
-            self.uptime.grace = Duration::ZERO;
+            self.uptime.end_grace();
+            self.is_behind = false;
             self.shared.lag_ms.store(0, Ordering::Relaxed);
             self.step_down();
-            return Ok(());
+            return Ok(version);
         };
-        let mark = Mark { version, time_ms: self.now_ms };
+        let mark = Mark { version, time_ms: self.now_ms() };
         if self.unsaved.last().is_none_or(|last| last.version < version) {
             self.unsaved.push(mark);
         }
         if self.is_leader() {
             self.publish(mark, deadline).await?;
         }
-        let interval = (least_ttl.seconds() * 1_000 / PRECISION).clamp(SAVE_MS.0, SAVE_MS.1);
-        let patience = if self.is_leader() { 0 } else { TAKEOVER_MS };
-        if self.now_ms >= self.record.time_ms + interval + patience {
-            self.save(version, deadline).await?;
+
+        let save_ms = saving::next_save_ms(self.record, least_ttl, &self.unsaved);
+        let delay_ms = if self.is_leader() { 0 } else { TAKEOVER_MS };
+        if self.now_ms() >= save_ms + delay_ms {
+            self.save(version, least_ttl, deadline).await?;
             self.publish(mark, deadline).await?;
+        } else if self.is_behind && save_ms > self.now_ms() + saving::busy_interval_ms(least_ttl) {
+            // Any commit makes the leader save, from which this process learns the time. This one changes nothing.
+            let mutations = vec![rows::lower_least_ttl(least_ttl)];
+            let commit = Commit { mutations, is_repeatable: true, ..Commit::default() };
+            self.cluster.commit(commit, deadline).await?;
         }
-        Ok(())
+        self.is_behind = false;
+        Ok(version)
     }
 
     /// Advances this process's clock, or sets it to the stored one if another process has saved since the last probe.
@@ -193,8 +227,10 @@ impl<C: Cluster> Keeper<C> {
         let runtime = self.cluster.runtime();
         let (now, epoch) =
             (Instant::now(), self.cluster.with_config(|now| now.config.layout.epoch));
-        let gap = self.uptime.last_probe.map(|(then, _)| now - then).unwrap_or_default();
-        let mut step = self.uptime.probed(now, epoch.unwrap_or_default());
+        let gap = self.uptime.gap(now);
+        let step = self.uptime.probed(now, epoch.unwrap_or_default());
+        self.is_behind |= step.is_none();
+        let mut step = step.unwrap_or_default();
         if runtime.fault("leases.count_outages") {
             step = gap;
         } else if runtime.fault("leases.fast_clock") {
@@ -205,12 +241,12 @@ impl<C: Cluster> Keeper<C> {
         // A record of this process goes back only if the cluster's data was rolled back.
         let is_own = record.leader == self.id && record.time_ms >= self.record.time_ms;
         if is_own || record == self.record {
-            self.now_ms += u64::try_from(step.as_millis()).unwrap_or(0);
+            self.now += step;
         } else {
             if self.is_leader() {
                 self.id = runtime.random_u64();
             }
-            self.now_ms = record.time_ms;
+            self.now = Duration::from_millis(record.time_ms);
             self.shared.lag_ms.store(record.lag_ms, Ordering::Relaxed);
             self.step_down();
         }
@@ -250,9 +286,27 @@ impl<C: Cluster> Keeper<C> {
     }
 
     /// Saves the clock and its new marks, unless another process has saved since `version`.
-    async fn save(&mut self, version: Version, deadline: Instant) -> Result<(), C::Error> {
+    async fn save(
+        &mut self,
+        version: Version,
+        least_ttl: Ttl,
+        deadline: Instant,
+    ) -> Result<(), C::Error> {
+        // A busy cluster that saves at every probe looks idle, so the searches are spaced out. A slow one is given up,
+        // because it holds up the clock.
+        let mut first_due_ms = 0;
+        let began = Instant::now();
+        if self.is_leader()
+            && self.next_search <= began
+            && saving::may_slow_down(least_ttl, &self.unsaved)
+        {
+            let search = timeout(PROBE, self.first_due_ms(version, deadline));
+            first_due_ms = search.await.ok().flatten().unwrap_or(0);
+            self.next_search = began + began.elapsed() * SEARCH_PAUSE_FACTOR;
+        }
+
         let lag_ms = self.shared.lag_ms.load(Ordering::Relaxed);
-        let record = ClockRecord { leader: self.id, time_ms: self.now_ms, lag_ms };
+        let record = ClockRecord { leader: self.id, time_ms: self.now_ms(), lag_ms, first_due_ms };
         let mut mutations =
             vec![Mutation::Set { key: ClockRecord::key(), value: record.to_value() }];
         let set = |mark: &Mark| Mutation::Set { key: mark.key(), value: mark.to_value() };
@@ -263,6 +317,25 @@ impl<C: Cluster> Keeper<C> {
         self.unsaved.clear();
         self.obsolete.clear();
         Ok(())
+    }
+
+    /// Returns the earliest deadline of the leases at `version`, or `None` if it cannot be found cheaply.
+    async fn first_due_ms(&self, version: Version, deadline: Instant) -> Option<u64> {
+        let (mut first_ms, mut ttl) = (u64::MAX, 0);
+        for _ in 0..DUE_PAGES {
+            let range = KeyRange::new(Due::start(ttl), Due::start(u64::MAX));
+            let chunk = self.cluster.chunk(version, &range, DUE_ROWS, deadline).await.ok()?;
+
+            // The first lease of each TTL is due first, so the next page can begin at the next TTL.
+            for due in chunk.items.iter().filter_map(|row| Due::from_key(&row.key)) {
+                first_ms = first_ms.min(self.timeline.borrow().as_ref()?.deadline_ms(due.lease));
+                ttl = due.lease.ttl.seconds() + 1;
+            }
+            if chunk.rest.is_none() {
+                return Some(first_ms);
+            }
+        }
+        None
     }
 
     /// Sets `least_ttl` to its true value. Grants only ever lower it, and those of older gateways do not write it.
@@ -300,26 +373,5 @@ impl<C: Cluster> Keeper<C> {
         let commit =
             Commit { read_version, reads, mutations, is_repeatable: true, ..Commit::default() };
         self.cluster.commit(commit, deadline).await.map(drop)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_time_in_which_renewals_were_possible_counts() {
-        let (mut uptime, mut now) = (Uptime::default(), Instant::now());
-        let mut probe = |after_ms, epoch, has_failed| {
-            now += Duration::from_millis(after_ms);
-            uptime.has_failed = has_failed;
-            uptime.probed(now, Epoch(epoch)).as_millis()
-        };
-        // The first probe, and the grace that follows a start.
-        assert_eq!([0, 600, 600, 600, 600].map(|ms| probe(ms, 1, false)), [0, 0, 0, 0, 400]);
-        assert_eq!(probe(1_500, 1, false), 700, "a stall");
-        assert_eq!([probe(300, 2, false), probe(200, 2, false)], [0, 200], "a quick recovery");
-        assert_eq!(probe(15_000, 2, true), 0, "an outage");
-        assert_eq!([600; 5].map(|ms| probe(ms, 2, false)), [0, 0, 0, 400, 600]);
     }
 }

@@ -15,6 +15,8 @@
 //! |---|---|
 //! | `rows` | the stored format |
 //! | `keeper` | advances the clock in one process, the *leader*, and takes over if the leader stops |
+//! | `uptime` | measures the time that counts |
+//! | `saving` | decides when the clock is saved |
 //! | `timeline` | maps versions to readings of the clock |
 //! | `schedule` | finds the leases that are due, without reading the others |
 //! | `reaper` | runs the leader's scans and removals concurrently |
@@ -34,10 +36,12 @@ mod lost_shards;
 mod reaper;
 mod removal;
 pub mod rows;
+mod saving;
 mod schedule;
 mod stored_clock;
 mod sweeper;
 mod timeline;
+mod uptime;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -52,7 +56,7 @@ use crate::Cluster;
 
 pub use closing::is_any_closed;
 pub use removal::{Leftover, Revocation, remove_keys, revoke};
-pub use stored_clock::{StoredClock, remaining};
+pub use stored_clock::{Reading, StoredClock, remaining};
 
 /// The lag of expiry at which grants begin to be delayed.
 const TOLERATED_LAG: Duration = Duration::from_secs(1);
@@ -71,6 +75,7 @@ struct Shared {
     granted: Notify,
     /// How long the oldest due lease has waited. The leader measures it, and other processes read it with the clock.
     lag_ms: AtomicU64,
+    reading: watch::Sender<Reading>,
 }
 
 impl LeaseExpiry {
@@ -78,6 +83,12 @@ impl LeaseExpiry {
     /// sooner.
     pub fn granted(&self) {
         self.0.granted.notify_one();
+    }
+
+    /// Returns this process's reading of the lease clock, which is zero unless it runs [`expire_leases`].
+    #[must_use]
+    pub fn reading(&self) -> Reading {
+        *self.0.reading.borrow()
     }
 
     /// Delays a request that is about to grant `grants` leases while expiry is behind. Writers therefore cannot
@@ -110,15 +121,13 @@ fn admission_delay(lag: Duration, grants: usize) -> Option<Duration> {
 }
 
 /// Takes part in expiring leases for as long as the scope lives. Every gateway calls this.
-pub fn expire_leases(scope: &Scope, cluster: impl Cluster) -> LeaseExpiry {
-    let expiry = LeaseExpiry::default();
+pub fn expire_leases(scope: &Scope, cluster: impl Cluster, expiry: &LeaseExpiry) {
     let (timeline, timelines) = watch::channel(None);
     let keeper = keeper::Keeper::new(cluster.clone(), Arc::clone(&expiry.0), timeline);
     drop(scope.spawn("keeping the lease clock", keeper.run()));
     drop(scope.spawn("naming leases in rows", headers::run(cluster.clone(), timelines.clone())));
     drop(scope.spawn("sweeping key lists", sweeper::run(cluster.clone(), timelines.clone())));
     drop(scope.spawn("expiring leases", reaper::run(cluster, Arc::clone(&expiry.0), timelines)));
-    expiry
 }
 
 #[cfg(test)]

@@ -124,6 +124,8 @@ pub(super) struct ClockRecord {
     pub(super) time_ms: u64,
     /// How long the oldest due lease had waited.
     pub(super) lag_ms: u64,
+    /// The earliest deadline of any lease, or 0 if it is unknown. Release 0.2 neither writes nor reads it.
+    pub(super) first_due_ms: u64,
 }
 
 impl ClockRecord {
@@ -132,14 +134,22 @@ impl ClockRecord {
     }
 
     pub(super) fn to_value(self) -> Value {
-        [self.leader, self.time_ms, self.lag_ms].map(u64::to_be_bytes).concat().into()
+        [self.leader, self.time_ms, self.lag_ms, self.first_due_ms]
+            .map(u64::to_be_bytes)
+            .concat()
+            .into()
     }
 
     /// Ignores trailing bytes, which a later release may add.
     pub(super) fn from_value(value: &Value) -> Option<ClockRecord> {
         let mut numbers = value.as_bytes().chunks(8).map(number);
         let mut next = || numbers.next().flatten();
-        Some(ClockRecord { leader: next()?, time_ms: next()?, lag_ms: next()? })
+        Some(ClockRecord {
+            leader: next()?,
+            time_ms: next()?,
+            lag_ms: next()?,
+            first_due_ms: next().unwrap_or(0),
+        })
     }
 }
 
@@ -273,7 +283,12 @@ mod tests {
             [true, true, false]
         );
         assert_eq!(Mark::from_row(&mark.key(), &mark.to_value()), Some(mark));
-        let record = ClockRecord { leader: 1, time_ms: 2, lag_ms: 3 };
+        let record = ClockRecord { leader: 1, time_ms: 2, lag_ms: 3, first_due_ms: 4 };
+        let earlier = Value::from(&record.to_value().as_bytes()[..24]);
+        assert_eq!(
+            ClockRecord::from_value(&earlier),
+            Some(ClockRecord { first_due_ms: 0, ..record })
+        );
         assert_eq!(ClockRecord::from_value(&record.to_value()), Some(record));
     }
 }

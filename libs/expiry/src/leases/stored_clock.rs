@@ -10,6 +10,14 @@ use super::rows::{ClockRecord, Lease, Mark};
 use super::timeline::Timeline;
 use crate::Cluster;
 
+/// The lease clock as one process has counted it. In an idle cluster it is up to minutes ahead of the stored one.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Reading {
+    pub(super) now_ms: u64,
+    /// The first mark that is not stored yet. Any later one is stored soon.
+    pub(super) mark: Option<Mark>,
+}
+
 /// The lease clock as it was stored at one version.
 #[derive(Debug, Default)]
 pub struct StoredClock {
@@ -27,6 +35,12 @@ impl StoredClock {
     /// Builds the clock from its rows, which must be in key order.
     #[must_use]
     pub fn from_rows(rows: &[(Key, Value)]) -> StoredClock {
+        StoredClock::with_reading(rows, Reading::default())
+    }
+
+    /// Builds the clock of a running cluster from its recent rows and this process's own reading.
+    #[must_use]
+    pub fn with_reading(rows: &[(Key, Value)], reading: Reading) -> StoredClock {
         let mut clock = StoredClock::default();
         for (key, value) in rows {
             match Mark::from_row(key, value) {
@@ -34,8 +48,15 @@ impl StoredClock {
                 None => clock.saved_ms = ClockRecord::from_value(value).map_or(0, |it| it.time_ms),
             }
         }
+        if let Some(mark) = reading.mark {
+            clock.timeline.advance(mark);
+        }
+
         // A lease that was renewed after the last mark has all of its TTL left.
-        clock.timeline.advance(Mark { version: Version(u64::MAX), time_ms: clock.saved_ms });
+        clock.timeline.advance(Mark {
+            version: Version(u64::MAX),
+            time_ms: clock.saved_ms.max(reading.now_ms),
+        });
         clock
     }
 
@@ -48,12 +69,13 @@ impl StoredClock {
     }
 }
 
-/// Returns the time until a lease is due, by the lease clock as it was saved at a recent version.
+/// Returns the time until a lease is due, by the lease clock at a recent version and this process's own reading.
 ///
 /// # Errors
 /// The clock's rows could not be read.
 pub async fn remaining<C: Cluster>(
     cluster: &C,
+    reading: Reading,
     lease: Lease,
     version: Version,
     deadline: Instant,
@@ -68,7 +90,9 @@ pub async fn remaining<C: Cluster>(
         clock.pop().flatten().as_ref().and_then(ClockRecord::from_value).unwrap_or_default();
     // The TTL begins to count at the first mark that covers the renewal.
     let began = marks.items.first().and_then(|row| Mark::from_row(&row.key, &row.value));
-    let used_ms = began.map_or(0, |mark| clock.time_ms.saturating_sub(mark.time_ms));
+    let began = began.or(reading.mark.filter(|mark| mark.version >= lease.renewed.version));
+    let used_ms =
+        began.map_or(0, |mark| clock.time_ms.max(reading.now_ms).saturating_sub(mark.time_ms));
     Ok(Duration::from_secs(lease.ttl.seconds()).saturating_sub(Duration::from_millis(used_ms)))
 }
 
@@ -80,7 +104,7 @@ mod tests {
 
     #[test]
     fn the_time_left_counts_from_the_saved_reading_of_the_clock() {
-        let record = ClockRecord { leader: 1, time_ms: 50_500, lag_ms: 0 };
+        let record = ClockRecord { leader: 1, time_ms: 50_500, ..ClockRecord::default() };
         let mark = Mark { version: Version(100), time_ms: 10_000 };
         let rows = [(ClockRecord::key(), record.to_value()), (mark.key(), mark.to_value())];
         assert!(rows.iter().all(|(key, _)| StoredClock::rows().contains(key.as_bytes())));

@@ -1,0 +1,69 @@
+//! Decides when the lease clock is saved. No I/O.
+//!
+//! Each save is a commit. In a busy cluster that costs little, but in an idle one it makes every log and storage write
+//! to its disk. An idle cluster therefore saves rarely until a lease is nearly due. Meanwhile every process counts the
+//! time itself, so the unsaved time is lost only if all of them stop.
+
+use plinth_api::leases::Ttl;
+
+use super::rows::{ClockRecord, Mark};
+use super::timeline::PRECISION;
+
+/// Bounds on the interval between saves in a busy cluster.
+const BUSY_MS: (u64, u64) = (150, 5_000);
+/// An idle cluster saves this often within the shortest TTL.
+const IDLE_SAVES: u64 = 32;
+/// The longest interval between saves in an idle cluster.
+const LONGEST_IDLE_MS: u64 = 300_000;
+
+/// Returns the interval between saves in a busy cluster, which is the precision that the shortest lease needs.
+pub(super) fn busy_interval_ms(least_ttl: Ttl) -> u64 {
+    (least_ttl.seconds() * 1_000 / PRECISION).clamp(BUSY_MS.0, BUSY_MS.1)
+}
+
+fn idle_interval_ms(least_ttl: Ttl) -> u64 {
+    (least_ttl.seconds() * 1_000 / IDLE_SAVES).min(LONGEST_IDLE_MS)
+}
+
+/// Returns the mark of the first commit since the last save. The mark before it is that of the save itself.
+fn first_commit(unsaved: &[Mark]) -> Option<&Mark> {
+    unsaved.get(1)
+}
+
+/// Returns true if a save should look for the earliest deadline, because the next save could then wait much longer.
+pub(super) fn may_slow_down(least_ttl: Ttl, unsaved: &[Mark]) -> bool {
+    first_commit(unsaved).is_none() && idle_interval_ms(least_ttl) > 2 * busy_interval_ms(least_ttl)
+}
+
+/// Returns the clock's reading at which the save after `record` is due.
+pub(super) fn next_save_ms(record: ClockRecord, least_ttl: Ttl, unsaved: &[Mark]) -> u64 {
+    // Only a save shows that the leader runs and that commits succeed, so saves become frequent before a deadline.
+    let half_left_ms = record.first_due_ms.saturating_sub(record.time_ms) / 2;
+    let idle_end_ms = record.time_ms + idle_interval_ms(least_ttl).min(half_left_ms);
+    let commit_ms = first_commit(unsaved).map_or(u64::MAX, |mark| mark.time_ms);
+
+    idle_end_ms.min(commit_ms).max(record.time_ms + busy_interval_ms(least_ttl))
+}
+
+#[cfg(test)]
+mod tests {
+    use plinth_types::Version;
+
+    use super::*;
+
+    #[test]
+    fn saves_are_rare_only_while_nothing_is_committed_or_nearly_due() {
+        let next = |ttl, first_due_ms, marks: &[u64]| {
+            let mark = |time_ms: &u64| Mark { version: Version(*time_ms), time_ms: *time_ms };
+            let marks: Vec<Mark> = marks.iter().map(mark).collect();
+            let record = ClockRecord { first_due_ms, ..ClockRecord::default() };
+            next_save_ms(record, Ttl::new(ttl).unwrap(), &marks)
+        };
+        assert_eq!(next(86_400, 86_400_000, &[200]), 300_000);
+        assert_eq!(next(86_400, 60_000, &[200]), 30_000, "nearly due");
+        assert_eq!(next(86_400, 0, &[200]), 5_000, "saved by an earlier release");
+        assert_eq!(next(86_400, 86_400_000, &[200, 400]), 5_000, "busy");
+        assert_eq!(next(86_400, 86_400_000, &[200, 70_000]), 70_000, "busy again");
+        assert_eq!(next(32, 86_400_000, &[200]), 1_000, "a shorter lease right after the save");
+    }
+}
