@@ -6,7 +6,8 @@ use anyhow::ensure;
 use http::HeaderValue;
 use plinth_api::config::{LevelRaised, PatchState, RAISE_LEVEL, RaiseLevel};
 use plinth_api::{Client, Target};
-use plinth_system_config::{FORMAT_LEVEL, Parameters, Stamp, UNIQUE_VERSIONS_LEVEL};
+use plinth_runtime::Scope;
+use plinth_system_config::{FORMAT_LEVEL, Parameters, Stamp, UNIQUE_VERSIONS_LEVEL, keys};
 use tokio::time::sleep;
 
 use super::{CALL, Shift, persist};
@@ -21,8 +22,7 @@ pub(super) async fn raise(shift: &Shift<'_>, first: u32) -> anyhow::Result<()> {
     let scene = shift.scene;
     let founded = persist("read the layout", async || shift.layout().await).await?.recorded.config;
     ensure!(founded.format_level == first, "founded at level {}", founded.format_level);
-    let was_legacy = founded.has_legacy_versionstamps();
-    if was_legacy {
+    if founded.has_legacy_versionstamps() {
         // The first step turns the old level's behaviour into a parameter.
         let parameters = Parameters { legacy_versionstamps: 1, ..founded.parameters };
         let fate = ChangeFate::Unknown(Stamp::default(), parameters);
@@ -41,9 +41,6 @@ pub(super) async fn raise(shift: &Shift<'_>, first: u32) -> anyhow::Result<()> {
         }
         if level < UNIQUE_VERSIONS_LEVEL && next >= UNIQUE_VERSIONS_LEVEL {
             prepare_model(shift, &raised).await?;
-            if was_legacy {
-                until_gateways_append(shift).await?;
-            }
             shift.release();
         }
         level = next;
@@ -87,24 +84,13 @@ async fn prepare_model(shift: &Shift<'_>, raised: &LevelRaised) -> anyhow::Resul
                 .await;
             anyhow::bail!("legacy_versionstamps is set");
         }
+
+        // The response may have been lost, and the layout shows a change before it is stored and acknowledged.
+        let (scope, _guard) = Scope::new();
+        let row = keys::parameter("legacy_versionstamps");
+        let stored = shift.scene.database(&scope).get(&row, CALL).await?.value;
+        ensure!(stored.is_some_and(|it| it.as_bytes() == b"0"), "the change is not stored yet");
         Ok(())
     })
     .await
-}
-
-/// Waits until every gateway has heard that `legacy_versionstamps` is cleared. One that is cut off keeps the old meaning, in
-/// which an empty value is too short.
-async fn until_gateways_append(shift: &Shift<'_>) -> anyhow::Result<()> {
-    const PROBE: &str =
-        r#"{"mutations": [{"set_versionstamped_value": {"key": "appended", "value": ""}}]}"#;
-
-    for (_, gateway) in &shift.scene.gateways {
-        persist("append a versionstamp", async || {
-            let status = gateway.post("/v1/transactions", PROBE.into()).await?.status();
-            ensure!(status.is_success(), "{} responds with {status}", gateway.address());
-            Ok(())
-        })
-        .await?;
-    }
-    Ok(())
 }

@@ -9,7 +9,8 @@ use plinth_api::gateway::{Action, ReadResult, TransactionAnswer, Written};
 use plinth_api::leases::{KeyLease, LeaseId};
 use plinth_client::{FirstRead, Transaction};
 use plinth_service::Failure;
-use plinth_types::{LARGE_VALUE_LIMIT, Version};
+use plinth_system_config::{Feature, keys};
+use plinth_types::{Key, LARGE_VALUE_LIMIT, Value, Version};
 use tokio::sync::Mutex;
 
 use super::idempotency::{Lookup, before_lookup, look_up, may_record_reads};
@@ -187,7 +188,9 @@ pub(super) async fn authorize<'p>(
     let mut plan = Cow::Borrowed(plan);
     if plan.has_default_offsets() {
         let topology = scoped.topology().await?;
-        if topology.live.recorded.config.has_legacy_versionstamps() {
+        if topology.live.recorded.config.has_legacy_versionstamps()
+            && !Box::pin(is_legacy_cleared(scoped)).await?
+        {
             plan = Cow::Owned(plan.with_legacy_versionstamps());
         }
     }
@@ -195,6 +198,24 @@ pub(super) async fn authorize<'p>(
     plan.read_ranges().try_for_each(|range| scoped.authorize_read(&range))?;
     scoped.authorize_writes(plan.write_ranges())?;
     Ok(plan)
+}
+
+/// Returns true if the stored configuration has `legacy_versionstamps` cleared.
+///
+/// A gateway that is cut off from the director has an old configuration, with which it would overwrite ten bytes of the
+/// user's data. The operator's change is stored before it is acknowledged, so every later request sees it here.
+async fn is_legacy_cleared(scoped: &Scoped<'_>) -> Result<bool, Failure> {
+    let rows =
+        [Key::from_static(keys::CLUSTER_FORMAT_LEVEL), keys::parameter("legacy_versionstamps")];
+    let read = scoped.database().run(scoped.deadline(), async |transaction: Transaction| {
+        transaction.read_system_keys();
+        futures::future::try_join(transaction.get(&rows[0]), transaction.get(&rows[1])).await
+    });
+    let (level, parameter) = read.await.map_err(failed)?;
+
+    let number = |row: Option<Value>| serde_json::from_slice::<u32>(row?.as_bytes()).ok();
+    let may_append = number(level).is_some_and(|level| Feature::AppendedVersionstamps.is_in(level));
+    Ok(may_append && number(parameter) == Some(0))
 }
 
 #[cfg(test)]
