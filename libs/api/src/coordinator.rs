@@ -88,6 +88,37 @@ pub struct Status {
     pub bootstrap: Bootstrap,
 }
 
+/// The query of a request for the registry.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, utoipa::IntoParams)]
+pub struct NodesQuery {
+    /// A digest of the reports that the caller has. While they are current, the response is delayed, for up to a second.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub known: Option<u64>,
+}
+
+impl NodesQuery {
+    /// The longest delay of a response.
+    pub const WAIT: std::time::Duration = std::time::Duration::from_secs(1);
+
+    /// Returns the digest of reports. If two releases disagree about it, responses are merely not delayed.
+    #[must_use]
+    pub fn digest(nodes: &[NodeReport]) -> u64 {
+        use std::hash::{DefaultHasher, Hasher as _};
+
+        let mut hasher = DefaultHasher::new();
+        hasher.write(&serde_json::to_vec(nodes).unwrap_or_default());
+        hasher.finish()
+    }
+}
+
+/// The query of a foreman's report.
+#[derive(Clone, Copy, Debug, Default, Deserialize, utoipa::IntoParams)]
+pub struct ReportQuery {
+    /// True if the report is unchanged and the foreman reaches every coordinator, so that it need not be passed on to the leader.
+    #[serde(default)]
+    pub direct: bool,
+}
+
 /// The registry of nodes.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Nodes {
@@ -516,6 +547,10 @@ pub struct JoinRequest {
 pub const STATUS: Endpoint<Nothing, Status> = Endpoint::get("/v1/status");
 /// `GET /v1/nodes`.
 pub const NODES: Endpoint<Nothing, Nodes> = Endpoint::get("/v1/nodes");
+/// `GET /v1/nodes` as a long poll. Release 0.2 responds at once.
+pub const CHANGED_NODES: Endpoint<NodesQuery, Nodes> = Endpoint::get("/v1/nodes");
+/// The path of a [`REPORT`] with [`ReportQuery::direct`].
+pub const DIRECT_REPORT_PATH: &str = "/v1/nodes?direct=true";
 /// `POST /v1/nodes`.
 pub const REPORT: Endpoint<NodeReport, NodeOrders> = Endpoint::post("/v1/nodes");
 /// `GET /v1/holding`: a linearizable read.

@@ -8,8 +8,8 @@ use plinth_api::Target;
 use plinth_types::{ClusterId, NodeId, ServiceKind, ServiceRef};
 use serde::{Deserialize, Serialize};
 
-/// Between two heartbeats of the Raft leader.
-pub(crate) const HEARTBEAT: Duration = Duration::from_millis(50);
+/// openraft's heartbeat interval. Its timer ticks at 1.5 times this, so two heartbeats are sent in each [`LEADER_LEASE`].
+pub(crate) const HEARTBEAT: Duration = Duration::from_millis(100);
 /// The bounds of the election timeout. For a follower it starts when the leader's lease ends.
 pub(crate) const ELECTION: [Duration; 2] = [Duration::from_millis(150), Duration::from_millis(300)];
 /// How long after a leader's message a follower refuses to vote. openraft uses the longest election timeout for this.

@@ -10,6 +10,7 @@ mod reports;
 
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use plinth_api::common::INFO;
 use plinth_api::config_change::ReportedNodes;
@@ -20,7 +21,7 @@ use plinth_service::Failure;
 use plinth_types::{Pid, ServiceRef};
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::config::ALIVE_LIMIT;
 use crate::consensus::{Consensus, Route};
@@ -61,6 +62,18 @@ impl Registry {
     /// Completes when a node's report differs from its previous one. Expiry does not count as a change.
     pub(crate) fn changed(&self) -> Notified<'_> {
         self.changed.notified()
+    }
+
+    /// Waits until the unexpired reports differ from `known`.
+    pub(crate) async fn until_other_than(&self, known: &[NodeReport]) {
+        const EXPIRY_POLL: Duration = Duration::from_millis(250);
+        loop {
+            let changed = self.changed();
+            if self.lock().nodes(Instant::now()).ne(known) {
+                return;
+            }
+            let _ = timeout(EXPIRY_POLL, changed).await;
+        }
     }
 
     /// Returns the unexpired reports, ordered by node.

@@ -1,15 +1,15 @@
 //! What the node tells the coordinators: every one of them, every half second and at each change,
 //! so that whichever leads knows. What they answer goes to the driver.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_api::coordinator::REPORT;
+use plinth_api::coordinator::{DIRECT_REPORT_PATH, REPORT};
 use plinth_api::{CallError, ErrorCode, Target};
 use plinth_service::Context;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::config::{REFUSED_FOR, REPORT_EVERY, REPORT_LIMIT};
 use crate::coordinators::Targets;
@@ -26,6 +26,17 @@ const REFUSED_EVERY: Duration = Duration::from_millis(200);
 const PATIENCE: Duration = Duration::from_secs(5);
 /// The least time between two reports, however much changes.
 const BREATH: Duration = Duration::from_millis(10);
+/// A coordinator that has accepted no report for this long may be out of reach. The others then pass the reports on to the
+/// leader, well before its last one expires.
+const OUT_OF_REACH: Duration = Duration::from_millis(750);
+
+/// When each coordinator last accepted a report.
+type Accepted = watch::Sender<BTreeMap<Target, Instant>>;
+
+fn reaches_all(targets: &Targets, accepted: &Accepted) -> bool {
+    let accepted = accepted.borrow();
+    targets.borrow().iter().all(|it| accepted.get(it).is_some_and(|at| at.elapsed() < OUT_OF_REACH))
+}
 
 /// Reports to every coordinator for as long as the foreman lives, and to others as they are heard of.
 pub(crate) fn spawn(
@@ -37,6 +48,7 @@ pub(crate) fn spawn(
     let (context, snapshot, driver) = (context.clone(), snapshot.clone(), driver.clone());
     let mut targets = coordinators.clone();
     drop(context.scope().clone().spawn("registrations", async move {
+        let accepted = Accepted::default();
         let mut reported: BTreeSet<Target> = BTreeSet::new();
         loop {
             let now: BTreeSet<Target> = targets.borrow_and_update().iter().cloned().collect();
@@ -47,9 +59,11 @@ pub(crate) fn spawn(
                     targets.clone(),
                     snapshot.clone(),
                     driver.clone(),
+                    accepted.clone(),
                 );
                 drop(context.scope().spawn("registration", task));
             }
+            accepted.send_modify(|all| all.retain(|coordinator, _| now.contains(coordinator)));
             reported = now;
             if targets.changed().await.is_err() {
                 return;
@@ -64,7 +78,9 @@ async fn report(
     targets: Targets,
     mut snapshot: watch::Receiver<Arc<Snapshot>>,
     driver: mpsc::Sender<Message>,
+    accepted: Accepted,
 ) {
+    let mut previous = None;
     let mut retry = FIRST_RETRY;
     let mut told = false;
     let (mut silent_since, mut refused_since) = (None, None);
@@ -74,11 +90,15 @@ async fn report(
         // The snapshot changes only with the workers, so the certificate is added here.
         report.certificate = context.certificate();
         let sent = Instant::now();
-        let answer = context.peers().call(&coordinator, &REPORT, &report, None, REPORT_LIMIT).await;
+        let is_direct = previous.as_ref() == Some(&report) && reaches_all(&targets, &accepted);
+        let path = if is_direct { DIRECT_REPORT_PATH } else { REPORT.path };
+        let answer =
+            context.peers().call_at(&coordinator, &REPORT, path, &report, None, REPORT_LIMIT).await;
         let pause = match answer {
             Ok(orders) => {
                 (told, silent_since, refused_since) = (false, None, None);
                 retry = FIRST_RETRY;
+                accepted.send_modify(|all| all.extend([(coordinator.clone(), Instant::now())]));
                 if driver.send(Message::Orders(orders)).await.is_err() {
                     return;
                 }
@@ -114,9 +134,12 @@ async fn report(
                 pause
             }
         };
-        sleep(BREATH).await;
-        match timeout_at(sent + pause, snapshot.changed()).await {
-            Ok(Ok(())) | Err(_) => {}
+        previous = Some(report);
+
+        let earliest = Instant::now() + BREATH;
+        match timeout_at(earliest.max(sent + pause), snapshot.changed()).await {
+            Ok(Ok(())) => sleep_until(earliest).await,
+            Err(_) => {}
             Ok(Err(_)) => return,
         }
     }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use plinth_foreman::spawner::Arguments;
 use plinth_foreman::{Process, ProcessId, Spawner, WorkerOrder};
 use plinth_types::ServiceKind;
-use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 
 use super::in_process::Task;
@@ -22,6 +22,9 @@ use super::process::STACK;
 use super::roster::{self, World};
 use super::settings::Launch;
 use crate::cli::{Command, EtcdArgs, ServiceArgs, parse_worker};
+
+static COORDINATOR: OnceLock<Runtime> = OnceLock::new();
+static DIRECTOR: OnceLock<Runtime> = OnceLock::new();
 
 /// Starts workers by the command lines that they would have as processes of their own.
 pub(crate) struct NodeTasks {
@@ -51,8 +54,6 @@ impl Spawner for NodeTasks {
 
 /// Returns the runtime that workers of this kind have to themselves, if any. It lasts as long as the process.
 fn own_thread(kind: ServiceKind) -> io::Result<Option<&'static Runtime>> {
-    static COORDINATOR: OnceLock<Runtime> = OnceLock::new();
-    static DIRECTOR: OnceLock<Runtime> = OnceLock::new();
     let (thread, name) = match kind {
         ServiceKind::Coordinator => (&COORDINATOR, "coordinator"),
         ServiceKind::Director => (&DIRECTOR, "director"),
@@ -63,7 +64,9 @@ fn own_thread(kind: ServiceKind) -> io::Result<Option<&'static Runtime>> {
         // The second thread sends heartbeats while the first encodes a large configuration.
         builder.worker_threads(2).thread_name(name).thread_stack_size(STACK).enable_all();
         let runtime = builder.build()?;
-        keep_timers_running(runtime.handle().clone())?;
+        if own_runtimes().next().is_none() {
+            keep_timers_running()?;
+        }
         if let Err(surplus) = thread.set(runtime) {
             surplus.shutdown_background();
         }
@@ -71,18 +74,31 @@ fn own_thread(kind: ServiceKind) -> io::Result<Option<&'static Runtime>> {
     Ok(thread.get())
 }
 
-/// Wakes an idle thread of a runtime regularly. Tokio leaves timers and sockets to the thread that last waited for them,
+fn own_runtimes() -> impl Iterator<Item = &'static Runtime> {
+    [&COORDINATOR, &DIRECTOR].into_iter().filter_map(OnceLock::get)
+}
+
+/// Returns true if a thread of the runtime is not parked. The count of a parked thread is odd.
+fn is_busy(runtime: &Runtime) -> bool {
+    let metrics = runtime.metrics();
+    (0..metrics.num_workers())
+        .any(|worker| metrics.worker_park_unpark_count(worker).is_multiple_of(2))
+}
+
+/// Wakes an idle thread of each busy runtime regularly. Tokio leaves timers and sockets to the thread that last waited for them,
 /// so they stand still while that thread computes, even if another one is idle.
 #[expect(
     clippy::disallowed_methods,
     reason = "this thread must not depend on the runtime's timers"
 )]
-fn keep_timers_running(runtime: Handle) -> io::Result<()> {
+fn keep_timers_running() -> io::Result<()> {
     const PERIOD: Duration = Duration::from_millis(50);
-    let wake = move || {
+    let wake = || {
         loop {
             std::thread::sleep(PERIOD);
-            drop(runtime.spawn(std::future::ready(())));
+            for runtime in own_runtimes().filter(|runtime| is_busy(runtime)) {
+                drop(runtime.spawn(std::future::ready(())));
+            }
         }
     };
     std::thread::Builder::new().name("waker".to_owned()).spawn(wake).map(drop)

@@ -18,6 +18,8 @@ use super::writer::Backup;
 use crate::Error;
 
 const POLL: Duration = Duration::from_secs(1);
+/// An idle cluster without backups reads the rows at one poll in this many.
+const IDLE_POLLS: u32 = 10;
 /// A job whose row has not changed for this long is taken over.
 const TAKEOVER: Duration = Duration::from_secs(3);
 /// The longest pause after failures. It gives other gateways a turn, whose credentials or network may be better.
@@ -55,6 +57,8 @@ impl Rows {
 /// Publishes the rows every second, and whenever `wake` is notified.
 pub(super) async fn poll(env: Arc<Env>, rows: watch::Sender<Option<Rows>>, wake: Arc<Notify>) {
     loop {
+        let version = env.database.last_seen_version();
+        let mut has_jobs = true;
         match Rows::read(&env).await {
             Ok(read) => {
                 // By the time this gateway takes over, an outage may have made the holder's reading too old to compare.
@@ -62,11 +66,22 @@ pub(super) async fn poll(env: Arc<Env>, rows: watch::Sender<Option<Rows>>, wake:
                 if let Some(timeline) = backup.and_then(|it| it.job.timeline) {
                     timeline.confirm(&mut env.clock());
                 }
+                has_jobs = !read.0.is_empty();
                 rows.send_replace(Some(read));
             }
             Err(error) => tracing::debug!(%error, "cannot read the state of backups"),
         }
-        let _ = timeout(POLL, wake.notified()).await;
+
+        // A first job takes a commit, which the gateway's lease clock notices.
+        let is_idle = || {
+            let is_unused = env.database.topology().is_some_and(|it| it.backups().is_empty());
+            !has_jobs && is_unused && env.database.last_seen_version() == version
+        };
+        for _ in 0..IDLE_POLLS {
+            if timeout(POLL, wake.notified()).await.is_ok() || !is_idle() {
+                break;
+            }
+        }
     }
 }
 

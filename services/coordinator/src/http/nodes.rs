@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use axum::extract::State;
 use plinth_api::Nothing;
-use plinth_api::coordinator::{CoordinatorContact, NODES, Nodes, PROCESSES, Processes, REPORT};
+use plinth_api::coordinator::{
+    CHANGED_NODES, CoordinatorContact, Nodes, NodesQuery, PROCESSES, Processes, REPORT, ReportQuery,
+};
 use plinth_api::foreman::{NodeOrders, NodeReport};
 use plinth_api::nodes::ListedNode;
-use plinth_service::{Answer, Json};
+use plinth_service::{Answer, Json, Query};
 use plinth_system_config::Recorded;
 use plinth_types::{Pid, ServiceKind, ServiceRef};
 use tokio::time::{Instant, sleep};
@@ -61,20 +63,34 @@ async fn until_informed(registry: &Registry, has_enough: fn(&Registry) -> bool) 
     path = "/v1/nodes",
     tag = "nodes",
     summary = "The running nodes, and those that are draining or removed",
+    params(NodesQuery),
     responses((status = 200, body = Nodes))
 )]
 pub(super) async fn nodes(
     State(node): State<Shared>,
     Forwarded(forwarded): Forwarded,
+    Query(query): Query<NodesQuery>,
 ) -> Json<Nodes> {
     if let Ok(Route::Remote(leader)) = node.consensus.route(forwarded)
-        && let Ok(nodes) = node.consensus.forward(&leader, &NODES, &Nothing {}).await
+        && let Ok(nodes) = node.consensus.forward(&leader, &CHANGED_NODES, &query).await
     {
         return Json(nodes);
     }
     // A recovery waits for this list, and needs only the nodes of the layout.
     until_informed(&node.registry, Registry::has_all_of_layout).await;
-    let nodes = node.registry.nodes();
+    let mut nodes = node.registry.nodes();
+    if query.known.is_some_and(|known| known == NodesQuery::digest(&nodes)) {
+        tokio::select! {
+            biased;
+            () = node.env.context.stopping() => {}
+            () = node.registry.until_other_than(&nodes) => {}
+            () = sleep(NodesQuery::WAIT) => {}
+        }
+        // This process may have been frozen meanwhile.
+        until_informed(&node.registry, Registry::has_all_of_layout).await;
+        nodes = node.registry.nodes();
+    }
+
     let state = node.consensus.active().map(|group| group.state());
     Json(Nodes { nodes, ordered: state.map(|state| ordered(&state)).unwrap_or_default() })
 }
@@ -100,12 +116,14 @@ fn ordered(state: &ClusterState) -> Vec<ListedNode> {
     operation_id = "report_node",
     tag = "nodes",
     summary = "Registers a node or renews its registration. Refused if another running foreman has the node's name",
+    params(ReportQuery),
     request_body = NodeReport,
     responses((status = 200, body = NodeOrders))
 )]
 pub(super) async fn report(
     State(node): State<Shared>,
     Forwarded(forwarded): Forwarded,
+    Query(query): Query<ReportQuery>,
     Json(report): Json<NodeReport>,
 ) -> Answer<NodeOrders> {
     if let Registration::Undecided = node.registry.register(&report, forwarded).await? {
@@ -113,7 +131,9 @@ pub(super) async fn report(
     }
 
     // The leader appoints, so it must hear of every node, whomever the foreman has asked.
-    if let Ok(Route::Remote(leader)) = node.consensus.route(forwarded) {
+    if !query.direct
+        && let Ok(Route::Remote(leader)) = node.consensus.route(forwarded)
+    {
         let (this, report) = (Arc::clone(&node), report.clone());
         drop(node.env.context.scope().spawn("pass on a report", async move {
             // The foreman reports again in a second; one that is lost matters little.

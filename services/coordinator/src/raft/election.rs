@@ -19,8 +19,12 @@ use plinth_runtime::Runtime;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Member, Network, PreVoteRequest, Raft};
-use crate::config::{ELECTION, HEARTBEAT, LEADER_LEASE, QUORUM_PATIENCE, RAFT_CALL_LIMIT};
+use crate::config::{ELECTION, LEADER_LEASE, QUORUM_PATIENCE, RAFT_CALL_LIMIT};
 
+/// How long a member refuses pre-votes after it has voted.
+const CANDIDATE_LEAD: Duration = Duration::from_millis(50);
+/// How often a pre-vote checks whether a leader has got in touch.
+const CONTACT_POLL: Duration = Duration::from_millis(50);
 /// The election timeout doubles with each election that ends without a leader, at most this often.
 const MAX_DOUBLINGS: u32 = 3;
 /// How long a new leader may take to reach a majority. On slow disks this is four syncs after it stood for election.
@@ -95,7 +99,7 @@ pub(crate) async fn grants_pre_vote(
         },
         Ok((_, true)) => contact.silence() >= LEADER_LEASE,
         // The candidate that this member has just voted for gets a moment to win.
-        Ok((_, false)) => contact.silence() >= HEARTBEAT,
+        Ok((_, false)) => contact.silence() >= CANDIDATE_LEAD,
     };
     misses_leader && request.last_log_id >= raft.data_metrics().borrow().last_log
 }
@@ -192,7 +196,7 @@ impl ElectionTimer {
                 Some(voter) = grants.next() => {
                     granted.insert(voter);
                 }
-                () = sleep(HEARTBEAT) => {}
+                () = sleep(CONTACT_POLL) => {}
             }
         }
     }
