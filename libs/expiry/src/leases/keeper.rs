@@ -32,8 +32,6 @@ const PROBE: Duration = Duration::from_millis(200);
 const IDLE_PROBE: Duration = Duration::from_millis(400);
 /// How long probes may be skipped while there are no leases.
 const LONGEST_REST: Duration = Duration::from_secs(5);
-/// How long a save may be overdue before another process takes over.
-const TAKEOVER_MS: u64 = 400;
 /// The interval between corrections of `least_ttl`.
 const RECOUNT: Duration = Duration::from_secs(20);
 /// Marks read by one request.
@@ -207,12 +205,14 @@ impl<C: Cluster> Keeper<C> {
             self.publish(mark, deadline).await?;
         }
 
-        let save_ms = saving::next_save_ms(self.record, least_ttl, &self.unsaved);
-        let delay_ms = if self.is_leader() { 0 } else { TAKEOVER_MS };
-        if self.now_ms() >= save_ms + delay_ms {
+        let due_ms = if self.is_leader() { saving::next_save_ms } else { saving::takeover_ms };
+        if self.now_ms() >= due_ms(self.record, least_ttl, &self.unsaved) {
             self.save(version, least_ttl, deadline).await?;
             self.publish(mark, deadline).await?;
-        } else if self.is_behind && save_ms > self.now_ms() + saving::busy_interval_ms(least_ttl) {
+        } else if self.is_behind
+            && saving::next_save_ms(self.record, least_ttl, &self.unsaved)
+                > self.now_ms() + saving::busy_interval_ms(least_ttl)
+        {
             // Any commit makes the leader save, from which this process learns the time. This one changes nothing.
             let mutations = vec![rows::lower_least_ttl(least_ttl)];
             let commit = Commit { mutations, is_repeatable: true, ..Commit::default() };

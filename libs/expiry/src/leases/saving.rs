@@ -15,6 +15,8 @@ const BUSY_MS: (u64, u64) = (150, 5_000);
 const IDLE_SAVES: u64 = 32;
 /// The longest interval between saves in an idle cluster.
 const LONGEST_IDLE_MS: u64 = 300_000;
+/// How long a save may be overdue before another process takes over.
+const TAKEOVER_MS: u64 = 400;
 
 /// Returns the interval between saves in a busy cluster, which is the precision that the shortest lease needs.
 pub(super) fn busy_interval_ms(least_ttl: Ttl) -> u64 {
@@ -37,10 +39,21 @@ pub(super) fn may_slow_down(least_ttl: Ttl, unsaved: &[Mark]) -> bool {
 
 /// Returns the clock's reading at which the save after `record` is due.
 pub(super) fn next_save_ms(record: ClockRecord, least_ttl: Ttl, unsaved: &[Mark]) -> u64 {
+    due_ms(record, least_ttl, first_commit(unsaved).map(|mark| mark.time_ms))
+}
+
+/// Returns the reading at which another process takes over. Each takeover loses a little time, so none must be needless.
+pub(super) fn takeover_ms(record: ClockRecord, least_ttl: Ttl, unsaved: &[Mark]) -> u64 {
+    // A leader that skips probes notices a commit to another shard only at its next probe.
+    let noticed_ms = first_commit(unsaved).map(|mark| mark.time_ms + busy_interval_ms(least_ttl));
+    due_ms(record, least_ttl, noticed_ms) + TAKEOVER_MS
+}
+
+fn due_ms(record: ClockRecord, least_ttl: Ttl, commit_ms: Option<u64>) -> u64 {
     // Only a save shows that the leader runs and that commits succeed, so saves become frequent before a deadline.
     let half_left_ms = record.first_due_ms.saturating_sub(record.time_ms) / 2;
     let idle_end_ms = record.time_ms + idle_interval_ms(least_ttl).min(half_left_ms);
-    let commit_ms = first_commit(unsaved).map_or(u64::MAX, |mark| mark.time_ms);
+    let commit_ms = commit_ms.unwrap_or(u64::MAX);
 
     idle_end_ms.min(commit_ms).max(record.time_ms + busy_interval_ms(least_ttl))
 }

@@ -174,7 +174,7 @@ impl LeaseView {
             rows.extend(page.rows.into_iter().map(|it| (it.key, it.row.value)));
             rest = page.rest;
         }
-        Ok(LeaseView { version, clock: StoredClock::from_rows(&rows) })
+        Ok(LeaseView { version, clock: authorize(call).await?.database().lease_clock(&rows) })
     }
 
     async fn read(&self, call: &Call, records: &KeyRange) -> Result<LeasePage, Error> {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use plinth_simulation::Options;
-use plinth_test_simulation::cluster::Shape;
+use plinth_test_simulation::Shape;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::harness::{Client, Testbed, simulate_on, simulate_with};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use plinth_test_simulation::cluster::Shape;
+use plinth_test_simulation::Shape;
 use serde_json::json;
 use tokio::time::sleep;
 
