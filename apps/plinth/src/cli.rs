@@ -8,6 +8,7 @@ mod configuration;
 mod connection;
 mod drill;
 mod dump;
+mod durations;
 mod environment;
 mod gateway_limits;
 mod help;

@@ -1,5 +1,6 @@
 //! Commands that read and write data.
 
+mod arguments;
 pub(crate) mod bench;
 mod conditions;
 pub(crate) mod escapes;
@@ -11,5 +12,6 @@ pub(crate) mod list;
 pub(crate) mod lock;
 mod progress;
 pub(crate) mod shell;
+pub(crate) mod stop;
 pub(crate) mod transaction;
 pub(crate) mod watch;

@@ -26,11 +26,12 @@ use std::process::ExitCode;
 use plinth_types::ServiceKind;
 
 use cli::Command;
+use client::stop::end;
 use client::{bench, export, import, keys, shell, watch};
 use launch::{dev, node, process, trace_store, up};
 use operator::{
-    backup, certs, check, configuration, drill, init, parameters, recover, shards, status, summary,
-    users,
+    backup, certs, check, configuration, document, drill, init, parameters, recover, shards,
+    status, summary, users,
 };
 
 pub use files::cluster_file;
@@ -75,12 +76,12 @@ fn run(disk: MakeDisk, command: &Command) -> ExitCode {
         Command::Status(args) => status::status(args),
         Command::Check(args) => check::check(args),
         Command::Config(args) => match &args.action {
-            None => configuration::ask(&args.ask, "/v1/config", parameters::with_defaults),
+            None => document::show(&args.ask, "/v1/config", parameters::with_defaults),
             Some(cli::ConfigAction::Get { name }) => parameters::get(&args.ask, name.as_deref()),
             Some(cli::ConfigAction::Set(set)) => configuration::set(&args.ask, set),
             Some(cli::ConfigAction::Raise(raise)) => configuration::raise(&args.ask, raise),
         },
-        Command::Layout(args) => configuration::ask(args, "/v1/layout", summary::layout),
+        Command::Layout(args) => document::show(args, "/v1/layout", summary::layout),
         Command::Nodes(args) => {
             configuration::order(&args.ask, args.action.as_ref().unwrap_or(&cli::NodesAction::List))
         }
@@ -94,17 +95,17 @@ fn run(disk: MakeDisk, command: &Command) -> ExitCode {
         Command::Restore(args) => backup::restore(args),
         Command::Users(args) => users::users(args),
         Command::Bench(args) => bench::bench(args),
-        Command::Put(args) => keys::end(keys::put(args)),
-        Command::Get(args) => keys::end(keys::get(args)),
-        Command::Delete(args) => keys::end(keys::delete(args)),
-        Command::List(args) => keys::end(client::list::list(args)),
-        Command::Watch(args) => keys::end(watch::watch(args)),
-        Command::Add(args) => keys::end(keys::add(args)),
-        Command::Transaction(args) => keys::end(client::transaction::transaction(args)),
-        Command::Lease(args) => keys::end(client::lease::lease(args)),
+        Command::Put(args) => end(keys::put(args)),
+        Command::Get(args) => end(keys::get(args)),
+        Command::Delete(args) => end(keys::delete(args)),
+        Command::List(args) => end(client::list::list(args)),
+        Command::Watch(args) => end(watch::watch(args)),
+        Command::Add(args) => end(keys::add(args)),
+        Command::Transaction(args) => end(client::transaction::transaction(args)),
+        Command::Lease(args) => end(client::lease::lease(args)),
         Command::Lock(args) => client::lock::lock(args),
-        Command::Export(args) => keys::end(export::export(args)),
-        Command::Import(args) => keys::end(import::import(args)),
+        Command::Export(args) => end(export::export(args)),
+        Command::Import(args) => end(import::import(args)),
         Command::Shell(args) => shell::shell(args),
         Command::Completions(args) => manual::completions(args),
         Command::Man => manual::page(),

@@ -5,6 +5,7 @@ pub(crate) mod certs;
 mod change;
 pub(crate) mod check;
 pub(crate) mod configuration;
+pub(crate) mod document;
 pub(crate) mod drill;
 pub(crate) mod init;
 mod issuers;

@@ -10,7 +10,7 @@ use plinth_backup::{At, parse_time};
 use plinth_types::Version;
 
 use super::connection::AskArgs;
-use super::users::time;
+use super::durations::time;
 
 /// How a backup is reached. Gateways read the files, so these must have the same path on every gateway's machine.
 #[derive(Args, Clone, Debug, Default, PartialEq, Eq)]

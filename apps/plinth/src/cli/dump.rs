@@ -73,7 +73,7 @@ pub struct ImportArgs {
     #[arg(long, value_name = "RECORDS", default_value_t = 0)]
     pub skip: u64,
     /// The TTL for keys that had a lease in etcd, whose export has no TTLs; by default they never expire
-    #[arg(long, value_name = "TIME", value_parser = super::leases::ttl)]
+    #[arg(long, value_name = "TIME", value_parser = super::durations::ttl)]
     pub etcd_ttl: Option<Ttl>,
     /// Only check and count the keys. For an export, the cluster is not contacted
     #[arg(long)]

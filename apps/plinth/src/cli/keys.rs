@@ -35,7 +35,7 @@ pub struct PutArgs {
     #[arg(long, value_name = "FILE")]
     pub file: Option<PathBuf>,
     /// Expire the key after this time, such as 30s, unless it is overwritten first
-    #[arg(long, value_name = "TIME", value_parser = super::leases::ttl)]
+    #[arg(long, value_name = "TIME", value_parser = super::durations::ttl)]
     pub ttl: Option<Ttl>,
     /// Expire the key with this lease, unless it is overwritten first
     #[arg(long, value_name = "LEASE", conflicts_with = "ttl")]

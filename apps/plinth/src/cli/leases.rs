@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use plinth_api::leases::{LeaseId, Ttl};
-use plinth_types::ParseError;
 
 use super::connection::AskArgs;
+use super::durations::{time, ttl};
 use super::keys::KeyArgs;
 
 /// The flags of `plinth lease`.
@@ -76,11 +76,6 @@ pub struct LockArgs {
     pub child_of: Option<i32>,
 }
 
-/// Parses a TTL. A bare number is in seconds, as for etcdctl.
-pub(super) fn ttl(text: &str) -> Result<Ttl, ParseError> {
-    text.parse().ok().and_then(Ttl::new).map_or_else(|| text.parse(), Ok)
-}
-
 fn timeout(text: &str) -> Result<Duration, String> {
-    if matches!(text, "0" | "0s") { Ok(Duration::ZERO) } else { super::users::time(text) }
+    if matches!(text, "0" | "0s") { Ok(Duration::ZERO) } else { time(text) }
 }

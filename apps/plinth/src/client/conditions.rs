@@ -4,7 +4,8 @@ use plinth_api::ErrorCode;
 use plinth_api::gateway::{Checking, Operand};
 use plinth_types::{Key, Value};
 
-use super::keys::{Stop, bytes_of};
+use super::arguments::bytes_of;
+use super::stop::Stop;
 use crate::cli::{ConditionArgs, KeyArgs};
 
 /// Returns a check of `key` that has no condition yet.

@@ -18,9 +18,11 @@ use serde_json::json;
 
 use self::destination::Destination;
 use self::leases::LeaseSpool;
+use super::arguments::bytes_of;
 use super::escapes::escape;
-use super::keys::{Stop, bytes_of, end_of};
+use super::keys::end_of;
 use super::progress::{Progress, Totals};
+use super::stop::Stop;
 use crate::cli::{ExportArgs, ExportFormat};
 use crate::connection::request::{GatewayPool, Refused, Sent};
 use crate::output::{FAILURE, USAGE, note, say};

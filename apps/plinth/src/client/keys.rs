@@ -3,11 +3,8 @@
 //!
 //! Keys and values are any bytes. They go to standard output as they are, or escaped, or as the API's JSON.
 
-use std::ffi::OsStr;
-use std::io::{self, BufWriter, IsTerminal as _, Read as _, StdoutLock, Write as _};
-use std::os::unix::ffi::OsStrExt as _;
+use std::io::{self, BufWriter, IsTerminal as _, StdoutLock, Write as _};
 use std::path::Path;
-use std::process::ExitCode;
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use plinth_api::ErrorCode;
@@ -19,61 +16,15 @@ use plinth_types::{AtomicOp, Key, KeyRange, Value, Version};
 use serde::Serialize;
 use serde_json::json;
 
+pub(super) use super::arguments::bytes_of;
+use super::arguments::contents;
 use super::conditions;
-use super::escapes::{escape, unescape};
+use super::escapes::escape;
+pub(super) use super::stop::{Stop, end};
 use super::transaction::commit;
 use crate::cli::{AddArgs, AskArgs, DeleteArgs, GetArgs, KeyArgs, PutArgs};
 use crate::connection::request::{ANSWER, Refused, Sent, exchange, insist};
-use crate::output::{FAILURE, USAGE, note};
-
-/// Why a command ends early.
-pub(crate) enum Stop {
-    /// There is no such key.
-    Missing(Key),
-    /// It has got no good answer, or was told nonsense.
-    Refused(Refused),
-    /// Its output can't be written.
-    Output(io::Error),
-}
-
-impl From<Refused> for Stop {
-    fn from(refused: Refused) -> Stop {
-        Stop::Refused(refused)
-    }
-}
-
-impl From<io::Error> for Stop {
-    fn from(error: io::Error) -> Stop {
-        Stop::Output(error)
-    }
-}
-
-/// The exit status, after a word on standard error where there is something to say.
-pub(crate) fn end(result: Result<(), Stop>) -> ExitCode {
-    let (status, message) = match result {
-        Ok(()) => return ExitCode::SUCCESS,
-        // The reader has closed the pipe, as `head` does.
-        Err(Stop::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
-            return ExitCode::SUCCESS;
-        }
-        Err(Stop::Output(error)) => (FAILURE, format!("can't write to standard output: {error}")),
-        Err(Stop::Missing(key)) => (FAILURE, format!("there is no key {}", escape(key.as_bytes()))),
-        Err(Stop::Refused(refused)) if refused.is(ErrorCode::NotReady) => (
-            refused.status,
-            format!(
-                "{}\nhint: `plinth status` shows why the cluster is unavailable",
-                refused.message
-            ),
-        ),
-        Err(Stop::Refused(refused)) => (refused.status, refused.message),
-    };
-    note!("error: {message}");
-    ExitCode::from(status)
-}
-
-pub(crate) fn usage(message: String) -> Stop {
-    Stop::Refused(Refused::new(USAGE, message))
-}
+use crate::output::FAILURE;
 
 /// Where keys and values are printed.
 pub(crate) struct Output<'a> {
@@ -117,14 +68,6 @@ impl Output<'_> {
     }
 }
 
-/// The bytes of an argument.
-pub(crate) fn bytes_of(argument: &OsStr, common: &KeyArgs) -> Result<Vec<u8>, Stop> {
-    if !common.escaped {
-        return Ok(argument.as_bytes().to_vec());
-    }
-    unescape(argument.as_bytes()).map_err(usage)
-}
-
 /// The path of a key, with every byte that is no letter or digit escaped.
 pub(crate) fn path_of(key: &Key) -> String {
     if key.as_bytes().is_empty() {
@@ -145,18 +88,6 @@ pub(crate) fn watch_path_of(key: &Key) -> String {
 pub(crate) fn end_of(prefix: &Key) -> Key {
     // No key of the system is above.
     KeyRange::of_prefix(prefix).to.unwrap_or(Key::from_static(b"\xff\xff\xff\xff"))
-}
-
-/// What a file has, or standard input for `-`.
-pub(crate) fn contents(file: &Path) -> Result<Vec<u8>, Stop> {
-    let mut bytes = Vec::new();
-    let read = if file == Path::new("-") {
-        io::stdin().lock().read_to_end(&mut bytes).map(drop)
-    } else {
-        std::fs::read(file).map(|read| bytes = read)
-    };
-    read.map_err(|error| usage(format!("{} can't be read: {error}", file.display())))?;
-    Ok(bytes)
 }
 
 /// Writes a key.

@@ -11,7 +11,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::escapes::escape;
-use super::keys::Stop;
+use super::stop::Stop;
 use super::transaction::new_name;
 use crate::cli::{AskArgs, LeaseAction, LeaseArgs};
 use crate::connection::request::{Refused, Sent, exchange, insist};

@@ -10,8 +10,10 @@ use plinth_api::gateway::{Item, KeyCount, ListedKey};
 use plinth_types::{Key, Version};
 use serde::Deserialize;
 
+use super::arguments::bytes_of;
 use super::escapes::escape;
-use super::keys::{Output, Stop, bytes_of, end_of, usage};
+use super::keys::{Output, end_of};
+use super::stop::{Stop, usage};
 use crate::cli::{AskArgs, ListArgs};
 use crate::connection::request::{Refused, Sent, insist};
 use crate::output::{FAILURE, note};

@@ -12,7 +12,8 @@ use plinth_service::decode_text;
 use plinth_types::normalize_whole_numbers;
 use serde_json::Value;
 
-use super::keys::{Stop, contents, usage};
+use super::arguments::contents;
+use super::stop::{Stop, usage};
 use crate::cli::{AskArgs, TransactionArgs};
 use crate::connection::request::{ANSWER, Answer, Refused, Sent, exchange, insist};
 use crate::output::FAILURE;

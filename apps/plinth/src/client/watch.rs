@@ -10,8 +10,10 @@ use plinth_types::{Key, Value, Version};
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
+use super::arguments::bytes_of;
 use super::escapes::escape;
-use super::keys::{Output, Stop, bytes_of, end_of, watch_path_of};
+use super::keys::{Output, end_of, watch_path_of};
+use super::stop::Stop;
 use crate::cli::{AskArgs, KeyArgs, WatchArgs};
 use crate::connection::request::{EventSource, Refused, Streamed};
 use crate::output::{FAILURE, note};

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::{keep, status};
 use crate::cli::{AskArgs, HealthArgs, MembersAction, NodesAction, OrderArgs, RaiseArgs, SetArgs};
-use crate::connection::request::{ANSWER, Answer, Refused, Sent, exchange, failed, request};
+use crate::connection::request::{ANSWER, Answer, Refused, Sent, exchange, failed};
 use crate::connection::tls;
 use crate::output::{FAILURE, USAGE, columns, say};
 
@@ -22,25 +22,6 @@ const CHANGE: Duration = Duration::from_secs(25);
 const MEMBERS: Duration = Duration::from_secs(60);
 /// How often a change is asked for while the configuration changes under it.
 const TRIES: u32 = 5;
-
-/// Asks for a document and prints it: as it is, summed up, or one row a fact.
-pub(crate) fn ask(
-    args: &AskArgs,
-    path: &str,
-    summary: impl FnOnce(&Value) -> Option<String>,
-) -> ExitCode {
-    match request(args, path, None, ANSWER) {
-        Ok(document) => {
-            if args.json {
-                say(&document);
-            } else {
-                say(&summary(&document).unwrap_or_else(|| table(&document)));
-            }
-            ExitCode::SUCCESS
-        }
-        Err(failure) => failed(failure),
-    }
-}
 
 /// Changes parameters, and prints what became of it.
 pub(crate) fn set(args: &AskArgs, set: &SetArgs) -> ExitCode {
@@ -295,34 +276,6 @@ fn refusal(status: u16, text: &str) -> String {
     format!("returned {status}: {}", detail.unwrap_or("no detail"))
 }
 
-/// A document as a table for people: one row a fact, its path and its value.
-pub(super) fn table(document: &Value) -> String {
-    let mut facts = Vec::new();
-    collect(document, String::new(), &mut facts);
-    columns(facts.into_iter().map(|(path, value)| [path, value]))
-}
-
-fn collect(value: &Value, path: String, facts: &mut Vec<(String, String)>) {
-    let join = |part: &str| {
-        if path.is_empty() { part.to_owned() } else { format!("{path}.{part}") }
-    };
-    match value {
-        Value::Object(map) if !map.is_empty() => {
-            for (name, value) in map {
-                collect(value, join(name), facts);
-            }
-        }
-        Value::Array(items) if !items.is_empty() => {
-            for (index, value) in items.iter().enumerate() {
-                collect(value, join(&index.to_string()), facts);
-            }
-        }
-        Value::Object(_) | Value::Array(_) | Value::Null => facts.push((path, "-".to_owned())),
-        Value::String(text) => facts.push((path, text.clone())),
-        Value::Bool(_) | Value::Number(_) => facts.push((path, value.to_string())),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -400,13 +353,5 @@ mod tests {
         );
         assert!(told("dry_run", false, None).contains("would be removed; nothing was done"));
         assert!(told("unchanged", false, None).contains("is not a member in"));
-    }
-
-    #[test]
-    fn a_document_becomes_one_row_a_fact() {
-        let mut facts = Vec::new();
-        collect(&json!({"a": {"b": [1, "x"]}, "c": null, "d": []}), String::new(), &mut facts);
-        let rows: Vec<_> = facts.iter().map(|(path, value)| format!("{path}={value}")).collect();
-        assert_eq!(rows, ["a.b.0=1", "a.b.1=x", "c=-", "d=-"]);
     }
 }

@@ -10,7 +10,7 @@ use plinth_system_config::{Applied, Parameter, Parameters};
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 
-use super::configuration::table;
+use super::document::table;
 use crate::cli::AskArgs;
 use crate::connection::request::{ANSWER, Failed, failed, request};
 use crate::output::{FAILURE, USAGE, listing, say};

@@ -15,7 +15,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::check::describe_size;
-use super::{configuration, summary};
+use super::{document, summary};
 use crate::cli::AskArgs;
 use crate::connection::request::{ANSWER, Answer, Sent, exchange, failed, request};
 use crate::output::{columns, listing, note, say};
@@ -23,7 +23,7 @@ use crate::output::{columns, listing, note, say};
 /// Prints the cluster's health, its problems and its main figures.
 pub(crate) fn status(args: &AskArgs) -> ExitCode {
     if args.json {
-        return configuration::ask(args, "/v1/status", |_| None);
+        return document::show(args, "/v1/status", |_| None);
     }
     let document = match request(args, "/v1/status", None, ANSWER) {
         Ok(document) => document,
@@ -31,7 +31,7 @@ pub(crate) fn status(args: &AskArgs) -> ExitCode {
     };
     let Ok(status) = ClusterStatus::deserialize(&document) else {
         // A coordinator returns its own status, which has another form.
-        say(&configuration::table(&document));
+        say(&document::table(&document));
         return ExitCode::SUCCESS;
     };
     // Without a ready epoch, this request would wait for its deadline.
@@ -51,7 +51,7 @@ pub(crate) fn status(args: &AskArgs) -> ExitCode {
 
 /// Prints the nodes, including those that are down.
 pub(crate) fn nodes(args: &AskArgs) -> ExitCode {
-    configuration::ask(args, "/v1/nodes", |document| {
+    document::show(args, "/v1/nodes", |document| {
         summary::nodes(document, &census(args).unwrap_or_default().down)
     })
 }
@@ -59,11 +59,11 @@ pub(crate) fn nodes(args: &AskArgs) -> ExitCode {
 /// Prints the coordinators. Without a majority the list cannot be confirmed, so the last known one is printed.
 pub(crate) fn members(args: &AskArgs) -> ExitCode {
     if args.json {
-        return configuration::ask(args, "/v1/members", |_| None);
+        return document::show(args, "/v1/members", |_| None);
     }
     match exchange(args, "/v1/members", &Sent::Nothing, ANSWER) {
         Ok(Answer { document, .. }) => {
-            say(&summary::members(&document).unwrap_or_else(|| configuration::table(&document)));
+            say(&summary::members(&document).unwrap_or_else(|| document::table(&document)));
         }
         Err(refused) => {
             let known = refused.is(ErrorCode::NoQuorum).then(|| last_known_members(args));
