@@ -23,11 +23,11 @@ mod users;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use clap::{ArgMatches, Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use plinth_types::NodeId;
 
 use crate::files::cluster_file::CoordinatorEntry;
-use crate::output::note;
+use crate::output::{USAGE, fail, note, set_json_errors};
 
 pub use backup::{AccessArgs, BackupAction, BackupArgs, FromArgs, JobArgs, RestoreArgs, WhichArgs};
 pub use bench::{BenchArgs, BenchTarget, FillOrder};
@@ -76,7 +76,27 @@ pub(crate) fn parse() -> Cli {
     }
     let command = environment::without_unset(command, &|name| std::env::var_os(name));
     let words = leading_flags::move_behind_command(&command, std::env::args_os().collect());
-    Cli::from_arg_matches(&command.get_matches_from(words)).unwrap_or_else(|error| error.exit())
+
+    let matches = command.try_get_matches_from(&words).unwrap_or_else(|error| exit(&error, &words));
+    set_json_errors(has_json_flag(&matches));
+    Cli::from_arg_matches(&matches).unwrap_or_else(|error| exit(&error, &words))
+}
+
+fn has_json_flag(matches: &ArgMatches) -> bool {
+    matches!(matches.try_get_one::<bool>("json"), Ok(Some(true)))
+        || matches.subcommand().is_some_and(|(_, inner)| has_json_flag(inner))
+}
+
+/// Prints the help or a usage error. The command line did not parse, so its words are searched for `--json`.
+fn exit(error: &clap::Error, words: &[OsString]) -> ! {
+    let is_json = words.iter().take_while(|word| *word != "--").any(|word| word == "--json");
+    if !is_json || !error.use_stderr() {
+        error.exit();
+    }
+
+    set_json_errors(true);
+    fail(USAGE, error.to_string().trim_start_matches("error: ").trim_end());
+    std::process::exit(USAGE.into())
 }
 
 /// Parses the command line of a worker that runs in its foreman's process.

@@ -1,10 +1,14 @@
 //! Output and exit statuses that all commands share.
 
+mod error;
+
 use std::io::{IsTerminal as _, Write as _};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use comfy_table::{ContentArrangement, Table, presets};
+
+pub(crate) use error::{ErrorKind, print_error, set_json_errors};
 
 /// The exit status of a request that the cluster refuses or of a failure.
 pub(crate) const FAILURE: u8 = 1;
@@ -52,7 +56,7 @@ pub(crate) fn say(text: &dyn std::fmt::Display) {
         && error.kind() != std::io::ErrorKind::BrokenPipe
         && !OUTPUT_FAILED.swap(true, Ordering::Relaxed)
     {
-        note!("error: can't write to standard output: {error}");
+        fail(FAILURE, &format!("can't write to standard output: {error}"));
     }
 }
 
@@ -63,16 +67,17 @@ pub(crate) fn has_failed() -> bool {
 
 /// Says what is wrong with the use of a command.
 pub(crate) fn usage(error: &anyhow::Error) -> ExitCode {
-    complain(error, USAGE)
+    fail(USAGE, &format!("{error:#}"))
 }
 
 /// Says why a command failed.
 pub(crate) fn failure(error: &anyhow::Error) -> ExitCode {
-    complain(error, FAILURE)
+    fail(FAILURE, &format!("{error:#}"))
 }
 
-fn complain(error: &anyhow::Error, status: u8) -> ExitCode {
-    note!("error: {error:#}");
+/// Prints an error that does not come from the cluster, and returns the exit status.
+pub(crate) fn fail(status: u8, message: &str) -> ExitCode {
+    print_error(if status == USAGE { ErrorKind::Usage } else { ErrorKind::Failed }, message, None);
     ExitCode::from(status)
 }
 

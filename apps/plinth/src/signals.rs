@@ -1,11 +1,11 @@
 //! Termination signals.
 
-use std::io::{self, IsTerminal as _, Write as _};
+use std::io;
 
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
-use crate::output::FAILURE;
+use crate::output::{FAILURE, fail, redraw};
 
 /// Asks for a stop at SIGINT, SIGTERM and SIGHUP.
 pub(crate) fn stop_on_signals(stop: watch::Sender<bool>) -> io::Result<()> {
@@ -47,9 +47,9 @@ pub(crate) fn on_interrupt(clean_up: impl FnOnce() -> String + Send + 'static) {
         if wait().is_ok() {
             let message = clean_up();
             // Keep the lock, or the main thread could draw over the message.
-            let mut stderr = io::stderr().lock();
-            let erase = if stderr.is_terminal() { "\r\x1b[K" } else { "" };
-            let _ = writeln!(stderr, "{erase}error: {message}");
+            let _stderr = io::stderr().lock();
+            redraw("");
+            fail(FAILURE, &message);
             std::process::exit(FAILURE.into());
         }
     });

@@ -85,7 +85,11 @@ async fn run(world: &Runtime, load: Load, args: &BenchArgs) -> anyhow::Result<Ex
     }
     let report = drive(world, load).await?;
     output::say(&if args.json { serde_json::to_string(&report)? } else { describe(&report) });
-    Ok(if report.succeeded > 0 { ExitCode::SUCCESS } else { ExitCode::from(FAILURE) })
+    Ok(if report.succeeded > 0 {
+        ExitCode::SUCCESS
+    } else {
+        output::fail(FAILURE, "no request succeeded")
+    })
 }
 
 /// Writes every key, with progress on standard error.

@@ -117,10 +117,11 @@ fn write(input: &mut Input<'_>) -> Result<Totals, Refused> {
         // Commit the records before a bad one too, so that the import stops at an exact position.
         Ok((pipeline.finish()?, end))
     });
-    let message = match outcome {
-        Ok((totals, Ok(_))) => return Ok(totals),
+    match outcome {
+        Ok((totals, Ok(_))) => Ok(totals),
         Ok((totals, Err(error))) => {
-            format!("{}\n{}", input.describe(&error), input.repair_advice(&error, totals))
+            let advice = input.repair_advice(&error, totals);
+            Err(Refused::new(FAILURE, format!("{}\n{advice}", input.describe(&error))))
         }
         Err(BatchFailure { error, lines: (first, last), last_uncertain }) => {
             let lines = match first == last {
@@ -128,10 +129,10 @@ fn write(input: &mut Input<'_>) -> Result<Totals, Refused> {
                 false => format!("lines {first} to {last}"),
             };
             let advice = resume_advice(imported.load(Ordering::Relaxed), Some(last_uncertain));
-            format!("cannot import {}, {lines}: {}\n{advice}", input.name, error.message)
+            let message = format!("cannot import {}, {lines}: {error}\n{advice}", input.name);
+            Err(error.reworded(message))
         }
-    };
-    Err(Refused::new(FAILURE, message))
+    }
 }
 
 /// Describes an import that stopped with transactions in flight. No record after `last_uncertain` was written.

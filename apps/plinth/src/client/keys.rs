@@ -24,7 +24,7 @@ pub(super) use super::stop::{Stop, end};
 use super::transaction::commit;
 use crate::cli::{AddArgs, AskArgs, DeleteArgs, GetArgs, KeyArgs, PutArgs};
 use crate::connection::request::{ANSWER, Refused, Sent, exchange, insist};
-use crate::output::FAILURE;
+use crate::output::{ErrorKind, FAILURE};
 
 /// Where keys and values are printed.
 pub(crate) struct Output<'a> {
@@ -125,10 +125,12 @@ pub(crate) fn get(args: &GetArgs) -> Result<(), Stop> {
     }
     let read = match insist(&args.common.ask, &path, &Sent::Nothing) {
         Err(refused) if refused.is(ErrorCode::KeyNotFound) => {
-            let Some(version) = args.at else { return Err(Stop::Missing(key)) };
-            let message =
-                format!("there was no key {} at version {version}", escape(key.as_bytes()));
-            return Err(Refused::new(FAILURE, message).into());
+            let shown = escape(key.as_bytes());
+            let message = match args.at {
+                Some(version) => format!("there was no key {shown} at version {version}"),
+                None => format!("there is no key {shown}"),
+            };
+            return Err(refused.reworded(message).into());
         }
         read => read?.read::<KeyAnswer>()?,
     };
@@ -179,13 +181,18 @@ pub(crate) fn commit_addition(
         mod_version: None,
         absent: None,
     });
-    let explain = |it: Refused| if it.is(ErrorCode::CheckFailed) { not_a_counter(key) } else { it };
+    let explain = |it: Refused| {
+        if it.is(ErrorCode::CheckFailed) { it.reworded(not_a_counter(key).message) } else { it }
+    };
     commit(ask, transaction).map_err(explain)
 }
 
 pub(crate) fn not_a_counter(key: &Key) -> Refused {
     let shown = escape(key.as_bytes());
-    Refused::new(FAILURE, format!("{shown} is not a counter of 8 bytes: delete it first"))
+    Refused::of_kind(
+        ErrorKind::ConditionFailed,
+        format!("{shown} is not a counter of 8 bytes: delete it first"),
+    )
 }
 
 /// Adds to a counter and prints the sum.
@@ -239,7 +246,9 @@ pub(crate) fn delete(args: &DeleteArgs) -> Result<(), Stop> {
             changed(&args.common, TransactionRequest { checks: Vec::new(), ..transaction })
         }
         Err(Stop::Refused(refused)) if refused.is(ErrorCode::CheckFailed) => {
-            Err(Stop::Missing(key))
+            let kind = if refused.follows_unknown { refused.kind() } else { ErrorKind::NotFound };
+            Err(Refused::of_kind(kind, format!("there is no key {}", escape(key.as_bytes())))
+                .into())
         }
         result => result,
     }

@@ -13,8 +13,8 @@ use plinth_types::{Key, Value};
 
 use super::escapes::escape;
 use crate::cli::ShellArgs;
-use crate::connection::request::Refused;
-use crate::output::{FAILURE, has_failed, note, say};
+use crate::connection::request::{Refused, failed};
+use crate::output::{FAILURE, USAGE, fail, has_failed, note, say};
 
 use command::{COMMANDS, Command, parse};
 use input::Input;
@@ -32,8 +32,8 @@ pub(crate) fn shell(args: &ShellArgs) -> ExitCode {
             }
             Ok(true) => {}
             Ok(false) => break,
-            Err(message) => {
-                note!("error: {message}");
+            Err(refused) => {
+                failed(refused);
                 if !input.is_terminal() {
                     return ExitCode::from(FAILURE);
                 }
@@ -42,8 +42,7 @@ pub(crate) fn shell(args: &ShellArgs) -> ExitCode {
     }
     if session.reset().is_ok() {
         if !input.is_terminal() {
-            note!("error: the script ended without commit; its transaction was discarded");
-            return ExitCode::from(FAILURE);
+            return fail(FAILURE, "the script ended without commit; its transaction was discarded");
         }
         note!("plinth: the open transaction was discarded");
     }
@@ -56,19 +55,18 @@ const fn prompt(session: &Session<'_>) -> &'static str {
 }
 
 /// Does what a line says; whether there may be more.
-fn carry_out(session: &mut Session<'_>, line: &str) -> Result<bool, String> {
-    let told = |refused: Refused| refused.message;
-    match parse(line)? {
+fn carry_out(session: &mut Session<'_>, line: &str) -> Result<bool, Refused> {
+    match parse(line).map_err(|why| Refused::new(USAGE, why))? {
         None => {}
         Some(Command::Exit) => return Ok(false),
         Some(Command::Help) => say(&help()),
-        Some(Command::Begin) => session.begin().map_err(told)?,
-        Some(Command::Reset) => session.reset().map_err(told)?,
+        Some(Command::Begin) => session.begin()?,
+        Some(Command::Reset) => session.reset()?,
         Some(Command::Commit) => {
-            say(&format_args!("committed at {}", session.commit().map_err(told)?));
+            say(&format_args!("committed at {}", session.commit()?));
         }
         Some(Command::Steps(steps)) => {
-            let (reads, version) = session.step(*steps).map_err(told)?;
+            let (reads, version) = session.step(*steps)?;
             reads.iter().for_each(show);
             if let Some(version) = version {
                 say(&format_args!("committed at {version}"));

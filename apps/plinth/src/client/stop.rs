@@ -4,19 +4,15 @@ use std::io;
 use std::process::ExitCode;
 
 use plinth_api::ErrorCode;
-use plinth_types::Key;
 
-use super::escapes::escape;
-use crate::connection::request::Refused;
-use crate::output::{FAILURE, USAGE, note};
+use crate::connection::request::{Refused, failed};
+use crate::output::{FAILURE, USAGE, fail};
 
 /// Why a command ends early.
 pub(crate) enum Stop {
-    /// There is no such key.
-    Missing(Key),
-    /// It has got no good answer, or was told nonsense.
+    /// A request has failed, or an argument is wrong.
     Refused(Refused),
-    /// Its output can't be written.
+    /// Standard output cannot be written.
     Output(io::Error),
 }
 
@@ -32,27 +28,22 @@ impl From<io::Error> for Stop {
     }
 }
 
-/// The exit status, after a word on standard error where there is something to say.
+/// Prints the error of a command, if any, and returns its exit status.
 pub(crate) fn end(result: Result<(), Stop>) -> ExitCode {
-    let (status, message) = match result {
-        Ok(()) => return ExitCode::SUCCESS,
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
         // The reader has closed the pipe, as `head` does.
-        Err(Stop::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
-            return ExitCode::SUCCESS;
+        Err(Stop::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::SUCCESS,
+        Err(Stop::Output(error)) => {
+            fail(FAILURE, &format!("can't write to standard output: {error}"))
         }
-        Err(Stop::Output(error)) => (FAILURE, format!("can't write to standard output: {error}")),
-        Err(Stop::Missing(key)) => (FAILURE, format!("there is no key {}", escape(key.as_bytes()))),
-        Err(Stop::Refused(refused)) if refused.is(ErrorCode::NotReady) => (
-            refused.status,
-            format!(
-                "{}\nhint: `plinth status` shows why the cluster is unavailable",
-                refused.message
-            ),
-        ),
-        Err(Stop::Refused(refused)) => (refused.status, refused.message),
-    };
-    note!("error: {message}");
-    ExitCode::from(status)
+        Err(Stop::Refused(mut refused)) => {
+            if refused.is(ErrorCode::NotReady) {
+                refused.message += "\nhint: `plinth status` shows why the cluster is unavailable";
+            }
+            failed(refused)
+        }
+    }
 }
 
 pub(crate) fn usage(message: String) -> Stop {

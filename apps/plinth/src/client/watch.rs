@@ -141,7 +141,12 @@ impl Watched for Changes<'_> {
 
     fn take(&mut self, event: &str) -> Result<bool, Stop> {
         if let Ok(problem) = serde_json::from_str::<Problem>(event) {
-            return Err(Refused::new(FAILURE, problem.detail).into());
+            return Err(Refused::of_response(
+                problem.code.status(),
+                json!(problem),
+                problem.detail,
+            )
+            .into());
         }
         let told: RangeChanges = parsed(event)?;
         (self.after, self.has_begun) = (Some(told.version), true);

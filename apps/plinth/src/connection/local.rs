@@ -6,7 +6,7 @@ use std::path::Path;
 
 use plinth_api::coordinator::{PROCESSES, ProcessRow, Processes};
 
-use super::request::{Refused, Sent, exchange};
+use super::request::{Sent, exchange};
 use crate::cli::AskArgs;
 use crate::files::cluster_file::ClusterFile;
 use crate::files::data_dir::{authority, file_path, is_free, pid_path, token_path};
@@ -50,7 +50,7 @@ pub(crate) fn processes(data_dir: &Path) -> anyhow::Result<Vec<ProcessRow>> {
     let coordinators = coordinators(data_dir)?;
     let answer = exchange(&coordinators, PROCESSES.path, &Sent::Nothing, ANSWER);
     let listed = answer.and_then(super::request::Answer::read::<Processes>);
-    Ok(listed.map_err(|Refused { message, .. }| anyhow::anyhow!(message))?.processes)
+    Ok(listed?.processes)
 }
 
 #[cfg(test)]

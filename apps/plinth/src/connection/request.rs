@@ -2,10 +2,11 @@
 
 mod events;
 mod pool;
+mod refused;
 
 use std::time::Duration;
 
-use plinth_api::{ErrorCode, HEADER_TRACE};
+use plinth_api::HEADER_TRACE;
 use reqwest::blocking::{Client, RequestBuilder};
 use reqwest::{Method, StatusCode};
 use serde::de::DeserializeOwned;
@@ -15,24 +16,17 @@ use tokio::time::Instant;
 use super::{tls, token};
 use crate::cli::{AskArgs, GATEWAY};
 use crate::files::data_dir;
-use crate::output::{FAILURE, USAGE, note};
+use crate::output::{FAILURE, USAGE};
 
 pub(crate) use events::{EventSource, Streamed};
 pub(crate) use pool::GatewayPool;
+use refused::Silence;
+pub(crate) use refused::{Refused, failed};
 
 /// How long an answer may take.
 pub(crate) const ANSWER: Duration = Duration::from_secs(10);
 /// The pause before a request is sent again.
 const PAUSE: Duration = Duration::from_millis(50);
-
-/// How a command ends that got no good answer: the status, and what to say.
-pub(crate) type Failed = (u8, String);
-
-/// Says why a command has failed.
-pub(crate) fn failed((status, message): Failed) -> std::process::ExitCode {
-    note!("error: {message}");
-    std::process::ExitCode::from(status)
-}
 
 /// Asks for a document, or posts one and takes the answer.
 pub(crate) fn request(
@@ -40,7 +34,7 @@ pub(crate) fn request(
     path: &str,
     body: Option<&Value>,
     limit: Duration,
-) -> Result<Value, Failed> {
+) -> Result<Value, Refused> {
     let sent = body.map_or(Sent::Nothing, Sent::Post);
     Ok(exchange(args, path, &sent, limit)?.document)
 }
@@ -71,6 +65,11 @@ pub(crate) enum Sent<'a> {
 }
 
 impl Sent<'_> {
+    /// Returns true if a request to `path` can change something.
+    fn is_write(&self, path: &str) -> bool {
+        !matches!(self, Sent::Nothing | Sent::Query(_)) && !path.ends_with("dry_run=true")
+    }
+
     /// Whether it does no harm to send it again without knowing what became of it.
     const fn is_repeatable(&self) -> bool {
         matches!(
@@ -98,82 +97,6 @@ impl Answer {
     pub(crate) fn read<T: DeserializeOwned>(self) -> Result<T, Refused> {
         serde_json::from_value(self.document)
             .map_err(|error| Refused::new(FAILURE, format!("cannot parse the response: {error}")))
-    }
-}
-
-/// Why there is no such answer.
-#[derive(Debug)]
-pub(crate) struct Refused {
-    pub(crate) status: u8,
-    pub(crate) message: String,
-    /// What the cluster has answered; none where nobody has.
-    answer: Option<(StatusCode, Value)>,
-    /// How nobody has answered, where that is why.
-    silence: Option<Silence>,
-    /// True if an earlier attempt of the request may have taken effect, or still may.
-    pub(crate) follows_unknown: bool,
-}
-
-/// How a request was not answered.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Silence {
-    /// Nobody was there to be asked.
-    Unreached,
-    /// A service was there, and its answer was lost.
-    Cut,
-}
-
-impl From<Refused> for Failed {
-    fn from(refused: Refused) -> Failed {
-        (refused.status, refused.message)
-    }
-}
-
-impl Refused {
-    pub(crate) fn new(status: u8, message: String) -> Refused {
-        Refused { status, message, answer: None, silence: None, follows_unknown: false }
-    }
-
-    /// Whether it is because something has changed meanwhile.
-    pub(crate) fn has_changed(&self) -> bool {
-        self.has_status(StatusCode::PRECONDITION_FAILED)
-    }
-
-    /// Whether the cluster says this.
-    pub(crate) fn is(&self, code: ErrorCode) -> bool {
-        let said = self.answer.as_ref().and_then(|(_, problem)| problem.get("code")?.as_str());
-        said == Some(code.as_str())
-    }
-
-    fn has_status(&self, status: StatusCode) -> bool {
-        self.answer.as_ref().is_some_and(|(answered, _)| *answered == status)
-    }
-
-    /// Whether the cluster says that the same request may succeed later.
-    fn is_retryable(&self) -> bool {
-        let said =
-            self.answer.as_ref().and_then(|(_, problem)| problem.get("retryable")?.as_bool());
-        said.unwrap_or_default()
-    }
-
-    /// Whether it may be otherwise in a moment: nobody answers, or the cluster says so.
-    pub(crate) fn may_pass(&self) -> bool {
-        self.silence.is_some() || self.is_retryable()
-    }
-
-    /// Whether nobody knows if it took effect.
-    pub(crate) fn is_unknown(&self) -> bool {
-        match &self.answer {
-            Some((_, problem)) => {
-                problem.get("outcome").is_some_and(|outcome| outcome == "unknown")
-            }
-            None => self.silence == Some(Silence::Cut),
-        }
-    }
-
-    /// Whether the administrator's token may help.
-    fn wants_token(&self) -> bool {
-        self.has_status(StatusCode::UNAUTHORIZED) || self.is(ErrorCode::SystemKey)
     }
 }
 
@@ -287,7 +210,7 @@ impl Asked<'_> {
     fn one(&self, base: &str, path: &str, sent: &Sent<'_>) -> Result<Answer, Refused> {
         let url = self.url(base, path)?;
         let answer = self.send(base, self.with_token(self.request(url.clone(), sent)), path, sent);
-        match answer {
+        let answer = match answer {
             Err(refused) if self.token.is_none() && refused.wants_token() => {
                 match token::admin_token(base, &self.client) {
                     Some(token) => {
@@ -298,7 +221,8 @@ impl Asked<'_> {
                 }
             }
             answer => answer,
-        }
+        };
+        answer.map_err(|refused| Refused { is_write: sent.is_write(path), ..refused })
     }
 
     fn request(&self, url: reqwest::Url, sent: &Sent<'_>) -> RequestBuilder {
@@ -333,8 +257,7 @@ impl Asked<'_> {
         path: &str,
         sent: &Sent<'_>,
     ) -> Result<Answer, Refused> {
-        let changes = !matches!(sent, Sent::Nothing | Sent::Query(_) | Sent::Idempotent(_))
-            && !path.ends_with("?dry_run=true");
+        let changes = sent.is_write(path) && !matches!(sent, Sent::Idempotent(_));
         let unreachable = |error| unreachable(base, changes, error);
         let answer = request.send().map_err(unreachable)?;
         let status = answer.status();
@@ -348,7 +271,7 @@ impl Asked<'_> {
             } else {
                 format!("{base}{path} returned {status} with a non-JSON body")
             };
-            Refused { answer: Some((status, Value::Null)), ..Refused::new(FAILURE, message) }
+            Refused::of_response(status, Value::Null, message)
         })?;
         if status.is_success() {
             return Ok(Answer { tag, trace, document });
@@ -366,7 +289,7 @@ fn refusal(args: &AskArgs, status: StatusCode, document: Value) -> Refused {
     {
         message += "; use --token-file FILE or --admin-token-file FILE";
     }
-    Refused { answer: Some((status, document)), ..Refused::new(FAILURE, message) }
+    Refused::of_response(status, document, message)
 }
 
 fn unreachable(base: &str, changes: bool, error: reqwest::Error) -> Refused {
@@ -387,8 +310,11 @@ pub(crate) mod tests {
     use std::io::{Read as _, Write as _};
     use std::net::{Ipv4Addr, TcpListener};
 
-    use super::*;
+    use plinth_api::{ErrorCode, Problem};
     use serde_json::json;
+
+    use super::*;
+    use crate::output::ErrorKind;
 
     fn args(url: String) -> AskArgs {
         AskArgs { url, ..AskArgs::default() }
@@ -412,8 +338,13 @@ pub(crate) mod tests {
         });
         assert!(read.message.contains("is the cluster up?"), "{}", read.message);
         assert!(change.message.contains("may have been applied"), "{}", change.message);
+        assert_eq!(
+            (read.kind(), change.kind()),
+            (ErrorKind::Unavailable, ErrorKind::UnknownOutcome)
+        );
         drop(listener);
         let refused = ask(&Sent::Delete);
+        assert_eq!(refused.kind(), ErrorKind::Unavailable);
         assert!(refused.message.contains("is the cluster up?"), "{}", refused.message);
     }
 
@@ -460,5 +391,36 @@ pub(crate) mod tests {
             refused
         });
         assert!(refused.is(ErrorCode::Conflict) && !refused.is_retryable());
+        assert_eq!(refused.kind(), ErrorKind::UnknownOutcome, "the first attempt may still commit");
+    }
+
+    #[test]
+    fn only_a_write_can_have_an_unknown_outcome() {
+        use ErrorKind::{ConditionFailed, Failed, Unavailable, UnknownOutcome};
+
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let args = args(listener.local_addr().unwrap().to_string());
+        let problem = |code: ErrorCode| (code.status().as_u16(), json!(Problem::new(code, "")));
+        for (response, of_read, of_write) in [
+            (problem(ErrorCode::CheckFailed), ConditionFailed, ConditionFailed),
+            (problem(ErrorCode::Forbidden), ErrorKind::Refused, ErrorKind::Refused),
+            (problem(ErrorCode::NotReady), Unavailable, Unavailable),
+            (problem(ErrorCode::Overloaded), Unavailable, Unavailable),
+            (problem(ErrorCode::DeadlineExceeded), Unavailable, UnknownOutcome),
+            (problem(ErrorCode::Internal), Failed, UnknownOutcome),
+            ((502, json!("bad gateway")), Unavailable, UnknownOutcome),
+        ] {
+            let responses = vec![Some(response); 3];
+            let kind = |path, sent| exchange(&args, path, &sent, ANSWER).unwrap_err().kind();
+            let kinds = std::thread::scope(|scope| {
+                scope.spawn(|| serve(&listener, &responses));
+                [
+                    kind("/a", Sent::Nothing),
+                    kind("/a?b&dry_run=true", Sent::Delete),
+                    kind("/a", Sent::Delete),
+                ]
+            });
+            assert_eq!(kinds, [of_read, of_read, of_write], "{:?}", responses[0]);
+        }
     }
 }

@@ -42,10 +42,7 @@ pub(crate) fn up(args: &UpArgs) -> ExitCode {
     let source = match Source::find(&args.from, &data_dir::file_path(&args.data_dir)) {
         Ok(source) if args.from.dry_run => return show_plan(source.as_ref()),
         Ok(source) => source,
-        Err(error) => {
-            voice.error(&error);
-            return ExitCode::from(output::FAILURE);
-        }
+        Err(error) => return voice.error(output::FAILURE, &error),
     };
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
@@ -54,10 +51,7 @@ pub(crate) fn up(args: &UpArgs) -> ExitCode {
     let started = Instant::now();
     let prepared = match prepare::for_up(args, source.as_ref(), &Runtime::real()) {
         Ok(prepared) => prepared,
-        Err(error) => {
-            voice.error(&error);
-            return ExitCode::from(output::USAGE);
-        }
+        Err(error) => return voice.error(output::USAGE, &error),
     };
     match (&source, &args.from.from) {
         (Some(source), _) => voice.progress(&format!("restoring {}", describe(&source.plan))),
@@ -70,10 +64,7 @@ pub(crate) fn up(args: &UpArgs) -> ExitCode {
     runtime.shutdown_background();
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            voice.error(&error);
-            ExitCode::from(output::FAILURE)
-        }
+        Err(error) => voice.error(output::FAILURE, &error),
     }
 }
 

@@ -21,7 +21,7 @@ pub(crate) use self::restore::restore;
 use crate::cli::{AccessArgs, AskArgs, BackupAction, BackupArgs, JobArgs, WhichArgs};
 use crate::connection::bucket::{location, with_store};
 use crate::connection::request::{Answer, Refused, Sent, exchange, failed, insist};
-use crate::output::{FAILURE, USAGE, note, progress_line, redraw, say, size};
+use crate::output::{ErrorKind, FAILURE, USAGE, note, progress_line, redraw, say, size};
 
 const STATUS: &str = "/v1/backup";
 /// Longer than a gateway's own limit.
@@ -44,7 +44,7 @@ pub(crate) fn backup(BackupArgs { ask, action }: &BackupArgs) -> ExitCode {
 }
 
 fn exit(result: Result<(), Refused>) -> ExitCode {
-    result.map_or_else(|refused| failed(refused.into()), |()| ExitCode::SUCCESS)
+    result.map_or_else(failed, |()| ExitCode::SUCCESS)
 }
 
 fn send(ask: &AskArgs, path: &str, sent: &Sent<'_>) -> Result<Answer, Refused> {
@@ -219,8 +219,9 @@ type Select = fn(BackupStatus) -> Option<JobStatus>;
 fn cancel(ask: &AskArgs, path: &str, select: Select) -> Result<(), Refused> {
     let running =
         select(insist(ask, STATUS, &Sent::Nothing)?.read()?).filter(|job| job.state == "running");
-    let running =
-        running.ok_or_else(|| Refused::new(FAILURE, "no such job is in progress".to_owned()))?;
+    let running = running.ok_or_else(|| {
+        Refused::of_kind(ErrorKind::NotFound, "no such job is in progress".to_owned())
+    })?;
     send(ask, path, &Sent::Delete)?;
     let job = follow(ask, &running.id, select)?;
     print(ask, &json!(job), &format!("the job is {}", job.state));
@@ -262,7 +263,7 @@ fn follow(ask: &AskArgs, id: &str, select: Select) -> Result<JobStatus, Refused>
         match trouble {
             Some(why) if is_final || healthy.elapsed() > PATIENCE => {
                 let advice = "the cluster keeps retrying: see `plinth backup status`, or end the job with --cancel";
-                break Err(Refused::new(FAILURE, format!("{why}; {advice}")));
+                break Err(Refused::of_kind(ErrorKind::UnknownOutcome, format!("{why}; {advice}")));
             }
             Some(_) => {}
             None => healthy = Instant::now(),

@@ -17,7 +17,7 @@ use crate::files::certificates::{PendingCertificate, Signer, holders};
 use crate::files::cluster_file::ClusterFile;
 use crate::files::data_dir;
 use crate::output::listing;
-use crate::output::{self, FAILURE, note, say};
+use crate::output::{self, FAILURE, fail, say};
 
 pub(crate) fn certs(args: &CertsArgs) -> ExitCode {
     let named = data_dir::meant(args.dir.as_deref());
@@ -168,8 +168,7 @@ fn print(rows: &[Row], json: bool) -> ExitCode {
     let mut status = ExitCode::SUCCESS;
     for row in rows {
         if let Some(problem) = &row.problem {
-            note!("error: {}: {problem}", row.path);
-            status = ExitCode::from(FAILURE);
+            status = fail(FAILURE, &format!("{}: {problem}", row.path));
         }
     }
     status

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::cli::{AskArgs, CheckArgs};
 use crate::connection::request::{ANSWER, Refused, Sent, exchange, failed};
-use crate::output::{FAILURE, progress_line, redraw, say, size};
+use crate::output::{FAILURE, fail, progress_line, redraw, say, size};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the cluster may be unavailable during a check.
@@ -18,7 +18,7 @@ const OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) fn check(args: &CheckArgs) -> ExitCode {
-    run(args).unwrap_or_else(|refused| failed((refused.status, refused.message)))
+    run(args).unwrap_or_else(failed)
 }
 
 fn run(CheckArgs { ask, cancel }: &CheckArgs) -> Result<ExitCode, Refused> {
@@ -36,7 +36,11 @@ fn run(CheckArgs { ask, cancel }: &CheckArgs) -> Result<ExitCode, Refused> {
     let pass = pass?;
     say(&if ask.json { json!(pass).to_string() } else { report(&pass) });
     let is_clean = pass.damaged.is_empty() && pass.skipped.is_empty();
-    Ok(if is_clean { ExitCode::SUCCESS } else { ExitCode::from(FAILURE) })
+    Ok(if is_clean {
+        ExitCode::SUCCESS
+    } else {
+        fail(FAILURE, "a replica is damaged or was not compared")
+    })
 }
 
 /// Starts a pass and returns it once it has finished.

@@ -42,7 +42,7 @@ fn report(
                 say(&format_args!("trace: {trace}"));
             }
         }
-        Err(refused) => return failed(refused.into()),
+        Err(refused) => return failed(refused),
     }
     ExitCode::SUCCESS
 }
@@ -84,7 +84,7 @@ fn upon_what_is_read(
 pub(crate) fn raise(args: &AskArgs, raise: &RaiseArgs) -> ExitCode {
     let level = match raise.level.map_or_else(|| newest_level(args), Ok) {
         Ok(level) => level,
-        Err(refused) => return failed(refused.into()),
+        Err(refused) => return failed(refused),
     };
     let body = serde_json::json!({ "level": level, "without": raise.without });
     let query = if raise.dry_run { "?dry_run=true" } else { "" };
@@ -231,7 +231,7 @@ pub(crate) fn health(args: &HealthArgs) -> ExitCode {
     let has_authority = args.ca.is_some() || args.tls_dir.is_some();
     let bases = match tls::base_urls(&args.url, has_authority) {
         Ok(bases) => bases,
-        Err(error) => return failed((USAGE, format!("--url: {error}"))),
+        Err(error) => return failed(Refused::new(USAGE, format!("--url: {error}"))),
     };
     let trusted = match &args.tls_dir {
         Some(directory) => tls::as_node(directory),
@@ -245,7 +245,7 @@ pub(crate) fn health(args: &HealthArgs) -> ExitCode {
     });
     let client = match client {
         Ok(client) => client,
-        Err(error) => return failed((USAGE, format!("{error:#}"))),
+        Err(error) => return failed(Refused::new(USAGE, format!("{error:#}"))),
     };
     let mut last = (String::new(), String::new());
     for base in bases {

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use crate::cli::{AskArgs, DrillAction, DrillArgs, LocalClusterArgs};
 use crate::connection::local;
-use crate::connection::request::{Sent, exchange};
+use crate::connection::request::{Refused, Sent, exchange, failed};
 use crate::files::data_dir;
 use crate::output::{self, say};
 use crate::signals;
@@ -50,7 +50,10 @@ pub(crate) fn drill(args: &DrillArgs) -> ExitCode {
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => output::failure(&error),
+        Err(error) => {
+            let kind = error.downcast_ref().map_or(output::ErrorKind::Failed, Refused::kind);
+            failed(Refused::of_kind(kind, format!("{error:#}")))
+        }
     }
 }
 

@@ -23,7 +23,7 @@ pub use self::plan::{Action, Goal, Step};
 pub use self::survey::Survey;
 use super::change::CHANGE;
 use crate::cli::{AskArgs, KeepArgs};
-use crate::connection::request::{ANSWER, Failed, Refused, Sent, exchange, failed};
+use crate::connection::request::{ANSWER, Refused, Sent, exchange, failed};
 use crate::output::{FAILURE, USAGE, note, say};
 use crate::signals::on_interrupt;
 
@@ -52,7 +52,7 @@ struct Report {
 pub(crate) fn keep(args: &AskArgs, flags: &KeepArgs) -> ExitCode {
     let goal = match Goal::new(flags.nodes.clone(), flags.prepare) {
         Ok(goal) => goal,
-        Err(reason) => return failed((USAGE, reason)),
+        Err(reason) => return failed(Refused::new(USAGE, reason)),
     };
 
     // A container's first process ignores SIGTERM by default. A cancelled job would then work against its successor.
@@ -78,7 +78,7 @@ fn converge(
     flags: &KeepArgs,
     goal: &Goal,
     report: &mut Report,
-) -> Result<(), Failed> {
+) -> Result<(), Refused> {
     let deadline = Instant::now() + Duration::from_secs(flags.timeout.into());
     let args = AskArgs { cutoff: Some(deadline), ..args.clone() };
     let mut refused_since = None;
@@ -106,18 +106,18 @@ fn converge(
             }
             Ok(step @ Step::Wait(_)) => step.to_string(),
             Ok(Step::Impossible(reason)) => {
-                return Err((FAILURE, report.pending.insert(reason).clone()));
+                return Err(Refused::new(FAILURE, report.pending.insert(reason).clone()));
             }
             Ok(Step::Refuse(reason)) => {
                 let since = *refused_since.get_or_insert_with(Instant::now);
                 if !flags.wait || since.elapsed() >= REFUSAL_GRACE {
-                    return Err((FAILURE, report.pending.insert(reason).clone()));
+                    return Err(Refused::new(FAILURE, report.pending.insert(reason).clone()));
                 }
                 reason
             }
             Err(error) if !flags.wait || is_permanent(&error) => {
                 report.pending = Some(error.message.clone());
-                return Err(error.into());
+                return Err(error);
             }
             // The deadline has cut this request short, so the earlier obstacle says more.
             Err(_) if Instant::now() >= deadline && report.pending.is_some() => break,
@@ -127,7 +127,10 @@ fn converge(
         let is_new = report.pending.replace(obstacle.clone()).as_ref() != Some(&obstacle);
         if !flags.wait {
             let advice = "then repeat the command, or use --wait";
-            return Err((FAILURE, format!("the change is not complete: {obstacle}; {advice}")));
+            return Err(Refused::new(
+                FAILURE,
+                format!("the change is not complete: {obstacle}; {advice}"),
+            ));
         }
         if is_new {
             note!("plinth: {obstacle}");
@@ -136,7 +139,7 @@ fn converge(
     }
 
     let (seconds, pending) = (flags.timeout, report.pending.as_deref().unwrap_or("in progress"));
-    Err((
+    Err(Refused::new(
         FAILURE,
         format!("timed out after {seconds} s ({pending}); repeat the command to continue"),
     ))

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::document::table;
 use crate::cli::AskArgs;
-use crate::connection::request::{ANSWER, Failed, failed, request};
+use crate::connection::request::{ANSWER, Refused, failed, request};
 use crate::output::{FAILURE, USAGE, listing, say};
 
 /// Returns every parameter that this release knows, each with its default in a new cluster.
@@ -43,8 +43,9 @@ fn annotate(config: &Value, is_terminal: bool) -> Option<String> {
 /// Prints one value of the configuration, or all parameters.
 pub(crate) fn get(args: &AskArgs, name: Option<&str>) -> ExitCode {
     let text = request(args, "/v1/config", None, ANSWER).and_then(|config| {
-        let parameters = parameters(&config)
-            .ok_or_else(|| (FAILURE, "the response has no valid parameters".to_owned()))?;
+        let parameters = parameters(&config).ok_or_else(|| {
+            Refused::new(FAILURE, "the response has no valid parameters".to_owned())
+        })?;
         let Some(name) = name else { return Ok(describe(&parameters, args.json)) };
         Ok(match find(config, &parameters, name)? {
             Value::String(text) if !args.json => text,
@@ -59,14 +60,17 @@ pub(crate) fn get(args: &AskArgs, name: Option<&str>) -> ExitCode {
 }
 
 /// Looks up a parameter, or the dotted path by which `plinth config` names a row.
-fn find(mut config: Value, parameters: &[(Parameter, u64)], name: &str) -> Result<Value, Failed> {
+fn find(mut config: Value, parameters: &[(Parameter, u64)], name: &str) -> Result<Value, Refused> {
     for (parameter, _) in parameters {
         config["parameters"][parameter.name] = parameter.value.into();
     }
     let path = format!("/{}", name.replace('.', "/"));
     let found = config["parameters"].get(name).or_else(|| config.pointer(&path));
     found.cloned().ok_or_else(|| {
-        (USAGE, format!("the configuration has no {name}; `plinth config` shows all names"))
+        Refused::new(
+            USAGE,
+            format!("the configuration has no {name}; `plinth config` shows all names"),
+        )
     })
 }
 

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::shards::{TTL_KEYS_ADVICE, quoted, restore_command};
 use super::status;
 use crate::cli::RecoverArgs;
-use crate::connection::request::{Failed, failed, request};
+use crate::connection::request::{Refused, failed, request};
 use crate::output::{FAILURE, say};
 
 /// How long the plan may take to be drawn up.
@@ -30,7 +30,7 @@ pub(crate) fn recover(args: &RecoverArgs) -> ExitCode {
 }
 
 /// Refuses a name in `--without` that the cluster never had. The coordinators would ignore it.
-fn check_nodes_are_known(args: &RecoverArgs) -> Result<(), Failed> {
+fn check_nodes_are_known(args: &RecoverArgs) -> Result<(), Refused> {
     if args.without.is_empty() {
         return Ok(());
     }
@@ -44,10 +44,13 @@ fn check_nodes_are_known(args: &RecoverArgs) -> Result<(), Failed> {
         return Ok(());
     };
     let known = Vec::from_iter(known).join(", ");
-    Err((FAILURE, format!("--without: no node {unknown} is known; the nodes are {known}")))
+    Err(Refused::new(
+        FAILURE,
+        format!("--without: no node {unknown} is known; the nodes are {known}"),
+    ))
 }
 
-fn try_to_recover(args: &RecoverArgs) -> Result<(), Failed> {
+fn try_to_recover(args: &RecoverArgs) -> Result<(), Refused> {
     check_nodes_are_known(args)?;
     let gone: Vec<&str> = args.without.iter().map(NodeId::as_str).collect();
     let without = (!gone.is_empty()).then(|| gone.join(","));
@@ -55,7 +58,7 @@ fn try_to_recover(args: &RecoverArgs) -> Result<(), Failed> {
     let path = format!("{}{}", RECOVERY_PLAN.path, option("?without="));
     let document = request(&args.ask, &path, None, PLANNING)?;
     let plan: RecoveryPlan = serde_json::from_value(document.clone())
-        .map_err(|error| (FAILURE, format!("cannot parse the plan: {error}")))?;
+        .map_err(|error| Refused::new(FAILURE, format!("cannot parse the plan: {error}")))?;
     let Some(id) = args.plan.clone() else {
         if args.ask.json {
             say(&document);
@@ -74,7 +77,7 @@ fn try_to_recover(args: &RecoverArgs) -> Result<(), Failed> {
         say(&in_words(&plan).trim_end());
     }
     let request_body = serde_json::to_value(CarryOut { id, without })
-        .map_err(|error| (FAILURE, format!("cannot encode the request: {error}")))?;
+        .map_err(|error| Refused::new(FAILURE, format!("cannot encode the request: {error}")))?;
     let done = request(&args.ask, CARRY_OUT.path, Some(&request_body), CARRYING_OUT)?;
     if args.ask.json {
         say(&json!({ "plan": document, "done": done }));

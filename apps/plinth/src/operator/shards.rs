@@ -16,7 +16,7 @@ use super::change::CHANGE;
 use crate::cli::{AskArgs, BoundaryArgs, ShardsAction, ShardsArgs};
 use crate::client::escapes::{escape, unescape};
 use crate::connection::request::{Refused, Sent, exchange, failed};
-use crate::output::{FAILURE, USAGE, listing, say, size};
+use crate::output::{ErrorKind, FAILURE, USAGE, listing, say, size};
 
 pub(super) const TTL_KEYS_ADVICE: &str =
     "A restore leaves out keys that had a TTL, unless you add `--ttl-keys restore`.";
@@ -26,7 +26,7 @@ const SERVICE_KEYS_LOST: &str =
 pub(crate) fn shards(args: &ShardsArgs) -> ExitCode {
     match run(&args.ask, args.action.as_ref().unwrap_or(&ShardsAction::List)) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(refused) => failed((refused.status, refused.message)),
+        Err(refused) => failed(refused),
     }
 }
 
@@ -97,7 +97,8 @@ fn abandon(ask: &AskArgs, tag: Tag, is_confirmed: bool) -> Result<(), Refused> {
         return confirm_abandon(ask, tag, is_confirmed, &effect, "");
     }
     let shard = listing.shards.into_iter().find(|shard| shard.shard == tag);
-    let shard = shard.ok_or_else(|| Refused::new(FAILURE, format!("there is no shard {tag}")))?;
+    let shard = shard
+        .ok_or_else(|| Refused::of_kind(ErrorKind::NotFound, format!("there is no shard {tag}")))?;
     let mut restore = restore_command(&shard.from, shard.to.as_ref());
     // Later points of the backup will have the empty shard, so the last one before is named.
     let backup = exchange(ask, "/v1/backup", &Sent::Nothing, CHANGE).and_then(|it| it.read());

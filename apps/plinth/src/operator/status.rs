@@ -67,7 +67,7 @@ pub(crate) fn members(args: &AskArgs) -> ExitCode {
         }
         Err(refused) => {
             let known = refused.is(ErrorCode::NoQuorum).then(|| last_known_members(args));
-            let Some(known) = known.flatten() else { return failed(refused.into()) };
+            let Some(known) = known.flatten() else { return failed(refused) };
             note!("warning: no majority of the coordinators responds; this list may be outdated");
             say(&known);
         }

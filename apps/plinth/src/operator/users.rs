@@ -22,7 +22,7 @@ use crate::output::{USAGE, listing, note, say};
 pub(crate) fn users(args: &UsersArgs) -> ExitCode {
     match act(&args.ask, args.action.as_ref().unwrap_or(&UserAction::List)) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(refused) => failed(refused.into()),
+        Err(refused) => failed(refused),
     }
 }
 

@@ -140,7 +140,8 @@ fn dry_run(args: &ImportArgs, source: &mut dyn Source, target: &Target<'_>) -> R
 }
 
 fn with_advice(error: Refused, advice: &str) -> Refused {
-    Refused::new(error.status, format!("{}\n{advice}", error.message))
+    let message = format!("{error}\n{advice}");
+    error.reworded(message)
 }
 
 /// The contents of etcd at the revision that is imported.

@@ -19,7 +19,7 @@ use crate::cli::AskArgs;
 use crate::client::keys::{commit_addition, not_a_counter};
 use crate::client::transaction::{commit, new_name};
 use crate::connection::request::{ANSWER, Refused, Sent, exchange};
-use crate::output::FAILURE;
+use crate::output::{ErrorKind, FAILURE};
 
 /// How often a transaction is carried out again before it is given up.
 const TRIES: u32 = 5;
@@ -162,8 +162,10 @@ impl Open {
         let begun: Begun = exchange(ask, "/v1/transactions/begin", &sent, ANSWER)?.read()?;
         for (steps, before) in &self.steps {
             if operate(ask, &begun.transaction, steps)? != *before {
-                return Err(wrong(
-                    "the transaction read data that was since changed by others; begin it again",
+                return Err(Refused::of_kind(
+                    ErrorKind::ConditionFailed,
+                    "the transaction read data that was since changed by others; begin it again"
+                        .to_owned(),
                 ));
             }
         }

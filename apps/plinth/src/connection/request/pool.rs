@@ -51,8 +51,8 @@ impl<'a> GatewayPool<'a> {
                 }
                 Err(error) => error,
             };
-            let is_transient = error.may_pass() || is_from_proxy(&error);
-            is_unknown |= error.is_unknown() || is_from_proxy(&error);
+            let is_transient = error.may_pass() || error.is_from_proxy();
+            is_unknown |= error.is_unknown() || error.is_from_proxy();
             if is_unknown {
                 mark_unknown(&mut error);
             }
@@ -74,13 +74,6 @@ impl<'a> GatewayPool<'a> {
             }
         }
     }
-}
-
-/// Recognizes the error page of a load balancer whose gateway has died.
-fn is_from_proxy(error: &Refused) -> bool {
-    error.answer.as_ref().is_some_and(|(status, problem)| {
-        matches!(status.as_u16(), 502..=504) && problem.get("code").is_none()
-    })
 }
 
 fn mark_unknown(error: &mut Refused) {

@@ -45,13 +45,15 @@ fn start(args: &UpArgs) -> anyhow::Result<ExitCode> {
     let mut child = Command::new(process::executable()?)
         .args(own)
         .arg("--background")
-        .env(LOG_FILE, log_file)
+        .env(LOG_FILE, &log_file)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(log)
         .process_group(0)
         .spawn()?;
     let Some(output) = child.stdout.take() else { bail!("the cluster's process has no output") };
+
+    let mut error = Vec::new();
     for line in BufReader::new(output).lines() {
         let line = line?;
         if let Some(text) = line.strip_prefix(SAY) {
@@ -63,7 +65,7 @@ fn start(args: &UpArgs) -> anyhow::Result<ExitCode> {
         } else if let Some(text) = line.strip_prefix(REDRAW) {
             output::redraw(text);
         } else if let Some(text) = line.strip_prefix(ERROR) {
-            note!("error: {text}");
+            error.push(text.to_owned());
         } else if let Some(report) = line.strip_prefix(READY.trim_end()) {
             if args.start.json {
                 output::say(&report.trim_start());
@@ -71,9 +73,16 @@ fn start(args: &UpArgs) -> anyhow::Result<ExitCode> {
             return Ok(ExitCode::SUCCESS);
         }
     }
+
     let status = child.wait()?;
+    if error.is_empty() {
+        error.push(format!(
+            "the cluster ended before it was ready ({status}); see {}",
+            log_file.display()
+        ));
+    }
     let code = status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(FAILURE);
-    Ok(ExitCode::from(if code == 0 { FAILURE } else { code }))
+    Ok(output::fail(if code == 0 { FAILURE } else { code }, &error.join("\n")))
 }
 
 /// Stops the cluster of a directory.

@@ -2,12 +2,13 @@
 //! cluster is ready and then returns (`--detach`).
 
 use std::path::Path;
+use std::process::ExitCode;
 
 use plinth_api::coordinator::ProcessRow;
 use serde::Serialize;
 
 use super::cluster::Cluster;
-use crate::output::{listing, note};
+use crate::output::{fail, listing, note};
 
 /// What `--json` prints.
 #[derive(Clone, Debug, Serialize)]
@@ -73,17 +74,16 @@ impl Voice {
         }
     }
 
-    /// Says why it ends.
-    pub(crate) fn error(self, error: &anyhow::Error) {
+    /// Reports the error that ends the command, and returns the exit status.
+    pub(crate) fn error(self, status: u8, error: &anyhow::Error) -> ExitCode {
         use std::io::Write as _;
-        match self {
-            Voice::Terminal => note!("error: {error:#}"),
-            Voice::Lines => {
-                note!("error: {error:#}");
-                // As above.
-                let _ = writeln!(std::io::stdout(), "{ERROR}{error:#}");
+        let message = format!("{error:#}");
+        if self == Voice::Lines {
+            for line in message.lines() {
+                let _ = writeln!(std::io::stdout(), "{ERROR}{line}");
             }
         }
+        fail(status, &message)
     }
 
     /// Says that the cluster is ready.

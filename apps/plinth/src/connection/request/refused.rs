@@ -1,0 +1,150 @@
+//! The error of a request, and its classification for scripts.
+
+use std::fmt;
+use std::process::ExitCode;
+
+use plinth_api::ErrorCode;
+use reqwest::StatusCode;
+use serde_json::Value;
+
+use crate::output::{ErrorKind, FAILURE, USAGE, print_error};
+
+/// The failure of a request, or of the command that makes it.
+#[derive(Debug)]
+pub(crate) struct Refused {
+    pub(crate) status: u8,
+    pub(crate) message: String,
+    /// What the cluster has answered; none where nobody has.
+    pub(super) answer: Option<(StatusCode, Value)>,
+    /// How nobody has answered, where that is why.
+    pub(super) silence: Option<Silence>,
+    /// True if an earlier attempt of the request may have taken effect, or still may.
+    pub(crate) follows_unknown: bool,
+    /// True if the request was meant to change something.
+    pub(super) is_write: bool,
+    /// The class of an error that the command has detected itself.
+    pub(super) own_kind: ErrorKind,
+}
+
+/// How a request was not answered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Silence {
+    /// Nobody was there to be asked.
+    Unreached,
+    /// A service was there, and its answer was lost.
+    Cut,
+}
+
+impl Refused {
+    pub(crate) fn new(status: u8, message: String) -> Refused {
+        let own_kind = if status == USAGE { ErrorKind::Usage } else { ErrorKind::Failed };
+        Refused {
+            status,
+            message,
+            answer: None,
+            silence: None,
+            follows_unknown: false,
+            is_write: false,
+            own_kind,
+        }
+    }
+
+    /// Creates an error of this class, with the exit status of a failure.
+    pub(crate) fn of_kind(own_kind: ErrorKind, message: String) -> Refused {
+        Refused { own_kind, ..Refused::new(FAILURE, message) }
+    }
+
+    /// Creates the error for a response that is not a success.
+    pub(crate) fn of_response(status: StatusCode, body: Value, message: String) -> Refused {
+        Refused { answer: Some((status, body)), ..Refused::new(FAILURE, message) }
+    }
+
+    /// Replaces the message, and keeps the cause.
+    pub(crate) fn reworded(self, message: String) -> Refused {
+        Refused { message, ..self }
+    }
+
+    /// Classifies the error. Doubt about a write comes first, because no later response rules out an earlier attempt.
+    pub(crate) fn kind(&self) -> ErrorKind {
+        if self.is_write && (self.follows_unknown || self.is_unknown() || self.is_from_proxy()) {
+            return ErrorKind::UnknownOutcome;
+        }
+
+        if self.is(ErrorCode::CheckFailed) || self.is(ErrorCode::Conflict) || self.has_changed() {
+            ErrorKind::ConditionFailed
+        } else if self.is(ErrorCode::KeyNotFound) || self.is(ErrorCode::NotFound) {
+            ErrorKind::NotFound
+        } else if self.may_pass() || self.is_from_proxy() || self.is(ErrorCode::Damaged) {
+            ErrorKind::Unavailable
+        } else if self.answer.as_ref().is_some_and(|(status, _)| status.is_client_error()) {
+            ErrorKind::Refused
+        } else {
+            self.own_kind
+        }
+    }
+
+    /// Recognizes the error page of a load balancer whose gateway has died.
+    pub(super) fn is_from_proxy(&self) -> bool {
+        self.answer.as_ref().is_some_and(|(status, problem)| {
+            matches!(status.as_u16(), 502..=504) && problem.get("code").is_none()
+        })
+    }
+
+    /// Whether it is because something has changed meanwhile.
+    pub(crate) fn has_changed(&self) -> bool {
+        self.has_status(StatusCode::PRECONDITION_FAILED)
+    }
+
+    /// Whether the cluster says this.
+    pub(crate) fn is(&self, code: ErrorCode) -> bool {
+        let said = self.answer.as_ref().and_then(|(_, problem)| problem.get("code")?.as_str());
+        said == Some(code.as_str())
+    }
+
+    fn has_status(&self, status: StatusCode) -> bool {
+        self.answer.as_ref().is_some_and(|(answered, _)| *answered == status)
+    }
+
+    /// Whether the cluster says that the same request may succeed later.
+    pub(super) fn is_retryable(&self) -> bool {
+        let said =
+            self.answer.as_ref().and_then(|(_, problem)| problem.get("retryable")?.as_bool());
+        said.unwrap_or_default()
+    }
+
+    /// Whether it may be otherwise in a moment: nobody answers, or the cluster says so.
+    pub(crate) fn may_pass(&self) -> bool {
+        self.silence.is_some() || self.is_retryable()
+    }
+
+    /// Whether nobody knows if it took effect.
+    pub(crate) fn is_unknown(&self) -> bool {
+        match &self.answer {
+            Some((_, problem)) => {
+                problem.get("outcome").is_some_and(|outcome| outcome == "unknown")
+            }
+            None => self.silence == Some(Silence::Cut),
+        }
+    }
+
+    /// Whether the administrator's token may help.
+    pub(super) fn wants_token(&self) -> bool {
+        self.has_status(StatusCode::UNAUTHORIZED) || self.is(ErrorCode::SystemKey)
+    }
+}
+
+impl fmt::Display for Refused {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.message)
+    }
+}
+
+impl std::error::Error for Refused {}
+
+/// Prints the error that ends a command, and returns the exit status.
+pub(crate) fn failed(refused: Refused) -> ExitCode {
+    let kind = refused.kind();
+    let problem = refused.answer.map(|(_, body)| body).filter(|body| body.get("code").is_some());
+    print_error(kind, &refused.message, problem.as_ref());
+    ExitCode::from(refused.status)
+}
