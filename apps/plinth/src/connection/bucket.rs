@@ -1,5 +1,6 @@
 //! Reaches a backup without a cluster, with the command's own credentials.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use plinth_backup::{
 use plinth_runtime::Runtime;
 use plinth_system_config::backup::Location;
 use plinth_system_config::{Parameters, WORKERS_PER_NODE};
-use plinth_types::Version;
+use plinth_types::{Key, Version};
 
 use crate::cli::{AccessArgs, FromArgs};
 use crate::files::cluster_file::{ClusterFile, FromBackup};
@@ -76,11 +77,12 @@ pub(crate) fn describe(
     )
 }
 
-/// The backup that a new cluster restores, and the original's parameters.
+/// The backup that a new cluster restores, and the original's parameters and manual shard boundaries.
 pub(crate) struct Source {
     at: Option<At>,
     pub(crate) plan: RestorePlan,
     parameters: Parameters,
+    boundaries: BTreeSet<Key>,
 }
 
 impl Source {
@@ -117,7 +119,7 @@ impl Source {
         })?;
         plan.restore.version_floor =
             plan.restore.version_floor.max(Version(args.min_version.unwrap_or(0)));
-        Ok(Some(Source { at: args.at, plan, parameters: original.parameters }))
+        Ok(Some(Source { at: args.at, plan, parameters: original.parameters, boundaries: original.sharding.pinned }))
     }
 
     /// Makes a new cluster restore this backup, with those of the original's parameters that fit its nodes.
@@ -137,6 +139,7 @@ impl Source {
         file.from = Some(FromBackup {
             at: self.at.map(|at| at.to_string()),
             restore: self.plan.restore.clone(),
+boundaries: self.boundaries.clone(),
         });
     }
 }

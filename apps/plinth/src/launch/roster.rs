@@ -18,7 +18,7 @@ use super::addresses::host_of;
 use super::limits::Tuning;
 use super::settings::Launch;
 use super::temporary::{asks_for_restart, is_temporary};
-use crate::files::cluster_file::ClusterFile;
+use crate::files::cluster_file::{ClusterFile, FromBackup};
 
 /// What a foreman is told beside.
 #[derive(Clone)]
@@ -233,7 +233,7 @@ async fn serve(world: World, launch: Launch, host: Host) -> Exit {
         }
         ServiceKind::Director => {
             let parameters = cluster.parameters.founded_on(cluster.initial_nodes.len());
-            let shards = tuning.first_shards;
+            let shards = cluster.from.as_ref().and_then(FromBackup::shards).unwrap_or(tuning.first_shards);
             let most_storages =
                 if shards.is_split() { cluster.initial_nodes.len() } else { usize::MAX };
             let restore = cluster.from.as_ref().map(|from| from.restore.clone());

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use plinth::cluster_file::FromBackup;
+use plinth_system_config::BOUNDARY_BYTES;
 use plinth_api::{ErrorCode, Target};
 use plinth_client::{ClientError, Database, RowOptions};
 use plinth_runtime::{Runtime, Scope};
@@ -57,10 +58,15 @@ pub(crate) fn rebirth(
     let befores = std::mem::take(&mut backup.recorded().before_restores);
     let before = befores.into_iter().rfind(|before| before.version <= state.version);
     let before = before.filter(|_| state.rows.contains_key(&MARKER));
+
+    // Half of the new clusters begin with several shards, as after manual splits in the original.
+    let is_split = scripted_sync.is_none() && seed % 2 == 1;
+    let keys = state.rows.keys().filter(|key| is_split && !key.is_system() && (1..=BOUNDARY_BYTES).contains(&key.as_bytes().len()));
+    let boundaries = keys.step_by(state.rows.len() / 3 + 1).cloned().collect();
     let mut shape = Shape {
         nodes,
         coordinators: nodes,
-        from: Some(FromBackup { at: None, restore }),
+        from: Some(FromBackup { at: None, restore, boundaries }),
         ..Shape::default()
     };
     if let Some(sync) = scripted_sync {
