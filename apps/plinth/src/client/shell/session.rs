@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use plinth_api::ErrorCode;
+use plinth_api::ErrorCode;
 use plinth_api::gateway::{
     Begun, Change, ReadResult, Reading, Steps, StepsAnswer, TransactionAnswer, TransactionRequest,
 };
@@ -128,7 +129,8 @@ impl Session<'_> {
     /// Commits the open transaction, and says at which version. One that fails is given up.
     pub(super) fn commit(&mut self) -> Result<Version, Refused> {
         let mut open = self.open.take().ok_or_else(|| wrong("no transaction is open"))?;
-        let has_failed = |refused: &Refused| refused.may_pass() && !refused.is_unknown();
+        let has_failed =
+            |refused: &Refused| refused.may_pass() && refused.kind() != ErrorKind::UnknownOutcome;
         open.repeat(self.ask, has_failed, |open, ask| conclude(ask, &open.id(ask)?))
     }
 }
@@ -138,13 +140,27 @@ fn conclude(ask: &AskArgs, id: &str) -> Result<Version, Refused> {
     let body = json!({ "idempotency_id": new_name() });
     let path = format!("/v1/transactions/{id}/commit");
     let deadline = Instant::now() + ANSWER;
+    let mut is_in_doubt = false;
     loop {
-        match exchange(ask, &path, &Sent::Named(&body), ANSWER) {
-            Err(refused) if refused.is_unknown() && Instant::now() < deadline => {
-                std::thread::park_timeout(PAUSE);
-            }
-            answer => return Ok(answer?.read::<TransactionAnswer>()?.version),
+        let mut refused = match exchange(ask, &path, &Sent::Named(&body), ANSWER) {
+            Ok(answer) => return Ok(answer.read::<TransactionAnswer>()?.version),
+            Err(refused) => refused,
+        };
+
+        // Only these codes prove that no attempt has committed. After any other failure, such as an unreachable
+        // gateway, a replay could apply the transaction twice.
+        let is_settled =
+            [ErrorCode::TransactionEnded, ErrorCode::Conflict, ErrorCode::TransactionTooOld]
+                .into_iter()
+                .any(|code| refused.is(code));
+        is_in_doubt = !is_settled && (is_in_doubt || refused.kind() == ErrorKind::UnknownOutcome);
+        refused.follows_unknown = is_in_doubt;
+
+        let may_settle = refused.may_pass() || refused.is_unknown();
+        if !is_in_doubt || !may_settle || Instant::now() >= deadline {
+            return Err(refused);
         }
+        std::thread::park_timeout(PAUSE);
     }
 }
 
@@ -204,4 +220,32 @@ fn operate(ask: &AskArgs, id: &str, steps: &impl Serialize) -> Result<Vec<ReadRe
     let path = format!("/v1/transactions/{id}/operations");
     let answer: StepsAnswer = exchange(ask, &path, &Sent::Post(&body), ANSWER)?.read()?;
     Ok(answer.reads)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+    use crate::connection::request::tests::serve;
+
+    #[test]
+    fn a_commit_in_doubt_is_repeated_until_the_cluster_settles_it() {
+        let problem = |code: ErrorCode| {
+            Some((code.status().as_u16(), json!(plinth_api::Problem::new(code, ""))))
+        };
+        for (last, expected) in [
+            (ErrorCode::TransactionEnded, ErrorKind::Unavailable),
+            (ErrorCode::Forbidden, ErrorKind::UnknownOutcome),
+        ] {
+            let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+            let ask =
+                AskArgs { url: listener.local_addr().unwrap().to_string(), ..AskArgs::default() };
+            let responses = [None, problem(ErrorCode::Overloaded), problem(last)];
+            std::thread::spawn(move || serve(&listener, &responses));
+
+            let refused = conclude(&ask, "1").unwrap_err();
+            assert!(refused.is(last) && refused.kind() == expected, "{refused:?}");
+        }
+    }
 }

@@ -142,8 +142,12 @@ impl fmt::Display for Refused {
 impl std::error::Error for Refused {}
 
 /// Prints the error that ends a command, and returns the exit status.
-pub(crate) fn failed(refused: Refused) -> ExitCode {
+pub(crate) fn failed(mut refused: Refused) -> ExitCode {
     let kind = refused.kind();
+    if refused.is_write && refused.follows_unknown && !refused.is_unknown() {
+        refused.message += "; an earlier attempt may have been applied";
+    }
+
     let problem = refused.answer.map(|(_, body)| body).filter(|body| body.get("code").is_some());
     print_error(kind, &refused.message, problem.as_ref());
     ExitCode::from(refused.status)
