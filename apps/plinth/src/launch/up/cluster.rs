@@ -34,6 +34,8 @@ pub(crate) struct Cluster {
     pub(crate) limits: GatewayLimitArgs,
     /// The directory with the certificates, where it uses TLS.
     pub(crate) tls: Option<PathBuf>,
+    /// False if the nodes run in this process, and log to its standard error.
+    pub(crate) has_log_files: bool,
 }
 
 impl Cluster {

@@ -81,6 +81,7 @@ pub(crate) fn for_up(
     let mut prepared = prepare(&args.data_dir, &start, jaeger, source, runtime)?;
     let cluster = &mut prepared.cluster;
     etcd.save(&cluster.data_dir)?;
+    cluster.has_log_files = true;
     cluster.etcd_client_ca = etcd.client_ca;
     cluster.limits.etcd = etcd.options;
     if has_tls {
@@ -154,6 +155,7 @@ fn prepare(
         etcd_client_ca: None,
         limits: start.limits.clone(),
         tls: None,
+        has_log_files: false,
     };
     Ok(Prepared { cluster, jaeger_port, lock })
 }

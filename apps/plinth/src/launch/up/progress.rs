@@ -118,6 +118,15 @@ fn quoted(path: &Path) -> String {
     shlex::try_quote(&path).unwrap_or_default().into_owned()
 }
 
+/// Describes where a cluster's logs are.
+pub(super) fn log_location(cluster: &Cluster) -> String {
+    if cluster.has_log_files {
+        format!("{}/*/*.log", quoted(&cluster.data_dir))
+    } else {
+        "on standard error".to_owned()
+    }
+}
+
 /// The table for people.
 fn table(report: &Report, cluster: &Cluster) -> String {
     let rows = report.processes.iter().map(|row| {
@@ -140,7 +149,7 @@ fn table(report: &Report, cluster: &Cluster) -> String {
             line("bootstrap", &format!("{jaeger}/trace/{id}"));
         }
     }
-    line("logs", &format!("{}/*/*.log", quoted(&cluster.data_dir)));
+    line("logs", &log_location(cluster));
     if let Some(gateway) = report.gateways.first() {
         let trust = trust(cluster);
         line("try", &format!("curl {trust}{gateway}/v1/status"));

@@ -10,7 +10,7 @@ use plinth_runtime::Runtime;
 use tokio::time::{Instant, sleep};
 
 use super::cluster::Cluster;
-use super::progress::{Report, Voice};
+use super::progress::{Report, Voice, log_location};
 use crate::output::progress_line;
 
 /// Between two looks at the gateways.
@@ -104,16 +104,16 @@ pub(crate) async fn wait(
         if since.elapsed() > PATIENCE && !hinted {
             hinted = true;
             voice.progress(&format!(
-                "no progress for {} s; the logs are {}/*/*.log",
+                "no progress for {} s; the logs are {}",
                 PATIENCE.as_secs(),
-                cluster.data_dir.display()
+                log_location(cluster)
             ));
         }
         if Instant::now() >= deadline {
             return Err(anyhow!(
-                "the cluster is not ready after {} s: {told}; the logs are {}/*/*.log",
+                "the cluster is not ready after {} s: {told}; the logs are {}",
                 limit.as_secs(),
-                cluster.data_dir.display()
+                log_location(cluster)
             ));
         }
         sleep(LOOK).await;
