@@ -16,6 +16,7 @@ mod keys;
 mod launch;
 mod leading_flags;
 mod leases;
+mod reports;
 mod shards;
 mod size;
 mod users;
@@ -55,6 +56,7 @@ pub use launch::{
     TelemetryArgs, UpArgs,
 };
 pub use leases::{LeaseAction, LeaseArgs, LockArgs};
+pub use reports::{DuArgs, EventsArgs, LeaseListArgs, SlowArgs, TopArgs};
 pub use shards::{BoundaryArgs, ShardsAction, ShardsArgs};
 pub use users::{AddIssuerArgs, GrantArgs, IssuerAction, UserAction, UsersArgs};
 
@@ -144,6 +146,14 @@ pub enum Command {
     Health(HealthArgs),
     /// Shows the cluster's health, problems and load
     Status(AskArgs),
+    /// Shows recent slow requests, and the stage that took the time
+    Slow(SlowArgs),
+    /// Shows the busiest prefixes, keys and users
+    Top(TopArgs),
+    /// Shows the size of a prefix and of its largest folders
+    Du(DuArgs),
+    /// Shows past recoveries, configuration changes, shard moves and findings
+    Events(EventsArgs),
     /// Compares all replicas; exits with 1 if one is damaged or unavailable
     Check(CheckArgs),
     /// Shows or changes the configuration
@@ -180,7 +190,7 @@ pub enum Command {
     Add(AddArgs),
     /// Commits a transaction given as JSON
     Transaction(TransactionArgs),
-    /// Grants, renews, revokes and shows leases
+    /// Grants, renews, revokes and lists leases; shows who holds a lock
     Lease(LeaseArgs),
     /// Runs a command while holding a lock
     Lock(LockArgs),

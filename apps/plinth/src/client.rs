@@ -11,6 +11,7 @@ pub(crate) mod lease;
 pub(crate) mod list;
 pub(crate) mod lock;
 mod progress;
+pub(crate) mod reports;
 pub(crate) mod shell;
 pub(crate) mod stop;
 pub(crate) mod transaction;

@@ -27,7 +27,7 @@ use plinth_types::ServiceKind;
 
 use cli::Command;
 use client::stop::end;
-use client::{bench, export, import, keys, shell, watch};
+use client::{bench, export, import, keys, reports, shell, watch};
 use launch::{dev, node, process, trace_store, up};
 use operator::{
     backup, certs, check, configuration, document, drill, init, parameters, recover, shards,
@@ -74,6 +74,10 @@ fn run(disk: MakeDisk, command: &Command) -> ExitCode {
         Command::Certs(args) => certs::certs(args),
         Command::Health(args) => configuration::health(args),
         Command::Status(args) => status::status(args),
+        Command::Slow(args) => end(reports::activity::slow(args)),
+        Command::Top(args) => end(reports::activity::top(args)),
+        Command::Du(args) => end(reports::space::du(args)),
+        Command::Events(args) => end(reports::events::events(args)),
         Command::Check(args) => check::check(args),
         Command::Config(args) => match &args.action {
             None => document::show(&args.ask, "/v1/config", parameters::with_defaults),

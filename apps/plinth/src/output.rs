@@ -90,6 +90,16 @@ pub(crate) fn size(bytes: u64) -> String {
     }
 }
 
+/// Formats a number of seconds, as in `5 min`.
+pub(crate) fn duration(seconds: u64) -> String {
+    match seconds {
+        0..120 => format!("{seconds} s"),
+        120..7_200 => format!("{} min", seconds / 60),
+        7_200..172_800 => format!("{} h", seconds / 3_600),
+        _ => format!("{} days", seconds / 86_400),
+    }
+}
+
 /// Formats a status line, after a bar if the percentage is known.
 pub(crate) fn progress_line(percent: Option<u32>, status: &str) -> String {
     const WIDTH: usize = 30;

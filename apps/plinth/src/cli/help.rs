@@ -3,7 +3,7 @@
 use clap::Command;
 
 /// Everyday commands come first.
-pub(super) const GROUPS: [(&str, &[&str]); 5] = [
+pub(super) const GROUPS: [(&str, &[&str]); 6] = [
     (
         "Data",
         &[
@@ -22,11 +22,12 @@ pub(super) const GROUPS: [(&str, &[&str]); 5] = [
         ],
     ),
     ("Running a cluster", &["up", "down", "dev", "init", "node"]),
+    ("Troubleshooting", &["status", "slow", "top", "du", "events"]),
     (
         "Administration",
         &[
-            "status", "config", "nodes", "shards", "members", "layout", "users", "certs", "check",
-            "health", "recover", "backup", "restore",
+            "config", "nodes", "shards", "members", "layout", "users", "certs", "check", "health",
+            "recover", "backup", "restore",
         ],
     ),
     ("Tools", &["drill", "bench", "jaeger", "completions", "man", "version"]),

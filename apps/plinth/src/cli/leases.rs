@@ -9,6 +9,7 @@ use plinth_api::leases::{LeaseId, Ttl};
 use super::connection::AskArgs;
 use super::durations::{time, ttl};
 use super::keys::KeyArgs;
+use super::reports::LeaseListArgs;
 
 /// The flags of `plinth lease`.
 #[derive(Args, Clone, Debug)]
@@ -43,6 +44,8 @@ pub enum LeaseAction {
         /// The lease's id
         lease: LeaseId,
     },
+    /// Lists leases with their holders, locks and time left
+    List(LeaseListArgs),
     /// Prints the TTL and the keys of a lease
     Show {
         /// The lease's id
@@ -54,6 +57,8 @@ pub enum LeaseAction {
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "\
 The command gets PLINTH_LOCK_KEY, PLINTH_LOCK_OWNER (the key's value) and PLINTH_LOCK_TOKEN (a fencing token).
+
+The lock also excludes `etcdctl lock KEY`. `plinth lease list --lock KEY` shows the holder and the waiters.
 
 The exit status is the command's, or 75 if --timeout has passed, or 76 if the lock was lost.")]
 pub struct LockArgs {

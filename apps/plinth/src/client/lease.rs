@@ -11,6 +11,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::escapes::escape;
+use super::reports;
 use super::stop::Stop;
 use super::transaction::new_name;
 use crate::cli::{AskArgs, LeaseAction, LeaseArgs};
@@ -48,6 +49,7 @@ pub(crate) fn lease(args: &LeaseArgs) -> Result<(), Stop> {
                 result => drop(result?),
             }
         }
+        LeaseAction::List(ref flags) => reports::leases::list(ask, flags)?,
         LeaseAction::Show { lease } => {
             let status = status(ask, lease)?;
             if ask.json {

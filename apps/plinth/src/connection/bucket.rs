@@ -119,7 +119,12 @@ impl Source {
         })?;
         plan.restore.version_floor =
             plan.restore.version_floor.max(Version(args.min_version.unwrap_or(0)));
-        Ok(Some(Source { at: args.at, plan, parameters: original.parameters, boundaries: original.sharding.pinned }))
+        Ok(Some(Source {
+            at: args.at,
+            plan,
+            parameters: original.parameters,
+            boundaries: original.sharding.pinned,
+        }))
     }
 
     /// Makes a new cluster restore this backup, with those of the original's parameters that fit its nodes.
@@ -139,7 +144,7 @@ impl Source {
         file.from = Some(FromBackup {
             at: self.at.map(|at| at.to_string()),
             restore: self.plan.restore.clone(),
-boundaries: self.boundaries.clone(),
+            boundaries: self.boundaries.clone(),
         });
     }
 }

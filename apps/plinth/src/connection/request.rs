@@ -209,19 +209,19 @@ impl Asked<'_> {
     /// on this machine.
     fn one(&self, base: &str, path: &str, sent: &Sent<'_>) -> Result<Answer, Refused> {
         let url = self.url(base, path)?;
-        let answer = self.send(base, self.with_token(self.request(url.clone(), sent)), path, sent);
-        let answer = match answer {
-            Err(refused) if self.token.is_none() && refused.wants_token() => {
-                match token::admin_token(base, &self.client) {
-                    Some(token) => {
-                        let request = self.request(url, sent).bearer_auth(token);
-                        self.send(base, request, path, sent)
-                    }
-                    None => Err(refused),
-                }
-            }
-            answer => answer,
+        let mut answer =
+            self.send(base, self.with_token(self.request(url.clone(), sent)), path, sent);
+
+        let wants_token = match &answer {
+            Ok(answer) => matches!(sent, Sent::Nothing) && answer.document["redacted"] == true,
+            Err(refused) => refused.wants_token(),
         };
+        if wants_token
+            && self.token.is_none()
+            && let Some(token) = token::admin_token(base, &self.client)
+        {
+            answer = self.send(base, self.request(url, sent).bearer_auth(token), path, sent);
+        }
         answer.map_err(|refused| Refused { is_write: sent.is_write(path), ..refused })
     }
 

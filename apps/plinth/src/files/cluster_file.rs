@@ -9,9 +9,9 @@ use std::sync::Once;
 
 use anyhow::{Context as _, bail, ensure};
 use plinth_api::Target;
-use plinth_system_config::{BOUNDARY_BYTES, MOST_SHARDS, Parameters, ShardMap};
 use plinth_system_config::backup::Restore;
-use plinth_types::{ClusterId, Key, Tag, NodeId, ServiceKind, ServiceRef};
+use plinth_system_config::{BOUNDARY_BYTES, MOST_SHARDS, Parameters, ShardMap};
+use plinth_types::{ClusterId, Key, NodeId, ServiceKind, ServiceRef, Tag};
 use serde::{Deserialize, Serialize};
 
 use crate::output::note;
@@ -78,11 +78,13 @@ impl FromBackup {
     /// Returns the first shards of the new cluster, if the original had manual boundaries.
     pub(crate) fn shards(&self) -> Option<ShardMap> {
         let starts = std::iter::once(Key::default()).chain(self.boundaries.iter().cloned());
-        (!self.boundaries.is_empty()).then(|| ShardMap::of_users(starts.zip((1..).map(Tag)).collect()))
+        (!self.boundaries.is_empty())
+            .then(|| ShardMap::of_users(starts.zip((1..).map(Tag)).collect()))
     }
 
     fn check(&self) -> anyhow::Result<()> {
-        let is_valid = |key: &Key| !key.is_system() && (1..=BOUNDARY_BYTES).contains(&key.as_bytes().len());
+        let is_valid =
+            |key: &Key| !key.is_system() && (1..=BOUNDARY_BYTES).contains(&key.as_bytes().len());
         ensure!(
             self.boundaries.len() < MOST_SHARDS && self.boundaries.iter().all(is_valid),
             "from.boundaries must have fewer than {MOST_SHARDS} keys, each of 1 to {BOUNDARY_BYTES} bytes and not beginning with \\xff"

@@ -18,7 +18,7 @@ use super::check::describe_size;
 use super::{document, summary};
 use crate::cli::AskArgs;
 use crate::connection::request::{ANSWER, Answer, Sent, exchange, failed, request};
-use crate::output::{columns, listing, note, say};
+use crate::output::{columns, duration, listing, note, say};
 
 /// Prints the cluster's health, its problems and its main figures.
 pub(crate) fn status(args: &AskArgs) -> ExitCode {
@@ -252,12 +252,7 @@ impl Seen {
     }
 
     fn ago(&self, unix_ms: u64) -> String {
-        match self.unix_ms.saturating_sub(unix_ms) / 1_000 {
-            seconds @ 0..120 => format!("{seconds} s ago"),
-            seconds @ 120..7_200 => format!("{} min ago", seconds / 60),
-            seconds @ 7_200..172_800 => format!("{} h ago", seconds / 3_600),
-            seconds => format!("{} days ago", seconds / 86_400),
-        }
+        format!("{} ago", duration(self.unix_ms.saturating_sub(unix_ms) / 1_000))
     }
 }
 

@@ -1,0 +1,75 @@
+//! `plinth events`.
+
+use plinth_api::events::{ClusterEvent, ClusterEvents, EVENTS, RECOVERY};
+use plinth_backup::format_time;
+use serde_json::json;
+
+use super::cells::{milliseconds, text};
+use super::query::{PAGE_ROWS, Query};
+use crate::cli::EventsArgs;
+use crate::client::stop::{Stop, usage};
+use crate::connection::request::Refused;
+use crate::output::{listing, note, say};
+
+/// Prints the cluster's history, oldest first like a log.
+pub(crate) fn events(args: &EventsArgs) -> Result<(), Stop> {
+    if args.since.zip(args.until).is_some_and(|(since, until)| since >= until) {
+        return Err(usage("--since must be earlier than --until".to_owned()));
+    }
+
+    let mut history = fetch(args)?;
+    if args.ask.json {
+        say(&json!(history));
+    } else if history.events.is_empty() {
+        let is_filtered = args.since.or(args.until).is_some() || !args.kind.is_empty();
+        say(&if is_filtered { "no recorded event matches" } else { "no events are recorded yet" });
+    } else {
+        // A finding is recorded some time after it began.
+        history.events.sort_by(|a, b| (a.unix_ms, &a.id).cmp(&(b.unix_ms, &b.id)));
+        let rows = history
+            .events
+            .iter()
+            .map(|event| [format_time(event.unix_ms), text(&event.kind), text(&describe(event))]);
+        say(&listing(["TIME", "KIND", "EVENT"], rows));
+        if history.next.is_some() {
+            note!("plinth: there may be earlier events; raise --limit, or use --until or --kind");
+        }
+    }
+    Ok(())
+}
+
+/// Reads pages up to the limit.
+fn fetch(args: &EventsArgs) -> Result<ClusterEvents, Refused> {
+    let kinds = (!args.kind.is_empty()).then(|| args.kind.join(","));
+    let query = Query::new(EVENTS.path)
+        .with("since", args.since)
+        .with("until", args.until)
+        .with("kind", kinds);
+
+    let (mut events, mut next) = (Vec::new(), None);
+    loop {
+        let rows = PAGE_ROWS.min(args.limit as usize - events.len());
+        let page: ClusterEvents =
+            query.clone().with("limit", Some(rows)).with("before", next).fetch(&args.ask)?;
+        events.extend(page.events);
+        next = page.next;
+        if next.is_none() || events.len() >= args.limit as usize {
+            return Ok(ClusterEvents { events, next });
+        }
+    }
+}
+
+fn describe(event: &ClusterEvent) -> String {
+    let mut facts = Vec::new();
+    facts.extend((event.kind == RECOVERY).then(|| format!("epoch {}", event.epoch)));
+    facts.extend(event.planned.then(|| "planned".to_owned()));
+    facts.extend(event.finding.as_ref().map(|it| format!("{}, {}", it.kind, it.severity)));
+    facts.extend(event.duration_ms.map(|ms| format!("lasted {}", milliseconds(ms))));
+    facts.extend(event.author.as_ref().map(|author| format!("by {author}")));
+
+    if facts.is_empty() {
+        event.message.clone()
+    } else {
+        format!("{} ({})", event.message, facts.join(", "))
+    }
+}

@@ -1,0 +1,82 @@
+//! `plinth du`.
+
+use plinth_api::space::{SPACE_PATH, SpaceUsage, UnmeasuredRange};
+use serde_json::json;
+
+use super::cells::{key, text};
+use super::query::Query;
+use crate::cli::DuArgs;
+use crate::client::stop::Stop;
+use crate::output::{listing, note, say, size};
+
+/// Prints the size of a prefix and of its largest folders.
+pub(crate) fn du(args: &DuArgs) -> Result<(), Stop> {
+    let usage: SpaceUsage = Query::new(SPACE_PATH)
+        .with_key("prefix", Some(args.prefix.as_deref().unwrap_or_default()), &args.common)?
+        .with_key("delimiter", Some(&args.delimiter), &args.common)?
+        .with("limit", Some(args.limit))
+        .fetch(&args.common.ask)?;
+
+    if args.common.ask.json {
+        say(&json!(usage));
+        return Ok(());
+    }
+    say(&describe(&usage));
+    for UnmeasuredRange { range, reason } in &usage.unmeasured {
+        let (from, reason) = (key(&range.from), text(reason));
+        let to =
+            range.to.as_ref().map_or_else(|| "the end".to_owned(), |to| format!("'{}'", key(to)));
+        note!("plinth: warning: the keys from '{from}' to {to} are not counted: {reason}");
+    }
+    Ok(())
+}
+
+fn describe(usage: &SpaceUsage) -> String {
+    let is_exact = usage.exact && usage.unmeasured.is_empty();
+    if is_exact && usage.keys == 0 {
+        return match key(&usage.prefix).as_str() {
+            "" => "the cluster has no keys".to_owned(),
+            prefix => format!("no key begins with {prefix}"),
+        };
+    }
+
+    let row = |bytes: u64, keys: u64, is_exact: bool, name: String| {
+        let mark = if is_exact { "" } else { "~" };
+        let share = (100.0 * bytes as f64 / usage.bytes.max(1) as f64).min(100.0);
+        [format!("{mark}{}", size(bytes)), format!("{share:.0}%"), format!("{mark}{keys}"), name]
+    };
+    let folders = || usage.folders.iter();
+    let mut rows: Vec<_> =
+        folders().map(|it| row(it.bytes, it.keys, it.exact, key(&it.prefix))).collect();
+
+    // Estimates of the folders can add up to more than that of the total.
+    let other_bytes = usage.bytes.saturating_sub(folders().map(|it| it.bytes).sum());
+    let other_keys = usage.keys.saturating_sub(folders().map(|it| it.keys).sum());
+    if other_bytes > 0 && !rows.is_empty() {
+        rows.push(row(other_bytes, other_keys, is_exact, "(other)".to_owned()));
+    }
+    rows.push(row(usage.bytes, usage.keys, is_exact, "(total)".to_owned()));
+    listing(["SIZE", "SHARE", "KEYS", "FOLDER"], rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn estimates_are_marked_and_the_remainder_has_a_row() {
+        let folder = json!({"prefix": "a/", "bytes": 3_000, "keys": 30, "exact": true});
+        let usage = json!({"prefix": "", "bytes": 4_000, "keys": 50, "exact": false, "folders": [folder], "unmeasured": []});
+
+        let table = describe(&serde_json::from_value(usage).unwrap());
+        let rows: Vec<_> = table
+            .lines()
+            .skip(1)
+            .map(|line| Vec::from_iter(line.split_whitespace()).join(" "))
+            .collect();
+        assert_eq!(
+            rows,
+            ["3.0 kB 75% 30 a/", "~1.0 kB 25% ~20 (other)", "~4.0 kB 100% ~50 (total)"]
+        );
+    }
+}
