@@ -5,6 +5,7 @@ mod disaster;
 mod fields;
 mod prefixes;
 mod settings;
+mod shards;
 mod stops;
 
 use std::path::Path;

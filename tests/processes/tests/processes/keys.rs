@@ -1,6 +1,8 @@
 //! Keys from the command line, as a shell's user and a script have them.
 
+mod json_errors;
 mod lock;
+mod reports;
 mod scripting;
 mod watch_outages;
 
