@@ -107,6 +107,30 @@ fn one_process_serves_as_a_whole_cluster_and_comes_back() -> Outcome {
     cluster.stop()
 }
 
+#[test]
+fn dev_names_no_log_files() -> Outcome {
+    use std::io::{BufRead as _, BufReader};
+
+    let directory = tempfile::tempdir()?;
+    let mut command = Command::new(executable()?);
+    command.args([
+        "dev",
+        "--nodes",
+        "1",
+        "--gateway-port",
+        &free_port()?.to_string(),
+        "--data-dir",
+    ]);
+    let mut dev = command.arg(directory.path()).stdout(Stdio::piped()).spawn()?;
+
+    let mut lines = BufReader::new(dev.stdout.take().unwrap()).lines().map_while(Result::ok);
+    let logs = lines.find(|line| line.trim_start().starts_with("logs ")).unwrap_or_default();
+    dev.kill()?;
+    dev.wait()?;
+    ensure!(logs.ends_with("on standard error"), "{logs:?}");
+    Ok(())
+}
+
 /// Nothing that a process says for however long may fill its disk.
 #[test]
 fn a_log_file_that_is_full_is_begun_anew_and_the_one_before_is_kept() -> Outcome {

@@ -98,7 +98,18 @@ fn the_packaged_manual_contains_the_files_that_it_links_to() -> Outcome {
 fn the_commands_of_the_manual_succeed() -> Outcome {
     let terminal = Terminal::open()?;
     let pages: [(&str, &[&str]); 5] = [
-        ("docs/cli.md", &["Keys", "Conditions", "Leases", "Locks", "Transactions", "Scripts"]),
+        (
+            "docs/cli.md",
+            &[
+                "Keys",
+                "Conditions",
+                "Leases",
+                "Locks",
+                "Transactions",
+                "Inspecting a cluster",
+                "Scripts",
+            ],
+        ),
         (
             "docs/persistent-configuration.md",
             &["What is stored", "Where a coordinator takes it from"],

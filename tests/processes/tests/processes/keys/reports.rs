@@ -47,7 +47,7 @@ impl Caller<'_> {
     }
 
     fn add_user(&self, name: &str, prefix: &str, gateway: usize) -> anyhow::Result<Self> {
-        let added = self.json(&format!("users add {name} --read {prefix} --write {prefix}"))?;
+        let added = self.json(&format!("users add {name} --read={prefix} --write={prefix}"))?;
         let token = self.cluster.directory().join(name);
         std::fs::write(&token, added["token"].as_str().context("no token")?)?;
 
