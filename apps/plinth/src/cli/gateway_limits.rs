@@ -16,6 +16,9 @@ pub struct GatewayLimitArgs {
     /// Watches of the HTTP API at each gateway; the default follows --memory
     #[arg(long, value_name = "COUNT", env = "PLINTH_MAX_WATCHES", value_parser = count())]
     pub max_watches: Option<usize>,
+    /// Duration from which `plinth slow` lists a request; defaults to 100
+    #[arg(long, value_name = "MS", env = "PLINTH_SLOW_REQUEST_MS", value_parser = count().range(1..=60_000))]
+    pub slow_request_ms: Option<usize>,
     /// Those of etcd's API.
     #[command(flatten)]
     pub etcd: EtcdOptionArgs,
@@ -61,6 +64,7 @@ impl GatewayLimitArgs {
             ("--max-connections", self.max_connections),
             ("--max-requests", self.max_requests),
             ("--max-watches", self.max_watches),
+            ("--slow-request-ms", self.slow_request_ms),
             ("--etcd-max-connections", self.etcd.etcd_max_connections),
             ("--etcd-max-streams", self.etcd.etcd_max_streams),
             ("--etcd-max-watches", self.etcd.etcd_max_watches),

@@ -1,5 +1,7 @@
 //! Derives a gateway's limits from its flags, its node's memory and the limit on open files.
 
+use std::time::Duration;
+
 use plinth_gateway::{Config, EtcdConfig};
 
 use crate::cli::GatewayLimitArgs;
@@ -37,6 +39,9 @@ impl GatewayLimits {
         config.connections = choose(flags.max_connections, 4, config.connections);
         config.requests = choose(flags.max_requests, 4, config.requests);
         config.watches = choose(flags.max_watches, 2, config.watches);
+        if let Some(ms) = flags.slow_request_ms {
+            config.slow_request = Duration::from_millis(ms as u64);
+        }
         config.etcd = EtcdConfig {
             connections: choose(flags.etcd.etcd_max_connections, 12, config.etcd.connections),
             streams: choose(flags.etcd.etcd_max_streams, 32, config.etcd.streams),
