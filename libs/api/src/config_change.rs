@@ -141,6 +141,15 @@ impl Outcome for ConfigChanged {
 }
 
 impl ConfigChange {
+    /// Turns [`JudgedChange::what`] into an entry for a list of changes of all kinds.
+    #[must_use]
+    pub fn summary(&self, what: &str) -> String {
+        match self {
+            ConfigChange::Parameters(_) => format!("parameters: {what}"),
+            _ => what.to_owned(),
+        }
+    }
+
     /// Judges the change as a whole, by the configuration that is recorded and by the nodes that report.
     ///
     /// # Errors

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::diagnosis::Census;
 use crate::director::PhaseTime;
+use crate::events::ClusterEvent;
 use crate::foreman::{NodeOrders, NodeReport};
 use crate::nodes::ListedNode;
 use crate::{Endpoint, Nothing};
@@ -152,6 +153,9 @@ pub struct CoordinatedState {
     /// The loss floor that every configuration must have at least, if the founding may have lost commits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loss_floor: Option<Version>,
+    /// The events of recorded changes that may not be in storage yet.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unstored_events: Vec<ClusterEvent>,
 }
 
 /// Compare-and-set of the layout.
@@ -165,6 +169,9 @@ pub struct RecordRequest {
     pub expected: Option<ConfigVersion>,
     /// The new configuration.
     pub recorded: Recorded,
+    /// The events that describe the change. The coordinators keep them until it is in storage.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub events: Vec<ClusterEvent>,
 }
 
 /// An epoch has become ready.

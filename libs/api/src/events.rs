@@ -1,7 +1,7 @@
 //! The cluster's history of events: its wire types, and its rows in the system shard.
 
 use plinth_system_config::Stamp;
-use plinth_types::{ConfigVersion, Epoch, Key, KeyRange, Mutation, NodeId, ServiceRef};
+use plinth_types::{ConfigVersion, Epoch, Key, KeyRange, Mutation, NodeId, ServiceRef, Value};
 use serde::{Deserialize, Serialize};
 
 use crate::{Endpoint, Nothing};
@@ -103,6 +103,18 @@ impl ClusterEvent {
     #[must_use]
     pub fn key(id: &str) -> Key {
         Key::from([ROWS, id.as_bytes()].concat())
+    }
+
+    /// Returns true if the text has the form of an id.
+    #[must_use]
+    pub fn is_id(text: &str) -> bool {
+        text.split('-').map(str::len).eq([16, 16, 8])
+    }
+
+    /// Reads an event from its row's value.
+    #[must_use]
+    pub fn decode(value: &Value) -> Option<ClusterEvent> {
+        serde_json::from_slice(value.as_bytes()).ok()
     }
 
     /// Returns the mutation that stores the event. Repeating it changes nothing.

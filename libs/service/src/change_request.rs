@@ -16,7 +16,7 @@ use plinth_system_config::Recorded;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::{Condition, Failure, Peers};
+use crate::{Author, Condition, Failure, Peers};
 
 /// A change of the configuration that somebody asks for.
 #[derive(Clone, Debug)]
@@ -29,6 +29,8 @@ pub struct ChangeRequest {
     pub dry_run: bool,
     /// The sampled span in which the request arrived, for the task that carries it out.
     pub traceparent: Option<String>,
+    /// The caller that asked for the change.
+    pub author: Author,
 }
 
 impl From<OrderNode> for ChangeRequest {
@@ -72,7 +74,7 @@ impl From<RecordMembers> for ChangeRequest {
 impl ChangeRequest {
     fn new(change: ConfigChange, condition: Option<Condition>, dry_run: bool) -> ChangeRequest {
         let traceparent = plinth_telemetry::current_traceparent();
-        ChangeRequest { change, condition, dry_run, traceparent }
+        ChangeRequest { change, condition, dry_run, traceparent, author: Author::current() }
     }
 
     /// A change that may be made only of the configuration that `If-Match` names.

@@ -12,6 +12,7 @@
 mod announce;
 mod assembly;
 mod audit;
+mod author;
 mod budget;
 mod byte_budget;
 mod caller;
@@ -51,6 +52,7 @@ mod text;
 mod transport;
 
 pub use announce::{AnnouncedStore, STOPPING_CHECK, announce};
+pub use author::Author;
 pub use budget::Share;
 pub use byte_budget::{ByteBudget, HeldBytes};
 pub use caller::{BearerToken, Caller, KnownUser, StateReads};

@@ -25,6 +25,7 @@ use tower::Service as _;
 use tracing::{Instrument as _, Span};
 
 use crate::audit::{Asked, Audit};
+use crate::author::Author;
 use crate::budget::{Budget, Share};
 use crate::caller::{Access, Identity, StateIsOpen, identify};
 use crate::failure::{PROBLEM_JSON, code_of_status, document};
@@ -198,7 +199,8 @@ impl Shell {
                 let share = self.share(&request, caller);
                 let parameter = route.map_or(0..0, |it| it.first_parameter(request.uri().path()));
                 let info = RequestInfo { id: id.clone(), caller, user, share, parameter };
-                self.handle(operation, request, info, &span, next).await
+                let author = Author::of(&request, operation.access, &info, from.ip());
+                author.scope(self.handle(operation, request, info, &span, next)).await
             }
         };
         self.audit.note(&asked, caller, user.flatten().as_ref(), response.status(), id.as_str());

@@ -27,6 +27,7 @@ use tokio::time::{Instant, timeout_at};
 use tracing::{Instrument as _, Span};
 
 use crate::Secrets;
+use crate::author::{Author, HEADER_AUTHOR};
 use crate::cluster_cell::ClusterCell;
 use crate::link::{Link, LinkPool, LinkServer, REQUEST_LIMIT, neighbour};
 use crate::pool::{Connection, Pool, detail};
@@ -220,6 +221,9 @@ impl Transport {
             && let Ok(value) = HeaderValue::try_from(cluster.to_string())
         {
             headers.insert(HEADER_CLUSTER, value);
+        }
+        if let Author(Some(author)) = Author::current() {
+            headers.insert(HEADER_AUTHOR, author);
         }
         if !headers.contains_key(HEADER_REQUEST_ID) {
             let made = || HeaderValue::try_from(format!("{:016x}", self.runtime.random_u64()));

@@ -2,7 +2,7 @@
 
 use plinth_api::coordinator::FoundingMember;
 use plinth_api::{ErrorCode, Target};
-use plinth_service::{Context, Failure};
+use plinth_service::{Author, Context, Failure};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::Instrument as _;
@@ -47,7 +47,8 @@ impl Env {
         name: &'static str,
         work: impl Future<Output = Result<T, Failure>> + Send + 'static,
     ) -> Result<T, Failure> {
-        match self.context.scope().spawn(name, work.in_current_span()).await {
+        let work = Author::current().scope(work).in_current_span();
+        match self.context.scope().spawn(name, work).await {
             Ok(Some(result)) => result,
             Ok(None) | Err(_) => {
                 Err(Failure::new(ErrorCode::NotReady, "the coordinator is stopping"))

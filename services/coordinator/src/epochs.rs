@@ -31,6 +31,8 @@ use crate::state::{Applied, ClusterState, Command};
 
 /// The cause of an epoch's end if its appointment was voided without a reason.
 const VOID_CAUSE: &str = "the appointment is void";
+/// Separates the cause of a failed recovery from that of the outage.
+const OUTAGE: &str = " (the outage began with: ";
 
 /// The leader's view of the current epoch, for `/v1/status`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -275,6 +277,10 @@ impl Term<'_> {
         self.env.meters.count_end(was_ready);
         if was_ready {
             self.outage = Some(cause.clone());
+        } else if self.outage.is_none() {
+            // The outage began before this term, so only the appointment knows its cause.
+            let first = appointed.cause.split_once(OUTAGE).and_then(|(_, it)| it.strip_suffix(')'));
+            self.outage = Some(first.unwrap_or(&appointed.cause).to_owned());
         }
 
         self.past.spent.insert(appointed.pid.incarnation);
@@ -312,7 +318,9 @@ impl Term<'_> {
             return Ok(None);
         }
         if status.epoch != Epoch::ZERO {
-            return Err(format!("{who} serves epoch {}", status.epoch));
+            // This group did not know that the director was in use. Nothing has failed, so the cause stays the same.
+            tracing::info!(director = %who, epoch = %status.epoch, "the appointed director is not a standby");
+            return Err(appointed.cause.clone());
         }
 
         // The director is still a standby.
@@ -517,8 +525,8 @@ impl Term<'_> {
         let cause = cause.unwrap_or_else(|| first_cause(state));
         let is_failure = !self.is_requested && state.voided.is_none();
         match &self.outage {
-            Some(first) if is_failure && *first != cause => {
-                format!("{cause} (the outage began with: {first})")
+            Some(first) if is_failure && *first != cause && !cause.contains(OUTAGE) => {
+                format!("{cause}{OUTAGE}{first})")
             }
             _ => cause,
         }
@@ -535,7 +543,8 @@ impl Term<'_> {
         let pids: BTreeMap<Incarnation, Pid> =
             last.into_iter().chain(spent).map(|pid| (pid.incarnation, pid.clone())).collect();
 
-        let reason = self.cause.clone().unwrap_or_else(|| first_cause(state));
+        let reason = self.cause.clone().or_else(|| state.voided.clone());
+        let reason = reason.unwrap_or_else(|| first_cause(state));
         let (context, epoch) = (self.env.context.clone(), state.epoch);
         async move {
             let calls = pids.into_values().map(|pid| {
@@ -598,10 +607,17 @@ impl Term<'_> {
 fn first_cause(state: &ClusterState) -> String {
     match (&state.appointed, &state.recorded) {
         (Some(appointed), _) => format!("{} is gone", appointed.service),
-        (None, Some(_)) => {
-            format!("the coordinators' group starts from a configuration of {}", state.source)
+        (None, None) if state.source != "manifests" => "cold start".to_owned(),
+        // Without a reason, only `Command::Adopt` removes the appointment of a group that has been ready.
+        (None, _) if state.ready_epoch > Epoch::ZERO => {
+            "the coordinators' state was out of date, and they adopted the stored configuration"
+                .to_owned()
         }
-        (None, None) => "cold start".to_owned(),
+        (None, _) => format!(
+            "the coordinators' group was lost, and was founded again from {}{}",
+            state.source,
+            if state.loss_floor.is_some() { "; commits may have been lost" } else { "" }
+        ),
     }
 }
 

@@ -18,8 +18,9 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use plinth_api::coordinator::{CarriedOut, CarryOut, Founding, Loss, PlanQuery, RecoveryPlan};
+use plinth_api::events::{CONFIG, ClusterEvent};
 use plinth_api::{ErrorCode, Nothing, Target, storage};
-use plinth_service::Failure;
+use plinth_service::{Author, Failure};
 use plinth_system_config::bootstrap::{Decision, Inputs, RecoveryOption, decide, recovery_option};
 use plinth_system_config::{BootstrapSource, Recorded, Resumption, StorageMember};
 use plinth_types::{ConfigVersion, NodeId, ServiceRef, StoreId, Tag};
@@ -70,7 +71,12 @@ pub(crate) async fn carry_out(node: &Arc<Node>, request: &CarryOut) -> Result<Ca
         match act {
             Act::Found(option) => found(&this, *option).await,
             Act::Force { group, expected, recorded } => {
-                let command = Command::Force { expected, recorded: *recorded };
+                let unix_ms = this.env.context.runtime().unix_ms();
+                let message = format!("manual recovery: {reason}");
+                let event = ClusterEvent::new(CONFIG, recorded.stamp(), 0, unix_ms, &message);
+                let events = vec![ClusterEvent { author: Author::current().name(), ..event }];
+
+                let command = Command::Force { expected, recorded: *recorded, events };
                 group.write(command).await?;
                 let over = group.read().await?.epoch;
                 this.appointer.supersede(over, reason).await;

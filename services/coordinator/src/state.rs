@@ -14,6 +14,7 @@
 use std::collections::BTreeSet;
 
 use plinth_api::coordinator::{Appointed, Founding, ReadyRequest, RecordRequest, Recovery};
+use plinth_api::events::ClusterEvent;
 use plinth_system_config::bootstrap::{EPOCH_GAP, Floor, apart};
 use plinth_system_config::{ConfigDelta, Feature, NodeEntry, Parameters, Recorded, Stamp};
 use plinth_types::{
@@ -22,6 +23,9 @@ use plinth_types::{
 use serde::{Deserialize, Serialize};
 
 use crate::config::RECOVERIES;
+
+/// The maximum number of events that wait for a ready epoch. Beyond it, the oldest are dropped.
+const UNSTORED_EVENTS: usize = 100;
 
 /// What the coordinators agree on.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -60,6 +64,10 @@ pub(crate) struct ClusterState {
     /// storage, and is none again once Raft has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) moving: Option<BTreeSet<ServiceRef>>,
+    /// The events of the changes since `ready`, which may not be in storage. No decision may depend on them, because
+    /// coordinators of release 0.2.0 ignore them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) unstored_events: Vec<ClusterEvent>,
 }
 
 /// The memberships that Raft has at some place of its log, the next one last: two in its joint phase.
@@ -107,6 +115,9 @@ pub(crate) enum Command {
         director: Incarnation,
         /// The difference.
         delta: Box<ConfigDelta>,
+        /// The change's entries for the history.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        events: Vec<ClusterEvent>,
     },
     /// Changes parameters while no epoch is ready.
     Configure {
@@ -116,6 +127,9 @@ pub(crate) enum Command {
         parameters: Parameters,
         /// What changes, for people.
         what: String,
+        /// The change's entries for the history.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        events: Vec<ClusterEvent>,
     },
     /// Orders how a node stands while no epoch is ready.
     Order {
@@ -127,6 +141,9 @@ pub(crate) enum Command {
         entry: NodeEntry,
         /// What is ordered, for people.
         what: String,
+        /// The change's entries for the history.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        events: Vec<ClusterEvent>,
     },
     /// Raises the format level while no epoch is ready. Only once every coordinator is known to know this
     /// command: one that does not can't read the log any more.
@@ -137,6 +154,9 @@ pub(crate) enum Command {
         level: u32,
         /// What changes, for people.
         what: String,
+        /// The change's entries for the history.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        events: Vec<ClusterEvent>,
     },
     /// The epoch is ready.
     MarkReady(ReadyRequest),
@@ -152,6 +172,9 @@ pub(crate) enum Command {
         expected: ConfigVersion,
         /// The configuration.
         recorded: Recorded,
+        /// The change's entries for the history.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        events: Vec<ClusterEvent>,
     },
 }
 
@@ -216,7 +239,19 @@ impl Command {
     /// before it is. Every release knows it: one that did not could not read the log any more.
     pub(crate) fn mark() -> Command {
         let (expected, parameters) = (ConfigVersion(u64::MAX), Parameters::default());
-        Command::Configure { expected, parameters, what: "nothing".to_owned() }
+        Command::Configure { expected, parameters, what: "nothing".to_owned(), events: Vec::new() }
+    }
+
+    fn take_events(&mut self) -> Vec<ClusterEvent> {
+        match self {
+            Command::Record(RecordRequest { events, .. })
+            | Command::RecordDelta { events, .. }
+            | Command::Configure { events, .. }
+            | Command::Order { events, .. }
+            | Command::Raise { events, .. }
+            | Command::Force { events, .. } => std::mem::take(events),
+            _ => Vec::new(),
+        }
     }
 }
 
@@ -233,12 +268,14 @@ impl ClusterState {
             return Command::Record(request);
         };
         let delta = Box::new(ConfigDelta::between(base, &request.recorded));
-        Command::RecordDelta { epoch: request.epoch, director: request.director, delta }
+        let RecordRequest { epoch, director, events, .. } = request;
+        Command::RecordDelta { epoch, director, delta, events }
     }
 
     /// Applies a command, where Raft has these memberships.
-    pub(crate) fn apply_in(&mut self, command: Command, members: &Memberships) -> Applied {
+    pub(crate) fn apply_in(&mut self, mut command: Command, members: &Memberships) -> Applied {
         let before = (self.epoch, self.stamp());
+        let events = command.take_events();
         let result = match command {
             Command::Found { cluster, founding } => self.found(cluster, founding),
             _ if self.group.is_none() => Err(Refusal::NotFounded),
@@ -249,23 +286,31 @@ impl ClusterState {
                 Ok(self.appoint(service, pid, cause, above))
             }
             Command::Record(request) => self.record(request, members),
-            Command::RecordDelta { epoch, director, delta } => {
+            Command::RecordDelta { epoch, director, delta, .. } => {
                 self.record_delta(epoch, director, *delta, members)
             }
-            Command::Configure { expected, parameters, what } => {
+            Command::Configure { expected, parameters, what, .. } => {
                 let cause = format!("parameters were changed: {what}");
                 self.configure(expected, cause, |recorded| recorded.with_parameters(parameters))
             }
-            Command::Order { expected, node, entry, what } => {
+            Command::Order { expected, node, entry, what, .. } => {
                 self.configure(expected, what, |recorded| recorded.with_node(&node, entry))
             }
-            Command::Raise { expected, level, what } => {
+            Command::Raise { expected, level, what, .. } => {
                 self.configure(expected, what, |recorded| recorded.with_format_level(level))
             }
             Command::MarkReady(request) => self.mark_ready(request),
             Command::Move { to } => self.begin_move(to, members),
-            Command::Force { expected, recorded } => self.force(expected, recorded),
+            Command::Force { expected, recorded, .. } => self.force(expected, recorded),
         };
+
+        // A refused or repeated command adds no event.
+        if self.stamp() > before.1 {
+            self.unstored_events.extend(events);
+            self.unstored_events
+                .drain(..self.unstored_events.len().saturating_sub(UNSTORED_EVENTS));
+        }
+
         assert!(self.epoch >= before.0, "an epoch went back from {} to {}", before.0, self.epoch);
         assert!(self.stamp() >= before.1, "an older configuration replaced a newer one");
         assert!(self.ready_epoch <= self.epoch, "an epoch is ready that was never appointed");
@@ -448,7 +493,10 @@ impl ClusterState {
             let recorded = self.stamp().map(|stamp| stamp.config_version);
             return Err(Refusal::Changed { expected, recorded });
         };
-        self.record(RecordRequest { epoch, director, expected, recorded }, members)
+        self.record(
+            RecordRequest { epoch, director, expected, recorded, events: Vec::new() },
+            members,
+        )
     }
 
     /// The appointment of an epoch that is ready; none while none is.
@@ -542,6 +590,7 @@ impl ClusterState {
         }
         self.ready.clone_from(&self.recorded);
         self.ready_epoch = request.epoch;
+        self.unstored_events.clear();
         self.recoveries.retain(|recovery| recovery.epoch != request.epoch);
         self.recoveries.insert(0, request.recovery);
         self.recoveries.truncate(RECOVERIES);

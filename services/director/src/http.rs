@@ -9,6 +9,7 @@ use plinth_api::backup::{self, BackupChanged, ChangeBackup};
 use plinth_api::config::{ConfigPatch, ConfigPatched, LevelRaised, PatchQuery, RaiseLevel};
 use plinth_api::config_change::ConfigChange;
 use plinth_api::director::{Appointment, Dismissal, LayoutQuery, LiveLayout, Status};
+use plinth_api::events::FindingsReport;
 use plinth_api::issuers::{ChangeIssuer, IssuerChanged};
 use plinth_api::layout_updates::{LayoutUpdate, LayoutUpdateQuery};
 use plinth_api::members::{MembersRecorded, RecordMembers};
@@ -93,6 +94,7 @@ fn routes() -> Routes<DirectorHandle> {
         )
         .service(routes!(change_backup).fails(&[ErrorCode::NotReady]).fails(backup::REFUSALS))
         .service(routes!(record_members).fails(MEMBERS_REFUSALS))
+        .service(routes!(report_findings).fails(&[ErrorCode::NotReady]))
         .observer(routes!(status))
         .merge(crate::checker::http::routes())
         .merge(crate::distributor::http::routes())
@@ -204,6 +206,23 @@ async fn layout_update(
         timeout(wait, live.wait_for(|live| live.as_ref().is_some_and(|it| !query.has(it)))).await;
     let update = handle.live.update(&query).ok_or_else(|| no_layout(&handle))?;
     update.map(Json).map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))
+}
+
+/// Stores the beginnings and ends of a gateway's findings in the history of events.
+#[utoipa::path(
+    post,
+    path = "/v1/findings",
+    request_body = FindingsReport,
+    responses((status = 200, description = "Any new events are committed", body = Nothing))
+)]
+async fn report_findings(
+    State(handle): State<DirectorHandle>,
+    Json(report): Json<FindingsReport>,
+) -> Answer<Nothing> {
+    let Some(historian) = handle.findings.get() else {
+        return Err(Failure::new(ErrorCode::NotReady, "the history of events is not loaded yet"));
+    };
+    historian.answer(|reply| (report, reply)).await
 }
 
 fn no_layout(handle: &DirectorHandle) -> Failure {

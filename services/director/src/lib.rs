@@ -24,6 +24,7 @@
 //! | `config_commit` | a change of the configuration while the epoch lasts, each whole and durable before the next |
 //! | `distributor` | membership of storage teams, and the storages' assignments; splits, merges and moves of shards |
 //! | `checker` | compares the replicas of each team, and estimates the size of the data |
+//! | `historian` | stores the gateways' findings in the history of events, and trims the history |
 //! | `ratekeeper` | reports the storages' progress and free space to the commit proxies |
 //! | `recovery::handover` | ends the epoch for a planned stop, once the replacements are running |
 //! | `watchdog` | finds slow and half-connected nodes, which later recoveries avoid |
@@ -48,6 +49,7 @@ mod config;
 mod config_commit;
 mod distributor;
 mod epoch;
+mod historian;
 mod http;
 mod meters;
 mod ratekeeper;

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use crate::access::Gatekeeper;
 use crate::cluster::{
     Coordinators, ForemanContact, Observer, Readiness, RejoinProbe, ReleaseCache, export_diagnosis,
-    start_backups,
+    report_findings, start_backups,
 };
 use crate::config::{Config, EtcdPort};
 use crate::core::admission::WriteGate;
@@ -69,6 +69,7 @@ impl Gateway {
             releases: ReleaseCache::default(),
         });
         export_diagnosis(&observer);
+        report_findings(&observer);
         Ok(Gateway(Arc::new(Inner {
             engine,
             rejoin: RejoinProbe::new(Arc::clone(&observer), foreman),

@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use plinth_api::coordinator::RECOVERIES;
 use plinth_api::director::{self, LiveLayout};
+use plinth_api::events::{EVENTS, EventsQuery};
 use plinth_api::storage::{KeyValue, READ, RangeRead, ReadRequest, SHARD_CONFIG, ShardConfigQuery};
 use plinth_api::{CallError, Client, Endpoint, Nothing, Target};
 use plinth_service::Transport;
@@ -16,9 +17,10 @@ use plinth_types::{Epoch, KeyRange, NodeId, Pid, ServiceRef, Tag, Version};
 use tokio::time::{Instant, sleep};
 
 use crate::backup::{self, Backup};
+use crate::history::ChangeFate;
 use crate::invariants::{
-    acknowledged_is_kept, check_history, epochs_increase, history_is_kept, no_pid_is_stored,
-    replicas_are_identical, stored_config_is_recorded,
+    acknowledged_is_kept, check_history, epochs_increase, events_are_complete, history_is_kept,
+    no_pid_is_stored, replicas_are_identical, stored_config_is_recorded,
 };
 use crate::scene::Scene;
 use crate::user::{Fate, Gateway};
@@ -155,6 +157,44 @@ async fn inspect_inside(scene: &Scene, peers: &Client<Transport>) {
         }
         Err(error) => scene.findings.report("serves", format!("the recoveries: {error:#}")),
     }
+    if let Err(error) = eventually(async || check_events(scene, peers).await).await {
+        scene.findings.report("serves", format!("the events: {error:#}"));
+    }
+}
+
+/// Compares the history of events with what the coordinators and the clients know.
+async fn check_events(scene: &Scene, peers: &Client<Transport>) -> anyhow::Result<()> {
+    // A manual recovery that loses commits may lose events too.
+    let gateway = scene.any_gateway();
+    let config = gateway.ask(&workloads::CONFIG).await?;
+    if config.versions.loss_floor.is_some() || config.layout.first_version >= Version(1).next_era()
+    {
+        return Ok(());
+    }
+
+    let recoveries = gateway.ask(&RECOVERIES).await?.recoveries;
+    let mut ready: Vec<Epoch> = recoveries.iter().map(|recovery| recovery.epoch).collect();
+    ready.extend(scene.history.record().accepted.keys());
+    let mut changes = Vec::new();
+    for change in &scene.history.record().changes {
+        if let ChangeFate::Durable(stamp, _) = change.fate {
+            changes.push(stamp);
+        }
+    }
+
+    let target = Target::address(gateway.address());
+    let (mut events, mut query) = (Vec::new(), EventsQuery::default());
+    loop {
+        let page = peers.call(&target, &EVENTS, &query, None, ASK).await?;
+        events.extend(page.events);
+        let Some(next) = page.next else { break };
+        query.before = Some(next);
+    }
+    events.reverse();
+
+    let violations = events_are_complete::check(&events, &ready, &changes);
+    scene.findings.report_all(events_are_complete::NAME, violations);
+    Ok(())
 }
 
 /// Tries until it succeeds or the time to converge is over.

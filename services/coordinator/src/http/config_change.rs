@@ -12,6 +12,7 @@ use axum::response::Response;
 use http::HeaderValue;
 use plinth_api::config::{PatchState, level_refused};
 use plinth_api::config_change::{ConfigChange, ConfigChanged, ReportedNodes};
+use plinth_api::events::{CONFIG, ClusterEvent};
 use plinth_api::nodes::{self, OrderNode};
 use plinth_api::{CallError, ErrorCode, Target};
 use plinth_service::{ChangeRequest, Failure, changed};
@@ -86,7 +87,8 @@ async fn apply(
                 if is_late {
                     let (config_version, what) = (next.config.config_version, &judged.what);
                     tracing::info!(target: "plinth_audit", %config_version, what, "the configuration is changed while no epoch is ready");
-                    let command = command(&request.change, recorded, next, what)?;
+                    let unix_ms = node.env.context.runtime().unix_ms();
+                    let command = command(&request, recorded, next, what, unix_ms)?;
                     if is_recorded(&node, &group, command).await? {
                         return Ok((me(), judged.answer(PatchState::Recorded, state.epoch)));
                     }
@@ -136,24 +138,28 @@ fn check_recordable(
 /// The entry of Raft's log that makes a change. Every release knows these, so that a log can be read by an older
 /// coordinator too.
 fn command(
-    change: &ConfigChange,
+    request: &ChangeRequest,
     recorded: &Recorded,
     next: Recorded,
     what: &str,
+    unix_ms: u64,
 ) -> Result<Command, Failure> {
+    let event = ClusterEvent::new(CONFIG, next.stamp(), 0, unix_ms, &request.change.summary(what));
+    let events = vec![ClusterEvent { author: request.author.name(), ..event }];
+
     let (expected, what) = (recorded.config.config_version, what.to_owned());
-    match change {
+    match &request.change {
         ConfigChange::Parameters(_) => {
-            Ok(Command::Configure { expected, parameters: next.config.parameters, what })
+            Ok(Command::Configure { expected, parameters: next.config.parameters, what, events })
         }
         ConfigChange::FormatLevel(order) => {
-            Ok(Command::Raise { expected, level: order.level, what })
+            Ok(Command::Raise { expected, level: order.level, what, events })
         }
         ConfigChange::Node(OrderNode { node, .. }) => {
             let entry = next.config.nodes.get(node).cloned();
             let entry =
                 entry.ok_or_else(|| Failure::new(ErrorCode::Internal, "the node is lost"))?;
-            Ok(Command::Order { expected, node: node.clone(), entry, what })
+            Ok(Command::Order { expected, node: node.clone(), entry, what, events })
         }
         // Raft's members change only while a director can put who they are into storage. Gateways hear of users
         // and backups from a director.

@@ -33,6 +33,7 @@ pub(super) async fn read_holding(node: &Node, group: &Group) -> Result<Coordinat
         ready: state.ready.clone(),
         version_floor: state.version_floor.max(node.appointer.requested_floor()),
         loss_floor: state.loss_floor,
+        unstored_events: state.unstored_events.clone(),
     })
 }
 

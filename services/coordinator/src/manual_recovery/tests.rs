@@ -90,7 +90,11 @@ fn the_config_team_goes_on_with_the_storages_that_are_left() {
     assert_eq!(config.layout.team(Tag(1)).len(), 3);
 
     let mut forced = state.clone();
-    let command = Command::Force { expected: change.expected, recorded: change.recorded.clone() };
+    let command = Command::Force {
+        expected: change.expected,
+        recorded: change.recorded.clone(),
+        events: vec![],
+    };
     assert_eq!(forced.apply(command.clone()), crate::state::Applied::Done);
     assert_eq!(forced.recorded.as_ref(), Some(&change.recorded));
     assert_eq!(forced.ready, forced.recorded);
@@ -140,7 +144,8 @@ fn a_forced_configuration_never_goes_back() {
     let state = stalled();
     let force = |expected, recorded| {
         let mut state = state.clone();
-        let command = Command::Force { expected: ConfigVersion(expected), recorded };
+        let command =
+            Command::Force { expected: ConfigVersion(expected), recorded, events: vec![] };
         let applied = state.apply(command);
         assert_eq!(state.recorded, stalled().recorded);
         matches!(applied, crate::state::Applied::Refused(_))

@@ -340,7 +340,7 @@ mod tests {
 
         let mut applied = state.clone();
         let (expected, recorded) = (forced.expected, forced.recorded);
-        let command = crate::state::Command::Force { expected, recorded };
+        let command = crate::state::Command::Force { expected, recorded, events: vec![] };
         assert_eq!(applied.apply(command), crate::state::Applied::Done);
     }
 

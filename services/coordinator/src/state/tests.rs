@@ -116,6 +116,7 @@ fn record(
         director: Incarnation(director),
         expected: expected.map(ConfigVersion),
         recorded,
+        events: vec![],
     }))
 }
 
@@ -428,7 +429,12 @@ proptest! {
 fn configure(state: &mut ClusterState, expected: u64, logs: u32) -> Applied {
     let parameters = Parameters { logs, ..Parameters::default() };
     let expected = ConfigVersion(expected);
-    state.apply(Command::Configure { expected, parameters, what: "a test".to_owned() })
+    state.apply(Command::Configure {
+        expected,
+        parameters,
+        what: "a test".to_owned(),
+        events: vec![],
+    })
 }
 
 #[test]
@@ -472,7 +478,7 @@ fn order(state: &mut ClusterState, expected: u64, standing: NodeState) -> Applie
     let entry = NodeEntry { standing, ..NodeEntry::new(Zone::of_node(&node(4)), vec![]) };
     let expected = ConfigVersion(expected);
     let what = "node-4 is being drained".to_owned();
-    state.apply(Command::Order { expected, node: node(4), entry, what })
+    state.apply(Command::Order { expected, node: node(4), entry, what, events: vec![] })
 }
 
 #[test]
@@ -504,7 +510,7 @@ fn the_format_level_is_raised_while_no_epoch_is_ready_and_voids_the_appointment(
     record(&mut state, 1, 1, None, low);
     let raise = |state: &mut ClusterState, expected, level| {
         let (expected, what) = (ConfigVersion(expected), "format level from 1 to 2".to_owned());
-        state.apply(Command::Raise { expected, level, what })
+        state.apply(Command::Raise { expected, level, what, events: vec![] })
     };
     assert!(matches!(refusal(raise(&mut state, 7, 2)), Refusal::Changed { .. }));
     assert_eq!(raise(&mut state, 1, 2), Applied::Done);

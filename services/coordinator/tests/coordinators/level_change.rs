@@ -62,6 +62,7 @@ async fn stuck_world() -> (World, Vec<(Played, Told)>, Recorded) {
         director: second.pid().incarnation,
         expected: holding.recorded.map(|recorded| recorded.config.config_version),
         recorded: recorded.clone(),
+        events: vec![],
     };
     world.ask(1, &RECORD, &request).await.unwrap();
     let third = with_director(&world, 3).await;
@@ -133,6 +134,7 @@ async fn a_stuck_recovery_is_raised_out_of_once_every_node_reads_the_level() {
             director: others[0].0.pid().incarnation,
             expected: Some(version),
             recorded: configuration(&holding, Epoch(2)),
+            events: vec![],
         };
         let refused = world.ask(3, &RECORD, &late).await.unwrap_err();
         assert_eq!(refused.code(), Some(ErrorCode::Superseded));
@@ -158,6 +160,7 @@ async fn a_node_that_does_not_report_holds_it_up_until_it_is_named() {
             director: others[0].0.pid().incarnation,
             expected: Some(version),
             recorded: recorded.clone(),
+            events: vec![],
         };
         world.ask(1, &RECORD, &request).await.unwrap();
         let silent = raise(&world, 1, true, "*", &to(FORMAT_LEVEL)).await.unwrap_err();

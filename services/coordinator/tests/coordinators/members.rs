@@ -70,7 +70,8 @@ impl Secretary {
         let recorded = change(&holding);
         let (epoch, director) = (recorded.config.epoch, self.context.pid().incarnation);
         let expected = holding.recorded.map(|recorded| recorded.config.config_version);
-        let request = RecordRequest { epoch, director, expected, recorded: recorded.clone() };
+        let request =
+            RecordRequest { epoch, director, expected, recorded: recorded.clone(), events: vec![] };
         self.ask(&RECORD, &request).await?;
         let recovery = Recovery {
             epoch,

@@ -50,7 +50,8 @@ pub(crate) async fn make_ready(
     let holding = world.holding(on).await;
     let recorded = configuration(&holding, epoch);
     let expected = holding.recorded.map(|recorded| recorded.config.config_version);
-    let request = RecordRequest { epoch, director, expected, recorded: recorded.clone() };
+    let request =
+        RecordRequest { epoch, director, expected, recorded: recorded.clone(), events: vec![] };
     world.ask(on, &RECORD, &request).await.unwrap();
     let recovery = Recovery {
         epoch,
@@ -150,6 +151,7 @@ async fn a_director_that_dies_is_followed_by_the_one_that_stands_by() {
             director: gone.incarnation,
             expected: holding.recorded.as_ref().map(|recorded| recorded.config.config_version),
             recorded: configuration(&holding, Epoch(1)),
+            events: vec![],
         };
         let refused = world.ask(3, &RECORD, &late).await.unwrap_err();
         assert_eq!(refused.code(), Some(ErrorCode::Superseded));
@@ -517,6 +519,7 @@ async fn failure_23_a_stuck_recovery_is_configured_out_of_and_its_director_undoe
                 director: second.pid().incarnation,
                 expected: Some(ConfigVersion(expected)),
                 recorded: configuration(&holding, Epoch(2)),
+                events: vec![],
             };
             let refused = world.ask(3, &RECORD, &late).await.unwrap_err();
             assert_eq!(refused.code(), Some(ErrorCode::Superseded));

@@ -14,7 +14,10 @@
 //! Whatever fails ends the director, and the next epoch begins from what is recorded: the
 //! configuration of before or this one, whole in either case. Between 1 and 5 both config teams count,
 //! which step 4 has shown to have majorities.
+//!
+//! The change's event is part of steps 1 and 4. The coordinators keep it until step 5, for the next director to store.
 
+pub(crate) mod events;
 pub(crate) mod mark_ready;
 pub(crate) mod persist;
 mod proof;
@@ -26,6 +29,7 @@ use std::time::Duration;
 
 use plinth_api::commit_proxy::Peer;
 use plinth_api::coordinator::{Recovery, TeamChange};
+use plinth_service::ChangeRequest;
 use plinth_system_config::{LastRecovery, Recorded};
 use plinth_telemetry::{config_change_span, record_error, set_parent_from_traceparent, step_span};
 use tokio::sync::watch;
@@ -64,20 +68,20 @@ pub(crate) async fn commit_config(
     commit_traced(ctx, current, account, next, what, None).await
 }
 
-/// Replaces the configuration, in the trace of `traceparent` if there is one.
+/// Replaces the configuration, in the trace of the request if there is one.
 async fn commit_traced(
     ctx: &EpochContext,
     current: &CurrentPlan,
     account: &mut Account,
     next: Recorded,
     what: String,
-    traceparent: Option<&str>,
+    request: Option<&ChangeRequest>,
 ) -> Result<(), Fatal> {
     let span = config_change_span(&ctx.service.service().to_string(), ctx.epoch.0, &what);
-    if let Some(traceparent) = traceparent {
+    if let Some(traceparent) = request.and_then(|request| request.traceparent.as_deref()) {
         set_parent_from_traceparent(&span, traceparent);
     }
-    let result = commit(ctx, current, account, next, what).instrument(span.clone()).await;
+    let result = commit(ctx, current, account, next, what, request).instrument(span.clone()).await;
     result.inspect_err(|fatal| record_error(&span, fatal))
 }
 
@@ -87,6 +91,7 @@ async fn commit(
     account: &mut Account,
     next: Recorded,
     what: String,
+    request: Option<&ChangeRequest>,
 ) -> Result<(), Fatal> {
     let before = Arc::clone(&current.borrow());
     let invalid =
@@ -95,8 +100,13 @@ async fn commit(
     let plan = Arc::new(before.amended(next));
     tracing::info!(stamp = %plan.recorded.stamp(), what, "the configuration changes");
 
+    let unix_ms = ctx.service.runtime().unix_ms();
+    let events = [events::change(&before.recorded, &plan.recorded, &what, request, unix_ms)];
     let expected = Some(before.recorded.config.config_version);
-    record(ctx, &plan.recorded, expected).await?;
+    record(ctx, &plan.recorded, expected, &events).await?;
+    if ctx.service.runtime().fault("director.exits_after_recording") {
+        return Err(Fatal::new("a deliberate fault after recording a change"));
+    }
     keep_at_logs(ctx, &plan).await?;
 
     current.send_replace(Arc::clone(&plan));
@@ -107,10 +117,9 @@ async fn commit(
     let ready = Some(&before.recorded);
     let deadline = Instant::now() + timeout;
     let span = step_span("system_transaction", &ctx.service.service().to_string());
-    persist(ctx, &plan, &account.last_recovery, ready, deadline).instrument(span).await?;
+    persist(ctx, &plan, &account.last_recovery, ready, &events, deadline).instrument(span).await?;
 
     let config_version = plan.recorded.config.config_version;
-    let unix_ms = ctx.service.runtime().unix_ms();
     let changes = &mut account.recovery.changes;
     changes.push(TeamChange { unix_ms, config_version, what });
     let surplus = changes.len().saturating_sub(TOLD);

@@ -8,6 +8,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use plinth_api::Nothing;
 use plinth_api::commit_proxy::{COMMIT, CommitRequest, Peer};
+use plinth_api::events::ClusterEvent;
 use plinth_api::storage::{self, SHARD_CONFIG, ShardConfig, ShardConfigQuery};
 use plinth_system_config::{Feature, LastRecovery, Recorded, system_changes, system_mutations};
 use plinth_telemetry::record_version;
@@ -26,19 +27,20 @@ use crate::meters::Step;
 /// After so long the status says what is waited for.
 const SLOW: Duration = Duration::from_secs(2);
 
-/// Commits the configuration, and waits until a majority of its config team and of `ready`'s have it
+/// Commits the configuration with its events, and waits until a majority of its config team and of `ready`'s have it
 /// on disk. Returns the version.
 pub(crate) async fn persist(
     ctx: &EpochContext,
     plan: &Plan,
     last_recovery: &LastRecovery,
     ready: Option<&Recorded>,
+    events: &[ClusterEvent],
     deadline: Instant,
 ) -> Result<Version, Fatal> {
     let limit = deadline.saturating_duration_since(Instant::now());
     // Only this epoch's own transactions are known to be what storage has. Each epoch therefore begins with a rewrite.
     let stored = ready.filter(|ready| ready.config.epoch == ctx.epoch);
-    let version = commit(ctx, plan, stored, last_recovery, limit).await?;
+    let version = commit(ctx, plan, stored, last_recovery, events, limit).await?;
     tracing::info!(%version, "system transaction committed");
     let mut proof = Proof::new(&plan.recorded, last_recovery, version, ready)
         .map_err(|error| Fatal::new(format!("the configuration can't be written: {error}")))?;
@@ -54,6 +56,7 @@ async fn commit(
     plan: &Plan,
     stored: Option<&Recorded>,
     last_recovery: &LastRecovery,
+    events: &[ClusterEvent],
     limit: Duration,
 ) -> Result<Version, Fatal> {
     let mutations = match stored {
@@ -67,6 +70,22 @@ async fn commit(
         let key = Key::from_static(VERSIONS_SINCE);
         mutations.push(Mutation::Set { key, value: Value::default() });
     }
+    mutations.extend(events.iter().map(ClusterEvent::mutation));
+
+    if let Some(proxy) = plan.recruits.commit_proxies.first() {
+        ctx.meters.system_transaction(Step::Submitted);
+        tracing::info!(epoch = ctx.epoch.0, proxy = %proxy.service, "system transaction submitted");
+    }
+    commit_system(ctx, plan, mutations, limit).await
+}
+
+/// Commits mutations of system keys. Neither throttling nor a nearly full disk holds them up.
+pub(crate) async fn commit_system(
+    ctx: &EpochContext,
+    plan: &Plan,
+    mutations: Vec<Mutation>,
+    limit: Duration,
+) -> Result<Version, Fatal> {
     let request = CommitRequest {
         epoch: ctx.epoch,
         read_version: None,
@@ -80,8 +99,6 @@ async fn commit(
     };
     let proxy = plan.recruits.commit_proxies.first();
     let proxy = proxy.ok_or_else(|| Fatal::new("the epoch has no commit proxy"))?;
-    ctx.meters.system_transaction(Step::Submitted);
-    tracing::info!(epoch = ctx.epoch.0, proxy = %proxy.service, "system transaction submitted");
     let committed =
         ctx.tell_once(proxy, "committing the system transaction", COMMIT, &request, limit).await?;
     record_version(&tracing::Span::current(), committed.version.0);

@@ -2,6 +2,7 @@
 
 use futures::future::try_join_all;
 use plinth_api::coordinator::{RECORD, RecordRequest};
+use plinth_api::events::ClusterEvent;
 use plinth_system_config::Recorded;
 use plinth_types::ConfigVersion;
 use tokio::time::{Instant, sleep};
@@ -18,12 +19,14 @@ pub(crate) async fn record(
     ctx: &EpochContext,
     recorded: &Recorded,
     expected: Option<ConfigVersion>,
+    events: &[ClusterEvent],
 ) -> Result<(), Fatal> {
     let request = RecordRequest {
         epoch: ctx.epoch,
         director: ctx.service.pid().incarnation,
         expected,
         recorded: recorded.clone(),
+        events: events.to_vec(),
     };
     let deadline = Instant::now() + RECORD_DEADLINE;
     loop {

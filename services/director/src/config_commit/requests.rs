@@ -7,7 +7,6 @@
 //! has the change or has it not, whole.
 
 use plinth_api::config::PatchState;
-use plinth_api::config_change::ConfigChange;
 
 use crate::config_commit::{Account, CurrentPlan, commit_traced};
 use crate::epoch::change_queue::WaitingChange;
@@ -36,11 +35,8 @@ pub(crate) async fn carry_out(
     };
     let (config_version, what) = (next.config.config_version, judged.what.clone());
     tracing::info!(target: "plinth_audit", %config_version, what, "the configuration is changed");
-    let told = match &request.change {
-        ConfigChange::Parameters(_) => format!("parameters: {what}"),
-        _ => what.clone(),
-    };
-    commit_traced(ctx, current, account, next, told, request.traceparent.as_deref()).await?;
+    let told = request.change.summary(&what);
+    commit_traced(ctx, current, account, next, told, Some(&request)).await?;
     let _ = reply.send(Ok(judged.answer(PatchState::Durable, ctx.epoch)));
     if judged.begins_epoch {
         return Err(Fatal::planned(format!("parameters were changed: {what}")));

@@ -30,7 +30,7 @@ use crate::epoch::change_queue::ChangeQueue;
 use crate::epoch::coordinators::Coordinators;
 use crate::epoch::fatal::Fatal;
 use crate::epoch::faulty_nodes::FaultyNodes;
-use crate::epoch::handle::DirectorHandle;
+use crate::epoch::handle::{DirectorHandle, FindingsMailbox};
 use crate::epoch::live::Live;
 use crate::epoch::progress::Progress;
 use crate::epoch::registry::Registry;
@@ -65,6 +65,7 @@ pub(crate) struct EpochContext {
     pub(crate) check: watch::Sender<Option<CheckStatus>>,
     /// The distributor's latest description of the shards.
     pub(crate) shards: watch::Sender<Option<Shards>>,
+    pub(crate) findings: FindingsMailbox,
     /// What a new cluster begins with.
     pub(crate) first_parameters: Arc<Parameters>,
     pub(crate) first_shards: Arc<ShardMap>,
@@ -111,6 +112,7 @@ impl EpochContext {
             changes: handle.changes.clone(),
             check: handle.check.clone(),
             shards: handle.shards.clone(),
+            findings: Arc::clone(&handle.findings),
             first_parameters,
             first_shards: Arc::new(ShardMap::initial()),
             most_first_storages: usize::MAX,

@@ -1,11 +1,13 @@
 //! What the director's routes and its recovery share.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
+use plinth_api::Nothing;
 use plinth_api::check::CheckStatus;
 use plinth_api::director::Dismissal;
+use plinth_api::events::FindingsReport;
 use plinth_api::shards::Shards;
-use plinth_service::Context;
+use plinth_service::{Context, Mailbox, Reply};
 use plinth_types::Epoch;
 use tokio::sync::watch;
 
@@ -13,6 +15,9 @@ use crate::epoch::change_queue::ChangeQueue;
 use crate::epoch::context::Accepted;
 use crate::epoch::live::Live;
 use crate::epoch::progress::Progress;
+
+/// Carries the gateways' reports to the historian, once it has loaded the history.
+pub(crate) type FindingsMailbox = Arc<OnceLock<Mailbox<(FindingsReport, Reply<Nothing>)>>>;
 
 /// What the director's routes and its recovery share. Cheap to clone.
 #[derive(Clone)]
@@ -25,6 +30,7 @@ pub(crate) struct DirectorHandle {
     pub(crate) check: watch::Sender<Option<CheckStatus>>,
     /// The distributor's latest description of the shards.
     pub(crate) shards: watch::Sender<Option<Shards>>,
+    pub(crate) findings: FindingsMailbox,
     appointed: watch::Sender<Option<Accepted>>,
     /// The highest epoch that it was asked to serve.
     highest: watch::Sender<Epoch>,
@@ -40,6 +46,7 @@ impl DirectorHandle {
             changes: ChangeQueue::new(),
             check: watch::Sender::new(None),
             shards: watch::Sender::new(None),
+            findings: Arc::default(),
             appointed: watch::Sender::new(None),
             highest: watch::Sender::new(Epoch::ZERO),
             dismissed: watch::Sender::new(None),

@@ -22,13 +22,13 @@ use std::sync::Arc;
 use plinth_system_config::{Layout, RecoveryPhase as Phase};
 use tokio::sync::watch;
 
-use crate::config_commit::Account;
+use crate::config_commit::{Account, events};
 use crate::distributor::{self, assignments};
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::Fatal;
 use crate::epoch::history;
 use crate::epoch::plan::{Frame, Plan, Versions};
-use crate::{checker, ratekeeper, watchdog};
+use crate::{checker, historian, ratekeeper, watchdog};
 
 /// Recovers, and then tends the epoch until it ends. There is no other way into the writable state,
 /// and no way back: whatever fails ends the director.
@@ -51,12 +51,14 @@ pub(crate) async fn recover(ctx: &EpochContext) -> Result<Infallible, Fatal> {
     let started = starting_transaction_system::run(ctx, &plan);
     let (assigned, told_by) = ctx.phase(Phase::StartingTransactionSystem, started).await?;
 
-    let recording = recording_layout::run(ctx, &plan, &read.coordinated, assigned);
+    let reshaped = events::reshaped(&plan.recorded, ctx.service.runtime().unix_ms());
+    let recording =
+        recording_layout::run(ctx, &plan, &read.coordinated, assigned, reshaped.as_slice());
     let assigned = ctx.phase(Phase::RecordingLayout, recording).await?;
     let current = watch::Sender::new(Arc::new(plan.clone()));
     let acknowledged = assignments::start(ctx, &current, assigned, &told_by);
     ctx.phase(Phase::Monitoring, monitoring::run(ctx, &current)).await?;
-    let proving = system_transaction::run(ctx, &plan, &read);
+    let proving = system_transaction::run(ctx, &plan, &read, reshaped);
     let last_recovery = ctx.phase(Phase::SystemTransaction, proving).await?;
     let opening = accepting_commits::run(ctx, &plan);
     let recovery = ctx.phase(Phase::AcceptingCommits, opening).await?;
@@ -64,6 +66,7 @@ pub(crate) async fn recover(ctx: &EpochContext) -> Result<Infallible, Fatal> {
     watchdog::start(ctx, &current);
     handover::start(ctx, &current);
     checker::start(ctx, &current);
+    historian::start(ctx, &current);
     if let Some(last_recovery) = last_recovery {
         distributor::start(ctx, &current, Account { last_recovery, recovery }, acknowledged);
     }

@@ -8,6 +8,7 @@
 
 use plinth_api::commit_proxy::Peer;
 use plinth_api::coordinator::CoordinatedState;
+use plinth_api::events::ClusterEvent;
 use plinth_system_config::Directory;
 
 use crate::config_commit::record::{keep_at_logs, record};
@@ -23,9 +24,10 @@ pub(crate) async fn run(
     plan: &Plan,
     coordinated: &CoordinatedState,
     assigned: Assigned,
+    events: &[ClusterEvent],
 ) -> Result<Assigned, Fatal> {
     let expected = coordinated.recorded.as_ref().map(|recorded| recorded.config.config_version);
-    record(ctx, &plan.recorded, expected).await?;
+    record(ctx, &plan.recorded, expected, events).await?;
     tracing::info!(stamp = %plan.recorded.stamp(), "layout recorded: {}", super::summary(plan.layout()));
     let assigned = keep(ctx, plan, assigned).await?;
     ctx.live.publish(&plan.recorded, &directory(ctx, plan, &assigned));

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use plinth_api::commit_proxy::Peer;
+use plinth_api::events::ClusterEvent;
 use plinth_api::{Nothing, commit_proxy, log, resolver, sequencer};
 use plinth_system_config::{LastRecovery, Layout, StorageMember};
 use plinth_types::{Epoch, ServiceRef};
@@ -21,6 +22,7 @@ use tokio::time::{Instant, sleep};
 
 use super::reading_layout::Read;
 use crate::config::{ASSIGN_LIMIT, RETRY};
+use crate::config_commit::events;
 use crate::config_commit::persist::persist;
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::Fatal;
@@ -32,6 +34,7 @@ pub(crate) async fn run(
     ctx: &EpochContext,
     plan: &Plan,
     read: &Read,
+    reshaped: Option<ClusterEvent>,
 ) -> Result<Option<LastRecovery>, Fatal> {
     if ctx.service.runtime().fault("director.skip_system_transaction") {
         return Ok(None);
@@ -41,8 +44,17 @@ pub(crate) async fn run(
     let timeout = Duration::from_millis(plan.parameters().system_transaction_timeout_ms);
     let deadline = Instant::now() + timeout;
     let last_recovery = last_recovery(ctx, plan, read);
-    let ready = read.ready();
-    let version = persist(ctx, plan, &last_recovery, ready, deadline).await?;
+
+    // The transaction also stores the events of changes that were recorded, but may never have been committed.
+    let mut history = read.coordinated.unstored_events.clone();
+    history.push(events::recovery(
+        &plan.recorded,
+        &last_recovery,
+        ctx.accepted.appointment.planned,
+    ));
+    history.extend(reshaped);
+
+    let version = persist(ctx, plan, &last_recovery, read.ready(), &history, deadline).await?;
     if version != plan.versions.first {
         return Err(Fatal::new(format!(
             "the system transaction got version {version} and not the epoch's first, {}",

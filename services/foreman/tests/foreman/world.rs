@@ -176,6 +176,7 @@ impl World {
             ready: Some(recorded),
             version_floor: Version::ZERO,
             loss_floor: None,
+            unstored_events: vec![],
         }));
         let host = Host::bind(Runtime::real(), options("coordinator-1@node-1")).await.unwrap();
         let coordinator = Target::from(host.context().pid());

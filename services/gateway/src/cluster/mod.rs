@@ -1,10 +1,11 @@
-//! The gateway's view of the cluster's control plane. Nothing here returns keys or values.
+//! The gateway's view of the cluster's control plane. Nothing here returns users' keys or values.
 
 mod backups;
 mod coordinators;
 mod copies;
 mod diagnosis;
 mod etcd_members;
+mod events;
 mod foreman_contact;
 mod format_level;
 mod metrics;
@@ -13,6 +14,7 @@ mod readiness;
 mod rejoin;
 mod releases;
 mod remedies;
+mod sightings;
 mod traffic;
 mod version_digits;
 mod wording;
@@ -20,10 +22,12 @@ mod wording;
 pub(crate) use backups::start_backups;
 pub(crate) use coordinators::{ASK, CHANGE, Coordinators};
 pub(crate) use etcd_members::{EtcdEndpoint, EtcdMembers, EtcdSurvey};
+pub(crate) use events::read_events;
 pub(crate) use foreman_contact::ForemanContact;
 pub(crate) use metrics::export_diagnosis;
 pub(crate) use observer::Observer;
 pub(crate) use readiness::Readiness;
 pub(crate) use rejoin::RejoinProbe;
 pub(crate) use releases::ReleaseCache;
+pub(crate) use sightings::report_findings;
 pub(crate) use traffic::TrafficHistory;

@@ -56,16 +56,21 @@ impl Observer {
         combine(seen, nodes)
     }
 
+    /// Returns an observation without the trial read and the survey of copies, which would wake idle logs and storages.
+    pub(super) async fn observe_passively(&self) -> Observation {
+        let (seen, nodes) = join(self.ask_control_plane(), self.nodes()).await;
+        Observation { nodes, ..seen }
+    }
+
     async fn nodes(&self) -> Option<Nodes> {
         Some(self.coordinators.ask(&coordinator::NODES).await.ok()?.body)
     }
 
-    /// Queries the coordinators, the director and the storages, and tries a read. Every step has a time limit.
-    async fn ask_services(&self) -> (Observation, Option<CopySurvey>) {
+    async fn ask_control_plane(&self) -> Observation {
         let ((coordinator, director), health) =
             join(self.statuses(), self.coordinators.ask(&coordinator::HEALTH)).await;
         let backups = self.backups.last_status().unwrap_or_default();
-        let mut seen = Observation {
+        Observation {
             node: self.context.service().node.clone(),
             epoch: self.context.epoch(),
             coordinator,
@@ -83,7 +88,12 @@ impl Observer {
                 .is_some_and(|it| it.backups().whole_restore().is_some()),
             nodes: None,
             topology: None,
-        };
+        }
+    }
+
+    /// Queries the coordinators, the director and the storages, and tries a read. Every step has a time limit.
+    async fn ask_services(&self) -> (Observation, Option<CopySurvey>) {
+        let mut seen = self.ask_control_plane().await;
 
         // An open epoch goes on serving without the coordinators.
         if !seen.is_restoring && (seen.is_epoch_ready() || seen.is_open() && seen.has_lost_quorum())

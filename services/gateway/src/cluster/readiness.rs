@@ -60,6 +60,10 @@ impl Readiness {
         readiness
     }
 
+    pub(super) fn database(&self) -> &Database {
+        &self.database
+    }
+
     /// Returns the newest topology that the gateway has received.
     pub(crate) fn topology(&self) -> Option<Arc<Topology>> {
         self.database.topology()

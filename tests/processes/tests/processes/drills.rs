@@ -4,6 +4,8 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
 use anyhow::{Context as _, ensure};
+use plinth_api::coordinator::Recoveries;
+use plinth_api::events::ClusterEvents;
 use plinth_test_processes::cluster::{Cluster, free_port, gone, up};
 use plinth_test_processes::{eventually, executable, has_ended};
 use serde_json::Value;
@@ -57,6 +59,32 @@ fn a_part_of_a_cluster_fails_and_commits_go_on() -> Outcome {
     let none = run_in(directory.path(), &["drill", "kill", "nonsense", "--data-dir", path])?;
     let said = String::from_utf8_lossy(&none.stderr);
     ensure!(none.status.code() == Some(1) && said.contains("sequencer"), "{none:?}");
+    cluster.stop()
+}
+
+#[test]
+fn the_history_survives_a_wipe_and_names_it_as_the_cause() -> Outcome {
+    let directory = tempfile::tempdir()?;
+    let cluster = Cluster::start_with(directory.path(), &["--no-jaeger"])?;
+    let path = directory.path().to_str().context("a path that is no text")?;
+    for line in [&["config", "set", "storage_lost_ms=45000"][..], &["drill", "wipe"]] {
+        done(&run_in(directory.path(), &[line, &["--data-dir", path]].concat())?)?;
+    }
+
+    let request = cluster.http().get(format!("{}/v1/events", cluster.gateway()?));
+    let ClusterEvents { events, .. } =
+        cluster.as_service(request)?.send()?.error_for_status()?.json()?;
+    let find = |text: &str| {
+        let event = events.iter().find(|event| event.message.contains(text));
+        event.with_context(|| format!("no event says {text:?}: {events:#?}"))
+    };
+    let change = find("storage_lost_ms from 30000 to 45000")?;
+    ensure!(change.author.as_deref() == Some("administrator at 127.0.0.1"), "{change:?}");
+    let wipe = find("the coordinators' group was lost, and was founded again from storage")?;
+    ensure!(find("cold start")?.id < change.id && change.id < wipe.id, "{events:#?}");
+
+    let Recoveries { recoveries } = cluster.get_json("/v1/recoveries")?;
+    ensure!(recoveries.iter().any(|it| it.cause == wipe.message), "{recoveries:#?}");
     cluster.stop()
 }
 

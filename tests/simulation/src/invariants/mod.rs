@@ -7,6 +7,7 @@ pub mod config_never_goes_back;
 pub mod dropped_is_durable;
 pub mod epochs_have_one_director;
 pub mod epochs_increase;
+pub mod events_are_complete;
 pub mod history_is_kept;
 pub mod kept_is_recorded;
 pub mod layouts_follow_each_other;

@@ -6,6 +6,7 @@ mod allocations;
 mod backup_writer;
 mod busy_leases;
 mod client_rows;
+mod events;
 mod harness;
 mod isolation;
 mod leases;

@@ -6,7 +6,7 @@ use super::*;
 
 fn request(expected: u64, recorded: Recorded) -> RecordRequest {
     let expected = Some(ConfigVersion(expected));
-    RecordRequest { epoch: Epoch(2), director: Incarnation(7), expected, recorded }
+    RecordRequest { epoch: Epoch(2), director: Incarnation(7), expected, recorded, events: vec![] }
 }
 
 fn appointed_at(level: u32) -> ClusterState {

@@ -41,6 +41,7 @@ fn put(
         director: Incarnation(1),
         expected: Some(ConfigVersion(config_version - 1)).filter(|before| before.0 > 0),
         recorded: naming(config_version, now, next),
+        events: vec![],
     };
     state.apply_in(Command::Record(request), &raft)
 }
@@ -130,6 +131,7 @@ fn a_configuration_of_an_earlier_level_need_not_name_every_member() {
         director: Incarnation(1),
         expected: Some(ConfigVersion(1)),
         recorded: old,
+        events: vec![],
     };
     let applied = state.apply_in(Command::Record(request), &[names(&[1, 2, 3])]);
     assert_eq!(applied, Applied::Done);

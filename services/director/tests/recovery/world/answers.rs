@@ -108,6 +108,7 @@ impl World {
                 ready: self.ready.clone(),
                 version_floor: Version::ZERO,
                 loss_floor: None,
+                unstored_events: vec![],
             })),
             ("PUT", "/v1/holding") => {
                 let request: RecordRequest = read(body);

@@ -1,0 +1,87 @@
+//! Reports this gateway's findings to the director, which stores them in the history of events.
+//!
+//! During an outage nothing can be stored, so each gateway remembers its findings until a director acknowledges them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use plinth_api::Target;
+use plinth_api::diagnosis::Finding;
+use plinth_api::events::{FindingSubject, FindingsReport, REPORT_FINDINGS, Sighting};
+use plinth_system_config::Service;
+use tokio::time::{Instant, sleep};
+
+use super::observer::Observer;
+
+/// The pause between two samples.
+const PERIOD: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// The maximum number of findings in memory. The earliest are kept, since they explain how an outage began.
+const MAX_FINDINGS: usize = 256;
+
+/// Samples and reports the findings until the gateway stops.
+pub(crate) fn report_findings(observer: &Arc<Observer>) {
+    let (scope, observer) = (observer.context.scope(), Arc::clone(observer));
+    drop(scope.spawn("reporting findings", async move {
+        let mut backlog = Backlog::default();
+        loop {
+            sleep(PERIOD).await;
+            let findings = observer.observe_passively().await.into_status().findings;
+
+            let now = Instant::now();
+            backlog.sample(findings, now);
+            if deliver(&observer, backlog.sightings(now)).await {
+                backlog.0.retain(|span| span.last == now);
+            }
+        }
+    }));
+}
+
+/// Returns true if the director has stored the report. An empty report matters too: it ends findings.
+async fn deliver(observer: &Observer, sightings: Vec<Sighting>) -> bool {
+    // The layout names the director even while the coordinators are down.
+    let Some(topology) = observer.readiness.topology() else { return false };
+    let Service::Up(director) = &topology.live.config.layout.director else { return false };
+
+    let report = FindingsReport { gateway: observer.context.service().clone(), sightings };
+    let (peers, director) = (observer.context.peers(), Target::from(director));
+    peers.call(&director, &REPORT_FINDINGS, &report, None, TIMEOUT).await.is_ok()
+}
+
+struct FindingSpan {
+    subject: FindingSubject,
+    cause: String,
+    first: Instant,
+    last: Instant,
+}
+
+/// The findings that still apply or have not been acknowledged, oldest first.
+#[derive(Default)]
+struct Backlog(Vec<FindingSpan>);
+
+impl Backlog {
+    fn sample(&mut self, findings: Vec<Finding>, now: Instant) {
+        for Finding { kind, severity, nodes, cause, .. } in findings {
+            let subject = FindingSubject { kind, severity, nodes };
+            if let Some(span) = self.0.iter_mut().find(|span| span.subject == subject) {
+                span.last = now;
+            } else if self.0.len() < MAX_FINDINGS {
+                self.0.push(FindingSpan { subject, cause, first: now, last: now });
+            }
+        }
+        self.0.retain(|span| span.last == now || span.last > span.first);
+    }
+
+    /// Returns the findings seen in two consecutive samples. Shorter ones accompany every start and recovery.
+    fn sightings(&self, now: Instant) -> Vec<Sighting> {
+        let ms_ago = |then: Instant| u64::try_from((now - then).as_millis()).unwrap_or(u64::MAX);
+        let confirmed = self.0.iter().filter(|span| span.last > span.first);
+        let sightings = confirmed.map(|span| Sighting {
+            subject: span.subject.clone(),
+            cause: span.cause.clone(),
+            first_ms_ago: ms_ago(span.first),
+            last_ms_ago: ms_ago(span.last),
+        });
+        sightings.collect()
+    }
+}
