@@ -357,9 +357,16 @@ async fn follow(
     live: Live,
 ) {
     let layout = live.subscribe();
+    let is_ready = || layout.borrow().as_ref().is_some_and(|live| live.accepting_commits);
+    let mut known = None;
     loop {
-        match coordinators.call(coordinator::NODES, &Nothing {}, epoch, COORDINATOR_LIMIT).await {
+        let query = coordinator::NodesQuery { known: known.take() };
+        let wait = query.known.map_or(Duration::ZERO, |_| coordinator::NodesQuery::WAIT);
+        let limit = COORDINATOR_LIMIT + wait;
+        match coordinators.call(coordinator::CHANGED_NODES, &query, epoch, limit).await {
             Ok(answer) => {
+                // A recovery uses no long polls, so that it leaves a silent coordinator sooner.
+                known = is_ready().then(|| coordinator::NodesQuery::digest(&answer.nodes));
                 let registry = Registry::new(answer.nodes);
                 nodes.send_if_modified(|known| {
                     let changed = **known != registry;
@@ -372,7 +379,6 @@ async fn follow(
                 sleep(RETRY).await;
             }
         }
-        let is_ready = layout.borrow().as_ref().is_some_and(|live| live.accepting_commits);
-        sleep(if is_ready { REGISTRY_PERIOD } else { REGISTRY_PERIOD_RECOVERING }).await;
+        sleep(if is_ready() { REGISTRY_PERIOD } else { REGISTRY_PERIOD_RECOVERING }).await;
     }
 }
