@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use plinth_api::{CallError, ErrorCode};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -132,5 +133,30 @@ impl<'a> Attempts<'a> {
         self.followed.doubt();
         self.last = Some(why);
         self.pause = Some(self.pause.map_or(PAUSE, |pause| (pause * 2).min(MAX_PAUSE)));
+    }
+}
+
+/// An attempt that had no effect is worth another one, unless the cluster will always refuse it, or until
+/// somebody makes room.
+pub(crate) fn retry<T>(error: CallError) -> Result<Attempt<T>, ClientError> {
+    match error {
+        CallError::Problem(problem)
+            if !problem.retryable || problem.code == ErrorCode::DiskFull =>
+        {
+            Err(ClientError::Refused(problem))
+        }
+        other => Ok(Attempt::Again(other.to_string())),
+    }
+}
+
+/// Reads have no effect, so whatever happened they are worth another attempt.
+pub(crate) fn retry_read<T>(error: CallError) -> Result<Attempt<T>, ClientError> {
+    match error {
+        CallError::Problem(problem)
+            if !problem.retryable && problem.code != ErrorCode::DeadlineExceeded =>
+        {
+            Err(ClientError::Refused(problem))
+        }
+        other => Ok(Attempt::Again(other.to_string())),
     }
 }

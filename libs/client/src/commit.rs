@@ -15,8 +15,7 @@ use plinth_api::{ErrorCode, Target};
 use plinth_types::{CommitAttempt, Epoch, Key, KeyRange, Mutation, Value, Version, Versionstamp};
 use tokio::time::{Instant, sleep};
 
-use crate::attempts::{Attempt, Attempts, Deadline};
-use crate::database::retry;
+use crate::attempts::{Attempt, Attempts, Deadline, retry};
 use crate::{ClientError, Database, Topology};
 
 /// How long the proxy of an epoch that is over may take to say what became of a commit.
@@ -71,6 +70,21 @@ impl From<Commit> for CommitRequest {
 }
 
 impl Database {
+    /// Commits blind writes, once: mutations that depend on nothing read. A commit whose fate is
+    /// not known is settled by another attempt.
+    ///
+    /// # Errors
+    /// [`ClientError::Unavailable`] at the deadline; [`ClientError::CommitUnknownResult`] if an
+    /// attempt's fate is not known even then.
+    pub async fn write(
+        &self,
+        mutations: Vec<Mutation>,
+        within: Duration,
+    ) -> Result<Committed, ClientError> {
+        let commit = Commit { mutations, ..Commit::default() };
+        self.commit_once(commit, Deadline::after(within)).await
+    }
+
     /// Commits, and tries again until it is known what became of it.
     ///
     /// # Errors

@@ -1,0 +1,131 @@
+//! Begins transactions, and runs them again until they commit.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use crate::attempts::Deadline;
+use crate::{ClientError, Database, Transaction, TransactionError};
+
+/// The longest that a transaction waits before it is run again for the second time; it doubles each
+/// time.
+const BACKOFF: Duration = Duration::from_millis(4);
+
+/// The longest wait of all.
+const MAX_BACKOFF: Duration = Duration::from_millis(500);
+
+/// How old a version may be for [`FirstRead::Cached`]. The older it is, the likelier is a conflict.
+const CACHED_AGE: Duration = Duration::from_millis(20);
+
+/// At which version the first attempt of [`Database::run_from`] reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FirstRead {
+    /// One that it asks for.
+    Latest,
+    /// One that this client has just learnt, if there is one: that saves two round trips. The attempt counts only if it
+    /// commits, which proves that what it read was still current. Otherwise it is run again at the latest version. Not
+    /// for a body that reads with [`Isolation::Snapshot`](crate::Isolation::Snapshot), which no commit checks.
+    Cached,
+}
+
+impl Database {
+    /// A transaction, which must have been committed after `within`.
+    #[must_use]
+    pub fn begin(&self, within: Duration) -> Transaction {
+        Transaction::new(self.clone(), Deadline::after(within))
+    }
+
+    /// Begins a transaction at a version that this client has just learnt, if there is one. As with
+    /// [`FirstRead::Cached`], its reads are valid only if it commits.
+    #[must_use]
+    pub fn begin_cached(&self, within: Duration) -> Option<Transaction> {
+        let version = self.shared.read_versions.recent(self.topology()?.epoch(), CACHED_AGE)?;
+        let transaction = self.begin(within);
+        transaction.use_cached(version);
+        Some(transaction)
+    }
+
+    /// Runs `body` in a transaction and commits it. Where that conflicts, or took longer than the
+    /// window, both are done again, after a random wait that grows with each attempt.
+    /// The transaction takes effect once, whatever fails on the way, so `body` itself should change
+    /// nothing else.
+    ///
+    /// # Errors
+    /// What `body` answers, or the last [`ClientError`] at the deadline;
+    /// [`ClientError::CommitUnknownResult`] where an earlier attempt may have taken effect, and
+    /// `body` has not looked its idempotency id up since.
+    pub async fn run<T, E, F, Fut>(&self, within: Duration, body: F) -> Result<T, E>
+    where
+        E: TransactionError,
+        F: FnMut(Transaction) -> Fut,
+        Fut: Future<Output = Result<T, E>>,
+    {
+        self.run_from(FirstRead::Latest, within, body).await
+    }
+
+    /// The same, with a choice of the first attempt's read version.
+    ///
+    /// # Errors
+    /// As [`Database::run`].
+    pub async fn run_from<T, E, F, Fut>(
+        &self,
+        first_read: FirstRead,
+        within: Duration,
+        mut body: F,
+    ) -> Result<T, E>
+    where
+        E: TransactionError,
+        F: FnMut(Transaction) -> Fut,
+        Fut: Future<Output = Result<T, E>>,
+    {
+        let deadline = Deadline::after(within);
+        let mut backoff = BACKOFF;
+        let mut doubt: Option<String> = None;
+        // True once conflicts have used up most of the time.
+        let mut is_starved = false;
+        let mut cached = match first_read {
+            FirstRead::Latest => None,
+            FirstRead::Cached => self.topology().and_then(|topology| {
+                self.shared.read_versions.recent(topology.epoch(), CACHED_AGE)
+            }),
+        };
+        loop {
+            let transaction = Transaction::new(self.clone(), deadline);
+            let is_cached = cached.take().map(|version| transaction.use_cached(version)).is_some();
+            let error = match body(transaction.clone()).await {
+                Ok(value) => match transaction.commit().await {
+                    // Without a commit nothing proves that it read what is current (invariant 8, reads follow real time).
+                    Ok(()) if is_cached && transaction.versionstamp().is_none() => continue,
+                    Ok(()) => return Ok(value),
+                    Err(error) => E::from(error),
+                },
+                Err(_) if is_cached => continue,
+                Err(error) => error,
+            };
+            // Looking up the id settles the outcome of the earlier rounds.
+            if transaction.has_looked_up() {
+                doubt = None;
+            }
+            if let Some(ClientError::CommitInDoubt(why)) = error.client_error() {
+                doubt = Some(why.clone());
+            }
+            // The cluster is not to blame if the little time that conflicts have left was too short.
+            let error = match error.client_error() {
+                Some(ClientError::Unavailable { .. }) if is_starved => {
+                    E::from(ClientError::Conflict)
+                }
+                _ => error,
+            };
+            is_starved = matches!(error.client_error(), Some(ClientError::Conflict))
+                && deadline.left() < within / 2;
+            let again = error.client_error().is_some_and(ClientError::is_retryable);
+            let wait = self.jitter(backoff);
+            if !again || wait >= deadline.left() {
+                let unknown = |why| E::from(ClientError::CommitUnknownResult(why));
+                return Err(doubt.map_or(error, unknown));
+            }
+            sleep(wait).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
+        }
+    }
+}
