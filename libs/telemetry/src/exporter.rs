@@ -14,7 +14,7 @@ use opentelemetry_sdk::trace::{
 
 use plinth_tls::Trust;
 
-use crate::setup::InitError;
+use crate::error::InitError;
 
 /// How long a finished span waits for company. Short, so that a trace can be looked at soon.
 const DELAY: Duration = Duration::from_millis(200);

@@ -15,6 +15,7 @@
 //! [`Metrics`] belongs to one service instance and not to the process, since several services may
 //! live in one.
 
+mod error;
 mod exporter;
 mod log_file;
 mod log_format;
@@ -28,6 +29,7 @@ mod setup;
 mod spans;
 mod system_traces;
 
+pub use error::{FlushError, InitError};
 pub use log_file::LOG_FILE;
 pub use log_queue::CurrentService;
 pub use metrics::{
@@ -40,7 +42,7 @@ pub use propagation::{
     set_parent_from_traceparent, trace_id, traceparent,
 };
 pub use sampler::{CONFIG_CHANGE, QUIET_ROUTES, RECOVERY, Sampling, is_traced};
-pub use setup::{FlushError, InitError, LogFormat, Options, Telemetry, build, init};
+pub use setup::{LogFormat, Options, Telemetry, build, init};
 pub use spans::{
     ClientCall, ServerCall, backup_span, client_span, config_change_span, deferred_span,
     record_epoch, record_error, record_status, record_version, recovery_span, server_span,

@@ -7,19 +7,18 @@ use std::sync::Arc;
 
 use futures::FutureExt as _;
 use plinth_api::Target;
-use plinth_api::foreman::{
-    AnnounceResponse, Announcement, CreateWorker, Health, NodeOrders, NodeReport,
-};
+use plinth_api::foreman::{AnnounceResponse, NodeOrders, NodeReport};
 use plinth_service::{Context, STOPPING_CHECK};
 use plinth_store::{Disk, StoreError};
 use plinth_system_config::{FORMAT_LEVEL, NodeState, Stamp};
 use plinth_types::{ClusterId, Epoch, NodeId, ServiceKind, ServiceName, ServiceRef, StoreId};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
 use crate::config::{Config, GATEWAY_GRACE, LAST_REPORT, STOP_GRACE};
 use crate::coordinators::{Heard, Targets};
 use crate::directory::{DirectoryError, NodeDirectory};
+use crate::handle::{Message, Snapshot};
 use crate::planned_stop::PlannedStop;
 use crate::removal;
 use crate::spawner::{Ending, Process, Spawner, WorkerOrder};
@@ -31,55 +30,6 @@ const ROOM: usize = 1 << 20;
 /// add a log that soon fills up too, and take the space that the storages need to empty the logs. A second log is always
 /// allowed, because the cluster needs one to outlast the loss of a node.
 const LEAST_FREE_BYTES: u64 = 64 << 20;
-
-/// What the driver is asked and told.
-pub(crate) enum Message {
-    /// A worker makes itself known.
-    Announce(Announcement, oneshot::Sender<Result<AnnounceResponse, Refusal>>),
-    /// A director asks for a worker.
-    Create(CreateWorker, oneshot::Sender<Result<(), Refusal>>),
-    /// A stateless worker is to go.
-    Remove(ServiceName, oneshot::Sender<Result<(), Refusal>>),
-    /// A durable worker is to end, and to stay so.
-    Retire(ServiceName, StoreId, oneshot::Sender<Result<(), Refusal>>),
-    /// The directory of a durable worker that has ended is to go.
-    Discard(ServiceName, StoreId, oneshot::Sender<Result<(), Refusal>>),
-    /// A durable worker is to run again after all.
-    Resume(ServiceName, oneshot::Sender<Result<(), Refusal>>),
-    /// A coordinator's answer to a report.
-    Orders(NodeOrders),
-    /// The coordinators refuse the node: another living foreman has its name.
-    Refused {
-        /// What they say.
-        reason: String,
-        /// Whether this one gives up.
-        is_final: bool,
-    },
-    /// A process has ended.
-    Ended {
-        /// Of which worker.
-        name: ServiceName,
-        /// Its number.
-        number: u64,
-        /// How, and its last words.
-        last_words: String,
-    },
-}
-
-/// What is known, as of one moment.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Snapshot {
-    /// What the coordinators are told.
-    pub(crate) report: NodeReport,
-    /// The workers that are missing.
-    pub(crate) missing: Vec<ServiceName>,
-}
-
-impl Snapshot {
-    pub(crate) fn health(&self) -> Health {
-        Health { healthy: self.missing.is_empty(), missing: self.missing.clone() }
-    }
-}
 
 pub(crate) struct Driver {
     context: Context,

@@ -1,92 +1,21 @@
 //! The foreman's endpoints.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
-use plinth_api::common::INFO;
 use plinth_api::foreman::{
     AnnounceResponse, Announcement, CreateWorker, Deleted, Health, HealthQuery, RetireWorker,
     Worker, WorkerState, Workers, WorkersQuery,
 };
-use plinth_api::{ErrorCode, Nothing, Problem, Target};
-use plinth_service::{
-    Answer, Context, Fails as _, Failure, Json, Path, Query, Routes, SharedRoutes,
-};
-use plinth_types::{Pid, ServiceKind, ServiceName};
-use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::timeout;
+use plinth_api::{ErrorCode, Nothing, Problem};
+use plinth_service::{Answer, Fails as _, Failure, Json, Path, Query, Routes, SharedRoutes};
+use plinth_types::{ServiceKind, ServiceName};
 use utoipa_axum::routes;
 
-use crate::config::{ALIVE_LIMIT, MAX_WAIT_MS};
-use crate::coordinators::Targets;
-use crate::driver::{Message, Snapshot};
+use crate::config::MAX_WAIT_MS;
+use crate::handle::{Handle, Message};
 use crate::removal;
 use crate::workers::Refusal;
-
-/// How the handlers reach the driver.
-#[derive(Clone)]
-pub(crate) struct Handle {
-    context: Context,
-    coordinators: Targets,
-    driver: mpsc::Sender<Message>,
-    snapshot: watch::Receiver<Arc<Snapshot>>,
-}
-
-impl Handle {
-    pub(crate) const fn new(
-        context: Context,
-        coordinators: Targets,
-        driver: mpsc::Sender<Message>,
-        snapshot: watch::Receiver<Arc<Snapshot>>,
-    ) -> Self {
-        Handle { context, coordinators, driver, snapshot }
-    }
-
-    pub(crate) fn worker(&self, name: ServiceName) -> Option<Worker> {
-        self.snapshot.borrow().report.workers.iter().find(|worker| worker.name == name).cloned()
-    }
-
-    /// Another process that something else than this foreman has started, and that has announced itself under
-    /// the same name.
-    fn other_announced(&self, given: &Announcement) -> Option<Pid> {
-        let known = self.worker(given.name).filter(|worker| worker.announced)?.pid?;
-        (known.incarnation != given.pid.incarnation).then_some(known)
-    }
-
-    /// Whether this very process answers. Another one at its address refuses what is meant for it.
-    async fn is_alive(&self, process: &Pid) -> bool {
-        let (peers, target) = (self.context.peers(), Target::from(process));
-        peers.call(&target, &INFO, &Nothing {}, None, ALIVE_LIMIT).await.is_ok()
-    }
-
-    pub(crate) async fn ask<T>(
-        &self,
-        message: impl FnOnce(oneshot::Sender<Result<T, Refusal>>) -> Message,
-    ) -> Result<T, Failure> {
-        let (answer, result) = oneshot::channel();
-        let stopping = || Failure::from(Refusal::Stopping);
-        self.driver.send(message(answer)).await.map_err(|_| stopping())?;
-        Ok(result.await.map_err(|_| stopping())??)
-    }
-
-    /// Waits until what is known meets a condition, for at most `limit`.
-    pub(crate) async fn wait(&self, limit: Duration, mut met: impl FnMut(&Snapshot) -> bool) {
-        let mut snapshot = self.snapshot.clone();
-        // Neither a passed limit nor a driver that has ended is an error: the answer shows the state.
-        let _ = timeout(limit, snapshot.wait_for(|snapshot| met(snapshot))).await;
-    }
-}
-
-impl From<Refusal> for Failure {
-    fn from(refusal: Refusal) -> Failure {
-        let problem = Problem::new(refusal.code(), refusal.to_string());
-        Failure::from(match refusal {
-            Refusal::StaleEpoch { latest, .. } => problem.with_latest_epoch(latest),
-            _ => problem,
-        })
-    }
-}
 
 /// A worker that is down again after so many ends will hardly come up.
 const FAILS_AFTER: u32 = 2;

@@ -18,6 +18,7 @@ mod coordinators;
 mod directory;
 pub mod discovery;
 mod driver;
+mod handle;
 mod http;
 mod planned_stop;
 mod registration;
@@ -75,7 +76,7 @@ async fn run(host: Host, config: Config, disk: Arc<dyn Disk>, spawner: Arc<dyn S
     let cleaning =
         removal::clean(context.clone(), Arc::clone(&disk), directory_path, coordinators.clone());
     drop(context.scope().spawn("cleaning", cleaning));
-    let handle = http::Handle::new(context.clone(), coordinators, sender, snapshot);
+    let handle = handle::Handle::new(context.clone(), coordinators, sender, snapshot);
     let routes = http::routes(handle);
     host.run(routes, async move {
         match driver.run(&*disk, inbox).await {

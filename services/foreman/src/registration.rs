@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::config::{REFUSED_FOR, REPORT_EVERY, REPORT_LIMIT};
 use crate::coordinators::Targets;
-use crate::driver::{Message, Snapshot};
+use crate::handle::{Message, Snapshot};
 
 /// The pause after the first report that did not get through; it doubles up to the usual interval.
 /// Short, because at a cold start everybody waits for the coordinators to appear.

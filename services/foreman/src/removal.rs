@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use plinth_api::Nothing;
 use plinth_api::coordinator::COORDINATED_STATE;
-use plinth_api::foreman::{RetireWorker, WorkerState};
+use plinth_api::foreman::RetireWorker;
 use plinth_service::{Context, Failure, Manifest};
 use plinth_store::{Disk, StoreError};
 use plinth_types::{ServiceName, StoreId};
@@ -23,8 +23,7 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use crate::coordinators::Targets;
-use crate::driver::Message;
-use crate::http::Handle;
+use crate::handle::{Handle, Message};
 use crate::workers::Refusal;
 
 /// How long a coordinator may take to tell what is recorded.
@@ -203,21 +202,6 @@ fn removed_at(entry: &str) -> Option<u64> {
 fn damaged_at(entry: &str) -> Option<u64> {
     let (worker, since) = entry.split_once(DAMAGED)?;
     worker.parse::<ServiceName>().ok().and(since.parse().ok())
-}
-
-impl Handle {
-    /// Waits until a worker does not run, for at most `limit`. Whether it does not.
-    async fn ended(&self, name: ServiceName, limit: Duration) -> bool {
-        let is_down = |worker: Option<plinth_api::foreman::Worker>| {
-            worker.is_none_or(|worker| worker.state == WorkerState::Down)
-        };
-        self.wait(limit, |snapshot| {
-            let mut workers = snapshot.report.workers.iter();
-            is_down(workers.find(|worker| worker.name == name).cloned())
-        })
-        .await;
-        is_down(self.worker(name))
-    }
 }
 
 #[cfg(test)]
