@@ -15,6 +15,8 @@ use crate::foreman::{NodeOrders, NodeReport};
 use crate::nodes::ListedNode;
 use crate::{Endpoint, Nothing};
 
+pub use crate::contact::CoordinatorContact;
+
 /// The latest appointment of a director.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Appointed {
@@ -528,15 +530,6 @@ pub struct Voter {
     pub group: GroupId,
     /// The newest configuration that the coordinator has applied.
     pub stamp: Stamp,
-}
-
-/// The address of a coordinator.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct CoordinatorContact {
-    /// The coordinator's service name and node, such as `coordinator-1@node-1`.
-    pub service: ServiceRef,
-    /// The coordinator's address, as `host:port`. The host name is resolved for each connection.
-    pub address: String,
 }
 
 /// A coordinator's request to register with the group. One that has lost its votes replaces the member of the same name

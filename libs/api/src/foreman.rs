@@ -7,8 +7,7 @@ use plinth_system_config::{FORMAT_LEVEL, NodeEntry, NodeState, NodeSupply, Stamp
 use plinth_types::{ClusterId, Epoch, NodeId, Pid, ServiceKind, ServiceName, StoreId, Zone};
 use serde::{Deserialize, Serialize};
 
-use crate::coordinator::CoordinatorContact;
-use crate::handover::Handover;
+use crate::contact::CoordinatorContact;
 use crate::{Endpoint, Nothing};
 
 /// The time over which [`Worker::restarts`] counts exits.
@@ -142,6 +141,18 @@ pub struct NodeOrders {
     /// The coordinators' addresses in that configuration; empty if it has none.
     #[serde(default)]
     pub coordinators: Vec<CoordinatorContact>,
+}
+
+/// The progress of a stopping node's handover.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Handover {
+    /// The cluster still depends on the node.
+    Pending,
+    /// The node can stop without interrupting commits.
+    Complete,
+    /// The other nodes cannot take over, for this reason.
+    Declined(String),
 }
 
 /// Asks for workers.

@@ -1,31 +1,20 @@
-//! Planned stops: the rule that the coordinators and the director share, and the response to a stopping node.
+//! Planned stops: the rule that the coordinators and the director share.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use plinth_system_config::{Coordinator, Layout, NodeState, SystemConfig};
 use plinth_types::{NodeId, ServiceKind, ServiceRef};
-use serde::{Deserialize, Serialize};
 
 use crate::foreman::NodeReport;
+
+pub use crate::foreman::Handover;
 
 /// The longest handover.
 pub const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Releases that support this format level take part in a handover, whatever level the cluster is at.
 const FIRST_LEVEL: u32 = 17;
-
-/// The progress of a stopping node's handover.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum Handover {
-    /// The cluster still depends on the node.
-    Pending,
-    /// The node can stop without interrupting commits.
-    Complete,
-    /// The other nodes cannot take over, for this reason.
-    Declined(String),
-}
 
 /// Returns the stopping nodes, whose leadership and roles are to move to the other nodes in `reports`.
 ///

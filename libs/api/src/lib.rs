@@ -2,6 +2,7 @@
 //! client that says it. No I/O: the client is generic over a `tower::Service`.
 
 mod call;
+mod contact;
 mod epoch_fence;
 mod error;
 mod link;
