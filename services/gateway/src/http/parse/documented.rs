@@ -183,6 +183,10 @@ pub(crate) struct ListInQuery {
 #[derive(Debug, Default, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct DeleteQuery {
+    /// Delete all keys with this prefix, which is percent-encoded and must not be empty.
+    #[serde(default)]
+    #[param(nullable)]
+    prefix: Option<String>,
     /// One key, in base64.
     #[serde(default)]
     #[param(nullable)]

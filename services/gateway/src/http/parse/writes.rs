@@ -128,6 +128,11 @@ impl Parse for Delete {
         let spelling = input.parameters.iter().find(|(name, _)| name == b"key_b64");
         let spelling = spelling.map(|(_, text)| String::from_utf8_lossy(text).into_owned());
         if let Some(key) = input.optional_key()? {
+            let names_subtree = |name: &[u8]| matches!(name, b"prefix" | b"recurse" | b"recursive");
+            if let Some((name, _)) = input.parameters.iter().find(|(name, _)| names_subtree(name)) {
+                let detail = "this request deletes one key; to delete a prefix, send DELETE /v1/keys?prefix=PREFIX";
+                return Err(invalid(&String::from_utf8_lossy(name), detail));
+            }
             if is_dry_run {
                 return Ok(Delete::DryRun(KeyRange::single(&key)));
             }
@@ -137,16 +142,28 @@ impl Parse for Delete {
             };
             return Ok(Delete::Apply(Plan::write(input.conditions(&key)?, Action::Clear(key)), id));
         }
-        let [from @ Some(_), to @ Some(_)] =
-            ["from", "to"].map(|name| input.bytes(name).map(Key::from))
-        else {
-            return Err(invalid("from", "name both ends of a range, from and to, or one key_b64"));
-        };
-        let range = ordered(range_of(from, to))?;
+        let range = deleted_range(input)?;
         if is_dry_run {
             return Ok(Delete::DryRun(range));
         }
         let id = IdempotencyKey::new(id, &("delete", (), &range))?;
         Ok(Delete::Apply(Plan::write(Vec::new(), Action::ClearRange(range)), id))
+    }
+}
+
+/// Consumes `prefix`, or `from` and `to`. Unlike a read, a deletion has no default for a missing bound.
+fn deleted_range(input: &mut Input<'_>) -> Result<KeyRange, Failure> {
+    match ["prefix", "from", "to"].map(|name| input.bytes(name).map(Key::from)) {
+        // An unset variable in a script must not delete everything.
+        [Some(prefix), None, None] if prefix.0.is_empty() => {
+            Err(invalid("prefix", "the prefix is empty; to delete all keys, send from=&to=%FF"))
+        }
+        [Some(prefix), None, None] => Ok(KeyRange::of_prefix(&prefix)),
+        [Some(_), ..] => Err(invalid("prefix", "give either a prefix, or from and to")),
+        [None, from @ Some(_), to @ Some(_)] => ordered(range_of(from, to)),
+        [None, ..] => Err(invalid(
+            "from",
+            "name the keys to delete: a prefix, both from and to, or one key_b64",
+        )),
     }
 }
