@@ -64,6 +64,7 @@ mod rows;
 mod run;
 mod selector;
 mod sizes;
+mod space;
 mod topology;
 mod transaction;
 mod value_ranges;

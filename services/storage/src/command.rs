@@ -4,6 +4,7 @@ use plinth_api::Nothing;
 use plinth_api::check::{Checkpoint, DataSize, ScrubProgress, ScrubRequest};
 use plinth_api::log::{KeepRequest, Kept, PullAnswer};
 use plinth_api::shards::{MeasureRequest, Measurement, SweepRequest};
+use plinth_api::space::{FolderEstimateRequest, RangeUsage};
 use plinth_api::storage::{
     Assignment, ChangesRequest, HistoryRequest, PackedResponse, PageRequest, RangeRowsRequest,
     RowChanges, RowWatchAnswer, RowWatchRequest, ShardConfig, ShardConfigQuery, Status,
@@ -42,6 +43,7 @@ pub(crate) enum Command {
     Scrub(ScrubRequest, Reply<ScrubProgress>),
     /// Returns the size of the ranges, or `None` while the sample does not cover them.
     Estimate(Vec<KeyRange>, Reply<Option<DataSize>>),
+    EstimateFolders(Box<FolderEstimateRequest>, Reply<RangeUsage>),
     Measure(MeasureRequest, Reply<Measurement>),
     Sweep(SweepRequest, Reply<Nothing>),
     Page(PageRequest, Reply<PackedResponse>),
@@ -78,6 +80,7 @@ impl Command {
             Command::Checkpoint(_, reply) => refuse(reply, refusal),
             Command::Scrub(_, reply) => refuse(reply, refusal),
             Command::Estimate(_, reply) => refuse(reply, refusal),
+            Command::EstimateFolders(_, reply) => refuse(reply, refusal),
             Command::Measure(_, reply) => refuse(reply, refusal),
             Command::Page(_, reply) | Command::History(_, reply) => refuse(reply, refusal),
             Command::Summary(_, reply) => refuse(reply, refusal),

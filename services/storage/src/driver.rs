@@ -191,6 +191,9 @@ impl Driver {
                 self.scrubber.start(shards, self.ingest.damage(), request, reply);
             }
             Command::Estimate(ranges, reply) => respond(reply, Ok(statistics.estimate(&ranges))),
+            Command::EstimateFolders(request, reply) => {
+                respond(reply, statistics.estimate_folders(shards, &request));
+            }
             Command::Measure(request, reply) => {
                 respond(reply, statistics.measure(shards, &request))
             }

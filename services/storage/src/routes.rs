@@ -11,6 +11,7 @@ mod rows;
 use axum::extract::State;
 use plinth_api::log::{KeepDeltaRequest, KeepRequest, Kept};
 use plinth_api::shards::{MeasureRequest, Measurement, SweepRequest};
+use plinth_api::space::{FolderEstimateRequest, RangeUsage};
 use plinth_api::storage::{
     self, Assignment, ChangesAnswer, ChangesRequest, KeyRowsAnswer, KeyRowsRequest, Page,
     PageRequest, PastRead, PastRows, RangeRows, RangeRowsRequest, ReadAnswer, ReadBatch,
@@ -73,6 +74,11 @@ fn routes() -> Routes<Handle> {
         .service(reading(routes!(check::scrub)))
         .service(routes!(check::checkpoint).fails(&[ErrorCode::NotReady]))
         .service(routes!(measure).fails(FENCED).fails(&[ErrorCode::NotReady]))
+        .service(
+            routes!(estimate_folders)
+                .fails(FENCED)
+                .fails(&[ErrorCode::NotReady, ErrorCode::WrongShard]),
+        )
         .service(routes!(sweep).fails(FENCED).fails(STORED).fails(&[ErrorCode::NotReady]))
         .service(routes!(keep).fails(FENCED).fails(STORED))
         .service(
@@ -278,4 +284,15 @@ async fn kept(State(handle): State<Handle>) -> Answer<Kept> {
 #[utoipa::path(get, path = "/v1/status", tag = "storage", responses((status = 200, body = Status)))]
 async fn status(State(handle): State<Handle>) -> Answer<Status> {
     handle.answer(Command::Status).await
+}
+
+/// Estimates the size of a range and of its largest folders from the sample of keys. Fails with `not_ready` until the
+/// scan that fills the sample has passed the range.
+#[utoipa::path(post, path = "/v1/folder_estimates", tag = "storage", request_body = FolderEstimateRequest,
+    responses((status = 200, body = RangeUsage)))]
+async fn estimate_folders(
+    State(handle): State<Handle>,
+    Json(request): Json<FolderEstimateRequest>,
+) -> Answer<RangeUsage> {
+    handle.answer(|reply| Command::EstimateFolders(Box::new(request), reply)).await
 }

@@ -3,6 +3,7 @@
 //! Every size estimate comes from one [`Sample`]. The first request for an estimate starts a scan that fills it; from
 //! then on each write keeps it current. A storage that is never asked samples nothing.
 
+mod folders;
 mod sample;
 
 use std::sync::Arc;
@@ -10,6 +11,7 @@ use std::time::Duration;
 
 use plinth_api::check::{Checkpoint, DataSize};
 use plinth_api::shards::{MeasureRequest, MeasuredShard, Measurement};
+use plinth_api::space::{FolderEstimateRequest, RangeUsage};
 use plinth_store::{Batch, Direction, Rows, StoreError};
 use plinth_system_config::MOST_SHARDS;
 use plinth_types::{Key, KeyRange};
@@ -71,6 +73,24 @@ impl Statistics {
             total += sample.covers(range).then(|| sample.size(range))?;
         }
         Some(total)
+    }
+
+    /// Estimates a range and its largest folders.
+    pub(crate) fn estimate_folders(
+        &mut self,
+        shards: &Shards,
+        FolderEstimateRequest { epoch, range, query }: &FolderEstimateRequest,
+    ) -> Result<RangeUsage, Refusal> {
+        shards.orders().serves(*epoch)?;
+        let readable = shards.streams().filter(|stream| stream.is_readable());
+        if !readable.flat_map(Stream::served_ranges).any(|served| served.covers(range)) {
+            return Err(Refusal::WrongShard(range.from.clone()));
+        }
+
+        self.ensure_sample();
+        let sample = self.sample.as_ref().filter(|sample| sample.covers(range));
+        let sample = sample.ok_or(Refusal::Starting("the storage is still sampling its data"))?;
+        Ok(folders::estimate(sample, range, query))
     }
 
     /// Estimates the bytes of the rows in some ranges that are longer than `inline_bytes`, as far as the scan has come.

@@ -141,7 +141,7 @@ impl Sample {
     }
 
     /// Returns each sampled key of a range with its size, and the bytes that it stands for.
-    fn entries(&self, range: &KeyRange) -> impl Iterator<Item = (&Key, u64, u64)> {
+    pub(super) fn entries(&self, range: &KeyRange) -> impl Iterator<Item = (&Key, u64, u64)> {
         let onward = self.sizes.range((range.from.clone(), 0)..);
         let entries = onward.map(|((key, _), size)| (key, *size, self.unit.max(*size)));
         entries.take_while(|(key, ..)| range.contains(key.as_bytes()))

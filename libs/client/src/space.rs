@@ -1,0 +1,240 @@
+//! Measures a prefix and its folders with a bounded amount of work.
+//!
+//! The first keys of the prefix in each shard are counted, so a small prefix is exact. The remainder is estimated from
+//! the sample that each storage keeps in memory.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use futures::{FutureExt as _, StreamExt as _, stream};
+use plinth_api::Target;
+use plinth_api::space::{
+    ESTIMATE_FOLDERS, FolderEstimateRequest, FolderQuery, FolderUsage, RangeUsage, SpaceUsage,
+    UnmeasuredRange,
+};
+use plinth_types::{KeyRange, KeyRow, Tag};
+use tokio::time::{Instant, sleep};
+
+use crate::attempts::{Attempt, Attempts, Deadline};
+use crate::database::Database;
+use crate::error::ClientError;
+use crate::replicas::{PEER, no_storage};
+use crate::rows::RowOptions;
+use crate::topology::Topology;
+
+/// The keys that are counted, divided among the prefix's shards.
+const COUNTED_KEYS: usize = 20_000;
+/// The smallest share of a shard.
+const MIN_COUNTED_KEYS: usize = 100;
+/// Counting also stops once the keys take this many bytes for each key of the share.
+const BYTES_PER_KEY: usize = 256;
+const CONCURRENT_SHARDS: usize = 16;
+/// The time limit for counting in one shard, so that a silent shard leaves time for the others.
+const COUNT_TIME: Duration = Duration::from_secs(3);
+/// How long a request waits for storages that are still filling their samples, and how often it asks them.
+const SAMPLE_WAIT: Duration = Duration::from_secs(2);
+const SAMPLE_POLL: Duration = Duration::from_millis(100);
+
+/// The result for a range within one shard.
+enum Part {
+    Counted(RangeUsage),
+    Estimated(KeyRange, RangeUsage),
+    Unmeasured(UnmeasuredRange),
+}
+
+/// One measurement in progress.
+struct Survey<'a> {
+    database: &'a Database,
+    topology: &'a Topology,
+    query: &'a FolderQuery,
+    keys_per_shard: usize,
+    sample_deadline: Instant,
+    deadline: Deadline,
+}
+
+impl Database {
+    /// Returns the size of a prefix of users' keys, and of its largest folders. Shards are read at different versions.
+    /// A shard that does not respond is reported in the result.
+    ///
+    /// # Errors
+    /// The cluster is unavailable.
+    pub async fn space_usage(
+        &self,
+        query: &FolderQuery,
+        within: Duration,
+    ) -> Result<SpaceUsage, ClientError> {
+        let deadline = Deadline::after(within);
+        self.read_version(within).await?;
+        let (topology, _) = Attempts::new(&self.shared.followed, deadline).next().await?;
+        let shards = topology.within(&KeyRange::of_prefix(&query.prefix));
+        let survey = Survey {
+            database: self,
+            topology: &topology,
+            query,
+            keys_per_shard: (COUNTED_KEYS / shards.len().max(1)).max(MIN_COUNTED_KEYS),
+            sample_deadline: Instant::now() + SAMPLE_WAIT.min(within / 2),
+            deadline,
+        };
+
+        let mut totals = Totals::default();
+        let mut results = stream::iter(shards)
+            .map(|(range, tag)| survey.measure(range, tag))
+            .buffered(CONCURRENT_SHARDS)
+            .boxed();
+        while let Some(parts) = results.next().await {
+            parts.into_iter().for_each(|part| totals.add(part, query));
+        }
+        Ok(totals.finish(query))
+    }
+}
+
+impl Survey<'_> {
+    async fn measure(&self, range: KeyRange, tag: Tag) -> Vec<Part> {
+        let unmeasured = |range, reason| Part::Unmeasured(UnmeasuredRange { range, reason });
+        if !self.topology.serves(&range) {
+            return vec![unmeasured(range, no_storage(tag))];
+        }
+
+        let (counted, rest) = match self.count(&range).boxed().await {
+            Ok((usage, rest)) => (Part::Counted(usage), rest),
+            Err(error) => return vec![unmeasured(range, error.to_string())],
+        };
+        let Some(rest) = rest else { return vec![counted] };
+        match self.estimate(rest.clone(), tag).await {
+            Ok(usage) => vec![counted, Part::Estimated(rest, usage)],
+            Err(reason) => vec![counted, unmeasured(rest, reason)],
+        }
+    }
+
+    /// Counts the first keys of a range, and returns the range that remains.
+    async fn count(&self, range: &KeyRange) -> Result<(RangeUsage, Option<KeyRange>), ClientError> {
+        let within = self.deadline.left().min(COUNT_TIME);
+        let options = RowOptions {
+            limit: self.keys_per_shard,
+            limit_bytes: self.keys_per_shard * BYTES_PER_KEY,
+            value_limit: 0,
+            ..RowOptions::default()
+        };
+        let version = self.database.read_version(within).await?;
+        let page = self.database.range_rows_at(range, version, options, within).await?;
+
+        let mut usage = RangeUsage::default();
+        for KeyRow { key, row } in &page.rows {
+            let bytes = (key.0.len() + row.value_bytes()) as u64;
+            usage.keys += 1;
+            usage.bytes += bytes;
+            if let Some(prefix) = self.query.folder_of(key) {
+                let folder = FolderUsage { prefix: prefix.into(), bytes, keys: 1, exact: true };
+                append(&mut usage.folders, folder);
+            }
+        }
+        Ok((usage, page.rest))
+    }
+
+    async fn estimate(&self, range: KeyRange, tag: Tag) -> Result<RangeUsage, String> {
+        let (database, epoch) = (self.database, self.topology.epoch());
+        let request = FolderEstimateRequest { epoch, range, query: self.query.clone() };
+        let ask = async |storage: Target| {
+            let (peers, limit) = (&database.shared.peers, self.deadline.left().min(PEER));
+            peers.call(&storage, &ESTIMATE_FOLDERS, &request, Some(epoch), limit).await
+        };
+
+        loop {
+            // Each storage has another sample. Preferring the same one keeps the figures steady.
+            let reason = match database.ask_team(self.topology, tag, 0, ask).await {
+                Ok(Attempt::Done(usage)) => return Ok(usage),
+                Ok(Attempt::Again(reason)) => reason,
+                Err(error) => error.to_string(),
+            };
+            if Instant::now() >= self.sample_deadline {
+                return Err(format!("no storage of shard {tag} has an estimate: {reason}"));
+            }
+            sleep(SAMPLE_POLL).await;
+        }
+    }
+}
+
+/// Adds a folder, or a further part of the last one, to a list in key order.
+fn append(folders: &mut Vec<FolderUsage>, folder: FolderUsage) {
+    match folders.last_mut() {
+        Some(last) if last.prefix == folder.prefix => {
+            last.bytes += folder.bytes;
+            last.keys += folder.keys;
+        }
+        _ => folders.push(folder),
+    }
+}
+
+/// The sum of parts, which must be added in key order.
+#[derive(Default)]
+struct Totals {
+    usage: RangeUsage,
+    /// The ranges that were estimated or not measured.
+    uncounted: Vec<KeyRange>,
+    unmeasured: Vec<UnmeasuredRange>,
+}
+
+impl Totals {
+    fn add(&mut self, part: Part, query: &FolderQuery) {
+        let usage = match part {
+            Part::Counted(usage) => usage,
+            Part::Estimated(range, usage) => {
+                self.uncounted.push(range);
+                usage
+            }
+            Part::Unmeasured(gap) => {
+                self.uncounted.push(gap.range.clone());
+                self.unmeasured.push(gap);
+                return;
+            }
+        };
+
+        self.usage.bytes += usage.bytes;
+        self.usage.keys += usage.keys;
+        for folder in usage.folders {
+            append(&mut self.usage.folders, folder);
+        }
+        query.prune(&mut self.usage.folders);
+    }
+
+    fn finish(self, query: &FolderQuery) -> SpaceUsage {
+        let Totals { usage: RangeUsage { bytes, keys, mut folders }, uncounted, unmeasured } = self;
+        folders.sort_by_key(|folder| Reverse(folder.bytes));
+        folders.truncate(query.limit);
+        for folder in &mut folders {
+            let range = KeyRange::of_prefix(&folder.prefix);
+            folder.exact = uncounted.iter().all(|other| other.intersection(&range).is_none());
+        }
+
+        let (prefix, exact) = (query.prefix.clone(), uncounted.is_empty());
+        SpaceUsage { prefix, bytes, keys, exact, folders, unmeasured }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn usage(folders: &[(&str, u64)]) -> RangeUsage {
+        let folder = |&(prefix, bytes): &(&str, u64)| FolderUsage {
+            prefix: prefix.into(),
+            bytes,
+            ..FolderUsage::default()
+        };
+        RangeUsage { folders: folders.iter().map(folder).collect(), ..RangeUsage::default() }
+    }
+
+    #[test]
+    fn a_folder_that_spans_parts_is_summed_and_is_exact_only_if_all_of_it_was_counted() {
+        let query = FolderQuery { prefix: "".into(), delimiter: "/".into(), limit: 2 };
+        let mut totals = Totals::default();
+        let counted = usage(&[("a/", 1), ("b/", 5), ("c/", 4), ("d/", 8), ("e/", 2)]);
+        totals.add(Part::Counted(counted), &query);
+        let rest = KeyRange::new("e/5".into(), "z".into());
+        totals.add(Part::Estimated(rest, usage(&[("e/", 7), ("f/", 6)])), &query);
+
+        let folders = totals.finish(&query).folders.into_iter();
+        let folders: Vec<_> = folders.map(|it| (it.prefix, it.bytes, it.exact)).collect();
+        assert_eq!(folders, [("e/".into(), 9, false), ("d/".into(), 8, true)]);
+    }
+}
