@@ -2,13 +2,15 @@
 //! or cleared since.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use plinth_api::commit_proxy::StampPart;
 use plinth_api::leases::{LeaseId, Ttl};
-use plinth_expiry::leases::is_any_closed;
 use plinth_expiry::leases::rows::{self, Due, Lease};
+use plinth_expiry::leases::{LeaseOrigin, is_any_closed};
+use plinth_system_config::Feature;
 use plinth_types::{KEY_LIMIT, Key, KeyRange, Mutation, Value, Versionstamp};
 use tokio::time::sleep;
 
@@ -121,6 +123,19 @@ impl Transaction {
                 .map_err(ClientError::Refused)?;
         }
         self.state(|state| state.start_lease(id, ttl))
+    }
+
+    /// Records the client for which this transaction grants a lease. Does nothing without [`Feature::LeaseOrigins`].
+    ///
+    /// # Errors
+    /// As [`Transaction::set`].
+    pub fn set_lease_origin(&self, id: LeaseId, address: SocketAddr) -> Result<(), ClientError> {
+        if !self.database.topology().is_some_and(|it| it.supports(Feature::LeaseOrigins)) {
+            return Ok(());
+        }
+        let address = SocketAddr::new(address.ip().to_canonical(), address.port());
+        let origin = LeaseOrigin { address, granted_unix_ms: self.database.unix_ms() };
+        self.state(|state| state.set_internal(LeaseOrigin::key(id), origin.to_value(), None))
     }
 
     /// Restarts a lease's TTL at the commit. Returns the TTL, or `None` if the lease has ended. Its keys are then gone,

@@ -21,6 +21,7 @@ use plinth_types::{KeyRange, Mutation, Value, Version, Versionstamp};
 use tokio::time::Instant;
 
 use super::entries::Entry;
+use super::origin::LeaseOrigin;
 use super::rows::{self, Due, Lease};
 use super::sweeper;
 use crate::{Cluster, Commit};
@@ -33,9 +34,10 @@ fn end_conflict(id: LeaseId) -> KeyRange {
     KeyRange::single(&rows::record_key(id).successor())
 }
 
-/// Makes `commit` remove a lease's record.
+/// Makes `commit` remove a lease's record and origin.
 pub(super) fn clear_record(commit: &mut Commit, id: LeaseId) {
     commit.mutations.push(Mutation::Clear { key: rows::record_key(id) });
+    commit.mutations.push(Mutation::Clear { key: LeaseOrigin::key(id) });
     commit.writes.push(end_conflict(id));
 }
 

@@ -26,13 +26,17 @@
 //! | `sweeper` | removes the others from the lists of leases that live on |
 //! | `lost_shards` | finds the shards whose leases must wait, so that the others need not |
 //! | `stored_clock` | computes the time that a lease has left |
+//! | `origin` | the row that says where and when a lease was requested |
+//! | `inspection` | reads many leases at once, for listings |
 //! | `headers` | puts the leases of keys from below format level 13 into the keys' own rows |
 
 mod closing;
 mod entries;
 mod headers;
+pub mod inspection;
 mod keeper;
 mod lost_shards;
+mod origin;
 mod reaper;
 mod removal;
 pub mod rows;
@@ -55,6 +59,7 @@ use tokio::time::sleep;
 use crate::Cluster;
 
 pub use closing::is_any_closed;
+pub use origin::LeaseOrigin;
 pub use removal::{Leftover, Revocation, remove_keys, revoke};
 pub use stored_clock::{Reading, StoredClock, remaining};
 

@@ -6,6 +6,7 @@
 //! | `due/` TTL, that versionstamp, id | empty; leases with one TTL are sorted in the order in which they expire |
 //! | `keys/` id, key | empty; the lease's *key list*: its keys, and keys that had it and are not swept yet |
 //! | `of/` key | the id of the key's current lease; storages drop the row when the key is set or cleared. From format level 13 on, the key's own row repeats it |
+//! | `from/` id | a `LeaseOrigin`, from format level 17 on |
 //! | `least_ttl` | a lower bound on all TTLs, little-endian; absent if there are no leases |
 //! | `clock` | a `ClockRecord` |
 //! | `clock/` version | the time of a `Mark` |

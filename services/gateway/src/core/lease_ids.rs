@@ -29,6 +29,11 @@ pub(crate) fn etcd_lease_id(id: LeaseId) -> i64 {
     if is_etcd_lease(id) { id.0 as i64 } else { lease_hash(id) as i64 }
 }
 
+/// Formats an id as etcd's clients do in the keys of locks. Go prints a negative id with a sign.
+pub(crate) fn etcd_lease_text(id: i64) -> String {
+    format!("{}{:x}", if id < 0 { "-" } else { "" }, id.unsigned_abs())
+}
+
 /// Returns the id under which an owner's lease is stored.
 pub(crate) fn stored_lease_id(owner: Option<Owner<'_>>, id: i64) -> LeaseId {
     let unowned = LeaseId(u128::from(LEASE_MARKER) << 64 | u128::from(id as u64));

@@ -8,6 +8,7 @@
 //! | `point_read`, `reader` | read one key, or rows, pages and counts at a version, within that bound |
 //! | `large_keys`, `counts` | remember sizes between reads |
 //! | `leases`, `lease_ids` | decide who may use a lease, and revoke it |
+//! | `lock_queue` | finds the holder and the waiters of a lock |
 //! | `renewals` | collects many callers' renewals into one commit |
 //! | `watch` | shares each shard's changes among its watchers |
 //! | `import` | stores keys with the revisions that they had in etcd |
@@ -19,6 +20,7 @@ pub(crate) mod import;
 mod large_keys;
 pub(crate) mod lease_ids;
 pub(crate) mod leases;
+pub(crate) mod lock_queue;
 pub(crate) mod memory;
 pub(crate) mod point_read;
 pub(crate) mod reader;

@@ -395,3 +395,26 @@ fn idempotency_keys_and_leases_outlive_the_last_shard() {
         client.until(404, "GET /v1/keys/a/early").await;
     });
 }
+
+#[test]
+fn sizes_and_leases_are_listed_without_the_lost_shard() {
+    with_shards(9, async |cluster| {
+        let client = &cluster.bed.anonymous;
+        let lease = client.until(200, r#"POST /v1/leases {"ttl":"1h"}"#).await.field("lease");
+        for key in ["a/1", "m/1"] {
+            client.until(200, &format!("PUT /v1/keys/{key}?lease={lease} v")).await;
+        }
+        cluster.lose().await;
+
+        let usage = client.send("GET /v1/space").await.json();
+        assert_eq!(
+            usage["folders"],
+            json!([{"prefix": "a/", "bytes": 4, "keys": 1, "exact": true}])
+        );
+        assert_eq!(usage["unmeasured"][0]["range"], json!({"from": "m", "to": "n"}));
+        assert_eq!(usage["exact"], false);
+
+        let listed = &client.send("GET /v1/leases").await.json()["leases"][0];
+        assert_eq!((&listed["keys"], &listed["more_keys"]), (&json!(["a/1"]), &json!(true)));
+    });
+}

@@ -8,6 +8,7 @@ mod busy_leases;
 mod client_rows;
 mod events;
 mod harness;
+mod inspection;
 mod isolation;
 mod leases;
 mod lost_shard;

@@ -17,7 +17,7 @@ pub(super) async fn grant(
     request: LeaseGrantRequest,
 ) -> Result<LeaseGrantResponse, Error> {
     let scoped = call.admit(Effect::Write).await?;
-    let response = requests::grant(&scoped, request).await?;
+    let response = requests::grant(&scoped, request, call.peer().address).await?;
     Ok(LeaseGrantResponse { header: call.complete(response.header), ..response })
 }
 

@@ -6,6 +6,7 @@
 //! No two owners may choose the same id: a lock's key is named by its lease, so both would hold the lock.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use plinth_api::ErrorCode;
@@ -37,6 +38,7 @@ const LEAST_TTL: i64 = 2;
 pub(crate) async fn grant(
     scoped: &Scoped<'_>,
     request: LeaseGrantRequest,
+    client: SocketAddr,
 ) -> Result<LeaseGrantResponse, Error> {
     scoped.principal().may_somewhere(Permission::Write)?;
     scoped.principal().may_store()?;
@@ -53,6 +55,7 @@ pub(crate) async fn grant(
             return Ok(None);
         }
         transaction.grant_lease(stored, ttl)?;
+        transaction.set_lease_origin(stored, client)?;
         Ok::<_, ClientError>(Some(transaction))
     });
     let version = version_of(&granted.await?.ok_or(Status::LEASE_EXISTS)?);

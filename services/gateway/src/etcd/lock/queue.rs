@@ -16,6 +16,7 @@ use plinth_etcd::{
 use plinth_types::KeyRange;
 
 use super::follow::Follower;
+use crate::core::lease_ids::etcd_lease_text;
 use crate::etcd::call::{Call, Effect};
 use crate::etcd::convert::etcd_key_range;
 use crate::etcd::error::Error;
@@ -63,7 +64,8 @@ impl Queue {
     ) -> Result<Option<Turn>, Error> {
         if lease == 0 {
             let request = LeaseGrantRequest { ttl: DEFAULT_TTL, id: 0 };
-            lease = requests::grant(&*self.call.admit(Effect::Write).await?, request).await?.id;
+            let scoped = self.call.admit(Effect::Write).await?;
+            lease = requests::grant(&scoped, request, self.call.peer().address).await?.id;
         }
         let key = contender_key(&self.prefix, lease);
         // The write may commit after the client has left. Its task then drops the ticket, which withdraws it.
@@ -209,10 +211,8 @@ fn still_ahead(head: &KeyValue, tried: i64, own: i64) -> Option<Compare> {
     (tried < created && created < own).then(|| compare(&head.key, Operand::CreateRevision(created)))
 }
 
-/// Go prints a negative id with a sign.
 fn contender_key(prefix: &[u8], lease: i64) -> Bytes {
-    let id = format!("{}{:x}", if lease < 0 { "-" } else { "" }, lease.unsigned_abs());
-    [prefix, id.as_bytes()].concat().into()
+    [prefix, etcd_lease_text(lease).as_bytes()].concat().into()
 }
 
 pub(in crate::etcd) fn revision_of(header: Option<ResponseHeader>) -> i64 {

@@ -1,6 +1,7 @@
 //! Grants, renews and shows leases.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 
 use plinth_api::gateway::Action;
 use plinth_api::leases::{KeyLease, LeaseAnswer, LeaseId, LeaseStatus, Ttl};
@@ -19,6 +20,7 @@ pub(crate) async fn grant_lease(
     scoped: &Scoped<'_>,
     ttl: Ttl,
     key: Option<&IdempotencyKey>,
+    client: Option<SocketAddr>,
 ) -> Result<LeaseAnswer, Failure> {
     scoped.principal().may_somewhere(Permission::Write)?;
     scoped.principal().may_store()?;
@@ -38,6 +40,9 @@ pub(crate) async fn grant_lease(
             lookup.record(&transaction, &[])?;
         }
         transaction.grant_lease(lease, ttl)?;
+        if let Some(client) = client {
+            transaction.set_lease_origin(lease, client)?;
+        }
         Ok::<_, BodyError>((transaction, None))
     });
     let granted = granted.await.map_err(Failure::from);

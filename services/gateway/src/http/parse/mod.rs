@@ -6,6 +6,7 @@
 mod conditions;
 pub(crate) mod documented;
 mod input;
+mod inspection;
 mod path;
 mod reads;
 mod returned_items;

@@ -3,6 +3,7 @@
 mod condition;
 mod errors;
 mod idempotency;
+mod lease_query;
 mod listing;
 mod plan;
 mod precheck;
@@ -11,6 +12,7 @@ mod session;
 pub(crate) use condition::{Expected, tag};
 pub(crate) use errors::{ended, outcome_unknown, undecided};
 pub(crate) use idempotency::IdempotencyKey;
+pub(crate) use lease_query::LeaseQuery;
 pub(crate) use listing::{ANSWER_BYTES, Cursor, Listing, MAX_ROWS, max_bytes, range_of};
 pub(crate) use plan::{Plan, READ_BYTES, ReadSpec, max_range_bytes};
 pub(crate) use precheck::Precheck;

@@ -1,6 +1,7 @@
 //! Routes for leases.
 
-use plinth_api::leases::{LeaseAnswer, LeaseId, LeaseRequest, LeaseStatus};
+use axum::response::Response;
+use plinth_api::leases::{LeaseAnswer, LeaseId, LeaseList, LeaseRequest, LeaseStatus};
 use plinth_api::{ErrorCode, Nothing};
 use plinth_service::{Answer, Fails as _, Failure, Json, Path, Routes};
 use utoipa_axum::routes;
@@ -8,20 +9,40 @@ use utoipa_axum::routes;
 use super::admission::Admitted;
 use super::codes::{COMMIT, ONCE, READ};
 use crate::core::leases::revoke_lease;
-use crate::http::execute::leases;
+use crate::http::execute::{lease_list, leases};
 use crate::http::parse::{AfterKey, IdempotencyHeader, Parsed};
-use crate::http::request::IdempotencyKey;
+use crate::http::request::{IdempotencyKey, LeaseQuery};
+use crate::http::respond;
 use crate::http::state::HttpGateway;
 
 pub(crate) fn routes() -> Routes<HttpGateway> {
     let unknown = &[ErrorCode::NotFound, ErrorCode::Unsatisfiable];
-    Routes::new().user(routes!(grant).fails(READ).fails(ONCE).fails(COMMIT).fails(unknown)).user(
-        routes!(lease, renew, revoke)
-            .fails(READ)
-            .fails(COMMIT)
-            .fails(unknown)
-            .fails(&[ErrorCode::DeadlineExceeded]),
-    )
+    Routes::new()
+        .user(routes!(list).fails(READ))
+        .user(routes!(grant).fails(READ).fails(ONCE).fails(COMMIT).fails(unknown))
+        .user(
+            routes!(lease, renew, revoke)
+                .fails(READ)
+                .fails(COMMIT)
+                .fails(unknown)
+                .fails(&[ErrorCode::DeadlineExceeded]),
+        )
+}
+
+/// Lists the leases of both APIs with their holders. Without `prefix` or `lock`, a user who is not an administrator gets
+/// only its own leases. Each page is read at the latest version.
+#[utoipa::path(get, path = "/v1/leases", operation_id = "list_leases", tag = "leases",
+    params(
+        ("lock" = Option<String>, Query, description = "Lists the holder and the waiters of the lock or election with this name. Cannot be combined with other parameters."),
+        ("prefix" = Option<String>, Query, description = "Lists the leases of the keys with this prefix. A lease with several such keys can appear on several pages."),
+        ("limit" = Option<u32>, Query, minimum = 1, maximum = 1000, description = "The maximum number of leases on the page. By default, 100."),
+        ("cursor" = Option<String>, Query, description = "The `cursor` of the previous page."),
+    ),
+    responses((status = 200, description = "A page of leases.", body = LeaseList)))]
+async fn list(admitted: Admitted, Parsed(query): Parsed<LeaseQuery>) -> Result<Response, Failure> {
+    let scoped = admitted.authenticate(&()).await?;
+    let (page, reservation) = Box::pin(lease_list::list(&scoped, &query)).await?;
+    Ok(respond::until_sent(reservation, respond::json(page.version, page)))
 }
 
 /// Grants a lease. Its keys are deleted when it expires, which is shortly after its TTL and never earlier.
@@ -34,7 +55,8 @@ async fn grant(
     Json(LeaseRequest { ttl }): Json<LeaseRequest>,
 ) -> Answer<LeaseAnswer> {
     let key = IdempotencyKey::new(header.0.as_deref(), &("lease", ttl))?;
-    leases::grant_lease(&admitted.authenticate(&()).await?, ttl, key.as_ref()).await.map(Json)
+    let scoped = admitted.authenticate(&()).await?;
+    leases::grant_lease(&scoped, ttl, key.as_ref(), admitted.client()).await.map(Json)
 }
 
 /// Renews a lease, restarting its TTL.

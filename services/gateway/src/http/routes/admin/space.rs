@@ -1,9 +1,43 @@
 //! The space that prefixes take.
 
-use plinth_service::Routes;
+use axum::response::{IntoResponse as _, Response};
+use plinth_api::space::{FolderQuery, SpaceUsage};
+use plinth_service::{Fails as _, Failure, Json, Routes};
+use plinth_types::KeyRange;
+use utoipa_axum::routes;
 
+use crate::errors::failed;
+use crate::http::parse::Parsed;
+use crate::http::request::ANSWER_BYTES;
+use crate::http::respond;
+use crate::http::routes::admission::Admitted;
+use crate::http::routes::codes::READ;
 use crate::http::state::HttpGateway;
 
 pub(crate) fn routes() -> Routes<HttpGateway> {
-    Routes::new()
+    Routes::new().user(routes!(space).fails(READ))
+}
+
+/// Returns the size of a prefix and of its largest folders. A small prefix is counted, and a large one is estimated
+/// from samples. The caller needs the read grant for the prefix.
+#[utoipa::path(get, path = "/v1/space", operation_id = "get_space", tag = "keys",
+    params(
+        ("prefix" = Option<String>, Query, description = "The prefix to measure, percent-encoded. By default, all keys."),
+        ("delimiter" = Option<String>, Query, description = "The 1 to 16 bytes that end a folder's name. By default, `/`."),
+        ("limit" = Option<u32>, Query, minimum = 1, maximum = 1000, description = "The number of folders to return. By default, 20."),
+    ),
+    responses((status = 200, description = "The sizes of the prefix and its folders.", body = SpaceUsage)))]
+async fn space(
+    admitted: Admitted,
+    Parsed(query): Parsed<FolderQuery>,
+) -> Result<Response, Failure> {
+    let range = KeyRange::of_prefix(&query.prefix);
+    let scoped = admitted.authenticate(&range).await?;
+    scoped.authorize_read(&range)?;
+
+    let mut reservation = scoped.begin_read(ANSWER_BYTES).await?;
+    let usage = Box::pin(scoped.database().space_usage(&query, reservation.time_left()));
+    let usage = usage.await.map_err(failed)?;
+    reservation.shrink_to(usage.folders.iter().map(|folder| folder.prefix.0.len()).sum());
+    Ok(respond::until_sent(reservation, Json(usage).into_response()))
 }

@@ -1,0 +1,104 @@
+//! Reads many leases at once, for listings.
+
+use plinth_api::leases::{LeaseId, Ttl};
+use plinth_api::storage::RangeRead;
+use plinth_types::{Key, KeyRange, Value, Version};
+use tokio::time::Instant;
+
+use super::entries::{self, Entry};
+use super::origin::LeaseOrigin;
+use super::rows::{self, ClockRecord, Lease, Mark};
+use super::stored_clock::{Reading, StoredClock};
+use crate::Cluster;
+
+/// Marks read by one request.
+const MARK_PAGE: usize = 5_000;
+/// The entries of a key list that are examined. Some of them may be detached.
+const FIRST_ENTRIES: u32 = 64;
+
+/// The state of an open lease.
+#[derive(Clone, Copy, Debug)]
+pub struct LeaseDetails {
+    /// The TTL that a renewal starts.
+    pub ttl: Ttl,
+    /// The time until the lease is due.
+    pub time_left: Ttl,
+    /// The lease's origin, if it was recorded.
+    pub origin: Option<LeaseOrigin>,
+}
+
+/// Returns the state of each lease at a recent version, or `None` for one that is closed or has ended.
+///
+/// # Errors
+/// A read failed.
+pub async fn details<C: Cluster>(
+    cluster: &C,
+    reading: Reading,
+    ids: &[LeaseId],
+    version: Version,
+    deadline: Instant,
+) -> Result<Vec<Option<LeaseDetails>>, C::Error> {
+    if ids.is_empty() {
+        return Ok(Vec::new());
+    }
+    let keys = ids.iter().map(|id| rows::record_key(*id));
+    let keys = keys.chain(ids.iter().map(|id| LeaseOrigin::key(*id)));
+    let keys: Vec<Key> = keys.chain([ClockRecord::key()]).collect();
+    let mut values = cluster.values(version, &keys, deadline).await?;
+    let mut clock = Vec::from_iter(values.pop().flatten().map(|it| (ClockRecord::key(), it)));
+    let (records, origins) = values.split_at(ids.len());
+
+    // An old cluster has thousands of marks. Those before the oldest renewal do not matter.
+    let leases = records.iter().flatten().filter_map(Lease::from_value);
+    let oldest = leases.map(|lease| lease.renewed.version).min();
+    let mut rest =
+        oldest.map(|version| KeyRange { from: Mark { version, time_ms: 0 }.key(), ..Mark::rows() });
+    while let Some(range) = rest {
+        let chunk = cluster.chunk(version, &range, MARK_PAGE, deadline).await?;
+        clock.extend(chunk.items.into_iter().map(|row| (row.key, row.value)));
+        rest = chunk.rest;
+    }
+
+    let clock = StoredClock::with_reading(&clock, reading);
+    let describe = |(record, origin): (&Option<Value>, &Option<Value>)| {
+        let record = record.as_ref()?;
+        Some(LeaseDetails {
+            ttl: Lease::full_ttl(record)?,
+            time_left: clock.time_left(record),
+            origin: origin.as_ref().and_then(LeaseOrigin::from_value),
+        })
+    };
+    Ok(records.iter().zip(origins).map(describe).collect())
+}
+
+/// Returns the first keys of each of at most 256 leases, and whether the lease may have more. Keys that fail
+/// `is_available` count as more, so that a lost shard does not fail the listing.
+///
+/// # Errors
+/// A read failed.
+pub async fn first_keys<C: Cluster>(
+    cluster: &C,
+    ids: &[LeaseId],
+    is_available: impl Fn(&Key) -> bool,
+    version: Version,
+    deadline: Instant,
+) -> Result<Vec<(Vec<Key>, bool)>, C::Error> {
+    let first_entries = |id: &LeaseId| RangeRead {
+        range: rows::listing(*id, &KeyRange::user_keys()),
+        limit: FIRST_ENTRIES,
+        reverse: false,
+    };
+    let lists = cluster.ranges(version, ids.iter().map(first_entries).collect(), deadline).await?;
+
+    let entries = lists.iter().flat_map(|list| &list.items);
+    let (available, lost): (Vec<Entry>, Vec<Entry>) = entries
+        .filter_map(|row| Entry::from_row(&row.key))
+        .partition(|entry| is_available(&entry.key));
+    let (attached, _) = entries::partition(cluster, version, available, deadline).await?;
+
+    let results = ids.iter().zip(&lists).map(|(id, list)| {
+        let keys = attached.iter().filter(|entry| entry.id == *id).map(|entry| entry.key.clone());
+        (keys.collect(), list.more || lost.iter().any(|entry| entry.id == *id))
+    });
+    Ok(results.collect())
+}

@@ -1,0 +1,113 @@
+//! Finds the holder and the waiters of a lock or an election.
+//!
+//! | client | queues with the key | holds the lock when |
+//! |---|---|---|
+//! | etcd's | `NAME/` and its lease's id in hexadecimal | no key below `NAME/` is older |
+//! | Plinth's | `NAME/plinth-lock-` and a random suffix | it has created `NAME`, after etcd's older contenders have left |
+//!
+//! Plinth's clients of release 0.2.0 create `NAME` without queueing.
+
+use std::slice;
+
+use plinth_api::leases::{LOCK_TICKET, LeaseId, LockRole};
+use plinth_client::{ClientError, RowOptions};
+use plinth_types::{Key, KeyRange, KeyRow, Version};
+use tokio::time::Instant;
+
+use super::engine::Scoped;
+use super::lease_ids::{etcd_lease_id, etcd_lease_text, is_etcd_lease};
+
+/// The rows of the two reads of a queue. The first is short, because the prefix may hold millions of ordinary keys.
+const PAGE_ROWS: [usize; 2] = [100, 10_000];
+const PAGE_BYTES: usize = 1 << 20;
+const LABEL_BYTES: u32 = 256;
+
+/// A lease that holds a lock or waits for it.
+pub(crate) struct Contender {
+    pub(crate) lease: LeaseId,
+    pub(crate) keys: Vec<Key>,
+    pub(crate) role: LockRole,
+}
+
+/// The state of one lock.
+pub(crate) struct LockQueue {
+    /// The holder, and then the waiters in their order of arrival.
+    pub(crate) contenders: Vec<Contender>,
+    /// True if the prefix has keys without a lease, or more keys than were read.
+    pub(crate) has_data: bool,
+}
+
+/// Returns the keys below `NAME/`.
+pub(crate) fn queue_range(name: &Key) -> KeyRange {
+    KeyRange::of_prefix(&Key::from([name.as_bytes(), b"/"].concat()))
+}
+
+/// Returns the name of the lock for which a key with this lease queues, if it does.
+pub(crate) fn lock_name(key: &Key, lease: LeaseId) -> Option<Key> {
+    let slash = key.0.iter().rposition(|byte| *byte == b'/')?;
+    let suffix = &key.0[slash + 1..];
+    let is_contender = if is_etcd_lease(lease) {
+        suffix == etcd_lease_text(etcd_lease_id(lease)).as_bytes()
+    } else {
+        suffix.starts_with(LOCK_TICKET.as_bytes())
+    };
+    is_contender.then(|| Key(key.0.slice(..slash)))
+}
+
+impl LockQueue {
+    /// Reads a lock at a recent version. The caller must have authorized its [`queue_range`].
+    pub(crate) async fn read(
+        scoped: &Scoped<'_>,
+        name: &Key,
+        version: Version,
+        deadline: Instant,
+    ) -> Result<LockQueue, ClientError> {
+        let database = scoped.database();
+        let within = || deadline.saturating_duration_since(Instant::now());
+
+        let (mut rows, mut rest) = (Vec::new(), Some(queue_range(name)));
+        let mut has_unleased = false;
+        for limit in PAGE_ROWS {
+            let Some(range) = rest.as_ref().filter(|_| !has_unleased) else { break };
+            let (limit_bytes, value_limit) = (PAGE_BYTES, LABEL_BYTES);
+            let options = RowOptions { limit, limit_bytes, value_limit, ..RowOptions::default() };
+            let page = database.range_rows_at(range, version, options, within()).await?;
+            has_unleased = page.rows.iter().any(|it| it.row.lease.is_none());
+            rows.extend(page.rows);
+            rest = page.rest;
+        }
+
+        // A user of etcd's locks needs no grant for the name itself.
+        let mut owner = None;
+        if scoped.authorize_read(&KeyRange::single(name)).is_ok() {
+            let mut found = database.rows_at(slice::from_ref(name), version, 0, within()).await?;
+            owner = found.pop().flatten().and_then(|row| row.lease);
+        }
+        let has_data = has_unleased || rest.is_some();
+        Ok(LockQueue { contenders: contenders(name, owner, rows), has_data })
+    }
+}
+
+/// Ranks the rows below `NAME/`. `owner` is the lease of the key `NAME`.
+fn contenders(name: &Key, owner: Option<LeaseId>, mut rows: Vec<KeyRow>) -> Vec<Contender> {
+    let contender = |lease, key, holds, label| Contender {
+        lease,
+        keys: vec![key],
+        role: LockRole { name: name.clone(), holds, label },
+    };
+    let mut contenders = Vec::from_iter(owner.map(|id| contender(id, name.clone(), true, None)));
+
+    rows.sort_by_key(|it| it.row.created);
+    for (index, KeyRow { key, row }) in rows.into_iter().enumerate() {
+        let is_contender = |id: &LeaseId| lock_name(&key, *id).as_ref() == Some(name);
+        let Some(lease) = row.lease.filter(is_contender) else { continue };
+        let label = String::from_utf8(row.value.0.to_vec()).ok().filter(|it| !it.is_empty());
+        if owner == Some(lease) {
+            contenders[0].keys.push(key);
+            contenders[0].role.label = label;
+        } else {
+            contenders.push(contender(lease, key, index == 0 && is_etcd_lease(lease), label));
+        }
+    }
+    contenders
+}
