@@ -78,6 +78,31 @@ def test_a_lock_times_out_and_is_released_after_an_exception(db: Any) -> None:
         lock.release()
 
 
+def test_a_lock_lists_its_holder_and_a_waiter_replaces_a_deleted_ticket(
+    db: Any, database: plinth.Database, cluster: Cluster
+) -> None:
+    def queue() -> Any:
+        return cluster.ask("leases?lock=job")["leases"]
+
+    with ThreadPoolExecutor(1) as threads:
+        with database.lock("job"):
+            waiter = threads.submit(db.lock, "job")
+            eventually("the waiter", lambda: [it["lock"]["holds"] for it in queue()] == [True, False])
+            assert all(it["lock"]["label"].startswith(socket.gethostname()) for it in queue())
+            database.delete(queue()[1]["keys"][0])
+        with waiter.result():
+            assert [len(it["keys"]) for it in queue()] == [2]
+    assert list(db.list()) == []
+
+
+def test_a_lock_ignores_nested_locks_and_adds_no_key_among_data_or_tuples(db: Any) -> None:
+    with db.lock("job/1"), db.lock("job", timeout=0):
+        pass
+    db.put("job/state", "1")
+    with db.lock("job", timeout=0), db.lock(("job", 1)):
+        assert len(list(db.list())) == 3
+
+
 def test_a_disconnected_holder_knows_before_its_successor_starts(db: Any, database: plinth.Database) -> None:
     reconnected = threading.Event()
 

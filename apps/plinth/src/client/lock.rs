@@ -14,13 +14,16 @@
 mod holder;
 mod process_tree;
 mod signals;
+mod ticket;
 
 use std::io;
 use std::process::ExitCode;
 use std::sync::mpsc::{self, Receiver, Sender};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use plinth_api::ErrorCode;
+use plinth_api::leases::LeaseId;
 use plinth_types::Key;
 use rustix::process::Signal;
 use tokio::time::Instant;
@@ -52,6 +55,14 @@ enum Event {
     Lost(&'static str),
 }
 
+/// The state that decides the effect of a signal.
+enum Phase {
+    /// A signal ends this process. The lease is revoked first, or its ticket would block etcd's clients for a TTL.
+    Waiting(Option<LeaseId>),
+    /// A signal is forwarded to the command.
+    Holding,
+}
+
 /// Acquires the lock, runs the command and releases the lock.
 pub(crate) fn lock(args: &LockArgs) -> ExitCode {
     match args.child_of {
@@ -63,11 +74,11 @@ pub(crate) fn lock(args: &LockArgs) -> ExitCode {
 fn run(args: &LockArgs) -> Result<u8, Stop> {
     let key = Key::from(bytes_of(&args.key, &args.common)?);
     let shown = escape(key.as_bytes());
-    let Some(holder) = Holder::acquire(&args.common.ask, &key, args.ttl, args.timeout)? else {
+    let (sender, events) = mpsc::channel();
+    let Some(holder) = acquire(args, &key, sender.clone())? else {
         return Err(Refused::new(TIMED_OUT, format!("the lock {shown} is taken")).into());
     };
     let ask = &holder.ask;
-    let (sender, events) = mpsc::channel();
     let mut tree = start(args, &holder, sender).map_err(|error| {
         lease::discard(ask, holder.lease.lease);
         Refused::new(FAILURE, format!("cannot start the command: {error}"))
@@ -97,10 +108,34 @@ fn run(args: &LockArgs) -> Result<u8, Stop> {
     Ok(status)
 }
 
-/// Starts the two other threads and the command.
+/// Waits for the lock. From then on, signals are sent to `events`.
+fn acquire(args: &LockArgs, key: &Key, events: Sender<Event>) -> Result<Option<Holder>, Refused> {
+    let phase = Arc::new(Mutex::new(Phase::Waiting(None)));
+    let (current, ask) = (Arc::clone(&phase), args.common.ask.clone());
+    let on_signal = move |signal: Signal| {
+        // The mutex stays locked, so that the command cannot start after the revocation.
+        match *current.lock().unwrap_or_else(PoisonError::into_inner) {
+            Phase::Waiting(lease) if signal != Signal::CHILD => {
+                if let Some(lease) = lease {
+                    lease::discard(&ask, lease);
+                }
+                let _ = signal_hook::low_level::emulate_default_handler(signal.as_raw());
+            }
+            _ => drop(events.send(Event::Signal(signal))),
+        }
+    };
+    signals::listen(on_signal)
+        .map_err(|error| Refused::new(FAILURE, format!("cannot receive signals: {error}")))?;
+
+    let enter = |next| *phase.lock().unwrap_or_else(PoisonError::into_inner) = next;
+    let on_grant = |lease| enter(Phase::Waiting(Some(lease)));
+    let holder = Holder::acquire(&args.common.ask, key, args.ttl, args.timeout, on_grant);
+    enter(Phase::Holding);
+    holder
+}
+
+/// Starts the renewing thread and the command.
 fn start(args: &LockArgs, holder: &Holder, events: Sender<Event>) -> io::Result<ProcessTree> {
-    let for_signals = events.clone();
-    signals::listen(move |signal| drop(for_signals.send(Event::Signal(signal))))?;
     let renewer = Renewer::new(&holder.ask, &holder.lease, holder.renewed_at);
     let kept = holder.clone();
     std::thread::Builder::new().spawn(move || keep(&kept, renewer, &events))?;

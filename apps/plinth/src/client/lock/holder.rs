@@ -3,20 +3,24 @@
 //! The recipe is that of the Python client, so the two exclude each other. A lock is a key that is created only if it is
 //! absent, and attached to its holder's lease. Its value is random, so a former holder cannot release it. The fencing
 //! token is the version of the commit that created the key: that commit has read the previous deletion, so tokens increase.
+//! A [`Ticket`] excludes the clients of etcd, whose locks use other keys.
 
+use std::sync::mpsc::{self, Sender, TryRecvError};
 use std::time::Duration;
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use plinth_api::ErrorCode;
 use plinth_api::gateway::{Change, Clearing, KeyAnswer, Setting, TransactionRequest};
-use plinth_api::leases::{LeaseAnswer, Ttl};
+use plinth_api::leases::{LeaseAnswer, LeaseId, Ttl};
 use plinth_runtime::Runtime;
 use plinth_types::{Key, Value, Version};
 use tokio::time::Instant;
 
+use super::ticket::Ticket;
 use crate::cli::AskArgs;
 use crate::client::escapes::escape;
 use crate::client::keys::{path_of, watch_path_of};
+use crate::client::lease::Renewer;
 use crate::client::transaction::commit;
 use crate::client::{conditions, lease};
 use crate::connection::request::{ANSWER, Answer, Refused, Sent, exchange};
@@ -38,6 +42,7 @@ pub(super) struct Holder {
     /// The cluster, with a gateway first that responded at the acquisition.
     pub(super) ask: AskArgs,
     key: Key,
+    ticket: Option<Key>,
     /// The key's value during this acquisition.
     pub(super) owner: String,
     pub(super) token: Version,
@@ -48,12 +53,13 @@ pub(super) struct Holder {
 
 impl Holder {
     /// Waits for the lock. Returns `None` if it is still taken after `timeout`. No attempt begins after that,
-    /// except the first, and one in flight fails [`OVERTIME`] later.
+    /// except the first, and one in flight fails [`OVERTIME`] later. `on_grant` learns of each lease that is used.
     pub(super) fn acquire(
         ask: &AskArgs,
         key: &Key,
         ttl: Ttl,
         timeout: Option<Duration>,
+        on_grant: impl Fn(LeaseId),
     ) -> Result<Option<Holder>, Refused> {
         let started = Instant::now();
         let remaining = || timeout.unwrap_or(Duration::MAX).saturating_sub(started.elapsed());
@@ -62,57 +68,84 @@ impl Holder {
         let mut ask = AskArgs { cutoff, ..ask.clone() };
         prefer_responsive(&mut ask, key, remaining());
         loop {
-            if let Some(holder) = Holder::try_acquire(&ask, key, ttl)? {
-                return Ok(Some(holder));
-            }
-            // Every release wakes all waiters. A random pause keeps the losers from flooding the cluster.
-            let pause = POLL.mul_f64((Runtime::real().random_u128() % 100) as f64 / 100.0);
-            std::thread::park_timeout(pause.min(remaining()));
-            redraw(&format!("waiting for the lock {}", escape(key.as_bytes())));
-            let is_free = wait_until_free(&mut ask, key, remaining);
+            let granted_at = Instant::now();
+            let lease = lease::grant(&ask, ttl)?;
+            on_grant(lease.lease);
+            let result = Holder::wait_with(&mut ask, key, lease, granted_at, &remaining);
             redraw("");
-            if !is_free? {
-                return Ok(None);
+            if matches!(result, Ok(Some(_))) {
+                return result;
+            }
+
+            // A write that timed out may still commit. Revoking its lease undoes or prevents that.
+            lease::discard(&AskArgs { cutoff: None, ..ask.clone() }, lease.lease);
+            match result {
+                Err(refused) if !refused.is(ErrorCode::NotFound) => return Err(refused),
+                _ if remaining().is_zero() => return Ok(None),
+                _ => {}
             }
         }
     }
 
-    fn try_acquire(ask: &AskArgs, key: &Key, ttl: Ttl) -> Result<Option<Holder>, Refused> {
+    /// Waits for the lock with one lease. Returns `None` if no time remains, or if the place in the queue was lost.
+    fn wait_with(
+        ask: &mut AskArgs,
+        key: &Key,
+        lease: LeaseAnswer,
+        granted_at: Instant,
+        remaining: &impl Fn() -> Duration,
+    ) -> Result<Option<Holder>, Refused> {
+        let _renewing = keep_renewing(Renewer::new(ask, &lease, granted_at));
         let owner = format!("{:032x}", Runtime::real().random_u128());
-        let mut renewed_at = Instant::now();
-        let lease = lease::grant(ask, ttl)?;
-        let set = Setting::new(key.clone(), Value::from(owner.as_str()));
-        let transaction = TransactionRequest {
-            checks: vec![conditions::is_absent(key, true)],
-            mutations: vec![Change::Set(Setting { lease: Some(lease.lease), ..set })],
-            ..TransactionRequest::default()
-        };
-        let committed = commit(ask, transaction).and_then(|answer| {
-            // After a slow response, the command would start with little of the TTL left, or none.
-            let lifetime = Duration::from_secs(ttl.seconds());
-            if renewed_at.elapsed() > lifetime / 3 {
-                renewed_at = Instant::now();
-                lease::renew(ask, lease.lease)?;
-                if renewed_at.elapsed() > lifetime / 2 {
-                    let message =
-                        format!("the cluster is too slow for a TTL of {ttl}; raise --ttl");
-                    return Err(Refused::new(FAILURE, message));
+        let mut ticket = Ticket::new(key, &owner, lease.lease);
+        let mut may_watch = true;
+        let waiting = format!("waiting for the lock {}", escape(key.as_bytes()));
+
+        loop {
+            let blocker = match ticket.find_blocker(ask) {
+                Err(refused) if refused.may_pass() && !remaining().is_zero() => {
+                    std::thread::park_timeout(POLL);
+                    continue;
                 }
+                result => result?,
+            };
+            if let Some((blocker, version)) = blocker {
+                redraw(&waiting);
+                wait_for_change(ask, &blocker, version, remaining(), &mut may_watch);
+                if remaining().is_zero() {
+                    return Ok(None);
+                }
+                continue;
             }
-            Ok(answer.version)
-        });
-        // The timeout applies neither to the holder's requests nor to cleaning up.
-        let ask = AskArgs { cutoff: None, ..ask.clone() };
-        match committed {
-            Ok(token) => {
-                Ok(Some(Holder { ask, key: key.clone(), owner, token, lease, renewed_at }))
+
+            if let Some(token) = try_create(ask, key, &owner, lease.lease, &ticket)? {
+                if !ticket.confirm(ask)? {
+                    return Ok(None);
+                }
+                let renewed_at = refresh(ask, &lease, granted_at)?;
+                // The timeout does not apply to the holder's requests.
+                let ask = AskArgs { cutoff: None, ..ask.clone() };
+                let (key, ticket) = (key.clone(), ticket.key().cloned());
+                return Ok(Some(Holder { ask, key, ticket, owner, token, lease, renewed_at }));
             }
-            Err(refused) => {
-                // A write that timed out may still commit. Revoking its lease undoes or prevents that.
-                lease::discard(&ask, lease.lease);
-                let may_retry =
-                    refused.is(ErrorCode::CheckFailed) || refused.is(ErrorCode::NotFound);
-                if may_retry { Ok(None) } else { Err(refused) }
+
+            // Join the queue before waiting.
+            if ticket.deferred_write().is_some() {
+                continue;
+            }
+            let is_gone = |key| {
+                matches!(value_in(exchange(ask, &path_of(key), &Sent::Nothing, PROBE)), Ok(None))
+            };
+            if ticket.key().is_some_and(is_gone) {
+                return Ok(None);
+            }
+
+            // Every release wakes all waiters. A random pause keeps the losers from flooding the cluster.
+            let pause = POLL.mul_f64((Runtime::real().random_u128() % 100) as f64 / 100.0);
+            std::thread::park_timeout(pause.min(remaining()));
+            redraw(&waiting);
+            if !wait_until_free(ask, key, remaining)? {
+                return Ok(None);
             }
         }
     }
@@ -125,15 +158,84 @@ impl Holder {
 
     /// Deletes the key and ends the lease. Fails with `check_failed` if the lock was lost.
     pub(super) fn release(&self) -> Result<(), Refused> {
+        let keys = self.ticket.iter().chain([&self.key]).cloned();
         let transaction = TransactionRequest {
             checks: vec![conditions::has_value(&self.key, Value::from(self.owner.as_str()))],
-            mutations: vec![Change::Clear(Clearing { key: self.key.clone() })],
+            mutations: keys.map(|key| Change::Clear(Clearing { key })).collect(),
             ..TransactionRequest::default()
         };
         let result = commit(&self.ask, transaction);
         lease::discard(&self.ask, self.lease.lease);
         result.map(drop)
     }
+}
+
+/// Creates the lock's key and returns the fencing token. Returns `None` if the key exists or the ticket is gone.
+fn try_create(
+    ask: &AskArgs,
+    key: &Key,
+    owner: &str,
+    lease: LeaseId,
+    ticket: &Ticket,
+) -> Result<Option<Version>, Refused> {
+    let mut checks = vec![conditions::is_absent(key, true)];
+    checks.extend(ticket.key().map(|ticket| conditions::is_absent(ticket, false)));
+    let set = Setting { lease: Some(lease), ..Setting::new(key.clone(), Value::from(owner)) };
+    let mutations = [Change::Set(set)].into_iter().chain(ticket.deferred_write()).collect();
+    match commit(ask, TransactionRequest { checks, mutations, ..TransactionRequest::default() }) {
+        Err(refused) if refused.is(ErrorCode::CheckFailed) => Ok(None),
+        result => Ok(Some(result?.version)),
+    }
+}
+
+/// Renews a lease unless it is new, so that the command starts with most of the TTL left. Returns when the TTL began.
+fn refresh(ask: &AskArgs, lease: &LeaseAnswer, granted_at: Instant) -> Result<Instant, Refused> {
+    let lifetime = Duration::from_secs(lease.ttl.seconds());
+    if granted_at.elapsed() <= lifetime / 3 {
+        return Ok(granted_at);
+    }
+
+    let sent_at = Instant::now();
+    lease::renew(ask, lease.lease)?;
+    if sent_at.elapsed() > lifetime / 2 {
+        let message = format!("the cluster is too slow for a TTL of {}; raise --ttl", lease.ttl);
+        return Err(Refused::new(FAILURE, message));
+    }
+    Ok(sent_at)
+}
+
+/// Renews a waiter's lease on another thread until the result is dropped. If the lease ends nevertheless, the waiter's
+/// next write fails, and it begins again.
+fn keep_renewing(mut renewer: Renewer) -> Sender<()> {
+    let (guard, dropped) = mpsc::channel();
+    drop(std::thread::Builder::new().spawn(move || {
+        while dropped.try_recv() == Err(TryRecvError::Empty) {
+            if renewer.renew_when_due().is_err_and(|refused| !refused.may_pass()) {
+                return;
+            }
+        }
+    }));
+    guard
+}
+
+/// Returns when a key has changed after a version, or earlier. Clears `may_watch` if the watch is refused.
+fn wait_for_change(
+    ask: &mut AskArgs,
+    key: &Key,
+    version: Version,
+    remaining: Duration,
+    may_watch: &mut bool,
+) {
+    let (from, wait) = (percent_encode(key.as_bytes(), NON_ALPHANUMERIC), remaining.min(LONG_POLL));
+    let wait_ms = wait.as_millis() + 1;
+    let path = format!("/v1/keys?from={from}&to={from}%00&watch&after={version}&wait={wait_ms}ms");
+    let watch = || exchange(ask, &path, &Sent::Nothing, wait + PROBE);
+    let result = may_watch.then(watch);
+    if !matches!(result, Some(Ok(_))) {
+        *may_watch = matches!(result, Some(Err(refused)) if refused.may_pass());
+        std::thread::park_timeout(POLL.min(remaining));
+    }
+    prefer_responsive(ask, key, remaining);
 }
 
 /// Puts the first gateway that can read the key at the front of `--url`. A frozen one would delay each request of the
@@ -226,7 +328,8 @@ mod tests {
         let ((_one, first), (_other, second)) = (gateway(), gateway());
         let ask = AskArgs { url: format!("{first},{second}"), ..AskArgs::default() };
         let started = Instant::now();
-        let result = Holder::acquire(&ask, &Key::from("job"), Ttl::SHORTEST, Some(Duration::ZERO));
+        let result =
+            Holder::acquire(&ask, &Key::from("job"), Ttl::SHORTEST, Some(Duration::ZERO), drop);
         assert!(result.is_err_and(|refused| refused.message.contains("no response")));
         assert!((OVERTIME..ANSWER).contains(&started.elapsed()), "{:?}", started.elapsed());
     }

@@ -2,7 +2,7 @@
 
 The key's value is random for each acquisition, so a former holder cannot release or pass for its successor.
 The fencing token is the version of the commit that created the key. Each acquisition has read the previous
-deletion, so tokens strictly increase.
+deletion, so tokens strictly increase. A `Ticket` excludes the clients of etcd, whose locks use other keys.
 """
 
 import math
@@ -14,8 +14,9 @@ from plinth._core import reads
 from plinth._core.commits import commit_batch
 from plinth._core.gateways import Backoff, Gateways
 from plinth._core.lease import LeaseHolder, is_lease_gone
+from plinth._core.lock_ticket import Ticket
 from plinth._core.transaction import Attempt
-from plinth._encoding import Ttl, quote_base64, quote_key
+from plinth._encoding import Ttl, quote_base64, quote_key, range_query
 from plinth._writes import single_delete, single_put
 from plinth.errors import CheckFailedError, LockLostError, LockTimeoutError, RefusedError
 
@@ -27,9 +28,10 @@ POLL_SECONDS: Final = 0.2
 class LockHolder:
     """One acquisition of a lock."""
 
-    def __init__(self, gateways: Gateways, key: bytes, owner: bytes, token: int, lease: LeaseHolder) -> None:
+    def __init__(self, gateways: Gateways, ticket: Ticket, owner: bytes, token: int, lease: LeaseHolder) -> None:
         self._gateways = gateways
-        self.key = key
+        self._ticket = ticket
+        self.key = ticket.name
         self.owner = owner
         self.token = token
         self.lease = lease
@@ -42,29 +44,25 @@ class LockHolder:
         until = math.inf if timeout is None else time.monotonic() + timeout
         owner = uuid.uuid4().hex.encode()
         waiter = _Waiter(gateways, key, until)
-        lease = await LeaseHolder.grant(gateways, ttl, keep_alive=True)
-        try:
-            while True:
-                try:
-                    commit = await commit_batch(gateways, single_put(key, owner, expected=None, lease=lease))
+        while True:
+            lease = await LeaseHolder.grant(gateways, ttl, keep_alive=True)
+            holder = None
+            try:
+                ticket = Ticket(gateways, key, lease.id)
+                if (token := await waiter.create_key(ticket, owner, lease)) is not None:
                     if not lease.remaining():
                         # The response was delayed, and the lock may have expired meanwhile.
                         await lease.renew()
-                    return cls(gateways, key, owner, commit.version, lease)
-                except CheckFailedError as taken:
-                    await waiter.wait_until_free(taken)
-                except RefusedError as error:
-                    if not is_lease_gone(error):
-                        raise
-                    await lease.close()
-                    waiter.check_timeout()
-                if not lease.remaining():
-                    await lease.close()
-                    lease = await LeaseHolder.grant(gateways, ttl, keep_alive=True)
-        except BaseException:
-            # A cancelled or timed-out write may still commit. Revoking its lease undoes or prevents that.
-            await lease.discard()
-            raise
+                    holder = cls(gateways, ticket, owner, token, lease)
+                    return holder
+            except RefusedError as error:
+                if not is_lease_gone(error):
+                    raise
+            finally:
+                # A cancelled or timed-out write may still commit. Revoking its lease undoes or prevents that.
+                if holder is None:
+                    await lease.discard()
+            waiter.check_timeout()
 
     async def check_in(self, attempt: Attempt) -> None:
         """Reads the key, so that the transaction conflicts with any loss of the lock before its commit."""
@@ -76,8 +74,11 @@ class LockHolder:
             return
         self._released = True
         await self.lease.close()
+        batch = single_delete(self.key, expected=self.owner)
+        if self._ticket.written:
+            batch.delete(self._ticket.key)
         try:
-            await commit_batch(self._gateways, single_delete(self.key, expected=self.owner))
+            await commit_batch(self._gateways, batch)
         except CheckFailedError:
             raise self._lost() from None
         finally:
@@ -117,25 +118,52 @@ class _Waiter:
     def _remaining(self) -> float:
         return max(self._until - time.monotonic(), 0)
 
-    async def wait_until_free(self, taken: CheckFailedError) -> None:
+    async def create_key(self, ticket: Ticket, owner: bytes, lease: LeaseHolder) -> int | None:
+        """Waits for the lock and returns its token, or None if the lease or the place in the queue was lost."""
+        while True:
+            while blocker := await ticket.find_blocker():
+                await self._wait_for_change(*blocker)
+
+            batch = single_put(self._key, owner, expected=None, lease=lease)
+            ticket.add_to(batch)
+            try:
+                commit = await commit_batch(self._gateways, batch)
+            except CheckFailedError as taken:
+                if taken.key == ticket.key:
+                    return None
+                # A waiter joins the queue first.
+                if not ticket.deferred:
+                    await self._wait_until_free(taken)
+                if not lease.remaining():
+                    return None
+            else:
+                return commit.version if await ticket.confirm() else None
+
+    async def _wait_until_free(self, taken: CheckFailedError) -> None:
         self.check_timeout()
         # Every release wakes all waiters. Backing off after a lost race keeps a busy lock from flooding the cluster.
         await self._gateways.io.sleep(min(self._backoff.pause(taken), self._remaining()))
         while (owner := await reads.get(self._gateways, self._key)) is not None:
-            self.check_timeout()
-            if self._may_watch:
-                await self._long_poll(owner, min(self._remaining(), LONG_POLL_SECONDS))
-            else:
-                await self._gateways.io.sleep(min(self._remaining(), POLL_SECONDS))
+            # The gateway compares values, so a release between the read and this request is not missed.
+            await self._poll(f"/v1/keys/{quote_key(self._key)}/watch?value_b64={quote_base64(owner)}")
 
-    async def _long_poll(self, owner: bytes, seconds: float) -> None:
-        # The gateway compares values, so a release between the read and this request is not missed.
-        query = f"value_b64={quote_base64(owner)}&wait={math.ceil(seconds * 1000)}ms"
-        path, deadline = f"/v1/keys/{quote_key(self._key)}/watch?{query}", self._gateways.deadline() + seconds
+    async def _wait_for_change(self, key: bytes, version: int) -> None:
+        """Returns when the key has changed after the version, or earlier."""
+        keys = range_query(key, key + b"\0")
+        await self._poll(f"/v1/keys?{keys}&watch&after={version}")
+
+    async def _poll(self, watch: str) -> None:
+        self.check_timeout()
+        if not self._may_watch:
+            await self._gateways.io.sleep(min(self._remaining(), POLL_SECONDS))
+            return
+
+        seconds = min(self._remaining(), LONG_POLL_SECONDS)
+        path, deadline = f"{watch}&wait={math.ceil(seconds * 1000)}ms", self._gateways.deadline() + seconds
         try:
             await self._gateways.request("GET", path, deadline=deadline, queued=False)
         except RefusedError as error:
-            if error.code not in {"forbidden", "unauthenticated"}:
+            if error.code not in {"forbidden", "unauthenticated", "history_gone"}:
                 raise
             self._may_watch = False
 

@@ -1,0 +1,90 @@
+"""Takes part in the queue that etcd's clients form below `NAME/`.
+
+A client of etcd waits for every older key with that prefix, so a ticket there keeps later ones out. Its holder in turn
+waits for etcd's older contenders. Tickets do not wait for each other: the key `NAME` decides among Plinth's clients, so
+that a waiter that has died delays none of them.
+"""
+
+import os
+import socket
+import uuid
+from typing import Final
+
+from plinth._core.commits import commit_batch
+from plinth._core.gateways import Gateways
+from plinth._encoding import from_json, quote_key
+from plinth._writes import Batch, single_put
+from plinth.errors import RefusedError
+
+# A longer name gets no ticket, because that could exceed the limits on keys and URLs.
+MAX_NAME_BYTES: Final = 1_000
+
+
+class Ticket:
+    """One lease's place in the queue of a lock."""
+
+    def __init__(self, gateways: Gateways, name: bytes, lease: str) -> None:
+        self._gateways = gateways
+        self.name = name
+        self._lease = lease
+        self.key = name + b"/plinth-lock-" + uuid.uuid4().hex.encode()
+        self._label = f"{socket.gethostname()} pid {os.getpid()}"
+        self.written = False
+        self.deferred = False
+        """True if the lock seems free, so that one commit writes both its key and the ticket."""
+        # A binary name is usually a tuple, and a ticket would be an invalid key among its neighbours.
+        self._may_be_blocked = len(name) <= MAX_NAME_BYTES and all(byte >= ord(" ") for byte in name)
+
+    async def find_blocker(self) -> tuple[bytes, int] | None:
+        """Joins the queue unless its prefix holds a program's data.
+
+        Returns the key of the last client of etcd that is ahead, with a version at which it existed.
+        """
+        # The commit with the deferred write has lost a race.
+        if self.deferred:
+            await self._join()
+
+        while self._may_be_blocked:
+            try:
+                queue = (await self._gateways.request("GET", f"/v1/leases?lock={quote_key(self.name)}")).json()
+            except RefusedError as error:
+                # A gateway of an earlier release.
+                if error.code == "method_not_allowed":
+                    break
+                raise
+            if not self.written and not queue.get("prefix_has_data"):
+                if not queue["leases"]:
+                    self.deferred = True
+                    break
+                await self._join()
+                continue
+
+            blocker = None
+            for contender in queue["leases"]:
+                keys = [from_json(key) for key in contender["keys"]]
+                if self.key in keys:
+                    break
+                # Behind ordinary data, a client of etcd may wait for ever.
+                if contender["api"] == "etcd" and (self.written or contender["lock"]["holds"]):
+                    blocker = keys[-1], int(queue["version"])
+            self._may_be_blocked = blocker is not None or not self.written
+            return blocker
+        return None
+
+    def add_to(self, batch: Batch) -> None:
+        """Completes the batch that creates the lock's key. Call `confirm` after its commit."""
+        if self.deferred:
+            batch.put(self.key, self._label, lease=self._lease)
+        elif self.written:
+            batch.check(self.key, self._label)
+
+    async def confirm(self) -> bool:
+        """Returns false if a client of etcd has arrived just before a deferred write."""
+        if not self.deferred:
+            return True
+        self.written, self.deferred = True, False
+        return await self.find_blocker() is None
+
+    async def _join(self) -> None:
+        await commit_batch(self._gateways, single_put(self.key, self._label, expected=..., lease=self._lease))
+        self.written, self.deferred = True, False

@@ -1,0 +1,62 @@
+//! `plinth lock` and `etcdctl lock` exclude each other.
+
+use std::path::Path;
+use std::process::{Child, Command};
+
+use anyhow::ensure;
+use plinth_test_etcd::{Plinth, Program, etcdctl};
+use plinth_test_processes::eventually;
+
+use crate::Outcome;
+
+/// Appends its name to a file, and holds the lock until `go` exists. A second holder fails to create `held`.
+const SCRIPT: &str = "cd $0 && mkdir held && echo $1 >> order && \
+                      while [ -d held ] && [ ! -e go ]; do sleep 0.05; done && sleep 0.3 && rmdir held";
+
+fn contend(program: &Program, directory: &Path, name: &str) -> std::io::Result<Child> {
+    let directory = directory.display().to_string();
+    program
+        .command(&["lock", "job", "--ttl=600", "--", "sh", "-c", SCRIPT, &directory, name])
+        .spawn()
+}
+
+fn until_queued(etcdctl: &Program, count: usize) -> Outcome {
+    eventually("the length of the queue", || {
+        let keys = etcdctl.run(&["get", "--prefix", "--keys-only", "job/"])?;
+        ensure!(keys.split_whitespace().count() == count, "{keys}");
+        Ok(())
+    })
+}
+
+#[test]
+fn both_kinds_of_lock_share_one_queue() -> Outcome {
+    let plinth = Plinth::dev()?;
+    let (cli, etcdctl) = (&plinth.cli, &etcdctl(&plinth.url())?);
+
+    for programs in [[cli, etcdctl, cli], [etcdctl, cli, etcdctl]] {
+        let (directory, mut contenders) = (tempfile::tempdir()?, Vec::new());
+        for (index, program) in programs.into_iter().enumerate() {
+            contenders.push(contend(program, directory.path(), &index.to_string())?);
+            until_queued(etcdctl, index + 1)?;
+        }
+
+        // Waiters that give up or are interrupted leave the queue long before their TTL.
+        cli.fails(&["lock", "job", "--ttl=600", "--timeout=0", "--", "true"], "is taken")?;
+        let mut interrupted = contend(cli, directory.path(), "interrupted")?;
+        until_queued(etcdctl, 4)?;
+        Command::new("sh").args(["-c", &format!("kill {}", interrupted.id())]).status()?;
+        assert_eq!(interrupted.wait()?.code(), None);
+        until_queued(etcdctl, 3)?;
+
+        std::fs::write(directory.path().join("go"), "")?;
+        for mut contender in contenders {
+            assert!(contender.wait()?.success());
+        }
+        assert_eq!(std::fs::read_to_string(directory.path().join("order"))?, "0\n1\n2\n");
+        assert_eq!(etcdctl.run(&["get", "--prefix", "job"])?, "");
+    }
+
+    // Clients of release 0.2.0 create only the lock's own key.
+    cli.run(&["put", "job", "owner", "--ttl", "600s"])?;
+    cli.fails(&["lock", "job", "--timeout=0", "--", "true"], "is taken").map(drop)
+}
