@@ -323,3 +323,143 @@ tests:
           - {labels: '{alertname="PlinthRequestsFail"}', value: 1}
           - {labels: '{alertname="PlinthStorageLags"}', value: 1}
           - {labels: '{alertname="PlinthTransactionsLimited"}', value: 1}
+
+  - name: slow puts are reported, but neither fast reads nor waits for locks
+    interval: 1m
+    input_series:
+      - series: 'plinth_http_request_seconds_bucket{service="gateway-1", node="node-1", method="POST", route="/v3/kv/put", le="0.25"}'
+        values: 0+950x20
+      - series: 'plinth_http_request_seconds_bucket{service="gateway-1", node="node-1", method="POST", route="/v3/kv/put", le="0.5"}'
+        values: 0+1000x20
+      - series: 'plinth_http_request_seconds_bucket{service="gateway-1", node="node-1", method="POST", route="/v3/kv/put", le="+Inf"}'
+        values: 0+1000x20
+      - series: 'plinth_http_request_seconds_bucket{service="gateway-1", node="node-1", method="POST", route="/v3/kv/range", le="0.25"}'
+        values: 0+995x20
+      - series: 'plinth_http_request_seconds_bucket{service="gateway-1", node="node-1", method="POST", route="/v3/kv/range", le="0.5"}'
+        values: 0+1000x20
+      - series: 'plinth_http_request_seconds_bucket{service="gateway-1", node="node-1", method="POST", route="/v3/kv/range", le="+Inf"}'
+        values: 0+1000x20
+      - series: 'plinth_http_request_seconds_bucket{service="gateway-1", node="node-1", method="POST", route="/v3/lock/lock", le="0.25"}'
+        values: 0+0x20
+      - series: 'plinth_http_request_seconds_bucket{service="gateway-1", node="node-1", method="POST", route="/v3/lock/lock", le="0.5"}'
+        values: 0+1000x20
+      - series: 'plinth_http_request_seconds_bucket{service="gateway-1", node="node-1", method="POST", route="/v3/lock/lock", le="+Inf"}'
+        values: 0+1000x20
+    alert_rule_test:
+      - {eval_time: 9m, alertname: PlinthRequestsSlow}
+      - eval_time: 15m
+        alertname: PlinthRequestsSlow
+        exp_alerts:
+          - exp_labels: {severity: ticket, node: node-1, method: POST, route: /v3/kv/put}
+            exp_annotations:
+              summary: One in a hundred POST /v3/kv/put at node-1 takes over 250 ms.
+              description: docs/troubleshooting.md shows how to find the slow requests and their cause.
+
+  - name: lasting stalls are reported, but not one burst
+    interval: 1m
+    input_series:
+      - series: 'plinth_storage_stalled_milliseconds_total{service="storage-1", node="node-1"}'
+        values: 0+15000x20
+      - series: 'plinth_storage_stalled_milliseconds_total{service="storage-1", node="node-2"}'
+        values: 0x12 60000x8
+    alert_rule_test:
+      - {eval_time: 9m, alertname: PlinthStorageStalls}
+      - eval_time: 15m
+        alertname: PlinthStorageStalls
+        exp_alerts:
+          - exp_labels: {severity: ticket, service: storage-1, node: node-1}
+            exp_annotations:
+              summary: storage-1 on node-1 waits for RocksDB 25% of the time.
+              description: Flushes and compactions cannot keep up. Use a faster disk, or add nodes.
+
+  - name: a low disk is reported once for all its services
+    interval: 1m
+    input_series:
+      - series: 'plinth_disk_free_bytes{service="log-1", node="node-1"}'
+        values: 160x20 140x20
+      - series: 'plinth_disk_reserve_bytes{service="log-1", node="node-1"}'
+        values: 100x41
+      - series: 'plinth_disk_size_bytes{service="log-1", node="node-1"}'
+        values: 1000x41
+      - series: 'plinth_disk_free_bytes{service="storage-1", node="node-1"}'
+        values: 160x20 140x20
+      - series: 'plinth_disk_reserve_bytes{service="storage-1", node="node-1"}'
+        values: 100x41
+      - series: 'plinth_disk_size_bytes{service="storage-1", node="node-1"}'
+        values: 1000x41
+    alert_rule_test:
+      - {eval_time: 20m, alertname: PlinthDiskLow}
+      - eval_time: 35m
+        alertname: PlinthDiskLow
+        exp_alerts:
+          - exp_labels: {severity: page, node: node-1}
+            exp_annotations:
+              summary: Less than 5% of a disk of node-1 is left above its reserve.
+              description: Delete keys, enlarge the disk, or add nodes. `plinth du` shows what takes the space.
+
+  - name: fast growth is reported across a restart, but slow growth is not
+    interval: 1m
+    input_series:
+      - series: 'plinth_disk_free_bytes{instance="old", node="node-1"}'
+        values: 1000-4x25 stale
+      - series: 'plinth_disk_reserve_bytes{instance="old", node="node-1"}'
+        values: 100x25 stale
+      - series: 'plinth_disk_free_bytes{instance="new", node="node-1"}'
+        values: _x28 888-4x20
+      - series: 'plinth_disk_reserve_bytes{instance="new", node="node-1"}'
+        values: _x28 100x20
+      - series: 'plinth_disk_free_bytes{instance="other", node="node-2"}'
+        values: 1000-1x50
+      - series: 'plinth_disk_reserve_bytes{instance="other", node="node-2"}'
+        values: 100x50
+    alert_rule_test:
+      - {eval_time: 20m, alertname: PlinthDiskFillsUp}
+      - eval_time: 40m
+        alertname: PlinthDiskFillsUp
+        exp_alerts:
+          - exp_labels: {severity: ticket, node: node-1}
+            exp_annotations:
+              summary: At the last hour's rate, a disk of node-1 is full within four hours.
+              description: Delete keys, enlarge the disk, or add nodes. `plinth du` shows what takes the space.
+
+  - name: a gateway runs out of connections
+    interval: 1m
+    input_series:
+      - series: 'plinth_gateway_connections{node="node-1", api="etcd"}'
+        values: 80x10 95x10
+      - series: 'plinth_gateway_connections_limit{node="node-1", api="etcd"}'
+        values: 100x21
+      - series: 'plinth_gateway_watches{node="node-1", api="etcd"}'
+        values: 5x21
+      - series: 'plinth_gateway_watches_limit{node="node-1", api="etcd"}'
+        values: 100x21
+    alert_rule_test:
+      - {eval_time: 10m, alertname: PlinthGatewayNearLimit}
+      - eval_time: 20m
+        alertname: PlinthGatewayNearLimit
+        exp_alerts:
+          - exp_labels: {severity: ticket, node: node-1, api: etcd}
+            exp_annotations:
+              summary: The etcd API of node-1 uses over 90% of its connections or watches.
+              description: Spread the clients over more gateways, or raise the limit as docs/resources.md describes.
+
+  - name: a gateway runs out of watches
+    interval: 1m
+    input_series:
+      - series: 'plinth_gateway_connections{node="node-1", api="etcd"}'
+        values: 5x21
+      - series: 'plinth_gateway_connections_limit{node="node-1", api="etcd"}'
+        values: 100x21
+      - series: 'plinth_gateway_watches{node="node-1", api="etcd"}'
+        values: 80x10 95x10
+      - series: 'plinth_gateway_watches_limit{node="node-1", api="etcd"}'
+        values: 100x21
+    alert_rule_test:
+      - {eval_time: 10m, alertname: PlinthGatewayNearLimit}
+      - eval_time: 20m
+        alertname: PlinthGatewayNearLimit
+        exp_alerts:
+          - exp_labels: {severity: ticket, node: node-1, api: etcd}
+            exp_annotations:
+              summary: The etcd API of node-1 uses over 90% of its connections or watches.
+              description: Spread the clients over more gateways, or raise the limit as docs/resources.md describes.

@@ -116,6 +116,56 @@ groups:
           summary: '{{ $labels.service }} on {{ $labels.node }} waits {{ $value | humanizeDuration }} for its disk.'
           description: Each commit waits for the slowest log.
 
+      - alert: PlinthRequestsSlow
+        # Listings are left out, because their time grows with their size. etcd's Range is both a read and a listing.
+        expr: |
+          histogram_quantile(0.99, sum by (le, node, method, route) (rate(plinth_http_request_seconds_bucket{
+            service=~"gateway-.*", route=~"/v1/keys/.+|/v1/transactions(/{id}/commit)?|/v3/kv/(range|put|txn|deleterange)"
+          }[5m]))) > 0.25
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: 'One in a hundred {{ $labels.method }} {{ $labels.route }} at {{ $labels.node }} takes over 250 ms.'
+          description: docs/troubleshooting.md shows how to find the slow requests and their cause.
+
+      - alert: PlinthStorageStalls
+        expr: rate(plinth_storage_stalled_milliseconds_total[5m]) / 1000 > 0.1
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: '{{ $labels.service }} on {{ $labels.node }} waits for RocksDB {{ $value | humanizePercentage }} of the time.'
+          description: Flushes and compactions cannot keep up. Use a faster disk, or add nodes.
+
+      - alert: PlinthDiskLow
+        expr: min by (node) ((plinth_disk_free_bytes - plinth_disk_reserve_bytes) / plinth_disk_size_bytes) < 0.05
+        for: 10m
+        labels: {severity: page}
+        annotations:
+          summary: Less than 5% of a disk of {{ $labels.node }} is left above its reserve.
+          description: Delete keys, enlarge the disk, or add nodes. `plinth du` shows what takes the space.
+
+      - alert: PlinthDiskFillsUp
+        # A restarted service has a new port and so a new series. Combining the series first keeps the trend.
+        expr: |
+          predict_linear((min by (node) (plinth_disk_free_bytes - plinth_disk_reserve_bytes))[1h:1m], 4 * 3600) < 0
+        for: 30m
+        labels: {severity: ticket}
+        annotations:
+          summary: At the last hour's rate, a disk of {{ $labels.node }} is full within four hours.
+          description: Delete keys, enlarge the disk, or add nodes. `plinth du` shows what takes the space.
+
+      - alert: PlinthGatewayNearLimit
+        expr: |
+          max by (node, api) (
+            plinth_gateway_connections / plinth_gateway_connections_limit > 0.9
+              or plinth_gateway_watches / plinth_gateway_watches_limit > 0.9
+          )
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: The {{ $labels.api }} API of {{ $labels.node }} uses over 90% of its connections or watches.
+          description: Spread the clients over more gateways, or raise the limit as docs/resources.md describes.
+
       - alert: PlinthBackupBehind
         # Commits that are not uploaded within history_ms, ten minutes by default, leave a gap in the backup.
         expr: min(plinth_backup_behind_seconds >= 0) > 60

@@ -1,0 +1,63 @@
+"""A Prometheus that is set up as docs/monitoring.md describes, but scrapes more often."""
+
+import contextlib
+import math
+import os
+import re
+import shutil
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlencode
+
+from harness import free_port, request, running, wait_for
+
+ROOT = Path(__file__).resolve().parents[2]
+MONITORING = ROOT / "monitoring"
+
+
+@dataclass
+class Prometheus:
+    port: int
+
+    def get(self, path: str) -> Any:
+        return request(self.port, "GET", f"/api/v1/{path}", timeout=60).require_success().json()["data"]
+
+    def query(self, expression: str) -> list[tuple[dict[str, str], float]]:
+        """Returns the labels and value of each series that Grafana would draw, which excludes NaN."""
+        results = self.get(f"query?{urlencode({'query': expression})}")["result"]
+        samples = [(result["metric"], float(result["value"][1])) for result in results]
+        return [(labels, value) for labels, value in samples if math.isfinite(value)]
+
+    def total(self, expression: str) -> float:
+        return sum(value for _, value in self.query(expression))
+
+
+@contextlib.contextmanager
+def scraping(gateway_port: int, directory: Path) -> Iterator[Prometheus]:
+    """Scrapes every service of a cluster during a block."""
+    shutil.copy(MONITORING / "alerts.yml", directory)
+    config = directory / "prometheus.yml"
+    config.write_text(re.sub(r"_interval: \d+s", "_interval: 2s", (MONITORING / config.name).read_text()))
+
+    prometheus = Prometheus(free_port())
+    lister = [
+        sys.executable,
+        f"{MONITORING}/targets.py",
+        f"{directory}/targets.json",
+        f"http://127.0.0.1:{gateway_port}",
+    ]
+    server = [
+        f"{ROOT}/tools/prometheus",
+        f"--config.file={config}",
+        f"--storage.tsdb.path={directory}/tsdb",
+        f"--web.listen-address=127.0.0.1:{prometheus.port}",
+    ]
+    with (
+        running(lister, directory / "targets.log", env=os.environ | {"no_proxy": "127.0.0.1"}),
+        running(server, directory / "prometheus.log"),
+    ):
+        wait_for("Prometheus scrapes", lambda: prometheus.total("up"), interval=0.5, ignoring=(OSError,))
+        yield prometheus
