@@ -5,14 +5,19 @@
 //! | `clock` | gives times to versions, and doubts a wall clock that has jumped |
 //! | `env` | what jobs need of their gateway |
 //! | `claim` | a job's row, and exclusive updates of it |
+//! | `rows` | reads the rows of all jobs |
+//! | `timeline`, `backup` | the stored state of a backup |
 //! | `flush` | asks the writer to upload at once, and waits for it |
-//! | `writer` | writes a timeline: `segments`, `snapshots` and `expiry` |
-//! | `verification`, `restore` | the other jobs |
-//! | `supervisor` | reads the rows, and takes the jobs that nobody runs |
 //! | `destinations`, `notices` | remember where the cluster has backed up, and send changes of users there |
+//! | `verification`, `restore` | the jobs that read a backup |
+//! | `writer` | writes a timeline: `segments`, `snapshots` and `expiry` |
+//! | `supervisor` | takes the jobs that nobody runs |
 //! | `status`, `agent` | the operations behind the REST routes |
+//!
+//! Each module uses only those above it.
 
 mod agent;
+mod backup;
 mod claim;
 mod clock;
 mod destinations;
@@ -20,8 +25,10 @@ mod env;
 mod flush;
 mod notices;
 mod restore;
+mod rows;
 mod status;
 mod supervisor;
+mod timeline;
 mod verification;
 mod writer;
 

@@ -16,14 +16,15 @@ use plinth_types::{ClusterId, KeyRange, Mutation};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use super::backup::Backup;
 use super::claim::{Job, JobKind, Record};
 use super::env::{Env, Limits, OrderChange, WITHIN};
 use super::flush::flush;
-use super::notices;
 use super::restore::{Restoring, sweep};
-use super::supervisor::{Rows, poll, supervise};
+use super::rows::Rows;
+use super::supervisor::{poll, supervise};
 use super::verification::Verify;
-use super::writer::Backup;
+use super::{notices, verification, writer};
 use crate::{At, Destinations, Error, Verification};
 
 /// How long a stop waits for the last commits to be uploaded.
@@ -83,11 +84,22 @@ impl Agent {
             drop(scope.spawn("running backup jobs", async move {
                 match kind {
                     JobKind::Continuous | JobKind::Create => {
-                        supervise::<Backup>(env, kind, rows, failures).await
+                        supervise::<Backup>(env, kind, rows, failures, |env, claim| {
+                            Box::pin(writer::run(env, claim))
+                        })
+                        .await
                     }
-                    JobKind::Verify => supervise::<Verify>(env, kind, rows, failures).await,
+                    JobKind::Verify => {
+                        supervise::<Verify>(env, kind, rows, failures, |env, claim| {
+                            Box::pin(verification::run(env, claim))
+                        })
+                        .await
+                    }
                     JobKind::Restore | JobKind::DryRun => {
-                        supervise::<Restoring>(env, kind, rows, failures).await
+                        supervise::<Restoring>(env, kind, rows, failures, |env, claim| {
+                            Box::pin(super::restore::run(env, claim))
+                        })
+                        .await
                     }
                 }
             }));

@@ -8,7 +8,6 @@ mod update;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use plinth_api::backup::JobError;
 use plinth_client::ClientError;
 use plinth_system_config::SystemConfig;
@@ -57,7 +56,7 @@ impl JobKind {
     }
 }
 
-/// The stored state of a job, and the code that advances it.
+/// The stored state of a job.
 pub(super) trait Job: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Returns the state to work from, or `None` if there is nothing to do.
     fn pending(kind: JobKind, config: &Config, stored: Option<Self>) -> Option<Self>;
@@ -70,9 +69,6 @@ pub(super) trait Job: Clone + Serialize + DeserializeOwned + Send + Sync + 'stat
 
     /// Makes a running job end.
     fn cancel(&mut self);
-
-    /// Works until the job is done.
-    fn run<'a>(env: &'a Env, claim: &'a Claim<'a, Self>) -> BoxFuture<'a, Result<(), Error>>;
 }
 
 /// A job's row, in JSON.

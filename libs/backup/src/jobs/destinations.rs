@@ -11,10 +11,10 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use super::backup::{Backup, Mode};
 use super::claim::{Config, JobKind};
 use super::env::{Env, WITHIN};
-use super::supervisor::Rows;
-use super::writer::{Backup, Mode};
+use super::rows::Rows;
 use crate::Error;
 
 /// The most destinations that are remembered. Every gateway reads the row each second.

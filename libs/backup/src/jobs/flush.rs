@@ -9,10 +9,11 @@ use plinth_system_config::backup::Continuous;
 use plinth_types::{BACKUP_KEYS, Key, KeyRange, Mutation, Version};
 use tokio::time::{sleep, timeout};
 
+use super::backup::Backup;
 use super::claim::{Job as _, JobKind};
 use super::env::{Env, WITHIN};
-use super::supervisor::Rows;
-use super::writer::{Backup, TimelineState};
+use super::rows::Rows;
+use super::timeline::TimelineState;
 use crate::Error;
 use crate::format::{Manifest, Object};
 

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use super::claim::Config;
 use super::destinations::{History, fingerprint};
 use super::env::Env;
-use super::supervisor::Rows;
+use super::rows::Rows;
 use crate::Error;
 use crate::users::write_notice;
 

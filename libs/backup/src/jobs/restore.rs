@@ -11,12 +11,14 @@
 //! | `difference`, `replace` | compare them with the target, count, and write |
 //! | `undo` | saves what is replaced, and puts it back after a failure or cancellation |
 //! | `sweep` | removes the rows that an earlier release has orphaned |
+//! | `leases` | finds the leases that have not ended |
 //! | `ttl` | grants leases with the time that the originals had left |
 //! | `direct`, `batches`, `mapping` | replay a backup without staging, as a new cluster does |
 
 mod batches;
 mod difference;
 mod direct;
+mod leases;
 mod mapping;
 mod merge;
 mod packed;
@@ -33,7 +35,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use plinth_system_config::backup::{BackupChange, Restore, Target};
-use plinth_telemetry::step_span;
+use plinth_telemetry::{backup_span, record_error, step_span};
 use plinth_types::Mutation;
 use tokio::time::sleep;
 use tracing::Instrument as _;
@@ -52,7 +54,16 @@ const SETTLE: Duration = Duration::from_secs(1);
 /// The end of the message of a restore that has failed.
 const UNCHANGED: &str = "; the target is unchanged";
 
-async fn run(env: &Env, claim: &Claim<'_, Restoring>, span: &tracing::Span) -> Result<(), Error> {
+pub(super) async fn run(env: &Env, claim: &Claim<'_, Restoring>) -> Result<(), Error> {
+    let span = backup_span("restore", &env.gateway);
+    run_phases(env, claim, &span).await.inspect_err(|error| record_error(&span, error))
+}
+
+async fn run_phases(
+    env: &Env,
+    claim: &Claim<'_, Restoring>,
+    span: &tracing::Span,
+) -> Result<(), Error> {
     let step = |name| span.in_scope(|| step_span(name, &env.gateway));
     // The configuration can name a restore that is over: it was cancelled, or an order of a former holder came late. The
     // save proves that the row is no older than that configuration.

@@ -3,12 +3,13 @@
 use plinth_api::backup::{BackupStatus, ContinuousStatus, JobStatus};
 use plinth_system_config::backup::{Backups, Continuous};
 
+use super::backup::{Backup, Mode};
 use super::claim::{Job, JobKind, Record};
 use super::notices;
 use super::restore::{Phase, Restoring};
-use super::supervisor::Rows;
+use super::rows::Rows;
+use super::timeline::TimelineState;
 use super::verification::Verify;
-use super::writer::{Backup, Mode, TimelineState};
 
 pub(super) fn of(rows: &Rows, backups: &Backups, now_ms: u64) -> BackupStatus {
     let unstarted = || backups.whole_restore().map(|it| Record::new(Restoring::new(it.clone())));

@@ -1,20 +1,19 @@
-//! Reads the jobs' rows, and takes the jobs that nobody runs.
+//! Polls the jobs' rows, and takes the jobs that nobody runs.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use plinth_api::backup::JobError;
 use plinth_client::ClientError;
-use plinth_system_config::Feature;
 use plinth_telemetry::Counter;
-use plinth_types::{BACKUP_KEYS, Key, KeyRange, Value};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::backup::Backup;
 use super::claim::{Claim, Job, JobKind, Record};
-use super::env::{Env, WITHIN};
-use super::writer::Backup;
+use super::env::Env;
+use super::rows::Rows;
 use crate::Error;
 
 const POLL: Duration = Duration::from_secs(1);
@@ -25,34 +24,8 @@ const TAKEOVER: Duration = Duration::from_secs(3);
 /// The longest pause after failures. It gives other gateways a turn, whose credentials or network may be better.
 const LONGEST_PAUSE: Duration = Duration::from_secs(8);
 
-/// The rows of all jobs.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Rows(BTreeMap<Key, Value>);
-
-impl Rows {
-    pub(super) async fn read(env: &Env) -> Result<Rows, Error> {
-        if !env.topology()?.live.recorded.config.supports(Feature::Backups) {
-            return Ok(Rows::default());
-        }
-        let mut rest = Some(KeyRange::of_prefix(&[BACKUP_KEYS, b"job/"].concat().into()));
-        let (version, mut rows) = (env.mark().await?.version, BTreeMap::new());
-        // A page can end early, and a job whose row is missed would be taken for absent.
-        while let Some(range) = rest.filter(|range| !range.is_empty()) {
-            let page = env.database.scan(&range, version, 100, WITHIN).await?;
-            rows.extend(page.rows.into_iter().map(|row| (row.key, row.value)));
-            rest = page.rest;
-        }
-        Ok(Rows(rows))
-    }
-
-    pub(super) fn get(&self, key: &Key) -> Option<&Value> {
-        self.0.get(key)
-    }
-
-    pub(super) fn record<J: Job>(&self, kind: JobKind) -> Option<Record<J>> {
-        self.0.get(&kind.key()).and_then(Record::decode)
-    }
-}
+/// Works until a job is done.
+type Work<J> = for<'a> fn(&'a Env, &'a Claim<'a, J>) -> BoxFuture<'a, Result<(), Error>>;
 
 /// Publishes the rows every second, and whenever `wake` is notified.
 pub(super) async fn poll(env: Arc<Env>, rows: watch::Sender<Option<Rows>>, wake: Arc<Notify>) {
@@ -66,7 +39,7 @@ pub(super) async fn poll(env: Arc<Env>, rows: watch::Sender<Option<Rows>>, wake:
                 if let Some(timeline) = backup.and_then(|it| it.job.timeline) {
                     timeline.confirm(&mut env.clock());
                 }
-                has_jobs = !read.0.is_empty();
+                has_jobs = !read.is_empty();
                 rows.send_replace(Some(read));
             }
             Err(error) => tracing::debug!(%error, "cannot read the state of backups"),
@@ -91,11 +64,12 @@ pub(super) async fn supervise<J: Job>(
     kind: JobKind,
     mut rows: watch::Receiver<Option<Rows>>,
     failures: Counter,
+    work: Work<J>,
 ) {
     let (mut seen, mut since, mut pause) = (None, Instant::now(), Duration::ZERO);
     while rows.changed().await.is_ok() {
         let value =
-            rows.borrow_and_update().as_ref().and_then(|rows| rows.0.get(&kind.key()).cloned());
+            rows.borrow_and_update().as_ref().and_then(|rows| rows.get(&kind.key()).cloned());
         if value != seen {
             (seen, since) = (value.clone(), Instant::now());
         }
@@ -125,7 +99,7 @@ pub(super) async fn supervise<J: Job>(
             continue;
         };
         let started = Instant::now();
-        if let Some(error) = run(&env, &claim).await {
+        if let Some(error) = run(&env, &claim, work).await {
             tracing::warn!(job = kind.name(), error, "a backup job failed and will be retried");
             failures.inc();
             pause = if started.elapsed() > LONGEST_PAUSE {
@@ -141,11 +115,11 @@ pub(super) async fn supervise<J: Job>(
 }
 
 /// Runs a job and releases it. Returns its failure, unless that is only an outage of the cluster or a takeover.
-async fn run<J: Job>(env: &Env, claim: &Claim<'_, J>) -> Option<String> {
+async fn run<J: Job>(env: &Env, claim: &Claim<'_, J>, work: Work<J>) -> Option<String> {
     // Both futures are dropped before the release, since either may hold the claim's lock.
     let result = tokio::select! {
         biased;
-        result = J::run(env, claim) => result,
+        result = work(env, claim) => result,
         Err(error) = claim.heartbeat() => Err(error),
     };
     let error = match result {

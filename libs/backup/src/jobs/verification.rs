@@ -2,18 +2,16 @@
 
 use std::convert::Infallible;
 
-use futures::FutureExt as _;
-use futures::future::BoxFuture;
 use plinth_system_config::backup::Location;
 use plinth_telemetry::backup_span;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tracing::Instrument as _;
 
+use super::backup::Backup;
 use super::claim::{Claim, Config, Job, JobKind};
 use super::env::Env;
-use super::supervisor::Rows;
-use super::writer::Backup;
+use super::rows::Rows;
 use crate::format::{Object, Segment};
 use crate::{Error, Store, Verification, verify};
 
@@ -42,13 +40,9 @@ impl Job for Verify {
     fn cancel(&mut self) {
         self.is_cancelled = true;
     }
-
-    fn run<'a>(env: &'a Env, claim: &'a Claim<'a, Verify>) -> BoxFuture<'a, Result<(), Error>> {
-        run(env, claim).boxed()
-    }
 }
 
-async fn run(env: &Env, claim: &Claim<'_, Verify>) -> Result<(), Error> {
+pub(super) async fn run(env: &Env, claim: &Claim<'_, Verify>) -> Result<(), Error> {
     let store = env.open(&claim.job().await.location).await?;
     let (progress, updates) = watch::channel(Verification::default());
     let verifying = verify(&store, |now| drop(progress.send_replace(now.clone())));

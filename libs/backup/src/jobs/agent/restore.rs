@@ -13,7 +13,7 @@ use super::{Agent, busy};
 use crate::jobs::claim::{Job as _, JobKind};
 use crate::jobs::env::WITHIN;
 use crate::jobs::restore::{Phase, Restoring, check_target};
-use crate::jobs::supervisor::Rows;
+use crate::jobs::rows::Rows;
 use crate::plan::{Among, plan_among};
 use crate::{At, Error};
 

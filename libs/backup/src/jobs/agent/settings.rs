@@ -12,10 +12,10 @@ use tokio::time::timeout;
 
 use super::{Agent, refused};
 use crate::catalog::{self, Timeline};
+use crate::jobs::backup::{Backup, Mode};
 use crate::jobs::claim::{Config, JobKind};
 use crate::jobs::destinations::History;
 use crate::jobs::notices::{self, Cause};
-use crate::jobs::writer::{Backup, Mode};
 use crate::{Error, Store};
 
 /// A timeline that ended less than this long ago is probably still being written.

@@ -3,18 +3,14 @@
 //! A release without staged restores cannot decode a row in [`Phase::Staged`] or [`Phase::Undoing`], and so never takes
 //! that job. It reads the other phases, and ignores the fields that it lacks.
 
-use futures::FutureExt as _;
-use futures::future::BoxFuture;
 use plinth_api::backup::{KeyCounts, TtlKeys};
 use plinth_client::ClientError;
 use plinth_system_config::backup::Restore;
-use plinth_telemetry::{backup_span, record_error};
 use plinth_types::Key;
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
-use crate::jobs::claim::{Claim, Config, Job, JobKind};
-use crate::jobs::env::Env;
+use crate::jobs::claim::{Config, Job, JobKind};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -198,13 +194,5 @@ impl Job for Restoring {
             Phase::Loading => Phase::Cancelling,
             _ => return,
         };
-    }
-
-    fn run<'a>(env: &'a Env, claim: &'a Claim<'a, Restoring>) -> BoxFuture<'a, Result<(), Error>> {
-        async move {
-            let span = backup_span("restore", &env.gateway);
-            super::run(env, claim, &span).await.inspect_err(|error| record_error(&span, error))
-        }
-        .boxed()
     }
 }

@@ -12,7 +12,7 @@ use super::{Restoring, stage, undo};
 use crate::Error;
 use crate::jobs::claim::{Job as _, JobKind, Record};
 use crate::jobs::env::{Env, WITHIN};
-use crate::jobs::supervisor::Rows;
+use crate::jobs::rows::Rows;
 
 /// Looks for such rows once after each restore.
 pub(in crate::jobs) async fn sweep(env: Arc<Env>, mut rows: watch::Receiver<Option<Rows>>) {

@@ -6,9 +6,10 @@
 use std::collections::BTreeSet;
 
 use plinth_client::{Lease, LeaseId, RawCommit, StoredClock, Ttl};
-use plinth_types::{Key, KeyRange, Mutation, Version};
+use plinth_types::{Key, Mutation, Version};
 
 use super::Restoring;
+use super::leases::running;
 use super::source::Source;
 use super::stage::{self, Section};
 use crate::Error;
@@ -71,17 +72,4 @@ pub(super) async fn grant(
         commit.grant_lease(successor(job, id), left.unwrap_or(Ttl::SHORTEST));
     }
     Ok(())
-}
-
-/// Returns those of `leases` that have not ended, and makes `commit` conflict with their end.
-pub(super) async fn running(
-    env: &Env,
-    leases: BTreeSet<LeaseId>,
-    version: Version,
-    commit: &mut RawCommit,
-) -> Result<BTreeSet<LeaseId>, Error> {
-    let keys: Vec<Key> = leases.iter().copied().map(Lease::record_key).collect();
-    let records = env.database.get_many_raw(&keys, version, WITHIN).await?;
-    commit.reads.extend(keys.iter().map(KeyRange::single));
-    Ok(leases.into_iter().zip(records).filter_map(|(id, record)| record.map(|_| id)).collect())
 }

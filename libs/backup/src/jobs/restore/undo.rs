@@ -16,7 +16,7 @@ use plinth_types::{ClusterId, IDEMPOTENCY_KEYS, Key, KeyRange, Mutation, Value, 
 use serde::{Deserialize, Serialize};
 
 use super::difference::Change;
-use super::{Restoring, packed, ttl};
+use super::{Restoring, leases, packed};
 use crate::jobs::claim::Claim;
 use crate::jobs::env::{Env, WITHIN};
 use crate::{Error, Store, original_config};
@@ -138,7 +138,7 @@ async fn reverse(env: &Env, claim: &Claim<'_, Restoring>, batch: &Key) -> Result
     loop {
         let (update, mut commit) = (claim.begin().await?, RawCommit::default());
         let leases = steps.iter().filter_map(lease).collect();
-        let running = ttl::running(env, leases, update.version, &mut commit).await?;
+        let running = leases::running(env, leases, update.version, &mut commit).await?;
         for step in &steps {
             match step {
                 Step::Set { key, value, .. }

@@ -8,7 +8,7 @@ use super::Writer;
 use crate::Error;
 use crate::format::{Manifest, Object};
 use crate::jobs::claim::JobKind;
-use crate::jobs::supervisor::Rows;
+use crate::jobs::rows::Rows;
 use crate::jobs::verification::Verify;
 
 /// The interval between checks, in segment intervals.

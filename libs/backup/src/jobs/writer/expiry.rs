@@ -17,7 +17,7 @@ use crate::catalog::{self, Kind, NUMBERS, PAGE, Timeline};
 use crate::format::Object;
 use crate::jobs::claim::{Job as _, JobKind};
 use crate::jobs::restore::Restoring;
-use crate::jobs::supervisor::Rows;
+use crate::jobs::rows::Rows;
 use crate::jobs::verification::Verify;
 
 /// Bounds on the interval between passes, which is otherwise a tenth of the retention period.

@@ -20,11 +20,11 @@ use plinth_types::{KeyRange, Version};
 use tokio::time::{Instant, sleep};
 
 use super::Writer;
-use super::state::{Intent, TimelineState};
 use crate::format::{Action, Entry, Object, Segment};
 use crate::jobs::claim::Config;
 use crate::jobs::env::WITHIN;
 use crate::jobs::flush;
+use crate::jobs::timeline::{Intent, TimelineState};
 use crate::{Error, format_time};
 
 /// The feed is read this many times per default interval, and each read records a time mark.

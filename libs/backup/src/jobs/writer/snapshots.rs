@@ -11,10 +11,10 @@ use tokio::time::{Instant, sleep};
 use tracing::Instrument as _;
 
 use super::Writer;
-use super::state::{Completed, SnapshotState};
 use crate::Error;
 use crate::format::{Action, END, Entry, Manifest, Object, Page, Run};
 use crate::jobs::env::WITHIN;
+use crate::jobs::timeline::{Completed, SnapshotState};
 
 const POLL: Duration = Duration::from_millis(100);
 /// While an older snapshot exists, the pause after a page is this many times the work for it.

@@ -5,9 +5,9 @@ use plinth_system_config::backup::Point;
 use plinth_types::{Key, Version};
 use serde::{Deserialize, Serialize};
 
+use super::clock::{Clock, SKEW_MS};
 use crate::At;
 use crate::format::Run;
-use crate::jobs::clock::{Clock, SKEW_MS};
 
 /// The clock of a new process is believed if it is at most this far ahead of the holder's last reading.
 const HANDOVER_MS: u64 = 10_000;
@@ -15,19 +15,19 @@ const HANDOVER_MS: u64 = 10_000;
 const OBJECT_COST: u64 = 16 << 10;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(in crate::jobs) struct TimelineState {
-    pub(in crate::jobs) id: String,
+pub(super) struct TimelineState {
+    pub(super) id: String,
     /// The number of the next segment.
-    pub(in crate::jobs) next: u64,
+    pub(super) next: u64,
     /// The token of the last segment.
     pub(super) token: u64,
     /// The version that the uploaded segments reach.
-    pub(in crate::jobs) to: Version,
+    pub(super) to: Version,
     /// The last mark in them.
-    pub(in crate::jobs) mark: Point,
+    pub(super) mark: Point,
     /// Every change up to this point is uploaded. While nothing changes, its version is above `to`. Lease
     /// clock readings do not count as changes, and the time may be that of a clock in doubt.
-    pub(in crate::jobs) checked: Point,
+    pub(super) checked: Point,
     /// True if the log may have changes from well after `mark`, whose times are not recorded yet.
     #[serde(default)]
     pub(super) is_undated: bool,
@@ -35,12 +35,12 @@ pub(in crate::jobs) struct TimelineState {
     pub(super) intent: Option<Intent>,
     /// The newest configuration that was uploaded, and its segment. `None` makes the next segment include it.
     pub(super) config: Option<(Stamp, u64)>,
-    pub(in crate::jobs) snapshot: Option<SnapshotState>,
-    pub(in crate::jobs) last_snapshot: Option<Completed>,
+    pub(super) snapshot: Option<SnapshotState>,
+    pub(super) last_snapshot: Option<Completed>,
     /// The weight of the segments since the last snapshot began.
     pub(super) log_bytes: u64,
-    pub(in crate::jobs) earliest: Option<Point>,
-    pub(in crate::jobs) uploaded_bytes: u64,
+    pub(super) earliest: Option<Point>,
+    pub(super) uploaded_bytes: u64,
 }
 
 /// Everything that two attempts at a segment must agree on.
@@ -54,22 +54,22 @@ pub(super) struct Intent {
 
 /// A snapshot in progress.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(in crate::jobs) struct SnapshotState {
+pub(super) struct SnapshotState {
     pub(super) number: u64,
     pub(super) from: Version,
     pub(super) next_key: Key,
     pub(super) runs: Vec<Run>,
-    pub(in crate::jobs) rows: u64,
+    pub(super) rows: u64,
     pub(super) bytes: u64,
     /// Set once all pages are uploaded.
     pub(super) end: Option<Point>,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(in crate::jobs) struct Completed {
-    pub(in crate::jobs) number: u64,
-    pub(in crate::jobs) point: Point,
-    pub(in crate::jobs) rows: u64,
+pub(super) struct Completed {
+    pub(super) number: u64,
+    pub(super) point: Point,
+    pub(super) rows: u64,
     pub(super) bytes: u64,
 }
 
@@ -94,12 +94,12 @@ impl TimelineState {
     }
 
     /// Returns the newest restorable point.
-    pub(in crate::jobs) fn latest(&self) -> Option<Point> {
+    pub(super) fn latest(&self) -> Option<Point> {
         self.last_snapshot.map(|_| Point { version: self.to, unix_ms: self.checked.unix_ms })
     }
 
     /// Ends the doubt about a new process's clock, if it continues that of the last holder.
-    pub(in crate::jobs) fn confirm(&self, clock: &mut Clock) {
+    pub(super) fn confirm(&self, clock: &mut Clock) {
         let last_ms = self.checked.unix_ms;
         let plausible = last_ms.saturating_sub(SKEW_MS)..=last_ms + HANDOVER_MS;
         if !self.is_undated && plausible.contains(&clock.estimate()) {
@@ -108,7 +108,7 @@ impl TimelineState {
     }
 
     /// Replaces a point after the last segment by that segment's end, if nothing has changed in between.
-    pub(in crate::jobs) fn resolve_idle(&self, at: At) -> At {
+    pub(super) fn resolve_idle(&self, at: At) -> At {
         let is_idle = match at {
             At::Latest => false,
             At::Version(version) => (self.to..=self.checked.version).contains(&version),

@@ -1,0 +1,88 @@
+//! The stored state of a continuous or one-off backup.
+
+use plinth_api::backup::JobError;
+use plinth_system_config::backup::{Backups, Location};
+use plinth_types::ConfigVersion;
+use serde::{Deserialize, Serialize};
+
+use super::claim::{Config, Job, JobKind};
+use super::timeline::TimelineState;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Mode {
+    Continuous { since: ConfigVersion, retention_ms: u64 },
+    Once { id: String, is_cancelled: bool },
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Backup {
+    pub(super) mode: Mode,
+    pub(super) location: Location,
+    /// When the first gateway took the job, or the last restorable point of an interrupted timeline.
+    pub(super) started_ms: Option<u64>,
+    pub(super) timeline: Option<TimelineState>,
+    pub(super) interruption: Option<JobError>,
+    pub(super) expiry_error: Option<JobError>,
+}
+
+impl Backup {
+    pub(super) const fn new(mode: Mode, location: Location) -> Backup {
+        Backup {
+            mode,
+            location,
+            started_ms: None,
+            timeline: None,
+            interruption: None,
+            expiry_error: None,
+        }
+    }
+
+    pub(super) fn is_configured(&self, backups: &Backups) -> bool {
+        let Mode::Continuous { since, retention_ms } = self.mode else { return true };
+        let settings = backups.continuous.as_ref();
+        settings.is_some_and(|it| {
+            (it.since, it.retention_ms, &it.location) == (since, retention_ms, &self.location)
+        })
+    }
+}
+
+impl Job for Backup {
+    fn pending(kind: JobKind, config: &Config, stored: Option<Backup>) -> Option<Backup> {
+        if kind != JobKind::Continuous {
+            return stored.filter(Backup::is_running);
+        }
+        let settings = config.backups.continuous.clone()?;
+        let mode = Mode::Continuous { since: settings.since, retention_ms: settings.retention_ms };
+        let since = stored.as_ref().and_then(|stored| match stored.mode {
+            Mode::Continuous { since, .. } => Some(since),
+            Mode::Once { .. } => None,
+        });
+        match stored {
+            // This gateway's configuration is out of date.
+            _ if since > Some(config.config_version) => None,
+            Some(stored) if since == Some(settings.since) => {
+                Some(Backup { mode, location: settings.location, ..stored })
+            }
+            _ => Some(Backup::new(mode, settings.location)),
+        }
+    }
+
+    fn id(&self) -> String {
+        match &self.mode {
+            Mode::Continuous { since, .. } => since.to_string(),
+            Mode::Once { id, .. } => id.clone(),
+        }
+    }
+
+    fn is_running(&self) -> bool {
+        let is_complete = self.timeline.as_ref().is_some_and(|it| it.last_snapshot.is_some());
+        !matches!(self.mode, Mode::Once { is_cancelled, .. } if is_cancelled || is_complete)
+    }
+
+    fn cancel(&mut self) {
+        if let Mode::Once { is_cancelled, .. } = &mut self.mode {
+            *is_cancelled = true;
+        }
+    }
+}
