@@ -10,6 +10,7 @@ pub mod in_process;
 pub mod join;
 mod jwks;
 pub mod limits;
+mod machine_metrics;
 pub(crate) mod node;
 mod one_process;
 mod own_address;

@@ -40,7 +40,7 @@ impl RequestMetrics {
             )?,
             seconds: metrics.histogram_vec(
                 "http_request_seconds",
-                "Time from a request's head to the head of its response, by route. Watches of the HTTP API are left out.",
+                "Time from a request's head to the head of its response, by route. Long polls are left out.",
                 &LATENCY_SECONDS,
                 &["method", "route"],
             )?,

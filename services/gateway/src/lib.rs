@@ -11,6 +11,7 @@
 //! | modules | own |
 //! |---|---|
 //! | `http`; `etcd` | the two front ends: their messages, planners and handlers. Neither imports the other. |
+//! | `usage` | the metrics of connections, watches and leases |
 //! | `gateway` | the state that the front ends share, and the limit on requests |
 //! | `core`; `cluster` | the database, the memory of responses, leases and watches; the view of the control plane |
 //! | `access` | authentication, grants, quotas and rate limits |
@@ -38,12 +39,13 @@ mod errors;
 mod etcd;
 mod gateway;
 mod http;
+mod usage;
 
 pub use config::{Config, DownloadJwks, EtcdConfig, EtcdPort, Handshake};
 pub use http::routes::openapi;
 
 use plinth_client::Database;
-use plinth_service::{Exit, Host, Serving, announce};
+use plinth_service::{Exit, Host, Serving, SharedShell, announce};
 
 /// Serves until it is asked to stop.
 #[must_use]
@@ -74,16 +76,25 @@ async fn run(host: Host, mut config: Config, etcd: Option<EtcdPort>) -> Exit {
         context.peers().clone(),
         config.coordinators.clone(),
     );
-    let gateway =
-        match gateway::Gateway::start(context.clone(), database, config, foreman, etcd.as_ref()) {
-            Ok(gateway) => gateway,
-            Err(error) => return Exit::failure(format!("cannot register metrics: {error}")),
-        };
+    let gateway = match gateway::Gateway::start(
+        context.clone(),
+        database.clone(),
+        config,
+        foreman,
+        etcd.as_ref(),
+    ) {
+        Ok(gateway) => gateway,
+        Err(error) => return Exit::failure(format!("cannot register metrics: {error}")),
+    };
     let routes = http::routes::shared_routes()
         .clone()
         .with_state(http::state::HttpGateway::start(gateway.clone()));
-    let main = |shell| async move {
-        let etcd = etcd.map(|port| etcd::serve(&gateway, shell, port));
+    let main = |shell: SharedShell| async move {
+        let etcd = etcd.map(|port| etcd::serve(&gateway, shell.clone(), port));
+        let etcd_connections = etcd.as_ref().map(|etcd| etcd.connection_counter());
+        let _usage = usage::UsageMetrics::export(&gateway, database, shell, etcd_connections)
+            .inspect_err(|error| tracing::error!(%error, "cannot export the gateway's usage"));
+
         context.stopping().await;
         if let Some(etcd) = etcd {
             etcd.stop().await;

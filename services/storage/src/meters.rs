@@ -40,7 +40,7 @@ impl Registered {
                 .gauge("storage_history_bytes", "Bytes of history on disk, before compression")?,
             converting: metrics.gauge(
                 "storage_converting_rows",
-                "1 while rows are being converted to format level 9, else 0",
+                "1 while rows are being converted to a newer format, else 0",
             )?,
             damaged: metrics.gauge(
                 "storage_config_damaged",

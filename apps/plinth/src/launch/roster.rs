@@ -133,6 +133,8 @@ pub(crate) async fn bind(world: &World, launch: &Launch) -> Result<Host, Exit> {
     if launch.no_links {
         context.transport().disable_links();
     }
+    super::machine_metrics::export(&context, &launch.directory)
+        .map_err(|error| refused(&launch.service, &error))?;
     if let Some(tls) = &launch.tls {
         super::certificate_monitor::monitor(&context, tls.credentials.clone())
             .map_err(|error| refused(&launch.service, &error))?;

@@ -151,10 +151,6 @@ pub(super) fn find(encoding: Encoding, path: &str) -> Result<usize, Status> {
             (None, Encoding::Grpc) => {
                 (Code::Unimplemented, "`plinth --help` lists Plinth's own commands")
             }
-            (None, Encoding::Json) if path == "/metrics" => (
-                Code::NotFound,
-                "metrics are at /metrics of this gateway's HTTP port, 4000 by default",
-            ),
             (None, Encoding::Json) => (Code::NotFound, "this port serves etcd's v3 API below /v3/"),
         };
         Status::new(code, format!("plinth: {shown} is not supported; {advice}"))

@@ -3,6 +3,7 @@
 //! | module | job |
 //! |---|---|
 //! | `port`, `authority` | give the shared HTTP server this port's limits and handshake |
+//! | `metrics` | serves `/metrics` |
 //! | `dispatch` | finds a request's method, and runs it with its limits, metrics and trace |
 //! | `methods` | the table of methods |
 //! | `input`, `output` | turn bodies into messages and back; nothing else depends on gRPC or JSON |
@@ -24,6 +25,7 @@ mod kv;
 mod lease;
 mod lock;
 mod methods;
+mod metrics;
 mod output;
 mod patience;
 mod port;

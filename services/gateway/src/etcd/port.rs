@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::authority::LenientAuthority;
 use super::dispatch::Dispatcher;
+use super::metrics::WithMetrics;
 use super::server::Server;
 use crate::config::{EtcdPort, Handshake};
 use crate::gateway::Gateway;
@@ -59,6 +60,10 @@ pub(crate) struct EtcdService {
 }
 
 impl EtcdService {
+    pub(crate) fn connection_counter(&self) -> Box<dyn Fn() -> usize + Send + Sync> {
+        self.port.connection_counter()
+    }
+
     /// Closes the port, ends all streams, and waits briefly for the other calls. Clients continue at another gateway.
     pub(crate) async fn stop(self) {
         self.server.stopping.cancel();
@@ -69,14 +74,15 @@ impl EtcdService {
 /// Starts serving etcd's API.
 pub(crate) fn serve(gateway: &Gateway, shell: SharedShell, port: EtcdPort) -> EtcdService {
     tracing::info!(url = port.url, settings = ?gateway.config().etcd, "serving etcd's API");
-    let server = Server::start(gateway.clone(), shell, &port);
+    let server = Server::start(gateway.clone(), shell.clone(), &port);
 
     let port = Port {
         listener: port.listener,
         handshake: Some(handshake(port.handshake)),
         settings: settings(&server),
     };
-    let port = PortServer::start(gateway.context(), port, Dispatcher::new(Arc::clone(&server)));
+    let handler = WithMetrics { shell, calls: Dispatcher::new(Arc::clone(&server)) };
+    let port = PortServer::start(gateway.context(), port, handler);
     EtcdService { server, port }
 }
 

@@ -37,10 +37,15 @@ pub(crate) async fn keys_and_leases_have_plinths_limits(session: Session) -> Out
     Ok(())
 }
 
-pub(crate) fn metrics_are_at_the_other_port(plinth: &Plinth) -> Outcome {
-    let response = plinth.cluster.http().get(format!("{}/metrics", plinth.url())).send()?;
-    assert_eq!(response.status(), 404);
-    assert!(response.text()?.contains("HTTP port"));
+pub(crate) fn metrics_have_plinths_names(plinth: &Plinth) -> Outcome {
+    let (http, url) = (plinth.cluster.http(), format!("{}/metrics", plinth.url()));
+    let response = http.get(&url).send()?;
+    assert_eq!(response.status(), 200);
+    assert!(response.headers()["content-type"].to_str()?.starts_with("text/plain; version=0.0.4"));
+
+    let text = response.text()?;
+    assert!(text.contains(r#"plinth_gateway_connections{api="etcd""#), "{text}");
+    assert_eq!(http.post(&url).send()?.status(), 405);
     Ok(())
 }
 

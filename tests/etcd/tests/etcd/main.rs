@@ -84,6 +84,6 @@ fn plinth_passes_the_common_cases_and_its_own() -> Outcome {
         bad_input::a_watcher_that_does_not_read_delays_nobody,
     ];
     run(&plinth.url(), &own)?;
-    differences::metrics_are_at_the_other_port(&plinth)?;
+    differences::metrics_have_plinths_names(&plinth)?;
     differences::both_apis_share_their_keys(&plinth)
 }

@@ -1,21 +1,30 @@
-//! What `monitoring/` reads of a cluster.
+//! Runs the dashboard and the alerts of `monitoring/` in a real Prometheus. The trial is in `tests/dashboard`.
 
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context as _, ensure};
-use plinth_test_processes::{Cluster, python};
+use anyhow::ensure;
+use plinth_test_processes::{executable, python};
 
 use crate::Outcome;
 
+fn run_trial(flags: &[&str]) -> Outcome {
+    let status = Command::new(python()?)
+        .args(["-Bu", "-m", "dashboard"])
+        .arg(executable()?)
+        .args(flags)
+        .env("PYTHONPATH", Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))
+        .status()?;
+    ensure!(status.success(), "the trial ended with {status}");
+    Ok(())
+}
+
 #[test]
-fn alerts_and_dashboard_use_metrics_that_there_are() -> Outcome {
-    let directory = tempfile::tempdir()?;
-    let cluster = Cluster::start(directory.path())?;
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("python/metrics.py");
-    let output =
-        Command::new(python()?).arg(script).arg(cluster.gateway()?).output().context("python")?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{said}");
-    cluster.stop()
+fn every_panel_shows_a_loaded_cluster_that_has_recovered() -> Outcome {
+    run_trial(&[])
+}
+
+#[test]
+fn every_panel_counts_a_shared_process_once() -> Outcome {
+    run_trial(&["--one-process"])
 }

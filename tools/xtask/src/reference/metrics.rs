@@ -14,10 +14,11 @@ const HEADER: &str = "| metric | type | labels | service | meaning |\n|---|---|-
 const METHODS: [&str; 6] =
     ["counter", "counter_vec", "gauge", "gauge_vec", "histogram", "histogram_vec"];
 /// Which services export the metrics that are registered outside of `services/`.
-const EXPORTERS: [(&str, &str); 3] = [
+const EXPORTERS: [(&str, &str); 4] = [
     ("libs/service/", "all"),
     ("libs/backup/", "gateway"),
     ("apps/plinth/src/launch/certificate_monitor.rs", "all, with TLS"),
+    ("apps/plinth/src/launch/machine_metrics.rs", "[several](#processes-and-disks)"),
 ];
 
 /// Returns the table, sorted by name.

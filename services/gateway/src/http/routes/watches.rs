@@ -1,7 +1,7 @@
 //! Handlers for watches, by long poll or event stream. They share their routes with reads.
 
 use axum::response::Response;
-use plinth_service::Failure;
+use plinth_service::{Failure, LongPoll};
 
 use super::admission::Admitted;
 use crate::http::execute::key_watch::KeyWatch;
@@ -18,7 +18,7 @@ pub(super) async fn key(
     let watch = KeyWatch::open(&scoped, &key, seen).await?;
     let Some(wait) = wait else { return events::values(watch).await };
     let (event, reservation) = watch.poll(wait).await?;
-    Ok(respond::until_sent(reservation, respond::json(event.version, event)))
+    Ok(long_poll(respond::until_sent(reservation, respond::json(event.version, event))))
 }
 
 pub(super) async fn range(
@@ -32,5 +32,10 @@ pub(super) async fn range(
         return events::changes(watch, reads::event_buffer(&scoped).await?).await;
     };
     let (changes, reservation) = reads::poll(&scoped, watch, wait).await?;
-    Ok(respond::until_sent(reservation, respond::json(changes.version, changes)))
+    Ok(long_poll(respond::until_sent(reservation, respond::json(changes.version, changes))))
+}
+
+fn long_poll(mut response: Response) -> Response {
+    response.extensions_mut().insert(LongPoll);
+    response
 }
