@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 
-use crate::tidy::collect;
+use crate::sources::collect;
 
 /// How many failures the design names.
 const FAILURES: usize = 30;

@@ -13,6 +13,7 @@
 mod failures;
 mod links;
 mod reference;
+mod sources;
 mod tidy;
 
 use std::collections::BTreeMap;

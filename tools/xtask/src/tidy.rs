@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 
+use crate::sources::collect;
+
 /// The maximum lines of code in a file.
 const LONGEST_FILE: usize = 600;
 /// The maximum lines of code in a function, including its signature.
@@ -150,21 +152,6 @@ fn portability_faults(path: &Path, text: &str) -> Vec<Fault> {
         }
     }
     faults
-}
-
-/// The files of code below a directory, in the order of their names.
-pub(crate) fn collect(directory: &Path, files: &mut Vec<PathBuf>) -> anyhow::Result<()> {
-    let entries = std::fs::read_dir(directory).with_context(|| directory.display().to_string())?;
-    for entry in entries {
-        let path = entry?.path();
-        if path.is_dir() && !path.ends_with("target") {
-            collect(&path, files)?;
-        } else if path.extension().is_some_and(|extension| extension == "rs") {
-            files.push(path);
-        }
-    }
-    files.sort();
-    Ok(())
 }
 
 /// Checks every file of code.

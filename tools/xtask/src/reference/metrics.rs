@@ -7,7 +7,7 @@ use std::path::Path;
 
 use anyhow::Context as _;
 
-use crate::tidy::collect;
+use crate::sources::collect;
 
 const HEADER: &str = "| metric | type | labels | service | meaning |\n|---|---|---|---|---|\n";
 /// The methods of `plinth_telemetry::Metrics` that register a metric.
