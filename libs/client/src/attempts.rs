@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use plinth_api::{CallError, ErrorCode};
+use plinth_types::Epoch;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
+use crate::timeline::{self, Stage};
 use crate::{ClientError, Followed, Topology};
 
 /// Between two attempts.
@@ -50,11 +52,23 @@ pub(crate) struct Attempts<'a> {
     /// How long to wait before the next attempt; none before the first.
     pause: Option<Duration>,
     last: Option<String>,
+    /// The epoch of the last attempt.
+    epoch: Option<Epoch>,
+    /// The latest refusal by a commit proxy that limits writes in that epoch.
+    throttling: Option<String>,
 }
 
 impl<'a> Attempts<'a> {
     pub(crate) fn new(followed: &'a Followed, deadline: Deadline) -> Attempts<'a> {
-        Attempts { topology: followed.watch(), followed, deadline, pause: None, last: None }
+        Attempts {
+            topology: followed.watch(),
+            followed,
+            deadline,
+            pause: None,
+            last: None,
+            epoch: None,
+            throttling: None,
+        }
     }
 
     /// What to make the next attempt on, and the time that is left for it: an epoch that accepts
@@ -80,6 +94,12 @@ impl<'a> Attempts<'a> {
             Some(topology) if usable(&topology) && !left.is_zero() => (topology, left),
             _ => self.wait_for(usable).boxed().await?,
         };
+
+        if self.epoch.replace(topology.epoch()).is_some_and(|last| last != topology.epoch()) {
+            timeline::reassign(Stage::OF_ATTEMPT, Stage::Recovery);
+            self.throttling = None;
+        }
+
         // This also stops the expiry of leases and idempotency records, whose rows are incomplete until the end.
         if topology.backups().whole_restore().is_some() && !self.followed.is_restorer {
             let detail = "the cluster is being restored from a backup".to_owned();
@@ -93,6 +113,7 @@ impl<'a> Attempts<'a> {
         usable: fn(&Topology) -> bool,
     ) -> Result<(Arc<Topology>, Duration), ClientError> {
         if let Some(pause) = self.pause {
+            let _stage = timeline::enter(self.unless_throttled(Stage::Retry));
             // A new layout is worth an attempt at once; else the same peers get a moment.
             tokio::select! {
                 biased;
@@ -100,6 +121,8 @@ impl<'a> Attempts<'a> {
                 () = sleep_until((Instant::now() + pause).min(self.deadline.at)) => {}
             }
         }
+
+        let _stage = timeline::enter(Stage::Recovery);
         let open = self
             .topology
             .wait_for(|topology| topology.as_ref().is_some_and(|topology| usable(topology)));
@@ -127,6 +150,31 @@ impl<'a> Attempts<'a> {
     /// Sets the reason that is reported if the time runs out, without delaying the next attempt.
     pub(crate) fn set_reason(&mut self, why: &str) {
         self.last = Some(why.to_owned());
+    }
+
+    /// Notes that the last attempt at a commit was refused because the cluster limits writes.
+    pub(crate) fn throttled(&mut self, why: String) {
+        timeline::reassign(&[Stage::Commit], Stage::Throttled);
+        self.throttling = Some(why);
+    }
+
+    pub(crate) fn unless_throttled(&self, stage: Stage) -> Stage {
+        if self.throttling.is_some() { Stage::Throttled } else { stage }
+    }
+
+    /// Adds the throttling to the error at the deadline. The last attempt usually times out before it can be refused.
+    pub(crate) fn explain(&self, mut error: ClientError) -> ClientError {
+        if let Some(why) = &self.throttling
+            && let ClientError::Unavailable { detail, .. }
+            | ClientError::CommitUnknownResult(detail) = &mut error
+        {
+            *detail = if detail == why {
+                format!("commits are throttled: {why}")
+            } else {
+                format!("commits are throttled: {why}; the last attempt: {detail}")
+            };
+        }
+        error
     }
 
     pub(crate) fn failed(&mut self, why: String) {

@@ -16,6 +16,7 @@ use plinth_types::{CommitAttempt, Epoch, Key, KeyRange, Mutation, Value, Version
 use tokio::time::{Instant, sleep};
 
 use crate::attempts::{Attempt, Attempts, Deadline, retry};
+use crate::timeline::{self, Stage};
 use crate::{ClientError, Database, Topology};
 
 /// How long the proxy of an epoch that is over may take to say what became of a commit.
@@ -104,10 +105,9 @@ impl Database {
         let mut fresh = false;
         let mut attempts = Attempts::new(&self.shared.followed, deadline);
         loop {
-            let (topology, left) = match attempts.next().await {
-                Ok(next) => next,
-                Err(error) => return Err(unknown.map_or(error, ClientError::CommitUnknownResult)),
-            };
+            let (topology, left) = attempts.next().await.map_err(|error| {
+                attempts.explain(unknown.take().map_or(error, ClientError::CommitUnknownResult))
+            })?;
             // While an attempt's fate is open the version stays: at a later one, what it may have
             // written would not count as a conflict.
             if is_blind && unknown.is_none() {
@@ -127,7 +127,7 @@ impl Database {
                 marker = Some(self.mark(&mut request));
             }
             let sent = Instant::now();
-            let error = match self.try_commit(&topology, &request, left).await {
+            let error = match self.try_commit(&topology, &request, left, &mut attempts).await {
                 Ok(Attempt::Done(committed)) => {
                     self.shared.read_versions.learn(request.epoch, committed.version, sent);
                     return Ok(committed);
@@ -253,7 +253,9 @@ impl Database {
         topology: &Topology,
         request: &CommitRequest,
         left: Duration,
+        attempts: &mut Attempts<'_>,
     ) -> Result<Attempt<Committed>, ClientError> {
+        let _stage = timeline::enter(attempts.unless_throttled(Stage::Commit));
         let Some(proxy) = topology.commit_proxy(self.shared.lot) else {
             return Ok(Attempt::Again("no commit proxy runs".to_owned()));
         };
@@ -276,14 +278,37 @@ impl Database {
         match answer {
             Ok(committed) => Ok(Attempt::Done(committed)),
             Err(error) => match error.code() {
-                Some(ErrorCode::Conflict) => Err(ClientError::Conflict),
+                Some(ErrorCode::Conflict) => {
+                    note_conflict(request);
+                    Err(ClientError::Conflict)
+                }
                 Some(ErrorCode::TransactionTooOld) => Err(ClientError::TooOld),
                 _ if !error.had_no_effect() => {
                     Err(ClientError::CommitUnknownResult(error.to_string()))
                 }
+                Some(ErrorCode::Overloaded) => {
+                    attempts.throttled(error.to_string());
+                    retry(error)
+                }
                 _ => retry(error),
             },
         }
+    }
+}
+
+/// Records a conflict in the request's timeline.
+fn note_conflict(request: &CommitRequest) {
+    timeline::reassign(Stage::OF_ATTEMPT, Stage::Conflicts);
+
+    // The resolvers do not name the key, so the version picks one of those that were read. Over many conflicts, the key
+    // that they have in common stands out.
+    let mut keys = request.reads.iter().map(|range| &range.from).filter(|key| !key.is_system());
+    let lot = request.read_version.unwrap_or_default().0.checked_rem(keys.clone().count() as u64);
+    let key = lot.and_then(|lot| keys.nth(usize::try_from(lot).ok()?));
+
+    // A transaction that began at a cached version may only have missed its caller's previous write.
+    if let Some(key) = key.filter(|_| !request.begins) {
+        timeline::note_contention(key);
     }
 }
 

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use crate::attempts::Deadline;
 use crate::commit::Commit;
 use crate::rows::Projection;
+use crate::timeline::{self, Stage};
 use crate::{ClientError, Database};
 
 /// Removes the records of idempotency ids and the markers of commit attempts, one round at a time.
@@ -34,6 +35,7 @@ impl LeaseExpiry {
     /// # Errors
     /// [`ClientError::Refused`] with `overloaded` for a large request if expiry is far behind.
     pub async fn admit(&self, grants: usize) -> Result<(), ClientError> {
+        let _stage = (grants > 0).then(|| timeline::enter(Stage::Throttled));
         self.0.admit(grants).await.map_err(ClientError::Refused)
     }
 }

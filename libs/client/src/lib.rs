@@ -65,6 +65,7 @@ mod run;
 mod selector;
 mod sizes;
 mod space;
+pub mod timeline;
 mod topology;
 mod transaction;
 mod value_ranges;

@@ -13,6 +13,7 @@ use crate::attempts::{Attempt, Attempts, Deadline};
 use crate::origin::check_origin;
 use crate::replicas::{PEER, no_storage};
 use crate::rows::Projection;
+use crate::timeline::{self, Stage};
 use crate::{ClientError, Database, RowOptions, RowPage, Topology, compat};
 
 /// Rows that are requested at a time.
@@ -196,6 +197,7 @@ impl<'a> RangeReader<'a> {
         request: &RangeRowsRequest,
     ) -> Result<Attempt<RangeRows>, ClientError> {
         check_origin(topology, self.version)?;
+        let _stage = timeline::enter(Stage::Read);
         let (mut refusals, mut failure, mut behind) = (Vec::new(), None, None);
         for replica in topology.replicas(tag, self.database.turn(tag)) {
             match self.ask(topology, Target::from(replica), request, self.deadline.left()).await {

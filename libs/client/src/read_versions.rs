@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use tracing::Instrument as _;
 
 use crate::batching::collect;
+use crate::timeline::{self, Stage};
 use crate::{Followed, Topology};
 
 /// Waiting readers, at most. More wait in line for a place.
@@ -96,6 +97,7 @@ impl ReadVersions {
     /// A version to read at, in the epoch of `topology`. None where no proxy of it runs or the
     /// service ends.
     pub(crate) async fn get(&self, topology: &Arc<Topology>, limit: Duration) -> Option<Answer> {
+        let _stage = timeline::enter(Stage::ReadVersion);
         let (answer, answered) = oneshot::channel();
         let topology = Arc::clone(topology);
         let span = tracing::Span::current();

@@ -13,6 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::attempts::Attempt;
 use crate::database::Shared;
+use crate::timeline::{self, Stage};
 use crate::{ClientError, Database, Topology};
 
 /// The longest that one peer may take before another one is tried.
@@ -88,6 +89,7 @@ impl Database {
         turn: usize,
         ask: impl Fn(Target) -> F,
     ) -> Result<Attempt<T>, ClientError> {
+        let _stage = timeline::enter(Stage::Read);
         let mut unasked = topology.replicas(tag, turn).into_iter();
         let Some(first) = unasked.next() else {
             return Ok(Attempt::Again(no_storage(tag)));

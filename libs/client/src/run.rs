@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use crate::attempts::Deadline;
+use crate::timeline::{self, Stage};
 use crate::{ClientError, Database, Transaction, TransactionError};
 
 /// The longest that a transaction waits before it is run again for the second time; it doubles each
@@ -99,7 +100,10 @@ impl Database {
                     Ok(()) => return Ok(value),
                     Err(error) => E::from(error),
                 },
-                Err(_) if is_cached => continue,
+                Err(_) if is_cached => {
+                    timeline::forget_contention();
+                    continue;
+                }
                 Err(error) => error,
             };
             // Looking up the id settles the outcome of the earlier rounds.
@@ -124,6 +128,8 @@ impl Database {
                 let unknown = |why| E::from(ClientError::CommitUnknownResult(why));
                 return Err(doubt.map_or(error, unknown));
             }
+            let is_conflict = matches!(error.client_error(), Some(ClientError::Conflict));
+            let _stage = timeline::enter(if is_conflict { Stage::Conflicts } else { Stage::Retry });
             sleep(wait).await;
             backoff = (backoff * 2).min(MAX_BACKOFF);
         }

@@ -15,6 +15,7 @@ use tokio::sync::oneshot;
 
 use super::Transaction;
 use crate::ClientError;
+use crate::timeline::{self, Stage};
 
 /// A proxy grants or refuses a reservation within a second.
 const TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -52,6 +53,7 @@ impl Transaction {
         mut writes: Vec<KeyRange>,
         is_paced: bool,
     ) -> Result<KeyReservation, ClientError> {
+        let _stage = timeline::enter(Stage::Conflicts);
         let database = &self.database;
         let (id, peers) = (database.shared.runtime.random_u64(), database.shared.peers.clone());
         self.add_read_conflict(&KeyRange::single(&reservation_key(id)))?;

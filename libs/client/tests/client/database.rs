@@ -43,6 +43,21 @@ async fn a_commit_that_is_refused_for_now_is_repeated() {
 }
 
 #[tokio::test]
+async fn a_commit_that_times_out_after_throttling_says_so() {
+    let world = World::new().await;
+    world.appoint(Epoch(5), 0);
+    world.database.write(set(), WITHIN).await.unwrap();
+
+    // The proxy holds each attempt before it refuses it, so the last one is cut short.
+    world.first.script(|script| {
+        script.refusals = vec![ErrorCode::Overloaded; 10];
+        script.proxy_delay = Duration::from_millis(600);
+    });
+    let error = world.database.write(set(), Duration::from_millis(1_700)).await.unwrap_err();
+    assert!(error.to_string().contains("commits are throttled"), "{error}");
+}
+
+#[tokio::test]
 async fn a_silent_replica_costs_little() {
     let world = World::new().await;
     world.appoint(Epoch(5), 0);
