@@ -17,6 +17,7 @@
 
 mod error;
 mod exporter;
+mod late_traces;
 mod log_file;
 mod log_format;
 mod log_queue;
@@ -30,6 +31,7 @@ mod spans;
 mod system_traces;
 
 pub use error::{FlushError, InitError};
+pub use late_traces::{EndedRequest, trace_slow_request};
 pub use log_file::LOG_FILE;
 pub use log_queue::CurrentService;
 pub use metrics::{

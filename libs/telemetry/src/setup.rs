@@ -20,6 +20,7 @@ use tracing_subscriber::{Layer, Registry};
 
 use crate::error::{FlushError, InitError};
 use crate::exporter::{self, Health};
+use crate::late_traces::TRACER;
 use crate::log_file::Output;
 use crate::log_format::JsonLines;
 use crate::log_queue::{CurrentService, LogQueue};
@@ -201,8 +202,12 @@ pub fn init(options: Options) -> Result<Telemetry, InitError> {
     if *initialised {
         return Err(InitError::AlreadyInitialised);
     }
+    let traces_requests = options.request_ratio > 0.0;
     let (dispatch, telemetry) = build(options)?;
     tracing::dispatcher::set_global_default(dispatch).map_err(|_| InitError::AlreadyInitialised)?;
+    if let Some(exporting) = telemetry.exporting.as_ref().filter(|_| traces_requests) {
+        TRACER.get_or_init(|| MarkingTracer(exporting.provider.tracer(SCOPE)));
+    }
     *initialised = true;
     Ok(telemetry)
 }

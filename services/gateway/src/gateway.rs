@@ -12,6 +12,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use crate::access::Gatekeeper;
+use crate::activity::Recorder;
 use crate::cluster::{
     Coordinators, ForemanContact, Observer, Readiness, RejoinProbe, ReleaseCache, export_diagnosis,
     report_findings, start_backups,
@@ -57,8 +58,14 @@ impl Gateway {
             config.download_jwks,
             is_closed,
         ));
-        let engine =
-            Engine::start(context.clone(), database.clone(), Arc::clone(&gatekeeper), &config);
+        let recorder = Arc::new(Recorder::new(context.clone(), &config)?);
+        let engine = Engine::start(
+            context.clone(),
+            database.clone(),
+            Arc::clone(&gatekeeper),
+            Arc::clone(&recorder),
+            &config,
+        );
         let tokens = Arc::clone(&gatekeeper);
         let observer = Arc::new(Observer {
             context: context.clone(),
@@ -67,6 +74,7 @@ impl Gateway {
             readiness: Readiness::start(context.clone(), database),
             issuers: Box::new(move || tokens.signed_tokens().problems()),
             releases: ReleaseCache::default(),
+            recorder,
         });
         export_diagnosis(&observer);
         report_findings(&observer);
@@ -101,6 +109,10 @@ impl Gateway {
 
     pub(crate) fn engine(&self) -> &Engine {
         &self.0.engine
+    }
+
+    pub(crate) fn recorder(&self) -> &Recorder {
+        &self.0.observer.recorder
     }
 
     pub(crate) fn coordinators(&self) -> &Coordinators {

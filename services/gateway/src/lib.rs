@@ -14,6 +14,7 @@
 //! | `usage` | the metrics of connections, watches and leases |
 //! | `gateway` | the state that the front ends share, and the limit on requests |
 //! | `core`; `cluster` | the database, the memory of responses, leases and watches; the view of the control plane |
+//! | `activity` | the record of slow requests, and of busy keys and users |
 //! | `access` | authentication, grants, quotas and rate limits |
 //!
 //! A front end reaches data only through a `Scoped`, which requires a `Principal`, and only `access` can create one.
@@ -32,6 +33,7 @@
 //! | The watch's stream encodes the event. A large one holds a reservation until the server has written its last byte. | `etcd::watch`, `etcd::output`, `core::memory` |
 
 mod access;
+mod activity;
 mod cluster;
 mod config;
 mod core;

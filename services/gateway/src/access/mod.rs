@@ -9,6 +9,7 @@ mod principal;
 mod quota;
 mod rate;
 pub(crate) mod signed_tokens;
+mod viewer;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +29,7 @@ use principal::{Fence, Role};
 use quota::Usage;
 use rate::RateLimiter;
 use signed_tokens::SignedTokens;
+pub(crate) use viewer::{CallerName, Viewer};
 
 use crate::config::DownloadJwks;
 

@@ -49,6 +49,8 @@ pub(crate) struct Observation {
     pub(crate) issuers: Vec<String>,
     /// Findings about the backup and the restore in progress.
     pub(crate) backups: Vec<Finding>,
+    /// The finding about persistently slow requests.
+    pub(crate) slow_requests: Option<Finding>,
     /// True while the whole cluster is being restored, and therefore serves no data.
     pub(crate) is_restoring: bool,
     /// The nodes' reports and drains, for restarts, remedies and notices. None if they were not fetched.
@@ -216,7 +218,12 @@ impl Observation {
             let action = "check the node's disk, CPU and network";
             findings.push(self.finding("node_impaired", WARNING, sentence).action(action));
         }
-        findings.extend(self.overload());
+        // An outage, a lost shard and an overload each explain slow requests.
+        let is_serving = self.is_epoch_ready()
+            && self.cut_off().is_none()
+            && self.unavailable_shards().is_none();
+        findings
+            .extend(self.overload().or_else(|| self.slow_requests.clone().filter(|_| is_serving)));
         findings.extend(self.redundancy().filter(|_| !is_explained));
         findings.extend(self.unverified.iter().map(|reason| {
             self.finding("waiting", INFO, format!("the copies are not verified yet: {reason}"))

@@ -1,5 +1,6 @@
 //! The gateway's view of the cluster's control plane. Nothing here returns users' keys or values.
 
+mod activity;
 mod backups;
 mod coordinators;
 mod copies;
@@ -15,10 +16,12 @@ mod rejoin;
 mod releases;
 mod remedies;
 mod sightings;
+mod slow_requests;
 mod traffic;
 mod version_digits;
 mod wording;
 
+pub(crate) use activity::{ActivityRequest, ClusterActivity, GatewayActivity};
 pub(crate) use backups::start_backups;
 pub(crate) use coordinators::{ASK, CHANGE, Coordinators};
 pub(crate) use etcd_members::{EtcdEndpoint, EtcdMembers, EtcdSurvey};

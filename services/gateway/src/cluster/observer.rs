@@ -15,7 +15,8 @@ use super::copies::CopySurvey;
 use super::diagnosis::Observation;
 use super::readiness::Readiness;
 use super::releases::ReleaseCache;
-use super::{backups, format_level, version_digits};
+use super::{backups, format_level, slow_requests, version_digits};
+use crate::activity::Recorder;
 
 pub(crate) struct Observer {
     pub(crate) context: Context,
@@ -25,15 +26,19 @@ pub(crate) struct Observer {
     pub(crate) issuers: Box<dyn Fn() -> Vec<String> + Send + Sync>,
     pub(crate) backups: Arc<Agent>,
     pub(crate) releases: ReleaseCache,
+    pub(crate) recorder: Arc<Recorder>,
 }
 
 impl Observer {
     /// Returns the response of `/v1/status`.
     pub(crate) async fn status(&self) -> ClusterStatus {
-        let mut releases = Vec::new();
+        let (mut releases, mut slow_requests) = (Vec::new(), None);
         let nodes = async {
             let nodes = self.nodes().await?;
-            releases = self.releases.resolve(self.context.peers(), &nodes.nodes).await;
+            let resolved = self.releases.resolve(self.context.peers(), &nodes.nodes);
+            let slowness =
+                slow_requests::at_any_gateway(&self.context, &self.recorder, &nodes.nodes);
+            (releases, slow_requests) = join(resolved, slowness).await;
             Some(nodes)
         };
         let (seen, nodes) = join(self.ask_services(), nodes).await;
@@ -43,7 +48,7 @@ impl Observer {
         let reports = seen.nodes.as_ref().map(|it| it.nodes.as_slice());
         let notice =
             topology.as_ref().and_then(|it| format_level::notice(&it.live.recorded, reports));
-        let mut status = Observation { topology, ..seen }.into_status();
+        let mut status = Observation { topology, slow_requests, ..seen }.into_status();
         status.notices.extend(notice);
         status.notices.extend(version_digits::notice(self.readiness.probed_version()));
         status.releases = releases;
@@ -53,13 +58,21 @@ impl Observer {
     /// Returns an observation with all that the findings depend on.
     pub(crate) async fn observe(&self) -> Observation {
         let (seen, nodes) = join(self.ask_services(), self.nodes()).await;
-        combine(seen, nodes)
+        self.with_own_slowness(combine(seen, nodes)).await
     }
 
     /// Returns an observation without the trial read and the survey of copies, which would wake idle logs and storages.
     pub(super) async fn observe_passively(&self) -> Observation {
         let (seen, nodes) = join(self.ask_control_plane(), self.nodes()).await;
-        Observation { nodes, ..seen }
+        self.with_own_slowness(Observation { nodes, ..seen }).await
+    }
+
+    /// Metrics and events are collected from every gateway, so each reports only its own slow requests.
+    async fn with_own_slowness(&self, seen: Observation) -> Observation {
+        let nodes = seen.nodes.as_ref().map_or(&[][..], |it| &it.nodes);
+        let slow_requests =
+            slow_requests::at_this_gateway(&self.context, &self.recorder, nodes).await;
+        Observation { slow_requests, ..seen }
     }
 
     async fn nodes(&self) -> Option<Nodes> {
@@ -86,6 +99,7 @@ impl Observer {
                 .readiness
                 .topology()
                 .is_some_and(|it| it.backups().whole_restore().is_some()),
+            slow_requests: None,
             nodes: None,
             topology: None,
         }

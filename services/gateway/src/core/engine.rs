@@ -14,6 +14,7 @@ use super::memory::{Reservation, ResponseBudget};
 use super::renewals::Renewals;
 use super::watch::Watches;
 use crate::access::{Gatekeeper, Principal};
+use crate::activity::{Access, Recorder, Subject};
 use crate::config::Config;
 use crate::errors::failed;
 
@@ -28,6 +29,7 @@ pub(crate) struct Engine {
     watches: Watches,
     counts: Counts,
     gatekeeper: Arc<Gatekeeper>,
+    recorder: Arc<Recorder>,
     responses: ResponseBudget,
 }
 
@@ -37,6 +39,7 @@ impl Engine {
         context: Context,
         database: Database,
         gatekeeper: Arc<Gatekeeper>,
+        recorder: Arc<Recorder>,
         config: &Config,
     ) -> Engine {
         forget_outcomes(context.scope(), database.clone());
@@ -53,6 +56,7 @@ impl Engine {
             ),
             counts: Counts::default(),
             gatekeeper,
+            recorder,
             responses: ResponseBudget::new(config.answer_bytes),
             context,
             database,
@@ -65,6 +69,7 @@ impl Engine {
     }
 
     pub(crate) fn scoped(&self, principal: Principal) -> Scoped<'_> {
+        Recorder::admitted(&principal);
         Scoped { engine: self, principal }
     }
 }
@@ -139,6 +144,18 @@ impl<'a> Scoped<'a> {
             Err(_) if self.engine.context.runtime().fault("gateway.read_unchecked") => Ok(()),
             result => result,
         }
+    }
+
+    /// Authorizes the read that a request asks for, and counts it.
+    pub(crate) fn admit_read(&self, range: &KeyRange) -> Result<(), Failure> {
+        self.authorize_read(range)?;
+        self.count([(Access::Read, Subject::range(range))]);
+        Ok(())
+    }
+
+    /// Counts authorized accesses for `/v1/top`. Call it once for a request, not for each attempt.
+    pub(crate) fn count(&self, accesses: impl IntoIterator<Item = (Access, Subject)>) {
+        self.engine.recorder.count(&self.principal, accesses);
     }
 
     pub(crate) fn new_transaction(&self, within: Duration) -> Transaction {

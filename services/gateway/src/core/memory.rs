@@ -18,6 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::Response;
 use plinth_api::ErrorCode;
+use plinth_client::timeline::{self, Stage};
 use plinth_service::{Failure, StallPolicy, Urgency};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
@@ -193,6 +194,7 @@ impl Reservation {
         // Under sustained overload every request waits for as long as it may. If that were until its deadline, none would
         // have time for its read.
         let wait = if self.deadline.is_some() { self.time_left() / 2 } else { self.within };
+        let _stage = timeline::enter(Stage::Memory);
         // Boxed, because few requests wait and all of them move this future.
         if Box::pin(timeout(wait, granted)).await.is_err() {
             return Err(overloaded(limit));

@@ -21,7 +21,7 @@ pub(crate) async fn latest(
     key: &Key,
     freshness: Freshness,
 ) -> Result<(RowRead, Reservation), Failure> {
-    scoped.authorize_read(&KeyRange::single(key))?;
+    scoped.admit_read(&KeyRange::single(key))?;
 
     // The length is recorded at once, because the wait for memory that follows may fail.
     let known = scoped.large_keys().entry(key);
@@ -42,7 +42,7 @@ pub(crate) async fn at(
     version: Version,
 ) -> Result<(RowRead, Reservation), Failure> {
     let range = &KeyRange::single(key);
-    scoped.authorize_read(range)?;
+    scoped.admit_read(range)?;
 
     let read = |value_limit, within| async move {
         let options = RowOptions { limit: 1, value_limit, ..RowOptions::default() };

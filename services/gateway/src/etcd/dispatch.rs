@@ -22,6 +22,7 @@ use super::methods::{self, METHODS, Method};
 use super::output::{Body, Output, error_response, http_status, json_response};
 use super::probes;
 use super::server::Server;
+use crate::activity::RequestLabel;
 
 /// The longest time until a short call's response begins, as in the HTTP API.
 const SHORT_CALL_LIMIT: Duration = Duration::from_secs(60);
@@ -146,7 +147,15 @@ async fn run(method: &Method, call: &Call, head: &Parts, input: Input) -> Result
             Some(deadline) => (deadline, Status::DEADLINE_EXCEEDED),
             None => (limit, Status::TIMEOUT),
         };
-        timeout_at(end, running).await.map_err(|_| status)??
+        let running = std::pin::pin!(async { timeout_at(end, running).await.map_err(|_| status)? });
+
+        // These calls survey the cluster, and are slow whenever any node is.
+        if method.route.starts_with("/v3/maintenance/") {
+            running.await?
+        } else {
+            let label = RequestLabel { operation: method.route, client: Some(call.peer().address) };
+            call.server().gateway.recorder().observe(label, running).await?
+        }
     };
 
     Ok(match output {

@@ -5,6 +5,7 @@ use plinth_client::ClientError;
 use plinth_etcd::{Code, Status};
 use plinth_service::Failure;
 
+use crate::activity::RequestError;
 use crate::errors::failed;
 
 /// The error of a call of etcd's API.
@@ -62,6 +63,24 @@ impl Error {
 fn is_response_too_large(Failure(problem): &Failure) -> bool {
     problem.code == ErrorCode::LimitExceeded
         && problem.facts.get("field").is_some_and(|it| it == "response")
+}
+
+impl RequestError for Error {
+    fn outcome(&self) -> Option<&'static str> {
+        let code = match (&self.cause, self.status.code) {
+            (Some(cause), _) => cause.0.code,
+            // Only the client's own deadline has this code.
+            (None, Code::DeadlineExceeded) => return None,
+            (None, _) if self.status == Status::TIMEOUT => ErrorCode::DeadlineExceeded,
+            (None, _) if self.status == Status::COMPACTED => ErrorCode::HistoryGone,
+            (None, Code::NotFound) => ErrorCode::NotFound,
+            (None, Code::PermissionDenied) => ErrorCode::Forbidden,
+            (None, Code::ResourceExhausted) => ErrorCode::LimitExceeded,
+            (None, Code::Unavailable) => ErrorCode::NotReady,
+            (None, _) => ErrorCode::InvalidRequest,
+        };
+        Some(code.as_str())
+    }
 }
 
 impl From<ClientError> for Error {

@@ -1,9 +1,11 @@
 //! Traces, as a receiver outside of the cluster gets them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
+use plinth_api::activity::SlowRequests;
 use plinth_api::coordinator::ProcessRow;
 use plinth_system_config::RecoveryPhase;
 use plinth_test_processes::cluster::reference;
@@ -169,6 +171,40 @@ fn a_users_commit_is_traced_through_the_pipeline() -> Outcome {
         is_whole(&trace, request, None)?;
         check_spans(&trace, &cluster.ready.processes)?;
         check_commit(&trace, request, epoch, false)
+    })?;
+    cluster.stop()
+}
+
+#[test]
+fn a_slow_request_has_a_trace_although_it_was_not_sampled() -> Outcome {
+    let receiver = Receiver::start()?;
+    let directory = tempfile::tempdir()?;
+    let cluster = Cluster::start_with(directory.path(), &["--otlp", receiver.url()])?;
+
+    // The client gives up on a commit that waits for frozen logs.
+    let logs = cluster.of_kind("log")?;
+    logs.iter().try_for_each(|log| signal(log.os_pid, Signal::STOP))?;
+    let put = cluster.http().put(format!("{}/v1/keys/private", cluster.gateway()?));
+    let unsampled = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00";
+    let response = put.header("traceparent", unsampled).timeout(Duration::from_secs(1)).send();
+    ensure!(response.is_err(), "{response:?}");
+
+    let request = eventually("the slow request", || {
+        let slow: SlowRequests = cluster.get_json("/v1/slow_requests")?;
+        slow.requests.into_iter().find(|it| it.operation == "put").context("no put is listed")
+    })?;
+    logs.iter().try_for_each(|log| signal(log.os_pid, Signal::CONT))?;
+    ensure!(request.outcome == "cancelled", "{request:?}");
+
+    eventually("its trace", || {
+        let trace = receiver.trace(request.trace_id.as_deref().context("no trace id")?)?;
+        let root = trace.root()?;
+        ensure!(root.name == "slow put" && trace.is_below(trace.the(&request.stage)?, root));
+        ensure!(
+            trace.spans().all(|span| !format!("{span:?}").contains("private")),
+            "the key is traced"
+        );
+        Ok(())
     })?;
     cluster.stop()
 }

@@ -48,6 +48,7 @@ fn healthy() -> Observation {
         unverified: None,
         request_for_operator: None,
         issuers: Vec::new(),
+        slow_requests: None,
         backups: Vec::new(),
         is_restoring: false,
         nodes: Some(Nodes { nodes: Vec::new(), ordered: Vec::new() }),

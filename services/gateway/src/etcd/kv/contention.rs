@@ -1,6 +1,6 @@
 //! Protects each attempt at a Txn better against concurrent writers than the one before (ADR 32).
 
-use plinth_client::{KeyReservation, Transaction};
+use plinth_client::{KeyReservation, Transaction, timeline};
 use plinth_etcd::{Status, TxnRequest};
 use plinth_system_config::Permission;
 use plinth_types::{Key, KeyRange, RangeSet};
@@ -79,6 +79,7 @@ impl<'a> Contender<'a> {
         if footprint.depends_on_contents && self.turns.are_committing(contested) {
             return Box::pin(self.take_turn(deadline)).await;
         }
+        let _stage = timeline::enter(timeline::Stage::Conflicts);
         Box::pin(timeout_at(deadline, others)).await.map_err(|_| Status::TIMEOUT)
     }
 
@@ -156,6 +157,13 @@ impl<'a> Contender<'a> {
 
     async fn take_turn(&mut self, deadline: Instant) -> Result<(), Status> {
         self.scoped.context().runtime().mark("gateway.etcd_contended");
+        if let Some(key) = self.footprint.guards.first()
+            && timeline::contended_key().is_none()
+        {
+            timeline::note_contention(key);
+        }
+
+        let _stage = timeline::enter(timeline::Stage::Conflicts);
         let turn = timeout_at(deadline, self.turns.take(self.writable_guards())).await;
         let turn = turn.map_err(|_| Status::TIMEOUT)?;
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use plinth_api::leases::LeaseId;
+use plinth_client::timeline::note_contention;
 use plinth_client::{ClientError, Feature, Lease, Transaction};
 use plinth_etcd::{
     Code, CompareTarget, PutRequest, RangeRequest, RangeResponse, Request, RequestOp, Status,
@@ -213,6 +214,10 @@ impl<'a, 'r> Plan<'a, 'r> {
                 None => scan::compare(&mut self.reader, compare, range, at).await?,
             };
             if !is_true {
+                // A cached version may only lack the caller's own previous write.
+                if self.stage > Stage::Cached {
+                    note_contention(&Key(compare.key.clone()));
+                }
                 return Ok(false);
             }
         }

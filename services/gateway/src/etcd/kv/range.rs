@@ -48,7 +48,7 @@ pub(super) async fn begin(
 ) -> Result<Snapshot, Error> {
     let range = validate_range(request)?;
     if !range.is_empty() {
-        scoped.authorize_read(&range)?;
+        scoped.admit_read(&range)?;
     }
 
     // A single key is read together with the latest version, which saves a round trip.

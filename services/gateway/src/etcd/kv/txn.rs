@@ -3,19 +3,24 @@
 //! A request takes effect at most once, because an attempt is repeated only after the client library has proved that
 //! it did not commit. From the commit on, every error is reported as an unknown outcome.
 
+use bytes::Bytes;
 use plinth_api::ErrorCode;
 use plinth_etcd::{PutRequest, PutResponse, Request, RequestOp, Response, TxnRequest, TxnResponse};
 use plinth_service::Failure;
 use plinth_system_config::Permission;
+use plinth_types::Key;
 use tokio::time::Instant;
 
 use super::contention::{Contender, Stage};
+use super::lookahead::requests;
 use super::plan::Plan;
 use super::results::Rows;
 use super::steps::Delivery;
 use super::validate::Footprint;
+use crate::activity::{Access, Subject};
 use crate::core::engine::Scoped;
 use crate::core::memory::Reservation;
+use crate::etcd::convert::etcd_key_range;
 use crate::etcd::error::Error;
 use crate::etcd::turns::Turns;
 
@@ -67,9 +72,34 @@ pub(super) async fn execute(
         }
     }
 
+    // The first branch counts as attempted, like a conditional write of the HTTP API.
+    count(scoped, &request.success);
     let plan = decide(scoped, turns, request, &footprint, delivery).await?;
     let has_committed = plan.writes();
-    plan.respond().await.map_err(|error| error.after_commit(has_committed))
+    let (response, rows) =
+        plan.respond().await.map_err(|error| error.after_commit(has_committed))?;
+
+    if !response.succeeded {
+        count(scoped, &request.failure);
+    }
+    Ok((response, rows))
+}
+
+/// Counts the operations of a branch for `/v1/top`.
+fn count(scoped: &Scoped<'_>, branch: &[RequestOp]) {
+    let subject = |key: &Bytes, end: &[u8]| match end {
+        [] => Subject { key: Key(key.clone()), is_range: false },
+        _ => Subject::range(&etcd_key_range(key, end)),
+    };
+    scoped.count(requests(branch).filter_map(|request| match request {
+        Request::Range(it) => Some((Access::Read, subject(&it.key, &it.range_end))),
+        Request::Put(it) => Some((Access::Write, subject(&it.key, &[]))),
+        Request::DeleteRange(it) => Some((Access::Write, subject(&it.key, &it.range_end))),
+        Request::Txn(nested) => {
+            count(scoped, &nested.success);
+            None
+        }
+    }));
 }
 
 /// Returns a plan that has committed, or that writes nothing and has read at the latest version.

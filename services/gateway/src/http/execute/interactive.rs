@@ -20,6 +20,7 @@ use super::rows::Presenter;
 use super::sessions::{LIFE, Sessions};
 use super::writes::{authorize, check_and_read};
 use crate::access::Owner;
+use crate::activity::{Access, Subject};
 use crate::core::engine::Scoped;
 use crate::core::leases::new_lease;
 use crate::core::memory::Reservation;
@@ -105,6 +106,8 @@ impl<'a> Interactive<'a> {
             Routed::Local(number) => number,
             Routed::Remote(remote) => return Ok(Routed::Remote(remote)),
         };
+        self.count(&step);
+
         let transaction = self.sessions.grow(number, step.retained_bytes())?.ok_or_else(ended)?;
         let (presenter, mut reservation) =
             (Presenter::of(self.scoped.database()), self.scoped.begin_read(0).await?);
@@ -137,6 +140,17 @@ impl<'a> Interactive<'a> {
                 StepResult::Applied(reads, reservation)
             }
         }))
+    }
+
+    /// Counts a step at the gateway that holds its transaction, so that a forwarded one counts once.
+    fn count(&self, step: &Step) {
+        let read = match step {
+            Step::Get(key) => Subject::key(key),
+            Step::List(listing) => Subject::range(&listing.range),
+            Step::Preview(range) => Subject::range(range),
+            Step::Apply(plan) => return self.scoped.count(plan.accesses()),
+        };
+        self.scoped.count([(Access::Read, read)]);
     }
 
     async fn apply(

@@ -45,7 +45,7 @@ pub(crate) async fn list_leases(
     scoped: &Scoped<'_>,
     listing: Listing,
 ) -> Result<(LeasePage, Reservation), Failure> {
-    scoped.authorize_read(&listing.range)?;
+    scoped.admit_read(&listing.range)?;
     let reservation = scoped.begin_read(max_bytes(listing.rows)).await?;
     let transaction = scoped.database().begin(reservation.time_left());
     // Only the lease rows of the authorized range are read.

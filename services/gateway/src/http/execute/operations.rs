@@ -4,6 +4,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use plinth_api::gateway::{Action, DeletePreview, Operand, ReadResult};
 use plinth_api::leases::{KeyLease, LeaseId};
 use plinth_api::{ErrorCode, Problem};
+use plinth_client::timeline::note_contention;
 use plinth_client::{ClientError, Isolation, RowOptions, RowRead, Transaction};
 use plinth_service::Failure;
 use plinth_system_config::Feature;
@@ -139,6 +140,7 @@ pub(super) async fn check(
     for (index, ((key, expected), row)) in checks.iter().zip(&rows).enumerate() {
         let row = row.as_ref();
         if !expected.holds(row.map(|row| &row.value), row.and_then(|row| row.changed)) {
+            note_contention(key);
             return Err(check_failed(index, key, expected, row).into());
         }
     }

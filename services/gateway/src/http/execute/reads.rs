@@ -71,7 +71,7 @@ async fn list_rows(
     at: Option<Version>,
     content: Content,
 ) -> Result<(ListedRows, Reservation), Failure> {
-    scoped.authorize_read(&listing.range)?;
+    scoped.admit_read(&listing.range)?;
     let database = scoped.database();
     let mut reservation = scoped.begin_read(0).await?;
     let has_history = KeyRange::user_keys().covers(&listing.range);
@@ -108,7 +108,7 @@ pub(crate) async fn count(
     range: &KeyRange,
     at: Option<Version>,
 ) -> Result<KeyCount, Failure> {
-    scoped.authorize_read(range)?;
+    scoped.admit_read(range)?;
     let (database, within) = (scoped.database(), scoped.deadline());
     let (version, count) = match at {
         Some(version) => (version, database.count_as_of(range, version, within).await),
@@ -127,7 +127,7 @@ pub(crate) async fn preview(
     scoped: &Scoped<'_>,
     range: &KeyRange,
 ) -> Result<DeletePreview, Failure> {
-    scoped.authorize_read(range)?;
+    scoped.admit_read(range)?;
     let transaction = scoped.new_transaction(scoped.deadline());
     operations::preview(
         &transaction,

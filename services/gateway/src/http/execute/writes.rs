@@ -62,6 +62,7 @@ pub(crate) async fn write(
 /// Authorizes a plan, and delays it if it grants leases while their expiry is behind.
 async fn admit<'p>(scoped: &Scoped<'_>, plan: &'p Plan) -> Result<Cow<'p, Plan>, Failure> {
     let plan = authorize(scoped, plan).await?;
+    scoped.count(plan.accesses());
     scoped.expiry().admit(plan.grants()).await.map_err(failed)?;
     Ok(plan)
 }

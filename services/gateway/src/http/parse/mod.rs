@@ -3,6 +3,7 @@
 //! Parsing consumes each query parameter and condition that it uses, and [`Parsed`] refuses a request that has any
 //! left. A handler never sees the raw query or headers, so it cannot ignore a bound or an `If-Match`.
 
+mod activity;
 mod conditions;
 pub(crate) mod documented;
 mod input;
@@ -15,6 +16,7 @@ mod sessions;
 mod tests;
 mod writes;
 
+pub(crate) use activity::{GetSlowRequests, GetTop};
 pub(crate) use input::{IDEMPOTENCY_KEY, Parsed};
 pub(crate) use reads::{
     AfterKey, Format, GetKey, GetKeys, KeyRead, KeyWatchRequest, RangeWatchRequest,

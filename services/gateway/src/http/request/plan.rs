@@ -9,6 +9,7 @@ use plinth_types::{Key, KeyRange, LARGE_VALUE_LIMIT, Value};
 
 use super::condition::Expected;
 use super::listing::{ANSWER_BYTES, DEFAULT_ROWS, MAX_ROWS, max_bytes, range_of};
+use crate::activity::{Access, Subject};
 use crate::errors::invalid;
 
 /// The limit on the checks, reads and mutations of one request.
@@ -145,6 +146,23 @@ impl Plan {
     /// Returns every range that the mutations can change.
     pub(crate) fn write_ranges(&self) -> impl Iterator<Item = KeyRange> {
         self.actions.iter().map(changed)
+    }
+
+    /// Returns the mutations and the reads, as `/v1/top` counts them.
+    pub(crate) fn accesses(&self) -> impl Iterator<Item = (Access, Subject)> {
+        let writes = self.actions.iter().map(|action| match action {
+            Action::Set(key, _)
+            | Action::SetLeased(key, ..)
+            | Action::Clear(key)
+            | Action::Atomic(key, ..)
+            | Action::StampedValue(key, ..) => Subject::key(key),
+            Action::StampedKey(..) | Action::ClearRange(_) => Subject::range(&changed(action)),
+        });
+        let reads = self.reads.iter().map(|read| match read {
+            ReadSpec::Key(key) => Subject::key(key),
+            ReadSpec::Range { range, .. } => Subject::range(range),
+        });
+        writes.map(|it| (Access::Write, it)).chain(reads.map(|it| (Access::Read, it)))
     }
 
     /// Returns true if any mutation is not a removal.

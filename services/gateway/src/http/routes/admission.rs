@@ -1,6 +1,7 @@
 //! Admits a request for data and exchanges its credentials for a [`Scoped`] handle.
 
 use std::net::SocketAddr;
+use std::pin::Pin;
 
 use axum::extract::FromRequestParts;
 use http::request::Parts;
@@ -10,6 +11,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::forward::ON_BEHALF_OF;
 use crate::access::Credentials;
+use crate::activity::RequestLabel;
 use crate::core::admission::WritePermit;
 use crate::core::engine::Scoped;
 use crate::http::execute::interactive::Interactive;
@@ -85,6 +87,15 @@ impl Admitted {
     /// Returns the address that the request came from.
     pub(super) fn client(&self) -> Option<SocketAddr> {
         self.client
+    }
+
+    /// Runs a request, from its authentication on, and records it if it is slow. Not for watches.
+    pub(super) fn observe<T>(
+        &self,
+        operation: &'static str,
+        request: Pin<&mut impl Future<Output = Result<T, Failure>>>,
+    ) -> impl Future<Output = Result<T, Failure>> {
+        self.gateway.recorder().observe(RequestLabel { operation, client: self.client() }, request)
     }
 
     /// Exempts a request that ends a transaction, since refusing it would waste the requests already served.

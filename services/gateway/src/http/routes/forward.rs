@@ -9,6 +9,7 @@ use plinth_api::{
     ErrorCode, HEADER_INCARNATION, HEADER_SERVED_BY, HEADER_VERSION, Problem, Target, TimeLimit,
     TransportError, coordinator,
 };
+use plinth_client::timeline::{self, Stage};
 use plinth_service::Failure;
 use tower::ServiceExt as _;
 
@@ -32,6 +33,7 @@ pub(super) async fn forward(
     envelope: Envelope,
     body: Bytes,
 ) -> Result<Response, Failure> {
+    let _stage = timeline::enter(Stage::Forward);
     let Envelope { method, path_and_query, headers, .. } = envelope;
     // Take the address from the coordinators, so that an id can only lead to a gateway of this cluster.
     let processes = gateway.coordinators().ask(&coordinator::PROCESSES).await?.body.processes;

@@ -1,5 +1,7 @@
 //! Routes for interactive transactions.
 
+use std::pin::pin;
+
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use plinth_api::gateway::{
@@ -70,34 +72,42 @@ async fn run_step(
     format: Format,
     body: StepBody,
 ) -> Result<Response, Failure> {
-    let transactions = admitted.interactive(envelope.id.as_str()).await?;
-    let max_bytes = step.max_bytes();
-    match transactions.step(&envelope.id, step).await.map_err(respond::unmet)? {
-        Routed::Local(StepResult::Value(answer, reservation)) => {
-            Ok(respond::until_sent(reservation, respond::value(answer, &format)?))
-        }
-        Routed::Local(StepResult::Page(page, reservation)) => {
-            Ok(respond::until_sent(reservation, respond::json(page.version, page)))
-        }
-        Routed::Local(StepResult::Preview(preview)) => Ok(respond::json(preview.version, preview)),
-        Routed::Local(StepResult::Applied(reads, reservation)) => Ok(match body {
-            StepBody::Operations(_) => {
-                respond::until_sent(reservation, Json(StepsAnswer { reads }).into_response())
+    let request = async {
+        let transactions = admitted.interactive(envelope.id.as_str()).await?;
+        let max_bytes = step.max_bytes();
+        match transactions.step(&envelope.id, step).await.map_err(respond::unmet)? {
+            Routed::Local(StepResult::Value(answer, reservation)) => {
+                Ok(respond::until_sent(reservation, respond::value(answer, &format)?))
             }
-            StepBody::Empty | StepBody::Value(_) => Json(Nothing {}).into_response(),
-        }),
-        Routed::Remote(remote) => {
-            let body = match body {
-                StepBody::Empty => Bytes::new(),
-                StepBody::Value(value) => value,
-                StepBody::Operations(steps) => encode(&steps)?,
-            };
-            let gateway = admitted.gateway();
-            let reservation =
-                gateway.forwarding_budget().take(max_bytes, gateway.config().deadline).await?;
-            Ok(respond::until_sent(reservation, forward(gateway, &remote, envelope, body).await?))
+            Routed::Local(StepResult::Page(page, reservation)) => {
+                Ok(respond::until_sent(reservation, respond::json(page.version, page)))
+            }
+            Routed::Local(StepResult::Preview(preview)) => {
+                Ok(respond::json(preview.version, preview))
+            }
+            Routed::Local(StepResult::Applied(reads, reservation)) => Ok(match body {
+                StepBody::Operations(_) => {
+                    respond::until_sent(reservation, Json(StepsAnswer { reads }).into_response())
+                }
+                StepBody::Empty | StepBody::Value(_) => Json(Nothing {}).into_response(),
+            }),
+            Routed::Remote(remote) => {
+                let body = match body {
+                    StepBody::Empty => Bytes::new(),
+                    StepBody::Value(value) => value,
+                    StepBody::Operations(steps) => encode(&steps)?,
+                };
+                let gateway = admitted.gateway();
+                let reservation =
+                    gateway.forwarding_budget().take(max_bytes, gateway.config().deadline).await?;
+                Ok(respond::until_sent(
+                    reservation,
+                    forward(gateway, &remote, envelope, body).await?,
+                ))
+            }
         }
-    }
+    };
+    admitted.observe("transaction step", pin!(request)).await
 }
 
 /// Begins an interactive transaction. It sees its own writes and must commit within 5 s.
@@ -238,27 +248,31 @@ async fn commit(
     let in_body = body.as_ref().and_then(|body| body.0.idempotency_id.as_deref());
     let key = IdempotencyKey::of_commit(&envelope.id, in_body, header.as_deref())?;
     let admitted = admitted.without_rate_limit();
-    // Even without a key, an earlier request may have committed the transaction.
-    let transactions = admitted.interactive(envelope.id.as_str()).await.map_err(outcome_unknown)?;
-    let failure = match transactions.commit(&envelope.id, key.as_ref()).await {
-        Ok(Routed::Local(answer)) => return Ok(respond::json(answer.version, answer)),
-        Ok(Routed::Remote(remote)) => {
-            let body = body.map(|body| encode(&body.0)).transpose()?.unwrap_or_default();
-            match forward(admitted.gateway(), &remote, envelope, body).await {
-                // The gateway may have committed the transaction before it was lost.
-                Err(failure) if failure.0.code == ErrorCode::TransactionEnded => undecided(),
-                Err(failure) if failure.0.code == ErrorCode::CommitUnknownResult => failure,
-                result => return result.map_err(outcome_unknown),
+    let request = async {
+        // Even without a key, an earlier request may have committed the transaction.
+        let transactions =
+            admitted.interactive(envelope.id.as_str()).await.map_err(outcome_unknown)?;
+        let failure = match transactions.commit(&envelope.id, key.as_ref()).await {
+            Ok(Routed::Local(answer)) => return Ok(respond::json(answer.version, answer)),
+            Ok(Routed::Remote(remote)) => {
+                let body = body.map(|body| encode(&body.0)).transpose()?.unwrap_or_default();
+                match forward(admitted.gateway(), &remote, envelope, body).await {
+                    // The gateway may have committed the transaction before it was lost.
+                    Err(failure) if failure.0.code == ErrorCode::TransactionEnded => undecided(),
+                    Err(failure) if failure.0.code == ErrorCode::CommitUnknownResult => failure,
+                    result => return result.map_err(outcome_unknown),
+                }
             }
+            Err(failure) => failure,
+        };
+        match (failure.0.code, key) {
+            (ErrorCode::TransactionEnded | ErrorCode::CommitUnknownResult, Some(key)) => {
+                transactions.settle(&key).await.map(|answer| respond::json(answer.version, answer))
+            }
+            _ => Err(failure),
         }
-        Err(failure) => failure,
     };
-    match (failure.0.code, key) {
-        (ErrorCode::TransactionEnded | ErrorCode::CommitUnknownResult, Some(key)) => {
-            transactions.settle(&key).await.map(|answer| respond::json(answer.version, answer))
-        }
-        _ => Err(failure),
-    }
+    admitted.observe("commit", pin!(request)).await
 }
 
 /// Rolls the transaction back.

@@ -1,5 +1,7 @@
 //! Routes for single keys and ranges.
 
+use std::pin::pin;
+
 use axum::response::{IntoResponse as _, Response};
 use http::header;
 use plinth_api::ErrorCode;
@@ -16,6 +18,7 @@ use crate::http::execute::reads;
 use crate::http::execute::writes;
 use crate::http::parse::documented::{DeleteQuery, GetQuery, KeyQuery, ListQuery, PutQuery};
 use crate::http::parse::{Atomic, Delete, GetKey, GetKeys, KeyRead, Parsed, Put};
+use crate::http::request::{IdempotencyKey, Plan};
 use crate::http::respond;
 use crate::http::state::HttpGateway;
 
@@ -56,12 +59,15 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
 async fn get_key(admitted: Admitted, Parsed(request): Parsed<GetKey>) -> Result<Response, Failure> {
     match request {
         GetKey::Read(KeyRead { key, freshness, at, format }) => {
-            let scoped = admitted.authenticate(&key).await?;
-            let (answer, reservation) = match at {
-                None => reads::get(&scoped, key, freshness).await?,
-                Some(version) => Box::pin(reads::get_at(&scoped, key, version)).await?,
+            let request = async {
+                let scoped = admitted.authenticate(&key).await?;
+                let (answer, reservation) = match at {
+                    None => reads::get(&scoped, key, freshness).await?,
+                    Some(version) => Box::pin(reads::get_at(&scoped, key, version)).await?,
+                };
+                Ok(respond::until_sent(reservation, respond::value(answer, &format)?))
             };
-            Ok(respond::until_sent(reservation, respond::value(answer, &format)?))
+            admitted.observe("get", pin!(request)).await
         }
         // Boxed, or every read would move a future large enough for a watch.
         GetKey::Watch(watch) => Box::pin(watches::key(&admitted, watch)).await,
@@ -83,24 +89,38 @@ async fn get_keys(
     match request {
         GetKeys::Read(read) => get_key(admitted, Parsed(GetKey::Read(read))).await,
         GetKeys::List(listing, at) => {
-            let (page, reservation) =
-                reads::list(&admitted.authenticate(&listing.range).await?, listing, at).await?;
-            Ok(respond::until_sent(reservation, respond::json(page.version, page)))
+            let request = async {
+                let (page, reservation) =
+                    reads::list(&admitted.authenticate(&listing.range).await?, listing, at).await?;
+                Ok(respond::until_sent(reservation, respond::json(page.version, page)))
+            };
+            admitted.observe("list", pin!(request)).await
         }
         GetKeys::KeysOnly(listing, at) => {
-            let scoped = admitted.authenticate(&listing.range).await?;
-            let (page, reservation) = Box::pin(reads::list_keys(&scoped, listing, at)).await?;
-            Ok(respond::until_sent(reservation, respond::json(page.version, page)))
+            let request = async {
+                let scoped = admitted.authenticate(&listing.range).await?;
+                let (page, reservation) = Box::pin(reads::list_keys(&scoped, listing, at)).await?;
+                Ok(respond::until_sent(reservation, respond::json(page.version, page)))
+            };
+            admitted.observe("list", pin!(request)).await
         }
         GetKeys::Count(range, at) => {
-            let count =
-                Box::pin(reads::count(&admitted.authenticate(&range).await?, &range, at)).await?;
-            Ok(respond::json(count.version, count))
+            let request = async {
+                let count =
+                    Box::pin(reads::count(&admitted.authenticate(&range).await?, &range, at))
+                        .await?;
+                Ok(respond::json(count.version, count))
+            };
+            admitted.observe("count", pin!(request)).await
         }
         GetKeys::Leases(listing) => {
-            let scoped = admitted.authenticate(&listing.range).await?;
-            let (page, reservation) = Box::pin(leased_keys::list_leases(&scoped, listing)).await?;
-            Ok(respond::until_sent(reservation, respond::json(page.version, page)))
+            let request = async {
+                let scoped = admitted.authenticate(&listing.range).await?;
+                let (page, reservation) =
+                    Box::pin(leased_keys::list_leases(&scoped, listing)).await?;
+                Ok(respond::until_sent(reservation, respond::json(page.version, page)))
+            };
+            admitted.observe("list", pin!(request)).await
         }
         GetKeys::Watch(watch) => Box::pin(watches::range(&admitted, watch)).await,
     }
@@ -124,8 +144,20 @@ async fn put_key(
     Body(body): Body,
 ) -> Result<Response, Failure> {
     let (plan, key) = put.with_body(body)?;
-    let scoped = admitted.authenticate(&plan).await?;
-    respond::written(writes::write(&scoped, &plan, key.as_ref()).await)
+    write(&admitted, "put", &plan, key.as_ref()).await
+}
+
+async fn write(
+    admitted: &Admitted,
+    operation: &'static str,
+    plan: &Plan,
+    key: Option<&IdempotencyKey>,
+) -> Result<Response, Failure> {
+    let request = async {
+        let scoped = admitted.authenticate(plan).await?;
+        respond::written(writes::write(&scoped, plan, key).await)
+    };
+    admitted.observe(operation, pin!(request)).await
 }
 
 /// Writes a key given in the query.
@@ -176,13 +208,13 @@ async fn delete_keys(
     Parsed(delete): Parsed<Delete>,
 ) -> Result<Response, Failure> {
     match delete {
-        Delete::Apply(plan, key) => {
-            let scoped = admitted.authenticate(&plan).await?;
-            respond::written(writes::write(&scoped, &plan, key.as_ref()).await)
-        }
+        Delete::Apply(plan, key) => write(&admitted, "delete", &plan, key.as_ref()).await,
         Delete::DryRun(range) => {
-            let preview = reads::preview(&admitted.authenticate(&range).await?, &range).await?;
-            Ok(respond::json(preview.version, preview))
+            let request = async {
+                let preview = reads::preview(&admitted.authenticate(&range).await?, &range).await?;
+                Ok(respond::json(preview.version, preview))
+            };
+            admitted.observe("count", pin!(request)).await
         }
     }
 }
@@ -210,8 +242,7 @@ async fn atomic(
         return Ok(([(header::ALLOW, "GET, HEAD, PUT, DELETE")], failure).into_response());
     };
     let (plan, key) = head.with_body(body?.0)?;
-    let scoped = admitted.authenticate(&plan).await?;
-    respond::written(writes::write(&scoped, &plan, key.as_ref()).await)
+    write(&admitted, "atomic", &plan, key.as_ref()).await
 }
 
 /// Returns a read version that includes every commit acknowledged before the request.
@@ -220,6 +251,9 @@ async fn atomic(
     responses((status = 200, body = ReadVersionAnswer))
 )]
 async fn read_version(admitted: Admitted, _: Parsed<()>) -> Answer<ReadVersionAnswer> {
-    let version = admitted.authenticate(&()).await?.read_version().await?;
-    Ok(Json(ReadVersionAnswer { version }))
+    let request = async {
+        let version = admitted.authenticate(&()).await?.read_version().await?;
+        Ok(Json(ReadVersionAnswer { version }))
+    };
+    admitted.observe("read version", pin!(request)).await
 }

@@ -1,5 +1,7 @@
 //! Routes for leases.
 
+use std::pin::pin;
+
 use axum::response::Response;
 use plinth_api::leases::{LeaseAnswer, LeaseId, LeaseList, LeaseRequest, LeaseStatus};
 use plinth_api::{ErrorCode, Nothing};
@@ -55,8 +57,11 @@ async fn grant(
     Json(LeaseRequest { ttl }): Json<LeaseRequest>,
 ) -> Answer<LeaseAnswer> {
     let key = IdempotencyKey::new(header.0.as_deref(), &("lease", ttl))?;
-    let scoped = admitted.authenticate(&()).await?;
-    leases::grant_lease(&scoped, ttl, key.as_ref(), admitted.client()).await.map(Json)
+    let request = async {
+        let scoped = admitted.authenticate(&()).await?;
+        leases::grant_lease(&scoped, ttl, key.as_ref(), admitted.client()).await.map(Json)
+    };
+    admitted.observe("lease grant", pin!(request)).await
 }
 
 /// Renews a lease, restarting its TTL.
@@ -65,7 +70,9 @@ async fn grant(
     responses((status = 200, body = LeaseAnswer)))]
 async fn renew(admitted: Admitted, Path(id): Path<String>, _: Parsed<()>) -> Answer<LeaseAnswer> {
     let id = parsed(&id)?;
-    leases::renew_lease(&admitted.authenticate(&()).await?, id).await.map(Json)
+    let request =
+        async { leases::renew_lease(&admitted.authenticate(&()).await?, id).await.map(Json) };
+    admitted.observe("lease renew", pin!(request)).await
 }
 
 /// Returns a lease and a page of its keys.
@@ -79,7 +86,9 @@ async fn lease(
     Parsed(AfterKey(after)): Parsed<AfterKey>,
 ) -> Answer<LeaseStatus> {
     let id = parsed(&id)?;
-    leases::lease(&admitted.authenticate(&()).await?, id, after).await.map(Json)
+    let request =
+        async { leases::lease(&admitted.authenticate(&()).await?, id, after).await.map(Json) };
+    admitted.observe("lease get", pin!(request)).await
 }
 
 /// Ends a lease at once, and responds when its keys are removed. After `deadline_exceeded` the lease has ended, and
@@ -89,8 +98,11 @@ async fn lease(
     responses((status = 200, description = "The lease has ended", body = Nothing)))]
 async fn revoke(admitted: Admitted, Path(id): Path<String>, _: Parsed<()>) -> Answer<Nothing> {
     let id = parsed(&id)?;
-    revoke_lease(&admitted.authenticate(&()).await?, id).await?;
-    Ok(Json(Nothing {}))
+    let request = async {
+        revoke_lease(&admitted.authenticate(&()).await?, id).await?;
+        Ok(Json(Nothing {}))
+    };
+    admitted.observe("lease revoke", pin!(request)).await
 }
 
 fn parsed(id: &str) -> Result<LeaseId, Failure> {

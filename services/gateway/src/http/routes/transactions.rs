@@ -1,5 +1,7 @@
 //! The route for transactions in one request.
 
+use std::pin::pin;
+
 use axum::response::Response;
 use plinth_api::ErrorCode;
 use plinth_api::gateway::{TransactionAnswer, TransactionRequest};
@@ -35,11 +37,15 @@ async fn transact(
 ) -> Result<Response, Failure> {
     let key = IdempotencyKey::of_transaction(&mut request, header.0.as_deref())?;
     let plan = Plan::new(request.checks, request.reads, request.mutations)?;
-    // Admission does not see an idempotency key in the body.
-    let scoped = admitted.authenticate(&plan).await.map_err(|failure| match failure.0.code {
-        ErrorCode::NotReady if key.is_some() => outcome_unknown(failure),
-        _ => failure,
-    })?;
-    let (answer, reservation) = writes::transact(&scoped, &plan, key.as_ref()).await?;
-    Ok(respond::until_sent(reservation, respond::json(answer.version, answer)))
+    let request = async {
+        // Admission does not see an idempotency key in the body.
+        let scoped =
+            admitted.authenticate(&plan).await.map_err(|failure| match failure.0.code {
+                ErrorCode::NotReady if key.is_some() => outcome_unknown(failure),
+                _ => failure,
+            })?;
+        let (answer, reservation) = writes::transact(&scoped, &plan, key.as_ref()).await?;
+        Ok(respond::until_sent(reservation, respond::json(answer.version, answer)))
+    };
+    admitted.observe("transaction", pin!(request)).await
 }

@@ -1,9 +1,110 @@
-//! Slow requests, and the busiest keys and users.
+//! Slow requests, and the busiest keys and users. These routes take no request permit, so they work under overload.
 
-use plinth_service::Routes;
+use std::convert::Infallible;
+use std::time::Duration;
 
+use axum::extract::{FromRequestParts, State};
+use http::request::Parts;
+use plinth_api::activity::{SlowRequests, SlowRequestsQuery, Top, TopQuery};
+use plinth_service::{Caller, Json, KnownUser, Routes};
+use utoipa_axum::routes;
+
+use crate::access::{Credentials, Viewer};
+use crate::activity::rank;
+use crate::cluster::{ActivityRequest, ClusterActivity, GatewayActivity};
+use crate::http::parse::{GetSlowRequests, GetTop, Parsed};
 use crate::http::state::HttpGateway;
 
 pub(crate) fn routes() -> Routes<HttpGateway> {
     Routes::new()
+        .observer(routes!(slow_requests))
+        .observer(routes!(top))
+        .service(routes!(gateway_activity))
+}
+
+impl FromRequestParts<HttpGateway> for Viewer {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(
+        parts: &mut Parts,
+        gateway: &HttpGateway,
+    ) -> Result<Viewer, Infallible> {
+        let (caller, user) = (Caller::of(&parts.extensions), KnownUser::of(&parts.extensions));
+        let credentials = Credentials { caller, user, on_behalf_of: None };
+        let principal = gateway.gatekeeper().authenticate(&credentials, Duration::ZERO).await;
+        Ok(principal.as_ref().map_or(Viewer::Unauthenticated, Viewer::of))
+    }
+}
+
+async fn collect(gateway: &HttpGateway, request: &ActivityRequest) -> ClusterActivity {
+    request.ask_cluster(gateway.context(), gateway.recorder(), gateway.coordinators()).await
+}
+
+/// Returns the latest slow requests of all gateways, with the stage that took the time.
+///
+/// Keys are shown only if the caller may read them. In a cluster with users, only administrators see the names and
+/// addresses of other callers. Also works during an outage.
+#[utoipa::path(
+    get, path = "/v1/slow_requests", operation_id = "list_slow_requests", tag = "cluster", params(SlowRequestsQuery),
+    responses((status = 200, description = "The slow requests, newest first", body = SlowRequests))
+)]
+async fn slow_requests(
+    State(gateway): State<HttpGateway>,
+    viewer: Viewer,
+    Parsed(GetSlowRequests { limit }): Parsed<GetSlowRequests>,
+) -> Json<SlowRequests> {
+    let request = ActivityRequest { slow_requests: limit, ..ActivityRequest::default() };
+    let ClusterActivity { gateways, missing } = collect(&gateway, &request).await;
+    let count = u32::try_from(gateways.len()).unwrap_or(u32::MAX);
+
+    // Ages are comparable even if the gateways' clocks are not.
+    let mut requests: Vec<_> = gateways.into_iter().flat_map(|it| it.slow_requests).collect();
+    requests.sort_by_key(|request| request.age_ms);
+    requests.truncate(limit as usize);
+
+    let now = gateway.context().runtime().unix_ms();
+    for request in &mut requests {
+        request.unix_ms = now.saturating_sub(request.age_ms);
+        request.key.take_if(|key| !viewer.sees_key(key));
+        if !request.user.as_ref().is_some_and(|user| viewer.sees_caller(user)) {
+            (request.user, request.client) = (None, None);
+        }
+    }
+
+    let (threshold_ms, redacted) = (gateway.recorder().threshold_ms(), viewer.is_restricted());
+    Json(SlowRequests { threshold_ms, requests, redacted, gateways: count, missing })
+}
+
+/// Returns the busiest prefixes, keys and users of all gateways, estimated from samples.
+///
+/// Only the keys that the caller may read are counted. In a cluster with users, only administrators see the names of other
+/// callers. Also works during an outage.
+#[utoipa::path(
+    get, path = "/v1/top", operation_id = "get_top", tag = "cluster", params(TopQuery),
+    responses((status = 200, description = "The rankings, busiest first", body = Top))
+)]
+async fn top(
+    State(gateway): State<HttpGateway>,
+    viewer: Viewer,
+    Parsed(GetTop { prefix, order, limit, seconds }): Parsed<GetTop>,
+) -> Json<Top> {
+    let request = ActivityRequest { slow_requests: 0, load_seconds: seconds, prefix };
+    let ClusterActivity { gateways, missing } = collect(&gateway, &request).await;
+    let count = u32::try_from(gateways.len()).unwrap_or(u32::MAX);
+
+    let loads: Vec<_> = gateways.into_iter().flat_map(|it| it.loads).collect();
+    let ranking = rank(&loads, &viewer, &request.prefix, order, limit as usize);
+    Json(Top { seconds, gateways: count, missing, ..ranking })
+}
+
+/// Returns this gateway's slow requests and samples to another gateway.
+#[utoipa::path(
+    post, path = "/v1/gateway_activity", operation_id = "get_gateway_activity", tag = "cluster", request_body = ActivityRequest,
+    responses((status = 200, description = "The activity of this gateway alone", body = GatewayActivity))
+)]
+async fn gateway_activity(
+    State(gateway): State<HttpGateway>,
+    Json(request): Json<ActivityRequest>,
+) -> Json<GatewayActivity> {
+    Json(request.ask_locally(gateway.context(), gateway.recorder()))
 }

@@ -1,0 +1,139 @@
+//! Collects the recorded activity of all gateways. This needs one coordinator, but neither a quorum nor a ready epoch.
+
+use std::time::Duration;
+
+use futures::future::{join, join_all};
+use plinth_api::activity::{MissingGateway, SlowRequest};
+use plinth_api::foreman::NodeReport;
+use plinth_api::{Endpoint, ErrorCode, Target, coordinator};
+use plinth_service::Context;
+use plinth_types::{Key, Pid, ServiceKind, ServiceRef};
+use serde::{Deserialize, Serialize};
+
+use super::coordinators::{ASK, Coordinators};
+use crate::activity::{KeyLoad, Recorder, Slowness};
+
+const ACTIVITY: Endpoint<ActivityRequest, GatewayActivity> = Endpoint::post("/v1/gateway_activity");
+
+/// Selects parts of one gateway's recorded activity.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
+pub(crate) struct ActivityRequest {
+    /// The maximum number of slow requests to return.
+    pub(crate) slow_requests: u32,
+    /// The number of recent seconds whose load is returned; 0 for none.
+    pub(crate) load_seconds: u32,
+    /// The prefix of the keys whose load is returned.
+    pub(crate) prefix: Key,
+}
+
+/// The recorded activity of one gateway, with all keys and users.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub(crate) struct GatewayActivity {
+    /// The gateway that recorded the activity.
+    pub(crate) gateway: ServiceRef,
+    /// The latest slow requests, newest first.
+    pub(crate) slow_requests: Vec<SlowRequest>,
+    /// The sampled load of each key and user.
+    pub(crate) loads: Vec<KeyLoad>,
+    /// The classes of requests that are persistently slow.
+    pub(crate) slowness: Vec<Slowness>,
+}
+
+/// The responses of the gateways, beginning with this one.
+pub(crate) struct ClusterActivity {
+    pub(crate) gateways: Vec<GatewayActivity>,
+    pub(crate) missing: Vec<MissingGateway>,
+}
+
+impl ActivityRequest {
+    pub(crate) fn ask_locally(&self, context: &Context, recorder: &Recorder) -> GatewayActivity {
+        GatewayActivity {
+            gateway: context.service().clone(),
+            slow_requests: recorder.slow_requests(self.slow_requests as usize),
+            loads: match self.load_seconds {
+                0 => Vec::new(),
+                seconds => recorder.loads(seconds, &self.prefix),
+            },
+            slowness: recorder.slowness(),
+        }
+    }
+
+    /// Asks every gateway that the coordinators know.
+    pub(crate) async fn ask_cluster(
+        &self,
+        context: &Context,
+        recorder: &Recorder,
+        coordinators: &Coordinators,
+    ) -> ClusterActivity {
+        let (nodes, health) =
+            join(coordinators.ask(&coordinator::NODES), coordinators.ask(&coordinator::HEALTH))
+                .await;
+        let reports = nodes.as_ref().map_or(&[][..], |response| &response.body.nodes);
+        let mut activity = self.ask_nodes(context, recorder, reports, ASK).await;
+
+        // A node that is down has no report that would name its gateways.
+        let census = health.ok().and_then(|response| response.body.census);
+        for node in census.iter().flat_map(|census| &census.down) {
+            if *node != context.service().node && reports.iter().all(|report| report.node != *node)
+            {
+                activity.missing.push(missing(
+                    format!("gateways on {node}"),
+                    "the node is down or unreachable",
+                ));
+            }
+        }
+        if nodes.is_err() {
+            activity
+                .missing
+                .push(missing("all other gateways".to_owned(), "no coordinator responds"));
+        }
+        activity
+    }
+
+    /// Asks this gateway and those of `nodes`.
+    pub(super) async fn ask_nodes(
+        &self,
+        context: &Context,
+        recorder: &Recorder,
+        nodes: &[NodeReport],
+        limit: Duration,
+    ) -> ClusterActivity {
+        let mut others = workers(nodes, ServiceKind::Gateway);
+        others.retain(|(gateway, _)| gateway != context.service());
+        let calls = others.into_iter().map(|(gateway, pid)| async move {
+            let missing = |reason: &str| missing(gateway.to_string(), reason);
+            let target = Target::from(&pid.ok_or_else(|| missing("it is not running"))?);
+            let response = context.peers().call(&target, &ACTIVITY, self, None, limit).await;
+            response.map_err(|error| match error.code() {
+                Some(ErrorCode::NotFound) => missing("it runs a release before 0.3.0"),
+                _ => missing(&error.to_string()),
+            })
+        });
+
+        let mut activity = ClusterActivity {
+            gateways: vec![self.ask_locally(context, recorder)],
+            missing: Vec::new(),
+        };
+        for response in join_all(calls).await {
+            match response {
+                Ok(gateway) => activity.gateways.push(gateway),
+                Err(missing) => activity.missing.push(missing),
+            }
+        }
+        activity
+    }
+}
+
+fn missing(gateway: String, reason: &str) -> MissingGateway {
+    MissingGateway { gateway, reason: reason.to_owned() }
+}
+
+/// Returns the services of a kind, each with its process if it is running.
+pub(super) fn workers(nodes: &[NodeReport], kind: ServiceKind) -> Vec<(ServiceRef, Option<Pid>)> {
+    let services = nodes.iter().flat_map(|report| {
+        let workers = report.workers.iter().filter(|worker| worker.name.kind == kind);
+        workers
+            .map(|worker| (ServiceRef::new(worker.name, report.node.clone()), worker.pid.clone()))
+    });
+    services.collect()
+}
