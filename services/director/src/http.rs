@@ -25,8 +25,7 @@ use tokio::time::{Instant, timeout};
 use utoipa_axum::routes;
 
 use crate::config::LAYOUT_WAIT_MAX;
-use crate::epoch::context::Accepted;
-use crate::epoch::handle::DirectorHandle;
+use crate::epoch::handle::{Accepted, DirectorHandle};
 
 /// Why parameters may not be changed.
 const CHANGE_REFUSALS: &[ErrorCode] = &[

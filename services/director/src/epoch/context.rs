@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use plinth_api::check::CheckStatus;
 use plinth_api::commit_proxy::Peer;
-use plinth_api::director::Appointment;
 use plinth_api::shards::Shards;
 use plinth_api::{CallError, Endpoint, ErrorCode, Nothing, Target, coordinator};
 use plinth_service::{Context, KnownCoordinators};
@@ -30,7 +29,7 @@ use crate::epoch::change_queue::ChangeQueue;
 use crate::epoch::coordinators::Coordinators;
 use crate::epoch::fatal::Fatal;
 use crate::epoch::faulty_nodes::FaultyNodes;
-use crate::epoch::handle::{DirectorHandle, FindingsMailbox};
+use crate::epoch::handle::{Accepted, DirectorHandle, FindingsMailbox};
 use crate::epoch::live::Live;
 use crate::epoch::progress::Progress;
 use crate::epoch::registry::Registry;
@@ -38,17 +37,6 @@ use crate::meters::{Meters, Step};
 
 /// How long a director lingers before a phase, where a simulation wants it to.
 const LINGER: Duration = Duration::from_millis(300);
-
-/// An appointment as it was accepted.
-#[derive(Clone, Debug)]
-pub(crate) struct Accepted {
-    pub(crate) appointment: Appointment,
-    /// The appointment request's trace, which the recovery goes on in.
-    pub(crate) traceparent: Option<String>,
-    pub(crate) trace_id: Option<String>,
-    pub(crate) at: Instant,
-    pub(crate) unix_ms: u64,
-}
 
 /// One epoch of one director. Cheap to clone.
 #[derive(Clone)]

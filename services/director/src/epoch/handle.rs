@@ -4,17 +4,28 @@ use std::sync::{Arc, OnceLock};
 
 use plinth_api::Nothing;
 use plinth_api::check::CheckStatus;
-use plinth_api::director::Dismissal;
+use plinth_api::director::{Appointment, Dismissal};
 use plinth_api::events::FindingsReport;
 use plinth_api::shards::Shards;
 use plinth_service::{Context, Mailbox, Reply};
 use plinth_types::Epoch;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::epoch::change_queue::ChangeQueue;
-use crate::epoch::context::Accepted;
 use crate::epoch::live::Live;
 use crate::epoch::progress::Progress;
+
+/// An appointment as it was accepted.
+#[derive(Clone, Debug)]
+pub(crate) struct Accepted {
+    pub(crate) appointment: Appointment,
+    /// The appointment request's trace, which the recovery goes on in.
+    pub(crate) traceparent: Option<String>,
+    pub(crate) trace_id: Option<String>,
+    pub(crate) at: Instant,
+    pub(crate) unix_ms: u64,
+}
 
 /// Carries the gateways' reports to the historian, once it has loaded the history.
 pub(crate) type FindingsMailbox = Arc<OnceLock<Mailbox<(FindingsReport, Reply<Nothing>)>>>;
