@@ -16,11 +16,11 @@ use plinth_types::{AtomicOp, Key, KeyRange, Value, Version};
 use serde::Serialize;
 use serde_json::json;
 
-pub(super) use super::arguments::bytes_of;
+use super::arguments::bytes_of;
 use super::arguments::contents;
 use super::conditions;
 use super::escapes::escape;
-pub(super) use super::stop::{Stop, end};
+use super::stop::Stop;
 use super::transaction::commit;
 use crate::cli::{AddArgs, AskArgs, DeleteArgs, GetArgs, KeyArgs, PutArgs};
 use crate::connection::request::{ANSWER, Refused, Sent, exchange, insist};

@@ -28,12 +28,13 @@ use plinth_types::Key;
 use rustix::process::Signal;
 use tokio::time::Instant;
 
+use super::arguments::bytes_of;
 use super::escapes::escape;
-use super::keys::{Stop, bytes_of, end};
 use super::lease::{self, Renewer};
+use super::stop::{Stop, end};
 use crate::cli::LockArgs;
 use crate::connection::request::Refused;
-use crate::output::{FAILURE, note};
+use crate::output::{ErrorKind, FAILURE, fail, note};
 
 use holder::Holder;
 use process_tree::ProcessTree;
@@ -76,7 +77,10 @@ fn run(args: &LockArgs) -> Result<u8, Stop> {
     let shown = escape(key.as_bytes());
     let (sender, events) = mpsc::channel();
     let Some(holder) = acquire(args, &key, sender.clone())? else {
-        return Err(Refused::new(TIMED_OUT, format!("the lock {shown} is taken")).into());
+        let mut taken =
+            Refused::of_kind(ErrorKind::ConditionFailed, format!("the lock {shown} is taken"));
+        taken.status = TIMED_OUT;
+        return Err(taken.into());
     };
     let ask = &holder.ask;
     let mut tree = start(args, &holder, sender).map_err(|error| {
@@ -90,7 +94,7 @@ fn run(args: &LockArgs) -> Result<u8, Stop> {
         Err(reason) => {
             // The message comes second, because writing to a pipe may block.
             tree.stop(grace);
-            note!("error: lost the lock {shown} and stopped the command: {reason}");
+            fail(LOST, &format!("lost the lock {shown} and stopped the command: {reason}"));
             lease::discard(ask, holder.lease.lease);
             return Ok(LOST);
         }
@@ -98,7 +102,10 @@ fn run(args: &LockArgs) -> Result<u8, Stop> {
     match holder.release() {
         Ok(()) => {}
         Err(refused) if refused.is(ErrorCode::CheckFailed) => {
-            note!("error: lost the lock {shown}: {KEY_CHANGED}; the command exited with {status}");
+            fail(
+                LOST,
+                &format!("lost the lock {shown}: {KEY_CHANGED}; the command exited with {status}"),
+            );
             return Ok(LOST);
         }
         Err(Refused { message, .. }) => {
@@ -144,7 +151,7 @@ fn start(args: &LockArgs, holder: &Holder, events: Sender<Event>) -> io::Result<
         ("PLINTH_LOCK_OWNER", holder.owner.clone().into()),
         ("PLINTH_LOCK_TOKEN", holder.token.to_string().into()),
     ];
-    ProcessTree::spawn(&args.command, &variables)
+    ProcessTree::spawn(&args.command, &variables, args.common.ask.json)
 }
 
 /// Renews the lease and checks the key, until the main thread no longer listens.

@@ -18,6 +18,7 @@ mod kv;
 mod large_ranges;
 mod leases;
 mod security;
+mod shared_locks;
 mod snapshots;
 mod watches;
 

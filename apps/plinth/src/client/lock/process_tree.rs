@@ -12,7 +12,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, WaitOptions, getpid, getppid, kill_process, wait};
 use tokio::time::Instant;
 
-use crate::output::{FAILURE, note};
+use crate::output::{FAILURE, fail, note};
 
 /// The pause between two looks for processes that are still running.
 const POLL: Duration = Duration::from_millis(20);
@@ -37,12 +37,17 @@ pub(super) struct ProcessTree {
 
 impl ProcessTree {
     /// Starts the command. Call it on the main thread: the command is killed when the calling thread exits.
-    pub(super) fn spawn(command: &[OsString], variables: &[(&str, OsString)]) -> io::Result<Self> {
+    pub(super) fn spawn(
+        command: &[OsString],
+        variables: &[(&str, OsString)],
+        is_json: bool,
+    ) -> io::Result<Self> {
         plinth_os::adopt_orphans()?;
         let inherited = descendants(&[]);
         // The child begins as this executable, in `become_command`. The path works even if an upgrade has replaced the file.
         let child = Command::new(plinth_os::running_executable())
             .arg0("plinth")
+            .args(is_json.then_some("--json"))
             .args(["lock", "--child-of", &std::process::id().to_string(), "--", "-"])
             .args(command)
             .envs(variables.iter().cloned())
@@ -126,6 +131,6 @@ pub(super) fn become_command(parent: i32, command: &[OsString]) -> ExitCode {
         Ok(()) if getppid() != Pid::from_raw(parent) => return ExitCode::from(FAILURE),
         Ok(()) => Command::new(program).args(arguments).exec(),
     };
-    note!("error: cannot run {}: {error}", program.display());
-    ExitCode::from(if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 })
+    let status = if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 };
+    fail(status, &format!("cannot run {}: {error}", program.display()))
 }
