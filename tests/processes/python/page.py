@@ -292,7 +292,7 @@ def folders_come_first(page: Page, api: Api) -> None:
 
 
 def questions_are_answered(page: Page, api: Api) -> None:
-    """Plants a hot key, a large folder and a held lock, all named with markup. The page has the administrator's token."""
+    """Plants a hot key, a large folder and a held lock, all named with markup. Needs the administrator's token."""
     api.put({f"bulk/{MARKUP}/{number}".encode(): b"x" * 50_000 for number in range(20)})
     page.press("Measure")
     page.press("Show space for bulk/")
