@@ -9,6 +9,7 @@ mod busy_leases;
 mod client_rows;
 mod events;
 mod harness;
+mod idle;
 mod inspection;
 mod isolation;
 mod leases;
