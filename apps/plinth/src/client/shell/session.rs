@@ -7,7 +7,6 @@
 use std::time::Duration;
 
 use plinth_api::ErrorCode;
-use plinth_api::ErrorCode;
 use plinth_api::gateway::{
     Begun, Change, ReadResult, Reading, Steps, StepsAnswer, TransactionAnswer, TransactionRequest,
 };
