@@ -52,9 +52,11 @@ pub fn trace_slow_request(request: EndedRequest<'_>) -> Option<String> {
         ]);
     let root = parent.with_span(tracer.build_with_context(root, &parent));
 
+    // A trace store would take a span named only `recovery` for part of a system trace.
     for (name, time) in request.steps {
-        let step =
-            SpanBuilder::from_name(*name).with_start_time(at).with_attributes([service.clone()]);
+        let step = SpanBuilder::from_name(format!("stage {name}"))
+            .with_start_time(at)
+            .with_attributes([service.clone()]);
         at += *time;
         tracer.build_with_context(step, &root).end_with_timestamp(at);
     }

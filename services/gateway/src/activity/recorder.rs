@@ -170,7 +170,8 @@ impl Recorder {
         // Leases and interactive transactions commit without naming a key.
         let writes = writes || timeline::has_waited_in(Stage::Commit);
         let slow_in = (duration >= self.threshold).then(longest_stage);
-        lock(if writes { &self.writes } else { &self.reads }).add(now, duration, slow_in);
+        let detector = if writes { &self.writes } else { &self.reads };
+        lock(detector).in_epoch(self.context.epoch()).add(now, duration, slow_in);
 
         let Some(stage) = slow_in else { return };
         self.slow_requests.with_label_values(&[stage.name()]).inc();
@@ -249,7 +250,9 @@ impl Recorder {
             (self.started.elapsed(), [(&self.writes, "writes"), (&self.reads, "reads")]);
         classes
             .into_iter()
-            .filter_map(|(detector, class)| lock(detector).slowness(now, class))
+            .filter_map(|(detector, class)| {
+                lock(detector).in_epoch(self.context.epoch()).slowness(now, class)
+            })
             .collect()
     }
 }

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use plinth_client::timeline::Stage;
+use plinth_types::Epoch;
 use serde::{Deserialize, Serialize};
 
 use super::slow_log::millis;
@@ -41,18 +42,27 @@ struct Period {
 /// Times are measured from the gateway's start.
 #[derive(Default)]
 pub(super) struct Detector {
+    epoch: Epoch,
     current: Period,
     last_slow: Period,
     slow_periods: u32,
 }
 
 impl Detector {
+    /// Starts afresh in a new epoch. The requests that timed out before it say nothing about its services.
+    pub(super) fn in_epoch(&mut self, epoch: Epoch) -> &mut Detector {
+        if epoch > self.epoch {
+            *self = Detector { epoch, ..Detector::default() };
+        }
+        self
+    }
+
     /// Counts a request. A slow one comes with its longest stage.
     pub(super) fn add(&mut self, now: Duration, duration: Duration, slow_in: Option<Stage>) {
         self.advance(now);
         match slow_in {
-            // A recovery has its own findings, and a slow upload is not the cluster's fault.
-            Some(Stage::Recovery | Stage::Admission) => return,
+            // An outage has its own findings, and a slow upload is not the cluster's fault.
+            Some(Stage::Recovery | Stage::Retry | Stage::Admission) => return,
             Some(stage) => {
                 self.current.slow += 1;
                 self.current.ms[stage as usize] += millis(duration);

@@ -199,7 +199,8 @@ fn a_slow_request_has_a_trace_although_it_was_not_sampled() -> Outcome {
     eventually("its trace", || {
         let trace = receiver.trace(request.trace_id.as_deref().context("no trace id")?)?;
         let root = trace.root()?;
-        ensure!(root.name == "slow put" && trace.is_below(trace.the(&request.stage)?, root));
+        let stage = trace.the(&format!("stage {}", request.stage))?;
+        ensure!(root.name == "slow put" && trace.is_below(stage, root));
         ensure!(
             trace.spans().all(|span| !format!("{span:?}").contains("private")),
             "the key is traced"

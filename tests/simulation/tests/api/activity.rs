@@ -131,8 +131,13 @@ fn a_recovery_is_no_slowness_and_reports_outlast_the_quorum() {
                 NODES[1..].iter().all(|node| top["missing"].to_string().contains(node)),
                 "{top}"
             );
-            sleep(10 * SECOND).await;
+            repeat(client, "PUT /v1/keys/a 1", 15).await;
         }
+
+        bed.power(3).await;
+        client.until(200, "PUT /v1/keys/a 1").await;
+        client.until_json("GET /v1/status", |status| status["ready"] == true).await;
+        assert_eq!(finding(client).await, None);
     });
 }
 
