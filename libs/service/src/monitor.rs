@@ -14,7 +14,7 @@ use hyper::body::Incoming;
 use plinth_api::common::{MONITOR_PATH, MonitorLine};
 use plinth_api::{ErrorCode, HEADER_INCARNATION, Problem, Target, TimeLimit, TransportError};
 use plinth_types::ServiceRef;
-use tokio::time::{Instant, interval, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::{Context, Failure};
 
@@ -39,10 +39,9 @@ pub(crate) async fn monitor(State(context): State<Context>) -> Result<Response, 
     let slot = context.monitors().try_acquire_owned().map_err(|_| {
         Failure::new(ErrorCode::Overloaded, "too many monitor streams are open here")
     })?;
-    let mut lines = context.lines();
+    let (mut lines, runtime) = (context.lines(), context.runtime().clone());
     let stream = async_stream::stream! {
         let _slot = slot;
-        let mut ticks = interval(PERIOD);
         loop {
             let line = lines.borrow_and_update().clone();
             let mut text = serde_json::to_vec(&line).unwrap_or_default();
@@ -51,17 +50,22 @@ pub(crate) async fn monitor(State(context): State<Context>) -> Result<Response, 
             if line.exit.is_some() {
                 break;
             }
-            ticks.reset();
             tokio::select! {
                 biased;
                 changed = lines.changed() => if changed.is_err() { break },
-                _ = ticks.tick() => {}
+                () = sleep(until_next_line(runtime.unix_ms())) => {}
             }
         }
     };
     let ndjson = HeaderValue::from_static("application/x-ndjson");
     let body = axum::body::Body::from_stream(stream);
     Ok(([(header::CONTENT_TYPE, ndjson)], body).into_response())
+}
+
+/// Returns the time until the wall clock's next multiple of [`PERIOD`]. All services then send together, so that an idle
+/// watcher wakes once for all of them. A wrong clock cannot make the pause longer than a period.
+fn until_next_line(unix_ms: u64) -> Duration {
+    PERIOD.saturating_sub(Duration::from_millis(unix_ms % PERIOD.as_millis() as u64))
 }
 
 /// How the watching of a process ended.

@@ -16,8 +16,9 @@ use plinth_tls::Trust;
 
 use crate::error::InitError;
 
-/// How long a finished span waits for company. Short, so that a trace can be looked at soon.
-const DELAY: Duration = Duration::from_millis(200);
+/// How long a finished span waits for company. Short, so that a trace can be looked at soon. The exporter's thread wakes
+/// this often even without spans.
+const DELAY: Duration = Duration::from_millis(500);
 /// Spans kept while the collector is slow or away; more are dropped.
 const QUEUE: usize = 8192;
 /// Spans in one request.
