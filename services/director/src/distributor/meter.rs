@@ -76,6 +76,7 @@ impl Meter {
         let factor = if is_exaggerated { EXAGGERATION } else { 1 };
         readings.iter_mut().for_each(|(_, reading)| reading.load *= u64::from(factor));
         self.sizes.load.record(elapsed.unwrap_or_default() * factor, readings, loads.warm());
+        self.sizes.load.record_overloaded(Loads::sustained(view).overloaded());
     }
 
     /// Records the sizes and returns the loads. A shard that no member has reported keeps its last size.

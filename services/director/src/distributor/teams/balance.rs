@@ -129,7 +129,7 @@ pub(crate) fn next(view: &View<'_>, epoch_age: Duration) -> Option<Step> {
 fn automatic(view: &View<'_>, epoch_age: Duration) -> Option<Step> {
     let loads = Loads::sustained(view);
     let relief = loads.relief(&view.beside(&view.recorded.config.sharding.merges));
-    let reshape = reshape(view, &loads, epoch_age, relief.is_none());
+    let reshape = reshape(view, &loads, epoch_age, relief.is_some());
     let for_size = || balance(view, &loads);
     let for_load = || {
         let Relief { tag, from, to, reason } = relief?;
@@ -184,7 +184,7 @@ fn reshape(
     view: &View<'_>,
     loads: &Loads<'_>,
     epoch_age: Duration,
-    may_split_hot: bool,
+    can_relieve: bool,
 ) -> Option<Step> {
     let (recorded, measured_for) = (view.recorded, view.sizes.load.age);
     let sharding = &recorded.config.sharding;
@@ -213,8 +213,8 @@ fn reshape(
         Some(0 | 1) => (RESHAPE_INTERVAL, HOT_INTERVAL),
         Some(_) => (RESHAPE_INTERVAL, RESHAPE_INTERVAL),
     };
-    if may_split_hot && measured_for >= hot_wait {
-        for (tag, cuts) in loads.splits(mergeable(view, loads, Duration::ZERO).len()) {
+    if measured_for >= hot_wait {
+        for (tag, cuts) in loads.splits(mergeable(view, loads, Duration::ZERO).len(), can_relieve) {
             // Leave a quarter of the shards for growth.
             if splits.len() + cuts.len() + MOST_SHARDS / 4 <= room {
                 splits.extend(cuts);

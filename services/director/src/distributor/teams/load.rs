@@ -23,6 +23,9 @@ const MAX_PIECES: u64 = 32;
 const STABLE_AFTER_SHIFT: Duration = Duration::from_secs(600);
 /// How long that applies after a hot spot has moved.
 const SHIFT_MEMORY: Duration = Duration::from_secs(1_800);
+/// A shard moves only once the overload has lasted this many times as long as the copy will take. A move cannot be
+/// cancelled, and would otherwise often end after the load has left.
+const COPY_TIME_FACTOR: u64 = 4;
 /// The beginning of the reason for a move.
 const FOR_LOAD: &str = "to balance load";
 
@@ -50,7 +53,7 @@ impl<'a> Loads<'a> {
     }
 
     /// Returns the sustained loads, or early in an epoch the latest ones.
-    pub(super) fn sustained(view: &'a View<'a>) -> Loads<'a> {
+    pub(crate) fn sustained(view: &'a View<'a>) -> Loads<'a> {
         let history = &view.sizes.load;
         Loads::new(view, |tag| history.sustained(tag).or_else(|| history.latest(tag)))
     }
@@ -81,6 +84,16 @@ impl<'a> Loads<'a> {
         self.piece() / 4
     }
 
+    /// Returns the load above which a node is overloaded.
+    fn limit(&self) -> u64 {
+        (self.mean + self.mean / 5).max(BUSY_LOAD)
+    }
+
+    pub(crate) fn overloaded(&self) -> Vec<NodeId> {
+        let nodes = self.nodes.iter().filter(|(_, load)| **load > self.limit());
+        nodes.map(|(node, _)| (*node).clone()).collect()
+    }
+
     /// Returns true if a shard may move to a node for the sake of size.
     pub(super) fn allows_move(&self, tag: Tag, to: &NodeId) -> bool {
         let limit = (self.mean + self.mean / 10).max(BUSY_LOAD - BUSY_LOAD / 4);
@@ -90,9 +103,8 @@ impl<'a> Loads<'a> {
 
     /// Returns each overloaded member of a team with each node below the mean that could take its place.
     fn outlets(&self, team: &'a Team) -> impl Iterator<Item = (&'a NodeId, &'a NodeId)> {
-        let limit = (self.mean + self.mean / 5).max(BUSY_LOAD);
         let members = team.members.iter().map(|it| &it.service.node);
-        let overloaded = members.filter(move |node| self.of_node(node) > limit);
+        let overloaded = members.filter(move |node| self.of_node(node) > self.limit());
         let pairs = overloaded.flat_map(|from| self.hosts.iter().map(move |to| (from, *to)));
         pairs.filter(move |(from, to)| {
             self.of_node(to) < self.mean
@@ -115,11 +127,14 @@ impl<'a> Loads<'a> {
                 && !merging.contains(&tag)
                 && view.recorded.is_settled(tag)
         };
+        let speed = view.recorded.config.parameters.move_bytes_per_second.max(1);
         let mut moves = Vec::new();
         for team in view.teams().filter(|team| is_movable(team.tag)) {
+            let wait = Duration::from_secs(COPY_TIME_FACTOR * sizes.bytes(team.tag) / speed);
             let helpful = self.outlets(team).filter(|(from, to)| {
                 let difference = self.of_node(from) - self.of_node(to);
                 self.of_shard(team.tag) <= difference - difference / 4
+                    && sizes.load.overloaded_for(from) >= wait
                     && view.is_idle(from)
                     && view.is_idle(to)
             });
@@ -160,12 +175,13 @@ impl<'a> Loads<'a> {
     }
 
     /// Returns the shards to split, with their cuts. `fragments` is the number of boundaries between small, cold shards.
-    pub(super) fn splits(&self, fragments: usize) -> Vec<(Tag, Vec<Key>)> {
+    pub(super) fn splits(&self, fragments: usize, can_move: bool) -> Vec<(Tag, Vec<Key>)> {
         let (recorded, history) = (self.view.recorded, &self.view.sizes.load);
-        // A move needs no recovery, and may be enough.
-        if recorded.config.sharding.moves.iter().any(|it| it.reason.starts_with(FOR_LOAD)) {
-            return Vec::new();
-        }
+        // A move needs no recovery, and may be enough unless the shard alone overloads a node.
+        let moves = &recorded.config.sharding.moves;
+        let is_moving = can_move || moves.iter().any(|it| it.reason.starts_with(FOR_LOAD));
+        let mut hot = self.hot_shards();
+        hot.retain(|tag| !is_moving || self.of_shard(*tag) > self.limit());
 
         // Each split erases the history. The fragments of more than one split then show that hot spots do not last here.
         let copies = self.view.copies(Tag(1)) as u64;
@@ -174,7 +190,6 @@ impl<'a> Loads<'a> {
             || history.since_shift.is_some_and(|since| since < SHIFT_MEMORY);
         let age = if is_shifting { STABLE_AFTER_SHIFT } else { STABLE };
 
-        let hot = self.hot_shards();
         let shards = recorded.shards.user_shards();
         let shards = shards.filter(|(_, tag)| hot.contains(tag) && recorded.is_settled(*tag));
         let splits = shards.filter_map(|(range, tag)| {

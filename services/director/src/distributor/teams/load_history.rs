@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::mem::take;
 use std::time::Duration;
 
-use plinth_types::{Key, Tag};
+use plinth_types::{Key, NodeId, Tag};
 
 use super::key_distribution::KeyDistribution;
 
@@ -27,6 +27,8 @@ pub(crate) struct Reading {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LoadHistory {
     shards: BTreeMap<Tag, ShardHistory>,
+    /// The age at which each overloaded node became so.
+    overloaded: BTreeMap<NodeId, Duration>,
     /// The time since measuring began.
     pub(super) age: Duration,
     /// The time since a stable hot spot last moved or ended.
@@ -81,6 +83,18 @@ impl LoadHistory {
                 self.since_shift = Some(Duration::ZERO);
             }
         }
+    }
+
+    /// Records which nodes are overloaded now.
+    pub(crate) fn record_overloaded(&mut self, nodes: Vec<NodeId>) {
+        self.overloaded.retain(|node, _| nodes.contains(node));
+        for node in nodes {
+            self.overloaded.entry(node).or_insert(self.age);
+        }
+    }
+
+    pub(super) fn overloaded_for(&self, node: &NodeId) -> Duration {
+        self.overloaded.get(node).map_or(Duration::ZERO, |since| self.age - *since)
     }
 
     /// Returns a shard's last measured load.

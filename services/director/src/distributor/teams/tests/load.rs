@@ -85,6 +85,8 @@ impl Model {
             self.scene.sizes.shards.insert(tag, ShardSize { bytes, ..ShardSize::default() });
         }
         self.scene.sizes.load.record(STEP, readings, warm);
+        let overloaded = self.scene.look(|view| Loads::sustained(view).overloaded());
+        self.scene.sizes.load.record_overloaded(overloaded);
     }
 
     /// Returns the busiest node's load in percent of the mean.
@@ -114,13 +116,30 @@ fn a_hot_range_is_split_once_and_merged_long_after_it_has_cooled() {
     assert_eq!(model.reshapes, [24, 24, 1]);
 }
 
-#[test]
-fn moves_for_size_and_for_load_come_to_rest() {
+/// Returns six nodes with 16 evenly spread shards of 1.25 GB.
+fn large_store() -> Model {
     let mut model = Model::new(6, 20_000);
     let boundaries = (1..16).map(|it| Key::from(format!("{:06}", it * KEYS / 16).as_str()));
     model.scene.recorded.config.sharding.splits = boundaries.collect();
     model.recover();
-    model.run(1, IDLE);
+    model.run(3, IDLE);
+    model.moves = 0;
+    model
+}
+
+#[test]
+fn large_shards_do_not_move_for_a_short_overload() {
+    let mut model = large_store();
+    let hot_key: Pattern = |_, random| Some(if random % 2 == 0 { random % KEYS } else { 7 });
+    model.run(1, hot_key);
+    assert_eq!(model.moves, 0);
+    model.run(10, hot_key);
+    assert!(model.moves > 0);
+}
+
+#[test]
+fn moves_for_size_and_for_load_come_to_rest() {
+    let mut model = large_store();
     model.run(10, SKEWED);
     assert!(model.imbalance() <= 125, "{} %", model.imbalance());
 
