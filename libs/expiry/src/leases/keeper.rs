@@ -55,7 +55,9 @@ pub(super) struct Keeper<C> {
     record: ClockRecord,
     /// The clock. It keeps fractions of a millisecond, which add up to minutes in a day.
     now: Duration,
-    /// True if this process has not counted all the time since `record` was saved.
+    /// An estimate of the time since `record` was saved that this process has not counted. Others may have.
+    missed_ms: u64,
+    /// True from an interruption until this process has made sure that a save will follow.
     is_behind: bool,
     /// When the earliest deadline may be searched for again.
     next_search: Instant,
@@ -84,6 +86,7 @@ impl<C: Cluster> Keeper<C> {
             uptime: Uptime::default(),
             record: ClockRecord::default(),
             now: Duration::ZERO,
+            missed_ms: u64::MAX,
             is_behind: false,
             next_search: Instant::now(),
             unsaved: Vec::new(),
@@ -165,7 +168,8 @@ impl<C: Cluster> Keeper<C> {
 
     fn share_reading(&self) {
         let now_ms = (self.now + self.uptime.skipped()).as_millis() as u64;
-        self.shared.reading.send_replace(Reading { now_ms, mark: self.unsaved.first().copied() });
+        let (leader, mark) = (self.record.leader, self.unsaved.first().copied());
+        self.shared.reading.send_replace(Reading { leader, now_ms, mark });
     }
 
     fn is_leader(&self) -> bool {
@@ -205,8 +209,7 @@ impl<C: Cluster> Keeper<C> {
             self.publish(mark, deadline).await?;
         }
 
-        let due_ms = if self.is_leader() { saving::next_save_ms } else { saving::takeover_ms };
-        if self.now_ms() >= due_ms(self.record, least_ttl, &self.unsaved) {
+        if self.now_ms() >= self.own_save_ms(least_ttl) {
             self.save(version, least_ttl, deadline).await?;
             self.publish(mark, deadline).await?;
         } else if self.is_behind
@@ -222,6 +225,17 @@ impl<C: Cluster> Keeper<C> {
         Ok(version)
     }
 
+    /// Returns the reading at which this process saves. A leader that was away lets those that kept counting go first.
+    fn own_save_ms(&self, least_ttl: Ttl) -> u64 {
+        let was_away =
+            self.record.first_due_ms != 0 && self.missed_ms > saving::busy_interval_ms(least_ttl);
+        if self.is_leader() && !was_away {
+            saving::next_save_ms(self.record, least_ttl, &self.unsaved)
+        } else {
+            saving::takeover_ms(self.record, least_ttl, &self.unsaved, self.missed_ms)
+        }
+    }
+
     /// Advances this process's clock, or sets it to the stored one if another process has saved since the last probe.
     fn observe(&mut self, record: ClockRecord) {
         let runtime = self.cluster.runtime();
@@ -229,7 +243,13 @@ impl<C: Cluster> Keeper<C> {
             (Instant::now(), self.cluster.with_config(|now| now.config.layout.epoch));
         let gap = self.uptime.gap(now);
         let step = self.uptime.probed(now, epoch.unwrap_or_default());
-        self.is_behind |= step.is_none();
+        if step.is_none() {
+            self.is_behind = true;
+            self.missed_ms = self.missed_ms.saturating_add(gap.as_millis() as u64);
+        } else if record != self.record {
+            self.missed_ms = 0;
+        }
+
         let mut step = step.unwrap_or_default();
         if runtime.fault("leases.count_outages") {
             step = gap;
@@ -313,7 +333,7 @@ impl<C: Cluster> Keeper<C> {
         mutations.extend(self.unsaved.iter().map(set));
         mutations.extend(self.obsolete.iter().map(|mark| Mutation::Clear { key: mark.key() }));
         self.commit(version, KeyRange::single(&ClockRecord::key()), mutations, deadline).await?;
-        self.record = record;
+        (self.record, self.missed_ms) = (record, 0);
         self.unsaved.clear();
         self.obsolete.clear();
         Ok(())

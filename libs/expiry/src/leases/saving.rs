@@ -43,9 +43,16 @@ pub(super) fn next_save_ms(record: ClockRecord, least_ttl: Ttl, unsaved: &[Mark]
 }
 
 /// Returns the reading at which another process takes over. Each takeover loses a little time, so none must be needless.
-pub(super) fn takeover_ms(record: ClockRecord, least_ttl: Ttl, unsaved: &[Mark]) -> u64 {
-    // A leader that skips probes notices a commit to another shard only at its next probe.
-    let noticed_ms = first_commit(unsaved).map(|mark| mark.time_ms + busy_interval_ms(least_ttl));
+pub(super) fn takeover_ms(
+    record: ClockRecord,
+    least_ttl: Ttl,
+    unsaved: &[Mark],
+    missed_ms: u64,
+) -> u64 {
+    // A leader that skips probes notices a commit to another shard only at its next probe. And all processes adopt
+    // the clock of the one that saves, so the more time one has missed, the longer it waits.
+    let delay_ms = busy_interval_ms(least_ttl) + (missed_ms / 8).min(BUSY_MS.1);
+    let noticed_ms = first_commit(unsaved).map(|mark| mark.time_ms + delay_ms);
     due_ms(record, least_ttl, noticed_ms) + TAKEOVER_MS
 }
 

@@ -13,16 +13,24 @@ use crate::Cluster;
 /// The lease clock as one process has counted it. In an idle cluster it is up to minutes ahead of the stored one.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Reading {
+    /// The leader from whose record the process has counted.
+    pub(super) leader: u64,
     pub(super) now_ms: u64,
     /// The first mark that is not stored yet. Any later one is stored soon.
     pub(super) mark: Option<Mark>,
+}
+
+impl Reading {
+    /// Discards the reading if another leader has taken over, whose clock and marks may be behind it.
+    fn continuing(self, record: ClockRecord) -> Reading {
+        if self.leader == record.leader { self } else { Reading::default() }
+    }
 }
 
 /// The lease clock as it was stored at one version.
 #[derive(Debug, Default)]
 pub struct StoredClock {
     timeline: Timeline,
-    saved_ms: u64,
 }
 
 impl StoredClock {
@@ -41,13 +49,14 @@ impl StoredClock {
     /// Builds the clock of a running cluster from its recent rows and this process's own reading.
     #[must_use]
     pub fn with_reading(rows: &[(Key, Value)], reading: Reading) -> StoredClock {
-        let mut clock = StoredClock::default();
+        let (mut clock, mut record) = (StoredClock::default(), ClockRecord::default());
         for (key, value) in rows {
             match Mark::from_row(key, value) {
                 Some(mark) => clock.timeline.advance(mark),
-                None => clock.saved_ms = ClockRecord::from_value(value).map_or(0, |it| it.time_ms),
+                None => record = ClockRecord::from_value(value).unwrap_or_default(),
             }
         }
+        let reading = reading.continuing(record);
         if let Some(mark) = reading.mark {
             clock.timeline.advance(mark);
         }
@@ -55,7 +64,7 @@ impl StoredClock {
         // A lease that was renewed after the last mark has all of its TTL left.
         clock.timeline.advance(Mark {
             version: Version(u64::MAX),
-            time_ms: clock.saved_ms.max(reading.now_ms),
+            time_ms: record.time_ms.max(reading.now_ms),
         });
         clock
     }
@@ -88,6 +97,8 @@ pub async fn remaining<C: Cluster>(
     )?;
     let clock =
         clock.pop().flatten().as_ref().and_then(ClockRecord::from_value).unwrap_or_default();
+    let reading = reading.continuing(clock);
+
     // The TTL begins to count at the first mark that covers the renewal.
     let began = marks.items.first().and_then(|row| Mark::from_row(&row.key, &row.value));
     let began = began.or(reading.mark.filter(|mark| mark.version >= lease.renewed.version));

@@ -81,3 +81,24 @@ fn an_idle_lease_expires_on_time_although_the_leader_of_the_clock_stops() {
     });
     result.expect("on time");
 }
+
+#[test]
+fn a_leader_that_was_cut_off_does_not_set_the_clock_back() {
+    let result = simulate_on(&Shape { nodes: 4, ..Shape::default() }, 3, None, async |bed| {
+        sleep(5 * SECOND).await;
+        let (leader, due) = (bed.anonymous.at(3), Instant::now() + 86_400 * SECOND);
+        leader.etcd().send(r#"POST /v3/lease/grant {"ID": 7, "TTL": 86400}"#).await.json();
+        sleep(20 * SECOND).await;
+
+        let others = ["node-1", "node-2", "node-3"];
+        others.iter().for_each(|other| turmoil::partition("node-4", *other));
+        sleep(40 * SECOND).await;
+        others.iter().for_each(|other| turmoil::repair("node-4", *other));
+        sleep(20 * SECOND).await;
+
+        expect_due(&bed.anonymous, due, 3).await;
+        expect_due(&leader, due, 3).await;
+        Ok(())
+    });
+    result.expect("on time");
+}
