@@ -30,8 +30,8 @@
 //! | `driver`; `routes` | the order of events; the endpoints, which reach the driver through `command` |
 //! | `ingest`, `flush`, `read`, `feed`, `retention`, `collector`, `movement`, `conversion`, `statistics`, `scrub`, `kept_config` | their waiting requests, tasks and disk operations |
 //! | `shards` | the assignment, and one `Shard` with all state of each tag |
-//! | [`stream`], [`window`], [`history`], [`copy`], `counts`, `load` | one tag's data, without tasks or timers |
-//! | [`records`], [`large_values`], [`tables`], [`value_keys`], [`row`] | the formats on disk |
+//! | [`stream`], [`window`], [`history`], [`copy`], [`records`], `counts`, `load` | each tag's data and its stored state, without tasks or timers |
+//! | [`large_values`], [`tables`], [`value_keys`], [`row`] | the formats on disk |
 //!
 //! # Invariants
 //!
