@@ -98,9 +98,15 @@ def test_a_lock_lists_its_holder_and_a_waiter_replaces_a_deleted_ticket(
 def test_a_lock_ignores_nested_locks_and_adds_no_key_among_data_or_tuples(db: Any) -> None:
     with db.lock("job/1"), db.lock("job", timeout=0):
         pass
-    db.put("job/state", "1")
+    db.put("job/state", "1", ttl=600)
     with db.lock("job", timeout=0), db.lock(("job", 1)):
         assert len(list(db.list())) == 3
+
+
+def test_tickets_can_be_switched_off(db: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PLINTH_LOCK_TICKETS", "0")
+    with db.lock("job") as lock:
+        assert list(db.list()) == [(b"job", lock.owner)]
 
 
 def test_a_disconnected_holder_knows_before_its_successor_starts(db: Any, database: plinth.Database) -> None:

@@ -7,10 +7,11 @@
 //!
 //! Plinth's clients of release 0.2.0 create `NAME` without queueing.
 
+use std::collections::BTreeSet;
 use std::slice;
 
 use plinth_api::leases::{LOCK_TICKET, LeaseId, LockRole};
-use plinth_client::{ClientError, RowOptions};
+use plinth_client::{ClientError, Feature, RowOptions};
 use plinth_types::{Key, KeyRange, KeyRow, Version};
 use tokio::time::Instant;
 
@@ -33,7 +34,7 @@ pub(crate) struct Contender {
 pub(crate) struct LockQueue {
     /// The holder, and then the waiters in their order of arrival.
     pub(crate) contenders: Vec<Contender>,
-    /// True if the prefix has keys without a lease, or more keys than were read.
+    /// True if the prefix has keys that belong to no lock, or more keys than were read.
     pub(crate) has_data: bool,
 }
 
@@ -66,15 +67,16 @@ impl LockQueue {
         let within = || deadline.saturating_duration_since(Instant::now());
 
         let (mut rows, mut rest) = (Vec::new(), Some(queue_range(name)));
-        let mut has_unleased = false;
         for limit in PAGE_ROWS {
-            let Some(range) = rest.as_ref().filter(|_| !has_unleased) else { break };
+            let Some(range) = &rest else { break };
             let (limit_bytes, value_limit) = (PAGE_BYTES, LABEL_BYTES);
             let options = RowOptions { limit, limit_bytes, value_limit, ..RowOptions::default() };
             let page = database.range_rows_at(range, version, options, within()).await?;
-            has_unleased = page.rows.iter().any(|it| it.row.lease.is_none());
             rows.extend(page.rows);
             rest = page.rest;
+            if rows.iter().all(|it| queueing_lease(it).is_none()) {
+                break;
+            }
         }
 
         // A user of etcd's locks needs no grant for the name itself.
@@ -83,9 +85,19 @@ impl LockQueue {
             let mut found = database.rows_at(slice::from_ref(name), version, 0, within()).await?;
             owner = found.pop().flatten().and_then(|row| row.lease);
         }
-        let has_data = has_unleased || rest.is_some();
+
+        // The key of a nested lock shares its lease with a ticket. Without leases in rows, a ticket would look like data.
+        let queueing: BTreeSet<LeaseId> = rows.iter().filter_map(queueing_lease).collect();
+        let has_data = rest.is_some()
+            || rows.iter().any(|it| it.row.lease.is_none_or(|id| !queueing.contains(&id)))
+            || database.require(Feature::RowFields).is_err();
         Ok(LockQueue { contenders: contenders(name, owner, rows), has_data })
     }
+}
+
+/// Returns the lease of a row that queues for any lock.
+fn queueing_lease(KeyRow { key, row }: &KeyRow) -> Option<LeaseId> {
+    row.lease.filter(|id| lock_name(key, *id).is_some())
 }
 
 /// Ranks the rows below `NAME/`. `owner` is the lease of the key `NAME`.
@@ -95,19 +107,28 @@ fn contenders(name: &Key, owner: Option<LeaseId>, mut rows: Vec<KeyRow>) -> Vec<
         keys: vec![key],
         role: LockRole { name: name.clone(), holds, label },
     };
-    let mut contenders = Vec::from_iter(owner.map(|id| contender(id, name.clone(), true, None)));
 
+    let mut contenders = Vec::new();
     rows.sort_by_key(|it| it.row.created);
     for (index, KeyRow { key, row }) in rows.into_iter().enumerate() {
         let is_contender = |id: &LeaseId| lock_name(&key, *id).as_ref() == Some(name);
         let Some(lease) = row.lease.filter(is_contender) else { continue };
         let label = String::from_utf8(row.value.0.to_vec()).ok().filter(|it| !it.is_empty());
-        if owner == Some(lease) {
-            contenders[0].keys.push(key);
-            contenders[0].role.label = label;
-        } else {
-            contenders.push(contender(lease, key, index == 0 && is_etcd_lease(lease), label));
-        }
+        contenders.push(contender(lease, key, index == 0 && is_etcd_lease(lease), label));
+    }
+
+    let Some(owner) = owner else { return contenders };
+    let Some(place) = contenders.iter().position(|it| it.lease == owner) else {
+        contenders.insert(0, contender(owner, name.clone(), true, None));
+        return contenders;
+    };
+
+    // A client that wrote `NAME` together with its ticket may have lost a race against one of etcd's. It learns that
+    // from its place, so it must never be listed before an older client of etcd.
+    contenders[place].keys.insert(0, name.clone());
+    if !contenders[..place].iter().any(|it| is_etcd_lease(it.lease)) {
+        contenders[place].role.holds = true;
+        contenders[..=place].rotate_right(1);
     }
     contenders
 }

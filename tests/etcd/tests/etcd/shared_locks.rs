@@ -5,7 +5,7 @@ use std::process::{Child, Command};
 
 use anyhow::ensure;
 use plinth_test_etcd::{Plinth, Program, etcdctl};
-use plinth_test_processes::eventually;
+use plinth_test_processes::{eventually, python};
 
 use crate::Outcome;
 
@@ -59,4 +59,36 @@ fn both_kinds_of_lock_share_one_queue() -> Outcome {
     // Clients of release 0.2.0 create only the lock's own key.
     cli.run(&["put", "job", "owner", "--ttl", "600s"])?;
     cli.fails(&["lock", "job", "--timeout=0", "--", "true"], "is taken").map(drop)
+}
+
+/// A client of etcd takes the lock after the Python client has found it free. The waiter's lease is then revoked.
+const RACE: &str = r#"
+import sys, httpx, plinth
+url, etcd = sys.argv[1:]
+db, steps = plinth.Database(url), []
+send = db._io.send
+
+async def interfere(request):
+    if request.url.endswith("/transactions") and not steps:
+        steps.append(httpx.post(f"{etcd}/v3/lock/lock", json={"name": "am9i"}).raise_for_status())
+    elif "&watch" in request.url and len(steps) < 3:
+        holder, waiter = httpx.get(f"{url}/v1/leases?lock=job").json()["leases"]
+        ended = waiter if len(steps) == 1 else holder
+        steps.append(httpx.delete(f"{url}/v1/leases/{ended['lease']}").raise_for_status())
+    return await send(request)
+
+db._io.send = interfere
+with db.lock("job", ttl=600, timeout=50):
+    assert len(steps) == 3, "both clients held the lock"
+"#;
+
+#[test]
+fn a_client_that_loses_a_race_or_its_ticket_queues_again() -> Outcome {
+    let plinth = Plinth::dev()?;
+    let output = Command::new(python()?)
+        .args(["-B", "-c", RACE, plinth.cluster.gateway()?, &plinth.url()])
+        .env("PYTHONPATH", Path::new(env!("CARGO_MANIFEST_DIR")).join("../../clients/python/src"))
+        .output()?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
 }

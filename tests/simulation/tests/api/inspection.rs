@@ -72,9 +72,20 @@ fn a_lock_shows_its_holder_and_waiters_to_those_who_may_see_them() {
             assert_eq!(eve.send(&format!("GET /v1/{path}")).await.status, 403, "{path}");
         }
 
+        let anonymous = json!({"name": "anonymous", "grants": [
+            {"permission": "read", "prefix": "open"}, {"permission": "write", "prefix": "open"},
+        ]});
+        bed.service.until(200, &format!("POST /v1/users {anonymous}")).await;
+        bed.anonymous.at(1).until(200, "PUT /v1/keys/open?ttl=1h v").await;
+        assert_eq!(leases(&bed.anonymous, "").await, json!([]));
+        assert_eq!(column(&leases(&bed.anonymous, "?prefix=open").await, "/lease"), json!([null]));
+
+        // Creating the lock's key does not move Bob ahead of Ada.
+        bob.send(&format!("PUT /v1/keys/job?lease={lease} owner")).await.json();
+        assert_eq!(column(&leases(&bob, "?lock=job").await, "/lock"), column(&queue, "/lock"));
+
         // Bob takes over. Neither a revocation nor an expiry leaves an origin behind.
         ada.etcd().send(r#"POST /v3/lease/revoke {"ID":255}"#).await.json();
-        bob.send(&format!("PUT /v1/keys/job?lease={lease} owner")).await.json();
         let role = json!({"name": "job", "holds": true, "label": "web-1"});
         assert_eq!(column(&leases(&bob, "?lock=job").await, "/lock"), json!([role]));
         bob.until_json("GET /v1/leases", |page| page["leases"] == json!([])).await;

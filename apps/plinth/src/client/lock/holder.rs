@@ -109,6 +109,9 @@ impl Holder {
                 }
                 result => result?,
             };
+            if ticket.is_lost() {
+                return Ok(None);
+            }
             if let Some((blocker, version)) = blocker {
                 redraw(&waiting);
                 wait_for_change(ask, &blocker, version, remaining(), &mut may_watch);

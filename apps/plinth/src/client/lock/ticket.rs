@@ -23,6 +23,8 @@ enum State {
     /// The lock seems free, so one commit writes both its key and the ticket.
     Deferred,
     Written,
+    /// The ticket was written, but is no longer listed.
+    Lost,
 }
 
 /// One lease's place in the queue of a lock.
@@ -40,14 +42,20 @@ impl Ticket {
         let key =
             Key::from([name.as_bytes(), b"/", LOCK_TICKET.as_bytes(), owner.as_bytes()].concat());
         // A binary name is usually a tuple, and a ticket would be an invalid key among its neighbours.
-        let may_be_blocked =
-            name.0.len() <= MAX_NAME_BYTES && name.0.iter().all(|byte| *byte >= b' ');
+        let may_be_blocked = name.0.len() <= MAX_NAME_BYTES
+            && name.0.iter().all(|byte| *byte >= b' ')
+            && std::env::var_os("PLINTH_LOCK_TICKETS").is_none_or(|value| value != "0");
         Ticket { name: name.clone(), key, lease, state: State::Absent, may_be_blocked }
     }
 
     /// Returns the ticket's key if it has been written.
     pub(super) fn key(&self) -> Option<&Key> {
         (self.state == State::Written).then_some(&self.key)
+    }
+
+    /// Returns true if the caller must begin again with a new lease.
+    pub(super) fn is_lost(&self) -> bool {
+        self.state == State::Lost
     }
 
     /// Joins the queue unless its prefix holds a program's data. Returns the key of the last client of etcd that is
@@ -79,6 +87,11 @@ impl Ticket {
                 continue;
             }
 
+            if is_written && !queue.leases.iter().any(|it| it.keys.contains(&self.key)) {
+                self.state = State::Lost;
+                break;
+            }
+
             // Behind ordinary data, a client of etcd may wait for ever.
             let ahead = queue.leases.iter().take_while(|it| !it.keys.contains(&self.key));
             let blocker = ahead
@@ -105,7 +118,7 @@ impl Ticket {
             return Ok(true);
         }
         self.state = State::Written;
-        Ok(self.find_blocker(ask)?.is_none())
+        Ok(self.find_blocker(ask)?.is_none() && !self.is_lost())
     }
 
     fn join(&mut self, ask: &AskArgs) -> Result<(), Refused> {

@@ -123,6 +123,8 @@ class _Waiter:
         while True:
             while blocker := await ticket.find_blocker():
                 await self._wait_for_change(*blocker)
+            if ticket.lost:
+                return None
 
             batch = single_put(self._key, owner, expected=None, lease=lease)
             ticket.add_to(batch)

@@ -30,10 +30,13 @@ class Ticket:
         self.key = name + b"/plinth-lock-" + uuid.uuid4().hex.encode()
         self._label = f"{socket.gethostname()} pid {os.getpid()}"
         self.written = False
+        self.lost = False
+        """True if the ticket was written but is no longer listed, so that the caller must begin again."""
         self.deferred = False
         """True if the lock seems free, so that one commit writes both its key and the ticket."""
         # A binary name is usually a tuple, and a ticket would be an invalid key among its neighbours.
-        self._may_be_blocked = len(name) <= MAX_NAME_BYTES and all(byte >= ord(" ") for byte in name)
+        is_text = len(name) <= MAX_NAME_BYTES and all(byte >= ord(" ") for byte in name)
+        self._may_be_blocked = is_text and os.environ.get("PLINTH_LOCK_TICKETS") != "0"
 
     async def find_blocker(self) -> tuple[bytes, int] | None:
         """Joins the queue unless its prefix holds a program's data.
@@ -67,8 +70,10 @@ class Ticket:
                 # Behind ordinary data, a client of etcd may wait for ever.
                 if contender["api"] == "etcd" and (self.written or contender["lock"]["holds"]):
                     blocker = keys[-1], int(queue["version"])
+            else:
+                self.lost = self.written
             self._may_be_blocked = blocker is not None or not self.written
-            return blocker
+            return None if self.lost else blocker
         return None
 
     def add_to(self, batch: Batch) -> None:
@@ -83,7 +88,7 @@ class Ticket:
         if not self.deferred:
             return True
         self.written, self.deferred = True, False
-        return await self.find_blocker() is None
+        return await self.find_blocker() is None and not self.lost
 
     async def _join(self) -> None:
         await commit_batch(self._gateways, single_put(self.key, self._label, expected=..., lease=self._lease))

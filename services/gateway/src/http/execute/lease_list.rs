@@ -11,7 +11,7 @@ use base64::engine::general_purpose::URL_SAFE;
 use plinth_api::leases::{LeaseApi, LeaseId, LeaseList, ListedLease, LockRole, Ttl};
 use plinth_client::{ClientError, RangeOptions};
 use plinth_service::Failure;
-use plinth_system_config::Permission;
+use plinth_system_config::{ANONYMOUS, Permission};
 use plinth_types::{Key, KeyRange, Version};
 use tokio::time::Instant;
 
@@ -120,6 +120,8 @@ impl PageReader<'_> {
     fn visible_ids(&self) -> RangeInclusive<LeaseId> {
         let (principal, first, last) = (self.scoped.principal(), LeaseId(0), LeaseId(u128::MAX));
         match principal.owner().filter(|_| !principal.reads_system_keys()) {
+            // Anonymous callers share a name, but are strangers to each other. This range is empty.
+            Some(Owner(ANONYMOUS)) => last..=first,
             Some(owner) => owner.claim(first)..=owner.claim(last),
             None => first..=last,
         }
