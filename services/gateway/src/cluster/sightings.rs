@@ -5,10 +5,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_api::Target;
 use plinth_api::diagnosis::Finding;
 use plinth_api::events::{FindingSubject, FindingsReport, REPORT_FINDINGS, Sighting};
+use plinth_api::{ErrorCode, Target};
 use plinth_system_config::Service;
+use plinth_types::NodeId;
 use tokio::time::{Instant, sleep};
 
 use super::observer::Observer;
@@ -32,12 +33,14 @@ pub(crate) fn report_findings(observer: &Arc<Observer>) {
             backlog.sample(findings, now);
             if deliver(&observer, backlog.sightings(now)).await {
                 backlog.0.retain(|span| span.last == now);
+            } else {
+                backlog.qualify(&observer.context.service().node);
             }
         }
     }));
 }
 
-/// Returns true if the director has stored the report. An empty report matters too: it ends findings.
+/// Returns true if the director has stored the report, or is too old to store any. An empty report matters too: it ends findings.
 async fn deliver(observer: &Observer, sightings: Vec<Sighting>) -> bool {
     // The layout names the director even while the coordinators are down.
     let Some(topology) = observer.readiness.topology() else { return false };
@@ -45,7 +48,8 @@ async fn deliver(observer: &Observer, sightings: Vec<Sighting>) -> bool {
 
     let report = FindingsReport { gateway: observer.context.service().clone(), sightings };
     let (peers, director) = (observer.context.peers(), Target::from(director));
-    peers.call(&director, &REPORT_FINDINGS, &report, None, TIMEOUT).await.is_ok()
+    let response = peers.call(&director, &REPORT_FINDINGS, &report, None, TIMEOUT).await;
+    response.err().is_none_or(|error| error.code() == Some(ErrorCode::NotFound))
 }
 
 struct FindingSpan {
@@ -70,6 +74,16 @@ impl Backlog {
             }
         }
         self.0.retain(|span| span.last == now || span.last > span.first);
+    }
+
+    /// Marks the undelivered findings as one node's view, since a gateway cannot tell an outage from being cut off.
+    fn qualify(&mut self, node: &NodeId) {
+        let prefix = format!("as seen from {node}, which reached no ready director: ");
+        for span in self.0.iter_mut().filter(|span| span.last > span.first) {
+            if !span.cause.starts_with(&prefix) {
+                span.cause.insert_str(0, &prefix);
+            }
+        }
     }
 
     /// Returns the findings seen in two consecutive samples. Shorter ones accompany every start and recovery.

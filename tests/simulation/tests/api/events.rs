@@ -168,6 +168,7 @@ fn the_findings_of_an_outage_are_stored_after_it() {
 
         let found = findings(&ada, "no_quorum").await;
         assert_eq!(found.len(), 2, "{found:#?}");
+        assert!(found[0].message.starts_with("as seen from node-"), "{found:#?}");
         assert!(
             found[1].ended && matches!(found[1].duration_ms, Some(30_000..60_000)),
             "{found:#?}"
