@@ -26,7 +26,7 @@ ALERTS = (MONITORING / "alerts.yml").read_text()
 DASHBOARD = json.loads((MONITORING / "dashboard.json").read_text())
 WINDOW = next(it["current"]["value"] for it in DASHBOARD["templating"]["list"] if it["name"] == "window")
 # The title, expression and legend of each query. A collapsed row contains its panels.
-QUERIES = [
+QUERIES: list[tuple[str, str, str]] = [
     (panel["title"], target["expr"].replace("$window", WINDOW), target["legendFormat"])
     for item in DASHBOARD["panels"]
     for panel in item.get("panels", [item])
