@@ -7,6 +7,7 @@
 //! first one can come after the second is decided: where the second conflicts or is too old, so is
 //! whatever of the first arrives later.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -300,11 +301,15 @@ impl Database {
 fn note_conflict(request: &CommitRequest) {
     timeline::reassign(Stage::OF_ATTEMPT, Stage::Conflicts);
 
-    // The resolvers do not name the key, so the version picks one of those that were read. Over many conflicts, the key
-    // that they have in common stands out.
-    let mut keys = request.reads.iter().map(|range| &range.from).filter(|key| !key.is_system());
-    let lot = request.read_version.unwrap_or_default().0.checked_rem(keys.clone().count() as u64);
-    let key = lot.and_then(|lot| keys.nth(usize::try_from(lot).ok()?));
+    // The resolvers do not name the key. The likeliest are those that the transaction both reads and writes.
+    let written: BTreeSet<Key> = request.mutations.iter().map(|it| it.range().from).collect();
+    let reads = request.reads.iter().map(|range| &range.from).filter(|key| !key.is_system());
+    let (updated, others): (Vec<&Key>, Vec<&Key>) = reads.partition(|key| written.contains(*key));
+    let keys = if updated.is_empty() { others } else { updated };
+
+    // The version picks one of them. Over many conflicts, the key that they have in common stands out.
+    let lot = request.read_version.unwrap_or_default().0.checked_rem(keys.len() as u64);
+    let key = lot.and_then(|lot| keys.get(usize::try_from(lot).ok()?));
 
     // A transaction that began at a cached version may only have missed its caller's previous write.
     if let Some(key) = key.filter(|_| !request.begins) {

@@ -123,7 +123,7 @@ mod tests {
             add(number * 100, Access::Read, &key);
         }
         let top = |prefix: &str, order| {
-            let loads = samples.select(Duration::from_secs(30), 30, &prefix.into()).loads();
+            let loads = samples.select(Duration::from_secs(30), 30, &prefix.into(), 1).loads();
             rank(&loads, &Viewer::Open, &prefix.into(), order, 10)
         };
         let names = |rows: &[TopKey]| Vec::from_iter(rows.iter().map(|row| row.key.to_string()));

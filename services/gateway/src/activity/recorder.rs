@@ -239,8 +239,9 @@ impl Recorder {
         lock(&self.slow_log).newest(self.started.elapsed(), limit)
     }
 
-    pub(crate) fn loads(&self, seconds: u32, prefix: &Key) -> Vec<KeyLoad> {
-        let selection = lock(&self.samples).select(self.started.elapsed(), seconds, prefix);
+    pub(crate) fn loads(&self, seconds: u32, prefix: &Key, gateways: usize) -> Vec<KeyLoad> {
+        let selection =
+            lock(&self.samples).select(self.started.elapsed(), seconds, prefix, gateways);
         selection.loads()
     }
 

@@ -19,6 +19,8 @@ pub(crate) const WINDOW_SECONDS: RangeInclusive<u32> = PERIOD_SECONDS..=60;
 /// The longest window, and the period in progress.
 const PERIODS: usize = (*WINDOW_SECONDS.end() / PERIOD_SECONDS) as usize + 1;
 const RESERVOIR_SAMPLES: usize = 256;
+/// The fewest samples that a reservoir is thinned to.
+const MIN_SHARE: usize = 8;
 const KEY_BYTES: usize = 256;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -121,8 +123,16 @@ impl Samples {
         }
     }
 
-    /// Copies the samples of the keys with a prefix from the periods that overlap the last `seconds`.
-    pub(super) fn select(&self, now: Duration, seconds: u32, prefix: &Key) -> Selection {
+    /// Copies the samples of the keys with a prefix from the periods that overlap the last `seconds`. If more than three
+    /// `gateways` contribute to a report, each thins its samples, so that the report does not grow with the cluster.
+    pub(super) fn select(
+        &self,
+        now: Duration,
+        seconds: u32,
+        prefix: &Key,
+        gateways: usize,
+    ) -> Selection {
+        let share = (3 * RESERVOIR_SAMPLES / gateways.max(1)).max(MIN_SHARE);
         let period = u64::from(PERIOD_SECONDS);
         let first = now.as_secs().saturating_sub(seconds.into()) / period;
         let window = now.saturating_sub(Duration::from_secs(first * period));
@@ -131,9 +141,11 @@ impl Samples {
         for (_, reservoirs) in self.periods.iter().filter(|(number, _)| *number >= first) {
             let kinds = [Access::Read, Access::Write, Access::Conflict];
             for (Reservoir { seen, samples }, access) in reservoirs.iter().zip(kinds) {
-                let weight = *seen as f64 / samples.len() as f64;
                 let matching = samples.iter().filter(|(it, _)| it.key.0.starts_with(&prefix.0));
-                selected.extend(matching.map(|sample| (sample.clone(), access, weight)));
+                let thinning = (matching.clone().count() as f64 / share as f64).max(1.0);
+                let weight = thinning * *seen as f64 / samples.len() as f64;
+                selected
+                    .extend(matching.take(share).map(|sample| (sample.clone(), access, weight)));
             }
         }
         Selection { samples: selected, seconds: window.as_secs_f64().max(1.0) }
@@ -195,10 +207,13 @@ mod tests {
         }
 
         let select =
-            |now, seconds| samples.select(Duration::from_secs(now), seconds, &Key::default());
+            |now, seconds| samples.select(Duration::from_secs(now), seconds, &Key::default(), 1);
         assert_eq!(select(200, 200).samples.len(), PERIODS * RESERVOIR_SAMPLES);
         let load = &select(200, 60).loads()[0];
         assert_eq!((load.key.0.len(), load.rates.reads.round()), (KEY_BYTES, 100.0));
         assert!(select(260, 60).loads().is_empty());
+
+        let thinned = &samples.select(Duration::from_secs(200), 60, &Key::default(), 48).loads()[0];
+        assert_eq!((thinned.samples, thinned.rates.reads.round()), (12 * 16, 100.0));
     }
 }

@@ -39,12 +39,23 @@ struct Period {
     ms: [u64; Stage::ALL.len()],
 }
 
+impl Period {
+    fn longest_stage(&self) -> Stage {
+        Stage::ALL
+            .into_iter()
+            .max_by_key(|stage| self.ms[*stage as usize])
+            .unwrap_or(Stage::Gateway)
+    }
+}
+
 /// Times are measured from the gateway's start.
 #[derive(Default)]
 pub(super) struct Detector {
     epoch: Epoch,
     current: Period,
     last_slow: Period,
+    /// The number of the last period in which a tenth of the requests were slow, even if it did not count.
+    last_candidate: u64,
     slow_periods: u32,
 }
 
@@ -75,14 +86,13 @@ impl Detector {
     pub(super) fn slowness(&mut self, now: Duration, class: &str) -> Option<Slowness> {
         self.advance(now);
         let Period { requests, slow, ms, .. } = self.last_slow;
-        let stage = Stage::ALL.into_iter().max_by_key(|stage| ms[*stage as usize])?;
 
         (self.slow_periods >= SLOW_PERIODS).then(|| Slowness {
             class: class.to_owned(),
             requests,
             slow,
             mean_ms: ms.iter().sum::<u64>() / u64::from(slow),
-            stage: stage.name().to_owned(),
+            stage: self.last_slow.longest_stage().name().to_owned(),
         })
     }
 
@@ -95,7 +105,16 @@ impl Detector {
 
         let ended = std::mem::replace(&mut self.current, Period { number, ..Period::default() });
         if ended.slow >= ended.requests.div_ceil(10).max(1) {
-            (self.last_slow, self.slow_periods) = (ended, self.slow_periods + 1);
+            // Large listings are slow by nature. An occasional one on a quiet gateway neither begins nor prolongs slowness.
+            let is_occasional = matches!(ended.longest_stage(), Stage::Read | Stage::Gateway)
+                && (ended.slow == 1 || ended.number > self.last_candidate + 1);
+            self.last_candidate = ended.number;
+
+            if !is_occasional {
+                (self.last_slow, self.slow_periods) = (ended, self.slow_periods + 1);
+            } else if self.slow_periods < SLOW_PERIODS {
+                self.slow_periods = 0;
+            }
         } else if ended.requests > 0 && self.slow_periods < SLOW_PERIODS {
             self.slow_periods = 0;
         }
@@ -110,7 +129,8 @@ impl Detector {
 mod tests {
     use super::*;
 
-    /// Plays periods that are slow (`S`), fast (`f`), recovering (`R`) or idle, and marks those that end with slowness.
+    /// Plays periods that are slow (`S`), fast (`f`), recovering (`R`), spent listing (`L`) or idle, and
+    /// marks those that end with slowness.
     fn play(periods: &str) -> String {
         let mut detector = Detector::default();
         let at = |period| Duration::from_secs(period * PERIOD_SECONDS);
@@ -118,6 +138,7 @@ mod tests {
             let (stage, slow, all) = match kind {
                 'S' => (Stage::Commit, 10, 100),
                 'f' => (Stage::Commit, 9, 100),
+                'L' => (Stage::Read, 3, 3),
                 'R' => (Stage::Recovery, 100, 100),
                 _ => (Stage::Commit, 0, 0),
             };
@@ -135,6 +156,7 @@ mod tests {
         assert_eq!(play("SRRRRRSf"), "........");
         assert_eq!(play("SSSSffSffffffS"), "...!!!!!!!!!..");
         assert_eq!(play("S S S S      "), "......!!!!!!.");
+        assert_eq!(play(" L LL LL L LLLLL"), "...............!");
         assert_eq!(play("SSS      S"), "..........");
     }
 }

@@ -24,6 +24,8 @@ pub(crate) struct ActivityRequest {
     pub(crate) load_seconds: u32,
     /// The prefix of the keys whose load is returned.
     pub(crate) prefix: Key,
+    /// The number of gateways that are asked. The more there are, the fewer samples each returns.
+    pub(crate) gateways: usize,
 }
 
 /// The recorded activity of one gateway, with all keys and users.
@@ -52,7 +54,7 @@ impl ActivityRequest {
             slow_requests: recorder.slow_requests(self.slow_requests as usize),
             loads: match self.load_seconds {
                 0 => Vec::new(),
-                seconds => recorder.loads(seconds, &self.prefix),
+                seconds => recorder.loads(seconds, &self.prefix, self.gateways),
             },
             slowness: recorder.slowness(),
         }
@@ -100,10 +102,12 @@ impl ActivityRequest {
     ) -> ClusterActivity {
         let mut others = workers(nodes, ServiceKind::Gateway);
         others.retain(|(gateway, _)| gateway != context.service());
+        let request = &ActivityRequest { gateways: others.len() + 1, ..self.clone() };
+
         let calls = others.into_iter().map(|(gateway, pid)| async move {
             let missing = |reason: &str| missing(gateway.to_string(), reason);
             let target = Target::from(&pid.ok_or_else(|| missing("it is not running"))?);
-            let response = context.peers().call(&target, &ACTIVITY, self, None, limit).await;
+            let response = context.peers().call(&target, &ACTIVITY, request, None, limit).await;
             response.map_err(|error| match error.code() {
                 Some(ErrorCode::NotFound) => missing("it runs a release before 0.3.0"),
                 _ => missing(&error.to_string()),
@@ -111,7 +115,7 @@ impl ActivityRequest {
         });
 
         let mut activity = ClusterActivity {
-            gateways: vec![self.ask_locally(context, recorder)],
+            gateways: vec![request.ask_locally(context, recorder)],
             missing: Vec::new(),
         };
         for response in join_all(calls).await {

@@ -3,6 +3,8 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
+use tokio::sync::Semaphore;
+
 use super::execute::sessions::{Bounds, Sessions};
 use crate::cluster::TrafficHistory;
 use crate::core::memory::ResponseBudget;
@@ -18,6 +20,8 @@ struct Inner {
     traffic: TrafficHistory,
     /// Separate from the engine's budget, so that two gateways that forward to each other cannot deadlock.
     forwarded: ResponseBudget,
+    /// Bounds the memory of reports that are being collected from all gateways.
+    activity_reports: Semaphore,
 }
 
 impl HttpGateway {
@@ -28,8 +32,13 @@ impl HttpGateway {
             sessions: Sessions::new(bounds),
             traffic: TrafficHistory::start(gateway.context().clone()),
             forwarded: ResponseBudget::new(config.answer_bytes),
+            activity_reports: Semaphore::new(4),
             gateway,
         }))
+    }
+
+    pub(super) fn activity_reports(&self) -> &Semaphore {
+        &self.0.activity_reports
     }
 
     pub(super) fn sessions(&self) -> &Sessions {

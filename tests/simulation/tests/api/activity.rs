@@ -186,7 +186,7 @@ fn top_adds_up_both_apis_at_all_gateways() {
 #[test]
 fn contention_is_blamed_on_its_key() {
     run(async |bed| {
-        let body = json!({"reads": [{"key": "counter"}], "mutations": [{"set": {"key": "counter", "value": "1"}}]});
+        let body = json!({"reads": [{"key": "setting"}, {"key": "counter"}], "mutations": [{"set": {"key": "counter", "value": "1"}}]});
         let request = format!("POST /v1/transactions {body}");
         join_all(
             (0..40).map(async |client| bed.anonymous.at(client % 3).send(&request).await.json()),

@@ -37,6 +37,7 @@ impl FromRequestParts<HttpGateway> for Viewer {
 }
 
 async fn collect(gateway: &HttpGateway, request: &ActivityRequest) -> ClusterActivity {
+    let _permit = gateway.activity_reports().acquire().await;
     request.ask_cluster(gateway.context(), gateway.recorder(), gateway.coordinators()).await
 }
 
@@ -88,7 +89,8 @@ async fn top(
     viewer: Viewer,
     Parsed(GetTop { prefix, order, limit, seconds }): Parsed<GetTop>,
 ) -> Json<Top> {
-    let request = ActivityRequest { slow_requests: 0, load_seconds: seconds, prefix };
+    let load_seconds = if matches!(viewer, Viewer::Unauthenticated) { 0 } else { seconds };
+    let request = ActivityRequest { load_seconds, prefix, ..ActivityRequest::default() };
     let ClusterActivity { gateways, missing } = collect(&gateway, &request).await;
     let count = u32::try_from(gateways.len()).unwrap_or(u32::MAX);
 
