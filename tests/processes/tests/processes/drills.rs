@@ -7,7 +7,7 @@ use anyhow::{Context as _, ensure};
 use plinth_api::coordinator::Recoveries;
 use plinth_api::events::ClusterEvents;
 use plinth_test_processes::cluster::{Cluster, free_port, gone, up};
-use plinth_test_processes::{eventually, executable, has_ended};
+use plinth_test_processes::{added, eventually, executable, has_ended};
 use serde_json::Value;
 
 use crate::Outcome;
@@ -67,9 +67,8 @@ fn the_history_survives_a_wipe_and_names_it_as_the_cause() -> Outcome {
     let directory = tempfile::tempdir()?;
     let cluster = Cluster::start_with(directory.path(), &["--no-jaeger"])?;
     let path = directory.path().to_str().context("a path that is no text")?;
-    for line in [&["config", "set", "storage_lost_ms=45000"][..], &["drill", "wipe"]] {
-        done(&run_in(directory.path(), &[line, &["--data-dir", path]].concat())?)?;
-    }
+    added::done(&cluster, &["config", "set", "storage_lost_ms=45000"], "durable")?;
+    done(&run_in(directory.path(), &["drill", "wipe", "--data-dir", path])?)?;
 
     let request = cluster.http().get(format!("{}/v1/events", cluster.gateway()?));
     let ClusterEvents { events, .. } =

@@ -192,7 +192,13 @@ fn splits_merges_and_moves_are_described() {
         expect("shards 2, 3 are merged").await;
 
         assert!(is_by_ada(only(&events(&ada, "kind=shard").await, "boundaries to add")));
-        assert!(events(&ada, "kind=recovery").await[1].planned);
+
+        // A recovery that follows a failed attempt is not planned, and its cause ends differently.
+        let recoveries = events(&ada, "kind=recovery").await;
+        assert!(recoveries.iter().any(|event| event.planned), "{recoveries:#?}");
+        for event in recoveries {
+            assert_eq!(event.planned, event.message.ends_with("boundaries change"), "{event:?}");
+        }
     });
 }
 
