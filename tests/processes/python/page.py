@@ -304,7 +304,7 @@ def questions_are_answered(page: Page, api: Api) -> None:
     page.shows("hot-content", f"busy/{MARKUP}")
 
     lease = api.post("/v1/leases", ttl="10m")["lease"]
-    api.put({f"jobs/{MARKUP}".encode(): b"web-1 pid 42"}, lease=lease)
+    api.put({f"jobs/{MARKUP}".encode(): b"", f"jobs/{MARKUP}/plinth-lock-1".encode(): b"web-1 pid 42"}, lease=lease)
     page.find("#leases [name=lock]").send_keys(f"jobs/{MARKUP}", Keys.ENTER)
     for text in [f"holds the lock jobs/{MARKUP}", "web-1 pid 42", "(administrator)", "10 min", lease]:
         page.shows("leases-content", text)
