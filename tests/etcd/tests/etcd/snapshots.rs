@@ -19,11 +19,11 @@ type Rows = Vec<(Vec<u8>, Vec<u8>, [i64; 4])>;
 fn every_node_of_a_protected_cluster_gives_snapshots_only_to_administrators() -> Outcome {
     let plinth = Plinth::start(&["up", "--nodes", "3", "--one-process", "--tls"])?;
     let directory = tempfile::tempdir()?;
-    plinth.cli.run(&["shards", "split", "m"])?;
     plinth.cli.run(&["put", "a", "1"])?;
     plinth.cli.run(&["put", "z", "2"])?;
     let operator = plinth.cli.run(&["users", "add", "operator", "--administer"])?;
     let reader = plinth.cli.run(&["users", "add", "reader", "--read"])?;
+    plinth.cli.run(&["shards", "split", "m"])?;
     let authority = plinth.cluster.directory().join("tls/ca.pem").display().to_string();
 
     assert_eq!(plinth.cluster.ready.etcd.len(), 3);

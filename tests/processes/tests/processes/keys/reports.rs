@@ -11,7 +11,7 @@ use crate::Outcome;
 
 /// A key that would clear a terminal, in the form that tables show and `-e` reads.
 const KEY: &str = r"payroll/\x1b[2J\n\xfe/total";
-const LOCK: &str = r"payroll/\x1b-lock";
+const LOCK: &str = r"payroll/\x9b-lock";
 
 struct Caller<'a> {
     cluster: &'a Cluster,
