@@ -18,8 +18,9 @@ static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
 const CLIENTS: usize = 32;
 const REQUESTS: usize = 640;
-/// Every load is counted for this long, so that all include the same heartbeats, and the flushes of their writes.
-const PERIOD: Duration = Duration::from_secs(3);
+/// Every load is counted for this long, so that all include the same heartbeats, and the flushes of their writes. It is a
+/// multiple of the periods of background work, such as the reports of findings.
+const PERIOD: Duration = Duration::from_secs(10);
 
 /// A request in which `KEY` stands for a key, and the most allocations that it may take. Each bound is about a tenth above
 /// the count. The keys are valid base64, as etcd's JSON requires.
