@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::{Child, Command};
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use plinth_test_etcd::{Plinth, Program, etcdctl};
 use plinth_test_processes::{eventually, python};
 
@@ -45,7 +45,8 @@ fn both_kinds_of_lock_share_one_queue() -> Outcome {
         let mut interrupted = contend(cli, directory.path(), "interrupted")?;
         until_queued(etcdctl, 4)?;
         Command::new("sh").args(["-c", &format!("kill {}", interrupted.id())]).status()?;
-        assert_eq!(interrupted.wait()?.code(), None);
+        let status = eventually("the exit", || interrupted.try_wait()?.context("it still runs"))?;
+        assert_eq!(status.code(), None);
         until_queued(etcdctl, 3)?;
 
         std::fs::write(directory.path().join("go"), "")?;

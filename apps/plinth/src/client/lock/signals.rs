@@ -21,14 +21,18 @@ pub(super) fn listen(each: impl Fn(Signal) + Send + 'static) -> io::Result<()> {
         streams.push((kind, signal(SignalKind::from_raw(kind.as_raw()))?));
     }
     std::thread::Builder::new().spawn(move || {
-        runtime.block_on(std::future::poll_fn(|context| {
-            for (kind, stream) in &mut streams {
-                while stream.poll_recv(context) == Poll::Ready(Some(())) {
-                    each(*kind);
+        loop {
+            let received = runtime.block_on(std::future::poll_fn(|context| {
+                for (kind, stream) in &mut streams {
+                    if stream.poll_recv(context) == Poll::Ready(Some(())) {
+                        return Poll::Ready(*kind);
+                    }
                 }
-            }
-            Poll::<()>::Pending
-        }));
+                Poll::Pending
+            }));
+            // Outside the runtime, `each` may send blocking requests.
+            each(received);
+        }
     })?;
     Ok(())
 }
