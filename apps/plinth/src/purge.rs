@@ -3,7 +3,7 @@
 //! mimalloc does that only while it allocates, and a second after the memory was freed. An idle process would thus keep it,
 //! and a storage under bulk writes would keep a second's worth of buffers: over 100 MiB. But purged pages must be faulted in
 //! again, which costs a busy process up to a sixth of its time if it purges constantly. So this thread purges once a second,
-//! and in between only if the process is large for its node and has grown.
+//! and in between only if the process is large for its node and has grown. A small process is purged less often.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
@@ -11,6 +11,10 @@ use std::time::Duration;
 
 /// The time between regular purges. mimalloc keeps freed memory for as long by default.
 const INTERVAL: Duration = Duration::from_secs(1);
+/// A process below this size has little to return.
+const SMALL_KIB: u64 = 32 << 10;
+/// The time between purges of a small process. Each costs about as much as a request.
+const SMALL_INTERVAL: Duration = Duration::from_secs(4);
 /// How often a growing process is examined in each interval.
 const CHECKS: u32 = 20;
 /// The intervals for which a process counts as growing. Bulk writes come in bursts.
@@ -35,9 +39,11 @@ fn run() {
     let (mut purged_kib, mut growing_for) = (anonymous_kib(), 0_u32);
     loop {
         let checks = if growing_for > 0 { CHECKS } else { 1 };
+        let is_small = growing_for == 0 && (1..SMALL_KIB).contains(&purged_kib);
+        let interval = if is_small { SMALL_INTERVAL } else { INTERVAL };
         growing_for = growing_for.saturating_sub(1);
         for check in 1..=checks {
-            thread::park_timeout(INTERVAL / checks);
+            thread::park_timeout(interval / checks);
             let allowed_kib = LARGE_KIB.load(Ordering::Relaxed).max(purged_kib + GROWTH_KIB);
             let has_grown = anonymous_kib() > allowed_kib;
             if has_grown {
