@@ -51,19 +51,17 @@ impl Database {
     }
 
     /// Returns the first keys of each of at most 256 leases, and whether it may have more. Keys of lost shards are left
-    /// out.
+    /// out. Pass the same `lost` to each call of a listing, so that only one waits for such a shard.
     ///
     /// # Errors
     /// As [`Transaction::get`](crate::Transaction::get).
     pub async fn first_keys_of_leases(
         &self,
         ids: &[LeaseId],
+        lost: &mut Vec<KeyRange>,
         version: Version,
         within: Duration,
     ) -> Result<Vec<(Vec<Key>, bool)>, ClientError> {
-        let (topology, deadline) = (self.topology(), Deadline::after(within).at);
-        let is_available =
-            |key: &Key| topology.as_ref().is_none_or(|it| it.serves(&KeyRange::single(key)));
-        inspection::first_keys(self, ids, is_available, version, deadline).boxed().await
+        inspection::first_keys(self, ids, lost, version, Deadline::after(within).at).boxed().await
     }
 }

@@ -6,6 +6,7 @@ use plinth_types::{Key, KeyRange, Value, Version};
 use tokio::time::Instant;
 
 use super::entries::{self, Entry};
+use super::lost_shards;
 use super::origin::LeaseOrigin;
 use super::rows::{self, ClockRecord, Lease, Mark};
 use super::stored_clock::{Reading, StoredClock};
@@ -71,15 +72,15 @@ pub async fn details<C: Cluster>(
     Ok(records.iter().zip(origins).map(describe).collect())
 }
 
-/// Returns the first keys of each of at most 256 leases, and whether the lease may have more. Keys that fail
-/// `is_available` count as more, so that a lost shard does not fail the listing.
+/// Returns the first keys of each of at most 256 leases, and whether the lease may have more. Keys in the shards
+/// of `lost` count as more. Shards that turn out to be unreadable are added to `lost`, so that further calls skip them.
 ///
 /// # Errors
 /// A read failed.
 pub async fn first_keys<C: Cluster>(
     cluster: &C,
     ids: &[LeaseId],
-    is_available: impl Fn(&Key) -> bool,
+    lost: &mut Vec<KeyRange>,
     version: Version,
     deadline: Instant,
 ) -> Result<Vec<(Vec<Key>, bool)>, C::Error> {
@@ -90,15 +91,24 @@ pub async fn first_keys<C: Cluster>(
     };
     let lists = cluster.ranges(version, ids.iter().map(first_entries).collect(), deadline).await?;
 
-    let entries = lists.iter().flat_map(|list| &list.items);
-    let (available, lost): (Vec<Entry>, Vec<Entry>) = entries
-        .filter_map(|row| Entry::from_row(&row.key))
-        .partition(|entry| is_available(&entry.key));
-    let (attached, _) = entries::partition(cluster, version, available, deadline).await?;
+    let listed = lists.iter().flat_map(|list| &list.items);
+    let listed: Vec<Entry> = listed.filter_map(|row| Entry::from_row(&row.key)).collect();
+    let (attached, skipped) = loop {
+        let (skipped, available): (Vec<Entry>, Vec<Entry>) = listed
+            .iter()
+            .cloned()
+            .partition(|entry| lost.iter().any(|shard| shard.contains(entry.key.as_bytes())));
+        let shards = lost_shards::shards_of(cluster, available.iter().map(|entry| &entry.key));
+        tokio::select! {
+            biased;
+            result = entries::partition(cluster, version, available, deadline) => break (result?.0, skipped),
+            found = lost_shards::find(cluster, &shards) => lost.extend(found),
+        }
+    };
 
     let results = ids.iter().zip(&lists).map(|(id, list)| {
         let keys = attached.iter().filter(|entry| entry.id == *id).map(|entry| entry.key.clone());
-        (keys.collect(), list.more || lost.iter().any(|entry| entry.id == *id))
+        (keys.collect(), list.more || skipped.iter().any(|entry| entry.id == *id))
     });
     Ok(results.collect())
 }

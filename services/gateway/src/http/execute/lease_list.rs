@@ -136,9 +136,14 @@ impl PageReader<'_> {
         // One id more than requested is the cursor.
         let ids = database.first_lease_ids(ids, limit + 1, self.version, self.time_left()).await?;
 
-        let (mut leases, mut bytes) = (Vec::new(), 0);
+        let (mut leases, mut lost_shards, mut bytes) = (Vec::new(), Vec::new(), 0);
         'page: for batch in ids[..limit.min(ids.len())].chunks(BATCH) {
-            let lists = database.first_keys_of_leases(batch, self.version, self.time_left());
+            let lists = database.first_keys_of_leases(
+                batch,
+                &mut lost_shards,
+                self.version,
+                self.time_left(),
+            );
             for (id, (mut keys, has_more)) in batch.iter().zip(lists.await?) {
                 keys.retain(|key| self.scoped.authorize_read(&KeyRange::single(key)).is_ok());
                 let lease = Selected::new(*id, keys, has_more);
