@@ -284,18 +284,8 @@ impl<C: Cluster> Keeper<C> {
         let is_loaded = self.timeline.borrow().is_some();
         let mut loaded = None;
         if !is_loaded {
-            let timeline = loaded.insert(Timeline::default());
             // A later version could have marks of another leader, whose clock may be behind this one.
-            let version = mark.version;
-            let mut rest = Some(Mark::rows());
-            while let Some(range) = rest {
-                let chunk = self.cluster.chunk(version, &range, MARK_ROWS, deadline).await?;
-                let marks =
-                    chunk.items.iter().filter_map(|row| Mark::from_row(&row.key, &row.value));
-                marks.for_each(|stored| timeline.advance(stored));
-                rest = chunk.rest;
-            }
-            self.unsaved.iter().for_each(|mark| timeline.advance(*mark));
+            loaded = Some(self.load_timeline(mark.version, deadline).await?);
         }
         self.timeline.send_modify(|timeline| {
             let timeline = timeline.get_or_insert_with(|| loaded.unwrap_or_default());
@@ -305,6 +295,24 @@ impl<C: Cluster> Keeper<C> {
         Ok(())
     }
 
+    /// Returns the marks that are stored at `version`, followed by the unsaved ones.
+    async fn load_timeline(
+        &self,
+        version: Version,
+        deadline: Instant,
+    ) -> Result<Timeline, C::Error> {
+        let mut timeline = Timeline::default();
+        let mut rest = Some(Mark::rows());
+        while let Some(range) = rest {
+            let chunk = self.cluster.chunk(version, &range, MARK_ROWS, deadline).await?;
+            let marks = chunk.items.iter().filter_map(|row| Mark::from_row(&row.key, &row.value));
+            marks.for_each(|stored| timeline.advance(stored));
+            rest = chunk.rest;
+        }
+        self.unsaved.iter().for_each(|mark| timeline.advance(*mark));
+        Ok(timeline)
+    }
+
     /// Saves the clock and its new marks, unless another process has saved since `version`.
     async fn save(
         &mut self,
@@ -312,14 +320,11 @@ impl<C: Cluster> Keeper<C> {
         least_ttl: Ttl,
         deadline: Instant,
     ) -> Result<(), C::Error> {
-        // A busy cluster that saves at every probe looks idle, so the searches are spaced out. A slow one is given up,
+        // A busy cluster that saves every few probes looks idle, so the searches are spaced out. A slow one is given up,
         // because it holds up the clock.
         let mut first_due_ms = 0;
         let began = Instant::now();
-        if self.is_leader()
-            && self.next_search <= began
-            && saving::may_slow_down(least_ttl, &self.unsaved)
-        {
+        if self.next_search <= began && saving::may_slow_down(least_ttl, &self.unsaved) {
             let search = timeout(PROBE, self.first_due_ms(version, deadline));
             first_due_ms = search.await.ok().flatten().unwrap_or(0);
             self.next_search = began + began.elapsed() * SEARCH_PAUSE_FACTOR;
@@ -341,6 +346,11 @@ impl<C: Cluster> Keeper<C> {
 
     /// Returns the earliest deadline of the leases at `version`, or `None` if it cannot be found cheaply.
     async fn first_due_ms(&self, version: Version, deadline: Instant) -> Option<u64> {
+        let mut loaded = None;
+        if !self.is_leader() {
+            loaded = Some(self.load_timeline(version, deadline).await.ok()?);
+        }
+
         let (mut first_ms, mut ttl) = (u64::MAX, 0);
         for _ in 0..DUE_PAGES {
             let range = KeyRange::new(Due::start(ttl), Due::start(u64::MAX));
@@ -348,7 +358,9 @@ impl<C: Cluster> Keeper<C> {
 
             // The first lease of each TTL is due first, so the next page can begin at the next TTL.
             for due in chunk.items.iter().filter_map(|row| Due::from_key(&row.key)) {
-                first_ms = first_ms.min(self.timeline.borrow().as_ref()?.deadline_ms(due.lease));
+                let published = self.timeline.borrow();
+                first_ms =
+                    first_ms.min(loaded.as_ref().or(published.as_ref())?.deadline_ms(due.lease));
                 ttl = due.lease.ttl.seconds() + 1;
             }
             if chunk.rest.is_none() {

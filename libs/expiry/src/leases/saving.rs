@@ -15,6 +15,8 @@ const BUSY_MS: (u64, u64) = (150, 5_000);
 const IDLE_SAVES: u64 = 32;
 /// The longest interval between saves in an idle cluster.
 const LONGEST_IDLE_MS: u64 = 300_000;
+/// With no more marks than this between two saves, writes are sporadic, and the cluster is probably idle again.
+const FEW_MARKS: usize = 4;
 /// How long a save may be overdue before another process takes over.
 const TAKEOVER_MS: u64 = 400;
 
@@ -34,7 +36,7 @@ fn first_commit(unsaved: &[Mark]) -> Option<&Mark> {
 
 /// Returns true if a save should look for the earliest deadline, because the next save could then wait much longer.
 pub(super) fn may_slow_down(least_ttl: Ttl, unsaved: &[Mark]) -> bool {
-    first_commit(unsaved).is_none() && idle_interval_ms(least_ttl) > 2 * busy_interval_ms(least_ttl)
+    unsaved.len() <= FEW_MARKS && idle_interval_ms(least_ttl) > 2 * busy_interval_ms(least_ttl)
 }
 
 /// Returns the clock's reading at which the save after `record` is due.
