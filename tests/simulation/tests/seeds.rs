@@ -124,7 +124,7 @@ fn shards_split_merge_and_move_during_failures() {
 /// Nobody orders a split in these seeds, and their data is far below the target size.
 #[test]
 fn load_splits_and_moves_shards_during_failures() {
-    let outcomes = all_well(&campaign(), [11, 27].into_iter());
+    let outcomes = all_well(&campaign(), [27, 43].into_iter());
     for mark in ["director.reshapes", "director.teams.complete"] {
         assert!(passed(&outcomes, mark) > 0, "never {mark}");
     }

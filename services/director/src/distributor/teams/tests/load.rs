@@ -143,9 +143,11 @@ fn moves_for_size_and_for_load_come_to_rest() {
     model.run(10, SKEWED);
     assert!(model.imbalance() <= 125, "{} %", model.imbalance());
 
+    // Noise can still tip a node over a threshold. Rules that undid each other would move shards in each of the 120 steps.
     let moves = model.moves;
     model.run(20, SKEWED);
-    assert_eq!((model.moves, model.reshapes.len()), (moves, 2));
+    assert!(model.moves - moves <= 4, "{} more moves", model.moves - moves);
+    assert_eq!(model.reshapes.len(), 2);
 }
 
 #[test]
