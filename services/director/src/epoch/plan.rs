@@ -564,19 +564,20 @@ pub(crate) fn first_storages(parameters: &Parameters, shards: &ShardMap) -> usiz
 }
 
 /// The storage teams of a new cluster: the configuration and the service shard on the first of `storages`,
-/// each other tag on the next `replication` of them, from the first on again. They are spread over
-/// zones in their order.
+/// and so is every other tag unless `is_rotated`. In that case each gets the next `replication` storages, regardless of
+/// zones. Only the first storages are known to be spread over zones.
 pub(crate) fn first_teams(
     parameters: &Parameters,
     shards: &ShardMap,
     storages: &[StorageMember<ServiceRef>],
+    is_rotated: bool,
 ) -> Vec<StorageTeam<ServiceRef>> {
     let mut taken = 0;
     let team = |tag: Tag| {
         let size = shards.copies(tag, parameters);
         let size = usize::try_from(size).unwrap_or(usize::MAX).min(storages.len());
         let is_on_config_team = tag == Tag::SYSTEM || shards.service_shard() == Some(tag);
-        let from = if is_on_config_team { 0 } else { taken };
+        let from = if is_on_config_team || !is_rotated { 0 } else { taken };
         taken += if is_on_config_team { 0 } else { size };
         let members = storages.iter().cycle().skip(from % storages.len().max(1)).take(size);
         StorageTeam { tag, members: members.cloned().collect(), joining: vec![] }

@@ -155,14 +155,15 @@ fn each_shard_of_a_new_cluster_has_storages_of_its_own() {
     };
     let wanted = u32::try_from(first_storages(&parameters, &shards)).unwrap();
     assert_eq!(wanted, 6);
-    let stores = |storages: u32| {
+    let stores = |storages: u32, is_rotated| {
         let storages: Vec<_> = (1..=storages).map(member).collect();
-        let teams = first_teams(&parameters, &shards, &storages);
+        let teams = first_teams(&parameters, &shards, &storages, is_rotated);
         let stores = |team: &StorageTeam<_>| team.members.iter().map(|m| m.store.0).collect();
         teams.iter().map(stores).collect::<Vec<Vec<u128>>>()
     };
-    assert_eq!(stores(wanted), [vec![1, 2, 3], vec![1, 2], vec![3, 4], vec![5, 6]]);
-    assert_eq!(stores(3), [vec![1, 2, 3], vec![1, 2], vec![3, 1], vec![2, 3]]);
+    assert_eq!(stores(wanted, true), [vec![1, 2, 3], vec![1, 2], vec![3, 4], vec![5, 6]]);
+    assert_eq!(stores(3, false), [vec![1, 2, 3], vec![1, 2], vec![1, 2], vec![1, 2]]);
+    assert_eq!(stores(3, true), [vec![1, 2, 3], vec![1, 2], vec![3, 1], vec![2, 3]]);
     assert_eq!(first_storages(&parameters, &ShardMap::initial()), 3);
 }
 
@@ -171,7 +172,7 @@ fn the_first_epoch_has_defaults_and_copies_nothing() {
     let shards = ShardMap::initial();
     let members: Vec<_> = recorded().config.layout.storage_teams[0].members.clone();
     let parameters = Parameters { config_team: 2, ..Parameters::default() };
-    let teams = first_teams(&parameters, &shards, &members);
+    let teams = first_teams(&parameters, &shards, &members, true);
     assert_eq!((teams[0].tag, teams[0].members.len()), (Tag::SYSTEM, 2));
     assert_eq!((teams[1].tag, teams[1].members.len()), (Tag(1), 3));
     let logs = vec![log(1, "log-1@node-1", "a", &[])];

@@ -87,8 +87,7 @@ pub(crate) async fn run(
                         }
                         continue;
                     }
-                    let shards = &ctx.first_shards;
-                    let recruits = recruits(&nodes, locked, &parameters, shards, &placement, &held)
+                    let recruits = recruits(ctx, &nodes, locked, &parameters, &placement, &held)
                         .ok_or_else(|| Fatal::new("the placement has no sequencer"))?;
                     if locked.recorded.is_some() {
                         for service in &recruits.made {
@@ -183,6 +182,8 @@ fn parameters(ctx: &EpochContext, nodes: &Registry, locked: &Locked) -> Paramete
 fn wanted(ctx: &EpochContext, parameters: &Parameters, locked: &Locked) -> Wanted {
     let size = |count: u32| usize::try_from(count).unwrap_or(usize::MAX);
     let storages = match &locked.recorded {
+        // Restored shards all begin on the storages of an unsplit cluster. The distributor then spreads them by zone.
+        None if ctx.first_restore.is_some() => first_storages(parameters, &ShardMap::initial()),
         None => first_storages(parameters, &ctx.first_shards).min(ctx.most_first_storages),
         Some(recorded) if lacks_a_team(recorded) => {
             first_storages(parameters, &ShardMap::initial())
@@ -530,10 +531,10 @@ fn peers(placement: &Placement, kind: ServiceKind) -> Vec<Peer> {
 
 /// The recruited services, once nothing is left to be made.
 fn recruits(
+    ctx: &EpochContext,
     nodes: &Registry,
     locked: &Locked,
     parameters: &Parameters,
-    first_shards: &ShardMap,
     placement: &Placement,
     held: &BTreeMap<ServiceRef, Vec<Tag>>,
 ) -> Option<Recruits> {
@@ -548,11 +549,12 @@ fn recruits(
             })
         })
         .collect();
-    let shards = locked.recorded.as_ref().map_or(first_shards, |recorded| &recorded.shards);
+    let shards = locked.recorded.as_ref().map_or(&*ctx.first_shards, |recorded| &recorded.shards);
     let storages = placement.taken(ServiceKind::Storage).filter_map(|storage| {
         Some(StorageMember { store: storage.store?, service: storage.service.clone() })
     });
-    let mut teams = first_teams(parameters, shards, &storages.collect::<Vec<_>>());
+    let is_rotated = ctx.first_restore.is_none();
+    let mut teams = first_teams(parameters, shards, &storages.collect::<Vec<_>>(), is_rotated);
     if let Some(recorded) = &locked.recorded {
         let before = recorded.config.layout.storage_teams.iter();
         let fresh = std::mem::take(&mut teams);
