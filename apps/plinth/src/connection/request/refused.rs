@@ -74,7 +74,11 @@ impl Refused {
             ErrorKind::ConditionFailed
         } else if self.is(ErrorCode::KeyNotFound) || self.is(ErrorCode::NotFound) {
             ErrorKind::NotFound
-        } else if self.may_pass() || self.is_from_proxy() || self.is(ErrorCode::Damaged) {
+        } else if self.may_pass()
+            || self.is_from_proxy()
+            || self.is(ErrorCode::Damaged)
+            || self.has_status(StatusCode::TOO_MANY_REQUESTS)
+        {
             ErrorKind::Unavailable
         } else if self.answer.as_ref().is_some_and(|(status, _)| status.is_client_error()) {
             ErrorKind::Refused
@@ -86,7 +90,7 @@ impl Refused {
     /// Recognizes the error page of a load balancer whose gateway has died.
     pub(super) fn is_from_proxy(&self) -> bool {
         self.answer.as_ref().is_some_and(|(status, problem)| {
-            matches!(status.as_u16(), 502..=504) && problem.get("code").is_none()
+            matches!(status.as_u16(), 500 | 502..=504 | 520..=530) && problem.get("code").is_none()
         })
     }
 
