@@ -59,7 +59,7 @@ export function table(titles, rows, className = 'stacked') {
     el('tbody', {}, ...rows.map((row) => el('tr', {}, ...row.map(cell)))));
 }
 
-export const keyName = (key, isRange = false) => el('code', {}, escaped(fromJson(key)), isRange ? note('…') : null);
+export const keyName = (key, isRange = false) => el('code', {}, escaped(fromJson(key)), isRange ? note(key ? '…' : '(all keys)') : null);
 export const remark = (...content) => el('p', { className: 'note' }, ...content);
 export const warning = (...content) => el('p', { className: 'warn' }, ...content);
 export const tokenHint = (text) => remark(text, ' ', button('Enter a token', () => $('token').focus()));
