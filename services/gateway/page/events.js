@@ -8,7 +8,7 @@ function row(event) {
   const tone = event.ended ? 'good' : { critical: 'bad', warning: 'warn' }[event.finding?.severity] ?? '';
   const details = [
     isRecovery && `epoch ${event.epoch}`,
-    event.duration_ms !== undefined && (isRecovery ? `took ${ms(event.duration_ms)}` : `lasted ${duration(event.duration_ms / 1000)}`),
+    event.duration_ms !== undefined && (isRecovery ? `took ${ms(event.duration_ms)}` : `seen for ${duration(event.duration_ms / 1000)}`),
     event.author && `by ${event.author}`,
   ].filter(Boolean);
 

@@ -150,6 +150,7 @@ function drawNodes() {
     return el('article', { className: 'node' },
       el('h3', {}, name, el('span', { className: { up: 'good', down: 'bad' }[state] ?? 'warn' }, state)),
       el('p', { className: 'soft' }, report ? `zone ${report.zone} · version ${releasesOf(name)}` : 'This node does not report to the coordinators.'),
+      ...(current('status')?.findings ?? []).filter((it) => report && it.nodes?.includes(name)).map((it) => el('p', { className: 'warn' }, it.cause)),
       el('ul', {}, ...workers));
   }));
   drawStatus();

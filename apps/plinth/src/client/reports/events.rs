@@ -64,7 +64,9 @@ fn describe(event: &ClusterEvent) -> String {
     facts.extend((event.kind == RECOVERY).then(|| format!("epoch {}", event.epoch)));
     facts.extend(event.planned.then(|| "planned".to_owned()));
     facts.extend(event.finding.as_ref().map(|it| format!("{}, {}", it.kind, it.severity)));
-    facts.extend(event.duration_ms.map(|ms| format!("lasted {}", milliseconds(ms))));
+    // A finding is sampled, and a recovery is only the last part of an outage.
+    let verb = if event.ended { "seen for" } else { "recovery took" };
+    facts.extend(event.duration_ms.map(|ms| format!("{verb} {}", milliseconds(ms))));
     facts.extend(event.author.as_ref().map(|author| format!("by {author}")));
 
     if facts.is_empty() {

@@ -47,7 +47,9 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
         .user(routes!(read_version).fails(READ))
 }
 
-/// Reads a key. The body is the raw value, and the header `Plinth-Version` has the read version. With `Accept:
+/// Reads a key.
+///
+/// The body is the raw value, and the header `Plinth-Version` has the read version. With `Accept:
 /// application/json`, both are returned as JSON. If the key ends in `/watch`, write that as `%2Fwatch`.
 #[utoipa::path(
     get, path = "/v1/keys/{*key}", tag = "keys",
@@ -74,7 +76,9 @@ async fn get_key(admitted: Admitted, Parsed(request): Parsed<GetKey>) -> Result<
     }
 }
 
-/// Reads a range of keys, a page at a time. Pass `cursor` to read the next page at the same version. With `watch`, returns
+/// Reads a range of keys, a page at a time.
+///
+/// Pass `cursor` to read the next page at the same version. With `watch`, returns
 /// the committed changes of the range in order.
 #[utoipa::path(
     get, path = "/v1/keys", operation_id = "list_keys", tag = "keys", params(ListQuery),
