@@ -17,6 +17,8 @@ const IDLE_SAVES: u64 = 32;
 const LONGEST_IDLE_MS: u64 = 300_000;
 /// With no more marks than this between two saves, writes are sporadic, and the cluster is probably idle again.
 const FEW_MARKS: usize = 4;
+/// The time after a save by which the leader has probed again.
+const SETTLE_MS: u64 = 600;
 /// How long a save may be overdue before another process takes over.
 const TAKEOVER_MS: u64 = 400;
 
@@ -51,10 +53,15 @@ pub(super) fn takeover_ms(
     unsaved: &[Mark],
     missed_ms: u64,
 ) -> u64 {
+    // This process may have seen several versions before the leader's first probe after its save, such as those of the
+    // save and of the empty batch that follows. To the leader they are all part of the save.
+    let is_later = |mark: &&Mark| missed_ms > 0 || mark.time_ms > record.time_ms + SETTLE_MS;
+    let commit = unsaved.iter().skip(1).find(is_later);
+
     // A leader that skips probes notices a commit to another shard only at its next probe. And all processes adopt
     // the clock of the one that saves, so the more time one has missed, the longer it waits.
     let delay_ms = busy_interval_ms(least_ttl) + (missed_ms / 8).min(BUSY_MS.1);
-    let noticed_ms = first_commit(unsaved).map(|mark| mark.time_ms + delay_ms);
+    let noticed_ms = commit.map(|mark| mark.time_ms + delay_ms);
     due_ms(record, least_ttl, noticed_ms) + TAKEOVER_MS
 }
 
@@ -72,6 +79,16 @@ mod tests {
     use plinth_types::Version;
 
     use super::*;
+
+    #[test]
+    fn a_version_that_the_leader_takes_for_its_save_causes_no_takeover() {
+        let record = ClockRecord { first_due_ms: 86_400_000, ..ClockRecord::default() };
+        let takeover = |second_ms| {
+            let marks = [0, second_ms].map(|time_ms| Mark { version: Version(time_ms), time_ms });
+            takeover_ms(record, Ttl::new(86_400).unwrap(), &marks, 0)
+        };
+        assert_eq!([takeover(200), takeover(1_000)], [300_400, 6_400]);
+    }
 
     #[test]
     fn saves_are_rare_only_while_nothing_is_committed_or_nearly_due() {
