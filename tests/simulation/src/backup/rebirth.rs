@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use plinth::cluster_file::FromBackup;
-use plinth_system_config::BOUNDARY_BYTES;
 use plinth_api::{ErrorCode, Target};
 use plinth_client::{ClientError, Database, RowOptions};
 use plinth_runtime::{Runtime, Scope};
 use plinth_service::{Peers, Secrets, Sender, Transport};
 use plinth_simulation::{Options, Simulation, When};
+use plinth_system_config::BOUNDARY_BYTES;
 use plinth_types::{Key, KeyRange, LEASE_KEYS, Version};
 use tokio::time::sleep;
 
@@ -61,7 +61,9 @@ pub(crate) fn rebirth(
 
     // Half of the new clusters begin with several shards, as after manual splits in the original.
     let is_split = scripted_sync.is_none() && seed % 2 == 1;
-    let keys = state.rows.keys().filter(|key| is_split && !key.is_system() && (1..=BOUNDARY_BYTES).contains(&key.as_bytes().len()));
+    let keys = state.rows.keys().filter(|key| {
+        is_split && !key.is_system() && (1..=BOUNDARY_BYTES).contains(&key.as_bytes().len())
+    });
     let boundaries = keys.step_by(state.rows.len() / 3 + 1).cloned().collect();
     let mut shape = Shape {
         nodes,
