@@ -40,7 +40,11 @@ const MUTATIONS: [&str; 9] = [
     r#"{"set_versionstamped_key":{"key":"{p}/0123456789","value":"new","offset":1}}"#,
     r#"{"set_versionstamped_value":{"key":"{p}/v","value":""}}"#,
 ];
-const ONE_SHOT_READS: [&str; 5] = [
+const ONE_SHOT_READS: [&str; 9] = [
+    "GET /v1/space?prefix={p}/&delimiter={p}",
+    "GET /v1/space",
+    "GET /v1/leases?prefix={p}/",
+    "GET /v1/leases?lock={key}",
     "GET /v1/keys/{key}?consistency=stale",
     "GET /v1/keys/{key}?consistency=snapshot",
     "GET /v1/keys?cursor={cursor}",
@@ -53,7 +57,11 @@ const WATCHES: [&str; 4] = [
     "GET /v1/keys?watch&prefix={p}/&previous=true&after={version}&wait=100ms",
     "GET /v1/keys?watch&from=a/&to={p}0&after={version}&wait=100ms",
 ];
-const OTHERS: [&str; 12] = [
+const OTHERS: [&str; 16] = [
+    "GET /v1/leases",
+    "GET /v1/top?limit=500",
+    "GET /v1/slow_requests",
+    "DELETE /v1/keys?prefix={key}",
     "GET /v1/read_version",
     "PUT /v1/keys/{key}?ttl=1h new",
     "PUT /v1/keys/{key}?lease={lease} new",
