@@ -118,11 +118,15 @@ async fn a_store_outlives_a_damaged_or_missing_blob_file_until_its_values_are_de
         batch.put("t", "kept", noise(0, 2_000)).put("t", "replaced", noise(1, 800_000));
         store.write(batch, Durability::Synced).await.expect("the write succeeds");
         drop(store);
+
+        // Only the first round after a start looks for this little garbage, so it must exist before that start.
+        let store = open(&RocksDisk::new(options.clone()), &directory).await;
+        put(&*store, "replaced", "small").await;
+        drop(store);
         spoil(&files(&directory, ".blob")[0]);
 
         let store =
             open(&RocksDisk::new(RocksOptions { speed_up: 1_000, ..options }), &directory).await;
-        put(&*store, "replaced", "small").await;
         until("the damage", || store.damage().is_some()).await;
         assert!(matches!(store.get("t", b"kept"), Err(StoreError::Corrupt { .. })));
 
