@@ -175,9 +175,10 @@ fn storages_stay_within_their_nodes_memory(stack: &Stack) -> Outcome {
 /// Returns true if Jaeger's configuration keeps this trace in the store that requests do not fill.
 fn outlives_requests(trace_id: &str) -> anyhow::Result<bool> {
     let jaeger = std::fs::read_to_string(repository()?.join("monitoring/jaeger.yaml"))?;
-    let (_, rest) = jaeger.split_once("IsMatch(trace_id.string, \"^").context("no filter")?;
-    let (prefix, _) = rest.split_once('"').context("no prefix")?;
-    Ok(trace_id.starts_with(prefix))
+    let (_, rest) = jaeger.split_once("IsMatch(trace_id.string, \"").context("no filter")?;
+    let (pattern, _) = rest.split_once('"').context("the filter does not end")?;
+    let arguments = ["-c", "[[ $0 =~ $1 ]]", trace_id, pattern];
+    Ok(Command::new("bash").args(arguments).status()?.success())
 }
 
 /// The container in which a process runs.
