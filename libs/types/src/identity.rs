@@ -162,8 +162,10 @@ impl Zone {
 impl FromStr for Zone {
     type Err = ParseError;
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        if is_name(&text.replace('.', "-")) {
-            Ok(Zone(text.to_owned()))
+        // Kubernetes' labels may have dots, but release 0.2.0 cannot read a report or a configuration with one.
+        let name = text.replace('.', "-");
+        if is_name(&name) {
+            Ok(Zone(name))
         } else {
             Err(ParseError::new(text, "a zone name (1 to 63 of a-z, 0-9, . and -)"))
         }
@@ -451,6 +453,12 @@ mod tests {
         ] {
             assert!(text.parse::<ServiceRef>().is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn a_zone_is_stored_without_dots() {
+        assert_eq!("eu.west.1".parse(), Ok(Zone("eu-west-1".to_owned())));
+        assert!("eu.".parse::<Zone>().is_err());
     }
 
     #[test]

@@ -152,7 +152,7 @@ pub struct ServiceArgs {
     /// Name of the node; with --join, it defaults to the first label of the host name
     #[arg(long, env = "PLINTH_NODE", required = true)]
     pub node: Option<NodeId>,
-    /// Failure zone of the node, such as its rack; defaults to the node's name
+    /// Failure zone of the node, such as its rack; dots become hyphens; defaults to the node's name
     #[arg(long, env = "PLINTH_ZONE")]
     pub zone: Option<Zone>,
     /// Name of the service, such as storage-2
