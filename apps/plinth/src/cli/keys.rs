@@ -20,6 +20,13 @@ pub struct KeyArgs {
     pub escaped: bool,
 }
 
+/// Parses a lease's id. An id of etcd's API does not identify a lease, because several users can have the same one.
+pub(super) fn lease_id(text: &str) -> Result<LeaseId, &'static str> {
+    const ADVICE: &str = "expected 32 hexadecimal digits; for a lease that etcdctl has granted, \
+        use the id in `plinth lease list` that ends with etcdctl's 16 digits";
+    text.parse().map_err(|_| ADVICE)
+}
+
 /// The flags of `plinth put`.
 #[derive(Args, Clone, Debug)]
 pub struct PutArgs {
@@ -38,7 +45,7 @@ pub struct PutArgs {
     #[arg(long, value_name = "TIME", value_parser = super::durations::ttl)]
     pub ttl: Option<Ttl>,
     /// Expire the key with this lease, unless it is overwritten first
-    #[arg(long, value_name = "LEASE", conflicts_with = "ttl")]
+    #[arg(long, value_name = "LEASE", conflicts_with = "ttl", value_parser = lease_id)]
     pub lease: Option<LeaseId>,
     /// Only if the key does not exist
     #[arg(long, conflicts_with_all = ["if_value", "if_version"])]

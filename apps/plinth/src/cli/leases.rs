@@ -8,7 +8,7 @@ use plinth_api::leases::{LeaseId, Ttl};
 
 use super::connection::AskArgs;
 use super::durations::{time, ttl};
-use super::keys::KeyArgs;
+use super::keys::{KeyArgs, lease_id};
 use super::reports::LeaseListArgs;
 
 /// The flags of `plinth lease`.
@@ -34,6 +34,7 @@ pub enum LeaseAction {
     /// Restarts the TTL of a lease; exits with 1 if it has ended
     Renew {
         /// The lease's id
+        #[arg(value_parser = lease_id)]
         lease: LeaseId,
         /// Keep renewing it until this command is stopped or the lease ends
         #[arg(long)]
@@ -42,6 +43,7 @@ pub enum LeaseAction {
     /// Ends a lease and deletes its keys
     Revoke {
         /// The lease's id
+        #[arg(value_parser = lease_id)]
         lease: LeaseId,
     },
     /// Lists leases with their holders, locks and time left
@@ -49,6 +51,7 @@ pub enum LeaseAction {
     /// Prints the TTL and the keys of a lease
     Show {
         /// The lease's id
+        #[arg(value_parser = lease_id)]
         lease: LeaseId,
     },
 }

@@ -19,6 +19,18 @@ fn the_help_lists_every_command_in_one_group() {
 }
 
 #[test]
+fn the_error_for_a_lease_id_of_etcdctl_says_where_to_find_the_full_one() {
+    for command in ["lease show", "lease renew", "lease revoke", "put a 1 --lease"] {
+        let parse = |id: &str| {
+            Cli::command().try_get_matches_from(format!("plinth {command} {id}").split(' '))
+        };
+        let error = parse("694d77aa9e38260f").unwrap_err().to_string();
+        assert!(error.contains("`plinth lease list`"), "{error}");
+        parse("0000000000006533694d77aa9e38260f").unwrap();
+    }
+}
+
+#[test]
 fn a_misspelt_variable_is_named() {
     let names =
         ["PLINTH_GATEWAY_BNID", "PLINTH_ZONE", "PLINTH_TEST_ROUNDS", "PLINTH_TOKEN", "HOME"];

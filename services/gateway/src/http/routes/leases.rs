@@ -109,7 +109,7 @@ fn parsed(id: &str) -> Result<LeaseId, Failure> {
     id.parse().map_err(|_| {
         Failure::new(
             ErrorCode::NotFound,
-            format!("{id:?} is not a lease id; expected 32 hexadecimal digits"),
+            format!("{id:?} is not a lease id; expected 32 hexadecimal digits, which /v1/leases lists beside each etcd_id"),
         )
     })
 }
