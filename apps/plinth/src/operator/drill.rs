@@ -34,6 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long commits are observed after a fault, in addition to the time that the cluster may need to detect it.
 const SETTLE: Duration = Duration::from_secs(1);
 
+const NOT_READY: &str = "the cluster is not accepting commits, so the drill was not started";
 const NO_POWER_CUT: &str =
     "Unlike a real power loss, this kept unsynced writes. `make test-power` tests a real one.";
 
@@ -89,8 +90,12 @@ impl Cluster {
         self.gateways(|_| true).iter().find_map(get)
     }
 
-    fn wait_for(&self, is_reached: impl Fn(&ClusterStatus) -> bool) -> Option<ClusterStatus> {
-        let deadline = Instant::now() + PATIENCE;
+    fn wait_for(
+        &self,
+        limit: Duration,
+        is_reached: impl Fn(&ClusterStatus) -> bool,
+    ) -> Option<ClusterStatus> {
+        let deadline = Instant::now() + limit;
         while Instant::now() < deadline {
             if let Some(status) = self.get("/v1/status").filter(&is_reached) {
                 return Some(status);
@@ -98,6 +103,19 @@ impl Cluster {
             std::thread::park_timeout(POLL_INTERVAL);
         }
         None
+    }
+
+    /// Fails if the cluster is in no state for this drill. Writes nothing.
+    fn check_health(&self, fault: Fault) -> anyhow::Result<()> {
+        let findings = self.wait_for(ATTEMPT, |status| status.ready).context(NOT_READY)?.findings;
+
+        // After a wipe, the configuration can be restored only from logs and storages that respond.
+        let down =
+            findings.iter().find(|it| it.kind.ends_with("_down") || it.severity == "critical");
+        if let Some(finding) = down.filter(|_| fault == Fault::Wipe) {
+            bail!("{}, so the drill was not started", finding.cause);
+        }
+        Ok(())
     }
 
     /// Takes hold of the processes that the fault affects.
@@ -132,22 +150,20 @@ fn run(args: &LocalClusterArgs, target: &str, fault: Fault) -> anyhow::Result<()
     let rows = local::processes(&data_dir)
         .with_context(|| format!("cannot list the processes of {}", data_dir.display()))?;
     let cluster = Cluster { data_dir, rows };
-    let not_ready = "the cluster is not accepting commits, so the drill was not started";
-    let layout: LiveLayout = cluster.get("/v1/layout").context(not_ready)?;
+    let layout: LiveLayout = cluster.get("/v1/layout").context(NOT_READY)?;
     let victims = cluster.victims(target, fault, &layout)?;
+    cluster.check_health(fault)?;
+
     // A client of a failed gateway would switch to another one.
     let survivors = cluster.gateways(|row| victims.iter().all(|it| it.row.os_pid != row.os_pid));
     let gateways = if survivors.is_empty() { cluster.gateways(|_| true) } else { survivors };
     let writers = Writers::start(&gateways);
-    ensure!(writers.have_committed_after(Instant::now(), ATTEMPT), not_ready);
+    ensure!(writers.have_committed_after(Instant::now(), ATTEMPT), NOT_READY);
     if fault == Fault::Wipe {
-        // The configuration can be restored only from logs and storages that respond.
-        let down = cluster.get::<ClusterStatus>("/v1/status").context(not_ready)?.findings;
-        let down = down.iter().find(|it| it.kind.ends_with("_down") || it.severity == "critical");
-        if let Some(finding) = down {
-            bail!("{}, so the drill was not started", finding.cause);
-        }
+        // A wipe cannot be undone, and a service may have failed during the wait.
+        cluster.check_health(fault)?;
     }
+
     let began = Instant::now();
     match fault {
         Fault::Kill | Fault::PowerCut => signal(&victims, Signal::KILL)?,
@@ -156,7 +172,7 @@ fn run(args: &LocalClusterArgs, target: &str, fault: Fault) -> anyhow::Result<()
     }
     let config = &layout.recorded.config;
     let settled = began + Duration::from_millis(config.parameters.failure_timeout_ms) + SETTLE;
-    let status = cluster.wait_for(|status| {
+    let status = cluster.wait_for(PATIENCE, |status| {
         let group = status.coordinator.as_ref().and_then(|coordinator| coordinator.group);
         let is_restored = fault != Fault::Wipe || group != Some(config.group_id);
         status.ready && is_restored && Instant::now() >= settled
