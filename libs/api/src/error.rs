@@ -240,16 +240,51 @@ impl From<Unsupported> for Problem {
     }
 }
 
+/// Removes clauses such as "; retry shortly" from a message.
+///
+/// An error of unknown outcome often quotes the failure of the last attempt, whose advice assumes that nothing was
+/// applied. Following it could apply a write twice.
+#[must_use]
+pub fn without_retry_advice(message: &str) -> String {
+    const ADVICE: [&str; 5] = [
+        " retry ",
+        " try again ",
+        " begin it again ",
+        " transaction again ",
+        " use another gateway ",
+    ];
+
+    // Each clause begins with its punctuation.
+    let ends = message.match_indices([';', ':', '.', '(', ')', '\n']).map(|(index, _)| index);
+    let (mut kept, mut start) = (String::new(), 0);
+    for end in ends.chain([message.len()]) {
+        let clause = &message[start..end];
+        let words = format!("{clause} ").to_ascii_lowercase().replace(',', " ");
+        if !clause.starts_with([';', ':', '.']) || !ADVICE.iter().any(|it| words.contains(*it)) {
+            kept.push_str(clause);
+        } else if clause.ends_with(' ') {
+            kept.push(' ');
+        }
+        start = end;
+    }
+    kept
+}
+
 impl Problem {
-    /// A problem of this code.
+    /// A problem of this code. If its outcome is unknown, `detail` [loses any advice to retry](without_retry_advice).
     #[must_use]
     pub fn new(code: ErrorCode, detail: impl Into<String>) -> Problem {
+        let mut detail: String = detail.into();
+        if code.outcome() == Outcome::Unknown {
+            detail = without_retry_advice(&detail);
+        }
+
         Problem {
             kind: format!("urn:plinth:problem:{}", code.as_str()),
             title: code.as_str().replace('_', " "),
             status: code.status().as_u16(),
             code,
-            detail: detail.into(),
+            detail,
             retryable: code.retryable(),
             retry: Some(code.retry()),
             outcome: code.outcome(),
@@ -297,6 +332,19 @@ impl std::error::Error for Problem {}
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_unknown_outcome_never_advises_a_retry() {
+        for (detail, expected) in [
+            ("unknown (full: retry shortly, or use another one): retry", "unknown (full)"),
+            ("9 wait; slow down and try again (429)", "9 wait (429)"),
+            ("busy. Retry, or wait; see 10.0.0.1:80", "busy; see 10.0.0.1:80"),
+            ("é: no storage holds retry/1; retrying", "é: no storage holds retry/1; retrying"),
+        ] {
+            assert_eq!(Problem::new(ErrorCode::CommitUnknownResult, detail).detail, expected);
+            assert_eq!(Problem::new(ErrorCode::NotReady, detail).detail, detail);
+        }
+    }
 
     #[test]
     fn codes_are_unique_and_client_errors_never_claim_an_effect() {

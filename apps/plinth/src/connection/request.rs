@@ -20,7 +20,7 @@ use crate::output::{FAILURE, USAGE};
 
 pub(crate) use events::{EventSource, Streamed};
 pub(crate) use pool::GatewayPool;
-use refused::Silence;
+use refused::{CHECK_FIRST, Silence};
 pub(crate) use refused::{Refused, failed};
 
 /// How long an answer may take.
@@ -296,7 +296,7 @@ fn unreachable(base: &str, changes: bool, error: reqwest::Error) -> Refused {
     // If the connection failed, the request was never sent.
     let silence = if error.is_connect() { Silence::Unreached } else { Silence::Cut };
     let advice = if changes && silence == Silence::Cut {
-        "the request may have been applied; check before you retry"
+        CHECK_FIRST
     } else {
         "is the cluster up? Select a gateway or coordinator with --url or PLINTH_URL"
     };

@@ -1,6 +1,7 @@
 """Errors, by what the caller can do about them."""
 
 import json
+import re
 import ssl
 from typing import Any, Literal
 
@@ -18,6 +19,10 @@ _PROXY_STATUSES = frozenset({502, 503, 504})
 _RESPONSE_FIELDS = frozenset({"version", "lease", "transaction", "reads"})
 # The start of the body with which a TLS port responds to plain HTTP; `PLAINTEXT_REFUSAL` in the server.
 _PLAINTEXT_REFUSAL = b"this port takes TLS"
+# A clause such as "; retry shortly"; `without_retry_advice` in the server.
+_RETRY_ADVICE = re.compile(
+    r"[;:][^;:()]* (retry|(try|begin it|transaction) again|use another gateway)(?![^ ,;)])[^;:()]*(?<! )"
+)
 _CA_ADVICE = "pass the cluster's ca.pem as ca= or PLINTH_CA"
 
 
@@ -47,6 +52,11 @@ class PlinthError(Exception):
         self.retry_after = retry_after
         self.key = key
         """The key of a failed check or a lock, or one that caused a conflict, if that is known."""
+
+    def __str__(self) -> str:
+        # The last response may advise a retry, unaware that an earlier attempt may have taken effect.
+        message = super().__str__()
+        return _RETRY_ADVICE.sub("", message) if self.outcome == "unknown" else message
 
     def __reduce__(self) -> tuple[Any, ...]:
         # The default passes only the message to the constructor, and that failure breaks a whole process pool.

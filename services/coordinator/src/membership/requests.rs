@@ -381,7 +381,7 @@ pub(crate) fn unknown_outcome(failure: Failure) -> Failure {
         return Failure(problem);
     }
     let detail = format!(
-        "the change may have begun, in which case it continues by itself ({}); see /v1/members, or retry",
+        "the change may have begun, in which case it continues by itself ({}); see /v1/members",
         problem.detail
     );
     Failure::new(ErrorCode::CommitUnknownResult, detail)

@@ -3,11 +3,15 @@
 use std::fmt;
 use std::process::ExitCode;
 
-use plinth_api::ErrorCode;
+use plinth_api::{ErrorCode, without_retry_advice};
 use reqwest::StatusCode;
 use serde_json::Value;
 
 use crate::output::{ErrorKind, FAILURE, USAGE, print_error};
+
+/// The advice for a write whose outcome is unknown.
+pub(super) const CHECK_FIRST: &str =
+    "the request may have been applied; check before you repeat it";
 
 /// The failure of a request, or of the command that makes it.
 #[derive(Debug)]
@@ -87,6 +91,21 @@ impl Refused {
         }
     }
 
+    /// Rewords an error of unknown outcome. The last response may advise a retry, unaware of earlier attempts.
+    fn replace_retry_advice(&mut self) {
+        self.message = without_retry_advice(&self.message);
+        if self.is_write && !self.message.contains(CHECK_FIRST) {
+            let line_end = self.message.find('\n').unwrap_or(self.message.len());
+            self.message.insert_str(line_end, &format!("; {CHECK_FIRST}"));
+        }
+
+        if let Some((_, problem)) = &mut self.answer
+            && let Some(Value::String(detail)) = problem.get_mut("detail")
+        {
+            *detail = without_retry_advice(detail);
+        }
+    }
+
     /// Recognizes the error page of a load balancer whose gateway has died.
     pub(super) fn is_from_proxy(&self) -> bool {
         self.answer.as_ref().is_some_and(|(status, problem)| {
@@ -148,11 +167,27 @@ impl std::error::Error for Refused {}
 /// Prints the error that ends a command, and returns the exit status.
 pub(crate) fn failed(mut refused: Refused) -> ExitCode {
     let kind = refused.kind();
-    if refused.is_write && refused.follows_unknown && !refused.is_unknown() {
-        refused.message += "; an earlier attempt may have been applied";
+    if kind == ErrorKind::UnknownOutcome {
+        refused.replace_retry_advice();
     }
 
     let problem = refused.answer.map(|(_, body)| body).filter(|body| body.get("code").is_some());
     print_error(kind, &refused.message, problem.as_ref());
     ExitCode::from(refused.status)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_write_in_doubt_advises_a_check_instead_of_a_retry() {
+        let problem = serde_json::json!({"detail": "down; retry shortly"});
+        let message = "down; retry shortly (503)\nhint".to_owned();
+        let last = Refused::of_response(StatusCode::SERVICE_UNAVAILABLE, problem, message);
+        let mut refused = Refused { is_write: true, follows_unknown: true, ..last };
+        refused.replace_retry_advice();
+        assert_eq!(refused.message, format!("down (503); {CHECK_FIRST}\nhint"));
+        assert_eq!(refused.answer.unwrap().1["detail"], "down");
+    }
 }

@@ -30,7 +30,10 @@ pub(crate) fn outcome_unknown(Failure(problem): Failure) -> Failure {
         | ErrorCode::Forbidden => Failure(problem),
         _ => Failure::new(
             ErrorCode::CommitUnknownResult,
-            format!("the outcome of the commit is not known yet ({}): retry", problem.detail),
+            format!(
+                "the outcome of the commit is not known yet ({}); only a request with the same idempotency key is safe to repeat",
+                problem.detail
+            ),
         ),
     }
 }
