@@ -103,6 +103,16 @@ def test_a_lock_ignores_nested_locks_and_adds_no_key_among_data_or_tuples(db: An
         assert len(list(db.list())) == 3
 
 
+def test_a_lock_without_a_ticket_warns_once(
+    db: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("plinth._core.lock_ticket._logged_obstacles", set())
+    db.put("job/state", "1")
+    for name, warnings in [("free", 0), ("job", 1), ("job", 1), (("job", 1), 2)]:
+        with db.lock(name):
+            assert caplog.text.count("does not exclude etcd's clients") == warnings
+
+
 def test_tickets_can_be_switched_off(db: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PLINTH_LOCK_TICKETS", "0")
     with db.lock("job") as lock:

@@ -61,7 +61,8 @@ pub enum LeaseAction {
 #[command(after_help = "\
 The command gets PLINTH_LOCK_KEY, PLINTH_LOCK_OWNER (the key's value) and PLINTH_LOCK_TOKEN (a fencing token).
 
-The lock also excludes `etcdctl lock KEY`. `plinth lease list --lock KEY` shows the holder and the waiters.
+The lock also excludes `etcdctl lock KEY`, or warns that it cannot.
+`plinth lease list --lock KEY` shows the holder and the waiters.
 
 The exit status is the command's, or 75 if --timeout has passed, or 76 if the lock was lost.")]
 pub struct LockArgs {

@@ -11,8 +11,10 @@ use plinth_api::leases::{LOCK_TICKET, LeaseApi, LeaseId, LeaseList};
 use plinth_types::{Key, Value, Version};
 
 use crate::cli::AskArgs;
+use crate::client::escapes::escape;
 use crate::client::transaction::commit;
 use crate::connection::request::{Refused, Sent, insist};
+use crate::output::{note, redraw};
 
 /// A longer name gets no ticket, because that could exceed the limits on keys and URLs.
 const MAX_NAME_BYTES: usize = 1_000;
@@ -35,6 +37,8 @@ pub(super) struct Ticket {
     state: State,
     /// True while a client of etcd may be ahead.
     may_be_blocked: bool,
+    /// Why no ticket could be written. `None` if the user has switched tickets off.
+    obstacle: Option<&'static str>,
 }
 
 impl Ticket {
@@ -42,15 +46,33 @@ impl Ticket {
         let key =
             Key::from([name.as_bytes(), b"/", LOCK_TICKET.as_bytes(), owner.as_bytes()].concat());
         // A binary name is usually a tuple, and a ticket would be an invalid key among its neighbours.
-        let may_be_blocked = name.0.len() <= MAX_NAME_BYTES
-            && name.0.iter().all(|byte| *byte >= b' ')
-            && std::env::var_os("PLINTH_LOCK_TICKETS").is_none_or(|value| value != "0");
-        Ticket { name: name.clone(), key, lease, state: State::Absent, may_be_blocked }
+        let is_text = name.0.len() <= MAX_NAME_BYTES && name.0.iter().all(|byte| *byte >= b' ');
+        let is_enabled = std::env::var_os("PLINTH_LOCK_TICKETS").is_none_or(|value| value != "0");
+        Ticket {
+            name: name.clone(),
+            key,
+            lease,
+            state: State::Absent,
+            may_be_blocked: is_enabled && is_text,
+            obstacle: (is_enabled && !is_text).then_some("its name is binary or too long"),
+        }
     }
 
     /// Returns the ticket's key if it has been written.
     pub(super) fn key(&self) -> Option<&Key> {
         (self.state == State::Written).then_some(&self.key)
+    }
+
+    /// Warns if the lock, which the caller has acquired, has no ticket.
+    pub(super) fn warn_if_absent(&self) {
+        if let Some(obstacle) = self.obstacle.filter(|_| self.state == State::Absent) {
+            redraw("");
+            note!(
+                "plinth: warning: the lock {} does not exclude etcd's clients, because {obstacle}; \
+                 if none uses it, set PLINTH_LOCK_TICKETS=0",
+                escape(self.name.as_bytes())
+            );
+        }
     }
 
     /// Returns true if the caller must begin again with a new lease.
@@ -73,10 +95,14 @@ impl Ticket {
             let name = percent_encode(self.name.as_bytes(), NON_ALPHANUMERIC);
             let queue: LeaseList =
                 match insist(ask, &format!("/v1/leases?lock={name}"), &Sent::Nothing) {
-                    // A gateway of an earlier release.
-                    Err(refused) if refused.is(ErrorCode::MethodNotAllowed) => break,
+                    Err(refused) if refused.is(ErrorCode::MethodNotAllowed) => {
+                        self.obstacle = Some("the gateway is older than release 0.3.0");
+                        break;
+                    }
                     response => response?.read()?,
                 };
+            self.obstacle =
+                queue.prefix_has_data.then_some("its name is also a folder of other keys");
             let is_written = self.state == State::Written;
             if !is_written && !queue.prefix_has_data {
                 if queue.leases.is_empty() {

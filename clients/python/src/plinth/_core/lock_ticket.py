@@ -5,6 +5,7 @@ waits for etcd's older contenders. Tickets do not wait for each other: the key `
 that a waiter that has died delays none of them.
 """
 
+import logging
 import os
 import socket
 import uuid
@@ -18,6 +19,9 @@ from plinth.errors import RefusedError
 
 # A longer name gets no ticket, because that could exceed the limits on keys and URLs.
 MAX_NAME_BYTES: Final = 1_000
+
+_log: Final = logging.getLogger("plinth")
+_logged_obstacles: Final[set[str]] = set()
 
 
 class Ticket:
@@ -36,7 +40,15 @@ class Ticket:
         """True if the lock seems free, so that one commit writes both its key and the ticket."""
         # A binary name is usually a tuple, and a ticket would be an invalid key among its neighbours.
         is_text = len(name) <= MAX_NAME_BYTES and all(byte >= ord(" ") for byte in name)
-        self._may_be_blocked = is_text and os.environ.get("PLINTH_LOCK_TICKETS") != "0"
+        is_enabled = os.environ.get("PLINTH_LOCK_TICKETS") != "0"
+        self._may_be_blocked = is_enabled and is_text
+        self._obstacle = "its name is binary or too long" if is_enabled and not is_text else None
+
+    def warn_if_absent(self) -> None:
+        """Warns if the acquired lock has no ticket. A process logs each cause once."""
+        if self._obstacle and not self.written and self._obstacle not in _logged_obstacles:
+            _logged_obstacles.add(self._obstacle)
+            _log.warning("the lock %r does not exclude etcd's clients, because %s", self.name, self._obstacle)
 
     async def find_blocker(self) -> tuple[bytes, int] | None:
         """Joins the queue unless its prefix holds a program's data.
@@ -51,10 +63,11 @@ class Ticket:
             try:
                 queue = (await self._gateways.request("GET", f"/v1/leases?lock={quote_key(self.name)}")).json()
             except RefusedError as error:
-                # A gateway of an earlier release.
                 if error.code == "method_not_allowed":
+                    self._obstacle = "the gateway is older than release 0.3.0"
                     break
                 raise
+            self._obstacle = "its name is also a folder of other keys" if queue.get("prefix_has_data") else None
             if not self.written and not queue.get("prefix_has_data"):
                 if not queue["leases"]:
                     self.deferred = True

@@ -50,6 +50,7 @@ fn a_lock_guards_its_command() -> Outcome {
     holders_take_turns(&cluster)?;
     the_status_and_signals_pass_through(&cluster)?;
     the_python_client_shares_the_lock(&cluster)?;
+    a_lock_without_a_ticket_warns(&cluster)?;
     a_lost_lock_stops_the_command(&cluster)?;
     cluster.stop()
 }
@@ -90,6 +91,16 @@ fn the_status_and_signals_pass_through(cluster: &Cluster) -> Outcome {
     })?;
     holder.plinth.wait()?;
     Ok(())
+}
+
+fn a_lock_without_a_ticket_warns(cluster: &Cluster) -> Outcome {
+    printed(cluster, &["put", "folder/state", "1"])?;
+    for (name, warns) in [("plain", false), ("folder", true), ("\x02tuple", true)] {
+        let output = run(cluster, &["lock", name, "true"], b"")?;
+        let has_warned = String::from_utf8_lossy(&output.stderr).contains("does not exclude etcd");
+        ensure!(output.status.success() && has_warned == warns, "{name:?}: {output:?}");
+    }
+    printed(cluster, &["delete", "folder/state"]).map(drop)
 }
 
 /// Each side finds the lock taken while the other holds it.
