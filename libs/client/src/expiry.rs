@@ -47,6 +47,13 @@ pub fn expire_leases(scope: &Scope, database: Database) -> LeaseExpiry {
     LeaseExpiry(expiry)
 }
 
+impl Database {
+    /// Saves the lease clock if the cluster is idle. A process that runs [`expire_leases`] calls this before it exits.
+    pub async fn save_lease_clock_before_exit(&self) {
+        self.shared.expiry.save_before_exit().await;
+    }
+}
+
 /// Removes expired records of idempotency ids for as long as the scope lives. Every gateway calls this.
 pub fn forget_outcomes(scope: &Scope, database: Database) {
     plinth_expiry::forget_outcomes(scope, database);

@@ -46,6 +46,7 @@ mod usage;
 pub use config::{Config, DownloadJwks, EtcdConfig, EtcdPort, Handshake};
 pub use http::routes::openapi;
 
+use futures::future::join;
 use plinth_client::Database;
 use plinth_service::{Exit, Host, Serving, SharedShell, announce};
 
@@ -94,14 +95,18 @@ async fn run(host: Host, mut config: Config, etcd: Option<EtcdPort>) -> Exit {
     let main = |shell: SharedShell| async move {
         let etcd = etcd.map(|port| etcd::serve(&gateway, shell.clone(), port));
         let etcd_connections = etcd.as_ref().map(|etcd| etcd.connection_counter());
-        let _usage = usage::UsageMetrics::export(&gateway, database, shell, etcd_connections)
-            .inspect_err(|error| tracing::error!(%error, "cannot export the gateway's usage"));
+        let _usage =
+            usage::UsageMetrics::export(&gateway, database.clone(), shell, etcd_connections)
+                .inspect_err(|error| tracing::error!(%error, "cannot export the gateway's usage"));
 
         context.stopping().await;
-        if let Some(etcd) = etcd {
-            etcd.stop().await;
-        }
-        let finished = gateway.finish_backup_on_exit().await;
+        let finish = async {
+            if let Some(etcd) = etcd {
+                etcd.stop().await;
+            }
+            gateway.finish_backup_on_exit().await
+        };
+        let (finished, ()) = join(finish, database.save_lease_clock_before_exit()).await;
         if let Some(why) = finished.and_then(|it| it.missing(plinth_backup::format_point)) {
             tracing::warn!("the backup is incomplete, unless another gateway continues it: {why}");
         }

@@ -113,6 +113,9 @@ impl<C: Cluster> Keeper<C> {
             self.share_reading();
 
             let has_leases = self.least_ttl.is_some();
+            let saves_rarely = version.is_some() && has_leases && self.record.first_due_ms != 0;
+            self.shared.saves_rarely.send_replace(saves_rarely);
+
             let is_responsible = version.is_some() && (!has_leases || self.is_leader());
             if is_responsible && self.next_recount <= began {
                 self.next_recount = began + self.recount_pause;
@@ -132,7 +135,7 @@ impl<C: Cluster> Keeper<C> {
                     self.rest(version, began, rest_end).await;
                 }
                 _ if has_leases => sleep_until(began + PROBE).await,
-                _ => drop(timeout_at(began + IDLE_PROBE, self.shared.granted.notified()).await),
+                _ => drop(timeout_at(began + IDLE_PROBE, self.shared.wake.notified()).await),
             }
         }
     }
@@ -148,7 +151,7 @@ impl<C: Cluster> Keeper<C> {
     /// Skips probes until `end`, or until something may have been committed after `version`.
     async fn rest(&mut self, version: Version, mut last: Instant, end: Instant) {
         let key = rows::least_ttl_key();
-        while timeout_at(last + IDLE_PROBE, self.shared.granted.notified()).await.is_err() {
+        while timeout_at(last + IDLE_PROBE, self.shared.wake.notified()).await.is_err() {
             last = Instant::now();
             if last + IDLE_PROBE > end {
                 return;
@@ -174,6 +177,10 @@ impl<C: Cluster> Keeper<C> {
 
     fn is_leader(&self) -> bool {
         self.record.leader == self.id
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.shared.is_stopping.load(Ordering::Relaxed)
     }
 
     /// Probes the cluster and saves the clock if that is due. Returns the probe's version.
@@ -227,9 +234,12 @@ impl<C: Cluster> Keeper<C> {
 
     /// Returns the reading at which this process saves. A leader that was away lets those that kept counting go first.
     fn own_save_ms(&self, least_ttl: Ttl) -> u64 {
-        let was_away =
-            self.record.first_due_ms != 0 && self.missed_ms > saving::busy_interval_ms(least_ttl);
-        if self.is_leader() && !was_away {
+        let saves_rarely = self.record.first_due_ms != 0;
+        let was_away = saves_rarely && self.missed_ms > saving::busy_interval_ms(least_ttl);
+        if saves_rarely && self.is_stopping() && !was_away {
+            // This cannot be left to the leader: commits may end as soon as this process's node stops.
+            0
+        } else if self.is_leader() && !was_away {
             saving::next_save_ms(self.record, least_ttl, &self.unsaved)
         } else {
             saving::takeover_ms(self.record, least_ttl, &self.unsaved, self.missed_ms)
@@ -321,10 +331,13 @@ impl<C: Cluster> Keeper<C> {
         deadline: Instant,
     ) -> Result<(), C::Error> {
         // A busy cluster that saves every few probes looks idle, so the searches are spaced out. A slow one is given up,
-        // because it holds up the clock.
+        // because it holds up the clock. A stopping process stores no deadline, so that another takes over soon.
         let mut first_due_ms = 0;
         let began = Instant::now();
-        if self.next_search <= began && saving::may_slow_down(least_ttl, &self.unsaved) {
+        if !self.is_stopping()
+            && self.next_search <= began
+            && saving::may_slow_down(least_ttl, &self.unsaved)
+        {
             let search = timeout(PROBE, self.first_due_ms(version, deadline));
             first_due_ms = search.await.ok().flatten().unwrap_or(0);
             self.next_search = began + began.elapsed() * SEARCH_PAUSE_FACTOR;

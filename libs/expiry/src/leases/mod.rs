@@ -48,13 +48,13 @@ mod timeline;
 mod uptime;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use plinth_api::{ErrorCode, Problem};
 use plinth_runtime::Scope;
 use tokio::sync::{Notify, watch};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::Cluster;
 
@@ -70,6 +70,8 @@ const REFERENCE_GRANTS: u32 = 1_000;
 const LONGEST_DELAY: Duration = Duration::from_secs(2);
 /// The lag at which a request is refused if the longest delay is too short for it.
 const REFUSING_LAG: Duration = Duration::from_secs(10);
+/// How long a stopping process waits for the clock to be saved.
+const LAST_SAVE: Duration = Duration::from_secs(1);
 
 /// A handle to the task that [`expire_leases`] starts. Cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -77,17 +79,31 @@ pub struct LeaseExpiry(Arc<Shared>);
 
 #[derive(Debug, Default)]
 struct Shared {
-    granted: Notify,
+    /// Ends the keeper's rest.
+    wake: Notify,
     /// How long the oldest due lease has waited. The leader measures it, and other processes read it with the clock.
     lag_ms: AtomicU64,
     reading: watch::Sender<Reading>,
+    is_stopping: AtomicBool,
+    /// True while the keeper's steps succeed, and the stored clock may be minutes behind because the cluster is idle.
+    saves_rarely: watch::Sender<bool>,
 }
 
 impl LeaseExpiry {
     /// Reports that a grant has been committed. If it is the cluster's only lease, its TTL begins to count a little
     /// sooner.
     pub fn granted(&self) {
-        self.0.granted.notify_one();
+        self.0.wake.notify_one();
+    }
+
+    /// Saves the time that an idle cluster has counted only in memory, in case all other processes are stopping too.
+    /// Gives up after a second, in which case leases may end late.
+    pub async fn save_before_exit(&self) {
+        self.0.is_stopping.store(true, Ordering::Relaxed);
+        self.0.wake.notify_one();
+
+        let mut saves_rarely = self.0.saves_rarely.subscribe();
+        drop(timeout(LAST_SAVE, saves_rarely.wait_for(|rarely| !rarely)).await);
     }
 
     /// Returns this process's reading of the lease clock, which is zero unless it runs [`expire_leases`].

@@ -2,7 +2,7 @@
 //!
 //! Each save is a commit. In a busy cluster that costs little, but in an idle one it makes every log and storage write
 //! to its disk. An idle cluster therefore saves rarely until a lease is nearly due. Meanwhile every process counts the
-//! time itself, so the unsaved time is lost only if all of them stop.
+//! time itself, so the unsaved time is lost only if all of them crash.
 
 use plinth_api::leases::Ttl;
 

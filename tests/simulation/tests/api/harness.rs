@@ -144,6 +144,8 @@ pub(crate) struct Testbed {
     random: Arc<dyn Random>,
     /// One bit for each node that has power.
     powered: Rc<Cell<usize>>,
+    /// Asks the simulation to send SIGTERM to every foreman.
+    terminate: Rc<Cell<bool>>,
     connect: Box<dyn Fn() -> Database>,
     disks: BTreeMap<NodeId, SimulatedDisk>,
 }
@@ -160,6 +162,13 @@ impl Testbed {
 
     pub(crate) async fn power_off(&self, node: usize) {
         self.switch(self.powered.get() & !(1 << node)).await;
+    }
+
+    /// Stops all nodes in an orderly way, and then takes their power.
+    pub(crate) async fn shut_down(&self) {
+        self.terminate.set(true);
+        sleep(Duration::from_secs(3)).await;
+        self.power(0).await;
     }
 
     /// Returns a client that bypasses the gateways.
@@ -260,6 +269,8 @@ pub(crate) fn simulate_with(
     let powered = Rc::new(Cell::new(!(usize::MAX << initial_nodes)));
     let coordinators: Vec<_> = cluster.coordinators().into_iter().map(|(_, at)| at).collect();
     let switch = Rc::clone(&powered);
+    let terminate = Rc::new(Cell::new(false));
+    let is_terminated = Rc::clone(&terminate);
     sim.client("user", async move {
         let (scope, _guard) = Scope::new();
         let [anonymous, service] = [Sender::default(), service].map(|sender| Client {
@@ -275,11 +286,24 @@ pub(crate) fn simulate_with(
         let peers = Peers::new(service.transport.clone());
         let connect =
             Box::new(move || Database::new(&runtime, &scope, peers.clone(), coordinators.clone()));
-        let testbed =
-            Testbed { anonymous, service, world, random, powered: switch, connect, disks };
+        let testbed = Testbed {
+            anonymous,
+            service,
+            world,
+            random,
+            powered: switch,
+            terminate,
+            connect,
+            disks,
+        };
         Ok(test(&testbed).await?)
     });
     while !sim.step().map_err(|error| format!("seed {seed}: {error}"))? {
+        if is_terminated.take() {
+            for node in &nodes {
+                assert!(cluster.stop(&format!("foreman-1@{node}").parse().expect("a service")));
+            }
+        }
         for (index, node) in nodes.iter().enumerate() {
             if powered.get() & (1 << index) == 0 {
                 cluster.power_loss(&mut sim, node, false);

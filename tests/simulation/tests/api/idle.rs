@@ -83,6 +83,22 @@ fn an_idle_lease_expires_on_time_although_the_leader_of_the_clock_stops() {
 }
 
 #[test]
+fn an_orderly_stop_of_all_nodes_keeps_the_time_that_a_lease_has_used() {
+    let result = simulate_on(&Shape::default(), 4, None, async |bed| {
+        let (client, due) = (&bed.anonymous, Instant::now() + 86_400 * SECOND);
+        client.etcd().send(r#"POST /v3/lease/grant {"ID": 7, "TTL": 86400}"#).await.json();
+        sleep(60 * SECOND).await;
+
+        bed.shut_down().await;
+        bed.power(3).await;
+        client.until(200, "GET /v1/read_version").await;
+        expect_due(client, due, 20).await;
+        Ok(())
+    });
+    result.expect("on time");
+}
+
+#[test]
 fn a_leader_that_was_cut_off_does_not_set_the_clock_back() {
     let result = simulate_on(&Shape { nodes: 4, ..Shape::default() }, 3, None, async |bed| {
         sleep(5 * SECOND).await;
