@@ -450,6 +450,9 @@ pub struct Founding {
     /// The storage that supplied the configuration.
     #[serde(default)]
     pub storage: Option<ServiceRef>,
+    /// The entries for the history of events, if an operator requested the founding.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub events: Vec<ClusterEvent>,
 }
 
 /// A member of the coordinators' Raft group.

@@ -22,7 +22,7 @@ use plinth_api::events::{CONFIG, ClusterEvent};
 use plinth_api::{ErrorCode, Nothing, Target, storage};
 use plinth_service::{Author, Failure};
 use plinth_system_config::bootstrap::{Decision, Inputs, RecoveryOption, decide, recovery_option};
-use plinth_system_config::{BootstrapSource, Recorded, Resumption, StorageMember};
+use plinth_system_config::{BootstrapSource, Recorded, Resumption, Stamp, StorageMember};
 use plinth_types::{ConfigVersion, NodeId, ServiceRef, StoreId, Tag};
 use tokio::time::Instant;
 
@@ -69,13 +69,9 @@ pub(crate) async fn carry_out(node: &Arc<Node>, request: &CarryOut) -> Result<Ca
     let reason = plan.action.clone();
     let work = async move {
         match act {
-            Act::Found(option) => found(&this, *option).await,
+            Act::Found(option) => found(&this, *option, &reason).await,
             Act::Force { group, expected, recorded } => {
-                let unix_ms = this.env.context.runtime().unix_ms();
-                let message = format!("manual recovery: {reason}");
-                let event = ClusterEvent::new(CONFIG, recorded.stamp(), 0, unix_ms, &message);
-                let events = vec![ClusterEvent { author: Author::current().name(), ..event }];
-
+                let events = vec![event(&this, recorded.stamp(), &reason)];
                 let command = Command::Force { expected, recorded: *recorded, events };
                 group.write(command).await?;
                 let over = group.read().await?.epoch;
@@ -87,6 +83,13 @@ pub(crate) async fn carry_out(node: &Arc<Node>, request: &CarryOut) -> Result<Ca
     node.env.run_to_completion("carry out", work).await?;
     node.env.context.runtime().mark("coordinator.recovered_by_operator");
     Ok(CarriedOut { action: plan.action, losses: plan.losses })
+}
+
+/// Describes the current caller's manual recovery for the history of events.
+fn event(node: &Node, stamp: Stamp, action: &str) -> ClusterEvent {
+    let unix_ms = node.env.context.runtime().unix_ms();
+    let event = ClusterEvent::new(CONFIG, stamp, 0, unix_ms, &format!("manual recovery: {action}"));
+    ClusterEvent { author: Author::current().name(), ..event }
 }
 
 async fn draw_up(node: &Arc<Node>, without: Option<&str>) -> Result<(RecoveryPlan, Act), Failure> {
@@ -188,7 +191,7 @@ fn to_found(inputs: &Inputs, option: RecoveryOption) -> (RecoveryPlan, Act) {
     (named(plan), Act::Found(Box::new(option)))
 }
 
-async fn found(node: &Arc<Node>, option: RecoveryOption) -> Result<(), Failure> {
+async fn found(node: &Arc<Node>, option: RecoveryOption, action: &str) -> Result<(), Failure> {
     let RecoveryOption {
         recorded,
         from,
@@ -201,12 +204,17 @@ async fn found(node: &Arc<Node>, option: RecoveryOption) -> Result<(), Failure> 
         ..
     } = option;
     renounce.extend(recorded.as_ref().map(|recorded| recorded.config.group_id));
-    let founding = Founding {
+    let mut founding = Founding {
         recorded: recorded.map(Arc::unwrap_or_clone),
         storage: from.map(|keeper| keeper.service),
         loss_floor: resumption.and_then(Resumption::loss_floor),
         ..new_founding(&node.env, source, floor)
     };
+
+    // No director serves the floor's epoch, so the event has an id of its own, between those of the two groups.
+    let last = founding.recorded.as_ref().map(Recorded::stamp).unwrap_or_default();
+    founding.events = vec![event(node, Stamp { epoch: founding.epoch_floor, ..last }, action)];
+
     let plan = plan_ballot(&node.env, [&members, &former], Quorum::All, renounce, founding);
     let mut heard = 0;
     for _ in 0..BALLOTS {

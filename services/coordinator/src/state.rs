@@ -360,6 +360,7 @@ impl ClusterState {
             loss_floor: founding.loss_floor,
             source: founding.source,
             storage: founding.storage,
+            unstored_events: founding.events,
             ..ClusterState::default()
         };
         Ok(Applied::Done)

@@ -48,6 +48,7 @@ pub(crate) fn new_founding(env: &Env, source: BootstrapSource, floor: Floor) -> 
         loss_floor: None,
         source: source_name(source).to_owned(),
         storage: None,
+        events: Vec::new(),
     }
 }
 

@@ -86,6 +86,7 @@ fn founding(recorded: Option<Recorded>, epoch_floor: u64) -> Founding {
         loss_floor: None,
         source: "default".to_owned(),
         storage: None,
+        events: Vec::new(),
     }
 }
 

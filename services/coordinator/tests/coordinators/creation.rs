@@ -53,6 +53,7 @@ fn founding() -> Founding {
         loss_floor: None,
         source: "default".to_owned(),
         storage: None,
+        events: Vec::new(),
     }
 }
 

@@ -210,6 +210,11 @@ fn the_other_shards_survive_the_loss_of_all_founding_nodes() {
             client.until(200, "GET /v1/keys/z/key").await;
             client.until(404, "GET /v1/keys/a/key").await;
             assert!(put(client, "a/new").await < FIFTEEN_DIGITS);
+
+            let history = admin.until(200, "GET /v1/events?kind=config").await.json();
+            let is_founding = |it: &&Value| it.to_string().contains("manual recovery: found");
+            let founding = history["events"].as_array().expect("a list").iter().find(is_founding);
+            assert!(founding.is_some_and(|it| it["author"].is_string()), "{history}");
         };
         let (stream, ()) = tokio::join!(listener.send("GET /v1/keys?prefix=a/&watch"), disaster);
         assert!(stream.body.contains("history_gone"), "{}", stream.body);

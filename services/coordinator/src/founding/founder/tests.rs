@@ -59,6 +59,7 @@ pub(crate) async fn lead_alone(node: &Arc<Node>) -> Group {
         loss_floor: None,
         source: "default".to_owned(),
         storage: None,
+        events: Vec::new(),
     };
     let acceptor = Acceptor { group: Some(group), ..Acceptor::default() };
     let participation = Participation { acceptor, founding: Some(founding), is_joining: false };

@@ -28,6 +28,7 @@ fn founding(group: u128) -> Founding {
         loss_floor: None,
         source: "default".to_owned(),
         storage: None,
+        events: Vec::new(),
     }
 }
 

@@ -54,6 +54,7 @@ async fn a_ballot_that_meets_the_group_of_the_accepted_founding_takes_it_up() {
         loss_floor: None,
         source: "default".to_owned(),
         storage: None,
+        events: Vec::new(),
     };
     let request = AcceptRequest { ballot: 1, founding: founding.clone() };
     assert!(node.founder.accept(request).await.is_ok_and(|accepted| accepted));
