@@ -45,6 +45,10 @@ pub struct ClusterEvent {
     /// The duration of a recovery up to its first commit, or of a finding that has ended, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub duration_ms: Option<u64>,
+    /// The length of the outage that a recovery ended, in milliseconds. It is added a few seconds after the recovery,
+    /// if the outage lasted at least a second and a gateway ran throughout.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unavailable_ms: Option<u64>,
     /// True for a recovery that the cluster began by choice, for example to split a shard.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub planned: bool,
@@ -161,6 +165,25 @@ pub struct FindingsReport {
     pub gateway: ServiceRef,
     /// The findings, oldest first.
     pub sightings: Vec<Sighting>,
+    /// The outages that have ended, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub outages: Vec<Outage>,
+}
+
+/// A period in which a gateway reached no epoch that accepts commits.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Outage {
+    /// The epoch that the gateway reached afterwards.
+    pub epoch: Epoch,
+    /// The length of the outage, in milliseconds.
+    pub duration_ms: u64,
+    /// Milliseconds since the outage ended.
+    pub ended_ms_ago: u64,
+}
+
+impl Outage {
+    /// Shorter outages are not recorded, so that an ordinary failover causes no further commit.
+    pub const SHORTEST_MS: u64 = 1_000;
 }
 
 /// A period in which a gateway saw a finding. Times are relative, so the gateway's clock does not matter.

@@ -120,6 +120,11 @@ impl Database {
         self.shared.followed.watch()
     }
 
+    /// Waits until this client has lost or doubted the director since the last call. Only one task may wait.
+    pub async fn until_director_in_doubt(&self) {
+        self.shared.followed.searching.notified().await;
+    }
+
     /// Waits, without a time limit, while the layout shows a shard of `range` that has no running storage. Unlike
     /// retrying a read, this sends no requests.
     pub async fn until_served(&self, range: &KeyRange) {

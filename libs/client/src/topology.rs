@@ -116,6 +116,8 @@ fn up(service: &Service) -> Option<&Pid> {
 pub struct Followed {
     newest: watch::Receiver<Option<Arc<Topology>>>,
     doubt: Arc<Notify>,
+    /// Notified whenever a coordinator is asked for the director.
+    pub(crate) searching: Arc<Notify>,
     /// True for the client that restores the cluster. All others are refused until it has finished.
     pub(crate) is_restorer: bool,
 }
@@ -167,7 +169,13 @@ impl Followed {
 pub fn follow(scope: &Scope, peers: Peers, coordinators: KnownCoordinators) -> Followed {
     let (sender, newest) = watch::channel(None);
     let doubt = Arc::new(Notify::new());
-    let followed = Followed { newest, doubt: Arc::clone(&doubt), is_restorer: false };
+    let searching = Arc::new(Notify::new());
+    let followed = Followed {
+        newest,
+        doubt: Arc::clone(&doubt),
+        searching: Arc::clone(&searching),
+        is_restorer: false,
+    };
     drop(scope.spawn("following the layout", async move {
         let mut pause = PAUSE;
         // A timeout suggests that a node is cut off, and that a recovery is about to end. Until this time, a coordinator
@@ -178,6 +186,7 @@ pub fn follow(scope: &Scope, peers: Peers, coordinators: KnownCoordinators) -> F
             for coordinator in &targets {
                 let mut silent = None;
                 loop {
+                    searching.notify_one();
                     let asked = Instant::now();
                     let appointed = tokio::select! {
                         biased;

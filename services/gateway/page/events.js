@@ -9,6 +9,7 @@ function row(event) {
   const details = [
     isRecovery && `epoch ${event.epoch}`,
     event.duration_ms !== undefined && (isRecovery ? `took ${ms(event.duration_ms)}` : `seen for ${duration(event.duration_ms / 1000)}`),
+    event.unavailable_ms && `commits unavailable for ${duration(event.unavailable_ms / 1000)}`,
     event.author && `by ${event.author}`,
   ].filter(Boolean);
 

@@ -130,7 +130,8 @@ mod tests {
             });
             let (gateway, epoch_ms) = (service("gateway-1@node-1"), second * 1_000);
             let now = Arrival { stamp: Stamp::default(), unix_ms: 100_000 + epoch_ms, epoch_ms };
-            findings.apply(FindingsReport { gateway, sightings: Vec::from_iter(sighting) }, now)
+            let sightings = Vec::from_iter(sighting);
+            findings.apply(FindingsReport { gateway, sightings, outages: Vec::new() }, now)
         });
         reports.collect()
     }

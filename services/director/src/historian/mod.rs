@@ -1,9 +1,10 @@
-//! Stores the gateways' findings in the history of events, and keeps the history within its quotas.
+//! Stores the gateways' findings and outages in the history of events, and keeps the history within its quotas.
 //!
 //! The events of recoveries and changes are committed with the configuration instead ([`crate::config_commit`]). The
 //! historian starts once commits are accepted, and none of its failures ends the epoch.
 
 mod findings;
+mod outages;
 mod retention;
 
 use std::sync::Arc;
@@ -98,6 +99,16 @@ impl Historian {
             unix_ms: self.ctx.service.runtime().unix_ms(),
             epoch_ms: u64::try_from(self.ready_at.elapsed().as_millis()).unwrap_or(u64::MAX),
         };
+
+        if !report.outages.is_empty() {
+            let unreadable =
+                || Failure::new(ErrorCode::NotReady, "cannot read the history of events");
+            let stored = load(&self.ctx, &self.current).await.ok_or_else(unreadable)?;
+            let amended =
+                report.outages.iter().filter_map(|it| outages::amend(&stored, *it, now.unix_ms));
+            self.unstored.extend(amended.map(|event| event.mutation()));
+        }
+
         for event in self.findings.apply(report, now) {
             self.unstored.push(event.mutation());
             self.new_findings += 1;

@@ -11,6 +11,7 @@ mod foreman_contact;
 mod format_level;
 mod metrics;
 mod observer;
+mod outages;
 mod readiness;
 mod rejoin;
 mod releases;

@@ -1,4 +1,4 @@
-//! Reports this gateway's findings to the director, which stores them in the history of events.
+//! Reports this gateway's findings and outages to the director, which stores them in the history of events.
 //!
 //! During an outage nothing can be stored, so each gateway remembers its findings until a director acknowledges them.
 
@@ -10,28 +10,42 @@ use plinth_api::events::{FindingSubject, FindingsReport, REPORT_FINDINGS, Sighti
 use plinth_api::{ErrorCode, Target};
 use plinth_system_config::Service;
 use plinth_types::NodeId;
+use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
 use super::observer::Observer;
+use super::outages::{OutageSpan, measure};
 
 /// The pause between two samples.
 const PERIOD: Duration = Duration::from_secs(5);
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of findings in memory. The earliest are kept, since they explain how an outage began.
 const MAX_FINDINGS: usize = 256;
+/// The maximum number of outages in a report, and of those that wait for the next one.
+const MAX_OUTAGES: usize = 32;
 
 /// Samples and reports the findings until the gateway stops.
 pub(crate) fn report_findings(observer: &Arc<Observer>) {
     let (scope, observer) = (observer.context.scope(), Arc::clone(observer));
+    let (sender, mut measured) = mpsc::channel(MAX_OUTAGES);
+    drop(scope.spawn("measuring outages", measure(observer.readiness.database().clone(), sender)));
+
     drop(scope.spawn("reporting findings", async move {
         let mut backlog = Backlog::default();
+        let mut outages = Vec::new();
         loop {
             sleep(PERIOD).await;
             let findings = observer.observe_passively().await.into_status().findings;
+            while outages.len() < MAX_OUTAGES
+                && let Ok(outage) = measured.try_recv()
+            {
+                outages.push(outage);
+            }
 
             let now = Instant::now();
             backlog.sample(findings, now);
-            if deliver(&observer, backlog.sightings(now)).await {
+            if deliver(&observer, backlog.sightings(now), &outages).await {
+                outages.clear();
                 backlog.0.retain(|span| span.last == now);
             } else {
                 backlog.qualify(&observer.context.service().node);
@@ -41,12 +55,13 @@ pub(crate) fn report_findings(observer: &Arc<Observer>) {
 }
 
 /// Returns true if the director has stored the report, or is too old to store any. An empty report matters too: it ends findings.
-async fn deliver(observer: &Observer, sightings: Vec<Sighting>) -> bool {
+async fn deliver(observer: &Observer, sightings: Vec<Sighting>, outages: &[OutageSpan]) -> bool {
     // The layout names the director even while the coordinators are down.
     let Some(topology) = observer.readiness.topology() else { return false };
     let Service::Up(director) = &topology.live.config.layout.director else { return false };
 
-    let report = FindingsReport { gateway: observer.context.service().clone(), sightings };
+    let outages = outages.iter().map(OutageSpan::report).collect();
+    let report = FindingsReport { gateway: observer.context.service().clone(), sightings, outages };
     let (peers, director) = (observer.context.peers(), Target::from(director));
     let response = peers.call(&director, &REPORT_FINDINGS, &report, None, TIMEOUT).await;
     response.err().is_none_or(|error| error.code() == Some(ErrorCode::NotFound))

@@ -177,6 +177,24 @@ fn the_findings_of_an_outage_are_stored_after_it() {
 }
 
 #[test]
+fn a_recovery_tells_the_length_of_a_short_outage() {
+    on_nodes(3, async |bed, ada| {
+        sleep(Duration::from_secs(1)).await;
+        bed.power(1).await;
+        let repair = async {
+            sleep(Duration::from_secs(10)).await;
+            bed.power(3).await;
+        };
+        tokio::join!(ada.send("GET /v1/read_version"), repair);
+        sleep(Duration::from_secs(30)).await;
+
+        let recoveries = events(&ada, "kind=recovery").await;
+        let longest = recoveries.iter().filter_map(|event| event.unavailable_ms).max();
+        assert!(matches!(longest, Some(9_000..20_000)), "{recoveries:#?}");
+    });
+}
+
+#[test]
 fn splits_merges_and_moves_are_described() {
     on_nodes(4, async |_, ada| {
         let expect = async |text: &str| {

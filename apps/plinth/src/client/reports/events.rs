@@ -67,6 +67,8 @@ fn describe(event: &ClusterEvent) -> String {
     // A finding is sampled, and a recovery is only the last part of an outage.
     let verb = if event.ended { "seen for" } else { "recovery took" };
     facts.extend(event.duration_ms.map(|ms| format!("{verb} {}", milliseconds(ms))));
+    let outage = event.unavailable_ms.map(milliseconds);
+    facts.extend(outage.map(|time| format!("commits unavailable for {time}")));
     facts.extend(event.author.as_ref().map(|author| format!("by {author}")));
 
     if facts.is_empty() {
