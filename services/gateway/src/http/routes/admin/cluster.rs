@@ -23,6 +23,7 @@ use plinth_service::{
 };
 use plinth_system_config::SystemConfig;
 use plinth_types::ServiceRef;
+use serde::Serialize;
 use tokio::time::timeout;
 use utoipa_axum::routes;
 
@@ -70,6 +71,8 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
         .observer(routes!(recovery_plan).fails(LED).fails(DECIDED))
         .administrator(routes!(carry_out).fails(LED).fails(DECIDED).fails(&[ErrorCode::Superseded]))
         .observer(routes!(processes).fails(LED))
+        // Open like `/metrics` and `/v1/info`, or Prometheus would need the administrator's token.
+        .anyone(routes!(scrape_targets).fails(LED))
 }
 
 /// The live layout: as the appointed director tells it, else as it was last followed.
@@ -230,6 +233,21 @@ async fn carry_out(
 #[utoipa::path(get, path = "/v1/processes", operation_id = "list_processes", tag = "cluster", responses((status = 200, body = Processes)))]
 async fn processes(State(gateway): State<HttpGateway>) -> Result<Response, Failure> {
     gateway.coordinators().ask(&coordinator::PROCESSES).await.map(served)
+}
+
+/// A group of targets in the format of Prometheus' HTTP service discovery.
+#[derive(Serialize, utoipa::ToSchema)]
+struct TargetGroup {
+    /// The `host:port` at which each running service serves `/metrics`.
+    targets: Vec<String>,
+}
+
+/// Returns the addresses of all running services, for Prometheus' HTTP service discovery.
+#[utoipa::path(get, path = "/v1/scrape_targets", operation_id = "list_scrape_targets", tag = "cluster", responses((status = 200, body = Vec<TargetGroup>)))]
+async fn scrape_targets(State(gateway): State<HttpGateway>) -> Answer<Vec<TargetGroup>> {
+    let rows = gateway.coordinators().ask(&coordinator::PROCESSES).await?.body.processes;
+    let targets = rows.iter().map(|row| Target::address(&row.url).address).collect();
+    Ok(Json(vec![TargetGroup { targets }]))
 }
 
 /// Returns how many node failures the cluster tolerates, and what is missing. Also works during an outage.
