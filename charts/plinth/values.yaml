@@ -85,13 +85,16 @@ networkPolicy:
   enabled: false
   # NetworkPolicy peers that may use the APIs; by default, the pods of this namespace.
   clients: [{podSelector: {}}]
-  # Peers that may reach the ports that the ServiceMonitor scrapes.
+  # Peers that may reach the ports that Prometheus scrapes.
   monitors: []
 
+# A ServiceMonitor and a ScrapeConfig for the Prometheus Operator, which together scrape every service.
 serviceMonitor:
   enabled: false
   interval: 15s
   labels: {}
+  # A Secret with Prometheus' client certificate, in `tls.crt` and `tls.key`. Required with `tls.existingSecret`.
+  tlsSecret: ""
 
 clusterDomain: cluster.local
 serviceAccountName: ""

@@ -20,7 +20,7 @@ restore: {url: s3://bucket/old, at: 2026-12-25 09:30Z, timeline: "0123"}
 otlpEndpoint: http://collector:4318
 disruptionBudget: {enabled: false}
 networkPolicy: {enabled: true, clients: [{podSelector: {matchLabels: {app: billing}}}], monitors: [{namespaceSelector: {}}]}
-serviceMonitor: {enabled: true, interval: 1m, labels: {release: prometheus}}
+serviceMonitor: {enabled: true, interval: 1m, labels: {release: prometheus}, tlsSecret: own-client}
 clusterDomain: example.internal
 serviceAccountName: database
 priorityClassName: critical

@@ -6,11 +6,12 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 from harness import CheckError, require
 from ruamel.yaml import YAML
 
-from .chart import CHART, HELM, MANUAL, documented_ports, run
+from .chart import CHART, HELM, MANUAL, ROOT, documented_ports, run
 
 Values = dict[str, Any]
 
@@ -25,6 +26,10 @@ ALTERNATIVES: Values = {
     "bucket": {"instanceCredentials": True},
     "backup": {"url": "s3://bucket/prefix"},
     "networkPolicy": {"enabled": True, "clients": []},
+}
+MONITORED: Values = {
+    "serviceMonitor": {"enabled": True},
+    "networkPolicy": {"enabled": True, "monitors": [{"namespaceSelector": {}}]},
 }
 # Wrong values, each with a part of its error.
 REFUSALS: list[tuple[Values, str]] = [
@@ -46,6 +51,7 @@ REFUSALS: list[tuple[Values, str]] = [
     ({"restore": {"at": "1"}}, "need restore.url"),
     (ALTERNATIVES | {"bucket": {"instanceCredentials": True, "credentialsSecret": "a"}}, "either bucket."),
     ({"otlpEndpoint": "collector:4318"}, "/otlpEndpoint"),
+    (MONITORED | {"tls": {"existingSecret": "a"}}, "set serviceMonitor.tlsSecret"),
 ]
 
 
@@ -64,6 +70,11 @@ def leaves(value: Any) -> Iterator[Any]:
             yield from leaves(child)
     else:
         yield value
+
+
+def admitted_ports(rules: list[Any]) -> set[int]:
+    ranges = [ports for rule in rules for ports in rule["ports"]]
+    return {port for it in ranges for port in range(it["port"], it.get("endPort", it["port"]) + 1)}
 
 
 def check_pod(pod: Any, plinth: str) -> None:
@@ -102,13 +113,49 @@ def check_all_options() -> None:
     ignored = [leaf for leaf in leaves(ALL_OPTIONS) if not isinstance(leaf, bool) and str(leaf) not in text]
     require(not ignored, f"the chart ignores the values {ignored}")
 
-    ranges = [ports for rule in find(objects, "NetworkPolicy")["spec"]["ingress"] for ports in rule["ports"]]
-    admitted = {port for it in ranges for port in range(it["port"], it.get("endPort", it["port"]) + 1)}
+    admitted = admitted_ports(find(objects, "NetworkPolicy")["spec"]["ingress"])
     require(admitted == documented_ports(), "the NetworkPolicy and the manual have different ports")
 
     resized = render(ALL_OPTIONS | {"replicas": 1, "users": {}, "parameters": {}, "backup": {}})
     before, after = (find(it, "StatefulSet")["spec"]["template"] for it in (objects, resized))
     require(before == after, "a change of replicas, users, parameters or backup would restart the pods")
+
+
+def check_monitoring(values: Values) -> None:
+    """Prometheus finds and reaches every service once, without a token or the nodes' key."""
+    objects = render(values)
+    monitor, scrape, policy = (find(objects, it)["spec"] for it in ("ServiceMonitor", "ScrapeConfig", "NetworkPolicy"))
+    peers = next(it for it in objects if it.get("spec", {}).get("publishNotReadyAddresses"))
+
+    [discovery] = scrape["httpSDConfigs"]
+    url = urlsplit(discovery["url"])
+    route = json.loads((ROOT / "openapi/gateway.json").read_text())["paths"].get(url.path)
+    require(route and route["get"]["x-plinth-caller"] == "anyone", f"openapi/ has no {url.path} without a token")
+    require(url.netloc == "{name}.{namespace}.svc:4000".format(**peers["metadata"]), "discovery needs a ready pod")
+
+    # etcd's port repeats the gateway's metrics, and the port for joining has none.
+    ports = documented_ports() - {2379, 4401}
+    numbers = {it["name"]: it["port"] for it in peers["spec"]["ports"]}
+    [dropped] = (it["regex"] for it in scrape["relabelings"] if it["action"] == "drop")
+    scraped = [numbers[it["port"]] for it in monitor["endpoints"]]
+    scraped += [port for port in ports if not re.fullmatch(dropped, f"10.0.0.1:{port}")]
+    require(sorted(scraped) == sorted(ports), "a service is scraped twice or not at all")
+
+    [job] = (it["replacement"] for it in scrape["relabelings"] if it.get("targetLabel") == "job")
+    require(job == peers["metadata"]["labels"][monitor["jobLabel"]] == "plinth", "the alerts expect the job plinth")
+    rules = [rule for rule in policy["ingress"] if rule["from"] == values["networkPolicy"]["monitors"]]
+    require(admitted_ports(rules) == ports, "the NetworkPolicy and Prometheus have different ports")
+
+    has_tls = "tls" in values
+    schemes = {url.scheme, *(it["scheme"].lower() for it in (scrape, *monitor["endpoints"]))}
+    require(schemes == {"https" if has_tls else "http"}, f"Prometheus uses {schemes}")
+    if has_tls:
+        names = {it["tlsConfig"]["serverName"] for it in (discovery, scrape, *monitor["endpoints"])}
+        require(names == {"plinth.internal"}, f"Prometheus expects certificates for {names}")
+        issued = [it["spec"] for it in objects if it["kind"] == "Certificate"]
+        clients = [it["secretName"] for it in issued if "server auth" not in it["usages"]]
+        clients.append(values["serviceMonitor"].get("tlsSecret"))
+        require(scrape["tlsConfig"]["keySecret"]["name"] in clients, "Prometheus has no certificate of its own")
 
 
 def check_refused(values: Values, expected: str) -> None:
@@ -129,6 +176,9 @@ def main(plinth: str) -> None:
         check_valid(values, plinth)
 
     check_all_options()
+    check_monitoring(MONITORED)
+    check_monitoring(MONITORED | {"tls": ALL_OPTIONS["tls"]})
+    check_monitoring(ALL_OPTIONS | {"tls": ALTERNATIVES["tls"]})
     for values, expected in REFUSALS:
         check_refused(values, expected)
 

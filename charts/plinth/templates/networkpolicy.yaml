@@ -19,6 +19,6 @@ spec:
     {{- end }}
     {{- with .Values.networkPolicy.monitors }}
     - from: {{ toJson . }}
-      ports: [{port: 4000}, {port: 4400}]
+      ports: [{port: 4000}, {port: 4400}, {port: 4500, endPort: 4599}]
     {{- end }}
 {{- end }}

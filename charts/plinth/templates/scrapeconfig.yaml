@@ -1,0 +1,51 @@
+{{- /* Scrapes the services whose ports vary, which a ServiceMonitor cannot find. */}}
+{{- if .Values.serviceMonitor.enabled }}
+{{- $tlsSecret := include "plinth.tlsSecret" . }}
+{{- if and .Values.tls.existingSecret (not .Values.serviceMonitor.tlsSecret) }}
+{{- fail "with tls.existingSecret, set serviceMonitor.tlsSecret to a Secret with a client certificate for Prometheus" }}
+{{- end }}
+{{- $clientSecret := .Values.serviceMonitor.tlsSecret | default (print (include "plinth.name" .) "-monitor-tls") -}}
+apiVersion: monitoring.coreos.com/v1alpha1
+kind: ScrapeConfig
+metadata:
+  {{- include "plinth.metadata" (list . "") | nindent 2 }}
+    {{- with .Values.serviceMonitor.labels }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+spec:
+  httpSDConfigs:
+    # Unlike the clients' Service, this one also works while no pod is ready.
+    - url: {{ include "plinth.scheme" . }}://{{ include "plinth.name" . }}-peers.{{ .Release.Namespace }}.svc:4000/v1/scrape_targets
+      refreshInterval: 10s
+      {{- with $tlsSecret }}
+      tlsConfig: {serverName: plinth.internal, ca: {secret: {name: {{ quote . }}, key: ca.crt}}}
+      {{- end }}
+  scrapeInterval: {{ .Values.serviceMonitor.interval }}
+  scheme: {{ include "plinth.scheme" . | upper }}
+  {{- with $tlsSecret }}
+  tlsConfig:
+    serverName: plinth.internal
+    ca: {secret: {name: {{ quote . }}, key: ca.crt}}
+    cert: {secret: {name: {{ quote $clientSecret }}, key: tls.crt}}
+    keySecret: {name: {{ quote $clientSecret }}, key: tls.key}
+  {{- end }}
+  relabelings:
+    # Gateways and coordinators are left to the ServiceMonitor, which finds them even if the cluster is down.
+    - {action: drop, sourceLabels: [__address__], regex: ".*:(4000|4400)"}
+    - {action: replace, targetLabel: job, replacement: plinth}
+    - {action: replace, targetLabel: namespace, replacement: {{ quote .Release.Namespace }}}
+
+{{- if and .Values.tls.issuerRef (not .Values.serviceMonitor.tlsSecret) }}
+---
+# Prometheus gets its own certificate, because with the nodes' key it could pose as a node.
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata: {{- include "plinth.metadata" (list . "-monitor") | nindent 2 }}
+spec:
+  secretName: {{ $clientSecret }}
+  issuerRef: {{ toJson .Values.tls.issuerRef }}
+  privateKey: {algorithm: ECDSA, size: 256}
+  usages: [digital signature, client auth]
+  commonName: prometheus
+{{- end }}
+{{- end }}
