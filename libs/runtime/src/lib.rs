@@ -2,16 +2,18 @@
 //!
 //! Every service takes a [`Runtime`] and reaches the world through it alone, so that a simulation
 //! can stand in its place. Time is tokio's clock (`tokio::time`), which a simulation controls; wall
-//! time is for people to read and decides nothing.
+//! time is for people to read and for aligning timers, and decides nothing.
 
 mod neighbours;
 mod network;
 mod real;
 mod scope;
+mod ticks;
 
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::task::JoinError;
 
@@ -169,6 +171,15 @@ impl Runtime {
     #[must_use]
     pub fn unix_ms(&self) -> u64 {
         self.wall.unix_ms()
+    }
+
+    /// Returns the pause before the next round of a periodic task: at most `period`, and at least half of it.
+    ///
+    /// The rounds settle on the wall clock's multiples of `period`. Waking up costs an idle process more than the work
+    /// that follows, so tasks that use this share their wake-ups, and so do the services that they call.
+    #[must_use]
+    pub fn until_tick(&self, period: Duration) -> Duration {
+        ticks::pause(self.unix_ms(), period)
     }
 
     /// The room on the disk that a path is on; none where nobody can tell.

@@ -81,10 +81,11 @@ async fn keep_announcing(
             }
             Err(_) => {}
         }
+
         tokio::select! {
             biased;
-            changed = store.changed() => if changed.is_err() { sleep(PERIOD).await },
-            () = sleep(PERIOD) => {}
+            Ok(()) = store.changed() => {}
+            () = sleep(context.runtime().until_tick(PERIOD)) => {}
         }
     }
 }

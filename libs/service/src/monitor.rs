@@ -53,19 +53,13 @@ pub(crate) async fn monitor(State(context): State<Context>) -> Result<Response, 
             tokio::select! {
                 biased;
                 changed = lines.changed() => if changed.is_err() { break },
-                () = sleep(until_next_line(runtime.unix_ms())) => {}
+                () = sleep(runtime.until_tick(PERIOD)) => {}
             }
         }
     };
     let ndjson = HeaderValue::from_static("application/x-ndjson");
     let body = axum::body::Body::from_stream(stream);
     Ok(([(header::CONTENT_TYPE, ndjson)], body).into_response())
-}
-
-/// Returns the time until the wall clock's next multiple of [`PERIOD`]. All services then send together, so that an idle
-/// watcher wakes once for all of them. A wrong clock cannot make the pause longer than a period.
-fn until_next_line(unix_ms: u64) -> Duration {
-    PERIOD.saturating_sub(Duration::from_millis(unix_ms % PERIOD.as_millis() as u64))
 }
 
 /// How the watching of a process ended.

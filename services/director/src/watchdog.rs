@@ -62,7 +62,7 @@ pub(crate) fn start(ctx: &EpochContext, current: &CurrentPlan) {
     let (scope, ctx, current) = (ctx.service.scope().clone(), ctx.clone(), current.clone());
     drop(scope.spawn("watchdog", async move {
         loop {
-            sleep(PERIOD).await;
+            sleep(ctx.service.runtime().until_tick(PERIOD)).await;
             let plan = Arc::clone(&current.borrow());
             if let Err(fatal) = inspect(&ctx, &plan).await {
                 return ctx.fail(fatal);

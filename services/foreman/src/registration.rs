@@ -89,7 +89,7 @@ async fn report(
         let mut report = snapshot.borrow_and_update().report.clone();
         // The snapshot changes only with the workers, so the certificate is added here.
         report.certificate = context.certificate();
-        let sent = Instant::now();
+        let (sent, period) = (Instant::now(), context.runtime().until_tick(REPORT_EVERY));
         let is_direct = previous.as_ref() == Some(&report) && reaches_all(&targets, &accepted);
         let path = if is_direct { DIRECT_REPORT_PATH } else { REPORT.path };
         let answer =
@@ -102,11 +102,7 @@ async fn report(
                 if driver.send(Message::Orders(orders)).await.is_err() {
                     return;
                 }
-                if report.cluster.is_some() && !report.stopping {
-                    REPORT_EVERY
-                } else {
-                    WAITING_EVERY
-                }
+                if report.cluster.is_some() && !report.stopping { period } else { WAITING_EVERY }
             }
             Err(CallError::Problem(problem)) if problem.code == ErrorCode::DuplicateName => {
                 let since = *refused_since.get_or_insert(sent);

@@ -151,7 +151,11 @@ impl<C: Cluster> Keeper<C> {
     /// Skips probes until `end`, or until something may have been committed after `version`.
     async fn rest(&mut self, version: Version, mut last: Instant, end: Instant) {
         let key = rows::least_ttl_key();
-        while timeout_at(last + IDLE_PROBE, self.shared.wake.notified()).await.is_err() {
+        loop {
+            let tick = Instant::now() + self.cluster.runtime().until_tick(IDLE_PROBE);
+            if timeout_at(tick.min(last + IDLE_PROBE), self.shared.wake.notified()).await.is_ok() {
+                return;
+            }
             last = Instant::now();
             if last + IDLE_PROBE > end {
                 return;

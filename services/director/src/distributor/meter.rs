@@ -51,7 +51,8 @@ impl Meter {
             return self.sizes.shards.clear();
         }
         let elapsed = self.measured_at.map(|at| now - at);
-        if elapsed.is_some_and(|elapsed| elapsed < REPLICATION_PERIOD) {
+        // Rounds are a period apart only on average.
+        if elapsed.is_some_and(|elapsed| elapsed < REPLICATION_PERIOD * 9 / 10) {
             return;
         }
         // The target follows the total size, so cuts are of use only once that is known.

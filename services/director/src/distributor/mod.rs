@@ -106,7 +106,8 @@ async fn replicate(
             return fatal;
         }
         let is_busy = is_busy || !view.recorded.config.sharding.retired.is_empty();
-        let pause = sleep(if is_busy { REPLICATION_PERIOD_BUSY } else { REPLICATION_PERIOD });
+        let tick = ctx.service.runtime().until_tick(REPLICATION_PERIOD);
+        let pause = sleep(if is_busy { REPLICATION_PERIOD_BUSY } else { tick });
         tokio::select! {
             biased;
             Some(request) = requests.recv() => {

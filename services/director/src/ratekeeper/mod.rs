@@ -94,6 +94,7 @@ impl Ratekeeper {
             let began = Instant::now();
             let plan = Arc::clone(&current.borrow());
             let period = if self.room.is_close { PERIOD_NEARLY_FULL } else { PERIOD };
+            let period = self.ctx.service.runtime().until_tick(period);
 
             // A storage that still owes an earlier response is not waited for again.
             let overdue = self.asked.clone();
