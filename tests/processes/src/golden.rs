@@ -9,9 +9,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, ensure};
+use plinth_api::events::{ClusterEvent, ClusterEvents};
 use plinth_api::gateway::{KeyFields, KeyPage};
+use plinth_api::leases::LeaseList;
 use plinth_system_config::SystemConfig;
 use plinth_types::{LARGE_VALUE_LIMIT, ServiceRef};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -42,6 +45,12 @@ pub struct Expected {
     /// Keys with their fields, from level 13 on.
     #[serde(default)]
     pub fields: BTreeMap<String, KeyFields>,
+    /// The events of configuration changes, from level 17 on.
+    #[serde(default)]
+    pub changes: Vec<ClusterEvent>,
+    /// The addresses of the leases' holders, from level 17 on.
+    #[serde(default)]
+    pub holders: BTreeSet<String>,
 }
 
 /// The archive that a release of this format level has left.
@@ -107,6 +116,9 @@ pub fn make(archive: &Path) -> anyhow::Result<()> {
     });
     std::fs::write(directory.join("cluster.json"), file.to_string())?;
     let cluster = Cluster::start_with(&directory, &["--no-jaeger"])?;
+    // This comes first, so that the lease clock is saved before the end.
+    let grant = cluster.http().post(format!("{}/v1/leases", cluster.gateway()?));
+    grant.json(&json!({"ttl": "24h"})).send()?.error_for_status()?;
     expire_a_deletion(&cluster)?;
     let mut values = BTreeMap::new();
     for round in 0..3 {
@@ -140,7 +152,10 @@ pub fn make(archive: &Path) -> anyhow::Result<()> {
         values,
         tags,
         fields: fields(&cluster)?,
+        changes: changes(&cluster)?,
+        holders: holders(&cluster)?,
     };
+    ensure!(!expected.changes.is_empty() && !expected.holders.is_empty());
     cluster.kill_all()?;
     without_output(&directory)?;
     std::fs::write(work.path().join(EXPECTED), serde_json::to_vec_pretty(&expected)?)?;
@@ -175,6 +190,29 @@ fn fields(cluster: &Cluster) -> anyhow::Result<BTreeMap<String, KeyFields>> {
     let keys = cluster.get_json::<KeyPage>("/v1/keys?keys_only=true")?.keys.into_iter();
     let keys = keys.filter(|it| it.fields.change_count > Some(1) || it.fields.lease_hash.is_some());
     Ok(keys.map(|it| (it.key.to_string(), it.fields)).collect())
+}
+
+/// Returns the events of configuration changes.
+///
+/// # Errors
+/// The events cannot be read.
+pub fn changes(cluster: &Cluster) -> anyhow::Result<Vec<ClusterEvent>> {
+    Ok(get_as_administrator::<ClusterEvents>(cluster, "/v1/events?kind=config")?.events)
+}
+
+/// Returns the addresses of the leases' holders.
+///
+/// # Errors
+/// The leases cannot be listed.
+pub fn holders(cluster: &Cluster) -> anyhow::Result<BTreeSet<String>> {
+    let list: LeaseList = get_as_administrator(cluster, "/v1/leases")?;
+    Ok(list.leases.into_iter().filter_map(|lease| lease.address).collect())
+}
+
+fn get_as_administrator<T: DeserializeOwned>(cluster: &Cluster, path: &str) -> anyhow::Result<T> {
+    let token = std::fs::read_to_string(cluster.directory().join("admin-token"))?;
+    let request = cluster.http().get(format!("{}{path}", cluster.gateway()?));
+    Ok(request.bearer_auth(token.trim()).send()?.error_for_status()?.json()?)
 }
 
 fn add_users_and_issuer(cluster: &Cluster) -> anyhow::Result<()> {

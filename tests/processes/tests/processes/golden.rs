@@ -49,6 +49,12 @@ fn is_complete(cluster: &Cluster, expected: &Expected) -> Outcome {
         let found = crate::fields::fields(cluster, key)?;
         ensure!(found == *fields, "{key} has {found:?}, and had {fields:?}");
     }
+
+    if expected.config.format_level >= 17 {
+        let (changes, holders) = (golden::changes(cluster)?, golden::holders(cluster)?);
+        ensure!(expected.changes.iter().all(|it| changes.contains(it)), "{changes:#?}");
+        ensure!(holders == expected.holders, "{holders:?}");
+    }
     Ok(())
 }
 
