@@ -19,6 +19,7 @@ from harness.tasks import cancel_on_sigterm
 
 from .loads import PATTERNS
 from .report import Report
+from .results import ResultsFile
 from .row import Rows
 from .servers import Etcd, Plinth, Servers
 from .session import Session
@@ -35,6 +36,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--seconds", type=float, help="the length of a timed load (1, or 0.2 with --quick)")
     parser.add_argument("--quick", action="store_true", help="a tenth of the data; missed targets are no failure")
     parser.add_argument("--output", type=Path, default=Path("target/bench"), help="for the data and the report")
+    parser.add_argument("--json", type=Path, help="the results file of `make bench`, to which the figures are added")
     arguments = parser.parse_args()
 
     arguments.only = arguments.only.split(",")
@@ -75,6 +77,7 @@ async def measure(pattern: str, system: type[Servers], executable: Path, argumen
 
 async def compare(report: Report, arguments: argparse.Namespace) -> None:
     cancel_on_sigterm()
+    file = ResultsFile(arguments.json, arguments.seconds, arguments.quick)
     for pattern in arguments.only:
         report.begin_pattern(pattern, PATTERNS[pattern].__doc__)
         results = []
@@ -83,9 +86,11 @@ async def compare(report: Report, arguments: argparse.Namespace) -> None:
                 results.append(await measure(pattern, system, executable, arguments))
             except (CheckError, OSError) as error:
                 report.add_error(system.__name__, error)
+                file.add_stopped(pattern, system.__name__)
                 break
         else:
             report.add_table(*results)
+            file.add(pattern, *results)
 
 
 def main() -> int:

@@ -4,7 +4,7 @@ import statistics
 from collections.abc import Iterable
 from typing import TextIO
 
-from .row import Rows
+from .row import Rows, in_order
 
 MEAN_TARGET = 1
 LEGEND = """\
@@ -40,8 +40,7 @@ class Report:
 
     def add_table(self, etcd: Rows, plinth: Rows) -> None:
         self._write(f"| {' | '.join(COLUMNS)} |\n{'|---' * len(COLUMNS)}|")
-        order = [name for name, _ in etcd]
-        for name, size in sorted(etcd, key=lambda key: (order.index(key[0]), key[1])):
+        for name, size in in_order(etcd):
             self._add_row(name, size, etcd, plinth)
 
     def finish(self, has_all_patterns: bool, is_quick: bool) -> bool:

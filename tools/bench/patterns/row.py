@@ -34,3 +34,9 @@ class Row:
 
 # The rows of a pattern, by name and size.
 Rows = dict[tuple[str, int], Row]
+
+
+def in_order(rows: Rows) -> list[tuple[str, int]]:
+    """Returns the keys, with all sizes of a name together."""
+    names = [name for name, _ in rows]
+    return sorted(rows, key=lambda key: (names.index(key[0]), key[1]))

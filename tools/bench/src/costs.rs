@@ -1,4 +1,4 @@
-//! What TLS, users and another build cost: reads and writes of one key, on each in turn.
+//! The cost of TLS and users, for reads and writes of one key over HTTP.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -22,7 +22,6 @@ const SETTLE: Duration = Duration::from_secs(2);
 /// A cluster that is compared with the others.
 struct Variant {
     name: &'static str,
-    executable: PathBuf,
     tls: bool,
     users: bool,
 }
@@ -31,15 +30,12 @@ struct Variant {
 const LOADS: [(&str, u32); 4] = [("get", 1), ("get", 64), ("put", 1), ("put", 64)];
 
 pub(crate) async fn run(bench: &Bench) -> anyhow::Result<Value> {
-    let plinth = |name, tls, users| Variant { name, executable: bench.plinth.clone(), tls, users };
-    let mut variants = vec![
+    let plinth = |name, tls, users| Variant { name, tls, users };
+    let variants = [
         plinth("plinth", false, false),
         plinth("plinth with users", false, true),
         plinth("plinth with TLS and users", true, true),
     ];
-    if let Some(executable) = bench.before.clone() {
-        variants.insert(0, Variant { name: "before", executable, tls: false, users: false });
-    }
     let mut found = vec![vec![Vec::new(); LOADS.len()]; variants.len()];
     // One after the other, and all of them again: a slow minute of the machine is everybody's.
     for run in 1..=bench.extent.runs {
@@ -96,7 +92,7 @@ async fn measure(
 ) -> anyhow::Result<Vec<[f64; 4]>> {
     let port = adjacent_ports(3)?;
     let log = directory.with_extension("log");
-    let mut up = cluster_command(&variant.executable, directory, &UP);
+    let mut up = cluster_command(&bench.plinth, directory, &UP);
     up.args(["--gateway-port", &port.to_string()]).args(variant.tls.then_some("--tls"));
     let mut up = Process::spawn_logged(&mut up, &log)?;
     up.wait_until_ready(START)?;
@@ -133,7 +129,7 @@ async fn measure(
     Ok(figures)
 }
 
-/// A cluster that runs, and the executable that asks it: the same for all of them.
+/// A running cluster, and the executable that sends its requests.
 struct Running<'a> {
     plinth: &'a Path,
     directory: &'a Path,

@@ -57,14 +57,6 @@ struct Recovered {
 }
 
 impl Recovered {
-    fn json(&self) -> Value {
-        let Recovery { epoch, cause, duration_ms, phases, .. } = &self.recovery;
-        json!({
-            "epoch": epoch, "cause": cause, "noticed_ms": self.noticed_ms, "duration_ms": duration_ms,
-            "phases": phases, "made": self.recovery.made,
-        })
-    }
-
     /// In one line, the longest phases alone.
     fn describe(&self) -> String {
         let mut phases: Vec<(u64, &str)> = self
@@ -117,14 +109,10 @@ impl Gaps {
 
     fn json(&self) -> Option<Value> {
         let (median, worst) = median_and_worst(&self.ms())?;
-        let outages = self.outages.iter().map(|outage| {
-            let recoveries: Vec<Value> = outage.recoveries.iter().map(Recovered::json).collect();
-            json!({ "gap_ms": outage.gap_ms, "recoveries": recoveries })
-        });
         Some(json!({
             "killed": self.victim, "median_ms": median, "worst_ms": worst, "n": self.outages.len(),
             "goal_met": GOAL.is_met(median, worst), "failed_commits": self.failed,
-            "outages": outages.collect::<Vec<_>>(),
+            "all_ms": self.ms(),
         }))
     }
 }

@@ -1,26 +1,19 @@
-//! One throughput measurement, and the files that keep measurements between runs.
+//! One throughput measurement.
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::path::Path;
 
-use anyhow::Context as _;
 use plinth_load::{Load, Protocol};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use tokio::time::sleep;
 
 use crate::Bench;
 use crate::status::{LAG_JITTER_MS, StatusClient};
 
-/// The file with the comparison's figures, in the output directory.
-pub(crate) const COMPARISON: &str = "figures.json";
-/// The file with the large trial's figures.
-pub(crate) const LARGE: &str = "large.json";
-
 /// Attempts at each reading of the storage lag.
 const LAG_READINGS: usize = 8;
 
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct Figure {
     pub(crate) system: String,
     pub(crate) keys: u64,
@@ -35,12 +28,10 @@ pub(crate) struct Figure {
     pub(crate) errors: BTreeMap<String, u64>,
     /// Plinth only: the other systems apply a write before they acknowledge it.
     pub(crate) lag: Option<Lag>,
-    /// The enforced memory limit of each node.
-    pub(crate) memory_mib: Option<u64>,
 }
 
 /// Storage lag under load, or `None` if the cluster did not report it.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Serialize)]
 pub(crate) struct Lag {
     start_ms: Option<u64>,
     end_ms: Option<u64>,
@@ -117,7 +108,6 @@ impl Figure {
             generator_cpu_us: report.generator_cpu_us,
             errors: report.errors(),
             lag: status.is_some().then_some(Lag { start_ms, end_ms }),
-            memory_mib: None,
         };
         eprintln!("bench: {figure}");
         Ok(figure)
@@ -126,11 +116,6 @@ impl Figure {
     /// True if no request failed and the storages kept up.
     pub(crate) fn is_valid(&self) -> bool {
         self.per_second > 0.0 && self.errors.is_empty() && self.lag.is_none_or(Lag::is_steady)
-    }
-
-    /// Identifies the figures that are compared with each other.
-    pub(crate) fn row(&self) -> (u64, &str, usize) {
-        (self.keys, &self.operation, self.connections)
     }
 
     /// Requests per second, with p50 and p99 in milliseconds.
@@ -178,20 +163,6 @@ pub(crate) fn median<'a>(runs: impl Iterator<Item = &'a Figure>) -> Option<&'a F
     let mut runs: Vec<_> = runs.collect();
     runs.sort_by(|a, b| a.per_second.total_cmp(&b.per_second));
     runs.get(runs.len().saturating_sub(1) / 2).copied()
-}
-
-/// Returns no figures if the file does not exist.
-pub(crate) fn read(file: &Path) -> anyhow::Result<Vec<Figure>> {
-    if !file.exists() {
-        return Ok(Vec::new());
-    }
-    serde_json::from_slice(&std::fs::read(file)?)
-        .with_context(|| format!("cannot parse {}", file.display()))
-}
-
-pub(crate) fn write(file: &Path, figures: &[Figure]) -> anyhow::Result<()> {
-    std::fs::write(file, serde_json::to_vec_pretty(figures)?)
-        .with_context(|| format!("cannot write {}", file.display()))
 }
 
 #[cfg(test)]

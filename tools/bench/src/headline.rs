@@ -5,29 +5,20 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::Context as _;
-use plinth_load::{CpuMeter, Import, Load, Mix, Operation, Order, Protocol};
+use plinth_load::{Import, Load, Mix, Operation, Order, Protocol};
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep};
 
 use crate::Bench;
+use crate::contender::{CONTENDERS, Contender, grpc_url, status, stop, wait_until_idle};
 use crate::figure::{self, Figure};
 use crate::fill::fill;
-use crate::kubernetes::{self, MixResult};
-use crate::plinth::{Deployment, Plinth};
-use crate::status::StatusClient;
 use crate::system::System;
 use crate::table::Table;
 
 /// The data size at which the goals apply.
 pub(crate) const KEYS: u64 = 2_000_000;
-/// The runs of each figure, unless the command line says otherwise.
-pub(crate) const RUNS: u64 = 3;
-/// A system is idle once it has used less than an eighth of a processor for this long.
-const IDLE_SAMPLE: Duration = Duration::from_secs(3);
-const IDLE_LIMIT: Duration = Duration::from_secs(60);
 
 /// An operation's name, its numbers of clients, and the ratios to etcd that Plinth should reach with the first of them.
 type Case = (&'static str, Operation, &'static [usize], [f64; 3]);
@@ -40,80 +31,60 @@ const CASES: [Case; 4] = [
     ("put", Operation::Put, &[1, 64, 512, 4_096], [1.3, 2.0, 2.0]),
 ];
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Contender {
-    Etcd,
-    Plinth(Deployment),
-}
-
-const CONTENDERS: [Contender; 3] = [
-    Contender::Etcd,
-    Contender::Plinth(Deployment::ProcessPerNode),
-    Contender::Plinth(Deployment::ProcessPerService),
-];
-
-impl Contender {
-    fn name(self) -> &'static str {
-        match self {
-            Contender::Etcd => "etcd",
-            Contender::Plinth(Deployment::ProcessPerNode) => "plinth-per-node",
-            Contender::Plinth(Deployment::ProcessPerService) => "plinth-per-service",
-        }
-    }
-
-    async fn start(self, bench: &Bench, directory: &Path) -> anyhow::Result<System> {
-        let mut system = match self {
-            Contender::Etcd => System::start(bench, Protocol::EtcdGrpc, directory)?,
-            Contender::Plinth(deployment) => {
-                System::Plinth(Plinth::start_with_etcd_port(&bench.plinth, directory, deployment)?)
-            }
-        };
-        system.settled().await?;
-        Ok(system)
-    }
-}
-
-/// The loads to measure.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Loads {
-    All,
-    /// Only the one like that of Kubernetes.
-    Mix,
-}
-
-pub(crate) async fn run(bench: &Bench, runs: u64, loads: Loads) -> anyhow::Result<Value> {
+pub(crate) async fn run(bench: &Bench) -> anyhow::Result<Value> {
     let mut clusters: Vec<(Contender, PathBuf)> = Vec::new();
-    for contender in CONTENDERS {
-        if contender != Contender::Etcd || bench.etcd.is_some() {
-            let directory = bench.fresh(&format!("headline-{}", contender.name()))?;
-            prepare(bench, contender, &directory).await.context(contender.name())?;
-            copy(&directory, &filled(&directory))?;
-            clusters.push((contender, directory));
-        }
+    for contender in Contender::available(bench) {
+        let directory = bench.fresh(&format!("headline-{}", contender.name()))?;
+        prepare(bench, contender, &directory).await.context(contender.name())?;
+        copy(&directory, &filled(&directory))?;
+        clusters.push((contender, directory));
     }
-    let (mut figures, mut mixes) = (Vec::new(), Vec::new());
+
+    let (runs, mut figures) = (bench.extent.runs, Vec::new());
     for _ in 0..runs {
         for (contender, directory) in &clusters {
-            if loads == Loads::All {
-                copy(&filled(directory), directory)?;
-                let measured = measure(bench, *contender, directory).await;
-                figures.extend(measured.context(contender.name())?);
-            }
-            // The writes above would otherwise slow etcd's lists.
             copy(&filled(directory), directory)?;
-            let mix = measure_mix(bench, *contender, directory).await.context(contender.name())?;
-            mixes.push((contender.name(), mix));
+            figures.extend(measure(bench, *contender, directory).await.context(contender.name())?);
         }
     }
+
     for (_, directory) in clusters {
         std::fs::remove_dir_all(filled(&directory))?;
         std::fs::remove_dir_all(directory)?;
     }
-    if loads == Loads::All {
-        println!("## Beside etcd, over gRPC\n\nMedians of {runs} runs.\n\n{}", show(&figures));
+    println!("## Beside etcd, over gRPC\n\nMedians of {runs} runs.\n\n{}", show(&figures));
+    Ok(summarize(&figures))
+}
+
+/// Returns the runs of one load, in the order of [`CONTENDERS`].
+fn runs_of<'a>(figures: &'a [Figure], operation: &str, clients: usize) -> [Vec<&'a Figure>; 3] {
+    CONTENDERS.map(|contender| {
+        let own = figures.iter().filter(|it| it.system == contender.name());
+        own.filter(|it| it.operation == operation && it.connections == clients).collect()
+    })
+}
+
+/// Returns a row of the results file for each load, with each system's median run.
+fn summarize(figures: &[Figure]) -> Value {
+    let mut rows = Vec::new();
+    for (name, _, client_counts, _) in CASES {
+        for &clients in client_counts {
+            let mut systems = json!({});
+            for (contender, runs) in CONTENDERS.into_iter().zip(runs_of(figures, name, clients)) {
+                let Some(median) = figure::median(runs.iter().copied()) else { continue };
+                let rates: Vec<f64> = runs.iter().map(|run| run.per_second).collect();
+                systems[contender.name()] = json!({
+                    "per_second": median.per_second,
+                    "p99_ms": median.p99_ms,
+                    "cpu_us": median.server_cpu_us,
+                    "is_valid": runs.iter().all(|run| run.is_valid()),
+                    "all_per_second": rates,
+                });
+            }
+            rows.push(json!({ "operation": name, "clients": clients, "systems": systems }));
+        }
     }
-    println!("### Like Kubernetes\n\nThe run with the median rate.\n\n{}", show_mixes(&mixes));
-    Ok(json!({ "figures": figures, "kubernetes": mixes }))
+    Value::Array(rows)
 }
 
 /// Returns where a system's data is kept as it was after filling.
@@ -159,55 +130,6 @@ async fn measure(
     Ok(figures)
 }
 
-async fn measure_mix(
-    bench: &Bench,
-    contender: Contender,
-    directory: &Path,
-) -> anyhow::Result<MixResult> {
-    let system = contender.start(bench, directory).await?;
-    wait_until_idle(&system).await?;
-    let mix = kubernetes::measure(bench, &grpc_url(&system).await?).await?;
-    eprintln!("bench: {mix:.1?}");
-    stop(system).await?;
-    Ok(mix)
-}
-
-/// Waits for background work, such as warming caches after a start, which would otherwise count against the next figures.
-async fn wait_until_idle(system: &System) -> anyhow::Result<()> {
-    let (processes, started) = (system.processes()?, Instant::now());
-    loop {
-        let mut meter = CpuMeter::start(&processes);
-        sleep(IDLE_SAMPLE).await;
-        if meter.read().is_none_or(|used| used < IDLE_SAMPLE / 8) {
-            eprintln!("bench: idle after {} s", started.elapsed().as_secs());
-            return Ok(());
-        }
-        if started.elapsed() > IDLE_LIMIT {
-            eprintln!("bench: still busy after {} s; measuring anyway", IDLE_LIMIT.as_secs());
-            return Ok(());
-        }
-    }
-}
-
-/// Stops a system once it has applied its writes, so that its next run does not begin with that work.
-async fn stop(mut system: System) -> anyhow::Result<()> {
-    if let Some(status) = status(&system)? {
-        status.wait_after_writes().await?;
-    }
-    system.stop().await
-}
-
-fn status(system: &System) -> anyhow::Result<Option<StatusClient>> {
-    matches!(system, System::Plinth(_)).then(|| StatusClient::new(&system.urls()[0])).transpose()
-}
-
-async fn grpc_url(system: &System) -> anyhow::Result<String> {
-    match system {
-        System::Plinth(plinth) => Ok(plinth.etcd_url().context("no etcd port")?.to_owned()),
-        System::Etcd(_) => system.best_url().await,
-    }
-}
-
 async fn load(bench: &Bench, system: &System, operation: Operation) -> anyhow::Result<Load> {
     let url = grpc_url(system).await?;
     Ok(Load {
@@ -242,14 +164,7 @@ fn show(figures: &[Figure]) -> String {
     let cell = |text: Option<String>| text.unwrap_or_else(|| "–".to_owned());
     for (name, _, client_counts, goals) in CASES {
         for (index, &clients) in client_counts.iter().enumerate() {
-            let runs = CONTENDERS.map(|contender| {
-                let in_cell = |it: &&Figure| {
-                    it.system == contender.name()
-                        && it.operation == name
-                        && it.connections == clients
-                };
-                figures.iter().filter(in_cell).collect::<Vec<_>>()
-            });
+            let runs = runs_of(figures, name, clients);
             let medians = runs.each_ref().map(|runs| figure::median(runs.iter().copied()));
             let [etcd, per_node, per_service] = medians;
             let ratio = |plinth: Option<&Figure>| Some(plinth?.per_second / etcd?.per_second);
@@ -271,28 +186,6 @@ fn show(figures: &[Figure]) -> String {
         }
     }
     format!("{table}\n{}", figure::legend(figures))
-}
-
-fn show_mixes(mixes: &[(&str, MixResult)]) -> Table {
-    let mut table = Table::new([
-        "system",
-        "updates/s",
-        "update, ms: p50, p99",
-        "event, ms: p50, p99",
-        "list, ms",
-    ]);
-    let pair = |[median, p99]: [f64; 2]| format!("{median:.1}, {p99:.1}");
-    for name in CONTENDERS.map(Contender::name) {
-        let mut runs: Vec<_> =
-            mixes.iter().filter(|(of, _)| *of == name).map(|(_, mix)| mix).collect();
-        runs.sort_by(|a, b| a.updates_per_second.total_cmp(&b.updates_per_second));
-        if let Some(mix) = runs.get(runs.len().saturating_sub(1) / 2) {
-            let (rate, list) =
-                (format!("{:.0}", mix.updates_per_second), format!("{:.0}", mix.list_ms));
-            table.row([name.to_owned(), rate, pair(mix.update_ms), pair(mix.event_ms), list]);
-        }
-    }
-    table
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 //! Each writer has its own objects, so every update must succeed and must reach its watch.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
@@ -17,9 +18,12 @@ use plinth_etcd::{
 use plinth_grpc::{Connection, Responses};
 use plinth_runtime::Scope;
 use serde::Serialize;
+use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::Bench;
+use crate::contender::{Contender, grpc_url, stop, wait_until_idle};
+use crate::table::Table;
 
 /// Large enough that flow control never limits a server.
 const WINDOW_BYTES: u32 = 64 << 20;
@@ -35,14 +39,14 @@ const EVENT_PATIENCE: Duration = Duration::from_secs(30);
 
 /// The result of one run.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct MixResult {
-    pub(crate) updates_per_second: f64,
+struct MixResult {
+    updates_per_second: f64,
     /// The median and the 99th percentile of the time from sending an update to its response.
-    pub(crate) update_ms: [f64; 2],
+    update_ms: [f64; 2],
     /// The same for the time from sending an update to its event.
-    pub(crate) event_ms: [f64; 2],
+    event_ms: [f64; 2],
     /// The median time for a whole list.
-    pub(crate) list_ms: f64,
+    list_ms: f64,
 }
 
 struct Mix<'a> {
@@ -78,7 +82,40 @@ fn percentiles(mut times: Vec<Duration>) -> anyhow::Result<[f64; 2]> {
     Ok([50, 99].map(|percent| times[times.len() * percent / 100].as_secs_f64() * 1e3))
 }
 
-pub(crate) async fn measure(bench: &Bench, url: &str) -> anyhow::Result<MixResult> {
+/// Measures new clusters in turn, and returns each system's run with the median rate.
+pub(crate) async fn run(bench: &Bench) -> anyhow::Result<Value> {
+    let mut all = BTreeMap::<&str, Vec<MixResult>>::new();
+    for _ in 0..bench.extent.runs {
+        for contender in Contender::available(bench) {
+            let name = contender.name();
+            let directory = bench.fresh(&format!("kubernetes-{name}"))?;
+            let system = contender.start(bench, &directory).await.context(name)?;
+            wait_until_idle(&system).await?;
+
+            let mix = measure(bench, &grpc_url(&system).await?).await.context(name)?;
+            eprintln!("bench: {name}: {mix:.1?}");
+            all.entry(name).or_default().push(mix);
+
+            stop(system).await?;
+            std::fs::remove_dir_all(directory)?;
+        }
+    }
+
+    let head = ["system", "updates/s", "update, ms: p50, p99", "event, ms: p50, p99", "list, ms"];
+    let (mut table, mut medians) = (Table::new(head), json!({}));
+    let pair = |[median, p99]: [f64; 2]| format!("{median:.1}, {p99:.1}");
+    for (name, mut runs) in all {
+        runs.sort_by(|a, b| a.updates_per_second.total_cmp(&b.updates_per_second));
+        let mix = &runs[(runs.len() - 1) / 2];
+        let [rate, list] = [mix.updates_per_second, mix.list_ms].map(|it| format!("{it:.0}"));
+        table.row([name.to_owned(), rate, pair(mix.update_ms), pair(mix.event_ms), list]);
+        medians[name] = json!(mix);
+    }
+    println!("## Like Kubernetes\n\nThe run with the median rate.\n\n{table}");
+    Ok(medians)
+}
+
+async fn measure(bench: &Bench, url: &str) -> anyhow::Result<MixResult> {
     let (scope, _guard) = Scope::new();
     let socket = bench.world.network().connect(url.trim_start_matches("http://")).await?;
     let (connection, driver) = Connection::handshake(socket, url, WINDOW_BYTES).await?;

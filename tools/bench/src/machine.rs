@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::Context as _;
+use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::Bench;
@@ -15,34 +16,27 @@ const SYNCS: u32 = 200;
 /// The size of each.
 const BLOCK: [u8; 4096] = [0x5a; 4096];
 
-/// The machine, the versions and how much is measured, as Markdown.
-pub(crate) fn describe(bench: &Bench) -> anyhow::Result<String> {
-    let extent = bench.extent;
+/// Returns the processors, the memory, the speed of the disk and the current load.
+pub(crate) fn describe(bench: &Bench) -> anyhow::Result<Value> {
     let directory = bench.fresh("disk")?;
     let syncs = syncs_per_second(&directory)?;
     std::fs::remove_dir_all(directory)?;
-    let etcd = match &bench.etcd {
-        Some(etcd) => first_line(Command::new(etcd).arg("--version")),
-        None => "etcd not measured".to_owned(),
-    };
-    Ok(format!(
-        "# Benchmark, {date}\n\n\
-         - {cpus} x {cpu}, {memory} MiB of memory, {kernel}\n\
-         - {syncs:.0} appends of 4 KiB with fdatasync a second, one after the other\n\
-         - load average at the start: {load}; figures count on a quiet machine only\n\
-         - {plinth}; {etcd}; three nodes each on loopback, data on disk, the load generator beside\n\
-         - distinct random values of 100 bytes; {seconds} s per figure\n",
-        date = first_line(Command::new("date").args(["-u", "+%Y-%m-%d %H:%M UTC"])),
-        cpus = std::thread::available_parallelism().map_or(0, usize::from),
-        cpu = field("/proc/cpuinfo", "model name").unwrap_or_else(|| "processor".to_owned()),
-        memory = field("/proc/meminfo", "MemTotal")
-            .and_then(|text| text.split(' ').next()?.parse::<u64>().ok())
-            .map_or(0, |kib| kib >> 10),
-        kernel = first_line(Command::new("uname").arg("-sr")),
-        load = load_average(),
-        plinth = plinth_version(&bench.plinth)?,
-        seconds = extent.measure.as_secs_f64(),
-    ))
+
+    let memory_kib = field("/proc/meminfo", "MemTotal")
+        .and_then(|text| text.split(' ').next()?.parse::<u64>().ok())
+        .context("cannot read the size of the memory")?;
+    Ok(json!({
+        "date": first_line(Command::new("date").args(["-u", "+%Y-%m-%d"])),
+        "cores": std::thread::available_parallelism()?.get(),
+        "processor": field("/proc/cpuinfo", "model name").unwrap_or_else(|| "unknown".to_owned()),
+        "memory_mib": memory_kib >> 10,
+        "syncs_per_second": syncs,
+        "load_average": load_average(),
+    }))
+}
+
+pub(crate) fn etcd_version(executable: &Path) -> String {
+    first_line(Command::new(executable).arg("--version")).replace(" Version:", "")
 }
 
 /// The load average of the last minute.
@@ -64,7 +58,7 @@ fn syncs_per_second(directory: &Path) -> anyhow::Result<f64> {
 }
 
 /// Includes the version of RocksDB, unless the executable predates `plinth version`.
-fn plinth_version(executable: &Path) -> anyhow::Result<String> {
+pub(crate) fn plinth_version(executable: &Path) -> anyhow::Result<String> {
     let output = Command::new(executable).arg("version").output();
     let output = output.with_context(|| format!("cannot run {}", executable.display()))?;
     Ok(if output.status.success() {

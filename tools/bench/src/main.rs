@@ -1,17 +1,12 @@
-//! `make bench`: three nodes of Plinth and of etcd on loopback, taking turns in one
-//! run, under the same load, and what comes of it as Markdown tables.
+//! `make bench`: three nodes of Plinth and of etcd take turns on loopback, under the same load.
 //!
-//! - [`headline`]: Plinth beside etcd, both over gRPC.
-//! - [`sizes`]: throughput, latency and processor time by data size.
-//! - [`costs`]: what TLS, users or another build cost.
-//! - [`starts`]: from empty directories, and from `kill -9` of everything, to the first commit.
-//! - [`failures`]: the longest gap in acknowledged commits when one process is killed.
-//! - [`large`]: `make test-large`, with more data than memory.
-//! - [`chart`]: throughput against data size.
+//! Each [`Part`] prints Markdown tables and adds its figures to one results file, from which `cargo xtask docs` generates
+//! `docs/performance.md`. `tools/xtask/src/performance/results.rs` defines the fields that the manual needs.
 //!
 //! Absolute figures say something about the machine; the ratios are what is compared.
 
-mod chart;
+mod capacity;
+mod contender;
 mod costs;
 mod etcd;
 mod failures;
@@ -20,18 +15,19 @@ mod fill;
 mod headline;
 mod history;
 mod http;
+mod idle;
 mod kubernetes;
 mod large;
 mod leases;
 mod machine;
 mod plinth;
 mod processes;
-mod sizes;
 mod starts;
 mod status;
 mod system;
 mod table;
 
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -39,8 +35,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::{Parser, ValueEnum};
 use plinth_runtime::Runtime;
-
-use crate::headline::Loads;
+use serde_json::json;
 
 /// Compares Plinth with etcd on this machine.
 #[derive(Debug, Parser)]
@@ -51,30 +46,23 @@ struct Cli {
     /// The executable of etcd; without it only Plinth is measured
     #[arg(long, value_name = "FILE", env = "BENCH_ETCD")]
     etcd: Option<PathBuf>,
-    #[arg(long, value_name = "JARS")]
-    /// Another executable of Plinth, such as an earlier release's, for `costs`
-    #[arg(long, value_name = "FILE", env = "BENCH_BEFORE")]
-    before: Option<PathBuf>,
+    /// Record that the executable is the one that `make release` builds
+    #[arg(long)]
+    release_build: bool,
+    /// How any other executable was built, for the results file
+    #[arg(long, value_name = "TEXT", env = "BENCH_BUILD")]
+    build: Option<String>,
     /// Where the clusters keep their data while they run: a directory on the disk to measure
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// Where the figures are written as JSON
+    /// The results file
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
-    /// The directory for the chart and the figures that it is drawn from
-    #[arg(long, value_name = "DIR", default_value = "target/bench")]
-    output: PathBuf,
     /// A short run: less time, fewer keys, fewer repetitions
     #[arg(long, env = "BENCH_QUICK", value_parser = clap::builder::FalseyValueParser::new())]
     quick: bool,
     /// What to measure, separated by commas
-    #[arg(
-        long,
-        value_enum,
-        value_delimiter = ',',
-        env = "BENCH_PARTS",
-        default_value = "headline,sizes,costs,starts,failures,history,leases"
-    )]
+    #[arg(long, value_enum, value_delimiter = ',', env = "BENCH_PARTS", required = true)]
     parts: Vec<Part>,
     /// The number of keys for `headline` [default: 2000000]
     #[arg(long, env = "BENCH_KEYS", value_parser = positive())]
@@ -82,11 +70,15 @@ struct Cli {
     /// How long each figure is measured [default: 20]
     #[arg(long, env = "BENCH_SECONDS", value_parser = positive())]
     seconds: Option<u64>,
-    /// How often each figure is measured; the median is reported [default: 3 for `headline`, otherwise 1]
+    /// How often each figure is measured; the median is reported [default: 3]
     #[arg(long, env = "BENCH_RUNS", value_parser = positive())]
     runs: Option<u64>,
-    #[command(flatten)]
-    sizes: sizes::SizesArgs,
+    /// How often each kind of process is killed, and each start is measured [default: 10]
+    #[arg(long, env = "BENCH_KILLS")]
+    kills: Option<NonZeroUsize>,
+    /// The data for `capacity`, in GB [default: 10]
+    #[arg(long, env = "BENCH_GIGABYTES", value_parser = positive())]
+    gigabytes: Option<u64>,
     #[command(flatten)]
     large: large::LargeArgs,
 }
@@ -98,13 +90,15 @@ fn positive() -> clap::builder::RangedU64ValueParser {
 /// A part of the benchmark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Part {
-    /// Reads and writes beside etcd, both over gRPC, with 1 to 4,096 clients, and a load like that of Kubernetes
+    /// Reads and writes beside etcd, both over gRPC, with 1 to 4,096 clients
     Headline,
-    /// Only the load like that of Kubernetes
+    /// A load like that of Kubernetes
     Kubernetes,
-    /// GET and PUT of the HTTP API beside etcd at several data sizes
-    Sizes,
-    /// TLS, users, another build
+    /// Processor time and memory without requests
+    Idle,
+    /// Storing more large values than fit into memory
+    Capacity,
+    /// The HTTP API, with and without TLS and users
     Costs,
     /// Cold start, and `kill -9` of everything
     Starts,
@@ -116,8 +110,6 @@ enum Part {
     Leases,
     /// The trial of `make test-large`
     Large,
-    /// Only redraw the chart from saved figures
-    Chart,
 }
 
 /// How much is measured.
@@ -132,10 +124,10 @@ struct Extent {
     warm_up: Duration,
     /// How often a figure is measured; the median counts.
     runs: u64,
-    /// How often a start is measured.
-    starts: usize,
-    /// How often each kind of process is killed.
+    /// How often each kind of process is killed, and each start is measured.
     kills: usize,
+    /// The data for `capacity`.
+    gigabytes: u64,
 }
 
 impl Extent {
@@ -144,9 +136,9 @@ impl Extent {
         keys: 200_000,
         measure: Duration::from_secs(20),
         warm_up: Duration::from_secs(2),
-        runs: 1,
-        starts: 10,
-        kills: 20,
+        runs: 3,
+        kills: 10,
+        gigabytes: 10,
     };
     const QUICK: Extent = Extent {
         headline_keys: 200_000,
@@ -154,8 +146,8 @@ impl Extent {
         measure: Duration::from_secs(2),
         warm_up: Duration::from_millis(500),
         runs: 1,
-        starts: 3,
         kills: 3,
+        gigabytes: 1,
     };
 }
 
@@ -164,9 +156,7 @@ struct Bench {
     world: Runtime,
     plinth: PathBuf,
     etcd: Option<PathBuf>,
-    before: Option<PathBuf>,
     data_dir: PathBuf,
-    output: PathBuf,
     extent: Extent,
 }
 
@@ -205,37 +195,53 @@ fn main() -> ExitCode {
 
 async fn run(cli: Cli) -> anyhow::Result<()> {
     let preset = if cli.quick { Extent::QUICK } else { Extent::FULL };
-    std::fs::create_dir_all(&cli.output)?;
+    let measure = cli.seconds.map_or(preset.measure, Duration::from_secs);
     let bench = Bench {
         world: Runtime::real(),
         plinth: cli.plinth,
         etcd: cli.etcd,
-        before: cli.before,
         data_dir: cli.data_dir,
-        output: cli.output,
         extent: Extent {
             headline_keys: cli.keys.unwrap_or(preset.headline_keys),
-            measure: cli.seconds.map_or(preset.measure, Duration::from_secs),
+            measure,
+            warm_up: preset.warm_up.min(measure / 4),
+            kills: cli.kills.map_or(preset.kills, NonZeroUsize::get),
+            gigabytes: cli.gigabytes.unwrap_or(preset.gigabytes),
             runs: cli.runs.unwrap_or(preset.runs),
             ..preset
         },
     };
-    let machine = machine::describe(&bench)?;
-    println!("{machine}");
-    let mut found = serde_json::Map::new();
-    found.insert("machine".to_owned(), machine.lines().skip(2).collect());
+
+    let mut results = json!({
+        "build": {
+            "version": machine::plinth_version(&bench.plinth)?,
+            "is_release": cli.release_build,
+            "description": cli.build,
+        },
+        "etcd_version": bench.etcd.as_deref().map(machine::etcd_version),
+        "machine": machine::describe(&bench)?,
+        "settings": {
+            "keys": bench.extent.headline_keys,
+            "seconds": measure.as_secs_f64(),
+            "warm_up_seconds": bench.extent.warm_up.as_secs_f64(),
+            "runs": bench.extent.runs,
+            "kills": bench.extent.kills,
+            "memory_gib": plinth::MEMORY_GIB,
+        },
+    });
+    println!("# Benchmark\n\n```json\n{results:#}\n```\n");
+
     let mut missed = 0;
-    let runs = cli.runs.unwrap_or(if cli.quick { 1 } else { headline::RUNS });
     for part in &cli.parts {
         let (name, figures) = match part {
-            Part::Headline => ("headline", headline::run(&bench, runs, Loads::All).await?),
-            Part::Kubernetes => ("kubernetes", headline::run(&bench, runs, Loads::Mix).await?),
-            Part::Sizes => ("sizes", sizes::run(&bench, &cli.sizes).await?),
-            Part::Chart => continue,
+            Part::Headline => ("headline", headline::run(&bench).await?),
+            Part::Kubernetes => ("kubernetes", kubernetes::run(&bench).await?),
+            Part::Idle => ("idle", idle::run(&bench).await?),
+            Part::Capacity => ("capacity", capacity::run(&bench).await?),
             Part::Large => {
-                let (results, count) = large::run(&bench, &cli.large).await?;
+                let (rows, count) = large::run(&bench, &cli.large).await?;
                 missed += count;
-                ("large", results)
+                ("large", rows)
             }
             Part::Costs => ("costs", costs::run(&bench).await?),
             Part::History => ("history", history::run(&bench).await?),
@@ -243,15 +249,14 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
             Part::Starts => ("starts", starts::run(&bench).await?),
             Part::Failures => ("failures", failures::run(&bench).await?),
         };
-        found.insert(name.to_owned(), figures);
-        // After each part: an hour is not lost by the last minute.
+        results[name] = figures;
+        // Save after each part, so that a later failure does not lose its figures.
         if let Some(file) = &cli.json {
-            std::fs::write(file, serde_json::to_vec_pretty(&found)?)
+            std::fs::write(file, serde_json::to_vec_pretty(&results)?)
                 .with_context(|| format!("{} can't be written", file.display()))?;
         }
     }
     println!("Load average at the end: {}.", machine::load_average());
-    chart::write(&bench.output)?;
     anyhow::ensure!(missed == 0, "the large trial missed {missed} of its targets");
     std::fs::remove_dir_all(&bench.data_dir).ok();
     Ok(())

@@ -12,6 +12,8 @@ use tokio::time::{Instant, sleep};
 
 /// The arguments that every measured cluster shares.
 pub(crate) const UP: [&str; 4] = ["up", "--nodes", "3", "--no-jaeger"];
+/// The `--memory` of each node.
+pub(crate) const MEMORY_GIB: u64 = 1;
 /// How long the cluster may take until everything is in its place.
 const SETTLED: Duration = Duration::from_secs(120);
 /// Between two looks.
@@ -66,7 +68,7 @@ impl Plinth {
         let mut command = cluster_command(executable, directory, &UP);
         command.args(options).args(["--gateway-port", &first.to_string()]);
         // Less than the headline's data needs to be cached. Earlier releases ignore the variable.
-        command.env("PLINTH_MEMORY", "1GiB");
+        command.env("PLINTH_MEMORY", format!("{MEMORY_GIB}GiB"));
         let up = Process::spawn_logged(&mut command, &log)?;
 
         let urls = (first..first + 3).map(|port| format!("http://127.0.0.1:{port}")).collect();

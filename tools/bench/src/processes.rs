@@ -63,13 +63,19 @@ fn parent_if_running(process: u32) -> Option<u32> {
 /// The resident memory of processes, in bytes. Pages that several processes share count once: most of what small
 /// processes have is their executable.
 pub(crate) fn resident(processes: &[u32]) -> u64 {
-    let of = |process: &u32| -> Option<u64> {
-        let status = std::fs::read_to_string(format!("/proc/{process}/smaps_rollup")).ok()?;
-        let line = status.lines().find_map(|line| line.strip_prefix("Pss:"))?;
-        let kib: u64 = line.split_ascii_whitespace().next()?.parse().ok()?;
-        Some(kib << 10)
-    };
-    processes.iter().filter_map(of).sum()
+    processes.iter().filter_map(|process| memory_field(*process, "smaps_rollup", "Pss:")).sum()
+}
+
+/// Returns the peak resident memory of a process in bytes, or `None` if it has ended.
+pub(crate) fn peak_resident(process: u32) -> Option<u64> {
+    memory_field(process, "status", "VmHWM:")
+}
+
+fn memory_field(process: u32, file: &str, name: &str) -> Option<u64> {
+    let text = std::fs::read_to_string(format!("/proc/{process}/{file}")).ok()?;
+    let line = text.lines().find_map(|line| line.strip_prefix(name))?;
+    let kib: u64 = line.split_ascii_whitespace().next()?.parse().ok()?;
+    Some(kib << 10)
 }
 
 #[cfg(test)]
@@ -95,6 +101,7 @@ mod tests {
             sleep(LOOK).await;
         };
         assert!(resident(&all) > 0);
+        assert!(peak_resident(owned.id()).is_some());
         kill_all(&all).await.expect("killed");
         assert_eq!(all.iter().find_map(|process| parent_if_running(*process)), None);
     }

@@ -19,9 +19,9 @@ pub(crate) async fn run(bench: &Bench) -> anyhow::Result<Value> {
     let (mut table, mut all) = (Table::new(head), Vec::new());
     for kind in kinds(bench) {
         let name = kind.as_str();
-        eprintln!("bench: {name}: {} starts from nothing and from kill -9", bench.extent.starts);
+        eprintln!("bench: {name}: {} starts from nothing and from kill -9", bench.extent.kills);
         let (mut cold, mut killed) = (Vec::new(), Vec::new());
-        for _ in 0..bench.extent.starts {
+        for _ in 0..bench.extent.kills {
             let directory = bench.fresh(&format!("start-{name}"))?;
             cold.push(
                 start(bench, *kind, &directory).await.with_context(|| format!("{name}, empty"))?,
@@ -46,7 +46,7 @@ pub(crate) async fn run(bench: &Bench) -> anyhow::Result<Value> {
     }
     println!(
         "## Starts\n\n{table}\nOf {} each. The goal after `kill -9` of everything is under {:.0} ms.\n",
-        bench.extent.starts, GOAL.worst
+        bench.extent.kills, GOAL.worst
     );
     Ok(json!({ "goal_ms": GOAL.worst, "starts": all }))
 }

@@ -17,7 +17,7 @@ use super::cluster::Cluster;
 use super::results::Results;
 use super::{LargeArgs, Phase};
 use crate::Bench;
-use crate::figure::{self, Figure};
+use crate::figure::Figure;
 use crate::fill::fill;
 use crate::status::{StatusClient, wait_for};
 
@@ -180,9 +180,9 @@ impl<'a> Trial<'a> {
                 let row = format!("{name}/s, all keys / a tenth");
                 self.results.check(&row, format!("{ratio:.2}"), "at least 0.5", ratio >= 0.5);
             }
-            self.figures.push(Figure { memory_mib: Some(self.args.memory_mib), ..figure });
+            self.figures.push(figure);
         }
-        figure::write(&self.bench.output.join(figure::LARGE), &self.figures)
+        Ok(())
     }
 
     /// Reads a random sample through all gateways.
