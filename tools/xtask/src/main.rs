@@ -4,7 +4,7 @@
 //!   ARCHITECTURE.md says.
 //! - `cargo xtask openapi` writes each service's OpenAPI document into `openapi/`;
 //!   `cargo xtask openapi --check` only compares.
-//! - `cargo xtask docs` writes the tables of `docs/parameters.md` and `docs/metrics.md`;
+//! - `cargo xtask docs` writes the tables of `docs/parameters.md` and `docs/metrics.md`, and the benchmark's figures;
 //!   `cargo xtask docs --check` only compares.
 //! - `cargo xtask tidy` checks the house rules that no compiler checks.
 //! - `cargo xtask sim [--seeds N] [--first N] [--variant NAME] [--record FILE]` simulates the whole cluster under faults.
@@ -12,6 +12,7 @@
 
 mod failures;
 mod links;
+mod performance;
 mod reference;
 mod sources;
 mod tidy;
@@ -29,7 +30,7 @@ fn main() -> ExitCode {
     let result = match task.as_str() {
         "deps" => dependencies(),
         "openapi" => openapi(check),
-        "docs" => reference::generate(check),
+        "docs" => reference::generate(check).and_then(|()| performance::generate(check)),
         "tidy" => tidy::tidy(),
         "sim" => campaign(),
         "scale" => simulate(|simulate| _ = simulate.arg("scale")),

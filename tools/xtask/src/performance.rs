@@ -1,0 +1,67 @@
+//! Generates the manual's measured figures and charts from `docs/performance.json`, a results file of `make bench`.
+//!
+//! A page asks for a block with `<!-- bench:NAME --><!-- /bench -->`. The text between the two comments is replaced.
+
+mod blocks;
+mod charts;
+mod format;
+mod results;
+#[cfg(test)]
+mod tests;
+
+use std::path::PathBuf;
+
+use anyhow::{Context as _, ensure};
+
+use self::results::Results;
+
+const RESULTS: &str = "docs/performance.json";
+const PAGES: [&str; 3] = ["README.md", "docs/performance.md", "docs/sizing.md"];
+const BEGIN: &str = "<!-- bench:";
+const END: &str = "<!-- /bench -->";
+
+/// Rewrites the blocks and charts. With `check`, changes nothing and fails if one is out of date.
+pub(crate) fn generate(check: bool) -> anyhow::Result<()> {
+    let root = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let read = |file: &str| {
+        std::fs::read_to_string(root.join(file)).with_context(|| format!("cannot read {file}"))
+    };
+    if !root.join(RESULTS).exists() {
+        return Ok(());
+    }
+    let results = Results::parse(&read(RESULTS)?)?;
+
+    let mut files = vec![
+        ("docs/images/rates.svg", charts::rates(&results)),
+        ("docs/images/failures.svg", charts::failures(&results)),
+    ];
+    for page in PAGES {
+        files.push((page, fill(&read(page)?, &results)?));
+    }
+
+    for (file, text) in files {
+        if read(file).unwrap_or_default() != text {
+            ensure!(!check, "{file} differs from {RESULTS}: run `cargo xtask docs`");
+            std::fs::write(root.join(file), text)
+                .with_context(|| format!("cannot write {file}"))?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns a page with all its blocks replaced.
+fn fill(page: &str, results: &Results) -> anyhow::Result<String> {
+    let mut pieces = page.split(BEGIN);
+    let mut filled = pieces.next().unwrap_or_default().to_owned();
+    for piece in pieces {
+        let (name, rest) = piece.split_once(" -->").context("a block's comment is not closed")?;
+        let (_, after) =
+            rest.split_once(END).with_context(|| format!("block {name} lacks {END}"))?;
+
+        // A comment at the start of a line turns Markdown off for that line. Other blocks are part of a sentence.
+        let gap = if filled.ends_with('\n') { "\n\n" } else { "" };
+        let block = blocks::render(name, results)?;
+        filled += &format!("{BEGIN}{name} -->{gap}{block}{gap}{END}{after}");
+    }
+    Ok(filled)
+}

@@ -1,0 +1,47 @@
+//! Numbers and tables as the manual writes them.
+
+/// Rounds a number, and separates its thousands.
+pub(super) fn whole(number: impl Into<f64>) -> String {
+    let number: f64 = number.into();
+    let mut text = format!("{number:.0}");
+    let mut position = text.len();
+    while position > 3 {
+        position -= 3;
+        text.insert(position, ',');
+    }
+    text
+}
+
+/// Keeps one decimal below 100.
+pub(super) fn decimal(number: f64) -> String {
+    if number < 100.0 { format!("{number:.1}") } else { whole(number) }
+}
+
+/// Writes a ratio, in bold if Plinth loses.
+pub(super) fn ratio(ratio: f64, is_loss: bool) -> String {
+    if is_loss { format!("**{ratio:.2}**") } else { format!("{ratio:.2}") }
+}
+
+/// Returns the mark of a figure that is not valid. [`table`] explains it.
+pub(super) fn mark(is_valid: bool) -> &'static str {
+    if is_valid { "" } else { " †" }
+}
+
+/// Capitalises Plinth's name in a label from the results file.
+pub(super) fn label(text: &str) -> String {
+    text.replace("plinth", "Plinth")
+}
+
+pub(super) fn table<const N: usize>(
+    head: [&str; N],
+    rows: impl IntoIterator<Item = [String; N]>,
+) -> String {
+    let mut text = format!("| {} |\n{}|", head.join(" | "), "|---".repeat(N));
+    for row in rows {
+        text += &format!("\n| {} |", row.join(" | "));
+    }
+    if text.contains('†') {
+        text += "\n\n† A request failed, or the system was not seen to keep up with the load.";
+    }
+    text
+}

@@ -1,0 +1,115 @@
+use serde_json::{Value, json};
+
+use super::results::Results;
+use super::{blocks, charts, fill, generate};
+
+fn systems(etcd: Value, plinth: Value) -> Value {
+    json!({ "etcd": etcd, "plinth-per-service": plinth, "plinth-per-node": plinth })
+}
+
+/// Returns made-up results, in which Plinth wins the reads and loses the writes.
+fn synthetic() -> Value {
+    let rate =
+        |rate: u32| json!({ "per_second": rate, "p99_ms": 1, "cpu_us": 2, "is_valid": true });
+    let load = |name: &str, plinth: u32| {
+        let systems = systems(rate(1_000), rate(plinth));
+        json!({ "operation": name, "clients": 64, "systems": systems })
+    };
+    let cost = |cost: u32| json!({ "cost_us": cost, "is_valid": true });
+    let case = |size: u32, plinth: u32| {
+        let (etcd, plinth) = (cost(4), cost(plinth));
+        json!({ "name": "juggle N keys", "size": size, "etcd": etcd, "plinth": plinth })
+    };
+    let kill = |name: &str, median: u32| {
+        let failed = json!({ "a": 1, "b": 2 });
+        json!({ "killed": name, "median_ms": median, "worst_ms": 99, "failed_commits": failed })
+    };
+    let mix =
+        json!({ "updates_per_second": 1, "update_ms": [2, 3], "event_ms": [4, 5], "list_ms": 6 });
+    let usage = json!({ "cpu_ms_per_second": 1, "memory_mib": 2 });
+    let group = json!({ "description": "Juggling.", "rows": [case(10, 2), case(1_000, 32)] });
+    let kinds = [kill("etcd: leader", 33), kill("plinth: log", 22), kill("plinth: storage", 11)];
+
+    json!({
+        "build": { "version": "plinth 0.0.0", "is_release": false, "description": "made up" },
+        "etcd_version": "etcd 0.0.0",
+        "machine": {
+            "date": "1970-01-01", "cores": 7, "processor": "Abacus", "memory_mib": 1024,
+            "syncs_per_second": 1, "load_average": "0",
+        },
+        "settings": {
+            "keys": 1_234_567, "seconds": 1, "warm_up_seconds": 1, "runs": 1, "kills": 1,
+            "memory_gib": 1,
+        },
+        "headline": [load("get", 2_000), load("range", 3_000), load("put", 500)],
+        "kubernetes": systems(mix.clone(), mix),
+        "patterns": { "seconds": 1, "is_quick": false, "is_complete": true, "groups": [group] },
+        "failures": { "commits_per_second": 1, "kinds": kinds },
+        "starts": { "starts": [] },
+        "idle": { "seconds": 1, "systems": systems(usage.clone(), usage) },
+        "capacity": {
+            "gigabytes": 1, "value_bytes": 2_000, "megabytes_per_second": 3, "peak_memory_mib": 4,
+            "recoveries": 5, "retries": 6,
+        },
+    })
+}
+
+fn parse(file: &Value) -> anyhow::Result<Results> {
+    Results::parse(&file.to_string())
+}
+
+#[test]
+fn the_pages_match_the_committed_results() {
+    generate(true).expect("up to date");
+}
+
+#[test]
+fn blocks_and_charts_show_wins_losses_and_invalid_figures() {
+    let mut file = synthetic();
+    file["headline"][2]["systems"]["plinth-per-node"]["is_valid"] = json!(false);
+    let results = parse(&file).expect("complete");
+
+    for (name, expected) in [
+        ("conditions", "is not the build of `make release`: made up."),
+        ("rates-summary", "reads at 2.0 to 3.0 times etcd's rate and writes at 0.5 to 0.5"),
+        ("rates-short", "| get | 64 | 1,000 | 2,000 | 2.00 |"),
+        ("rates", "| 500 (1.0) | **0.50** | 500 † (1.0) | **0.50** |\n\n† A request failed"),
+        ("kubernetes", "| etcd | 1 | 2.0, 3.0 | 4.0, 5.0 | 6 |"),
+        ("patterns-summary", "1 of 2 cases, at worst 8.0 times as much (juggle 1,000 keys)"),
+        ("patterns-summary", "mean of the ratios is 2.00."),
+        ("patterns", "| juggle 1,000 keys | 4.0 | 32.0 | **8.00** |"),
+        ("failures-summary", "22 ms or less, against 33 ms"),
+        ("failures", "| Plinth: log | 22 | 99 | 3 |"),
+        ("idle", "| etcd | 1.0 | 2 |"),
+        ("capacity", "| 1 GB in values of 2 kB | 1 GiB | 4 MiB | 3.0 MB/s | 5 | 6 |"),
+    ] {
+        let block = blocks::render(name, &results).expect("a block");
+        assert!(block.contains(expected), "{name}: {block}");
+    }
+
+    // The puts' bar has a sixth of the full length, and the colour of a loss.
+    assert!(charts::rates(&results).contains("width='63.3' height='16' fill='#e69f00'"));
+}
+
+#[test]
+fn only_the_text_between_markers_is_replaced() {
+    let results = parse(&synthetic()).expect("complete");
+    let marked = |text: &str| format!("<!-- bench:dataset -->{text}<!-- /bench -->");
+    let text = "1,234,567 values of 100 bytes, with `--memory 1GiB`";
+    let old = format!("a {} b\n{}\nc", marked("old"), marked(""));
+    let new = format!("a {} b\n{}\nc", marked(text), marked(&format!("\n\n{text}\n\n")));
+
+    assert_eq!(fill(&old, &results).expect("filled"), new);
+    assert_eq!(fill(&new, &results).expect("filled"), new);
+    assert!(fill("<!-- bench:unknown --><!-- /bench -->", &results).is_err());
+    assert!(fill(&format!("<!-- bench:idle --> {old}"), &results).is_err());
+}
+
+#[test]
+fn an_incomplete_run_is_refused() {
+    for (pointer, value) in [("/capacity", Value::Null), ("/patterns/is_complete", json!(false))] {
+        let mut file = synthetic();
+        *file.pointer_mut(pointer).expect("a field") = value;
+        assert!(parse(&file).is_err(), "{pointer}");
+    }
+}
