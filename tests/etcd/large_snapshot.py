@@ -156,7 +156,11 @@ async def trial(arguments: argparse.Namespace, work: Path) -> None:
         began = time.monotonic()
         await load(model, channel)
         print(f"loaded {model.count} keys in {time.monotonic() - began:.0f} s")
-        await save(cluster, model, channel, restored, file)
+        try:
+            await save(cluster, model, channel, restored, file)
+        finally:
+            # These explain a slow or failed commit, and the cluster is about to be deleted.
+            print(*(cluster.attempt(report).stdout for report in ("slow", "events")), sep="\n")
 
     restored.restore(file)
     quota = f"--quota-backend-bytes={file.stat().st_size + (2 << 30)}"
