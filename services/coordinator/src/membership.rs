@@ -6,6 +6,7 @@
 //! | module | runs on | job |
 //! |---|---|---|
 //! | `own_status` | every coordinator | notices that this coordinator was added, was removed or has moved |
+//! | `stranded` | every coordinator | notices that a rejoin can never finish |
 //! | `joins` | the leader | admits a coordinator with a new address or Raft id |
 //! | `requests` | the leader | validates and begins an operator's change, and waits for it |
 //! | `driver` | the leader | executes the steps of a change |
@@ -20,6 +21,7 @@ mod learners;
 mod own_status;
 mod plan;
 mod requests;
+mod stranded;
 
 pub(crate) use driver::Membership;
 pub(crate) use joins::admit;

@@ -149,8 +149,14 @@ impl Founder {
         // The old Raft id may have cast votes that the disk has lost, so it must never vote again.
         tracing::warn!(group = %group.id, "this coordinator's disk lacks what it had acknowledged, as after it was put back to an earlier time: it joins the group anew");
         self.env.context.runtime().mark("coordinator.rolled_back");
+        self.abandon_id(&group).await;
+    }
+
+    /// Like [`Founder::leave`], but retries until it succeeds. Meanwhile Raft cannot resume under the old id, which may
+    /// not have passed the rollback check.
+    pub(crate) async fn abandon_id(self: &Arc<Self>, group: &Group) {
         self.identity.lock().await.mark_rolled_back(group.id, group.raft_id);
-        while let Err(failure) = self.leave(&group).await {
+        while let Err(failure) = self.leave(group).await {
             tracing::error!(
                 why = failure.0.detail,
                 "the coordinator's old identity can't be given up"

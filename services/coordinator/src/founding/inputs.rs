@@ -163,7 +163,7 @@ async fn ask_peers(
 }
 
 /// Asks a coordinator at all of its addresses, and remembers the one at which it responds.
-async fn ask_peer(
+pub(crate) async fn ask_peer(
     env: &Env,
     service: &ServiceRef,
     addresses: Vec<String>,

@@ -254,6 +254,9 @@ impl Membership {
         let change = async {
             group.raft.add_learner(member.raft_id, newcomer, false).await?;
             until_caught_up(group, member.raft_id).await;
+            if self.env.context.runtime().fault("coordinator.late_promotion") {
+                sleep(WRITE_LIMIT / 4).await;
+            }
             group.raft.change_membership(voters, false).await
         };
         match timeout(WRITE_LIMIT, change).await {

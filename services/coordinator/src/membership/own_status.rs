@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::driver::Membership;
 use super::joins::admit;
+use super::stranded::until_stranded;
 use crate::config::{ASK_LIMIT, FORWARD_LIMIT, JOIN_PAUSE, LEAVE_AFTER, NO_LEADER_TIMEOUT};
 use crate::consensus::{Group, Seats};
 use crate::env::Env;
@@ -96,6 +97,18 @@ pub(crate) async fn monitor_membership(
     membership: Arc<Membership>,
     group: Group,
 ) {
+    tokio::select! {
+        biased;
+        () = follow_status(Arc::clone(&founder), membership, group.clone()) => {}
+        () = until_stranded(founder.env(), &group) => {
+            tracing::warn!("a coordinator lost its disk while another was rejoining; the group must be founded again");
+            founder.env().context.runtime().mark("coordinator.members.stranded");
+            founder.abandon_id(&group).await;
+        }
+    }
+}
+
+async fn follow_status(founder: Arc<Founder>, membership: Arc<Membership>, group: Group) {
     let mut metrics = group.metrics();
     let mut groups = founder.consensus().subscribe();
     let mut leader_known_at = Instant::now();

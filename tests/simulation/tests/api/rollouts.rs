@@ -134,6 +134,41 @@ fn a_rollout_that_waits_only_for_readyz_needs_an_operator() {
     }
 }
 
+#[test]
+fn the_cluster_starts_from_storage_if_a_coordinator_is_lost_while_another_rejoins() {
+    const POINT: &str = "coordinator.late_promotion";
+    let result = simulate(1, None, async |bed| {
+        bed.anonymous.until(200, "PUT /v1/keys/a kept").await;
+        await_nodes(bed, 3).await?;
+        let group =
+            async || bed.service.until(200, "GET /v1/config").await.json()["group_id"].take();
+        let lost_group = group().await;
+        let lose_coordinator = async |node: usize| {
+            bed.power_off(node).await;
+            bed.wipe(&format!("node-{}", node + 1), "coordinator");
+            bed.power(3).await;
+        };
+
+        // The first node leads. It enters Raft's joint phase just after the second loss.
+        bed.world.faults().switch_on(POINT, When::Always);
+        lose_coordinator(2).await;
+        while bed.world.faults().fired(POINT) == 0 {
+            sleep(POLL).await;
+        }
+        sleep(Duration::from_millis(400)).await;
+        bed.power_off(1).await;
+        sleep(Duration::from_millis(500)).await;
+        lose_coordinator(1).await;
+
+        await_nodes(bed, 3).await?;
+        ensure!(bed.world.faults().marks().contains_key("coordinator.members.stranded"));
+        ensure!(group().await != lost_group);
+        ensure!(bed.anonymous.until(200, "GET /v1/keys/a").await.body == "kept");
+        Ok(())
+    });
+    result.expect("a new group");
+}
+
 /// Returns the stores that are members of a team, or that are `joining` one.
 async fn stores(client: &Client, role: &str) -> BTreeSet<String> {
     let config = client.until(200, "GET /v1/config").await.json();
