@@ -20,9 +20,9 @@ use crate::founding::inputs::ask_peer;
 const PAUSE: Duration = Duration::from_secs(1);
 /// The number of consecutive checks that must agree. A peer that has left the joint phase can win an election meanwhile.
 const CHECKS: u32 = 5;
-/// The same for the other voters, whose logs may have more. They act only if the rejoining coordinator does not, because
-/// it has left the joint phase. That is not enough for an election if they have restarted: their rollback check then
-/// waits for the old voters.
+/// The number of checks after which any other voter discards its id. Its log may be longer, so the rejoining coordinator
+/// goes first. This matters only if that coordinator has left the joint phase but cannot be elected, because a restarted
+/// voter's rollback check is waiting for the old voters.
 const BYSTANDER_CHECKS: u32 = 20;
 
 /// The state of a coordinator that has responded.
