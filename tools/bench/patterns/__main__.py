@@ -14,7 +14,6 @@ import sys
 import tempfile
 from pathlib import Path
 
-from harness import CheckError
 from harness.tasks import cancel_on_sigterm
 
 from .loads import PATTERNS
@@ -84,7 +83,8 @@ async def compare(report: Report, arguments: argparse.Namespace) -> None:
         for system, executable in (Etcd, arguments.etcd), (Plinth, arguments.plinth):
             try:
                 results.append(await measure(pattern, system, executable, arguments))
-            except (CheckError, OSError) as error:
+            except Exception as error:
+                # A failing server also causes timeouts of commands and malformed responses.
                 report.add_error(system.__name__, error)
                 file.add_stopped(pattern, system.__name__)
                 break

@@ -21,7 +21,9 @@ use crate::table::{Goal, Table, median_and_worst};
 const RATE: f64 = 50.0;
 /// Commits after which a failure is taken to be over, when everything is also back in its place.
 const STEADY: u64 = 100;
-/// How long it may take until then.
+/// Further commits before Plinth's next kill. A foreman delays the restart of workers that keep dying within 2 s.
+const MARGIN: u64 = 25;
+/// How long a wait for commits or for a replacement may take.
 const PATIENCE: Duration = Duration::from_secs(120);
 /// Between two looks.
 const LOOK: Duration = Duration::from_millis(20);
@@ -188,13 +190,16 @@ async fn plinth_gaps(bench: &Bench) -> anyhow::Result<Vec<Gaps>> {
     plinth.settled().await?;
     let client_gateway = plinth.urls().first().cloned().context("no gateway")?;
     let mut driving = begin(bench, Protocol::Plinth, &client_gateway)?;
+    commits(&driving, STEADY).await?;
+
     let mut all = Vec::new();
     for (name, kind, role) in VICTIMS {
         eprintln!("bench: plinth: kill -9 of {name}, {} times", bench.extent.kills);
         let mut gaps = Gaps::new(format!("plinth: {name}"));
         for turn in 0..bench.extent.kills {
+            // The previous turn ended with steady commits. Read the roles last, because they can move.
+            commits(&driving, MARGIN).await?;
             let rows = plinth.settled().await?;
-            commits(&driving, STEADY).await?;
             let is_victim = |row: &&ProcessRow| {
                 row.service.trim_end_matches(|c: char| c == '-' || c.is_ascii_digit()) == kind
                     && row.role == role

@@ -36,7 +36,9 @@ pub(crate) async fn run(bench: &Bench) -> anyhow::Result<Value> {
     for contender in Contender::available(bench) {
         let directory = bench.fresh(&format!("headline-{}", contender.name()))?;
         prepare(bench, contender, &directory).await.context(contender.name())?;
-        copy(&directory, &filled(&directory))?;
+        // An interrupted run may have left its data there.
+        std::fs::remove_dir_all(filled(&directory)).ok();
+        std::fs::rename(&directory, filled(&directory))?;
         clusters.push((contender, directory));
     }
 
@@ -115,7 +117,7 @@ async fn measure(
     contender: Contender,
     directory: &Path,
 ) -> anyhow::Result<Vec<Figure>> {
-    let system = contender.start(bench, directory).await?;
+    let mut system = contender.start(bench, directory).await?;
     let (status, mut figures) = (status(&system)?, Vec::new());
     wait_until_idle(&system).await?;
     eprintln!("bench: measuring {}", contender.name());
@@ -126,7 +128,7 @@ async fn measure(
             figures.push(Figure { system: contender.name().to_owned(), ..figure });
         }
     }
-    stop(system).await?;
+    system.stop().await?;
     Ok(figures)
 }
 

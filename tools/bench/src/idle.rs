@@ -8,23 +8,27 @@ use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use crate::contender::{Contender, wait_until_idle};
+use crate::contender::Contender;
 use crate::table::Table;
 use crate::{Bench, processes};
 
-const WINDOW: Duration = Duration::from_secs(20);
+/// The pause after a start. It is fixed, because waiting for a low usage would presume the result.
+const SETTLING: Duration = Duration::from_secs(5);
+const MIN_WINDOW: Duration = Duration::from_secs(10);
 
 pub(crate) async fn run(bench: &Bench) -> anyhow::Result<Value> {
+    let window = bench.extent.measure.max(MIN_WINDOW);
     let mut table = Table::new(["system", "CPU time, ms per second", "memory, MiB"]);
     let mut systems = json!({});
     for contender in Contender::available(bench) {
         let name = contender.name();
         let directory = bench.fresh(&format!("idle-{name}"))?;
         let mut system = contender.start(bench, &directory).await.context(name)?;
-        wait_until_idle(&system).await?;
+        eprintln!("bench: {name}: idling for {} s", (SETTLING + window).as_secs());
+        sleep(SETTLING).await;
 
         let servers = system.processes()?;
-        let cpu = cpu_ms_per_second(&servers).await.context(name)?;
+        let cpu = cpu_ms_per_second(&servers, window).await.context(name)?;
         let memory = processes::resident(&servers) >> 20;
         table.row([name.to_owned(), format!("{cpu:.1}"), memory.to_string()]);
         systems[name] = json!({ "cpu_ms_per_second": cpu, "memory_mib": memory });
@@ -33,13 +37,13 @@ pub(crate) async fn run(bench: &Bench) -> anyhow::Result<Value> {
         std::fs::remove_dir_all(directory)?;
     }
     println!("## Idle\n\n{table}");
-    Ok(json!({ "seconds": WINDOW.as_secs(), "systems": systems }))
+    Ok(json!({ "seconds": window.as_secs(), "systems": systems }))
 }
 
 /// Measures by thread, because a process's total is rounded to 10 ms. A thread that ends meanwhile is not counted.
-async fn cpu_ms_per_second(servers: &[u32]) -> anyhow::Result<f64> {
+async fn cpu_ms_per_second(servers: &[u32], window: Duration) -> anyhow::Result<f64> {
     let (before, started) = (thread_nanoseconds(servers)?, Instant::now());
-    sleep(WINDOW).await;
+    sleep(window).await;
 
     let mut used: u64 = 0;
     for (thread, total) in thread_nanoseconds(servers)? {

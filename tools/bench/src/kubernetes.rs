@@ -19,10 +19,10 @@ use plinth_grpc::{Connection, Responses};
 use plinth_runtime::Scope;
 use serde::Serialize;
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::Bench;
-use crate::contender::{Contender, grpc_url, stop, wait_until_idle};
+use crate::contender::{Contender, grpc_url};
 use crate::table::Table;
 
 /// Large enough that flow control never limits a server.
@@ -36,6 +36,8 @@ const PAGE: i64 = 500;
 const LIST_PERIOD: Duration = Duration::from_secs(2);
 /// The time in which the last events must arrive.
 const EVENT_PATIENCE: Duration = Duration::from_secs(30);
+/// The time that a run may take besides its measurement. Single calls have no timeout.
+const OVERHEAD_LIMIT: Duration = Duration::from_secs(180);
 
 /// The result of one run.
 #[derive(Clone, Debug, Serialize)]
@@ -89,14 +91,16 @@ pub(crate) async fn run(bench: &Bench) -> anyhow::Result<Value> {
         for contender in Contender::available(bench) {
             let name = contender.name();
             let directory = bench.fresh(&format!("kubernetes-{name}"))?;
-            let system = contender.start(bench, &directory).await.context(name)?;
-            wait_until_idle(&system).await?;
+            let mut system = contender.start(bench, &directory).await.context(name)?;
+            let url = grpc_url(&system).await?;
 
-            let mix = measure(bench, &grpc_url(&system).await?).await.context(name)?;
+            let outcome =
+                timeout(bench.extent.measure + OVERHEAD_LIMIT, measure(bench, &url)).await;
+            let mix = outcome.context("the load did not finish").context(name)?.context(name)?;
             eprintln!("bench: {name}: {mix:.1?}");
             all.entry(name).or_default().push(mix);
 
-            stop(system).await?;
+            system.stop().await?;
             std::fs::remove_dir_all(directory)?;
         }
     }

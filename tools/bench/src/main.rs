@@ -232,24 +232,34 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     println!("# Benchmark\n\n```json\n{results:#}\n```\n");
 
     let mut missed = 0;
+    let mut failed: Vec<&str> = Vec::new();
     for part in &cli.parts {
         let (name, figures) = match part {
-            Part::Headline => ("headline", headline::run(&bench).await?),
-            Part::Kubernetes => ("kubernetes", kubernetes::run(&bench).await?),
-            Part::Idle => ("idle", idle::run(&bench).await?),
-            Part::Capacity => ("capacity", capacity::run(&bench).await?),
+            Part::Headline => ("headline", headline::run(&bench).await),
+            Part::Kubernetes => ("kubernetes", kubernetes::run(&bench).await),
+            Part::Idle => ("idle", idle::run(&bench).await),
+            Part::Capacity => ("capacity", capacity::run(&bench).await),
             Part::Large => {
                 let (rows, count) = large::run(&bench, &cli.large).await?;
                 missed += count;
-                ("large", rows)
+                ("large", Ok(rows))
             }
-            Part::Costs => ("costs", costs::run(&bench).await?),
-            Part::History => ("history", history::run(&bench).await?),
-            Part::Leases => ("leases", leases::run(&bench).await?),
-            Part::Starts => ("starts", starts::run(&bench).await?),
-            Part::Failures => ("failures", failures::run(&bench).await?),
+            Part::Costs => ("costs", costs::run(&bench).await),
+            Part::History => ("history", history::run(&bench).await),
+            Part::Leases => ("leases", leases::run(&bench).await),
+            Part::Starts => ("starts", starts::run(&bench).await),
+            Part::Failures => ("failures", failures::run(&bench).await),
         };
-        results[name] = figures;
+
+        // Each part has its own clusters, so the others can still be measured after a failure.
+        match figures {
+            Ok(figures) => results[name] = figures,
+            Err(error) => {
+                eprintln!("bench: {name} failed: {error:#}");
+                failed.push(name);
+            }
+        }
+
         // Save after each part, so that a later failure does not lose its figures.
         if let Some(file) = &cli.json {
             std::fs::write(file, serde_json::to_vec_pretty(&results)?)
@@ -257,6 +267,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         }
     }
     println!("Load average at the end: {}.", machine::load_average());
+    anyhow::ensure!(failed.is_empty(), "these parts failed: {}", failed.join(", "));
     anyhow::ensure!(missed == 0, "the large trial missed {missed} of its targets");
     std::fs::remove_dir_all(&bench.data_dir).ok();
     Ok(())

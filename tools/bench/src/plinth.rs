@@ -137,8 +137,19 @@ impl Plinth {
         bail!("the cluster is not settled after {} s: {last}", SETTLED.as_secs())
     }
 
-    /// The recoveries that became ready, newest first.
+    /// The recoveries that became ready, newest first. Retries, because the request can fail during an election.
     pub(crate) async fn recoveries(&self) -> anyhow::Result<Vec<Recovery>> {
+        let deadline = Instant::now() + SETTLED;
+        loop {
+            let result = self.recoveries_now().await;
+            if result.is_ok() || Instant::now() >= deadline {
+                return result;
+            }
+            sleep(LOOK).await;
+        }
+    }
+
+    async fn recoveries_now(&self) -> anyhow::Result<Vec<Recovery>> {
         let url = self.urls.first().context("no gateway")?;
         let answer = self.client.get(format!("{url}/v1/recoveries")).send().await?;
         Ok(answer.error_for_status()?.json::<Recoveries>().await?.recoveries)

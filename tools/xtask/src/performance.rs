@@ -26,9 +26,6 @@ pub(crate) fn generate(check: bool) -> anyhow::Result<()> {
     let read = |file: &str| {
         std::fs::read_to_string(root.join(file)).with_context(|| format!("cannot read {file}"))
     };
-    if !root.join(RESULTS).exists() {
-        return Ok(());
-    }
     let results = Results::parse(&read(RESULTS)?)?;
 
     let mut files = vec![

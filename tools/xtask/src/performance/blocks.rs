@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, bail};
 
-use super::format::{decimal, label, mark, ratio, table, whole};
+use super::format::{decimal, label, mark, or_dash, ratio, table, whole};
 use super::results::{Case, Cost, Results, Throughput};
 
 /// The number of clients that stands for a busy cluster. The Kubernetes load has as many.
@@ -78,10 +78,11 @@ fn rates_summary(results: &Results) -> String {
     let busy = || results.headline.iter().filter(|load| load.clients >= BUSY_CLIENTS);
     let [reads, writes] = [false, true].map(|is_write| {
         let loads = busy().filter(|load| load.operation.ends_with("put") == is_write);
-        let (low, high) = loads.fold((f64::INFINITY, 0.0_f64), |(low, high), load| {
-            (low.min(load.ratio()), high.max(load.ratio()))
-        });
-        format!("{low:.1} to {high:.1}")
+        let updates = is_write.then_some(results.kubernetes.ratio());
+        let ratios = loads.map(|load| load.ratio()).chain(updates);
+        let (low, high) = ratios
+            .fold((f64::INFINITY, 0.0_f64), |(low, high), value| (low.min(value), high.max(value)));
+        format!("{low:.2} to {high:.2}")
     });
     let is_valid = busy().all(|load| load.is_valid());
     let caveat = if is_valid { "" } else { " Some of these loads had errors or a backlog." };
@@ -130,8 +131,9 @@ fn short_rates(results: &Results) -> String {
 fn rates(results: &Results) -> String {
     let rows = results.headline.iter().map(|load| {
         let systems = &load.systems;
-        let [etcd, per_service, per_node] =
-            systems.named().map(|(_, it)| format!("{} ({})", rate(it), decimal(it.p99_ms)));
+        let [etcd, per_service, per_node] = systems
+            .named()
+            .map(|(_, it)| format!("{} ({})", rate(it), or_dash(it.p99_ms.map(decimal))));
         [
             load.operation.clone(),
             whole(load.clients),
@@ -157,7 +159,7 @@ fn rates(results: &Results) -> String {
 fn cpu(results: &Results) -> String {
     let rows = results.headline.iter().filter(|load| load.clients == BUSY_CLIENTS).map(|load| {
         let [etcd, per_service, per_node] =
-            load.systems.named().map(|(_, it)| whole(it.cpu_us) + mark(it.is_valid));
+            load.systems.named().map(|(_, it)| or_dash(it.cpu_us.map(whole)) + mark(it.is_valid));
         [load.operation.clone(), whole(load.clients), etcd, per_service, per_node]
     });
     table(["operation", "clients", "etcd", "a process per service", "a process per node"], rows)
@@ -223,7 +225,8 @@ fn failures_summary(results: &Results) -> String {
         whole(kinds.map(|kind| kind.median_ms).fold(0.0_f64, f64::max))
     });
     format!(
-        "When a process is killed, the median pause of commits is {plinth} ms or less, \
+        "When one service other than the client's gateway is killed, \
+         the median pause of commits is {plinth} ms or less, \
          against {etcd} ms for etcd's leader."
     )
 }
@@ -234,7 +237,8 @@ fn failures(results: &Results) -> String {
         [label(&kind.killed), whole(kind.median_ms), whole(kind.worst_ms), whole(failed)]
     });
     format!(
-        "{}\n\nWithout a failure, commits are {:.0} ms apart. The number of trials per row is {}, here and below.",
+        "{}\n\nWithout a failure, commits are {:.0} ms apart. The number of trials per row is {}, here and below.\n\
+         A commit that still awaits its response at the end of a trial does not count as failed in it.",
         table(["`kill -9` of", "median, ms", "worst, ms", "failed commits"], rows),
         1e3 / results.failures.commits_per_second,
         results.settings.kills,
@@ -258,8 +262,13 @@ fn idle(results: &Results) -> String {
 
 fn capacity_summary(results: &Results) -> String {
     let capacity = &results.capacity;
+    let caveat = match capacity.recoveries {
+        0 => String::new(),
+        1 => " One recovery paused the load.".to_owned(),
+        count => format!(" The load was paused by {count} recoveries."),
+    };
     format!(
-        "Three nodes stored {} GB in values of {} kB, each with at most {} MiB of resident memory.",
+        "Three nodes stored {} GB in values of {} kB, each with at most {} MiB of resident memory.{caveat}",
         capacity.gigabytes,
         capacity.value_bytes / 1_000,
         whole(capacity.peak_memory_mib),

@@ -17,6 +17,11 @@ pub(super) fn decimal(number: f64) -> String {
     if number < 100.0 { format!("{number:.1}") } else { whole(number) }
 }
 
+/// Writes a dash for a figure that could not be measured.
+pub(super) fn or_dash(figure: Option<String>) -> String {
+    figure.unwrap_or_else(|| "–".to_owned())
+}
+
 /// Writes a ratio, in bold if Plinth loses.
 pub(super) fn ratio(ratio: f64, is_loss: bool) -> String {
     if is_loss { format!("**{ratio:.2}**") } else { format!("{ratio:.2}") }

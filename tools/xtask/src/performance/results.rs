@@ -101,8 +101,10 @@ impl Load {
 #[derive(Deserialize)]
 pub(super) struct Throughput {
     pub(super) per_second: f64,
-    pub(super) p99_ms: f64,
-    pub(super) cpu_us: f64,
+    /// `None` if no request succeeded.
+    pub(super) p99_ms: Option<f64>,
+    /// `None` if no request ended.
+    pub(super) cpu_us: Option<f64>,
     /// True if no request failed and the storages kept up, in every run.
     pub(super) is_valid: bool,
 }

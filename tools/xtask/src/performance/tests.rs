@@ -67,19 +67,21 @@ fn the_pages_match_the_committed_results() {
 fn blocks_and_charts_show_wins_losses_and_invalid_figures() {
     let mut file = synthetic();
     file["headline"][2]["systems"]["plinth-per-node"]["is_valid"] = json!(false);
+    file["headline"][2]["systems"]["plinth-per-node"]["p99_ms"] = Value::Null;
     let results = parse(&file).expect("complete");
 
     for (name, expected) in [
         ("conditions", "is not the build of `make release`: made up."),
-        ("rates-summary", "reads at 2.0 to 3.0 times etcd's rate and writes at 0.5 to 0.5"),
+        ("rates-summary", "reads at 2.00 to 3.00 times etcd's rate and writes at 0.50 to 1.00"),
         ("rates-short", "| get | 64 | 1,000 | 2,000 | 2.00 |"),
-        ("rates", "| 500 (1.0) | **0.50** | 500 † (1.0) | **0.50** |\n\n† A request failed"),
+        ("rates", "| 500 (1.0) | **0.50** | 500 † (–) | **0.50** |\n\n† A request failed"),
         ("kubernetes", "| etcd | 1 | 2.0, 3.0 | 4.0, 5.0 | 6 |"),
         ("patterns-summary", "1 of 2 cases, at worst 8.0 times as much (juggle 1,000 keys)"),
         ("patterns-summary", "mean of the ratios is 2.00."),
         ("patterns", "| juggle 1,000 keys | 4.0 | 32.0 | **8.00** |"),
         ("failures-summary", "22 ms or less, against 33 ms"),
         ("failures", "| Plinth: log | 22 | 99 | 3 |"),
+        ("capacity-summary", "paused by 5 recoveries."),
         ("idle", "| etcd | 1.0 | 2 |"),
         ("capacity", "| 1 GB in values of 2 kB | 1 GiB | 4 MiB | 3.0 MB/s | 5 | 6 |"),
     ] {
