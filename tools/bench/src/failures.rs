@@ -1,4 +1,4 @@
-//! One process killed at a time, and the longest gap in acknowledged commits, with what the cluster says
+//! One process or node killed at a time, and the longest gap in acknowledged commits, with what the cluster says
 //! of the recovery that filled it.
 
 use std::collections::BTreeMap;
@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 use crate::Bench;
 use crate::etcd::Etcd;
 use crate::plinth::Plinth;
+use crate::processes::{self, Paused};
 use crate::table::{Goal, Table, median_and_worst};
 
 /// Commits a second.
@@ -23,6 +24,8 @@ const RATE: f64 = 50.0;
 const STEADY: u64 = 100;
 /// Further commits before Plinth's next kill. A foreman delays the restart of workers that keep dying within 2 s.
 const MARGIN: u64 = 25;
+/// The default of `start_grace_ms`. Until it has passed, a recovery waits for nodes that may still be starting.
+const START_GRACE: Duration = Duration::from_secs(5);
 /// How long a wait for commits or for a replacement may take.
 const PATIENCE: Duration = Duration::from_secs(120);
 /// Between two looks.
@@ -153,6 +156,7 @@ pub(crate) async fn run(bench: &Bench) -> anyhow::Result<Value> {
     if let Some(etcd) = &bench.etcd {
         all.extend(etcd_gaps(bench, etcd).await.context("etcd")?);
     }
+    all.push(node_gaps(bench).await.context("a node of plinth")?);
     all.extend(plinth_gaps(bench).await.context("plinth")?);
     println!("{}", show(&all));
     let kinds: Vec<Value> = all.iter().filter_map(Gaps::json).collect();
@@ -182,6 +186,41 @@ async fn commits(driving: &Driving, count: u64) -> anyhow::Result<()> {
         sleep(LOOK).await;
     }
     Ok(())
+}
+
+/// Kills every process of the leading coordinator's node, which corresponds to killing etcd's leader.
+async fn node_gaps(bench: &Bench) -> anyhow::Result<Gaps> {
+    eprintln!("bench: plinth: kill -9 of the leader's node, {} times", bench.extent.kills);
+    let mut gaps = Gaps::new("plinth: the leader's whole node".to_owned());
+    for _ in 0..bench.extent.kills {
+        // A new cluster has a log on every node, so each kill needs both an election and a recovery.
+        let directory = bench.fresh("failures-plinth-node")?;
+        let mut plinth = Plinth::start(&bench.plinth, &directory)?;
+        plinth.settled().await?;
+        sleep(START_GRACE).await;
+
+        let rows = plinth.settled().await?;
+        let leader = rows.iter().find(|row| row.role == "leader").context("no leader")?;
+        let (victims, survivors): (Vec<_>, Vec<_>) =
+            rows.iter().partition(|row| row.node == leader.node);
+        let gateway = survivors.iter().find(|row| plinth.urls().contains(&row.url));
+        let mut driving = begin(bench, Protocol::Plinth, &gateway.context("no gateway")?.url)?;
+        commits(&driving, STEADY).await?;
+
+        // The node must stay down, so neither `plinth up` nor its foreman may restart anything.
+        let foreman = victims.iter().find(|row| row.service.starts_with("foreman"));
+        let supervisors = [plinth.root(), foreman.context("no foreman")?.os_pid];
+        let paused = Paused::new(&supervisors)?;
+        driving.reset();
+        processes::kill_all(&victims.iter().map(|row| row.os_pid).collect::<Vec<_>>()).await?;
+        commits(&driving, STEADY).await?;
+        gaps.add(&mut driving, Vec::new());
+
+        drop((driving, paused));
+        plinth.stop().await?;
+        std::fs::remove_dir_all(directory).ok();
+    }
+    Ok(gaps)
 }
 
 async fn plinth_gaps(bench: &Bench) -> anyhow::Result<Vec<Gaps>> {

@@ -31,6 +31,28 @@ pub(crate) async fn kill_all(processes: &[u32]) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Processes that are stopped until this is dropped.
+pub(crate) struct Paused(Vec<u32>);
+
+impl Paused {
+    pub(crate) fn new(processes: &[u32]) -> anyhow::Result<Paused> {
+        let paused = Paused(processes.to_vec());
+        for process in processes {
+            signal(*process, Signal::STOP)?;
+        }
+        Ok(paused)
+    }
+}
+
+impl Drop for Paused {
+    fn drop(&mut self) {
+        for process in &self.0 {
+            // It may have been killed meanwhile.
+            let _ = signal(*process, Signal::CONT);
+        }
+    }
+}
+
 /// A process and everything below it.
 pub(crate) fn tree(root: u32) -> anyhow::Result<Vec<u32>> {
     let mut children = BTreeMap::<u32, Vec<u32>>::new();

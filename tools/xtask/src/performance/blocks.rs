@@ -18,7 +18,7 @@ pub(super) fn render(name: &str, results: &Results) -> anyhow::Result<String> {
         "kubernetes" => kubernetes(results),
         "patterns-summary" => patterns_summary(results)?,
         "patterns" => patterns(results),
-        "failures-summary" => failures_summary(results),
+        "failures-summary" => failures_summary(results)?,
         "failures" => failures(results),
         "starts" => starts(results),
         "idle" => idle(results),
@@ -219,16 +219,16 @@ fn patterns(results: &Results) -> String {
     )
 }
 
-fn failures_summary(results: &Results) -> String {
-    let [plinth, etcd] = ["plinth", "etcd: leader"].map(|prefix| {
-        let kinds = results.failures.kinds.iter().filter(|kind| kind.killed.starts_with(prefix));
-        whole(kinds.map(|kind| kind.median_ms).fold(0.0_f64, f64::max))
-    });
-    format!(
-        "When one service other than the client's gateway is killed, \
-         the median pause of commits is {plinth} ms or less, \
-         against {etcd} ms for etcd's leader."
-    )
+fn failures_summary(results: &Results) -> anyhow::Result<String> {
+    let median = |victim: &str| {
+        let kind = results.failures.kinds.iter().find(|kind| kind.killed == victim);
+        kind.map(|kind| whole(kind.median_ms)).with_context(|| format!("no trial killed {victim}"))
+    };
+    Ok(format!(
+        "When the leader's whole node is killed, commits pause for a median of {} ms, against {} ms on etcd.",
+        median("plinth: the leader's whole node")?,
+        median("etcd: leader")?,
+    ))
 }
 
 fn failures(results: &Results) -> String {

@@ -37,7 +37,11 @@ pub(super) fn failures(results: &Results) -> String {
         caption: format!("{} ms", whole(kind.median_ms)),
         is_highlighted: kind.killed.starts_with("etcd"),
     });
-    draw("Median gap between commits when a process is killed", &bars.collect::<Vec<_>>(), None)
+    draw(
+        "Median gap between commits when a process or node is killed",
+        &bars.collect::<Vec<_>>(),
+        None,
+    )
 }
 
 /// Draws bars from zero, and a vertical line at `reference`.

@@ -28,7 +28,11 @@ fn synthetic() -> Value {
         json!({ "updates_per_second": 1, "update_ms": [2, 3], "event_ms": [4, 5], "list_ms": 6 });
     let usage = json!({ "cpu_ms_per_second": 1, "memory_mib": 2 });
     let group = json!({ "description": "Juggling.", "rows": [case(10, 2), case(1_000, 32)] });
-    let kinds = [kill("etcd: leader", 33), kill("plinth: log", 22), kill("plinth: storage", 11)];
+    let kinds = [
+        kill("etcd: leader", 33),
+        kill("plinth: log", 22),
+        kill("plinth: the leader's whole node", 11),
+    ];
 
     json!({
         "build": { "version": "plinth 0.0.0", "is_release": false, "description": "made up" },
@@ -79,7 +83,7 @@ fn blocks_and_charts_show_wins_losses_and_invalid_figures() {
         ("patterns-summary", "1 of 2 cases, at worst 8.0 times as much (juggle 1,000 keys)"),
         ("patterns-summary", "mean of the ratios is 2.00."),
         ("patterns", "| juggle 1,000 keys | 4.0 | 32.0 | **8.00** |"),
-        ("failures-summary", "22 ms or less, against 33 ms"),
+        ("failures-summary", "11 ms, against 33 ms"),
         ("failures", "| Plinth: log | 22 | 99 | 3 |"),
         ("capacity-summary", "paused by 5 recoveries."),
         ("idle", "| etcd | 1.0 | 2 |"),
