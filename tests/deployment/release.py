@@ -5,6 +5,7 @@ import contextlib
 import json
 import secrets
 import ssl
+import subprocess
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -82,6 +83,18 @@ class Release:
             kubectl("delete", "persistentvolumeclaims", NODES, *WAIT)
             # The next cluster gets a prefix of its own.
             self.backup_url = ""
+
+    def save_snapshot(self) -> Path:
+        token = base64.b64decode(get("secret", NAME)["data"]["admin-token"]).decode().strip()
+        snapshot, authority = self._directory / "snapshot.db", self._directory / "tls/ca.pem"
+        flags = f"--endpoints=https://{HOST}.cluster.local:2379", f"--cacert={authority}", f"--user=root:{token}"
+        run(PROGRAMS / "etcdctl", *flags, "snapshot", "save", snapshot)
+        return snapshot
+
+    def import_snapshot(self, snapshot: Path) -> None:
+        command = str(PROGRAMS / "kubectl"), "exec", "-i", f"{NAME}-0", "--", "plinth", "import", "-"
+        with snapshot.open("rb") as contents:
+            subprocess.run(command, stdin=contents, check=True, timeout=TIMEOUT_SECONDS)
 
     def restart_in_turn(self) -> None:
         kubectl("rollout", "restart", "statefulset", NAME)

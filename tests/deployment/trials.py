@@ -111,7 +111,7 @@ class Trials:
 class ChartTrials(Trials):
     """Adds the trials that need Kubernetes."""
 
-    NAMES = (*Trials.NAMES, "users", "pods", "scale", "reinstall", "backup", "single")
+    NAMES = (*Trials.NAMES, "users", "pods", "scale", "reinstall", "backup", "move", "single")
 
     def __init__(self, release: Release) -> None:
         super().__init__(release, checks_speed=True)
@@ -178,6 +178,13 @@ class ChartTrials(Trials):
 
         # The value stays set, but an empty node must now join the cluster instead of restoring again.
         self._under_load(lambda: release.replace_volume(0))
+
+    def move(self) -> None:
+        """Pipes a snapshot in etcd's format into a pod of a new cluster, as the manual does."""
+        snapshot = self._release.save_snapshot()
+        self._release.uninstall(keep_volumes=False)
+        self._release.install(backup={})
+        self._release.import_snapshot(snapshot)
 
     def single(self) -> None:
         """A new cluster of one node grows to three, which then survive the loss of the first volume."""

@@ -92,6 +92,8 @@ spec:
             {{- if eq .Values.zones "topology" }}
             - {name: PLINTH_ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
             {{- end }}
+            # Imports and exports need temporary files, and only the volume is writable. The files have no names.
+            - {name: TMPDIR, value: /data}
             {{- include "plinth.clientEnv" (list . "localhost") | nindent 12 }}
             {{- range .Values.extraEnv }}
             - {{ toJson . }}

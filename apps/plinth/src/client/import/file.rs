@@ -75,7 +75,7 @@ impl InputFile {
             .and_then(|mut copy| io::copy(&mut contents, &mut copy).map(|_| copy));
         copy.map_err(|error| {
             io::Error::other(format!(
-                "cannot unpack it into {}: {error}",
+                "cannot unpack it into {} (TMPDIR): {error}",
                 std::env::temp_dir().display()
             ))
         })
