@@ -36,9 +36,11 @@ pub enum Stage {
 pub struct Weather(Arc<Mutex<BTreeMap<NodeId, Duration>>>, Arc<Mutex<BTreeSet<NodeId>>>);
 
 impl Weather {
-    /// A node's gateway can't be blamed for what happens about now.
+    /// Records that a node's gateway is disturbed until `at`. A short fault does not end a longer one.
     pub fn disturb(&self, node: &NodeId, at: Duration) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(node.clone(), at);
+        let mut ends = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let end = ends.entry(node.clone()).or_default();
+        *end = at.max(*end);
     }
 
     /// What a node has on its disk is damaged, and nothing repairs it.
@@ -140,5 +142,21 @@ impl Scene {
     #[must_use]
     pub fn now(&self) -> Duration {
         now().unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_gateway_is_excused_until_its_longest_fault_ends_and_no_longer() {
+        let (weather, node) = (Weather::default(), "node-1".parse::<NodeId>().unwrap());
+        weather.disturb(&node, Duration::from_secs(19));
+        weather.disturb(&node, Duration::from_secs(5));
+
+        assert!(weather.disturbed(&node, Duration::from_secs(19)));
+        assert!(!weather.disturbed(&node, Duration::from_secs(20)));
+        assert!(!weather.disturbed(&"node-2".parse().unwrap(), Duration::ZERO));
     }
 }
