@@ -418,6 +418,9 @@ pub struct BootstrapReport {
     /// The new members during a membership change, otherwise empty.
     #[serde(default)]
     pub next_members: Vec<ServiceRef>,
+    /// The Raft ids of `members` and, during a membership change, those of `next_members`.
+    #[serde(default)]
+    pub voter_ids: Vec<Vec<u64>>,
     /// The group that the coordinator is waiting to join.
     #[serde(default)]
     pub joining: Option<GroupId>,

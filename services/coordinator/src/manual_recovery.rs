@@ -96,8 +96,10 @@ async fn draw_up(node: &Arc<Node>, without: Option<&str>) -> Result<(RecoveryPla
     let now_ms = node.env.context.runtime().unix_ms();
 
     // The request is not passed on from here: the leader was asked first.
-    if let Ok(Route::Local(group)) = node.consensus.route(true) {
-        let state = group.read().await?;
+    // A leader that restarts without a majority still considers itself the leader, so only a read proves that it is one.
+    if let Ok(Route::Local(group)) = node.consensus.route(true)
+        && let Ok(state) = group.read().await
+    {
         let lacking = without_logs::lacking(node, &state).await;
         let mut living = node.registry.reports().living_stores(Instant::now());
         for store in without_configuration(node, &state).await {

@@ -135,6 +135,28 @@ impl Group {
     pub(super) fn census(&self, inputs: &Inputs) -> Census {
         census(inputs, Some(self.id), &self.memberships)
     }
+
+    /// Returns true if an election may have to wait for a silent coordinator.
+    ///
+    /// The census counts names, so it misses this during a rejoin: Raft's joint phase needs a majority of the old voters,
+    /// and the rejoining coordinator's new Raft id is not one of them. A member without that majority cannot be elected.
+    /// After a restart it cannot vote either, because its rollback check waits for the same majority.
+    pub(super) fn needs_silent_voter(&self, inputs: &Inputs) -> bool {
+        let can_take_part = |member: &&ServiceRef| match inputs.coordinator(member) {
+            Known::Has(RaftState::Running(report))
+                if report.group_id == self.id && !report.has_quorum_by_id =>
+            {
+                false
+            }
+            Known::Has(state) => is_in(state, Some(self.id)),
+            Known::None | Known::Unknown => false,
+        };
+        let has_majority = |members: &BTreeSet<ServiceRef>| {
+            is_majority(members.iter().filter(can_take_part).count(), members.len())
+        };
+
+        !self.memberships.iter().all(has_majority) && !self.census(inputs).missing().is_empty()
+    }
 }
 
 fn two_groups(one: GroupId, other: GroupId) -> Obstacle {

@@ -38,6 +38,9 @@ pub struct RaftReport {
     /// Those that it is changing to; empty where it is not. Until that is over, nobody leads without
     /// majorities of both.
     pub next_members: BTreeSet<ServiceRef>,
+    /// Whether a majority of each of these memberships has responded with the Raft id that the membership lists.
+    /// A coordinator that has lost its disk keeps its name, but not its id.
+    pub has_quorum_by_id: bool,
     /// The highest epoch that was appointed, or above which the group was founded.
     pub epoch: Epoch,
     /// The newest configuration recorded; none if no layout ever was.

@@ -193,6 +193,7 @@ pub enum NoOption {
 pub fn recovery_option(inputs: &Inputs, now_ms: u64) -> Result<RecoveryOption, NoOption> {
     if let Ok(Some(group)) = Group::leading(inputs)
         && group.census(inputs).is_alive()
+        && !group.needs_silent_voter(inputs)
     {
         return Err(NoOption::Alive(group.id));
     }

@@ -60,3 +60,24 @@ fn a_group_that_a_majority_acts_in_is_not_replaced_for_a_lost_one_with_a_higher_
     let decision = decide(&inputs).decision;
     assert!(matches!(decision, Decision::Refound { .. }), "{decision:?}");
 }
+
+#[test]
+fn a_rejoin_that_waits_for_a_silent_coordinator_has_a_recovery_plan() {
+    let member = |has_quorum_by_id| {
+        let state = running(GROUP, 5, Some(config(5, 9)));
+        let Known::Has(RaftState::Running(report)) = state else { panic!("{state:?}") };
+        Known::Has(RaftState::Running(RaftReport { has_quorum_by_id, ..report }))
+    };
+    let inputs = |first, third| silence(member(first)).peer(3, member(third));
+
+    // The rejoining coordinator may already have left the joint phase.
+    for third in [false, true] {
+        let plan = recovery_option(&inputs(false, third), 0).expect("a plan");
+        assert_eq!(plan.members, [1, 3].map(coordinator).into());
+    }
+
+    // The rejoin is complete, or the second coordinator has responded with an empty disk.
+    for inputs in [inputs(true, true), inputs(false, false).peer(2, Known::None)] {
+        assert_eq!(recovery_option(&inputs, 0), Err(NoOption::Alive(GROUP)));
+    }
+}

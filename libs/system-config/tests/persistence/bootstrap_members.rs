@@ -36,6 +36,7 @@ fn running(now: &[u32], next: &[u32], recorded: &Arc<Recorded>) -> Known<RaftSta
         group_id: GROUP,
         members: names(now),
         next_members: names(next),
+        has_quorum_by_id: true,
         epoch: Epoch(5),
         recorded: Some(Arc::clone(recorded)),
         is_renounced: false,

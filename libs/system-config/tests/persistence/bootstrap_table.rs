@@ -40,6 +40,7 @@ pub(crate) fn running(
         group_id: group,
         members: coordinators(),
         next_members: BTreeSet::new(),
+        has_quorum_by_id: true,
         epoch: Epoch(epoch),
         recorded,
         is_renounced: false,

@@ -71,6 +71,16 @@ impl Seats {
         all_voters
     }
 
+    /// Returns the services whose Raft id the joint phase is replacing.
+    #[must_use]
+    pub(crate) fn rejoining(&self) -> Vec<ServiceRef> {
+        let [old, new] = self.voters.as_slice() else { return Vec::new() };
+        let is_replaced = |seat: &&Seat| {
+            new.iter().any(|next| next.service == seat.service && next.raft_id != seat.raft_id)
+        };
+        old.iter().filter(is_replaced).map(|seat| seat.service.clone()).collect()
+    }
+
     /// Returns the voters, or `None` in the joint phase and before Raft is initialized.
     #[must_use]
     pub(crate) fn stable_voters(&self) -> Option<&[Seat]> {

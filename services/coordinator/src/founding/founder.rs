@@ -325,12 +325,17 @@ impl Founder {
     /// Prepares to join a running group under a Raft id that has never voted, and returns that id.
     ///
     /// # Errors
-    /// The store cannot be written, or Raft fails to start.
+    /// The bootstrap is already complete, the store cannot be written, or Raft fails to start.
     pub(super) async fn rejoin(self: &Arc<Self>, group: GroupId) -> Result<u64, Failure> {
         let this = Arc::clone(self);
         let work = async move {
             let mut identity = this.identity.lock().await;
             let mut record = identity.participation().clone();
+
+            // A founding may have been adopted while this call waited for the lock. Joining would erase its seat.
+            if this.startup.is_decided() {
+                return Err(Failure::new(ErrorCode::Superseded, "a group was founded meanwhile"));
+            }
 
             // A repeated attempt keeps its Raft id, which the leader may have added already.
             if record.acceptor.active_group() != Some(group) || identity.is_rolled_back(group) {
@@ -434,6 +439,8 @@ impl Founder {
             members.filter_map(|(_, member)| member.service.clone()).collect()
         };
         let (members, next_members) = (names(memberships.next()), names(memberships.next()));
+        let ids = |voters: &Vec<(u64, Member)>| voters.iter().map(|(id, _)| *id).collect();
+        let voter_ids = peek.voters.iter().map(ids).collect();
         for (_, member) in peek.voters.iter().flatten() {
             if let Some(service) = &member.service {
                 self.env.contacts.learn(service, &member.address);
@@ -459,6 +466,7 @@ impl Founder {
             running: peek.is_used && !members.is_empty() && !is_waiting,
             members,
             next_members,
+            voter_ids,
             configuration: state.recorded.clone(),
             nodes,
         })

@@ -88,13 +88,16 @@ pub(crate) async fn gather(founder: &Founder, since: Instant) -> Result<Inputs, 
             Some((store, WorkerReport { service: service.clone(), kept, spoiled }))
         })
         .collect();
+    let responding: Vec<u64> =
+        peers.values().flatten().chain([&own]).map(|report| report.raft_id).collect();
+    let state_of = |report: &BootstrapReport| raft_state(report, &responding);
     let inputs = Inputs {
         cluster_id,
-        own: raft_state(&own),
+        own: state_of(&own),
         cluster_file: env.cluster.names(),
         peers: peers
             .into_iter()
-            .map(|(service, report)| (service, report.as_ref().map_or(silent.clone(), raft_state)))
+            .map(|(service, report)| (service, report.as_ref().map_or(silent.clone(), state_of)))
             .collect(),
         initial_nodes: env.cluster.initial_nodes.clone(),
         foremen,
@@ -113,8 +116,12 @@ fn without_workers(inputs: Inputs) -> Inputs {
     Inputs { foremen, workers: BTreeMap::new(), ..inputs }
 }
 
-/// Derives the state of a coordinator's Raft store from its report.
-fn raft_state(report: &BootstrapReport) -> Known<RaftState> {
+/// Derives the state of a coordinator's Raft store from its report. `responding` has the Raft ids of all that reported.
+fn raft_state(report: &BootstrapReport, responding: &[u64]) -> Known<RaftState> {
+    let has_majority = |voters: &Vec<u64>| {
+        voters.iter().filter(|id| responding.contains(id)).count() > voters.len() / 2
+    };
+
     // A group that was renounced before it ever ran does not count.
     let group = report.group.filter(|_| report.running || !report.renounced);
     match (group, report.formatted) {
@@ -123,6 +130,8 @@ fn raft_state(report: &BootstrapReport) -> Known<RaftState> {
                 group_id,
                 members: report.members.iter().cloned().collect(),
                 next_members: report.next_members.iter().cloned().collect(),
+                // Release 0.2.0 reports no ids, so only its names are counted.
+                has_quorum_by_id: report.voter_ids.iter().all(has_majority),
                 epoch: report.epoch,
                 recorded: report.configuration.clone().map(Arc::new),
                 is_renounced: report.renounced,

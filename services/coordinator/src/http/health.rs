@@ -40,11 +40,13 @@ pub(super) async fn health(
             Err(format!("epoch {} is in {}{why}", status.epoch, status.phase))
         }
     };
+    let rejoining = group.as_ref().map(|group| group.seats().rejoining()).unwrap_or_default();
     let recorded = group.and_then(|group| group.state().recorded.clone());
     let nodes = node.registry.nodes();
     let health = assess(&HealthInputs {
         nodes: &nodes,
         voters: &status.members,
+        rejoining: &rejoining,
         config: recorded.as_ref().map(|recorded| &recorded.config),
         ready,
         recovering: node.consensus.recovering_for(),

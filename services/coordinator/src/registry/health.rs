@@ -15,6 +15,8 @@ pub(crate) struct HealthInputs<'a> {
     pub(crate) nodes: &'a [NodeReport],
     /// The voting coordinators.
     pub(crate) voters: &'a [ServiceRef],
+    /// The voters that have lost their disk, and do not count towards a majority until their rejoin is complete.
+    pub(crate) rejoining: &'a [ServiceRef],
     /// The recorded configuration.
     pub(crate) config: Option<&'a SystemConfig<ServiceRef>>,
     /// Whether commits are accepted, and if not, why.
@@ -84,13 +86,14 @@ impl HealthInputs<'_> {
                 layout.logs_of(team.tag).filter(|log| is_up(&log.service, Some(log.store)));
             running.map(|log| &log.service.node).collect::<BTreeSet<_>>().len()
         });
+        let can_vote = |voter: &&ServiceRef| is_up(voter, None) && !self.rejoining.contains(voter);
 
         Census {
             down: down.map(|node| NodeId::clone(node)).collect(),
             nodes: nodes.into_iter().cloned().collect(),
             stopped: stopped.into_iter().cloned().collect(),
             coordinators: count(self.voters.len()),
-            coordinators_up: count(self.voters.iter().filter(|voter| is_up(voter, None)).count()),
+            coordinators_up: count(self.voters.iter().filter(can_vote).count()),
             replication: config.parameters.replication,
             write_nodes: count(write_nodes.min().unwrap_or(0)),
             recovering_ms: self.recovering.map(|time| time.as_millis() as u64),

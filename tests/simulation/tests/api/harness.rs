@@ -160,6 +160,10 @@ impl Testbed {
         self.switch((1 << nodes) - 1).await;
     }
 
+    pub(crate) async fn power_on(&self, node: usize) {
+        self.switch(self.powered.get() | (1 << node)).await;
+    }
+
     pub(crate) async fn power_off(&self, node: usize) {
         self.switch(self.powered.get() & !(1 << node)).await;
     }

@@ -13,9 +13,11 @@ use plinth_store::DiskDelays;
 use plinth_system_config::{Parameters, ShardMap};
 use plinth_test_simulation::Shape;
 use plinth_types::Tag;
+use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use crate::harness::{Client, Testbed, simulate, simulate_on};
+use crate::recover::recover;
 
 const REJOINED: &str = "GET /rejoined";
 const POLL: Duration = Duration::from_millis(50);
@@ -134,39 +136,83 @@ fn a_rollout_that_waits_only_for_readyz_needs_an_operator() {
     }
 }
 
+async fn group_id(bed: &Testbed) -> Value {
+    bed.service.until(200, "GET /v1/config").await.json()["group_id"].take()
+}
+
+async fn empty_coordinator(bed: &Testbed, node: usize) {
+    bed.power_off(node).await;
+    bed.wipe(&format!("node-{}", node + 1), "coordinator");
+    bed.power(3).await;
+}
+
+/// Writes the key `a`, and cuts the second node's power while the third coordinator rejoins. Then restarts the node
+/// `restarted`, if any. Returns the group's id.
+async fn interrupt_rejoin(bed: &Testbed, restarted: Option<usize>) -> anyhow::Result<Value> {
+    const POINT: &str = "coordinator.late_promotion";
+    bed.anonymous.until(200, "PUT /v1/keys/a kept").await;
+    await_nodes(bed, 3).await?;
+    let group = group_id(bed).await;
+
+    // The first node leads. It enters Raft's joint phase just after the second node stops.
+    bed.world.faults().switch_on(POINT, When::Always);
+    empty_coordinator(bed, 2).await;
+    while bed.world.faults().fired(POINT) == 0 {
+        sleep(POLL).await;
+    }
+    sleep(Duration::from_millis(400)).await;
+    bed.power_off(1).await;
+    sleep(Duration::from_millis(500)).await;
+
+    if let Some(node) = restarted {
+        bed.power_off(node).await;
+        bed.power_on(node).await;
+    }
+    Ok(group)
+}
+
 #[test]
 fn the_cluster_starts_from_storage_if_a_coordinator_is_lost_while_another_rejoins() {
-    const POINT: &str = "coordinator.late_promotion";
-    let result = simulate(1, None, async |bed| {
-        bed.anonymous.until(200, "PUT /v1/keys/a kept").await;
-        await_nodes(bed, 3).await?;
-        let group =
-            async || bed.service.until(200, "GET /v1/config").await.json()["group_id"].take();
-        let lost_group = group().await;
-        let lose_coordinator = async |node: usize| {
-            bed.power_off(node).await;
-            bed.wipe(&format!("node-{}", node + 1), "coordinator");
-            bed.power(3).await;
-        };
+    for restarted in [None, Some(0), Some(2)] {
+        let result = simulate(1, None, async move |bed| {
+            let lost_group = interrupt_rejoin(bed, restarted).await?;
+            empty_coordinator(bed, 1).await;
 
-        // The first node leads. It enters Raft's joint phase just after the second loss.
-        bed.world.faults().switch_on(POINT, When::Always);
-        lose_coordinator(2).await;
-        while bed.world.faults().fired(POINT) == 0 {
-            sleep(POLL).await;
-        }
-        sleep(Duration::from_millis(400)).await;
-        bed.power_off(1).await;
-        sleep(Duration::from_millis(500)).await;
-        lose_coordinator(1).await;
+            await_nodes(bed, 3).await?;
+            ensure!(bed.world.faults().marks().contains_key("coordinator.members.stranded"));
+            ensure!(group_id(bed).await != lost_group);
+            ensure!(bed.anonymous.until(200, "GET /v1/keys/a").await.body == "kept");
+            Ok(())
+        });
+        assert!(result.is_ok(), "restarted {restarted:?}: {result:?}");
+    }
+}
 
-        await_nodes(bed, 3).await?;
-        ensure!(bed.world.faults().marks().contains_key("coordinator.members.stranded"));
-        ensure!(group().await != lost_group);
-        ensure!(bed.anonymous.until(200, "GET /v1/keys/a").await.body == "kept");
-        Ok(())
-    });
-    result.expect("a new group");
+#[test]
+fn an_operator_can_recover_if_a_coordinator_vanishes_while_another_rejoins() {
+    for restarted in [None, Some(0), Some(2)] {
+        let result = simulate(1, None, async move |bed| {
+            let lost_group = interrupt_rejoin(bed, restarted).await?;
+            sleep(Duration::from_secs(15)).await;
+            let status = bed.service.send("GET /v1/status").await.body;
+            ensure!(status.contains(NEEDS_OPERATOR), "{status}");
+
+            recover(&bed.service, None).await;
+            bed.anonymous.until(200, "PUT /v1/keys/b new").await;
+            let new_group = group_id(bed).await;
+            ensure!(new_group != lost_group);
+
+            // The missing coordinator must not revive the old group when it returns.
+            bed.power_on(1).await;
+            sleep(Duration::from_secs(10)).await;
+            ensure!(group_id(bed).await == new_group);
+            let returned = bed.anonymous.at(1);
+            ensure!(returned.until(200, "GET /v1/keys/a").await.body == "kept");
+            ensure!(returned.until(200, "GET /v1/keys/b").await.body == "new");
+            Ok(())
+        });
+        assert!(result.is_ok(), "restarted {restarted:?}: {result:?}");
+    }
 }
 
 /// Returns the stores that are members of a team, or that are `joining` one.

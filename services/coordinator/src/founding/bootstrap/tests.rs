@@ -16,6 +16,7 @@ fn running(is_renounced: bool) -> Known<RaftState> {
         group_id: GROUP,
         members: (1..=5).map(coordinator).collect(),
         next_members: BTreeSet::new(),
+        has_quorum_by_id: true,
         epoch: Epoch::ZERO,
         recorded: None,
         is_renounced,

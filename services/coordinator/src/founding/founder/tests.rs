@@ -99,6 +99,16 @@ async fn a_round_decides_where_nothing_is_decided_and_a_founding_has_the_last_wo
     assert_eq!(node.startup.status().source, "default");
 }
 
+#[tokio::test]
+async fn a_late_decision_to_rejoin_does_not_leave_a_newly_founded_group() {
+    let (_host, _disk, node) = node().await;
+    let founded = lead_alone(&node).await;
+    node.startup.decide(from("storage"), None);
+
+    assert!(node.founder.rejoin(GroupId(2)).await.is_err());
+    assert!(node.consensus.active().is_some_and(|active| active.is_same_run(&founded)));
+}
+
 /// What is waited for in one place and read in another may be read too early, and is then waited for for ever:
 /// an address that nobody records, a leader that does not know that it leads no more.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

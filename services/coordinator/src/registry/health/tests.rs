@@ -115,6 +115,7 @@ fn health(change: impl FnOnce(&mut Vec<NodeReport>)) -> ClusterHealth {
     assess(&HealthInputs {
         nodes: &nodes,
         voters: &voters,
+        rejoining: &[],
         config: Some(&config()),
         ready: Ok(()),
         recovering: None,
@@ -215,6 +216,7 @@ fn what_is_not_ready_or_not_recorded_promises_nothing() {
     let inputs = |config| HealthInputs {
         nodes: &nodes,
         voters: &voters,
+        rejoining: &[],
         config,
         ready: ready(),
         recovering: None,
