@@ -91,6 +91,9 @@ pub(crate) const REPLICATION_PAUSE: Duration = Duration::from_secs(5);
 pub(crate) const STALLED_PAUSE: u32 = 20;
 /// How long a log may take to truncate, and to copy a little.
 pub(crate) const REPLAY_LIMIT: Duration = Duration::from_secs(60);
+/// How long a recruit or its foreman may be silent before the epoch is monitored. It exceeds the default of
+/// `failure_timeout_ms` because a large copy can saturate a machine, and is lost if the recovery is abandoned.
+pub(crate) const RECRUIT_SILENCE: Duration = Duration::from_secs(2);
 /// How many bytes a log copies in a second at least.
 pub(crate) const REPLAY_SPEED: u64 = 4 << 20;
 /// How long a recovery waits for a storage to take up the epoch or to keep the configuration. One

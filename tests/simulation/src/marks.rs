@@ -1,7 +1,7 @@
 //! The rare paths that a campaign has to take. What it never takes, it has not tested.
 
 /// Every mark that is expected to be passed in some seed of a long campaign.
-pub const ALL: [&str; 126] = [
+pub const ALL: [&str; 127] = [
     "backup.expired",
     "backup.half_restore_undone",
     "backup.interrupted",
@@ -55,6 +55,7 @@ pub const ALL: [&str; 126] = [
     "director.layout_was_stale",
     "director.leaves_draining_nodes",
     "director.log_damaged",
+    "director.lost_recruit",
     "director.replaced.log",
     "director.reshapes",
     "director.retired_a_storage",

@@ -4,7 +4,7 @@
 use plinth_api::coordinator::{READY, ReadyRequest, Recovery};
 use tokio::time::{Instant, sleep};
 
-use crate::config::{RECORD_DEADLINE, RECORD_LIMIT, RETRY};
+use crate::config::{RECORD_DEADLINE, RETRY};
 use crate::epoch::context::EpochContext;
 use crate::epoch::coordinators::is_refusal;
 use crate::epoch::fatal::{Fatal, RedactedError};
@@ -24,7 +24,7 @@ pub(crate) async fn mark_ready(
     };
     let deadline = Instant::now() + RECORD_DEADLINE;
     loop {
-        let told = ctx.coordinators.call(READY, &request, ctx.epoch, RECORD_LIMIT).await;
+        let told = ctx.coordinators.write(READY, &request, ctx.epoch).await;
         let Err(error) = told else { break };
         if is_refusal(&error) {
             return Err(Fatal::new(format!(

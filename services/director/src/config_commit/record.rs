@@ -7,7 +7,7 @@ use plinth_system_config::Recorded;
 use plinth_types::ConfigVersion;
 use tokio::time::{Instant, sleep};
 
-use crate::config::{ASSIGN_LIMIT, RECORD_DEADLINE, RECORD_LIMIT, RETRY};
+use crate::config::{ASSIGN_LIMIT, RECORD_DEADLINE, RETRY};
 use crate::epoch::context::EpochContext;
 use crate::epoch::coordinators::is_refusal;
 use crate::epoch::fatal::{Fatal, RedactedError};
@@ -31,7 +31,7 @@ pub(crate) async fn record(
     let deadline = Instant::now() + RECORD_DEADLINE;
     loop {
         // Where an earlier try has taken effect although no answer came, this one is answered alike.
-        let error = match ctx.coordinators.call(RECORD, &request, ctx.epoch, RECORD_LIMIT).await {
+        let error = match ctx.coordinators.write(RECORD, &request, ctx.epoch).await {
             Ok(_) => return Ok(()),
             Err(error) => error,
         };

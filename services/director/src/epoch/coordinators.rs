@@ -1,5 +1,6 @@
 //! The coordinators as the director calls them: all of them in turn until one answers.
 
+use std::future::pending;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -8,7 +9,9 @@ use plinth_service::{Context, KnownCoordinators};
 use plinth_types::Epoch;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
+
+use crate::config::{COORDINATOR_LIMIT, RECORD_LIMIT, RETRY};
 
 /// The time for which calls prefer the appointing leader. If it is later removed from the group, it keeps responding
 /// with a list of nodes that no foreman updates.
@@ -54,6 +57,54 @@ impl Coordinators {
         limit: Duration,
     ) -> Result<Resp, CallError> {
         let first = self.favourite.load(Ordering::Relaxed);
+        self.call_from(first, &endpoint, request, epoch, limit).await
+    }
+
+    /// Sends a write that the group may receive more than once.
+    ///
+    /// A write may wait for slow disks, so it gets [`RECORD_LIMIT`]. But the coordinator may also have fallen silent and
+    /// been replaced as leader. After [`COORDINATOR_LIMIT`], the others therefore get the write too.
+    ///
+    /// # Errors
+    /// As for [`Coordinators::call`].
+    pub(crate) async fn write<Req: Serialize, Resp: DeserializeOwned>(
+        &self,
+        endpoint: Endpoint<Req, Resp>,
+        request: &Req,
+        epoch: Epoch,
+    ) -> Result<Resp, CallError> {
+        let first = self.favourite.load(Ordering::Relaxed);
+        let hedge = async {
+            sleep(COORDINATOR_LIMIT).await;
+            if self.context.runtime().fault("director.never_hedges_writes") {
+                return pending().await;
+            }
+            loop {
+                let call = self.call_from(first + 1, &endpoint, request, epoch, COORDINATOR_LIMIT);
+                // A refusal may come from a stale address, so it must not override the pending call.
+                if let Ok(response) = call.await {
+                    return Ok(response);
+                }
+                sleep(RETRY).await;
+            }
+        };
+
+        tokio::select! {
+            biased;
+            response = self.call_from(first, &endpoint, request, epoch, RECORD_LIMIT) => response,
+            response = hedge => response,
+        }
+    }
+
+    /// Asks each coordinator once, beginning at the position `first`, until one speaks for the group.
+    async fn call_from<Req: Serialize, Resp: DeserializeOwned>(
+        &self,
+        first: usize,
+        endpoint: &Endpoint<Req, Resp>,
+        request: &Req,
+        epoch: Epoch,
+        limit: Duration,
+    ) -> Result<Resp, CallError> {
         let mut last = CallError::Request("no coordinator is known".to_owned());
 
         // Positions stay the same when the preference ends, because `favourite` is one of them.
@@ -68,7 +119,7 @@ impl Coordinators {
             let index = (first + offset) % targets.len();
             let Some(Some(target)) = targets.get(index) else { continue };
             let answer =
-                self.context.peers().call(target, &endpoint, request, Some(epoch), limit).await;
+                self.context.peers().call(target, endpoint, request, Some(epoch), limit).await;
             match answer {
                 Err(error) if !is_refusal(&error) => last = error,
                 answer => {

@@ -346,6 +346,13 @@ impl Plan {
             .chain(recruits.logs.iter().map(|log| &log.peer))
     }
 
+    /// Returns true if a log that keeps its entries must also copy a tag from another log.
+    pub(crate) fn has_merging_log(&self) -> bool {
+        let copies =
+            |log: &LogRecruit| self.copies.get(&log.store).is_some_and(|it| !it.is_empty());
+        self.recruits.logs.iter().any(|log| !log.holds.is_empty() && copies(log))
+    }
+
     /// What each log is told.
     pub(crate) fn log_assignments(&self) -> Vec<(Peer, log::Assignment)> {
         let teams = &self.layout().storage_teams;

@@ -18,6 +18,7 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::future::ready;
 use std::sync::Arc;
+use std::time::Duration;
 
 use plinth_system_config::{Layout, RecoveryPhase as Phase};
 use tokio::sync::watch;
@@ -47,14 +48,21 @@ pub(crate) async fn recover(ctx: &EpochContext) -> Result<Infallible, Fatal> {
             .map_err(|error| Fatal::new(error.to_string()))
     });
     let plan = plan.await?;
-    ctx.phase(Phase::Replaying, replaying::run(ctx, &plan, &locked.logs)).await?;
+
+    let merge_time = replaying::merge_time(&plan, &locked.logs);
+    let replay =
+        monitoring::guard(ctx, &plan, merge_time, replaying::run(ctx, &plan, &locked.logs));
+    ctx.phase(Phase::Replaying, replay).await?;
     let started = starting_transaction_system::run(ctx, &plan);
+    let started = monitoring::guard(ctx, &plan, Duration::ZERO, started);
     let (assigned, told_by) = ctx.phase(Phase::StartingTransactionSystem, started).await?;
 
     let reshaped = events::reshaped(&plan.recorded, ctx.service.runtime().unix_ms());
     let recording =
         recording_layout::run(ctx, &plan, &read.coordinated, assigned, reshaped.as_slice());
+    let recording = monitoring::guard(ctx, &plan, Duration::ZERO, recording);
     let assigned = ctx.phase(Phase::RecordingLayout, recording).await?;
+
     let current = watch::Sender::new(Arc::new(plan.clone()));
     let acknowledged = assignments::start(ctx, &current, assigned, &told_by);
     ctx.phase(Phase::Monitoring, monitoring::run(ctx, &current)).await?;

@@ -4,17 +4,65 @@
 //! resolvers, logs. The phase ends when each of them has been heard. Storages are no cause for
 //! recovery: one that dies is routed around and takes up the epoch again when it is back
 //! ([`crate::distributor::assignments`]). **Keeps: a failed component hangs no commit.**
+//!
+//! Earlier phases also depend on the components, and run under [`guard`].
 
+use std::future::{Future, pending};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures::future::select_all;
 use plinth_api::commit_proxy::Peer;
 use plinth_api::{Target, log};
 use plinth_service::{MonitorEnd, watch};
 use tokio::sync::mpsc;
+use tokio::time::sleep;
 
+use crate::config::RECRUIT_SILENCE;
 use crate::config_commit::CurrentPlan;
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::Fatal;
+use crate::epoch::plan::Plan;
+
+/// Runs a phase that comes before `monitoring`, and abandons it if a component ends or falls silent meanwhile.
+///
+/// The time limits of such a phase allow for slow disks and large copies, so they would notice a lost machine only after
+/// up to a minute. `busy` is the time for which the phase itself may keep a component from responding.
+pub(crate) async fn guard<T>(
+    ctx: &EpochContext,
+    plan: &Plan,
+    busy: Duration,
+    phase: impl Future<Output = Result<T, Fatal>>,
+) -> Result<T, Fatal> {
+    tokio::select! {
+        biased;
+        result = phase => result,
+        fatal = first_lost_recruit(ctx, plan, busy) => Err(fatal),
+    }
+}
+
+async fn first_lost_recruit(ctx: &EpochContext, plan: &Plan, busy: Duration) -> Fatal {
+    // An ordinary phase is over by then, and opens no connections for this.
+    let failure_timeout = Duration::from_millis(plan.parameters().failure_timeout_ms);
+    sleep(failure_timeout).await;
+    if ctx.service.runtime().fault("director.waits_for_silent_recruits") {
+        return pending().await;
+    }
+
+    let silence = failure_timeout.max(RECRUIT_SILENCE) + busy;
+    let mut watches = Vec::new();
+    for component in plan.components() {
+        watches.push(Box::pin(async move {
+            let target = Target::from(&component.pid);
+            let end = watch(&ctx.service, &target, move || silence, drop).await;
+            failure_of(component, end)
+        }));
+    }
+
+    let (fatal, ..) = select_all(watches).await;
+    ctx.mark("director.lost_recruit");
+    fatal
+}
 
 pub(crate) async fn run(ctx: &EpochContext, current: &CurrentPlan) -> Result<(), Fatal> {
     let components: Vec<Peer> = current.borrow().components().cloned().collect();
@@ -37,8 +85,18 @@ async fn watch_one(
     current: CurrentPlan,
     heard: mpsc::Sender<()>,
 ) {
-    // A change of the parameters holds from the next line on.
-    let silence = || Duration::from_millis(current.borrow().parameters().failure_timeout_ms);
+    // A change of the parameters holds from the next line on. The first line gets more time, because it may need a new
+    // connection, which takes three round trips with TLS.
+    let is_connecting = AtomicBool::new(true);
+    let silence = || {
+        let timeout = Duration::from_millis(current.borrow().parameters().failure_timeout_ms);
+        if is_connecting.swap(false, Ordering::Relaxed) {
+            timeout.max(RECRUIT_SILENCE)
+        } else {
+            timeout
+        }
+    };
+
     let mut first = Some(heard);
     let epoch = ctx.epoch;
     let mut later = None;
@@ -60,9 +118,15 @@ async fn watch_one(
             let _ = heard.try_send(());
         }
     });
-    let end = end.await;
+    ctx.fail(failure_of(&component, end.await));
+    // Keeps the channel open until the failure is noted.
+    drop(first);
+}
+
+/// Logs the end of a component, and returns it as the cause for ending the epoch.
+fn failure_of(component: &Peer, end: MonitorEnd) -> Fatal {
     tracing::warn!(service = %component.service, pid = %component.pid, ?end, "a component has ended");
-    ctx.fail(match end {
+    match end {
         MonitorEnd::Exited { reason, suspects } => {
             Fatal::exited(&component.service, &reason, suspects)
         }
@@ -71,7 +135,5 @@ async fn watch_one(
             unresponsive: Some(Box::new(component.service.clone())),
             ..Fatal::of(&component.service, format_args!("was silent for {} ms", after.as_millis()))
         },
-    });
-    // Keeps the channel open until the failure is noted.
-    drop(first);
+    }
 }

@@ -21,16 +21,24 @@ pub(crate) async fn run(
     plan: &Plan,
     locked: &[LockedLog],
 ) -> Result<(), Fatal> {
-    let patience = patience(locked);
+    let patience = REPLAY_LIMIT + copy_time(locked);
     let logs = plan.recruits.logs.iter().zip(plan.log_assignments());
     let replays = logs.map(|(log, (_, assignment))| replay(ctx, plan, log, assignment, patience));
     try_join_all(replays).await.map(drop)
 }
 
-/// How long a log may take, which may have to copy all that another one holds.
-fn patience(locked: &[LockedLog]) -> Duration {
+/// Returns the time for which a log may be silent in this phase.
+///
+/// A kept log that gains a tag merges the copy with its own entries, and does not respond meanwhile. Under
+/// `--one-process`, that can stall its node's other services too.
+pub(crate) fn merge_time(plan: &Plan, locked: &[LockedLog]) -> Duration {
+    if plan.has_merging_log() { copy_time(locked) } else { Duration::ZERO }
+}
+
+/// Returns the time that a log may need to copy all that another one holds.
+fn copy_time(locked: &[LockedLog]) -> Duration {
     let most = locked.iter().map(|log| bytes_of(&log.answer.tags)).max().unwrap_or(0);
-    REPLAY_LIMIT + Duration::from_secs(most / REPLAY_SPEED)
+    Duration::from_secs(most / REPLAY_SPEED)
 }
 
 async fn replay(

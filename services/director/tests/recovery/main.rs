@@ -575,6 +575,19 @@ async fn a_foreman_that_does_not_answer_holds_no_recovery_up() {
     assert!(logs.iter().all(|log| log.service.node.as_str() != "node-3"), "{logs:?}");
 }
 
+#[tokio::test]
+async fn a_foreman_that_freezes_while_it_starts_a_worker_does_not_stall_the_recovery() {
+    let neighbours = one_epoch().await;
+    neighbours.wipe(&service("log-1@node-3"));
+    neighbours.world().freezing = Some("foreman-1@node-3 POST /v1/workers".to_owned());
+
+    let begun = tokio::time::Instant::now();
+    Director::appointed(&neighbours, &[]).await.until_ready().await;
+
+    assert_eq!(neighbours.world().freezing, None, "the foreman got the request");
+    assert!(begun.elapsed() < Duration::from_secs(10), "the request's own time limit has passed");
+}
+
 /// There may be no other standby: a director that is no longer appointed makes way, and only for its own epoch.
 #[tokio::test]
 async fn a_director_that_is_dismissed_exits_with_the_reason() {

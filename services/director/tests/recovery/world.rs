@@ -83,6 +83,8 @@ pub(crate) struct World {
     pub(crate) not_ready: BTreeMap<String, usize>,
     /// How often each of these is still not done in time.
     pub(crate) late: BTreeMap<String, usize>,
+    /// The request, named as in the journal, that freezes its receiver.
+    pub(crate) freezing: Option<String>,
     /// What the storages return instead of what was committed.
     pub(crate) forget_commits: bool,
     system: BTreeMap<Key, Value>,
@@ -218,11 +220,15 @@ async fn answer(
     uri: Uri,
     body: Bytes,
 ) -> Result<Response, Response> {
+    let path = uri.path().to_owned();
+    let entry = format!("{} {method} {path}", fake.service);
+    if fake.neighbours.world().freezing.take_if(|freezing| *freezing == entry).is_some() {
+        fake.dead.store(true, Ordering::SeqCst);
+    }
     if fake.dead.load(Ordering::SeqCst) {
         std::future::pending::<()>().await;
     }
-    let path = uri.path().to_owned();
-    let entry = format!("{} {method} {path}", fake.service);
+
     {
         let mut world = fake.neighbours.world();
         let World { not_ready, late, .. } = &mut *world;

@@ -4,6 +4,7 @@
 
 mod deltas;
 mod elections;
+mod interruptions;
 mod joining;
 mod machines;
 mod restarts;

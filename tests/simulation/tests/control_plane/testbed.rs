@@ -105,16 +105,26 @@ impl Testbed {
         result.take().expect("a result")
     }
 
-    /// Sets parameters to one value, as the administrator.
-    pub(crate) fn set_parameters(&mut self, names: &[&str], value: u64) {
-        let values = names.iter().map(|name| ((*name).to_owned(), value));
-        let patch = ConfigPatch { parameters: ParameterChanges(values.collect()) };
+    /// Runs the simulation until a client with the cluster secret has finished. It is given the first node's gateway.
+    pub(crate) fn as_operator<T: 'static>(
+        &mut self,
+        work: impl AsyncFnOnce(Peers, Target) -> T + 'static,
+    ) -> T {
         let (runtime, secrets) = (self.world.runtime("operator"), self.cluster.secrets().clone());
         self.as_user(&self.nodes()[0], async move |gateway| {
             let (scope, _guard) = Scope::new();
             let sender = Sender { service: "gateway-99@operator".parse().ok(), secrets };
             let client = Peers::new(Transport::new(runtime, scope, &sender));
-            let (target, any) = (Target::address(gateway.address()), HeaderValue::from_static("*"));
+            work(client, Target::address(gateway.address())).await
+        })
+    }
+
+    /// Sets parameters to one value, as the administrator.
+    pub(crate) fn set_parameters(&mut self, names: &[&str], value: u64) {
+        let values = names.iter().map(|name| ((*name).to_owned(), value));
+        let patch = ConfigPatch { parameters: ParameterChanges(values.collect()) };
+        self.as_operator(async move |client, target| {
+            let any = HeaderValue::from_static("*");
             let path = PATCH_CONFIG.path;
             client
                 .conditional(&target, &PATCH_CONFIG, path, &any, &patch, PATIENCE)

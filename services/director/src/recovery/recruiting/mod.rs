@@ -30,7 +30,7 @@ use self::placement::{Candidate, Placement, Site, Wanted, place_without};
 use super::locking::Locked;
 use crate::config::{
     HEAVY_BACKLOG_BYTES, MAKE_LIMIT, MAKE_PAUSE, OPENING_LOOK, OPENING_PATIENCE, OPENING_SPEED,
-    PROBE_LIMIT, PROBES, RETRY, STUCK_PAUSE, SUSPECT_PROBE_LIMIT,
+    PROBE_LIMIT, PROBES, RECRUIT_SILENCE, RETRY, STUCK_PAUSE, SUSPECT_PROBE_LIMIT,
 };
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::{Fatal, is_superseded};
@@ -474,19 +474,10 @@ async fn make(
     probes: &mut ProbeResults,
 ) -> Result<(), Fatal> {
     let wait_ms = u64::try_from(MAKE_LIMIT.as_millis()).unwrap_or(u64::MAX);
-    let limit = MAKE_LIMIT + PROBE_LIMIT;
     let orders = placement.to_make().filter_map(|service| {
         let foreman = Target::from(&nodes.node(&service.node)?.foreman);
         let request = CreateWorker { name: service.name, epoch: ctx.epoch, wait_ms };
-        Some(async move {
-            let (peers, epoch) = (ctx.service.peers(), Some(ctx.epoch));
-            // To make a worker takes its time; to see that the foreman is there must not.
-            let made = async {
-                peers.call(&foreman, &INFO, &Nothing {}, epoch, PROBE_LIMIT).await?;
-                peers.call(&foreman, &CREATE, &request, epoch, limit).await
-            };
-            (service.clone(), made.await)
-        })
+        Some(async move { (service.clone(), create_worker(ctx, &foreman, &request).await) })
     });
     let orders: Vec<_> = orders.collect();
     let results: Vec<_> = stream::iter(orders).buffered(PROBES).collect().await;
@@ -515,6 +506,34 @@ async fn make(
         probes.unable.insert(service.node, (Instant::now() + MAKE_PAUSE, why));
     }
     Ok(())
+}
+
+/// Has a foreman start a worker. That may take long, so the foreman is probed before and meanwhile.
+async fn create_worker(
+    ctx: &EpochContext,
+    foreman: &Target,
+    request: &CreateWorker,
+) -> Result<Worker, CallError> {
+    let (peers, epoch) = (ctx.service.peers(), Some(ctx.epoch));
+    peers.call(foreman, &INFO, &Nothing {}, epoch, PROBE_LIMIT).await?;
+
+    let limit = MAKE_LIMIT + PROBE_LIMIT;
+    let create = async { peers.call(foreman, &CREATE, request, epoch, limit).await };
+    let lost = async {
+        loop {
+            sleep(PROBE_LIMIT).await;
+            if let Err(error) =
+                peers.call(foreman, &INFO, &Nothing {}, epoch, RECRUIT_SILENCE).await
+            {
+                return error;
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        created = create => created,
+        error = lost => Err(error),
+    }
 }
 
 fn are_registered(nodes: &Registry, placement: &Placement) -> bool {
