@@ -21,7 +21,9 @@ use plinth_api::coordinator::{CarriedOut, CarryOut, Founding, Loss, PlanQuery, R
 use plinth_api::events::{CONFIG, ClusterEvent};
 use plinth_api::{ErrorCode, Nothing, Target, storage};
 use plinth_service::{Author, Failure};
-use plinth_system_config::bootstrap::{Decision, Inputs, RecoveryOption, decide, recovery_option};
+use plinth_system_config::bootstrap::{
+    Decision, Inputs, NoOption, RecoveryOption, decide, recovery_option,
+};
 use plinth_system_config::{BootstrapSource, Recorded, Resumption, Stamp, StorageMember};
 use plinth_types::{ConfigVersion, NodeId, ServiceRef, StoreId, Tag};
 use tokio::time::Instant;
@@ -97,9 +99,12 @@ async fn draw_up(node: &Arc<Node>, without: Option<&str>) -> Result<(RecoveryPla
 
     // The request is not passed on from here: the leader was asked first.
     // A leader that restarts without a majority still considers itself the leader, so only a read proves that it is one.
-    if let Ok(Route::Local(group)) = node.consensus.route(true)
-        && let Ok(state) = group.read().await
-    {
+    let leadership = match node.consensus.route(true) {
+        Ok(Route::Local(group)) => Some(group.read().await.map(|state| (group, state))),
+        Ok(Route::Remote(_)) | Err(_) => None,
+    };
+
+    if let Some(Ok((group, state))) = leadership {
         let lacking = without_logs::lacking(node, &state).await;
         let mut living = node.registry.reports().living_stores(Instant::now());
         for store in without_configuration(node, &state).await {
@@ -119,9 +124,15 @@ async fn draw_up(node: &Arc<Node>, without: Option<&str>) -> Result<(RecoveryPla
         };
         return Ok(to_force(group, forced));
     }
+
+    let unconfirmed = leadership.and_then(Result::err);
     let inputs = inputs::gather(&node.founder, node.env.started_at).await?;
-    let option = recovery_option(&inputs, now_ms).map_err(|none| nothing(none.to_string()))?;
-    Ok(to_found(&inputs, option))
+    match (recovery_option(&inputs, now_ms), unconfirmed) {
+        (Ok(option), _) => Ok(to_found(&inputs, option)),
+        // The group is only slow. It may still have lost logs or storages, which the failed read would have shown.
+        (Err(NoOption::Alive(_)), Some(failure)) => Err(failure),
+        (Err(none), _) => Err(nothing(none.to_string())),
+    }
 }
 
 /// Those of the config team that lack a part of the tag which the logs have dropped, as after their disks were put
