@@ -158,7 +158,7 @@ pub struct SkippedReplica {
     pub service: ServiceRef,
     /// The id of the storage's data directory.
     pub store: StoreId,
-    /// The first error.
+    /// The first error that caused the replica to be skipped.
     pub reason: String,
 }
 

@@ -25,7 +25,12 @@ impl utoipa::PartialSchema for ParameterChanges {
         // Bounds are said exactly as far as every number of JSON can say them.
         let bound = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
         for parameter in Parameters::default().all() {
+            let description = format!(
+                "The new value of `{}`, which the schema `Parameters` describes.",
+                parameter.name
+            );
             let value = ObjectBuilder::new()
+                .description(Some(description))
                 .schema_type(Type::Integer)
                 .format(Some(SchemaFormat::KnownFormat(KnownFormat::Int64)))
                 .minimum(Some(bound(parameter.least)))
@@ -177,9 +182,9 @@ pub struct LevelRaised {
     pub config_version: ConfigVersion,
     /// The epoch in which the change was made.
     pub epoch: Epoch,
-    /// The previous level.
+    /// The format level before the change.
     pub from: u32,
-    /// The new level; in a dry run, the level that would result.
+    /// The new format level; in a dry run, the level that would result.
     pub level: u32,
 }
 

@@ -39,9 +39,9 @@ pub struct Bootstrap {
     /// The storage that supplied the configuration.
     #[serde(default)]
     pub storage: Option<ServiceRef>,
-    /// The epoch of that configuration.
+    /// The epoch of the configuration that the coordinator started from.
     pub epoch: Epoch,
-    /// The number of that configuration.
+    /// The number of the configuration that the coordinator started from.
     pub config_version: ConfigVersion,
     /// Configurations that could not be used, and why.
     pub rejected: Vec<String>,

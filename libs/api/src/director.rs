@@ -81,7 +81,7 @@ pub struct Status {
     /// The reason why the phase cannot proceed, if it is blocked.
     #[serde(default)]
     pub stalled: Option<String>,
-    /// The phases so far.
+    /// The phases of this epoch's recovery so far.
     pub phases: Vec<PhaseTime>,
     /// The state of commit throttling; absent until commits are accepted.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -189,7 +189,7 @@ impl Outage {
 /// A period in which a gateway saw a finding. Times are relative, so the gateway's clock does not matter.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Sighting {
-    /// The finding.
+    /// The finding that the gateway saw.
     pub subject: FindingSubject,
     /// The finding's cause when it was first seen.
     pub cause: String,

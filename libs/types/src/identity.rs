@@ -23,7 +23,7 @@ impl ParseError {
 }
 
 macro_rules! string_form {
-    ($type:ty, $pattern:expr) => {
+    ($type:ty, $pattern:expr $(, $description:literal)?) => {
         impl TryFrom<String> for $type {
             type Error = ParseError;
             fn try_from(text: String) -> Result<Self, ParseError> {
@@ -40,6 +40,7 @@ macro_rules! string_form {
                 utoipa::openapi::ObjectBuilder::new()
                     .schema_type(utoipa::openapi::schema::Type::String)
                     .pattern(Some($pattern))
+                    $(.description(Some($description)))?
                     .into()
             }
         }
@@ -360,7 +361,11 @@ impl FromStr for ServiceRef {
         })
     }
 }
-string_form!(ServiceRef, "^[a-z]+(-[a-z]+)?-[1-9][0-9]*@[a-z0-9-]{1,63}$");
+string_form!(
+    ServiceRef,
+    "^[a-z]+(-[a-z]+)?-[1-9][0-9]*@[a-z0-9-]{1,63}$",
+    "A service's name and node, such as `storage-1@node-1`."
+);
 
 macro_rules! hex_id {
     ($(#[$doc:meta])* $name:ident, $int:ty, $digits:literal, $expected:literal) => {

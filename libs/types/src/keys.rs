@@ -109,7 +109,10 @@ fn bytes_schema() -> utoipa::openapi::RefOr<utoipa::openapi::schema::Schema> {
                 .schema_type(Type::Object)
                 .property(
                     "b64",
-                    ObjectBuilder::new().schema_type(Type::String).pattern(Some(BASE64)),
+                    ObjectBuilder::new()
+                        .description(Some("The bytes, in base64 with padding."))
+                        .schema_type(Type::String)
+                        .pattern(Some(BASE64)),
                 )
                 .required("b64"),
         )
