@@ -164,6 +164,7 @@ pub struct SkippedReplica {
 
 /// One pass over all keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(remote = "Self")]
 pub struct CheckPass {
     /// When the pass started. Also identifies the pass.
     pub started_unix_ms: u64,
@@ -189,6 +190,8 @@ pub struct CheckPass {
     /// Replicas that were down, too far behind, or running a release without checksums.
     pub skipped: Vec<SkippedReplica>,
 }
+
+plinth_types::decode_once!(CheckPass);
 
 /// The state of the replica check.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]

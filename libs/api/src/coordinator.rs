@@ -53,6 +53,7 @@ pub struct Bootstrap {
 /// The status of a coordinator, and its view of the cluster.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[schema(as = CoordinatorStatus)]
+#[serde(remote = "Self")]
 pub struct Status {
     /// The coordinator that responds.
     pub service: ServiceRef,
@@ -90,6 +91,8 @@ pub struct Status {
     /// How this coordinator started.
     pub bootstrap: Bootstrap,
 }
+
+plinth_types::decode_once!(Status);
 
 /// The query of a request for the registry.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, utoipa::IntoParams)]
@@ -192,6 +195,7 @@ pub struct ReadyRequest {
 
 /// A completed recovery.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(remote = "Self")]
 pub struct Recovery {
     /// The epoch that the recovery began.
     pub epoch: Epoch,
@@ -220,6 +224,8 @@ pub struct Recovery {
     #[serde(default)]
     pub changes: Vec<TeamChange>,
 }
+
+plinth_types::decode_once!(Recovery);
 
 /// A change of storage teams within an epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]

@@ -73,6 +73,7 @@ pub struct PhaseTime {
 /// The status of a director and of its epoch.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[schema(as = DirectorStatus)]
+#[serde(remote = "Self")]
 pub struct Status {
     /// The epoch, or 0 on standby.
     pub epoch: Epoch,
@@ -99,6 +100,8 @@ pub struct Status {
     #[serde(default)]
     pub degraded: Vec<String>,
 }
+
+plinth_types::decode_once!(Status);
 
 /// Whether commits are being slowed down, and why.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]

@@ -52,6 +52,7 @@ pub struct Worker {
 
 /// The report that a node sends to the coordinators every second and after each change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(remote = "Self")]
 pub struct NodeReport {
     /// The node's name.
     pub node: NodeId,
@@ -77,6 +78,8 @@ pub struct NodeReport {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopping: bool,
 }
+
+plinth_types::decode_once!(NodeReport);
 
 /// The condition of a node's TLS certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]

@@ -330,6 +330,7 @@ pub struct MemberBacklog {
 
 /// The status of a log.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(remote = "Self")]
 pub struct Status {
     /// The id of the log's data directory.
     pub store: StoreId,
@@ -362,6 +363,8 @@ pub struct Status {
     /// The epoch and number of the log's stored configuration.
     pub config: Option<(Epoch, ConfigVersion)>,
 }
+
+plinth_types::decode_once!(Status);
 
 /// The duration of a log's latest syncs, in milliseconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]

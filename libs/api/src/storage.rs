@@ -431,6 +431,7 @@ pub struct CopyStatus {
 
 /// The status of a storage.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(remote = "Self")]
 pub struct Status {
     /// The id of the storage's data directory.
     pub store: StoreId,
@@ -461,6 +462,8 @@ pub struct Status {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epoch_start: Option<EpochStart>,
 }
+
+plinth_types::decode_once!(Status);
 
 /// Asks for the configuration as the system shard holds it durably.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, utoipa::ToSchema, utoipa::IntoParams)]

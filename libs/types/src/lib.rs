@@ -5,6 +5,7 @@
 
 mod atomic;
 mod attempt;
+mod decoding;
 mod identity;
 mod key_version;
 mod keys;

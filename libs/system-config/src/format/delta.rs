@@ -13,6 +13,7 @@ use crate::{Recorded, RetiredTag, ShardMap, Stamp, StorageTeam, SystemConfig, Ta
 
 /// Turns one configuration into a later one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct ConfigDelta {
     base: Stamp,
     /// The later configuration without the lists below.
@@ -27,6 +28,8 @@ pub struct ConfigDelta {
     origins: Edits<TagOrigin>,
     retired: Edits<RetiredTag>,
 }
+
+plinth_types::decode_once!(ConfigDelta);
 
 /// The pieces of a list, in order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

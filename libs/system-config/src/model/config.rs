@@ -31,6 +31,7 @@ pub enum Service {
 
 /// The configuration of a cluster, except for the shard map.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(remote = "Self")]
 pub struct SystemConfig<S = Service> {
     /// The cluster's id.
     pub cluster_id: ClusterId,
@@ -73,6 +74,9 @@ pub struct SystemConfig<S = Service> {
     /// The size and checksum of the shard map, which is stored separately.
     pub shards: ShardSummary,
 }
+
+plinth_types::decode_once!(SystemConfig<Service>);
+plinth_types::decode_once!(SystemConfig<ServiceRef>);
 
 /// A member of the coordinators' Raft group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
