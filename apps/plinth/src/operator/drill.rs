@@ -30,6 +30,8 @@ use writers::{ATTEMPT, Outage, Writers};
 
 /// How long the cluster may take to recover.
 const PATIENCE: Duration = Duration::from_secs(60);
+/// How long the drill waits for the link to its trace.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long commits are observed after a fault, in addition to the time that the cluster may need to detect it.
 const SETTLE: Duration = Duration::from_secs(1);
@@ -95,10 +97,20 @@ impl Cluster {
         limit: Duration,
         is_reached: impl Fn(&ClusterStatus) -> bool,
     ) -> Option<ClusterStatus> {
+        self.poll("/v1/status", limit, is_reached)
+    }
+
+    /// Requests a document until it meets a condition, or the limit has passed.
+    fn poll<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        limit: Duration,
+        is_reached: impl Fn(&T) -> bool,
+    ) -> Option<T> {
         let deadline = Instant::now() + limit;
         while Instant::now() < deadline {
-            if let Some(status) = self.get("/v1/status").filter(&is_reached) {
-                return Some(status);
+            if let Some(document) = self.get(path).filter(&is_reached) {
+                return Some(document);
             }
             std::thread::park_timeout(POLL_INTERVAL);
         }
@@ -240,9 +252,14 @@ fn restoration(cluster: &Cluster) -> Option<Restoration> {
     let sources = coordinators.url.split(',').filter_map(source);
     let source = sources.min_by_key(|source| matches!(source.as_str(), "peers" | "deciding"))?;
     let trace = || {
-        let settings: serde_json::Value = cluster.get("/page/settings.json")?;
-        let latest = cluster.get::<Recoveries>("/v1/recoveries")?.recoveries.into_iter().next()?;
-        Some(format!("{}/trace/{}", settings["traces"].as_str()?, latest.trace_id?))
+        let settings: serde_json::Value =
+            cluster.poll("/page/settings.json", REPORT_TIMEOUT, |_| true)?;
+        let traces = settings["traces"].as_str()?;
+
+        // Commits resume before the recovery is listed.
+        let is_listed = |listed: &Recoveries| !listed.recoveries.is_empty();
+        let listed = cluster.poll("/v1/recoveries", REPORT_TIMEOUT, is_listed)?;
+        Some(format!("{traces}/trace/{}", listed.recoveries.first()?.trace_id.as_ref()?))
     };
     Some(Restoration { source, trace: trace() })
 }
