@@ -61,11 +61,7 @@ def main() -> None:
             key = " ".join(text.split())
             holders[key].append(f"{package['name']} {package['version']}")
             shown.setdefault(key, text)
-    # The compression libraries of the downloaded RocksDB. The runtime exception of libstdc++ asks for no notice.
-    for path in sorted(Path(metadata["workspace_root"]).glob(".rocksdb/*/*.licence")):
-        text = path.read_text(encoding="utf-8").strip()
-        holders[text].append(path.stem)
-        shown[text] = text
+    # The downloaded RocksDB also brings libstdc++, whose runtime exception asks for no notice.
     for key, names in holders.items():
         sys.stdout.write(f"{'=' * 80}\n{', '.join(dict.fromkeys(names))}\n{'=' * 80}\n\n{shown[key]}\n\n")
 

@@ -35,10 +35,11 @@ fn configure() -> Result<String, Box<dyn Error>> {
         .into());
     }
 
-    // librocksdb-sys links only the compression libraries that its features select.
+    // librocksdb-sys links only the compression libraries that its features select. `tools/rocksdb` supplies stand-ins for
+    // the others, and a library from elsewhere may have the real ones beside it.
     if env::var_os("ROCKSDB_STATIC").is_some() {
         println!("cargo::rustc-link-search=native={}", directory.display());
-        for library in ["snappy", "z", "zstd"] {
+        for library in ["unused_codecs", "snappy", "z", "zstd"] {
             if directory.join(format!("lib{library}.a")).exists() {
                 println!("cargo::rustc-link-lib=static:-bundle={library}");
             }
