@@ -20,24 +20,43 @@ FROM runtime AS prebuilt
 ARG EXECUTABLE=tools/missing-executable
 COPY ${EXECUTABLE} /usr/local/bin/plinth
 
+# The workspace without its code. The result changes only with a manifest, so the dependencies stay cached.
+FROM ${RUST_BASE} AS manifests
+COPY . /source
+WORKDIR /source
+RUN mkdir /manifests \
+ && find . -name Cargo.toml -o -name lib.rs -o -name main.rs -o -name build.rs -o -path '*/src/bin/*.rs' \
+  | grep -v '^./[^/]*/[^/]*/tests/' | xargs cp --parents --target-directory /manifests Cargo.lock .cargo/config.toml \
+ && find /manifests -name '*.rs' -exec sh -c 'printf "#![allow(warnings)]\nfn main() { }\n" >"$1"' sh {} \;
+
 FROM ${RUST_BASE} AS build
 # RocksDB's bindings are generated with libclang.
 RUN apt-get update \
  && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends \
-      curl g++ libclang1-19 libclang-common-19-dev
+      curl g++ libclang1-19 libclang-common-19-dev unzip zstd
 WORKDIR /plinth
 
 # RocksDB has its own layer, because it is compiled where no library can be downloaded: docs/adr/0011-rocksdb.md.
 ARG PLINTH_CONDA_MIRROR
+ARG PLINTH_ROCKSDB
 COPY Cargo.lock .
-COPY tools/install-packages tools/rocksdb /plinth/tools/
+COPY tools/conda-package tools/install-packages tools/rocksdb /plinth/tools/
 RUN tools/rocksdb
 
+# Cargo's profile: `dev` compiles quickly, and `release` runs several times faster. Link-time optimisation is left to the
+# packages, because it nearly doubles the time of a build.
+ARG PLINTH_PROFILE=dev
+ENV CARGO_INCREMENTAL=0 CARGO_TARGET_DIR=/build CARGO_PROFILE_RELEASE_LTO=off
+COPY --from=manifests /manifests .
+COPY tools/jaeger-ui /plinth/tools/
+RUN tools/jaeger-ui && cargo build --locked --profile "$PLINTH_PROFILE" --package plinth
+
+# The sources may be older than the empty crates that were just compiled, so Cargo would not notice them.
 COPY . .
-# Link-time optimisation would make the first `docker compose up` much slower. The packages have it.
-RUN tools/jaeger-ui \
- && CARGO_PROFILE_RELEASE_LTO=off cargo install --locked --path apps/plinth --root /usr/local \
- && rm -r target "$CARGO_HOME/registry"
+RUN find apps libs services -name '*.rs' -exec touch {} + \
+ && cargo build --locked --profile "$PLINTH_PROFILE" --package plinth \
+ && mv /build/*/plinth /usr/local/bin \
+ && rm -r /build
 
 FROM runtime AS final
 COPY --from=build /usr/local/bin/plinth /usr/local/bin/plinth

@@ -65,7 +65,10 @@ services:
       context: .
       target: final
       args:
+        # The default is unoptimised. Set `release` to judge speed or to keep the cluster.
+        PLINTH_PROFILE: ${PLINTH_PROFILE:-dev}
         PLINTH_CONDA_MIRROR:
+        PLINTH_ROCKSDB:
     pull_policy: if_not_present
     restart: "no"
     environment:
