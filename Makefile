@@ -1,12 +1,19 @@
 # The commands of this project. Each does its own set-up on Debian. `make help` prints the comments that begin with ##.
 SHELL := /bin/bash
 .DELETE_ON_ERROR:
-.PHONY: help setup setup-test up down build test check fix deny sim soak test-power test-compose test-image test-upgrade \
+.PHONY: help setup setup-test setup-full up down build test test-full test-slow check fix deny sim soak test-power test-compose test-image test-upgrade \
   test-kubernetes test-helm test-connections test-snapshot test-large bench cost profile scale release package test-package
 
-# Builds the target/debug/plinth that the tests run. Selecting the workspace and a test gives the dependencies
-# the same features as in `make test`, so nothing is compiled twice.
-BUILD := cargo build --profile test --workspace --test executable
+# Set-up puts nextest there if the machine has none.
+export PATH := $(CURDIR)/target/tools/bin:$(PATH)
+
+# The crates of the slow tests, and the executable that they start. Cargo chooses the dependencies' features by the packages in
+# a command, so every command of the profile `full` names the same ones. `--examples` adds the features that tests need.
+SLOW := -p plinth -p 'plinth-test-*' -p plinth-bench -p plinth-examples
+BUILD := cargo build --profile full $(SLOW) --examples --bin plinth
+PLINTH := target/full/plinth
+# Many tests wait for timers, so more of them run than there are processors.
+NEXTEST := cargo nextest run --no-fail-fast --test-threads $$(($$(nproc) + 2))
 PYTHON := env PYTHONPATH=tests:tests/etcd PYTHONDONTWRITEBYTECODE=1 python3 -u
 
 help:
@@ -15,7 +22,7 @@ help:
 ## Run
 
 up: setup ## build, and start three nodes in data/
-	cargo build --package plinth
+	cargo build --bin plinth
 	target/debug/plinth up --nodes 3 --data-dir data --detach
 
 down: ## stop them
@@ -29,21 +36,34 @@ setup: ## install the build's dependencies, including a compiled RocksDB
 setup-test:
 	@tools/setup test
 
-build: setup-test
-	cargo build --profile test --workspace --all-targets
+setup-full:
+	@tools/setup full
 
-# Many tests wait for timers, so more of them run than there are processors.
-test: build ## run the tests; CRATE=log for one crate
-	cargo nextest run --workspace --no-fail-fast --test-threads $$(($$(nproc) + 2)) \
-	  $(if $(CRATE),--filterset 'package(plinth-$(CRATE))')
-	$(if $(CRATE),,cargo test --quiet --workspace --doc)
+build: setup-full
+	cargo build --profile full $(SLOW) --bins --tests
+
+test: setup-test ## run the quick tests: those of the crates, and a few real clusters; CRATE=log for one crate
+	PLINTH_TEST_ROUNDS=1 $(NEXTEST) $(if $(CRATE),--filterset 'package(plinth-$(CRATE))')
+	$(if $(CRATE),,cargo test --quiet --doc)
+
+test-full: test ## run the quick tests, and then the slow ones
+	$(MAKE) test-slow
+
+# The second command runs the few long tests of the product's crates, in the build of `make test`. Nextest's status 4 means that
+# it selected no test, which only one of the commands may do.
+SELECTION = $(if $(FILTER),--filterset '$(FILTER)') $(if $(PART),--partition hash:$(PART))
+test-slow: build ## run the simulation's tests and all real clusters; FILTER='test(lease)' or PART=1/3 for some
+	$(NEXTEST) $(SELECTION) --cargo-profile full $(SLOW); slow=$$?; \
+	  $(NEXTEST) $(SELECTION) --profile long --run-ignored only; long=$$?; \
+	  [[ $$slow,$$long == 0,[04] || $$slow,$$long == $(if $(FILTER),4,0),0 ]]
 
 # What `cargo clippy` sets. With the same values, `cargo doc` does not check the workspace's crates a second time.
 # `--examples` gives it the same features, by including the dependencies of tests.
 AS_CLIPPY = RUSTC_WORKSPACE_WRAPPER="$$(rustc --print sysroot)/bin/clippy-driver" \
   CLIPPY_ARGS=-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__
-check: setup-test ## check formatting, lints, types, docs, the chart and house rules
+check: setup-full ## check formatting, lints, types, docs, the chart and house rules
 	cargo fmt --all --check
+	grep -rlx '#!/usr/bin/env bash' tools packages .ci | xargs -n 1 bash -n
 	.venv/bin/ruff check --quiet
 	.venv/bin/ruff format --quiet --check
 	.venv/bin/mypy
@@ -51,7 +71,7 @@ check: setup-test ## check formatting, lints, types, docs, the chart and house r
 	tools/promtool test rules monitoring/alerts.test.yml
 	cargo clippy --workspace --all-targets -- -D warnings
 	$(AS_CLIPPY) RUSTDOCFLAGS='-D warnings' cargo doc --workspace --no-deps --quiet --lib --examples
-	$(BUILD) --bin xtask
+	cargo build --bin plinth --bin xtask
 	target/debug/xtask deps
 	target/debug/xtask openapi --check
 	target/debug/xtask docs --check
@@ -59,7 +79,7 @@ check: setup-test ## check formatting, lints, types, docs, the chart and house r
 	tools/conda-programs helm
 	PYTHONPATH=tests .venv/bin/python -B -m deployment.lint target/debug/plinth
 
-fix: setup-test ## format, and apply the lints' suggestions
+fix: setup-full ## format, and apply the lints' suggestions
 	cargo fmt --all
 	.venv/bin/ruff check --quiet --fix
 	.venv/bin/ruff format --quiet
@@ -75,15 +95,16 @@ $(DENY):
 
 ## Longer tests (options are in CONTRIBUTING.md)
 
-# The results are recorded in RECORD, by default below target/debug/simulation, in one file for each build.
+# The results are recorded below RECORD, in one file for each build.
+RECORD ?= target/full/simulation
 SEEDS ?= 1000
 sim: setup ## simulate clusters under faults
-	$(BUILD) --bin xtask
-	target/debug/xtask sim --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST)) $(if $(VARIANT),--variant $(VARIANT)) $(if $(RECORD),--record $(RECORD))
+	$(BUILD) --bin simulate
+	target/full/simulate campaign --seeds $(SEEDS) --record $(RECORD) $(if $(FIRST),--first $(FIRST)) $(if $(VARIANT),--variant $(VARIANT))
 
 SECONDS ?= 600
 soak: build ## kill, freeze and wipe real processes
-	PLINTH_SOAK_SECONDS=$(SECONDS) $(if $(SEED),PLINTH_SOAK_SEED=$(SEED)) cargo nextest run --workspace --no-capture \
+	PLINTH_SOAK_SECONDS=$(SECONDS) $(if $(SEED),PLINTH_SOAK_SEED=$(SEED)) cargo nextest run --cargo-profile full $(SLOW) --no-capture \
 	  --profile soak --filterset 'package(plinth-test-processes) and test(nothing_acknowledged_is_lost_whatever_is_killed)'
 
 # POWER receives the disk, the record of its writes, and the disk and logs of each round that fails.
@@ -95,14 +116,14 @@ test-power: setup ## cut the power below a real file system
 	$(BUILD)
 	@$(PYTHON) -m unittest --quiet power.test_rules
 	@for filesystem in $(FILESYSTEM); do \
-	  $(PYTHON) -m power target/debug/plinth $(POWER) --rounds $(ROUNDS) \
+	  $(PYTHON) -m power $(PLINTH) $(POWER) --rounds $(ROUNDS) \
 	    --filesystem $$filesystem $(if $(SEED),--seed $(SEED)) $(if $(LIMIT),--limit $(LIMIT)) \
 	    $(if $(REBUILD_MB),--only rebuild --filler-mb $(REBUILD_MB)) || exit; \
 	done
 
 test-compose: build ## partition the containers of compose.yaml
 	@tools/setup-compose
-	RUST_LIB_BACKTRACE=0 cargo nextest run --workspace --run-ignored only --no-capture \
+	RUST_LIB_BACKTRACE=0 cargo nextest run --cargo-profile full $(SLOW) --run-ignored only --no-capture \
 	  --filterset 'package(plinth-test-compose)'
 
 test-image: ## build the image from a fresh clone, and run the tour
@@ -111,29 +132,29 @@ test-image: ## build the image from a fresh clone, and run the tour
 PREVIOUS ?= fbb1c8ad
 test-upgrade: setup ## upgrade the previous release under load, and roll it back
 	$(BUILD)
-	@previous=$$(tools/previous-release $(PREVIOUS)) && tools/isolate $(PYTHON) -m upgrade "$$previous" target/debug/plinth
+	@previous=$$(tools/previous-release $(PREVIOUS)) && tools/isolate $(PYTHON) -m upgrade "$$previous" $(PLINTH)
 
 test-kubernetes: GIGABYTES ?= 3
 test-kubernetes: TRIALS ?= controllers move kubeadm
-test-kubernetes: setup-test ## run a Kubernetes control plane
+test-kubernetes: setup-full ## run a Kubernetes control plane
 	$(BUILD)
-	tools/isolate $(PYTHON) -m kube target/debug/plinth \
+	tools/isolate $(PYTHON) -m kube $(PLINTH) \
 	  $(or $(KUBE_BIN),$(error set KUBE_BIN)) $(TRIALS) --gigabytes $(GIGABYTES) $(if $(QUIET_MINUTES),--minutes $(QUIET_MINUTES))
 
-test-helm: setup-test ## restart, empty, scale and restore the Helm chart on a real kubelet
+test-helm: setup-full ## restart, empty, scale and restore the Helm chart on a real kubelet
 	$(if $(EXECUTABLE),,$(BUILD))
-	tools/test-helm $(or $(EXECUTABLE),target/debug/plinth) $(TRIALS)
+	tools/test-helm $(or $(EXECUTABLE),$(PLINTH)) $(TRIALS)
 
 CONNECTIONS ?= 10000
 TTL ?= 60
 test-connections: setup ## restart a gateway with many watches and leases
 	$(BUILD)
-	tools/isolate $(PYTHON) -m connections target/debug/plinth --connections $(CONNECTIONS) --ttl $(TTL)
+	tools/isolate $(PYTHON) -m connections $(PLINTH) --connections $(CONNECTIONS) --ttl $(TTL)
 
 test-snapshot: GIGABYTES ?= 5
-test-snapshot: setup-test ## save a large snapshot beside writers, and restore it in etcd
+test-snapshot: setup-full ## save a large snapshot beside writers, and restore it in etcd
 	$(BUILD)
-	tools/isolate $(PYTHON) -m large_snapshot target/debug/plinth --gigabytes $(GIGABYTES) $(if $(VALUE_BYTES),--value-bytes $(VALUE_BYTES))
+	tools/isolate $(PYTHON) -m large_snapshot $(PLINTH) --gigabytes $(GIGABYTES) $(if $(VALUE_BYTES),--value-bytes $(VALUE_BYTES))
 
 KEYS ?= 20000000
 MEMORY_MIB ?= 1024
@@ -153,8 +174,8 @@ profile: setup ## profile a loaded cluster
 	tools/bench/profile
 
 scale: setup ## simulate the cost of large clusters
-	$(BUILD) --bin xtask
-	target/debug/xtask scale
+	$(BUILD) --bin simulate
+	target/full/simulate scale
 
 ## Release (docs/packages.md)
 

@@ -1,4 +1,4 @@
-"""A real etcd with one member, and its etcdctl. It has fixed ports, so run it under tools/isolate."""
+"""A member of a real etcd, and its etcdctl. It has fixed ports, so run it under tools/isolate."""
 
 import contextlib
 import subprocess
@@ -8,16 +8,27 @@ from pathlib import Path
 
 from .checks import require, wait_for
 from .network import request
-from .processes import running
+from .processes import Command, running
 
 PORT = 12379
-URL = f"http://127.0.0.1:{PORT}"
+PEER_PORT = 12389
 
 
 @dataclass
 class RealEtcd:
     executable: Path  # with etcdctl beside it
     directory: Path
+    # This member's number, from 0, and the number of members.
+    index: int = 0
+    size: int = 1
+
+    @property
+    def port(self) -> int:
+        return PORT + self.index
+
+    @property
+    def url(self) -> str:
+        return f"http://127.0.0.1:{self.port}"
 
     def ctl(self, *arguments: str | Path, program: str = "etcdctl", seconds: float = 3600) -> str:
         """Runs a command that must succeed, and returns its output."""
@@ -31,17 +42,29 @@ class RealEtcd:
         program = "etcdutl" if self.executable.with_name("etcdutl").exists() else "etcdctl"
         self.ctl("snapshot", "restore", snapshot, "--data-dir", self.directory, program=program)
 
+    def command(self, *flags: str) -> Command:
+        """Returns the command that runs this member."""
+        peers = [f"http://127.0.0.1:{PEER_PORT + index}" for index in range(self.size)]
+        return [
+            self.executable,
+            f"--name=member-{self.index}",
+            f"--data-dir={self.directory}",
+            f"--initial-cluster={','.join(f'member-{index}={url}' for index, url in enumerate(peers))}",
+            f"--listen-client-urls={self.url}",
+            f"--advertise-client-urls={self.url}",
+            f"--listen-peer-urls={peers[self.index]}",
+            f"--initial-advertise-peer-urls={peers[self.index]}",
+            *flags,
+        ]
+
     @contextlib.contextmanager
     def up(self, *flags: str, seconds: float = 180) -> Iterator[str]:
-        """Runs the server during a block, and yields its URL."""
-        urls = [f"--listen-client-urls={URL}", f"--advertise-client-urls={URL}"]
-        urls.append(f"--listen-peer-urls=http://127.0.0.1:{PORT + 1}")
+        """Runs the only member of a cluster during a block, and yields its URL."""
 
         def is_healthy() -> bool:
             require(process.poll() is None, f"etcd has exited with status {process.returncode}")
-            return bool(request(PORT, "GET", "/health").require_success().json()["health"] == "true")
+            return bool(request(self.port, "GET", "/health").require_success().json()["health"] == "true")
 
-        log = self.directory.with_suffix(".log")
-        with running([self.executable, f"--data-dir={self.directory}", *urls, *flags], log) as process:
+        with running(self.command(*flags), self.directory.with_suffix(".log")) as process:
             wait_for("etcd starts", is_healthy, seconds, interval=0.3, ignoring=(OSError,))
-            yield URL
+            yield self.url

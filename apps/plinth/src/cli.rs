@@ -25,9 +25,9 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::{ArgMatches, Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use plinth_node::cluster_file::CoordinatorEntry;
 use plinth_types::NodeId;
 
-use crate::files::cluster_file::CoordinatorEntry;
 use crate::output::{USAGE, fail, note, set_json_errors};
 
 pub use backup::{AccessArgs, BackupAction, BackupArgs, FromArgs, JobArgs, RestoreArgs, WhichArgs};
@@ -47,9 +47,7 @@ pub use keys::{
     AddArgs, ConditionArgs, DeleteArgs, GetArgs, KeyArgs, ListArgs, PutArgs, TransactionArgs,
     WatchArgs,
 };
-pub(crate) use launch::{
-    ANYWHERE, COORDINATOR_PORT, DISCOVERY_PORT, FOREMAN_PORT, GATEWAY_PORT, WORKER_PORTS,
-};
+pub(crate) use launch::{ANYWHERE, DISCOVERY_PORT, FOREMAN_PORT, GATEWAY_PORT, WORKER_PORTS};
 pub use launch::{
     ClusterArgs, DevArgs, DownArgs, EtcdArgs, ForemanArgs, GatewayArgs, JaegerArgs, JoinArgs,
     LogFormat, NodeArgs, PlaintextArg, ResourceArgs, ServiceArgs, StartArgs, StateReadsArg,

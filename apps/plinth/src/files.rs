@@ -1,5 +1,4 @@
-//! The files that define a cluster: the cluster file, secrets and certificates.
+//! The files that define a cluster: its directory, secrets and certificates.
 
 pub(crate) mod certificates;
-pub mod cluster_file;
 pub(crate) mod data_dir;

@@ -1,11 +1,9 @@
-//! The executable as a library: the roster of services, the ways to run them (a process each, or
-//! tasks of one), and the operator's commands. The only crate that sees all services.
+//! The commands of the executable. They start services through `plinth_node`.
 //!
 //! `client`, `operator` and `launch` hold the commands. They build on `connection`, `cli`, `files` and `output`, each of
 //! which uses only the modules after it.
 //!
-//! It knows no storage engine: the executable brings one, under the feature `rocksdb`. A crate that
-//! needs the roster alone, as the simulation does, builds without it and without a C++ compiler.
+//! The library knows no storage engine: the executable brings one, under the feature `rocksdb`.
 
 // These macros panic if the output is full or closed. Use `output::say` and `output::note!`.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
@@ -14,7 +12,7 @@ pub mod cli;
 mod client;
 mod connection;
 mod files;
-pub mod launch;
+mod launch;
 mod manual;
 mod operator;
 mod output;
@@ -34,10 +32,7 @@ use operator::{
     status, summary, users,
 };
 
-pub use files::cluster_file;
 pub use launch::process::MakeDisk;
-pub use launch::{in_process, limits, roster};
-pub use operator::keep;
 
 /// Reads the command line and does what it says.
 #[must_use]

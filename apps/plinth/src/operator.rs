@@ -9,7 +9,7 @@ pub(crate) mod document;
 pub(crate) mod drill;
 pub(crate) mod init;
 mod issuers;
-pub mod keep;
+pub(crate) mod keep;
 pub(crate) mod parameters;
 pub(crate) mod recover;
 pub(crate) mod shards;

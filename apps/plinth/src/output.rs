@@ -7,6 +7,7 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use comfy_table::{ContentArrangement, Table, presets};
+pub(crate) use plinth_node::errors::with_sources;
 
 pub(crate) use error::{ErrorKind, print_error, set_json_errors};
 
@@ -14,22 +15,6 @@ pub(crate) use error::{ErrorKind, print_error, set_json_errors};
 pub(crate) const FAILURE: u8 = 1;
 /// The exit status of a wrong use.
 pub(crate) const USAGE: u8 = 2;
-
-/// An error with what caused it, as one line.
-#[must_use]
-pub(crate) fn with_sources(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(inner) = source {
-        let inner_text = inner.to_string();
-        if !text.contains(&inner_text) {
-            text.push_str(": ");
-            text.push_str(&inner_text);
-        }
-        source = inner.source();
-    }
-    text
-}
 
 /// Prints a line to standard error. Unlike `eprintln!`, it does not panic if that is full or closed.
 macro_rules! note {

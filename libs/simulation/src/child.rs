@@ -39,13 +39,19 @@ pub fn report(world: &Simulation) {
 /// Runs a test of this executable, by its full name, as the child for a seed.
 ///
 /// # Errors
-/// When it can't be started.
+/// The child cannot be started, or there is no such test.
 pub fn run(test: &str, seed: u64) -> io::Result<Outcome> {
     let mut command = Command::new(env::current_exe()?);
     command.args(["--exact", test, "--nocapture", "--include-ignored"]).env(SEED, seed.to_string());
     let output = command.output()?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let printed = text(&output.stdout);
+
+    // A name that matches nothing would otherwise pass.
+    if printed.lines().any(|line| line == "running 0 tests") {
+        return Err(io::Error::other(format!("there is no test {test}")));
+    }
+
     let report = printed.lines().find_map(|line| line.strip_prefix(REPORT)).map(str::to_owned);
     Ok(Outcome { status: output.status, report, output: printed + &text(&output.stderr) })
 }

@@ -7,7 +7,6 @@
 //! called before it. So does everything that a store holds when it is opened: what a process left
 //! behind that was killed before its sync is durable by then.
 
-#[cfg(any(test, feature = "conformance"))]
 pub mod conformance;
 mod group_commit;
 mod journal;

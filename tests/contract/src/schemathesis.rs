@@ -68,7 +68,7 @@ impl Schemathesis {
     /// report.
     pub fn run(&self) -> anyhow::Result<()> {
         let program = root().join(".venv/bin/schemathesis");
-        ensure!(program.is_file(), "{} is missing: run tools/setup test", program.display());
+        ensure!(program.is_file(), "{} is missing: run tools/setup full", program.display());
         let files = Path::new(env!("CARGO_MANIFEST_DIR")).join("schemathesis");
         let work = tempfile::tempdir()?;
         let report = work.path().join("report.json");

@@ -8,7 +8,7 @@ use anyhow::ensure;
 /// Returns the path of `etcd` or `etcdctl`.
 pub(crate) fn tool(name: &str) -> anyhow::Result<PathBuf> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/tools/bin").join(name);
-    ensure!(path.is_file(), "{} is missing: run tools/setup test", path.display());
+    ensure!(path.is_file(), "{} is missing: run tools/setup full", path.display());
     Ok(path)
 }
 

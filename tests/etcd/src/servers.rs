@@ -1,12 +1,9 @@
 //! The two servers of etcd's API. Dropping one ends its processes and removes its data.
 
-use std::fs::File;
-use std::net::{Ipv4Addr, TcpStream};
-use std::process::{Child, Command, Stdio};
-
-use anyhow::ensure;
-use plinth_test_launcher::{cluster_command, coordinator_ports, free_port};
-use plinth_test_processes::{Cluster, eventually, executable};
+use plinth_test_launcher::cluster::Cluster;
+use plinth_test_launcher::{
+    EtcdCluster, cluster_command, coordinator_ports, executable, free_port,
+};
 use tempfile::TempDir;
 
 use crate::Program;
@@ -74,7 +71,7 @@ impl Plinth {
 pub struct Etcd {
     /// The client URL.
     pub url: String,
-    process: Child,
+    _cluster: EtcdCluster,
     _directory: TempDir,
 }
 
@@ -94,7 +91,7 @@ impl Etcd {
     /// etcd refuses the file, or does not start.
     pub fn restore(snapshot: &str) -> anyhow::Result<Etcd> {
         let directory = tempfile::tempdir()?;
-        let data = directory.path().join("data").display().to_string();
+        let data = EtcdCluster::data_directory(directory.path(), 0).display().to_string();
         Program::new(tool("etcdctl")?).run(&[
             "snapshot",
             "restore",
@@ -106,33 +103,16 @@ impl Etcd {
     }
 
     fn run(directory: TempDir, flags: &[&str]) -> anyhow::Result<Etcd> {
-        let port = coordinator_ports(1)?[0];
-        let scheme = if flags.contains(&"--cert-file") { "https" } else { "http" };
-        let (url, log) = (format!("{scheme}://127.0.0.1:{port}"), directory.path().join("log"));
-        let process = Command::new(tool("etcd")?)
-            .arg("--data-dir")
-            .arg(directory.path().join("data"))
-            .args(["--listen-client-urls", &url, "--advertise-client-urls", &url])
-            .args(["--listen-peer-urls", "http://127.0.0.1:0", "--unsafe-no-fsync"])
-            // The shortest lease lasts one and a half election timeouts.
-            .args(["--heartbeat-interval=20", "--election-timeout=200", "--bcrypt-cost=4"])
-            .args(flags)
-            .stdin(Stdio::null())
-            .stderr(File::create(&log)?)
-            .spawn()?;
-        let etcd = Etcd { url, process, _directory: directory };
-        eventually("etcd listens", || {
-            let is_listening = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_ok();
-            ensure!(is_listening, "{}", std::fs::read_to_string(&log)?);
-            Ok(())
-        })?;
-        Ok(etcd)
-    }
-}
-
-impl Drop for Etcd {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
+        // The shortest lease lasts one and a half election timeouts.
+        let quick = [
+            "--heartbeat-interval=20",
+            "--election-timeout=200",
+            "--bcrypt-cost=4",
+            "--unsafe-no-fsync",
+        ];
+        let flags = [&quick[..], flags].concat();
+        let cluster = EtcdCluster::start(&tool("etcd")?, directory.path(), 1, &flags)?;
+        cluster.wait_until_listening()?;
+        Ok(Etcd { url: cluster.urls()[0].clone(), _cluster: cluster, _directory: directory })
     }
 }

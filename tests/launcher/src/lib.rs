@@ -1,20 +1,31 @@
-//! Starts, awaits and stops real Plinth clusters, for the tests and the benchmark.
+//! Starts, awaits and stops real clusters of Plinth and etcd, for the tests and the benchmark.
 //!
-//! [`cluster_command`] runs a whole cluster; [`init`] and [`node_command`] build one node by node. The caller adds its own
-//! flags to a command, and passes it to [`Process`].
+//! Most tests use a [`cluster::Cluster`]. Below that, [`cluster_command`] runs a whole cluster, and [`init`] and [`node_command`]
+//! build one node by node. The caller adds its own flags to a command, and passes it to [`Process`].
 //!
 //! A release builds the benchmark, so this crate must not depend on the services or on test libraries.
 
+pub mod cluster;
+mod environment;
+mod etcd;
 mod ports;
 mod process;
+mod remains;
+mod terminal;
+mod waiting;
 
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::ensure;
 
+pub use environment::{client, client_trusting, executable, rounds};
+pub use etcd::EtcdCluster;
 pub use ports::{adjacent_ports, coordinator_ports, free_port};
 pub use process::{Process, signal};
+pub use remains::{Remains, has_ended, processes_of};
+pub use terminal::Terminal;
+pub use waiting::{PATIENCE, eventually};
 
 /// Returns the command for a cluster in `directory`. The arguments begin with `up` or `dev`.
 #[must_use]

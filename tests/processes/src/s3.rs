@@ -48,7 +48,7 @@ pub struct S3 {
 }
 
 impl S3 {
-    /// Starts the server that `tools/setup test` has installed, with its data in `directory`.
+    /// Starts the server that `tools/setup full` has installed, with its data in `directory`.
     ///
     /// # Errors
     /// It is not installed, or does not start.
@@ -71,7 +71,7 @@ impl S3 {
             command.args(["--access-key", ACCESS_KEY, "--secret-key", SECRET_KEY]);
         }
         let server = command.arg(directory).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-        let server = server.context("no S3 server is installed: run tools/setup test")?;
+        let server = server.context("no S3 server is installed: run tools/setup full")?;
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let s3 = S3 {
             server,

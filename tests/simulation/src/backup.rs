@@ -21,8 +21,8 @@ mod workload;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use plinth::limits::Tuning;
 use plinth_backup::{Destinations, Limits, MemoryBucket, Store};
+use plinth_node::limits::Tuning;
 use plinth_runtime::Runtime;
 use plinth_simulation::{Simulation, When};
 use plinth_system_config::backup::{Location, Restore};

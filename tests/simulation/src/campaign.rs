@@ -289,7 +289,7 @@ impl Campaign {
                 false => format!(" {argument}"),
             })
             .collect();
-        format!("target/debug/simulate {subcommand}{arguments}")
+        format!("target/full/simulate {subcommand}{arguments}")
     }
 
     /// A failure for people to read: the seed, how to replay it, what was broken, what was done.

@@ -7,11 +7,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
-use plinth::cluster_file::{ClusterFile, CoordinatorEntry, FromBackup};
-use plinth::in_process::{InProcess, Running};
-use plinth::limits::Tuning;
-use plinth::roster::World;
 use plinth_api::Target;
+use plinth_node::cluster_file::{ClusterFile, CoordinatorEntry, FromBackup};
+use plinth_node::in_process::{InProcess, Running};
+use plinth_node::limits::Tuning;
+use plinth_node::roster::World;
 use plinth_service::{Secret, Secrets, StateReads};
 use plinth_simulation::Simulation;
 use plinth_storage::records::{CONFIG, META, SYSTEM};

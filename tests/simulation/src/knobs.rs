@@ -5,7 +5,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use plinth::limits::Tuning;
+use plinth_node::limits::Tuning;
 use plinth_runtime::Random;
 use plinth_system_config::Feature;
 

@@ -11,10 +11,10 @@ from urllib.parse import urlsplit
 from harness import Cluster, etcd, kill_trees, request, require, spawn, wait_for
 from harness.grpc import TIMEOUT_SECONDS, CallError, Connection
 from harness.processes import Process, process_tree
+from harness.real_etcd import RealEtcd
 
 MEMBERS = 3
 CLIENT_PORT = 7300
-PEER_PORT = 7310
 GATEWAY_PORT = 7320
 
 
@@ -61,21 +61,11 @@ class Servers(abc.ABC):
 
 class Etcd(Servers):
     async def start(self) -> None:
-        peers = {f"member-{member}": f"http://127.0.0.1:{PEER_PORT + member}" for member in range(MEMBERS)}
-        for port, (name, peer) in zip(self.ports, peers.items(), strict=True):
-            flags = [
-                f"--name={name}",
-                f"--data-dir={self.directory / name}",
-                f"--initial-cluster={','.join(map('='.join, peers.items()))}",
-                f"--listen-client-urls=http://127.0.0.1:{port}",
-                f"--advertise-client-urls=http://127.0.0.1:{port}",
-                f"--listen-peer-urls={peer}",
-                f"--initial-advertise-peer-urls={peer}",
-                # Load must not be mistaken for a failure.
-                "--election-timeout=4000",
-                "--log-level=error",
-            ]
-            self.processes.append(spawn([self.executable, *flags], self.log))
+        members = [RealEtcd(self.executable, self.directory / f"member-{it}", it, MEMBERS) for it in range(MEMBERS)]
+        self.ports = [member.port for member in members]
+        for member in members:
+            # Load must not be mistaken for a failure.
+            self.processes.append(spawn(member.command("--election-timeout=4000", "--log-level=error"), self.log))
         await self.await_writable()
 
         statuses = {port: await self.call_when_ready(port, etcd.STATUS, b"") for port in self.ports}

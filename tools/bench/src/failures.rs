@@ -299,21 +299,21 @@ async fn etcd_gaps(bench: &Bench, executable: &std::path::Path) -> anyhow::Resul
         for _ in 0..bench.extent.kills {
             let leader = etcd.leader().await?;
             let followers: Vec<String> =
-                etcd.urls().iter().filter(|url| **url != leader).cloned().collect();
+                etcd.cluster.urls().iter().filter(|url| **url != leader).cloned().collect();
             let [first, second] = followers.as_slice() else { bail!("three nodes") };
             let mut driving = begin(bench, Protocol::Etcd, first)?;
             commits(&driving, STEADY).await?;
             let victim = if leads { &leader } else { second };
             driving.reset();
-            etcd.kill(victim).await?;
+            etcd.cluster.kill(victim)?;
             commits(&driving, STEADY).await.context(name)?;
             gaps.add(&mut driving, Vec::new());
-            etcd.restart(victim)?;
+            etcd.cluster.restart(victim)?;
             etcd.all_healthy().await?;
         }
         all.push(gaps);
     }
-    etcd.stop().await?;
+    etcd.cluster.stop().await?;
     std::fs::remove_dir_all(directory).ok();
     Ok(all)
 }

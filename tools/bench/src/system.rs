@@ -54,7 +54,7 @@ impl System {
     pub(crate) fn urls(&self) -> &[String] {
         match self {
             System::Plinth(plinth) => plinth.urls(),
-            System::Etcd(etcd) => etcd.urls(),
+            System::Etcd(etcd) => etcd.cluster.urls(),
         }
     }
 
@@ -70,7 +70,7 @@ impl System {
     pub(crate) fn processes(&self) -> anyhow::Result<Vec<u32>> {
         match self {
             System::Plinth(plinth) => processes::tree(plinth.root()),
-            System::Etcd(etcd) => Ok(etcd.processes()),
+            System::Etcd(etcd) => Ok(etcd.cluster.processes()),
         }
     }
 
@@ -86,7 +86,7 @@ impl System {
     pub(crate) async fn stop(&mut self) -> anyhow::Result<()> {
         match self {
             System::Plinth(plinth) => plinth.stop().await,
-            System::Etcd(etcd) => etcd.stop().await,
+            System::Etcd(etcd) => etcd.cluster.stop().await,
         }
     }
 

@@ -44,7 +44,7 @@ fn rows(text: &str) -> Vec<Row> {
 /// The code of a package and of its tests, put together.
 fn code(root: &Path, package: &str) -> anyhow::Result<String> {
     let mut files: Vec<PathBuf> = Vec::new();
-    for above in ["services", "libs", "tests"] {
+    for above in ["services", "libs", "apps", "tests"] {
         let directory = root.join(above).join(package);
         if directory.is_dir() {
             collect(&directory, &mut files)?;
@@ -101,7 +101,8 @@ fn check_row(root: &Path, row: &Row, controls: &str) -> anyhow::Result<Vec<Strin
 pub(crate) fn check(root: &Path) -> anyhow::Result<Vec<String>> {
     let path = root.join("tests/failures.md");
     let text = std::fs::read_to_string(&path).with_context(|| path.display().to_string())?;
-    let controls = std::fs::read_to_string(root.join("tests/simulation/tests/controls.rs"))?;
+    let controls =
+        std::fs::read_to_string(root.join("tests/simulation/tests/cluster/controls.rs"))?;
     let rows = rows(&text);
     let mut wrong = Vec::new();
     if !rows.iter().map(|row| row.number).eq(1..=FAILURES) {

@@ -7,19 +7,18 @@
 //! - `cargo xtask docs` writes the tables of `docs/parameters.md` and `docs/metrics.md`, and the benchmark's figures;
 //!   `cargo xtask docs --check` only compares.
 //! - `cargo xtask tidy` checks the house rules that no compiler checks.
-//! - `cargo xtask sim [--seeds N] [--first N] [--variant NAME] [--record FILE]` simulates the whole cluster under faults.
-//! - `cargo xtask scale` prints what clusters of many sizes cost, by simulation.
 
 mod failures;
 mod links;
 mod performance;
 mod reference;
 mod sources;
+mod targets;
 mod tidy;
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::path::PathBuf;
+use std::process::ExitCode;
 
 use anyhow::Context as _;
 use cargo_metadata::{DependencyKind, MetadataCommand};
@@ -32,13 +31,8 @@ fn main() -> ExitCode {
         "openapi" => openapi(check),
         "docs" => reference::generate(check).and_then(|()| performance::generate(check)),
         "tidy" => tidy::tidy(),
-        "sim" => campaign(),
-        "scale" => simulate(|simulate| _ = simulate.arg("scale")),
         _ => {
-            eprintln!(
-                "usage: cargo xtask deps | openapi [--check] | docs [--check] | tidy | scale | \
-                 sim [--seeds N] [--first N] [--variant NAME] [--record FILE]"
-            );
+            eprintln!("usage: cargo xtask deps | openapi [--check] | docs [--check] | tidy");
             return ExitCode::from(2);
         }
     };
@@ -72,7 +66,7 @@ const ALL_LIBRARIES: &[&str] = &[
 fn allowed(krate: &str) -> Option<&'static [&'static str]> {
     Some(match krate {
         "plinth-types" | "plinth-os" | "plinth-grpc" | "plinth-jaeger-ui" => &[],
-        "plinth-test-launcher" => &[],
+        "plinth-test-launcher" => &["plinth-types", "plinth-api", "plinth-tls"],
         "plinth-journal" => &["plinth-os"],
         "plinth-system-config" | "plinth-runtime" | "plinth-etcd" => &["plinth-types"],
         "plinth-telemetry" => &["plinth-types", "plinth-tls"],
@@ -128,7 +122,7 @@ fn allowed(krate: &str) -> Option<&'static [&'static str]> {
             "plinth-load",
             "plinth-tls",
         ],
-        "plinth" | "xtask" => return None,
+        "plinth" | "plinth-node" | "xtask" => return None,
         test if test.starts_with("plinth-test-") => return None,
         _service => ALL_LIBRARIES,
     })
@@ -154,32 +148,6 @@ fn dependencies() -> anyhow::Result<()> {
     }
     anyhow::ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
     println!("dependency directions: {} crates, as they should be", members.len());
-    Ok(())
-}
-
-/// Runs a campaign of the simulation, whose executable takes the rest of the command line. It notes
-/// what it has run below `target`, unless told where, and goes on there.
-fn campaign() -> anyhow::Result<()> {
-    simulate(|simulate| {
-        simulate.arg("campaign").args(std::env::args().skip(2));
-        if !std::env::args().any(|argument| argument == "--record") {
-            let records = Path::new(simulate.get_program()).with_file_name("simulation");
-            simulate.arg("--record").arg(records);
-        }
-    })
-}
-
-/// Builds the executable of the simulation and runs it with these arguments.
-fn simulate(with: impl FnOnce(&mut Command)) -> anyhow::Result<()> {
-    // See `BUILD` in the Makefile.
-    let build = ["build", "--profile=test", "--workspace", "--test=executable", "--bin=simulate"];
-    let status = Command::new("cargo").args(build).status()?;
-    anyhow::ensure!(status.success(), "the build ends with {status}");
-    let target = MetadataCommand::new().no_deps().exec()?.target_directory.into_std_path_buf();
-    let mut simulate = Command::new(target.join("debug").join("simulate"));
-    with(&mut simulate);
-    let status = simulate.status()?;
-    anyhow::ensure!(status.success(), "it ends with {status}");
     Ok(())
 }
 

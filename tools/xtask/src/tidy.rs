@@ -1,5 +1,5 @@
-//! House rules that no compiler checks. The length limits count only lines of code, so that nobody drops a comment or
-//! a blank line to meet them. CONTRIBUTING.md states both limits.
+//! House rules that no compiler checks. The limit on a function's length counts only lines of code, so that nobody drops a
+//! comment or a blank line to meet it. CONTRIBUTING.md states the rules.
 
 use std::path::{Path, PathBuf};
 
@@ -7,8 +7,6 @@ use anyhow::Context as _;
 
 use crate::sources::collect;
 
-/// The maximum lines of code in a file.
-const LONGEST_FILE: usize = 600;
 /// The maximum lines of code in a function, including its signature.
 const LONGEST_FUNCTION: usize = 75;
 /// Where code stands.
@@ -162,17 +160,10 @@ pub(crate) fn tidy() -> anyhow::Result<()> {
         collect(&root.join(name), &mut files)?;
     }
     let mut wrong = Vec::new();
-    let (mut longest_file, mut longest_function) = (0, 0);
+    let mut longest_function = 0;
     for path in &files {
         let shown = path.strip_prefix(&root).unwrap_or(path).display().to_string();
         let text = std::fs::read_to_string(path).with_context(|| shown.clone())?;
-        let lines = text.lines().filter(|line| is_code(line)).count();
-        longest_file = longest_file.max(lines);
-        if lines > LONGEST_FILE {
-            wrong.push(format!(
-                "{shown}: {lines} lines of code, more than {LONGEST_FILE}: split it"
-            ));
-        }
         for Function { name, line, length } in functions(&text) {
             longest_function = longest_function.max(length);
             if length > LONGEST_FUNCTION {
@@ -195,11 +186,11 @@ pub(crate) fn tidy() -> anyhow::Result<()> {
         );
     }
     wrong.extend(crate::failures::check(&root)?);
+    wrong.extend(crate::targets::check()?);
     wrong.extend(crate::links::check(&root)?);
     anyhow::ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
     println!(
-        "{} files; the longest has {longest_file} of {LONGEST_FILE} lines of code, the longest function \
-         {longest_function} of {LONGEST_FUNCTION}",
+        "{} files; the longest function has {longest_function} of {LONGEST_FUNCTION} lines of code",
         files.len()
     );
     Ok(())

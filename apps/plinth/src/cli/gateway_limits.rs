@@ -2,6 +2,7 @@
 
 use clap::Args;
 use clap::builder::RangedU64ValueParser;
+use plinth_node::gateway_limits::ChosenLimits;
 use serde::{Deserialize, Serialize};
 
 /// A gateway's limits. An omitted one has its default.
@@ -58,6 +59,21 @@ fn version(text: &str) -> Result<String, &'static str> {
 }
 
 impl GatewayLimitArgs {
+    /// Returns the limits for a gateway of this process.
+    pub(crate) fn chosen(&self) -> ChosenLimits {
+        ChosenLimits {
+            max_connections: self.max_connections,
+            max_requests: self.max_requests,
+            max_watches: self.max_watches,
+            slow_request_ms: self.slow_request_ms,
+            etcd_max_connections: self.etcd.etcd_max_connections,
+            etcd_max_streams: self.etcd.etcd_max_streams,
+            etcd_max_watches: self.etcd.etcd_max_watches,
+            etcd_max_txn_ops: self.etcd.etcd_max_txn_ops,
+            etcd_version: self.etcd.etcd_version.clone(),
+        }
+    }
+
     /// Returns the flags and values that give another process the same limits.
     pub(crate) fn flags(&self) -> impl Iterator<Item = (&'static str, String)> {
         let counts = [

@@ -16,8 +16,6 @@ pub(crate) const ANYWHERE: &str = "127.0.0.1:0";
 
 /// The gateway's port with `--join`. It opens once the node knows its cluster.
 pub(crate) const GATEWAY_PORT: u16 = 4000;
-/// The coordinator's port with `--join`.
-pub(crate) const COORDINATOR_PORT: u16 = 4400;
 /// The port at which nodes with `--join` find each other. No other is open while a node waits for the founding.
 pub(crate) const DISCOVERY_PORT: u16 = 4401;
 /// The foreman's port with `--join`.

@@ -10,13 +10,13 @@ use plinth_load::{
     Amount, Import, Keys, Load, LoadError, Mix, OperationReport, Order, Pace, Protocol, Report,
     drive,
 };
+use plinth_node::tls::Tls;
 use plinth_runtime::Runtime;
 use plinth_tls::{Callers, Credentials, Plaintext};
 use tokio::time::{Instant, timeout};
 
 use crate::cli::{BenchArgs, BenchTarget, FillOrder};
 use crate::connection::endpoints;
-use crate::connection::tls::Tls;
 use crate::files::{certificates, data_dir};
 use crate::output::{self, FAILURE, note};
 

@@ -10,13 +10,13 @@ use plinth_backup::{
     At, Destinations, Error, RealDestinations, Store, format_point, original_config, plan,
     restored_config,
 };
+use plinth_node::cluster_file::{ClusterFile, FromBackup};
 use plinth_runtime::Runtime;
 use plinth_system_config::backup::Location;
 use plinth_system_config::{Parameters, WORKERS_PER_NODE};
 use plinth_types::{Key, Version};
 
 use crate::cli::{AccessArgs, FromArgs};
-use crate::files::cluster_file::{ClusterFile, FromBackup};
 use crate::output::size;
 
 /// Returns a location that also works in a gateway, which has another directory and environment.

@@ -25,14 +25,6 @@ fn base(text: &str) -> Result<String, String> {
     }
 }
 
-/// Whether a base URL leads to this machine.
-pub(crate) fn is_loopback(base: &str) -> bool {
-    let url = reqwest::Url::parse(base).ok();
-    let host = url.as_ref().and_then(reqwest::Url::host_str).unwrap_or_default();
-    let address = host.trim_matches(['[', ']']).parse::<std::net::IpAddr>();
-    host == "localhost" || address.is_ok_and(|address| address.is_loopback())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -45,16 +37,6 @@ mod tests {
         for wrong in ["", "nonsense", ":4000", "a:70000", "ftp://a:1", "http://", "a:1,", "a b:1"] {
             let error = parse(wrong).unwrap_err();
             assert!(error.contains("http://host:port"), "{wrong}: {error}");
-        }
-    }
-
-    #[test]
-    fn loopback_is_told_from_elsewhere() {
-        for here in ["http://localhost:1", "http://127.0.0.1:1", "http://[::1]:1"] {
-            assert!(is_loopback(here), "{here}");
-        }
-        for elsewhere in ["http://node-1:1", "http://10.0.0.1:1", "http://localhost.example:1"] {
-            assert!(!is_loopback(elsewhere), "{elsewhere}");
         }
     }
 }

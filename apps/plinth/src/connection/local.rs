@@ -5,10 +5,10 @@ use std::io::Read as _;
 use std::path::Path;
 
 use plinth_api::coordinator::{PROCESSES, ProcessRow, Processes};
+use plinth_node::cluster_file::ClusterFile;
 
 use super::request::{Sent, exchange};
 use crate::cli::AskArgs;
-use crate::files::cluster_file::ClusterFile;
 use crate::files::data_dir::{authority, file_path, is_free, pid_path, token_path};
 
 /// How long the coordinators may take to list the processes.

@@ -1,14 +1,11 @@
 //! TLS for commands that connect to a cluster.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use plinth_runtime::Runtime;
-use plinth_tls::{
-    Callers, ClientConfig, Credentials, PLAINTEXT_REFUSAL, Plaintext, TlsNetwork, Trust,
-};
+use plinth_node::addresses::is_loopback;
+use plinth_tls::{Callers, ClientConfig, Credentials, PLAINTEXT_REFUSAL, Trust};
 
 use super::endpoints;
 use crate::files::certificates::of_node;
@@ -16,23 +13,6 @@ use crate::files::data_dir;
 
 /// How long a port may take to reveal whether it requires TLS.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// How a service's connections are encrypted.
-#[derive(Clone, Debug)]
-pub struct Tls {
-    /// The node's certificate and trusted authorities.
-    pub credentials: Credentials,
-    /// What is done without.
-    pub plaintext: Plaintext,
-}
-
-impl Tls {
-    /// Returns the runtime with TLS on every connection.
-    pub(crate) fn encrypt(&self, runtime: Runtime) -> Runtime {
-        let credentials = self.credentials.clone();
-        runtime.with_network(|plain| Arc::new(TlsNetwork::new(plain, credentials, self.plaintext)))
-    }
-}
 
 /// Returns client settings that present a certificate from `directory`.
 pub(crate) fn as_node(directory: &Path) -> anyhow::Result<ClientConfig> {
@@ -55,7 +35,7 @@ pub(crate) fn trusting(ca: Option<&Path>, bases: &[String]) -> anyhow::Result<Cl
         return Ok(Trust::Nobody.config()?);
     }
     let own = data_dir::authority(&data_dir::meant(None)).and_then(|path| std::fs::read(path).ok());
-    match own.filter(|_| encrypted.all(|base| endpoints::is_loopback(base))) {
+    match own.filter(|_| encrypted.all(|base| is_loopback(base))) {
         Some(pem) => Ok(Trust::Authorities(&pem).config()?),
         None => Ok(Trust::System.config()?),
     }
@@ -66,9 +46,8 @@ pub(crate) fn trusting(ca: Option<&Path>, bases: &[String]) -> anyhow::Result<Cl
 /// A port is probed only if an authority for it is at hand, so plaintext clusters pay nothing. The probe carries no
 /// token.
 pub(crate) fn base_urls(urls: &str, has_authority: bool) -> Result<Vec<String>, String> {
-    let is_local_tls = |base: &str| {
-        endpoints::is_loopback(base) && data_dir::authority(&data_dir::meant(None)).is_some()
-    };
+    let is_local_tls =
+        |base: &str| is_loopback(base) && data_dir::authority(&data_dir::meant(None)).is_some();
     let mut bases = endpoints::parse(urls)?;
     for (base, given) in bases.iter_mut().zip(urls.split(',')) {
         if !given.contains("://")
@@ -85,13 +64,4 @@ fn requires_tls(base: &str) -> anyhow::Result<bool> {
     let client = reqwest::blocking::Client::builder().no_proxy().timeout(PROBE_TIMEOUT);
     let client = client.tls_backend_preconfigured(Trust::Nobody.config()?).build()?;
     Ok(client.get(format!("{base}/livez")).send()?.text()?.starts_with(PLAINTEXT_REFUSAL))
-}
-
-/// The cause and the remedy for [`is_old_certificate`], to follow the certificate's name.
-pub(crate) const OLD_CERTIFICATE: &str = "is an X.509 v1 certificate, and only v3 is accepted; issue it again with an \
-    extension, such as extendedKeyUsage=clientAuth in the -extfile of `openssl x509 -req`";
-
-/// Returns true if a certificate was refused for its X.509 version. rustls has no variant for that.
-pub(crate) fn is_old_certificate(error: &rustls::CertificateError) -> bool {
-    format!("{error:?}").contains("UnsupportedCertVersion")
 }

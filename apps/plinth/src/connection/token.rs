@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use plinth_api::HEADER_CLUSTER;
+use plinth_node::addresses::is_loopback;
+use plinth_node::cluster_file::ClusterFile;
 use plinth_service::decode_text;
 use reqwest::blocking::Client;
 
-use super::endpoints;
-use crate::files::cluster_file::ClusterFile;
 use crate::files::data_dir::{DEFAULTS, file_path, has_cluster, token_path};
 
 /// The last non-empty token that was read from each file.
@@ -48,7 +48,7 @@ fn read_file(file: &Path) -> Result<String, String> {
 /// The administrator's token of the cluster that answers at a URL, where that is one of a default directory on this
 /// machine. Nobody else is told a token.
 pub(crate) fn admin_token(base: &str, client: &Client) -> Option<String> {
-    if !endpoints::is_loopback(base) {
+    if !is_loopback(base) {
         return None;
     }
     let named = std::env::var_os("PLINTH_DATA_DIR").filter(|it| !it.is_empty()).map(PathBuf::from);

@@ -12,6 +12,7 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use plinth_node::cluster_file::ClusterFile;
 use plinth_runtime::Runtime;
 use plinth_tls::{
     Authority, CA_FILE, CERTIFICATE_FILE, Issued, KEY_FILE, MAX_DAYS, PemFiles, Role,
@@ -19,7 +20,6 @@ use plinth_tls::{
 };
 use plinth_types::{ClusterId, NodeId};
 
-use super::cluster_file::ClusterFile;
 use super::data_dir::make_directory;
 
 const CA_KEY_FILE: &str = "ca-key.pem";

@@ -5,9 +5,9 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
+pub(crate) use plinth_node::in_process::node_directory;
 use plinth_runtime::Runtime;
 use plinth_service::Secret;
-use plinth_types::NodeId;
 use rustix::fs::{FlockOperation, flock};
 
 /// Where clusters are that nobody has named another directory for: that of `plinth up`, and that of `make up`.
@@ -66,12 +66,6 @@ pub(crate) fn is_free(file: &File) -> bool {
         flock(file, FlockOperation::Unlock).ok();
     }
     free
-}
-
-/// The directory of a node below that of a cluster on one machine.
-#[must_use]
-pub(crate) fn node_directory(data_dir: &Path, node: &NodeId) -> PathBuf {
-    data_dir.join(node.as_str())
 }
 
 /// Makes the directory, for the owner alone, where it is missing.

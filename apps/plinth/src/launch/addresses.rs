@@ -1,18 +1,11 @@
-//! Checks and splits the addresses that flags name.
+//! Checks the addresses that flags name.
 
 use std::net::{IpAddr, ToSocketAddrs as _};
 
 use anyhow::{Context as _, bail};
+use plinth_node::errors::is_temporary;
 
-use super::temporary::{Temporary, is_temporary};
-
-/// Returns `host` or `host:port` without the port.
-pub(super) fn host_of(address: &str) -> &str {
-    match address.rsplit_once(':') {
-        Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => host,
-        _ => address,
-    }
-}
+use super::temporary::Temporary;
 
 /// Refuses to listen where others can reach it without a secret.
 pub(crate) fn check_bind(

@@ -7,6 +7,8 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use plinth_node::in_process::{InProcess, Running, Task};
+use plinth_node::roster::World;
 use plinth_runtime::Runtime;
 use plinth_service::StateReads;
 use plinth_trace_store::Jaeger;
@@ -14,10 +16,8 @@ use plinth_types::{ServiceKind, ServiceName, ServiceRef};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use super::in_process::{InProcess, Running, Task};
 use super::process::{self, MakeDisk};
 use super::resources::Resources;
-use super::roster::World;
 use super::up::{self, prepare};
 use crate::cli::{ANYWHERE, DevArgs};
 use crate::{output, signals};
@@ -42,7 +42,7 @@ pub(crate) fn dev(disk: MakeDisk, args: &DevArgs) -> ExitCode {
         disk,
         Resources::of(args.start.resources, prepared.cluster.nodes.len()),
     );
-    world.tuning.gateway.flags = args.start.limits.clone();
+    world.tuning.gateway.flags = args.start.limits.chosen();
     world.tuning.gateway.share_process_with_stores();
     let result = runtime.block_on(run(world, args, prepared, started));
     runtime.shutdown_timeout(process::CLOSE_STORES);

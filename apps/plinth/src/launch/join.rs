@@ -7,23 +7,24 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use futures::FutureExt as _;
 use plinth_foreman::discovery::{self, NewCluster};
+use plinth_node::addresses::host_of;
+use plinth_node::cluster_file::{COORDINATOR_PORT, ClusterFile, CoordinatorEntry};
+use plinth_node::roster::{World, cannot_bind};
+use plinth_node::tls::Tls;
 use plinth_runtime::Runtime;
 use plinth_service::{Exit, Host, HostOptions, Secrets, Serving};
 use plinth_system_config::Parameters;
-use plinth_types::{ClusterId, NodeId, ServiceKind, ServiceName, ServiceRef};
+use plinth_types::{ClusterId, NodeId, ServiceKind, ServiceRef};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::addresses::{check_bind, host_of};
+use super::addresses::check_bind;
 use super::own_address;
-use super::roster::{World, cannot_bind};
-use super::settings::{self, EtcdLaunch, Tls};
+use super::settings;
 use crate::cli::{
-    ANYWHERE, COORDINATOR_PORT, DISCOVERY_PORT, FOREMAN_PORT, GATEWAY_PORT, JoinArgs, NodeArgs,
-    WORKER_PORTS,
+    ANYWHERE, DISCOVERY_PORT, FOREMAN_PORT, GATEWAY_PORT, JoinArgs, NodeArgs, WORKER_PORTS,
 };
 use crate::connection::bucket::{Source, describe};
-use crate::files::cluster_file::{ClusterFile, CoordinatorEntry};
 
 /// A node with `--join` whose flags are complete and valid.
 pub(super) struct JoiningNode {
@@ -43,9 +44,11 @@ impl JoiningNode {
         let tls = settings::read_tls(&service, &flags.cluster)?;
 
         check_bind("--bind", &flags.bind, secrets.cluster.is_some(), flags.cluster.insecure)?;
-        EtcdLaunch::from_args(&args.etcd, &flags.cluster, tls.as_ref())?;
+        settings::etcd_launch(&args.etcd, &flags.cluster, tls.as_ref())?;
         if let Some(tls) = &tls {
-            let usable = tls.credentials.require_address(&coordinator_on(&service.node).address());
+            let usable = tls
+                .credentials
+                .require_address(&CoordinatorEntry::of_joining_node(&service.node).address());
             usable.context("--join needs a certificate for plinth.internal")?;
         }
 
@@ -167,8 +170,7 @@ async fn advertised(runtime: &Runtime, args: &NodeArgs) -> String {
 }
 
 /// Returns the function with which the founder creates the cluster file. No other node reads the backup of `--from`.
-#[must_use]
-pub fn new_cluster(runtime: Runtime, args: JoinArgs) -> NewCluster {
+fn new_cluster(runtime: Runtime, args: JoinArgs) -> NewCluster {
     Box::new(move |nodes| {
         let (runtime, args) = (runtime.clone(), args.clone());
         async move {
@@ -185,18 +187,7 @@ fn cluster_file(
     nodes: Vec<NodeId>,
     args: &JoinArgs,
 ) -> anyhow::Result<serde_json::Value> {
-    let coordinators = match nodes.len() {
-        ..3 => 1,
-        3 | 4 => 3,
-        _ => 5,
-    };
-    let mut file = ClusterFile {
-        cluster,
-        coordinators: nodes.iter().take(coordinators).map(coordinator_on).collect(),
-        initial_nodes: nodes,
-        parameters: Parameters::of_new_cluster(),
-        from: None,
-    };
+    let mut file = ClusterFile::of_joining_nodes(cluster, nodes);
 
     // The founder has no earlier cluster file to compare the backup with.
     if let Some(source) = Source::find(&args.from, Path::new(""))? {
@@ -205,11 +196,4 @@ fn cluster_file(
     }
     file.parameters.set_initial(&args.set).context("--set")?;
     Ok(serde_json::to_value(file)?)
-}
-
-fn coordinator_on(node: &NodeId) -> CoordinatorEntry {
-    CoordinatorEntry {
-        service: ServiceRef::new(ServiceName::new(ServiceKind::Coordinator, 1), node.clone()),
-        url: format!("http://{}:{COORDINATOR_PORT}", node.virtual_host()),
-    }
 }

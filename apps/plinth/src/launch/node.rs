@@ -10,6 +10,10 @@ use std::time::Duration;
 use clap::ValueEnum as _;
 use plinth_foreman::spawner::Arguments;
 use plinth_foreman::{ChildProcesses, Spawner, WorkerOrder};
+use plinth_node::addresses::host_of;
+use plinth_node::cluster_file::ClusterFile;
+use plinth_node::launch::Launch;
+use plinth_node::roster::{self, ForemanLaunch, World, default_statics};
 use plinth_runtime::Scope;
 use plinth_service::{Exit, Host};
 use plinth_store::StoreError;
@@ -18,19 +22,17 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::unix::pipe;
 use tokio::sync::watch;
 
-use super::addresses::{check_bind, host_of};
+use super::addresses::check_bind;
 use super::certificate_handover::share_with_workers;
 use super::join::JoiningNode;
 use super::one_process::NodeTasks;
 use super::process::{self, MakeDisk, Threads};
 use super::resources::Resources;
-use super::roster::{self, ForemanLaunch, World, default_statics};
-use super::settings::Launch;
+use super::settings;
 use super::temporary::refuse_start;
 use crate::cli::{
     ANYWHERE, ClusterArgs, EtcdArgs, ForemanArgs, GatewayLimitArgs, JoinArgs, LogFormat, NodeArgs,
 };
-use crate::files::cluster_file::ClusterFile;
 use crate::output::note;
 
 /// The file in the node's directory with the foreman's last address.
@@ -89,7 +91,7 @@ fn join(disk: MakeDisk, args: &NodeArgs, threads: Threads) -> ExitCode {
         node.run(world.clone(), stopped.clone(), |args| {
             Box::pin(async move {
                 drop(waiting);
-                match Launch::from_args(
+                match settings::launch(
                     ServiceKind::Foreman,
                     &args.foreman.service,
                     &args.etcd,
@@ -112,7 +114,7 @@ async fn run_node(mut world: World, launch: Launch, args: NodeArgs) -> Exit {
     }
 
     // With --one-process, the gateway runs in this world.
-    world.tuning.gateway.flags = args.limits.clone();
+    world.tuning.gateway.flags = args.limits.chosen();
     world.tuning.gateway.share_process_with_stores();
     let statics = args.statics.clone().unwrap_or_else(|| {
         default_statics(&launch.cluster, &launch.service, args.coordinator.is_some())

@@ -13,14 +13,14 @@ use std::time::Duration;
 
 use plinth_foreman::spawner::Arguments;
 use plinth_foreman::{Process, ProcessId, Spawner, WorkerOrder};
+use plinth_node::in_process::Task;
+use plinth_node::roster::{self, World};
 use plinth_types::ServiceKind;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 
-use super::in_process::Task;
 use super::process::STACK;
-use super::roster::{self, World};
-use super::settings::Launch;
+use super::settings;
 use crate::cli::{Command, EtcdArgs, ServiceArgs, parse_worker};
 
 static COORDINATOR: OnceLock<Runtime> = OnceLock::new();
@@ -40,7 +40,7 @@ impl Spawner for NodeTasks {
         let (kind, args, etcd) = service(cli.command)
             .ok_or_else(|| refused(format!("{} is not a worker", order.service)))?;
         let (stop, stopped) = watch::channel(false);
-        let launch = Launch::from_args(kind, &args, &etcd, stopped)
+        let launch = settings::launch(kind, &args, &etcd, stopped)
             .map_err(|error| refused(format!("{error:#}")))?;
         let _entered = own_thread(kind)?.map(Runtime::enter);
         Ok(Box::new(Task::start(stop, roster::run(self.world.clone(), launch))))

@@ -5,6 +5,8 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use plinth_node::launch::Launch;
+use plinth_node::roster::{self, World};
 use plinth_runtime::{Runtime, Scope};
 use plinth_service::Exit;
 use plinth_store::Disk;
@@ -14,8 +16,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::watch;
 
 use super::resources::Resources;
-use super::roster::{self, World};
-use super::settings::Launch;
+use super::settings;
 use super::temporary::refuse_start;
 use super::worker_logs::Forwarding;
 use crate::cli::{EtcdArgs, GatewayArgs, LogFormat, ServiceArgs, TelemetryArgs};
@@ -112,7 +113,7 @@ pub(crate) fn run(disk: MakeDisk, kind: ServiceKind, args: &ServiceArgs) -> Exit
 pub(crate) fn run_gateway(disk: MakeDisk, args: &GatewayArgs) -> ExitCode {
     let threads = Threads::Several(Resources::of(args.service.resources, 1).threads);
     run_with(disk, ServiceKind::Gateway, &args.service, &args.etcd, threads, |mut world, launch| {
-        world.tuning.gateway.flags = args.limits.clone();
+        world.tuning.gateway.flags = args.limits.chosen();
         roster::run(world, launch)
     })
 }
@@ -130,7 +131,7 @@ where
     F: Future<Output = Exit>,
 {
     let (stop, stopped) = watch::channel(false);
-    let launch = match Launch::from_args(kind, args, etcd, stopped) {
+    let launch = match settings::launch(kind, args, etcd, stopped) {
         Ok(launch) => launch,
         Err(error) => return refuse_start(kind, &error),
     };

@@ -2,7 +2,8 @@
 
 use std::num::NonZero;
 
-use super::limits::Tuning;
+use plinth_node::limits::Tuning;
+
 use crate::cli::ResourceArgs;
 
 const MIB: usize = 1 << 20;

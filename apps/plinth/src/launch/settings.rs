@@ -1,121 +1,107 @@
-//! What a service is started with, however it is started: as a process from flags, or as a task of
-//! a cluster in one process.
+//! Turns a service's flags into its settings, and reads the files that they name.
 
-use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, bail, ensure};
 use plinth_api::Target;
-use plinth_service::{Secret, Secrets, StateReads};
-use plinth_tls::Callers;
+use plinth_node::cluster_file::ClusterFile;
+use plinth_node::etcd::EtcdLaunch;
+use plinth_node::launch::Launch;
+use plinth_node::tls::Tls;
+use plinth_service::{Secret, Secrets};
+use plinth_tls::{Callers, UserAcceptor};
 use plinth_types::{ServiceKind, ServiceName, ServiceRef, Zone};
 use tokio::sync::watch;
 
 use super::addresses::check_bind;
 use super::certificate_handover;
-pub use super::etcd::EtcdLaunch;
 use crate::cli::{ANYWHERE, ClusterArgs, EtcdArgs, ServiceArgs};
-pub use crate::connection::tls::Tls;
 use crate::files::certificates;
-use crate::files::cluster_file::ClusterFile;
 
-/// Everything that a service is told at its start.
-#[derive(Clone)]
-pub struct Launch {
-    /// Which service.
-    pub service: ServiceRef,
-    /// What its node fails together with.
-    pub zone: Zone,
-    /// Where it listens.
-    pub bind: String,
-    /// The ports from which to select one if `bind` has port 0.
-    pub ports: Option<RangeInclusive<u16>>,
-    /// Where others reach it, if not there.
-    pub advertise: Option<String>,
-    /// Its directory; the node's for a foreman.
-    pub directory: PathBuf,
-    /// Its node's foreman.
-    pub foreman: Option<Target>,
-    /// The cluster.
-    pub cluster: Arc<ClusterFile>,
-    /// What proves who calls.
-    pub secrets: Secrets,
-    /// Who may read the cluster's state.
-    pub state_reads: StateReads,
-    /// Whether it was said that others may read along.
-    pub insecure: bool,
-    /// What its connections are encrypted with; none where they are not.
-    pub tls: Option<Tls>,
-    /// A gateway's port for etcd's API.
-    pub etcd: Option<EtcdLaunch>,
-    /// True if it calls other services only by HTTP.
-    pub no_links: bool,
-    /// Where people look at traces, as far as that is known.
-    pub traces: Option<String>,
-    /// Becomes true when it is to stop.
-    pub stop: watch::Receiver<bool>,
+/// A launch from flags, checked as far as it can be without doing anything.
+///
+/// # Errors
+/// What is wrong with the flags or the files they name, and what to do.
+pub(super) fn launch(
+    kind: ServiceKind,
+    args: &ServiceArgs,
+    etcd: &EtcdArgs,
+    stop: watch::Receiver<bool>,
+) -> anyhow::Result<Launch> {
+    let service = service_of(kind, args)?;
+    let path = args.cluster.cluster_file.as_deref().context("--cluster-file is required")?;
+    let cluster = ClusterFile::read(path)?;
+    let is_told = args.bind != ANYWHERE;
+    let is_named = kind != ServiceKind::Coordinator || cluster.address_of(&service).is_some();
+    ensure!(
+        is_named || is_told,
+        "the cluster file {} does not name {service} among its coordinators: set its address with --bind and --advertise and add it with `plinth members add`, or start one that the file lists",
+        path.display()
+    );
+    let secrets = read_secrets(&args.cluster)?;
+    let bind = match (kind, cluster.address_of(&service)) {
+        // A coordinator answers where the cluster file says, unless told otherwise.
+        (ServiceKind::Coordinator, Some(address)) if !is_told => address,
+        _ => args.bind.clone(),
+    };
+    check_bind("--bind", &bind, secrets.cluster.is_some(), args.cluster.insecure)?;
+    let tls = read_tls(&service, &args.cluster)?;
+    let directory = match &args.data_dir {
+        Some(directory) => {
+            check_directory(directory)?;
+            directory.clone()
+        }
+        None if kind.is_durable() => {
+            bail!("a {kind} keeps its data in a directory: name it with --data-dir")
+        }
+        None => PathBuf::new(),
+    };
+    Ok(Launch {
+        zone: args.zone.clone().unwrap_or_else(|| Zone::of_node(&service.node)),
+        service,
+        bind,
+        ports: args.worker_ports.clone(),
+        advertise: args.advertise.clone(),
+        directory,
+        foreman: args.foreman.as_deref().map(Target::address),
+        cluster: Arc::new(cluster),
+        secrets,
+        state_reads: args.cluster.state_reads.into(),
+        insecure: args.cluster.insecure,
+        etcd: etcd_launch(etcd, &args.cluster, tls.as_ref())?,
+        tls,
+        no_links: args.no_links,
+        traces: (args.trace_ui.clone())
+            .or_else(|| args.telemetry.otlp.clone().filter(|otlp| shows_traces(otlp))),
+        stop,
+    })
 }
 
-impl Launch {
-    /// A launch from flags, checked as far as it can be without doing anything.
-    ///
-    /// # Errors
-    /// What is wrong with the flags or the files they name, and what to do.
-    pub fn from_args(
-        kind: ServiceKind,
-        args: &ServiceArgs,
-        etcd: &EtcdArgs,
-        stop: watch::Receiver<bool>,
-    ) -> anyhow::Result<Launch> {
-        let service = service_of(kind, args)?;
-        let path = args.cluster.cluster_file.as_deref().context("--cluster-file is required")?;
-        let cluster = ClusterFile::read(path)?;
-        let is_told = args.bind != ANYWHERE;
-        let is_named = kind != ServiceKind::Coordinator || cluster.address_of(&service).is_some();
-        ensure!(
-            is_named || is_told,
-            "the cluster file {} does not name {service} among its coordinators: set its address with --bind and --advertise and add it with `plinth members add`, or start one that the file lists",
-            path.display()
-        );
-        let secrets = read_secrets(&args.cluster)?;
-        let bind = match (kind, cluster.address_of(&service)) {
-            // A coordinator answers where the cluster file says, unless told otherwise.
-            (ServiceKind::Coordinator, Some(address)) if !is_told => address,
-            _ => args.bind.clone(),
-        };
-        check_bind("--bind", &bind, secrets.cluster.is_some(), args.cluster.insecure)?;
-        let tls = read_tls(&service, &args.cluster)?;
-        let directory = match &args.data_dir {
-            Some(directory) => {
-                check_directory(directory)?;
-                directory.clone()
-            }
-            None if kind.is_durable() => {
-                bail!("a {kind} keeps its data in a directory: name it with --data-dir")
-            }
-            None => PathBuf::new(),
-        };
-        Ok(Launch {
-            zone: args.zone.clone().unwrap_or_else(|| Zone::of_node(&service.node)),
-            service,
-            bind,
-            ports: args.worker_ports.clone(),
-            advertise: args.advertise.clone(),
-            directory,
-            foreman: args.foreman.as_deref().map(Target::address),
-            cluster: Arc::new(cluster),
-            secrets,
-            state_reads: args.cluster.state_reads.into(),
-            insecure: args.cluster.insecure,
-            etcd: EtcdLaunch::from_args(etcd, &args.cluster, tls.as_ref())?,
-            tls,
-            no_links: args.no_links,
-            traces: (args.trace_ui.clone())
-                .or_else(|| args.telemetry.otlp.clone().filter(|otlp| shows_traces(otlp))),
-            stop,
-        })
-    }
+/// Returns the settings of etcd's port, or `None` if the flags leave it off.
+pub(super) fn etcd_launch(
+    args: &EtcdArgs,
+    cluster: &ClusterArgs,
+    tls: Option<&Tls>,
+) -> anyhow::Result<Option<EtcdLaunch>> {
+    let Some(bind) = args.bind() else { return Ok(None) };
+    check_bind("--etcd-bind", bind, cluster.secret_file.is_some(), cluster.insecure)?;
+    let authority = args.etcd_client_ca.as_deref();
+    ensure!(authority.is_none() || tls.is_some(), "--etcd-client-ca needs TLS; set --tls-dir too");
+    // Without a secret, any token would be the administrator's.
+    ensure!(
+        authority.is_none() || cluster.secret_file.is_some(),
+        "--etcd-client-ca needs a cluster with a secret; set --secret-file too"
+    );
+    let acceptor = |tls: &Tls| {
+        UserAcceptor::new(tls.credentials.clone(), tls.plaintext, authority).map(Arc::new)
+    };
+    Ok(Some(EtcdLaunch {
+        bind: bind.to_owned(),
+        advertise: args.etcd_advertise.clone(),
+        tls: tls.map(acceptor).transpose().context("--etcd-client-ca cannot be used")?,
+        requires_credentials: authority.is_some(),
+    }))
 }
 
 /// Whether traces are shown where they are sent: Plinth's own store has one port for both. 4318 is where OTLP alone is

@@ -4,9 +4,9 @@
 //! clock may be behind the start of a certificate's validity. `plinth.service` restarts a node after exit status 1 and
 //! gives up after status 2, so a foreman reports these with status 1.
 
-use std::io;
 use std::process::ExitCode;
 
+use plinth_node::errors::asks_for_restart;
 use plinth_types::ServiceKind;
 
 use crate::output::{failure, usage};
@@ -15,18 +15,6 @@ use crate::output::{failure, usage};
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct Temporary(pub(crate) String);
-
-/// Returns true if resolving or binding an address may succeed later. The resolver's errors have no kind of their own, so
-/// this lists the permanent ones: a malformed address, and a privileged port.
-pub(crate) fn is_temporary(error: &io::Error) -> bool {
-    !matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::PermissionDenied)
-}
-
-/// Returns true if the service reports temporary obstacles with status 1. Workers keep status 2, which scripts may test
-/// for; their foreman restarts them after any status.
-pub(crate) fn asks_for_restart(kind: ServiceKind) -> bool {
-    kind == ServiceKind::Foreman
-}
 
 /// Prints why a service cannot start, and returns its exit status.
 pub(crate) fn refuse_start(kind: ServiceKind, error: &anyhow::Error) -> ExitCode {

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, ensure};
+use plinth_node::cluster_file::ClusterFile;
 use plinth_runtime::Runtime;
 use plinth_tls::{
     CA_FILE, CERTIFICATE_FILE, CertificateInfo, PemFiles, Role, format_time, has_certificate,
@@ -14,7 +15,6 @@ use serde::Serialize;
 
 use crate::cli::{CertsAction, CertsArgs, SigningArgs};
 use crate::files::certificates::{PendingCertificate, Signer, holders};
-use crate::files::cluster_file::ClusterFile;
 use crate::files::data_dir;
 use crate::output::listing;
 use crate::output::{self, FAILURE, fail, say};

@@ -4,13 +4,13 @@
 use std::process::ExitCode;
 
 use anyhow::ensure;
+use plinth_node::cluster_file::ClusterFile;
 use plinth_runtime::Runtime;
 use plinth_system_config::Parameters;
 use plinth_types::ClusterId;
 
 use crate::cli::InitArgs;
 use crate::connection::bucket::{Source, describe, show_plan};
-use crate::files::cluster_file::ClusterFile;
 use crate::files::data_dir::{make_directory, secret};
 use crate::files::{certificates, data_dir};
 use crate::output::{self, note};
@@ -168,7 +168,7 @@ mod tests {
         assert!(format!("{error:#}").contains("names 2 coordinators"), "{error:#}");
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0);
         for wrong in ["coordinator-1@a", "coordinator@a=http://a:1", "=http://a:1"] {
-            let error = wrong.parse::<crate::files::cluster_file::CoordinatorEntry>().unwrap_err();
+            let error = wrong.parse::<plinth_node::cluster_file::CoordinatorEntry>().unwrap_err();
             assert!(error.contains("coordinator-1@node-1=http://host:port"), "{error}");
         }
     }

@@ -4,23 +4,18 @@
 //! command can be killed and run again, and a lost response needs no special care. The cluster validates each step itself:
 //! a stale survey cannot remove a node that has data, or leave the coordinators without a majority.
 
-mod plan;
-mod survey;
-
 use std::process::ExitCode;
 use std::time::Duration;
 
 use plinth_api::ErrorCode;
 use plinth_api::coordinator::{CONFIG, HEALTH, NODES};
+use plinth_node::keep::{Action, Goal, Step, Survey, list};
 use plinth_system_config::NodeState;
 use plinth_types::{NodeId, ServiceRef};
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use self::plan::list;
-pub use self::plan::{Action, Goal, Step};
-pub use self::survey::Survey;
 use super::change::CHANGE;
 use crate::cli::{AskArgs, KeepArgs};
 use crate::connection::request::{ANSWER, Refused, Sent, exchange, failed};
@@ -164,7 +159,7 @@ fn advance(
         &get(NODES.path)?.read()?,
         &get(HEALTH.path)?.read()?,
     );
-    report.leaving = goal.leavers(&survey).map(|(name, _)| name.clone()).collect();
+    report.leaving = goal.leaving(&survey);
     report.coordinators.clone_from(&survey.members);
     report.replication = Some(survey.parameters.replication);
 

@@ -27,7 +27,8 @@ use tokio::task::JoinHandle;
 
 use crate::fixture::{Log, generation, options};
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(10);
+/// Ends a test that hangs. The mock log sends JSON, which takes seconds for large values in an unoptimised build.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 pub(crate) const USER: Tag = Tag(1);
 
 pub(crate) struct Running {

@@ -9,6 +9,7 @@ use plinth_api::config::ConfigPatched;
 use plinth_api::director::LiveLayout;
 use plinth_api::{Problem, coordinator::Recoveries};
 use plinth_system_config::{Applied, Parameters, SystemConfig, decode_stored};
+use plinth_test_processes::cluster::wipe_coordinators;
 use plinth_test_processes::{Cluster, eventually, executable};
 use plinth_types::{ServiceRef, Tag};
 use reqwest::StatusCode;
@@ -16,7 +17,6 @@ use reqwest::blocking::Response;
 use serde_json::{Value, json};
 
 use crate::Outcome;
-use crate::lifecycle::wipe_coordinators;
 
 /// `plinth config set …`: its exit status and what it has printed, errors last.
 fn set(cluster: &Cluster, arguments: &[&str]) -> anyhow::Result<(i32, String)> {

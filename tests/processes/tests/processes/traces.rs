@@ -14,7 +14,6 @@ use plinth_test_processes::{Cluster, eventually, signal};
 use rustix::process::Signal;
 
 use crate::Outcome;
-use crate::failures::serving_of;
 
 /// What all spans of a trace must be like, whatever it is about.
 fn check_spans(trace: &Trace, processes: &[ProcessRow]) -> Outcome {
@@ -269,7 +268,7 @@ fn a_failing_directors_trace_names_the_step() -> Outcome {
         ensure!(frozen.iter().any(|row| reason.contains(&reference(row))), "{reason}");
         Ok(director.epoch.0)
     })?;
-    let resolver = serving_of(&cluster, "resolver", failing)?;
+    let resolver = cluster.serving_in("resolver", failing)?;
     cluster.kill(resolver.pid.os_pid)?;
     eventually("the trace of the failed recovery", || {
         let (root, trace) = receiver.recovery(failing)?;

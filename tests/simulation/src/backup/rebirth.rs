@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use plinth::cluster_file::FromBackup;
 use plinth_api::{ErrorCode, Target};
 use plinth_client::{ClientError, Database, RowOptions};
+use plinth_node::cluster_file::FromBackup;
 use plinth_runtime::{Runtime, Scope};
 use plinth_service::{Peers, Secrets, Sender, Transport};
 use plinth_simulation::{Options, Simulation, When};

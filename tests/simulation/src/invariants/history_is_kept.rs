@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use plinth::limits::Tuning;
+use plinth_node::limits::Tuning;
 use plinth_test_histories::model::{Missing, Refusal};
 
 /// Its name.

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use plinth_api::HEADER_CLUSTER;
+use plinth_node::cluster_file::ClusterFile;
 use plinth_service::Secrets;
 use plinth_types::NodeId;
 
 use crate::cli::GatewayLimitArgs;
 use crate::connection::tls;
-use crate::files::cluster_file::ClusterFile;
 use crate::files::data_dir::{self, node_directory};
 
 /// A cluster on this machine.

@@ -16,6 +16,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, bail, ensure};
+use plinth_node::cluster_file::{ClusterFile, CoordinatorEntry};
 use plinth_runtime::Runtime;
 use plinth_service::Secrets;
 use plinth_system_config::Parameters;
@@ -26,7 +27,6 @@ use crate::cli::{DevArgs, StartArgs, UpArgs};
 use crate::connection::bucket::Source;
 use crate::connection::local;
 use crate::files::certificates;
-use crate::files::cluster_file::{ClusterFile, CoordinatorEntry};
 use crate::files::data_dir::{self, make_directory, pid_path, secret};
 use crate::launch::ports;
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use http::Uri;
 use plinth_grpc::{CallError, Connection};
+use plinth_node::tls::{OLD_CERTIFICATE, is_old_certificate};
 use plinth_runtime::Runtime;
 use plinth_tls::Trust;
 use prost::Message;
@@ -21,7 +22,6 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use crate::cli::EtcdSourceArgs;
-use crate::connection::tls::{OLD_CERTIFICATE, is_old_certificate};
 
 const DEFAULT_PORT: u16 = 2379;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,0 +1,323 @@
+//! The cluster file: what a process must know to find its cluster. `plinth up` writes it.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::Write as _;
+use std::path::Path;
+use std::str::FromStr;
+use std::sync::Once;
+
+use anyhow::{Context as _, bail, ensure};
+use plinth_api::Target;
+use plinth_system_config::backup::Restore;
+use plinth_system_config::{BOUNDARY_BYTES, MOST_SHARDS, Parameters, ShardMap};
+use plinth_types::{ClusterId, Key, NodeId, ServiceKind, ServiceName, ServiceRef, Tag};
+use serde::{Deserialize, Serialize};
+
+/// The coordinator's port with `--join`.
+pub const COORDINATOR_PORT: u16 = 4400;
+
+/// A coordinator and where it answers.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CoordinatorEntry {
+    /// Which service.
+    pub service: ServiceRef,
+    /// `http://host:port`; the host is resolved at each connect.
+    pub url: String,
+}
+
+impl FromStr for CoordinatorEntry {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let form = || format!("{text:?} is not of the form coordinator-1@node-1=http://host:port");
+        let (service, url) = text.split_once('=').ok_or_else(form)?;
+        let service = service.parse().map_err(|error| format!("{}: {error}", form()))?;
+        Ok(CoordinatorEntry { service, url: url.to_owned() })
+    }
+}
+
+impl CoordinatorEntry {
+    /// Returns the coordinator of a node with `--join`, which is addressed by the node's virtual host.
+    #[must_use]
+    pub fn of_joining_node(node: &NodeId) -> CoordinatorEntry {
+        CoordinatorEntry {
+            service: ServiceRef::new(ServiceName::new(ServiceKind::Coordinator, 1), node.clone()),
+            url: format!("http://{}:{COORDINATOR_PORT}", node.virtual_host()),
+        }
+    }
+
+    /// `host:port`.
+    #[must_use]
+    pub fn address(&self) -> String {
+        Target::address(&self.url).address
+    }
+}
+
+/// The cluster file.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterFile {
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// Its coordinators: 1, 3 or 5.
+    pub coordinators: Vec<CoordinatorEntry>,
+    /// The nodes that must all be heard before the cluster may be taken for a new one.
+    pub initial_nodes: Vec<NodeId>,
+    /// The parameters of a new cluster, where they are not the default ones. Once it is founded, they
+    /// are part of its configuration, and what stands here means nothing. A size that is not named is automatic.
+    #[serde(default = "Parameters::of_new_cluster", skip_serializing_if = "is_default")]
+    pub parameters: Parameters,
+    /// The backup that a new cluster restores. Like the parameters, it is ignored once the cluster is founded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub from: Option<FromBackup>,
+}
+
+/// The backup that a new cluster restores.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FromBackup {
+    /// The value of `--at`, by which a repeated command is recognized.
+    pub at: Option<String>,
+    /// The plan.
+    pub restore: Restore,
+    /// The shard boundaries that an operator had set in the original. The new cluster begins with them, and keeps them.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub boundaries: BTreeSet<Key>,
+}
+
+impl FromBackup {
+    /// Returns the first shards of the new cluster, if the original had manual boundaries.
+    pub(crate) fn shards(&self) -> Option<ShardMap> {
+        let starts = std::iter::once(Key::default()).chain(self.boundaries.iter().cloned());
+        (!self.boundaries.is_empty())
+            .then(|| ShardMap::of_users(starts.zip((1..).map(Tag)).collect()))
+    }
+
+    fn check(&self) -> anyhow::Result<()> {
+        let is_valid =
+            |key: &Key| !key.is_system() && (1..=BOUNDARY_BYTES).contains(&key.as_bytes().len());
+        ensure!(
+            self.boundaries.len() < MOST_SHARDS && self.boundaries.iter().all(is_valid),
+            "from.boundaries must have fewer than {MOST_SHARDS} keys, each of 1 to {BOUNDARY_BYTES} bytes and not beginning with \\xff"
+        );
+        Ok(())
+    }
+}
+
+fn is_default(parameters: &Parameters) -> bool {
+    *parameters == Parameters::of_new_cluster()
+}
+
+impl ClusterFile {
+    /// Returns the file of a cluster that these nodes found with `--join`. The first 1, 3 or 5 run the coordinators.
+    #[must_use]
+    pub fn of_joining_nodes(cluster: ClusterId, nodes: Vec<NodeId>) -> ClusterFile {
+        let count = match nodes.len() {
+            ..3 => 1,
+            3 | 4 => 3,
+            _ => 5,
+        };
+        ClusterFile {
+            cluster,
+            coordinators: nodes.iter().take(count).map(CoordinatorEntry::of_joining_node).collect(),
+            initial_nodes: nodes,
+            parameters: Parameters::of_new_cluster(),
+            from: None,
+        }
+    }
+
+    /// Reads and checks a cluster file.
+    ///
+    /// # Errors
+    /// It can't be read, or what it says can't be; the message says what to do.
+    pub fn read(path: &Path) -> anyhow::Result<ClusterFile> {
+        let shown = path.display();
+        let text = std::fs::read(path)
+            .with_context(|| format!("the cluster file {shown} can't be read"))?;
+        let text = plinth_service::decode_text(&text)
+            .with_context(|| format!("the cluster file {shown} is not text in UTF-8"))?;
+        let (file, unknown) = ClusterFile::parse(&text)
+            .with_context(|| format!("the cluster file {shown} is not valid"))?;
+        if !unknown.is_empty() {
+            // A command may read the file several times.
+            static WARNING: Once = Once::new();
+            let names = unknown.join(", ");
+            let warning = format!("plinth: warning: {shown}: unknown setting ignored: {names}");
+            WARNING.call_once(|| _ = writeln!(std::io::stderr(), "{warning}"));
+        }
+        file.check().with_context(|| format!("the cluster file {shown} can't be used"))?;
+        Ok(file)
+    }
+
+    /// Also returns the settings that this release does not know. They are no error, because a newer release may have
+    /// written them.
+    fn parse(text: &str) -> serde_json::Result<(ClusterFile, Vec<String>)> {
+        let mut unknown = Vec::new();
+        let mut json = serde_json::Deserializer::from_str(text);
+        let mut file: ClusterFile =
+            serde_ignored::deserialize(&mut json, |path| unknown.push(path.to_string()))?;
+        json.end()?;
+        let written: serde_json::Value = serde_json::from_str(text)?;
+        file.parameters.automate_unnamed_sizes(|name| written["parameters"].get(name).is_some());
+
+        // Deserialization fills in the value of an older stored configuration, but this file describes a new cluster.
+        if written["parameters"].get("history_ms").is_none() {
+            file.parameters.history_ms = Parameters::of_new_cluster().history_ms;
+        }
+        Ok((file, unknown))
+    }
+
+    /// Every coordinator as a target of calls.
+    #[must_use]
+    pub fn targets(&self) -> Vec<Target> {
+        self.coordinators.iter().map(|entry| Target::address(&entry.url)).collect()
+    }
+
+    /// Returns true if `--join` created the file, which then names the coordinators by virtual hosts.
+    #[must_use]
+    pub fn has_virtual_hosts(&self) -> bool {
+        self.coordinators.iter().any(|entry| NodeId::of_virtual_address(&entry.address()).is_some())
+    }
+
+    /// Where a coordinator answers, `host:port`.
+    #[must_use]
+    pub fn address_of(&self, service: &ServiceRef) -> Option<String> {
+        let entry = self.coordinators.iter().find(|entry| entry.service == *service)?;
+        Some(entry.address())
+    }
+
+    /// The file as a coordinator takes it.
+    #[must_use]
+    pub fn for_coordinator(&self) -> plinth_coordinator::ClusterFile {
+        let address = |entry: &CoordinatorEntry| plinth_coordinator::CoordinatorAddress {
+            service: entry.service.clone(),
+            address: entry.address(),
+        };
+        plinth_coordinator::ClusterFile {
+            cluster_id: self.cluster,
+            coordinators: self.coordinators.iter().map(address).collect(),
+            initial_nodes: self.initial_nodes.iter().cloned().collect(),
+            from_backup: self.from.is_some(),
+        }
+    }
+
+    /// Writes the file whole or not at all: a half-written one would never be read again.
+    ///
+    /// # Errors
+    /// What it says can't be, or it can't be written.
+    pub fn write(&self, path: &Path) -> anyhow::Result<()> {
+        self.check().with_context(|| format!("{} would be invalid", path.display()))?;
+        let text = serde_json::to_vec_pretty(self)?;
+        let aside = path.with_extension("json.new");
+        let write = || {
+            let mut out = File::create(&aside)?;
+            out.write_all(&text)?;
+            out.write_all(b"\n")?;
+            out.sync_all()?;
+            std::fs::rename(&aside, path)
+        };
+        write().with_context(|| format!("{} can't be written", path.display()))
+    }
+
+    fn check(&self) -> anyhow::Result<()> {
+        let count = self.coordinators.len();
+        ensure!(
+            matches!(count, 1 | 3 | 5),
+            "it names {count} coordinators, and a cluster has 1, 3 or 5: add or remove some"
+        );
+        ensure!(!self.initial_nodes.is_empty(), "initial_nodes is empty: name every node");
+        if let Some(problem) = self.parameters.problems().first() {
+            bail!("parameters: {problem}");
+        }
+        self.from.iter().try_for_each(FromBackup::check)?;
+        let mut seen = BTreeSet::new();
+        for entry in &self.coordinators {
+            let service = &entry.service;
+            ensure!(
+                service.kind() == ServiceKind::Coordinator,
+                "{service} is listed as a coordinator, so its name must be coordinator-<number>@<node>"
+            );
+            let address = entry.address();
+            let port = address.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
+            ensure!(
+                matches!(port, Some(Ok(1..))),
+                "{service} has the url {:?}, which is not of the form http://host:port",
+                entry.url
+            );
+            ensure!(
+                seen.insert(service.to_string()) && seen.insert(address),
+                "{service} or its url is named twice: give each coordinator its own"
+            );
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn misspelt_settings_are_named() {
+        let text = r#"{"cluster": "0123456789abcdef0123456789abcdef", "coordinators": [],
+            "initial_nodes": [], "parameters": {"replicaton": 5, "logs": 4}, "zones": 1}"#;
+        let (file, unknown) = ClusterFile::parse(text).unwrap();
+        assert_eq!(unknown, ["parameters.replicaton", "zones"]);
+        assert_eq!(file.parameters.logs, 4);
+    }
+
+    #[test]
+    fn sizes_that_the_file_does_not_name_are_automatic() {
+        let parameters = |more: &str| {
+            let text = format!(
+                r#"{{"cluster": "{}", "coordinators": [], "initial_nodes": []{more}}}"#,
+                ClusterId(1)
+            );
+            let (file, _) = ClusterFile::parse(&text).unwrap();
+            assert_eq!(ClusterFile::parse(&serde_json::to_string(&file).unwrap()).unwrap().0, file);
+            file.parameters
+        };
+        let new = Parameters::of_new_cluster;
+        assert_eq!(parameters(""), new());
+        for named in [r#"{"logs": 3}"#, r#"{"automatic_logs": 0}"#] {
+            let fixed = Parameters { automatic_logs: 0, ..new() };
+            assert_eq!(parameters(&format!(r#", "parameters": {named}"#)), fixed);
+        }
+        let five = Parameters { replication: 5, logs: 5, automatic_replication: 0, ..new() };
+        assert_eq!(parameters(r#", "parameters": {"replication": 5}"#), five);
+    }
+
+    fn file(coordinators: &[(&str, &str)]) -> ClusterFile {
+        ClusterFile {
+            cluster: ClusterId(1),
+            coordinators: coordinators
+                .iter()
+                .map(|(service, url)| CoordinatorEntry {
+                    service: service.parse().unwrap(),
+                    url: (*url).to_owned(),
+                })
+                .collect(),
+            initial_nodes: vec!["node-1".parse().unwrap()],
+            parameters: Parameters::default(),
+            from: None,
+        }
+    }
+
+    #[test]
+    fn one_three_or_five_coordinators_each_with_an_address_of_its_own() {
+        assert!(file(&[("coordinator-1@a", "http://a:1")]).check().is_ok());
+        let two = file(&[("coordinator-1@a", "http://a:1"), ("coordinator-1@b", "http://b:1")]);
+        assert!(two.check().unwrap_err().to_string().contains("names 2 coordinators"));
+        for bad in [
+            file(&[("coordinator-1@a", "http://a")]),
+            file(&[("coordinator-1@a", "http://a:0")]),
+            file(&[("storage-1@a", "http://a:1")]),
+            file(&[
+                ("coordinator-1@a", "http://a:1"),
+                ("coordinator-1@b", "http://b:1"),
+                ("coordinator-1@c", "http://b:1"),
+            ]),
+        ] {
+            assert!(bad.check().is_err(), "{bad:?}");
+        }
+    }
+}

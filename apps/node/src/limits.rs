@@ -1,0 +1,54 @@
+//! The limits that services are started with. A process derives them from its memory and flags; a
+//! simulation draws other limits, so that what is bounded meets its bounds, and founds larger clusters.
+
+use std::sync::Arc;
+
+use plinth_backup::{Destinations, RealDestinations};
+use plinth_system_config::{FORMAT_LEVEL, ShardMap};
+
+use crate::gateway_limits::GatewayLimits;
+
+/// The limits of every kind of service that has any, and the shards of a new cluster.
+#[derive(Clone, Debug)]
+pub struct Tuning {
+    /// The shards that a new cluster begins with.
+    pub first_shards: ShardMap,
+    /// The format level that a new cluster begins with.
+    pub first_level: u32,
+    /// Commit proxies'.
+    pub commit_proxy: plinth_commit_proxy::Limits,
+    /// Sequencers'.
+    pub sequencer: plinth_sequencer::Limits,
+    /// Resolvers'.
+    pub resolver: plinth_resolver::Limits,
+    /// Logs'.
+    pub log: plinth_log::Limits,
+    /// Storages'.
+    pub storage: plinth_storage::Limits,
+    /// Bytes for each of a gateway's four budgets: transactions, responses, watches and request bodies.
+    pub gateway_budget: usize,
+    /// A gateway's limits on connections, requests and watches.
+    pub gateway: GatewayLimits,
+    /// The sizes and intervals of backups.
+    pub backup: plinth_backup::Limits,
+    /// Opens the destinations of backups.
+    pub destinations: Arc<dyn Destinations>,
+}
+
+impl Default for Tuning {
+    fn default() -> Self {
+        Tuning {
+            first_shards: ShardMap::initial(),
+            first_level: FORMAT_LEVEL,
+            commit_proxy: Default::default(),
+            sequencer: Default::default(),
+            resolver: Default::default(),
+            log: Default::default(),
+            storage: Default::default(),
+            gateway_budget: 256 << 20,
+            gateway: GatewayLimits::default(),
+            backup: Default::default(),
+            destinations: Arc::new(RealDestinations),
+        }
+    }
+}

@@ -1,0 +1,25 @@
+//! Whole simulated clusters: random seeds and their controls, the control plane, moves and limits.
+
+#![expect(clippy::expect_used, reason = "a failed expectation fails the test")]
+
+mod backpressure;
+mod check;
+mod controls;
+mod deltas;
+mod elections;
+mod hot_range;
+mod interruptions;
+mod joining;
+mod machines;
+mod moves;
+mod replaced;
+mod restarts;
+mod scale;
+mod scaling;
+mod seeds;
+mod sizes;
+mod start;
+mod testbed;
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
