@@ -64,6 +64,16 @@ pub enum DirectoryError {
         /// The directory.
         path: PathBuf,
     },
+    /// It holds a cluster that was founded by mistake.
+    #[error(
+        "{reason}. To rejoin, move the data directory away and start this node again; the writes that it has accepted alone are only in that directory. To keep the second cluster instead, empty the other nodes' directories and delete {marker}"
+    )]
+    SecondFounding {
+        /// The evidence.
+        reason: String,
+        /// The file that keeps the node from starting.
+        marker: PathBuf,
+    },
     /// A file in it can't be understood.
     #[error(
         "{path} is damaged ({detail}); restore it from a copy, or move the directory away if it holds nothing you need"
@@ -89,6 +99,7 @@ impl DirectoryError {
                 | DirectoryError::ForeignCluster { .. }
                 | DirectoryError::ForeignNode { .. }
                 | DirectoryError::NeedsClusterFile { .. }
+                | DirectoryError::SecondFounding { .. }
         )
     }
 }

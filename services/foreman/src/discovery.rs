@@ -8,10 +8,12 @@
 //! |---|---|
 //! | `exchange` | sends and receives greetings |
 //! | `founding` | decides when to adopt or create a cluster file, without I/O |
+//! | `conflicts` | decides when a running node stops, as a copy or as a second cluster, without I/O |
 //! | `network` | resolves the coordinators' virtual host names in every service |
 //! | `files` | the node's `join` directory |
 //! | `greeting` | the message, and the entries of `--join` |
 
+mod conflicts;
 mod exchange;
 mod files;
 mod founding;
@@ -53,47 +55,55 @@ pub struct Config {
     pub lock_patience: Duration,
     /// The entries of `--join`.
     pub seeds: Vec<Seed>,
+    /// True if there is one entry, and it is an address at which this node listens.
+    pub lists_only_itself: bool,
+    /// The port of every node's coordinator.
+    pub coordinator_port: u16,
     /// How long all of them must be empty before a cluster is founded. It must exceed a greeting's timeout of 2 s.
     pub founding_wait: Duration,
     /// Called if this node is the founder.
     pub new_cluster: NewCluster,
     /// Authenticates the greetings.
     pub secrets: Secrets,
-    /// Ends the wait for a cluster when it becomes true.
-    pub stop: watch::Receiver<bool>,
+    /// The signal that stops the node. It also ends the wait for a cluster, and discovery sets it if the node must not run.
+    pub stop: watch::Sender<bool>,
 }
 
 /// Waits until [`cluster_file_path`] exists, and then runs `node` to its end. `host` has the same port on every node.
 #[must_use]
-pub fn serve(host: Host, config: Config, disk: Arc<dyn Disk>, node: Serving) -> Serving {
+pub fn serve(host: Host, config: Config, disk: Arc<dyn Disk>, mut node: Serving) -> Serving {
     Box::pin(async move {
-        let Config {
-            directory,
-            lock_patience,
-            seeds,
-            founding_wait,
-            new_cluster,
-            secrets,
-            mut stop,
-        } = config;
         let name = host.context().service().node.clone();
-        let files = match JoinFiles::open(disk, directory, name, lock_patience).await {
+        let opened = JoinFiles::open(disk, config.directory.clone(), name, config.lock_patience);
+        let files = match opened.await {
             Ok(files) => files,
             Err(error) => return crate::exit(&error),
         };
-        let exchange = Exchange::start(host.context(), secrets, files, seeds, founding_wait);
+        let exchange = Exchange::start(host.context(), files, &config);
+        let Config { new_cluster, coordinator_port, stop, .. } = config;
 
         let routes = exchange.routes();
         let main = async move {
-            let stopped = async move { stop.wait_for(|stop| *stop).await.is_ok() };
+            let mut signal = stop.subscribe();
+            let stopped = async move { signal.wait_for(|stop| *stop).await.is_ok() };
             let joined = tokio::select! {
                 biased;
                 true = stopped => Err(Exit::clean()),
-                joined = join(&exchange, &new_cluster) => joined,
+                joined = join(&exchange, &new_cluster, coordinator_port) => joined,
             };
-            match joined {
-                Ok(()) => node.await,
-                Err(exit) => exit,
+            if let Err(exit) = joined {
+                return exit;
+            }
+
+            tokio::select! {
+                biased;
+                exit = &mut node => exit,
+                exit = exchange.until_conflict() => {
+                    // Workers outlive a foreman that is merely dropped.
+                    stop.send_replace(true);
+                    node.await;
+                    exit
+                }
             }
         };
         host.run(routes, main).await
@@ -101,12 +111,18 @@ pub fn serve(host: Host, config: Config, disk: Arc<dyn Disk>, node: Serving) -> 
 }
 
 /// Waits until the node may start its services, and founds the cluster if that falls to this node.
-async fn join(exchange: &Exchange, new_cluster: &NewCluster) -> Result<(), Exit> {
+async fn join(
+    exchange: &Exchange,
+    new_cluster: &NewCluster,
+    coordinator_port: u16,
+) -> Result<(), Exit> {
+    exchange.check_former_hosts(coordinator_port).await?;
+
     let (mut logged, mut logged_at) = (String::new(), Instant::now());
     loop {
         match exchange.progress().map_err(|error| crate::exit(&error))? {
             Progress::Joined => return Ok(()),
-            Progress::Duplicate(exit) => return Err(exit),
+            Progress::Refused(exit) => return Err(exit),
             Progress::Founder(nodes) => {
                 let file = new_cluster(nodes).await.map_err(Exit::failure)?;
                 let file = serde_json::from_value(file)

@@ -13,9 +13,19 @@ use serde::de::DeserializeOwned;
 
 use crate::{eventually, executable, signal};
 
+/// How nodes find their cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Joining {
+    /// With `--cluster-file`. All machines have one address.
+    ClusterFile,
+    /// With `--join`. Each machine has its own address.
+    List,
+}
+
 /// A cluster whose machines are started at will. Dropping it ends those that run.
 pub struct Machines {
     directory: PathBuf,
+    joining: Joining,
     coordinators: BTreeMap<u32, u16>,
     running: BTreeMap<u32, Process>,
     http: Client,
@@ -27,13 +37,21 @@ impl Machines {
     /// # Errors
     /// The cluster's files can't be made.
     pub fn new(directory: &Path, count: u32) -> anyhow::Result<Machines> {
+        Machines::joining_by(Joining::ClusterFile, directory, count)
+    }
+
+    /// The same, for either way of joining.
+    ///
+    /// # Errors
+    /// The cluster's files can't be made.
+    pub fn joining_by(joining: Joining, directory: &Path, count: u32) -> anyhow::Result<Machines> {
         let ports = coordinator_ports(count as usize)?;
         init(&executable()?, directory, &ports, &[])?;
 
         let coordinators = (1_u32..).zip(ports).collect();
         let http = crate::client()?;
         let directory = directory.to_owned();
-        Ok(Machines { directory, coordinators, running: BTreeMap::new(), http })
+        Ok(Machines { directory, joining, coordinators, running: BTreeMap::new(), http })
     }
 
     /// The command that starts a machine with its data in a directory. It ends with its standard input.
@@ -41,7 +59,21 @@ impl Machines {
     /// # Errors
     /// The executable is missing.
     pub fn command(&self, machine: u32, data: &Path) -> anyhow::Result<Command> {
-        test_node(&self.directory, &format!("node-{machine}"), data)
+        let node = format!("node-{machine}");
+        if self.joining == Joining::ClusterFile {
+            return test_node(&self.directory, &node, data);
+        }
+
+        // Any directory but the machine's own is on another host, which the other machines do not list.
+        let is_usual = data == self.directory.join(&node);
+        let host = if is_usual { usual_host(machine) } else { format!("127.0.82.{machine}") };
+        let entry = |&other: &u32| if other == machine { host.clone() } else { usual_host(other) };
+        let list: Vec<String> = self.coordinators.keys().map(entry).collect();
+
+        let mut command = Command::new(executable()?);
+        command.args(["node", "--node", &node, "--bind", &host, "--join", &list.join(",")]);
+        command.arg("--data-dir").arg(data).arg("--secret-file").arg(self.directory.join("secret"));
+        Ok(tied_to_test(command))
     }
 
     /// Starts a machine with its data in a directory.
@@ -84,7 +116,10 @@ impl Machines {
     /// There is no such machine.
     pub fn coordinator(&self, machine: u32) -> anyhow::Result<String> {
         let port = self.coordinators.get(&machine).context("no such machine")?;
-        Ok(format!("http://127.0.0.1:{port}"))
+        Ok(match self.joining {
+            Joining::ClusterFile => format!("http://127.0.0.1:{port}"),
+            Joining::List => format!("http://{}:4400", usual_host(machine)),
+        })
     }
 
     /// GETs a JSON document of a machine's coordinator.
@@ -131,10 +166,17 @@ impl Drop for Machines {
     }
 }
 
+fn usual_host(machine: u32) -> String {
+    format!("127.0.81.{machine}")
+}
+
 /// Returns the command for a node that ends with its standard input, and so never outlives the test.
 pub(crate) fn test_node(directory: &Path, node: &str, data: &Path) -> anyhow::Result<Command> {
-    let mut command = node_command(Command::new(executable()?), directory, node, data);
+    Ok(tied_to_test(node_command(Command::new(executable()?), directory, node, data)))
+}
+
+fn tied_to_test(mut command: Command) -> Command {
     command.args(["--parent-pipe", "--lock-patience", "8"]);
     command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
-    Ok(command)
+    command
 }

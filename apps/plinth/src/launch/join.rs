@@ -64,11 +64,11 @@ impl JoiningNode {
     pub(super) async fn run(
         self,
         world: World,
-        stop: watch::Receiver<bool>,
+        stop: watch::Sender<bool>,
         node: impl FnOnce(NodeArgs) -> Serving,
     ) -> Exit {
         let JoiningNode { mut args, service, secrets, tls } = self;
-        let mut stopped = stop.clone();
+        let mut stopped = stop.subscribe();
         let advertise = tokio::select! {
             biased;
             _ = stopped.wait_for(|stop| *stop) => return Exit::clean(),
@@ -90,10 +90,19 @@ impl JoiningNode {
             Err(error) => return cannot_bind(&service, &error),
         };
 
+        let lists_only_itself = match &args.join.join[..] {
+            [seed] if seed.is_anonymous() => {
+                let (bind, host) = (host_of(&flags.bind).to_owned(), seed.host.clone());
+                world.runtime.unblock(move || own_address::listens_at(&bind, &host)).await
+            }
+            _ => false,
+        };
         let config = discovery::Config {
             directory: flags.data_dir.clone().unwrap_or_default(),
             lock_patience: Duration::from_secs(args.lock_patience),
             seeds: args.join.join.clone(),
+            lists_only_itself,
+            coordinator_port: COORDINATOR_PORT,
             founding_wait: Duration::from_secs(args.join.founding_wait),
             new_cluster: new_cluster(world.runtime, args.join.clone()),
             secrets,

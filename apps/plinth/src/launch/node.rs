@@ -82,13 +82,14 @@ fn join(disk: MakeDisk, args: &NodeArgs, threads: Threads) -> ExitCode {
     process::run_service(disk, &service, None, &flags, threads, stop.clone(), |world| async move {
         // The foreman watches the pipe only once the node has a cluster.
         let (scope, waiting) = Scope::new();
+        let signal = stop.clone();
         if args.parent_pipe
-            && let Err(exit) = stop_with_parent(&scope, move || _ = stop.send_replace(true))
+            && let Err(exit) = stop_with_parent(&scope, move || _ = signal.send_replace(true))
         {
             return exit;
         }
 
-        node.run(world.clone(), stopped.clone(), |args| {
+        node.run(world.clone(), stop, |args| {
             Box::pin(async move {
                 drop(waiting);
                 match settings::launch(

@@ -12,12 +12,7 @@ const DEFAULT_ROUTE: ([u8; 4], u16) = ([192, 0, 2, 1], DISCOVERY_PORT);
 /// Returns the host to advertise, or `None` if the names do not resolve yet. Blocks on DNS.
 pub(super) fn detect(seeds: &[Seed], allows_ipv6: bool) -> Option<String> {
     let resolve = |host: &str| {
-        let addresses = format!("{host}:{DISCOVERY_PORT}").to_socket_addrs();
-        addresses
-            .into_iter()
-            .flatten()
-            .filter(|address| allows_ipv6 || address.is_ipv4())
-            .collect::<Vec<_>>()
+        addresses_of(host).filter(|address| allows_ipv6 || address.is_ipv4()).collect::<Vec<_>>()
     };
 
     // The route to a listed node selects the right interface, even if DNS has an old address for that node.
@@ -40,17 +35,48 @@ pub(super) fn detect(seeds: &[Seed], allows_ipv6: bool) -> Option<String> {
     Some(source_towards(&DEFAULT_ROUTE.into()).unwrap_or_else(|| "127.0.0.1".to_owned()))
 }
 
+/// Returns true if connections to `host` end at a socket of this machine that is bound to `bind`. Blocks on DNS.
+pub(super) fn listens_at(bind: &str, host: &str) -> bool {
+    let is_local = |address: &SocketAddr| {
+        address.ip().is_loopback() || route_source(address) == Some(address.ip())
+    };
+    addresses_of(bind).any(|bound| {
+        let is_wildcard = bound.ip().is_unspecified();
+        addresses_of(host).any(|address| address == bound || (is_wildcard && is_local(&address)))
+    })
+}
+
+fn addresses_of(host: &str) -> impl Iterator<Item = SocketAddr> + use<> {
+    format!("{host}:{DISCOVERY_PORT}").to_socket_addrs().into_iter().flatten()
+}
+
 pub(super) fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().to_ascii_lowercase()
 }
 
-/// Returns the local address of the route to `peer`, unless that is loopback. Connecting a UDP socket sends nothing.
+/// Returns the local address of the route to `peer`, unless that is loopback.
 fn source_towards(peer: &SocketAddr) -> Option<String> {
-    let socket = UdpSocket::bind(if peer.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
-    socket.connect(peer).ok()?;
-    match socket.local_addr().ok()?.ip() {
+    match route_source(peer)? {
         ip if ip.is_loopback() => None,
         IpAddr::V4(ip) => Some(ip.to_string()),
         IpAddr::V6(ip) => Some(format!("[{ip}]")),
+    }
+}
+
+/// Returns the local address of the route to `peer`. Connecting a UDP socket sends nothing.
+fn route_source(peer: &SocketAddr) -> Option<IpAddr> {
+    let socket = UdpSocket::bind(if peer.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
+    socket.connect(peer).ok()?;
+    Some(socket.local_addr().ok()?.ip())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_socket_listens_at_its_own_address_or_at_all_local_ones() {
+        assert!(listens_at("0.0.0.0", "127.0.0.1") && listens_at("127.0.0.1", "localhost"));
+        assert!(!listens_at("127.0.0.11", "127.0.0.10"));
     }
 }

@@ -6,15 +6,20 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use axum::extract::State;
+use futures::future::join_all;
 use plinth_api::common::INFO;
+use plinth_api::coordinator::BOOTSTRAP;
 use plinth_api::{CallError, Endpoint, ErrorCode, Nothing, Target};
 use plinth_service::{
-    Answer, Context, Exit, Fails as _, Failure, Json, Peers, Routes, Secrets, Sender, Transport,
+    Answer, Context, Exit, Fails as _, Failure, Json, Peers, Routes, Sender, Transport,
 };
-use plinth_types::NodeId;
+use plinth_types::{Incarnation, NodeId};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use utoipa_axum::routes;
 
+use super::Config;
+use super::conflicts::{Conflict, Conflicts};
 use super::files::JoinFiles;
 use super::founding::{Direction, Survey, may_adopt};
 use super::greeting::{ClusterDocument, Greeting, Seed};
@@ -27,7 +32,7 @@ const GREET: Endpoint<Greeting, Greeting> = Endpoint::post("/v1/greeting");
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause after a failed greeting, and between all greetings of a node without a cluster file.
 const RETRY_INTERVAL: Duration = Duration::from_millis(400);
-/// The pause between greetings of a listed host.
+/// The pause between greetings of a host that might found a cluster if it lost its disk.
 const SEED_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause between greetings of another host. A node that has moved does not wait for it, but sends its own.
 const PEER_INTERVAL: Duration = Duration::from_secs(5);
@@ -41,8 +46,8 @@ pub(super) enum Progress {
     Waiting(String),
     /// This node creates the cluster file, with these initial nodes.
     Founder(Vec<NodeId>),
-    /// Another running node has this node's name.
-    Duplicate(Exit),
+    /// Another running node has this node's name, or there is a [`Conflict`].
+    Refused(Exit),
     Joined,
 }
 
@@ -50,16 +55,19 @@ pub(super) enum Progress {
 pub(super) struct Exchange {
     context: Context,
     sender: Sender,
-    seeds: BTreeSet<String>,
+    seeds: Vec<Seed>,
     host: String,
     port: String,
     started_at: Instant,
     knowledge: Mutex<Knowledge>,
+    /// The exit that the first [`Conflict`] demands.
+    conflict: watch::Sender<Option<Exit>>,
 }
 
 struct Knowledge {
     files: JoinFiles,
     survey: Survey,
+    conflicts: Conflicts,
     /// The advertised hosts that a task is greeting, each with the time of its last greeting.
     greeted: BTreeMap<String, Option<Instant>>,
     /// The peers' verdict on this node's name. A refusal prevails.
@@ -73,6 +81,13 @@ impl Knowledge {
     fn set_host(&mut self, node: &NodeId, host: &str) {
         if let Err(error) = self.files.set_host(node, host) {
             self.log_once(&format!("cannot record that node {node} is at {host}: {error}"));
+        }
+    }
+
+    /// Records whether a process with this node's identity may run at a host. A failure does not stop the node.
+    fn set_former(&mut self, host: &str, is_former: bool) {
+        if let Err(error) = self.files.set_former(host, is_former) {
+            self.log_once(&format!("cannot record this node's former address {host}: {error}"));
         }
     }
 
@@ -110,34 +125,44 @@ impl Knowledge {
 
 impl Exchange {
     /// Begins to greet the listed hosts, and the hosts that were known before the restart.
-    pub(super) fn start(
-        context: Context,
-        secrets: Secrets,
-        files: JoinFiles,
-        seeds: Vec<Seed>,
-        founding_wait: Duration,
-    ) -> Arc<Exchange> {
+    pub(super) fn start(context: Context, files: JoinFiles, config: &Config) -> Arc<Exchange> {
+        let (seeds, founding_wait) = (&config.seeds, config.founding_wait);
         assert!(founding_wait > TIMEOUT, "a response must not outlast the founder's wait");
 
         let started_at = Instant::now();
-        let known: Vec<String> = files.hosts().values().cloned().collect();
-        let survey = Survey::new(context.service().node.clone(), &seeds, founding_wait, started_at);
+        let known: Vec<String> =
+            files.hosts().values().chain(files.former_hosts()).cloned().collect();
+        let node = context.service().node.clone();
+        let previous = files.hosts().get(&node).cloned();
+        let survey = Survey::new(node, seeds, config.lists_only_itself, founding_wait, started_at);
         let (host, port) = context.pid().address.rsplit_once(':').unwrap_or_default();
         let exchange = Arc::new(Exchange {
-            sender: Sender { service: Some(context.service().clone()), secrets },
-            seeds: seeds.iter().map(|seed| seed.host.clone()).collect(),
+            sender: Sender {
+                service: Some(context.service().clone()),
+                secrets: config.secrets.clone(),
+            },
+            seeds: seeds.clone(),
             host: host.to_owned(),
             port: port.to_owned(),
             started_at,
             knowledge: Mutex::new(Knowledge {
                 files,
                 survey,
+                conflicts: Conflicts::default(),
                 greeted: BTreeMap::new(),
                 name_check: None,
                 logged: BTreeSet::new(),
             }),
+            conflict: watch::Sender::new(None),
             context,
         });
+
+        // If the directory is a copy, its original runs at the previous address. The new address is about to replace that
+        // one, and a copy that was refused must be refused again at its next start.
+        if let Some(previous) = previous.filter(|previous| *previous != exchange.host) {
+            exchange.lock().set_former(&previous, true);
+        }
+        exchange.lock().set_former(&exchange.host, false);
 
         let is_own = |seed: &Seed| {
             seed.node.as_ref() == Some(exchange.node())
@@ -149,7 +174,7 @@ impl Exchange {
             );
         }
 
-        for seed in seeds {
+        for seed in seeds.iter().cloned() {
             drop(exchange.context.scope().spawn("seed", Arc::clone(&exchange).follow_seed(seed)));
         }
         known.iter().for_each(|host| exchange.add_peer(host));
@@ -164,14 +189,47 @@ impl Exchange {
             .with_state(Arc::clone(self))
     }
 
+    /// Refuses a copy whose original has lost its foreman, and with it discovery. The original's workers continue, and the
+    /// copy's coordinator would adopt their director.
+    pub(super) async fn check_former_hosts(&self, coordinator_port: u16) -> Result<(), Exit> {
+        let hosts = self.lock().files.former_hosts().clone();
+        let cluster = self.lock().files.cluster_file().map(|file| file.cluster);
+        let asked = hosts.iter().map(|host| async move {
+            let target = Target::address(&format!("{host}:{coordinator_port}"));
+            let peers = self.context.peers();
+            let report =
+                peers.call(&target, &BOOTSTRAP, &Nothing {}, None, ALIVE_LIMIT).await.ok()?;
+            let is_same_cluster = Some(report.configuration?.config.cluster_id) == cluster;
+            (is_same_cluster && report.service.node == *self.node()).then_some(host)
+        });
+
+        let original = join_all(asked).await.into_iter().flatten().next();
+        original.map_or(Ok(()), |host| Err(Exit::failure(already_running(self.node(), host))))
+    }
+
+    /// Waits until a greeting shows that this node must stop, and returns its exit.
+    pub(super) async fn until_conflict(&self) -> Exit {
+        let mut conflict = self.conflict.subscribe();
+        loop {
+            if let Some(exit) = conflict.borrow_and_update().clone() {
+                return exit;
+            }
+            // This cannot fail, because `self` has the sender.
+            let _ = conflict.changed().await;
+        }
+    }
+
     /// Records this node's own address, and returns what its start depends on.
     pub(super) fn progress(&self) -> Result<Progress, DirectoryError> {
         let mut knowledge = self.lock();
         knowledge.set_host(self.node(), &self.host);
+        if let Some(exit) = self.conflict.borrow().clone() {
+            return Ok(Progress::Refused(exit));
+        }
         if let Some(Err(reason)) = &knowledge.name_check {
             // The other node may be the impostor, so a supervisor must keep restarting one that may have data.
             let is_empty = knowledge.files.cluster_file().is_none();
-            return Ok(Progress::Duplicate(if is_empty {
+            return Ok(Progress::Refused(if is_empty {
                 Exit::usage(reason)
             } else {
                 Exit::failure(reason)
@@ -228,7 +286,13 @@ impl Exchange {
             self.lock().note_seed(self.node(), &seed, response.as_ref());
 
             match &response {
-                Ok(_) => (responded_at, has_warned) = (Instant::now(), false),
+                Ok(peer) => {
+                    (responded_at, has_warned) = (Instant::now(), false);
+                    // A load balancer chooses a node for each connection, and may have led this one back here.
+                    if seed.is_indirect(peer) {
+                        client = self.new_client();
+                    }
+                }
                 Err(reason) => {
                     // Only a new connection resolves the name again.
                     client = self.new_client();
@@ -253,14 +317,40 @@ impl Exchange {
 
     async fn follow_peer(self: Arc<Self>, host: String) {
         let mut responded_at = Instant::now();
-        while responded_at.elapsed() < FORGET_AFTER {
+        while responded_at.elapsed() < FORGET_AFTER || self.is_unlisted_key_node(&host) {
             let has_responded = self.greet(self.context.peers(), &host).await.is_ok();
             if has_responded {
                 responded_at = Instant::now();
+                self.lock().set_former(&host, false);
             }
-            sleep(self.pause(has_responded, PEER_INTERVAL)).await;
+
+            let usual =
+                if self.is_unlisted_key_node(&host) { SEED_INTERVAL } else { PEER_INTERVAL };
+            sleep(self.pause(has_responded, usual)).await;
         }
-        self.lock().greeted.remove(&host);
+
+        let mut knowledge = self.lock();
+        knowledge.greeted.remove(&host);
+        knowledge.set_former(&host, false);
+    }
+
+    /// Returns true if the founder or a coordinator was last seen at a host, and `--join` omits it. Such a node may list
+    /// only itself, so it must hear of the cluster in time if it returns empty. Greeting it forever shows the secret to no
+    /// further host, because the foreman also keeps reporting there.
+    fn is_unlisted_key_node(&self, host: &str) -> bool {
+        let knowledge = self.lock();
+        let files = &knowledge.files;
+        let Some((node, _)) = files.hosts().iter().find(|(_, known)| *known == host) else {
+            return false;
+        };
+        if self.seeds.iter().any(|seed| seed.host == host || seed.node.as_ref() == Some(node)) {
+            return false;
+        }
+
+        files.cluster_file().is_some_and(|file| file.initial_nodes.first() == Some(node))
+            || files.membership().is_ok_and(|(_, heard)| {
+                heard.coordinators.iter().any(|contact| contact.service.node == *node)
+            })
     }
 
     fn pause(&self, has_responded: bool, usual: Duration) -> Duration {
@@ -304,6 +394,12 @@ impl Exchange {
         if peer.incarnation == self.context.pid().incarnation {
             return Ok(());
         }
+        // The delayed greeting of this node's previous process is no conflict.
+        if peer.node != *self.node()
+            || self.ask_process(&peer.node, &peer.host).await == Some(peer.incarnation)
+        {
+            self.check_conflicts(peer)?;
+        }
         let rival = self.find_rival(peer).await;
         self.record(peer, direction, rival)?;
 
@@ -312,6 +408,39 @@ impl Exchange {
         if let Some(seen_at) = self.lock().greeted.get_mut(&peer.host) {
             *seen_at = Some(Instant::now());
         }
+        Ok(())
+    }
+
+    /// Stops this node if the greeting shows that it should not have started.
+    fn check_conflicts(self: &Arc<Self>, peer: &Greeting) -> Result<(), DirectoryError> {
+        let own = self.describe(&self.lock())?;
+        if peer.node == own.node && own.cluster().is_some() && peer.cluster() == own.cluster() {
+            // The sender may be the one to stop, and learns that from a greeting.
+            self.add_peer(&peer.host);
+        }
+
+        let mut knowledge = self.lock();
+        if self.conflict.borrow().is_some() {
+            return Ok(());
+        }
+        let is_alone = knowledge.files.is_alone();
+        let exit = match knowledge.conflicts.note(&own, peer, is_alone) {
+            None => return Ok(()),
+            Some(Conflict::Copy) => {
+                knowledge.set_former(&peer.host, true);
+                Exit::failure(already_running(&own.node, &peer.host))
+            }
+            Some(Conflict::SecondFounding(nodes)) => {
+                let nodes: Vec<&str> = nodes.iter().map(NodeId::as_str).collect();
+                let reason = format!(
+                    "node {} has founded a second cluster, probably after losing its disk: nodes {} belong to the first",
+                    own.node,
+                    nodes.join(" and ")
+                );
+                crate::exit(&knowledge.files.mark_second_founding(reason))
+            }
+        };
+        self.conflict.send_replace(Some(exit));
         Ok(())
     }
 
@@ -324,10 +453,15 @@ impl Exchange {
 
         let known = self.lock().files.hosts().get(&peer.node).cloned();
         let known = known.filter(|known| *known != peer.host)?;
-        let (peers, target) = (self.context.peers(), self.target(&known));
+        let running = self.ask_process(&peer.node, &known).await?;
+        (running != peer.incarnation).then_some(known)
+    }
+
+    /// Returns the process that responds as `node` at a host.
+    async fn ask_process(&self, node: &NodeId, host: &str) -> Option<Incarnation> {
+        let (peers, target) = (self.context.peers(), self.target(host));
         let info = peers.call(&target, &INFO, &Nothing {}, None, ALIVE_LIMIT).await.ok()?;
-        (info.service.node == peer.node && info.pid.incarnation != peer.incarnation)
-            .then_some(known)
+        (info.service.node == *node).then_some(info.pid.incarnation)
     }
 
     fn record(
@@ -353,11 +487,7 @@ impl Exchange {
             return Err(Failure::new(ErrorCode::WrongCluster, detail));
         }
         if let Some(host) = rival {
-            let detail = format!(
-                "node {} is already running at {host}; stop it, or choose another name with --node",
-                peer.node
-            );
-            return Err(Failure::new(ErrorCode::DuplicateName, detail));
+            return Err(Failure::new(ErrorCode::DuplicateName, already_running(&peer.node, &host)));
         }
         let is_loopback = |host: &str| {
             host.trim_matches(['[', ']']).parse().ok().map(|ip: IpAddr| ip.is_loopback())
@@ -389,11 +519,12 @@ impl Exchange {
             node: self.node().clone(),
             incarnation: self.context.pid().incarnation,
             host: self.host.clone(),
-            seeds: self.seeds.clone(),
+            seeds: self.seeds.iter().map(|seed| seed.host.clone()).collect(),
             cluster_file: knowledge.files.cluster_file().cloned(),
             member_of,
             coordinators,
             peers: recent.map(|(host, _)| host.clone()).collect(),
+            uptime_ms: u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX),
         })
     }
 
@@ -413,6 +544,10 @@ impl Exchange {
     fn lock(&self) -> MutexGuard<'_, Knowledge> {
         self.knowledge.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+fn already_running(node: &NodeId, host: &str) -> String {
+    format!("node {node} is already running at {host}; stop it, or choose another name with --node")
 }
 
 impl From<DirectoryError> for Failure {

@@ -5,9 +5,11 @@
 //! | `join/cluster.json` | the cluster file, which is written once |
 //! | `join/hosts.json` | each node's last known host, which all of this node's services read |
 //! | `join/node` | the name under which the node joined |
-//! | `join/spare` | space for replacing `hosts.json` on a full disk |
+//! | `join/former-hosts.json` | the hosts at which this directory's original may still run, if it is a copy |
+//! | `join/second-founding` | the reason why this node's cluster must not run |
+//! | `join/spare` | space for replacing the lists of hosts on a full disk |
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +23,8 @@ use crate::coordinators::Heard;
 use crate::directory::{self, CLUSTER, COORDINATORS, DirectoryError};
 
 const HOSTS: &str = "join/hosts.json";
+const FORMER_HOSTS: &str = "join/former-hosts.json";
+const SECOND_FOUNDING: &str = "join/second-founding";
 const SPARE: &str = "join/spare";
 const SPARE_BYTES: usize = 16 << 10;
 
@@ -50,6 +54,7 @@ pub(super) struct JoinFiles {
     node: NodeId,
     cluster_file: Option<ClusterDocument>,
     hosts: Hosts,
+    former_hosts: BTreeSet<String>,
     _lock: Box<dyn DirectoryLock>,
 }
 
@@ -74,6 +79,12 @@ impl JoinFiles {
             }
         }
 
+        let marker = directory.join(SECOND_FOUNDING);
+        if let Some(reason) = disk.read_file(&marker)? {
+            let reason = String::from_utf8_lossy(&reason).into_owned();
+            return Err(DirectoryError::SecondFounding { reason, marker });
+        }
+
         // A damaged cluster file must not make the node look empty. The hosts can be learned again.
         let path = cluster_file_path(&directory);
         let cluster_file = disk.read_file(&path)?.map(|bytes| serde_json::from_slice(&bytes));
@@ -81,7 +92,10 @@ impl JoinFiles {
             .transpose()
             .map_err(|error| DirectoryError::Damaged { path, detail: error.to_string() })?;
         let hosts = read_hosts(&*disk, &directory).unwrap_or_default();
-        Ok(JoinFiles { disk, directory, node, cluster_file, hosts, _lock: lock })
+        let former_hosts = disk.read_file(&directory.join(FORMER_HOSTS))?;
+        let former_hosts =
+            former_hosts.and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
+        Ok(JoinFiles { disk, directory, node, cluster_file, hosts, former_hosts, _lock: lock })
     }
 
     pub(super) const fn cluster_file(&self) -> Option<&ClusterDocument> {
@@ -90,6 +104,35 @@ impl JoinFiles {
 
     pub(super) const fn hosts(&self) -> &Hosts {
         &self.hosts
+    }
+
+    pub(super) const fn former_hosts(&self) -> &BTreeSet<String> {
+        &self.former_hosts
+    }
+
+    /// Adds or removes a host at which another process may run with this node's identity.
+    pub(super) fn set_former(&mut self, host: &str, is_former: bool) -> Result<(), DirectoryError> {
+        let has_changed = if is_former {
+            self.former_hosts.insert(host.to_owned())
+        } else {
+            self.former_hosts.remove(host)
+        };
+        if has_changed { self.write_hosts(FORMER_HOSTS, &self.former_hosts) } else { Ok(()) }
+    }
+
+    /// Returns true if this node has founded its cluster alone, and knows no other node.
+    pub(super) fn is_alone(&self) -> bool {
+        let initial = self.cluster_file.iter().flat_map(|file| &file.initial_nodes);
+        initial.chain(self.hosts.keys()).all(|node| *node == self.node)
+    }
+
+    /// Keeps the node from starting again, when the witnesses may be out of reach. Returns the error with which it stops.
+    pub(super) fn mark_second_founding(&self, reason: String) -> DirectoryError {
+        let marker = self.directory.join(SECOND_FOUNDING);
+        if let Err(error) = self.disk.write_file(&marker, reason.as_bytes()) {
+            tracing::error!(%error, "cannot write {}", marker.display());
+        }
+        DirectoryError::SecondFounding { reason, marker }
     }
 
     /// Reads the cluster to which the directory is bound, and the coordinators. The foreman updates both.
@@ -111,15 +154,15 @@ impl JoinFiles {
         let mut hosts = self.hosts.clone();
         hosts.retain(|_, known| known != host);
         hosts.insert(node.clone(), host.to_owned());
-        self.write_hosts(&hosts)?;
+        self.write_hosts(HOSTS, &hosts)?;
         self.hosts = hosts;
         tracing::info!(%node, host, "recorded a node's address");
         Ok(())
     }
 
     /// Writes the hosts even to a full disk, because freeing space needs a node that reaches the coordinators.
-    fn write_hosts(&self, hosts: &Hosts) -> Result<(), DirectoryError> {
-        let (path, spare) = (self.directory.join(HOSTS), self.directory.join(SPARE));
+    fn write_hosts(&self, name: &str, hosts: &impl Serialize) -> Result<(), DirectoryError> {
+        let (path, spare) = (self.directory.join(name), self.directory.join(SPARE));
         let mut written = self.write(path.clone(), hosts);
         if matches!(written, Err(DirectoryError::Disk(StoreError::Full { .. })))
             && self.disk.remove(&spare).is_ok()

@@ -4,7 +4,8 @@
 //! |---|---|
 //! | A silent node has data. | Every listed host must respond, as the expected node, and be empty. |
 //! | Nodes start at the same time, perhaps with different lists. | All must have the same list, and only the first by name founds. |
-//! | An unlisted node has data. | Members greet the listed hosts every second, and the founder waits longer than that. |
+//! | The only entry is a load balancer, which leads each node to itself. | It must name the node, or be that node's own address. |
+//! | An unlisted node has data. | Members greet the listed hosts, the founder and the coordinators every second, and the founder waits longer than that. |
 //! | The founder crashes. | The file is durable before it is sent. |
 //! | The founder loses its disk while the file is in flight. | Before the cold start, the file is taken only from responses, which time out within the founder's wait. |
 //! | The founder loses its disk after an unlisted node took the file. | Before the cold start, only initial nodes take it. |
@@ -81,6 +82,8 @@ struct EmptyPeriod {
 pub(super) struct Survey {
     own: NodeId,
     wait: Duration,
+    /// True if the list has one entry, which is an address of this node.
+    lists_only_itself: bool,
     /// For each listed host, how long it has been empty, or why it does not count.
     seeds: BTreeMap<Seed, Result<EmptyPeriod, String>>,
     /// The last greeting of a node with a cluster, or else the start.
@@ -92,12 +95,19 @@ pub(super) struct Survey {
 }
 
 impl Survey {
-    pub(super) fn new(own: NodeId, seeds: &[Seed], wait: Duration, now: Instant) -> Survey {
+    pub(super) fn new(
+        own: NodeId,
+        seeds: &[Seed],
+        lists_only_itself: bool,
+        wait: Duration,
+        now: Instant,
+    ) -> Survey {
         let votes = seeds.iter().map(|seed| (seed.host.clone(), Vote::Pending)).collect();
         let seeds = seeds.iter().map(|seed| (seed.clone(), Err("has not responded".to_owned())));
         Survey {
             own,
             wait,
+            lists_only_itself,
             seeds: seeds.collect(),
             quiet_since: now,
             votes,
@@ -140,6 +150,12 @@ impl Survey {
             }
             if !self.seeds.keys().map(|seed| &seed.host).eq(&peer.seeds) {
                 return Err("was started with a different --join".to_owned());
+            }
+            if self.seeds.len() == 1 && seed.is_indirect(peer) && !self.lists_only_itself {
+                return Err(format!(
+                    "is not an address of the node that responds there, and behind a load balancer each node would found its own cluster; list the nodes' own addresses in --join, or name the only founder on all nodes as NODE={}",
+                    seed.host
+                ));
             }
 
             let first = match self.seeds.get(seed) {

@@ -19,6 +19,19 @@ pub struct Seed {
     pub(super) node: Option<NodeId>,
 }
 
+impl Seed {
+    /// Returns true if any node may respond at this entry.
+    #[must_use]
+    pub const fn is_anonymous(&self) -> bool {
+        self.node.is_none()
+    }
+
+    /// Returns true if `peer` has responded at this entry, but the next connection might lead to another node.
+    pub(super) fn is_indirect(&self, peer: &Greeting) -> bool {
+        self.is_anonymous() && self.host != peer.host
+    }
+}
+
 impl FromStr for Seed {
     type Err = String;
 
@@ -70,12 +83,21 @@ pub(super) struct Greeting {
     pub(super) coordinators: Heard,
     /// The hosts of recently seen nodes. The receiver greets them, because it takes a node's address only from that node.
     pub(super) peers: BTreeSet<String>,
+    /// How long the process has run. Release 0.3.0 does not send it.
+    #[serde(default)]
+    pub(super) uptime_ms: u64,
 }
 
 impl Greeting {
     /// Returns `None` if the node is empty.
     pub(super) fn cluster(&self) -> Option<ClusterId> {
         self.member_of.or(self.cluster_file.as_ref().map(|file| file.cluster))
+    }
+
+    /// Returns the nodes that the sender's cluster knows by name: its initial nodes and its coordinators.
+    pub(super) fn key_nodes(&self) -> impl Iterator<Item = &NodeId> {
+        let initial = self.cluster_file.iter().flat_map(|file| &file.initial_nodes);
+        initial.chain(self.coordinators.coordinators.iter().map(|contact| &contact.service.node))
     }
 }
 

@@ -3,13 +3,13 @@
 
 use std::io::Read as _;
 use std::path::Path;
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 
 use anyhow::{Context as _, ensure};
-use plinth_api::coordinator::Nodes;
-use plinth_test_processes::cluster::{Cluster, gone};
-use plinth_test_processes::machines::Machines;
-use plinth_test_processes::{eventually, processes_of, signal, stores};
+use plinth_api::coordinator::{Nodes, ProcessRow, Processes, Status};
+use plinth_test_processes::cluster::{Cluster, gone, has_kind};
+use plinth_test_processes::machines::{Joining, Machines};
+use plinth_test_processes::{client, eventually, processes_of, signal, stores};
 use rustix::process::Signal;
 
 use crate::Outcome;
@@ -83,10 +83,7 @@ fn a_copy_does_not_take_over_what_the_original_has_left_running() -> Outcome {
         signal(foreman.os_pid, Signal::KILL)?;
     }
     drop_without_ending(cluster);
-    eventually("a copy of files that come and go", || {
-        drop(std::fs::remove_dir_all(&copy));
-        stores::copy(&original, &copy)
-    })?;
+    copy_while_running(&original, &copy)?;
     is_refused(&copy, ELSEWHERE)?;
     let living = processes_of(&original)?;
     ensure!(workers.iter().all(|worker| living.contains(worker)), "{workers:?}, {living:?}");
@@ -105,13 +102,100 @@ fn drop_without_ending(cluster: Cluster) {
     std::mem::forget(cluster);
 }
 
-/// What a machine that is refused says last, once it has ended.
-fn last_words(mut child: Child) -> anyhow::Result<String> {
+/// Starts a second node with a running machine's name, and checks that it exits with the reason.
+fn is_turned_away(machines: &Machines, joining: Joining, machine: u32, data: &Path) -> Outcome {
+    let (code, reason) = match joining {
+        Joining::ClusterFile => (2, format!("the name node-{machine} is taken")),
+        // A supervisor must keep restarting a node with data, because the other one may be the impostor.
+        Joining::List => {
+            (if data.exists() { 1 } else { 2 }, format!("node-{machine} is already running at"))
+        }
+    };
+
+    let mut child = machines.command(machine, data)?.stderr(Stdio::piped()).spawn()?;
     let status = eventually("the second one ends", || child.try_wait()?.context("it runs"))?;
     let mut said = String::new();
     child.stderr.take().context("no standard error")?.read_to_string(&mut said)?;
-    ensure!(status.code() == Some(2), "{status}: {said}");
-    Ok(said.trim_end().lines().next_back().unwrap_or_default().to_owned())
+
+    let last_line = said.trim_end().lines().next_back().unwrap_or_default();
+    ensure!(status.code() == Some(code) && last_line.contains(&reason), "{status}: {said}");
+    Ok(())
+}
+
+fn copy_while_running(from: &Path, to: &Path) -> Outcome {
+    eventually("a copy of files that come and go", || {
+        // There is none before the first attempt.
+        drop(std::fs::remove_dir_all(to));
+        stores::copy(from, to)
+    })
+}
+
+/// Starts a cluster of one node with a key, and copies its directory. Returns the URL of the key.
+fn start_and_copy(machines: &mut Machines, base: &Path) -> anyhow::Result<String> {
+    machines.start(1)?;
+    let url = eventually("a write", || {
+        let Processes { processes } = machines.get_json(1, "/v1/processes")?;
+        let gateway =
+            processes.iter().find(|row| row.service == "gateway-1").context("no gateway")?;
+        let url = format!("{}/v1/keys/whose", gateway.url);
+        client()?.put(&url).body("original").send()?.error_for_status()?;
+        Ok(url)
+    })?;
+
+    copy_while_running(&base.join("node-1"), &base.join("copy"))?;
+    Ok(url)
+}
+
+fn has_original_value(url: &str) -> Outcome {
+    let value =
+        eventually("a read", || Ok(client()?.get(url).send()?.error_for_status()?.text()?))?;
+    ensure!(value == "original", "{value}");
+    Ok(())
+}
+
+fn a_copy_of_a_single_node_is_refused_at_every_start(joining: Joining) -> Outcome {
+    let base = tempfile::tempdir()?;
+    let mut machines = Machines::joining_by(joining, base.path(), 1)?;
+    let url = start_and_copy(&mut machines, base.path())?;
+    let original = foreman_of(&machines, "node-1")?;
+
+    for _ in 0..2 {
+        is_turned_away(&machines, joining, 1, &base.path().join("copy"))?;
+    }
+    ensure!(foreman_of(&machines, "node-1")? == original, "the copy has the name");
+    has_original_value(&url)
+}
+
+#[test]
+fn a_copy_of_a_single_node_is_refused_at_every_start_with_a_cluster_file() -> Outcome {
+    a_copy_of_a_single_node_is_refused_at_every_start(Joining::ClusterFile)
+}
+
+#[test]
+fn a_copy_of_a_single_node_is_refused_at_every_start_with_join() -> Outcome {
+    a_copy_of_a_single_node_is_refused_at_every_start(Joining::List)
+}
+
+#[test]
+fn a_copy_with_join_does_not_take_over_what_the_original_has_left_running() -> Outcome {
+    let base = tempfile::tempdir()?;
+    let (original, copy) = (base.path().join("node-1"), base.path().join("copy"));
+    let mut machines = Machines::joining_by(Joining::List, base.path(), 1)?;
+    let url = start_and_copy(&mut machines, base.path())?;
+    signal(foreman_of(&machines, "node-1")?, Signal::KILL)?;
+
+    // Nothing else would end the orphaned workers, so kill them whatever the outcome.
+    let outcome =
+        is_turned_away(&machines, Joining::List, 1, &copy).and_then(|()| has_original_value(&url));
+    for worker in processes_of(&original)? {
+        signal(worker, Signal::KILL)?;
+    }
+    gone(&original)?;
+    outcome?;
+
+    // Alone, the copy runs at its own address.
+    machines.start_from(1, &copy)?;
+    has_original_value("http://127.0.82.1:4000/v1/keys/whose")
 }
 
 /// The process of the foreman that has a node's name.
@@ -122,9 +206,20 @@ fn foreman_of(machines: &Machines, node: &str) -> anyhow::Result<u32> {
 }
 
 #[test]
-fn a_second_node_of_a_name_is_turned_away_and_a_moved_one_has_its_name_again() -> Outcome {
+fn a_second_node_of_a_name_is_turned_away_with_a_cluster_file() -> Outcome {
+    a_second_node_of_a_name_is_turned_away_and_a_moved_one_has_its_name_again(Joining::ClusterFile)
+}
+
+#[test]
+fn a_second_node_of_a_name_is_turned_away_with_join() -> Outcome {
+    a_second_node_of_a_name_is_turned_away_and_a_moved_one_has_its_name_again(Joining::List)
+}
+
+fn a_second_node_of_a_name_is_turned_away_and_a_moved_one_has_its_name_again(
+    joining: Joining,
+) -> Outcome {
     let directory = tempfile::tempdir()?;
-    let mut machines = Machines::new(directory.path(), 3)?;
+    let mut machines = Machines::joining_by(joining, directory.path(), 3)?;
     for machine in 1..=3 {
         machines.start(machine)?;
     }
@@ -133,15 +228,9 @@ fn a_second_node_of_a_name_is_turned_away_and_a_moved_one_has_its_name_again() -
     let workers = processes_of(&directory.path().join("node-2"))?;
     // One with a disk of its own, and one with a copy that was taken of the directory while it is in use.
     let [empty, copy] = ["empty", "copy"].map(|name| directory.path().join(name));
-    eventually("a copy of files that come and go", || {
-        // There is none before the first attempt.
-        drop(std::fs::remove_dir_all(&copy));
-        stores::copy(&directory.path().join("node-2"), &copy)
-    })?;
-    for second in [&empty, &copy] {
-        let child = machines.command(2, second)?.stderr(Stdio::piped()).spawn()?;
-        let words = last_words(child)?;
-        ensure!(words.contains("the name node-2 is taken"), "{words}");
+    copy_while_running(&directory.path().join("node-2"), &copy)?;
+    for second in [&empty, &copy, &copy] {
+        is_turned_away(&machines, joining, 2, second)?;
         ensure!(foreman_of(&machines, "node-2")? == own, "the second one has the name");
         let now = processes_of(&directory.path().join("node-2"))?;
         ensure!(workers.iter().all(|worker| now.contains(worker)), "{workers:?}, {now:?}");
@@ -159,6 +248,14 @@ fn a_second_node_of_a_name_is_turned_away_and_a_moved_one_has_its_name_again() -
         ensure!(now != own && processes_of(&moved)?.contains(&now), "{now}");
         Ok(())
     })?;
-    machines.until(2, "a member again", |status| status.ready)?;
+    eventually("a member again", || {
+        let Processes { processes } = machines.get_json(1, "/v1/processes")?;
+        let is_moved =
+            |row: &&ProcessRow| row.node.as_str() == "node-2" && has_kind(row, "coordinator");
+        let url = &processes.iter().find(is_moved).context("no coordinator")?.url;
+        let status: Status = client()?.get(format!("{url}/v1/status")).send()?.json()?;
+        ensure!(status.ready, "{status:#?}");
+        Ok(())
+    })?;
     Ok(())
 }
