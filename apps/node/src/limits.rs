@@ -2,11 +2,15 @@
 //! simulation draws other limits, so that what is bounded meets its bounds, and founds larger clusters.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use plinth_backup::{Destinations, RealDestinations};
 use plinth_system_config::{FORMAT_LEVEL, ShardMap};
 
 use crate::gateway_limits::GatewayLimits;
+
+/// Exceeds the time in which a running foreman reports, even if its previous report times out.
+pub const COLD_START_WAIT: Duration = Duration::from_secs(2);
 
 /// The limits of every kind of service that has any, and the shards of a new cluster.
 #[derive(Clone, Debug)]
@@ -15,6 +19,9 @@ pub struct Tuning {
     pub first_shards: ShardMap,
     /// The format level that a new cluster begins with.
     pub first_level: u32,
+    /// How long a cluster's only coordinator listens for other nodes before a cold start. It may be zero if no other node
+    /// can exist, as when one process runs the whole cluster.
+    pub cold_start_wait: Duration,
     /// Commit proxies'.
     pub commit_proxy: plinth_commit_proxy::Limits,
     /// Sequencers'.
@@ -40,6 +47,7 @@ impl Default for Tuning {
         Tuning {
             first_shards: ShardMap::initial(),
             first_level: FORMAT_LEVEL,
+            cold_start_wait: Duration::ZERO,
             commit_proxy: Default::default(),
             sequencer: Default::default(),
             resolver: Default::default(),

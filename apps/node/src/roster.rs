@@ -232,12 +232,16 @@ async fn serve(world: World, launch: Launch, host: Host) -> Exit {
     match service.kind() {
         ServiceKind::Coordinator => {
             let has_moved = advertise.is_some() && !cluster.has_virtual_hosts();
+            // With `--join`, discovery has already waited.
+            let cold_start_wait =
+                if cluster.has_virtual_hosts() { Duration::ZERO } else { tuning.cold_start_wait };
             let mut cluster = cluster.for_coordinator();
             if has_moved {
                 // With the port, which the flag need not say.
                 cluster.move_to(&service, &host.context().pid().address);
             }
-            let config = plinth_coordinator::Config { directory, cluster, foreman };
+            let config =
+                plinth_coordinator::Config { directory, cluster, foreman, cold_start_wait };
             plinth_coordinator::serve(host, config, disk).await
         }
         ServiceKind::Director => {

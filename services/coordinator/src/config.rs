@@ -177,4 +177,7 @@ pub struct Config {
     pub cluster: ClusterFile,
     /// The foreman of its node, if there is one.
     pub foreman: Option<Target>,
+    /// How long the cluster file's only coordinator waits before a cold start. If the cluster has grown and this node has
+    /// lost its disk, the reports of the other nodes are the only sign of that.
+    pub cold_start_wait: Duration,
 }

@@ -3,6 +3,7 @@
 //! | module | job |
 //! |---|---|
 //! | `bootstrap` | repeats gathering, deciding and acting until the coordinator is in a group |
+//! | `guard` | stops a cold start that turns out to be the cluster's second |
 //! | `inputs` | asks peers, foremen, storages and logs what they have |
 //! | `proposer` | holds a ballot on a new group |
 //! | `founder` | responds to ballots, joins and leaves; the only writer of the identity |
@@ -14,6 +15,7 @@
 
 pub(crate) mod bootstrap;
 mod founder;
+mod guard;
 mod identity;
 pub(crate) mod inputs;
 mod paxos;
@@ -23,6 +25,7 @@ mod rollback;
 #[cfg(test)]
 pub(crate) use founder::tests;
 pub(crate) use founder::{Founder, MonitorFactory};
+pub(crate) use guard::ColdStartGuard;
 pub(crate) use identity::{Identity, TABLES};
 pub(crate) use paxos::Quorum;
 pub(crate) use proposer::{BallotOutcome, hold_ballot, new_founding, plan_ballot};

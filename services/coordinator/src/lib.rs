@@ -101,7 +101,7 @@ async fn start(host: Host, config: Config, disk: Arc<dyn Disk>) -> Exit {
     if let Err(fault) = config.cluster.check(context.service()) {
         return Exit::usage(fault);
     }
-    let Config { directory, cluster, foreman } = config;
+    let Config { directory, cluster, foreman, cold_start_wait } = config;
     context.set_cluster(cluster.cluster_id);
 
     // Open the store, then announce it to the foreman.
@@ -140,7 +140,8 @@ async fn start(host: Host, config: Config, disk: Arc<dyn Disk>) -> Exit {
         if let Err(error) = node.founder.start_from_disk().await {
             return Exit::failure(error);
         }
-        drop(context.scope().spawn("bootstrap", bootstrap::run(Arc::clone(&node.founder))));
+        let bootstrap = bootstrap::run(Arc::clone(&node.founder), cold_start_wait);
+        drop(context.scope().spawn("bootstrap", bootstrap));
         drop(context.scope().spawn("leader", leader::run(Arc::clone(&node), received)));
 
         let exit = tokio::select! {

@@ -10,7 +10,7 @@ use crate::config::ClusterFile;
 use crate::consensus::Consensus;
 use crate::env::Env;
 use crate::epochs::{Appointer, Event};
-use crate::founding::{Founder, Identity, MonitorFactory};
+use crate::founding::{ColdStartGuard, Founder, Identity, MonitorFactory};
 use crate::membership::{MemberRequests, Membership, monitor_membership};
 use crate::registry::Registry;
 use crate::startup::Startup;
@@ -22,6 +22,7 @@ pub(crate) struct Node {
     pub(crate) consensus: Arc<Consensus>,
     pub(crate) registry: Arc<Registry>,
     pub(crate) founder: Arc<Founder>,
+    pub(crate) guard: ColdStartGuard,
     pub(crate) membership: Arc<Membership>,
     pub(crate) member_requests: Arc<MemberRequests>,
     pub(crate) appointer: Appointer,
@@ -42,6 +43,7 @@ impl Node {
         let consensus = Arc::new(Consensus::new(env.clone(), startup.clone()));
         let registry = Arc::new(Registry::new(env.clone(), consensus.clone()));
         let appointer = Appointer::new(env.clone(), registry.clone(), events);
+        let guard = ColdStartGuard::new(env.clone(), consensus.clone());
         let membership = Arc::new(Membership::new(env.clone()));
         let member_requests = Arc::new(MemberRequests::new(env.clone(), membership.clone()));
 
@@ -64,6 +66,7 @@ impl Node {
             consensus,
             registry,
             founder,
+            guard,
             membership,
             member_requests,
             appointer,

@@ -208,7 +208,12 @@ async fn serve(
                 initial_nodes: std::iter::once(service.node.clone()).collect(),
                 from_backup: false,
             };
-            let config = plinth_coordinator::Config { directory, cluster, foreman: None };
+            let config = plinth_coordinator::Config {
+                directory,
+                cluster,
+                foreman: None,
+                cold_start_wait: Duration::ZERO,
+            };
             plinth_coordinator::serve(host, config, disk).await
         }
         ServiceKind::Director => {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_node::launch::Launch;
+use plinth_node::limits::COLD_START_WAIT;
 use plinth_node::roster::{self, World};
 use plinth_runtime::{Runtime, Scope};
 use plinth_service::Exit;
@@ -161,7 +162,9 @@ pub(super) fn run_service<F: Future<Output = Exit>>(
         if let Err(error) = stop_on_signals(stop) {
             return Exit::failure(format!("cannot install signal handlers: {error}"));
         }
-        run(real_world(disk, Resources::of(args.resources, 1))).await
+        let mut world = real_world(disk, Resources::of(args.resources, 1));
+        world.tuning.cold_start_wait = COLD_START_WAIT;
+        run(world).await
     });
     // Blocking work, such as a flush to disk, must not delay the exit for long. A foreman may run storages as tasks.
     let may_have_stores = matches!(service.kind(), ServiceKind::Storage | ServiceKind::Foreman);

@@ -30,11 +30,12 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(2);
 const SUGGEST_RECOVERY_AFTER: Duration = Duration::from_secs(10);
 
 /// Runs rounds whenever the bootstrap is undecided. Never returns.
-pub(crate) async fn run(founder: Arc<Founder>) {
+pub(crate) async fn run(founder: Arc<Founder>, cold_start_wait: Duration) {
     let mut phase = founder.startup().subscribe();
     loop {
         let mut rounds = Rounds {
             founder: &founder,
+            cold_start_wait,
             highest_ballot: 0,
             since: Instant::now(),
             rejected: vec![],
@@ -61,6 +62,7 @@ fn is_decided(phase: &StartupPhase) -> bool {
 /// The state that the rounds of one bootstrap share.
 struct Rounds<'a> {
     founder: &'a Arc<Founder>,
+    cold_start_wait: Duration,
     highest_ballot: u64,
     since: Instant,
     /// The unusable configurations that were last reported.
@@ -138,6 +140,10 @@ impl Rounds<'_> {
 
             // Invariant 11: defaults need the promise of every coordinator, since a silent one may have a configuration.
             Decision::ColdStart { members } => {
+                if members.len() == 1 && self.since.elapsed() < self.cold_start_wait {
+                    return self.waiting_for("reports of nodes that have joined later", &rejected);
+                }
+
                 let floor = Floor { epoch: Epoch::ZERO, version: Version::ZERO };
                 let founding = new_founding(env, cold_source(env), floor);
                 let nobody = BTreeSet::new();

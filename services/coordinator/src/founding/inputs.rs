@@ -204,7 +204,7 @@ async fn own_workers(env: &Env) -> Vec<Worker> {
     workers.map(|workers| workers.workers).unwrap_or_default()
 }
 
-fn keeps_configuration(kind: ServiceKind) -> bool {
+pub(super) fn keeps_configuration(kind: ServiceKind) -> bool {
     matches!(kind, ServiceKind::Log | ServiceKind::Storage)
 }
 

@@ -126,6 +126,9 @@ pub(super) async fn report(
     Query(query): Query<ReportQuery>,
     Json(report): Json<NodeReport>,
 ) -> Answer<NodeOrders> {
+    if !node.guard.admits(&report).await? {
+        return Ok(Json(NodeOrders::default()));
+    }
     if let Registration::Undecided = node.registry.register(&report, forwarded).await? {
         return Ok(Json(NodeOrders::default()));
     }

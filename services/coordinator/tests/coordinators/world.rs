@@ -142,7 +142,12 @@ impl World {
     fn run(&mut self, index: usize, host: Host) {
         let mut cluster = self.file.clone();
         cluster.move_to(&service(ServiceKind::Coordinator, index + 1), &self.addresses[index]);
-        let config = Config { directory: DIRECTORY.into(), cluster, foreman: None };
+        let config = Config {
+            directory: DIRECTORY.into(),
+            cluster,
+            foreman: None,
+            cold_start_wait: Duration::ZERO,
+        };
         let (address, disk) = (self.addresses[index].clone(), self.disks[index].clone());
         let lacked_room = self.lacked_room.clone();
         self.running[index] = Some(Life::start(async move {
@@ -217,7 +222,12 @@ impl World {
         let host = bind(on, "127.0.0.1:0").await;
         let mut cluster = self.file.clone();
         cluster.move_to(&service(ServiceKind::Coordinator, on), &host.context().pid().address);
-        let config = Config { directory: DIRECTORY.into(), cluster, foreman: None };
+        let config = Config {
+            directory: DIRECTORY.into(),
+            cluster,
+            foreman: None,
+            cold_start_wait: Duration::ZERO,
+        };
         let disk = blank_disk();
         disk.put_back(image).unwrap();
         timeout(PATIENCE, serve(host, config, Arc::new(disk))).await.unwrap()
