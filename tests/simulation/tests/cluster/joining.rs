@@ -1,4 +1,4 @@
-//! `--join`: there is never a second cluster, and nodes that move do not wait for DNS.
+//! There is never a second cluster, with `--join` or a cluster file. With `--join`, nodes that move do not wait for DNS.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use plinth_simulation::{DROP_REPLY, When};
 use plinth_test_simulation::Fate;
 use tokio::time::{Instant, sleep};
 
-use crate::machines::Machines;
+use crate::machines::{BALANCER, Joining, Machines};
 use crate::testbed::PATIENCE;
 
 /// Restarts, moves, empties and isolates nodes around the time of the founding, with stale DNS and lost responses. Three
@@ -129,6 +129,21 @@ fn commit(machines: &mut Machines, node: usize, key: &'static str) -> Duration {
     })
 }
 
+/// Makes the coordinators of n1 and n2 members, through n0. Each node must run on the machine with its number.
+fn add_two_coordinators(machines: &mut Machines) {
+    for node in [1, 2] {
+        let service = format!("coordinator-1@n{node}").parse().expect("a service");
+        let request =
+            OrderMember { service, address: Some(format!("m{node}:4400")), dry_run: false };
+        machines.as_user(0, async move |_, peers| {
+            peers
+                .call(&Target::address("m0:4400"), &ORDER_MEMBER, &request, None, PATIENCE)
+                .await
+                .expect("added");
+        });
+    }
+}
+
 #[test]
 fn a_cluster_survives_changing_lists_and_moves_without_dns() {
     let mut machines = Machines::new(2, true);
@@ -141,17 +156,7 @@ fn a_cluster_survives_changing_lists_and_moves_without_dns() {
     machines.start(2, 2, 1);
     machines.update_dns();
     machines.pass(20_000);
-    for node in [1, 2] {
-        let service = format!("coordinator-1@n{node}").parse().expect("a service");
-        let request =
-            OrderMember { service, address: Some(format!("m{node}:4400")), dry_run: false };
-        machines.as_user(0, async move |_, peers| {
-            peers
-                .call(&Target::address("m0:4400"), &ORDER_MEMBER, &request, None, PATIENCE)
-                .await
-                .expect("added");
-        });
-    }
+    add_two_coordinators(&mut machines);
 
     // DNS is never updated again. Each node takes the address of the one before, and each stop leaves a majority only if
     // the previous node has been found.
@@ -238,4 +243,157 @@ fn a_leftover_disk_does_not_pull_an_empty_node_into_its_cluster() {
     machines.start(3, 3, 5);
     machines.pass(2_000);
     assert_eq!(machines.clusters(), [live; 5]);
+}
+
+#[test]
+fn a_leftover_disk_does_not_start_with_the_file_of_a_new_cluster() {
+    let mut machines = Machines::new(5, true);
+    machines.joining = Joining::ClusterFile;
+    machines.start(0, 0, 1);
+    machines.update_dns();
+    commit(&mut machines, 0, "first");
+
+    machines.file_id.0 += 1;
+    machines.start(0, 0, 1);
+    let exit = machines.until_exit(0);
+    assert!(exit.status == 2 && exit.reason.contains("belongs to cluster"), "{exit:?}");
+}
+
+#[test]
+fn a_load_balancer_founds_no_cluster_but_leads_to_one() {
+    let mut machines = Machines::new(6, false);
+    let start = |machines: &mut Machines, node, entry: &str| {
+        machines.start_with(node, node, vec![entry.to_owned()]);
+    };
+
+    // The balancer leads a node to itself, as when it is the only one that runs.
+    for node in 0..3 {
+        machines.balance(&[node]);
+        start(&mut machines, node, BALANCER);
+        machines.pass(6_000);
+    }
+    assert_eq!(machines.clusters(), [None; 5]);
+
+    // An entry with a name selects the only founder.
+    machines.balance(&[0]);
+    start(&mut machines, 0, &format!("n0={BALANCER}"));
+    machines.pass(6_000);
+    let founded = machines.clusters()[0];
+    assert!(founded.is_some());
+}
+
+#[test]
+fn a_node_joins_through_a_load_balancer_that_first_leads_it_to_itself() {
+    let mut machines = Machines::new(7, true);
+    machines.start(0, 0, 1);
+    machines.update_dns();
+    commit(&mut machines, 0, "first");
+
+    machines.balance(&[1]);
+    machines.start_with(1, 1, vec![BALANCER.to_owned()]);
+    machines.pass(1_000);
+    machines.balance(&[0, 1]);
+    machines.pass(3_000);
+    commit(&mut machines, 1, "key");
+}
+
+#[test]
+fn a_copy_that_started_while_its_original_was_unreachable_stops_and_stays_refused() {
+    let mut machines = Machines::new(8, false);
+    machines.start(0, 0, 1);
+    machines.update_dns();
+    machines.pass(6_000);
+    let copy = machines.copy_disk(0);
+    let start_copy = |machines: &mut Machines| {
+        machines.start_disk(0, copy.clone(), 1, vec!["n0=m1".to_owned()]);
+    };
+
+    isolate(&mut machines, Some(0));
+    start_copy(&mut machines);
+    machines.pass(5_000);
+    isolate(&mut machines, None);
+
+    for _ in 0..3 {
+        let exit = machines.until_exit(1);
+        assert!(exit.reason.contains("n0 is already running at m0"), "{exit:?}");
+        start_copy(&mut machines);
+    }
+
+    // Alone the copy runs, and then it is the original that is refused.
+    machines.crash(0);
+    machines.pass(5_000);
+    machines.start_disk(0, machines.copy_disk(0), 0, vec!["n0=m0".to_owned()]);
+    let exit = machines.until_exit(0);
+    assert!(exit.reason.contains("n0 is already running at m1"), "{exit:?}");
+    machines.pass(5_000);
+}
+
+/// Founds a cluster on n0, which lists only itself, and grows it to three nodes. With `--join`, the others stop listing n0.
+fn grown_cluster(joining: Joining, has_three_coordinators: bool) -> Machines {
+    let mut machines = Machines::new(9, true);
+    machines.joining = joining;
+    (0..3).for_each(|node| machines.start(node, node, 1));
+    machines.update_dns();
+    commit(&mut machines, 0, "first");
+    machines.pass(15_000);
+
+    if joining == Joining::List {
+        for node in [1, 2] {
+            machines.start_with(node, node, vec!["n1.example".to_owned(), "n2.example".to_owned()]);
+            machines.pass(3_000);
+        }
+    }
+    if has_three_coordinators {
+        add_two_coordinators(&mut machines);
+    }
+    commit(&mut machines, 0, "key");
+    machines
+}
+
+#[test]
+fn a_founder_that_loses_its_disk_rejoins_the_cluster_that_it_has_grown_into() {
+    for joining in [Joining::ClusterFile, Joining::List] {
+        for has_three_coordinators in [false, true] {
+            let mut machines = grown_cluster(joining, has_three_coordinators);
+
+            // The others have the time to give up on an ordinary host.
+            machines.wipe(0);
+            machines.pass(25_000);
+            machines.start(0, 0, 1);
+            commit(&mut machines, 0, "key");
+        }
+    }
+}
+
+#[test]
+fn a_second_founding_out_of_the_clusters_reach_is_stopped_when_they_meet() {
+    for joining in [Joining::ClusterFile, Joining::List] {
+        for has_three_coordinators in [false, true] {
+            let mut machines = grown_cluster(joining, has_three_coordinators);
+            machines.wipe(0);
+            isolate(&mut machines, Some(0));
+            machines.start(0, 0, 1);
+            machines.pass(10_000);
+
+            isolate(&mut machines, None);
+            let exit = machines.until_exit(0);
+            assert!(
+                exit.status == 2 && exit.reason.contains("founded a second cluster"),
+                "{exit:?}"
+            );
+
+            // With `--join`, the node remembers the verdict.
+            if joining == Joining::List {
+                isolate(&mut machines, Some(0));
+                machines.start(0, 0, 1);
+                assert_eq!(machines.until_exit(0), exit);
+                isolate(&mut machines, None);
+            }
+
+            // The remedy in the message restores the first cluster.
+            machines.wipe(0);
+            machines.start(0, 0, 1);
+            commit(&mut machines, 0, "key");
+        }
+    }
 }

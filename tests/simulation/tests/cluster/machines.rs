@@ -1,4 +1,4 @@
-//! Simulated nodes with `--join`. A node's disk can be started on any machine, and DNS changes only when the test says so.
+//! Simulated nodes with `--join` or a cluster file. A disk can be started on any machine, and DNS changes only on request.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use plinth_foreman::discovery;
 use plinth_node::cluster_file::ClusterFile;
 use plinth_node::in_process::{InProcess, Running};
-use plinth_node::limits::Tuning;
+use plinth_node::limits::{COLD_START_WAIT, Tuning};
 use plinth_node::roster::World;
 use plinth_runtime::{Listener, Network, Runtime, Scope, Stream};
 use plinth_service::{
@@ -22,13 +22,26 @@ use plinth_simulation::{Options, Simulation};
 use plinth_store::{Disk as _, DiskDelays, SimulatedDisk};
 use plinth_test_simulation::{Gateway, User, log_if_asked};
 use plinth_types::{ClusterId, ServiceRef};
+use serde_json::json;
 use tokio::sync::watch;
 
 const MACHINES: usize = 8;
 const NODES: usize = 5;
 
-/// Maps `nN.example` to a machine.
-type Dns = Arc<Mutex<BTreeMap<String, String>>>;
+/// The address of a load balancer.
+pub(crate) const BALANCER: &str = "10.0.0.1";
+
+/// How nodes find their cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Joining {
+    /// The listed nodes are the coordinators and the initial nodes of a cluster file.
+    ClusterFile,
+    /// The listed nodes are the entries of `--join`.
+    List,
+}
+
+/// Maps `nN.example` and [`BALANCER`] to machines, which take turns.
+type Dns = Arc<Mutex<BTreeMap<String, Vec<String>>>>;
 
 struct DnsNetwork(Arc<dyn Network>, Dns);
 
@@ -38,12 +51,17 @@ impl Network for DnsNetwork {
     }
 
     fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
-        let Some((node, port)) = address.split_once(".example") else {
+        let (host, port) = address.rsplit_once(':').expect("a port");
+        if host != BALANCER && !host.ends_with(".example") {
             return self.0.connect(address);
-        };
-        let machine = self.1.lock().expect("not poisoned").get(node).cloned();
+        }
+
+        let machine = self.1.lock().expect("not poisoned").get_mut(host).map(|machines| {
+            machines.rotate_left(1);
+            machines[0].clone()
+        });
         Box::pin(async move {
-            let address = machine.ok_or(io::ErrorKind::NotFound)? + port;
+            let address = format!("{}:{port}", machine.ok_or(io::ErrorKind::NotFound)?);
             self.0.connect(&address).await
         })
     }
@@ -55,6 +73,12 @@ pub(crate) struct Machines {
     pub(crate) sim: turmoil::Sim<'static>,
     /// If false, nodes run only discovery, which is much cheaper. A change applies from a node's next start.
     pub(crate) runs_services: bool,
+    /// A change applies from a node's next start.
+    pub(crate) joining: Joining,
+    /// The id in the cluster file.
+    pub(crate) file_id: ClusterId,
+    /// The exits that no test has taken yet.
+    exits: Rc<RefCell<BTreeMap<usize, Exit>>>,
     disks: Vec<SimulatedDisk>,
     /// The node that each machine runs.
     assigned: Rc<RefCell<BTreeMap<usize, NodeRun>>>,
@@ -73,13 +97,17 @@ impl Machines {
         );
         let mut sim = world.sim();
         let assigned: Rc<RefCell<BTreeMap<usize, NodeRun>>> = Rc::default();
+        let exits: Rc<RefCell<BTreeMap<usize, Exit>>> = Rc::default();
         for machine in 0..MACHINES {
-            let assigned = Rc::clone(&assigned);
+            let (assigned, exits) = (Rc::clone(&assigned), Rc::clone(&exits));
             sim.host(format!("m{machine}"), move || {
                 let node = assigned.borrow().get(&machine).cloned();
+                let exits = Rc::clone(&exits);
                 async move {
                     let Some(node) = node else { return Ok(()) };
-                    Err(node.run(format!("m{machine}")).await.reason.into())
+                    let exit = node.run(format!("m{machine}")).await;
+                    exits.borrow_mut().insert(machine, exit);
+                    Ok(())
                 }
             });
         }
@@ -94,6 +122,9 @@ impl Machines {
             world,
             sim,
             runs_services,
+            joining: Joining::List,
+            file_id: ClusterId(1),
+            exits,
             disks,
             assigned,
             dns: Dns::default(),
@@ -102,15 +133,42 @@ impl Machines {
         }
     }
 
-    /// Restarts a node on a machine, with the first `listed` nodes as its `--join`.
+    /// Restarts a node on a machine, and lists the first `listed` nodes.
     pub(crate) fn start(&mut self, node: usize, machine: usize, listed: usize) {
+        self.start_with(
+            node,
+            machine,
+            (0..listed).map(|node| format!("n{node}.example")).collect(),
+        );
+    }
+
+    /// Restarts a node on a machine, with any list.
+    pub(crate) fn start_with(&mut self, node: usize, machine: usize, list: Vec<String>) {
         self.crash(node);
+        self.start_disk(node, self.disks[node].clone(), machine, list);
+    }
+
+    pub(crate) fn copy_disk(&self, node: usize) -> SimulatedDisk {
+        let copy = self.world.disk(&format!("copy of n{node}"), DiskDelays::default());
+        copy.put_back(&self.disks[node].image(&directory(node))).expect("an empty disk");
+        copy
+    }
+
+    /// Starts a disk under a node's name, whether or not that node runs.
+    pub(crate) fn start_disk(
+        &mut self,
+        node: usize,
+        disk: SimulatedDisk,
+        machine: usize,
+        list: Vec<String>,
+    ) {
         let run = NodeRun {
             node,
-            listed,
+            list,
+            file_id: (self.joining == Joining::ClusterFile).then_some(self.file_id),
             runs_services: self.runs_services,
             world: self.world.clone(),
-            disk: self.disks[node].clone(),
+            disk,
             dns: Arc::clone(&self.dns),
             secrets: self.secrets.clone(),
         };
@@ -144,8 +202,14 @@ impl Machines {
             self.dns
                 .lock()
                 .expect("not poisoned")
-                .insert(format!("n{}", run.node), format!("m{machine}"));
+                .insert(format!("n{}.example", run.node), vec![format!("m{machine}")]);
         }
+    }
+
+    /// Puts these machines behind [`BALANCER`].
+    pub(crate) fn balance(&self, machines: &[usize]) {
+        let machines = machines.iter().map(|machine| format!("m{machine}")).collect();
+        self.dns.lock().expect("not poisoned").insert(BALANCER.to_owned(), machines);
     }
 
     /// Returns the cluster on each node's disk.
@@ -156,8 +220,27 @@ impl Machines {
     pub(crate) fn pass(&mut self, ms: u64) {
         let end = self.sim.elapsed() + Duration::from_millis(ms);
         while self.sim.elapsed() < end {
-            self.sim.step().expect("no node exits");
+            self.sim.step().expect("no host fails");
+            self.assert_no_exit();
         }
+    }
+
+    /// Runs the simulation until the node on a machine exits, which must happen within 10 s, and frees the machine.
+    pub(crate) fn until_exit(&mut self, machine: usize) -> Exit {
+        let end = self.sim.elapsed() + Duration::from_secs(10);
+        while !self.exits.borrow().contains_key(&machine) {
+            assert!(self.sim.elapsed() < end, "the node on m{machine} keeps running");
+            self.sim.step().expect("no host fails");
+        }
+
+        let run = self.assigned.borrow_mut().remove(&machine).expect("a node");
+        self.sim.crash(format!("m{machine}"));
+        run.disk.process_crash();
+        self.exits.borrow_mut().remove(&machine).expect("an exit")
+    }
+
+    fn assert_no_exit(&self) {
+        assert!(self.exits.borrow().is_empty(), "unexpected exits: {:?}", self.exits.borrow());
     }
 
     /// Runs the simulation until `work` is done. It gets a node's gateway, and a client with the cluster's secret.
@@ -182,6 +265,7 @@ impl Machines {
             Ok(())
         });
         self.sim.run().expect("the user finishes");
+        self.assert_no_exit();
         result.take().expect("a result")
     }
 }
@@ -202,7 +286,9 @@ fn cluster_file(disk: &SimulatedDisk, node: usize) -> Option<ClusterFile> {
 #[derive(Clone)]
 struct NodeRun {
     node: usize,
-    listed: usize,
+    list: Vec<String>,
+    /// The id in the cluster file, or `None` with `--join`.
+    file_id: Option<ClusterId>,
     runs_services: bool,
     world: Simulation,
     disk: SimulatedDisk,
@@ -215,10 +301,31 @@ impl NodeRun {
         format!("{kind}-1@n{}", self.node).parse().expect("a service")
     }
 
+    fn with_dns(&self, runtime: Runtime) -> Runtime {
+        runtime.with_network(|inner| Arc::new(DnsNetwork(inner, Arc::clone(&self.dns))))
+    }
+
+    /// Returns the file that an operator would write for the listed nodes, or else the one from discovery.
+    fn cluster_file(&self) -> ClusterFile {
+        let Some(id) = self.file_id else {
+            return cluster_file(&self.disk, self.node).expect("a cluster");
+        };
+
+        let nodes = self.list.iter().map(|host| host.trim_end_matches(".example"));
+        let coordinator = |node| json!({"service": format!("coordinator-1@{node}"), "url": format!("http://{node}.example:4400")});
+        let coordinators: Vec<_> = nodes.clone().map(coordinator).collect();
+        let nodes: Vec<_> = nodes.collect();
+        let file = json!({"cluster": id, "coordinators": coordinators, "initial_nodes": nodes});
+        serde_json::from_value(file).expect("a cluster file")
+    }
+
     async fn run(self, machine: String) -> Exit {
-        let runtime = self.world.runtime(&machine);
-        let runtime =
-            runtime.with_network(|inner| Arc::new(DnsNetwork(inner, Arc::clone(&self.dns))));
+        let (stop, stopped) = watch::channel(false);
+        if self.file_id.is_some() {
+            return self.run_services(machine, stopped).await;
+        }
+
+        let runtime = self.with_dns(self.world.runtime(&machine));
         let options = HostOptions {
             service: self.service("foreman"),
             bind: format!("{machine}:4401"),
@@ -229,33 +336,34 @@ impl NodeRun {
         let config = discovery::Config {
             directory: directory(self.node),
             lock_patience: Duration::ZERO,
-            seeds: (0..self.listed)
-                .map(|node| format!("n{node}.example").parse().expect("a seed"))
-                .collect(),
+            seeds: self.list.iter().map(|entry| entry.parse().expect("a seed")).collect(),
+            lists_only_itself: false,
+            coordinator_port: 4400,
             founding_wait: Duration::from_secs(3),
             new_cluster: new_cluster(runtime.clone()),
             secrets: self.secrets.clone(),
-            stop: watch::channel(false).1,
+            stop,
         };
         let host = Host::bind(runtime, options).await.expect("a free port");
         discovery::serve(
             host,
             config,
             Arc::new(self.disk.process()),
-            Box::pin(self.run_services(machine)),
+            Box::pin(self.run_services(machine, stopped)),
         )
         .await
     }
 
-    async fn run_services(self, machine: String) -> Exit {
+    async fn run_services(self, machine: String, mut stopped: watch::Receiver<bool>) -> Exit {
         if !self.runs_services {
-            std::future::pending::<()>().await;
+            drop(stopped.wait_for(|stop| *stop).await);
+            return Exit::clean();
         }
 
         let id = self.service("foreman").node;
         let binds = [("gateway", 4000), ("coordinator", 4400)];
         let node = InProcess {
-            cluster: Arc::new(cluster_file(&self.disk, self.node).expect("a cluster")),
+            cluster: Arc::new(self.cluster_file()),
             secrets: self.secrets.clone(),
             state_reads: StateReads::Anyone,
             bind: format!("{machine}:0"),
@@ -266,12 +374,19 @@ impl NodeRun {
             zones: BTreeMap::new(),
             running: Running::default(),
             worlds: Arc::new(move |service| World {
-                runtime: self.world.runtime_of(&machine, &service.to_string()),
+                runtime: self.with_dns(self.world.runtime_of(&machine, &service.to_string())),
                 disk: Arc::new(self.disk.process()),
-                tuning: Tuning::default(),
+                tuning: Tuning { cold_start_wait: COLD_START_WAIT, ..Tuning::default() },
             }),
         };
-        node.start_node(&id, Path::new("/data")).exit().await.expect("the foreman does not panic")
+        let mut foreman = node.start_node(&id, Path::new("/data"));
+        tokio::select! {
+            biased;
+            exit = foreman.exit() => return exit.expect("the foreman does not panic"),
+            true = async { stopped.wait_for(|stop| *stop).await.is_ok() } => {}
+        }
+        foreman.stop();
+        foreman.exit().await.expect("the foreman does not panic")
     }
 }
 
