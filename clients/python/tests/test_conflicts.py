@@ -1,6 +1,7 @@
 """Snapshot reads, which avoid conflicts, and the keys that conflict errors name."""
 
 import logging
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -119,6 +120,41 @@ async def test_a_conflict_whose_key_is_not_found_names_the_reads(adb: plinth.Asy
     with pytest.raises(plinth.AbortedError, match="read: b'a', b'b', b'c' and 1 more") as aborted:
         await adb.run(miss_a_short_lived_key)
     assert aborted.value.key is None
+
+
+@pytest.mark.parametrize("reads_late", [False, True])
+def test_a_conflict_after_the_timeout_is_no_outage(filled: plinth.Database, reads_late: bool) -> None:
+    def lose_slowly(tx: plinth.Transaction) -> None:
+        tx.get("k/1")
+        filled.put("k/1", "new")
+        time.sleep(1)
+        if reads_late:
+            tx.get("k/2")
+        tx.put("result", "")
+
+    with pytest.raises(plinth.AbortedError) as aborted:
+        filled.with_timeout(1).run(lose_slowly)
+    assert (aborted.value.key, aborted.value.outcome) == (b"k/1", "not_committed")
+
+
+def test_a_transaction_does_not_commit_long_after_its_timeout(filled: plinth.Database) -> None:
+    with pytest.raises(plinth.UnavailableError, match="exceeded its timeout") as late:
+        filled.with_timeout(0.1).run(lambda tx: (time.sleep(0.3), tx.put("result", "")))
+    assert late.value.outcome == "not_committed"
+    assert filled.get("result") is None
+
+
+async def test_a_retry_that_is_queued_until_the_timeout_reports_the_conflict(
+    adb: plinth.AsyncDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def lose_and_fill_the_queue(tx: plinth.AsyncTransaction) -> None:
+        await tx.get("a")
+        await adb.put("a", "")
+        monkeypatch.setattr("plinth._io.tasks.REQUESTS_IN_FLIGHT", 0)
+        tx.put("result", "")
+
+    with pytest.raises(plinth.AbortedError, match="conflict"):
+        await adb.with_timeout(1).run(lose_and_fill_the_queue)
 
 
 def test_a_retried_conflict_is_logged_with_its_key(filled: plinth.Database, caplog: pytest.LogCaptureFixture) -> None:

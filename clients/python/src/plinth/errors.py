@@ -1,7 +1,6 @@
 """Errors, by what the caller can do about them."""
 
 import json
-import re
 import ssl
 from typing import Any, Literal
 
@@ -19,10 +18,6 @@ _PROXY_STATUSES = frozenset({502, 503, 504})
 _RESPONSE_FIELDS = frozenset({"version", "lease", "transaction", "reads"})
 # The start of the body with which a TLS port responds to plain HTTP; `PLAINTEXT_REFUSAL` in the server.
 _PLAINTEXT_REFUSAL = b"this port takes TLS"
-# A clause such as "; retry shortly"; `without_retry_advice` in the server.
-_RETRY_ADVICE = re.compile(
-    r"[;:][^;:()]* (retry|(try|begin it|transaction) again|use another gateway)(?![^ ,;)])[^;:()]*(?<! )"
-)
 _CA_ADVICE = "pass the cluster's ca.pem as ca= or PLINTH_CA"
 
 
@@ -54,9 +49,9 @@ class PlinthError(Exception):
         """The key of a failed check or a lock, or one that caused a conflict, if that is known."""
 
     def __str__(self) -> str:
-        # The last response may advise a retry, unaware that an earlier attempt may have taken effect.
-        message = super().__str__()
-        return _RETRY_ADVICE.sub("", message) if self.outcome == "unknown" else message
+        # The outcome covers all attempts. The last response knows nothing of them, and release 0.3.0 advises a retry.
+        warning = "; however, a write may have been applied, so check before you repeat it"
+        return super().__str__() + (warning if self.outcome == "unknown" else "")
 
     def __reduce__(self) -> tuple[Any, ...]:
         # The default passes only the message to the constructor, and that failure breaks a whole process pool.
@@ -69,6 +64,9 @@ class UnavailableError(PlinthError):
     Where `outcome` is `unknown` a write may have taken effect. Only a repetition under the same
     `idempotency_key` is sure not to take effect a second time.
     """
+
+    def __str__(self) -> str:
+        return super().__str__() + ("; retry later" if self.outcome == "not_committed" else "")
 
 
 class AbortedError(PlinthError):

@@ -26,6 +26,7 @@ async def commit(
     await gateways.io.watches_started(deadline)
     path = f"/v1/transactions/{transaction}/commit" if transaction else "/v1/transactions"
     body = {**body, "idempotency_id": idempotency_key or uuid.uuid4().hex}
-    result = (await gateways.request("POST", path, deadline=deadline, json=body, pinned=bool(transaction))).json()
+    response = await gateways.request("POST", path, deadline=deadline, json=body, pinned=bool(transaction), grace=True)
+    result = response.json()
     stamp = result.get("versionstamp")
     return Commit(int(result["version"]), bytes.fromhex(stamp) if stamp else None)

@@ -9,7 +9,7 @@ from typing import Final, Self
 import httpx
 
 from plinth._encoding import Json
-from plinth._io.base import IO, Reply, Request
+from plinth._io.base import IO, Reply, Request, UnsentError
 from plinth.errors import (
     AbortedError,
     CertificateError,
@@ -23,6 +23,8 @@ from plinth.errors import (
 
 # A gateway responds within its own deadline of a few seconds. One that takes longer is frozen.
 RESPONSE_SECONDS: Final = 10.0
+# How long after its deadline a transaction may still send requests, and the least time for their responses.
+GRACE_SECONDS: Final = 1.0
 FIRST_PAUSE: Final = 0.01
 LONGEST_PAUSE: Final = 1.0
 # These refusals precede the lookup of the idempotency key, so they prove nothing about an earlier attempt.
@@ -64,7 +66,7 @@ class Gateways:
         """Returns the deadline of a call that begins now."""
         return time.monotonic() + self.timeout
 
-    def record_failure(self, reply: Reply, gateway: int, untrusted: set[int]) -> PlinthError:
+    def record_failure(self, reply: Reply, gateway: int, untrusted: set[int], *, is_read: bool) -> PlinthError:
         """Classifies a failure, and fails over if another gateway may succeed.
 
         `untrusted` collects the URLs that this call has rejected, for their certificates or because another program
@@ -80,6 +82,8 @@ class Gateways:
             untrusted.add(gateway)
             if len(untrusted) < len(self.urls):
                 error = UnavailableError(error.code, error.detail, outcome=error.outcome)
+        if is_read:
+            error.outcome = "not_committed"
         if isinstance(error, UnavailableError):
             self.fail_over(gateway)
         return error
@@ -100,24 +104,33 @@ class Gateways:
         retry: bool = True,
         pinned: bool = False,
         queued: bool = True,
+        grace: bool = False,
     ) -> httpx.Response:
         """Sends a request until it succeeds, fails permanently, or the deadline passes.
 
         A `pinned` request belongs to a transaction or read version, and cannot succeed once that has expired.
         It never queues behind new work. A request with `queued=False` is not even counted as in flight.
+
+        With `grace`, the deadline ends the retries but does not cut a response short. That would turn a commit or a
+        conflict into an outage with an unknown outcome. A request that is much too late is not sent.
         """
         backoff = Backoff(self.deadline() if deadline is None else deadline)
         untrusted: set[int] = set()
         unknown = False
+        least_timeout = min(GRACE_SECONDS, self.timeout) if grace else 0.0
+        if grace and time.monotonic() > backoff.deadline + least_timeout:
+            raise UnsentError("deadline_exceeded", f"the transaction exceeded its timeout of {self.timeout:g} s")
+
+        is_read = method == "GET" or (json is not None and json.keys() == {"reads"})
         async with self.io.permit(backoff.deadline, urgent=pinned) if queued else nullcontext():
             while True:
                 gateway, now = self.current, time.monotonic()
-                timeout = min(RESPONSE_SECONDS, max(backoff.deadline - now, 0.001))
+                timeout = min(RESPONSE_SECONDS, max(backoff.deadline - now, least_timeout, 0.001))
                 reply = await self.io.send(Request(method, self.urls[gateway] + path, accept, timeout, json))
                 if isinstance(reply, httpx.Response) and is_gateway_success(reply):
                     reply.extensions["plinth_sent_at"] = now
                     return reply
-                error = self.record_failure(reply, gateway, untrusted)
+                error = self.record_failure(reply, gateway, untrusted, is_read=is_read)
                 final = isinstance(error, RefusedError) or (pinned and isinstance(error, AbortedError))
                 # An earlier attempt may have taken effect, whatever happened to this one.
                 unknown = unknown or error.outcome == "unknown"

@@ -29,6 +29,7 @@ from plinth._core.conflicts import ReadSet, WriteSet
 from plinth._core.gateways import Backoff, Gateways
 from plinth._core.listing import Listing, parse_items
 from plinth._encoding import Json, optional_bytes, quote_base64, range_query, to_json
+from plinth._io.base import UnsentError
 from plinth._results import Item, Values
 from plinth._writes import Writes
 from plinth.errors import AbortedError, PlinthError, RefusedError, UnavailableError
@@ -186,13 +187,15 @@ class Attempt:
 
     async def _begin(self) -> None:
         if self._id is None:
-            response = await self._gateways.request("POST", "/v1/transactions/begin", deadline=self._deadline)
+            path = "/v1/transactions/begin"
+            response = await self._gateways.request("POST", path, deadline=self._deadline, grace=True)
             self._id = response.json()["transaction"]
 
     async def _request(self, method: str, path: str, json: Json | None = None) -> Any:
         """Never retries: mutations that arrive twice are applied twice."""
+        path = f"/v1/transactions/{self._id}{path}"
         response = await self._gateways.request(
-            method, f"/v1/transactions/{self._id}{path}", deadline=self._deadline, json=json, retry=False, pinned=True
+            method, path, deadline=self._deadline, json=json, retry=False, pinned=True, grace=True
         )
         return response.json()
 
@@ -204,7 +207,8 @@ class Attempt:
         return self._version
 
     async def _read_history(self, path: str) -> Any:
-        return (await self._gateways.request("GET", f"/v1{path}", deadline=self._deadline, pinned=True)).json()
+        response = await self._gateways.request("GET", f"/v1{path}", deadline=self._deadline, pinned=True, grace=True)
+        return response.json()
 
     async def _get_from_snapshot(self, keys: list[bytes]) -> Values:
         self._check_open()
@@ -282,8 +286,12 @@ class TransactionWrites(Writes):
 
 
 async def run_transaction(gateways: Gateways, body: Callable[[Attempt], Awaitable[T]]) -> T:
-    """Runs `body` and commits, retrying until the commit succeeds or the timeout expires."""
+    """Runs `body` and commits, retrying until the commit succeeds or the timeout expires.
+
+    No attempt begins after the timeout, but the last one gets a moment to finish, so that its own result is reported.
+    """
     backoff = Backoff(gateways.deadline())
+    conflict: tuple[PlinthError, Attempt] | None = None
     while True:
         attempt = Attempt(gateways, backoff.deadline)
         try:
@@ -302,6 +310,11 @@ async def run_transaction(gateways: Gateways, body: Callable[[Attempt], Awaitabl
                 raise
         finally:
             attempt.close()
+
+        # The cluster is not to blame if conflicts have left too little time for this attempt.
+        if conflict and isinstance(error, UnsentError):
+            error, attempt = conflict
+        conflict = (error, attempt) if error.code == "conflict" else None
         await gateways.io.sleep(await _pause_after(error, attempt, gateways, backoff))
 
 

@@ -160,7 +160,7 @@ class Watcher(ABC, Generic[T]):
             await self._gateways.io.sleep(min(FAIL_OVER_SECONDS, self._remaining()))
 
     def _pause_after(self, reply: Reply, gateway: int) -> float:
-        error = self._gateways.record_failure(reply, gateway, self._untrusted)
+        error = self._gateways.record_failure(reply, gateway, self._untrusted, is_read=True)
         if not isinstance(error, UnavailableError):
             raise error
         self._backoff = self._backoff or Backoff(self._gateways.deadline())

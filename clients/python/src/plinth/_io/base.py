@@ -15,12 +15,17 @@ import httpx
 
 from plinth._encoding import Json
 from plinth._settings import Settings
+from plinth.errors import UnavailableError
 
 CONNECT_SECONDS: Final = 3.0
 
 # httpx lets some TLS errors through without wrapping them.
 NETWORK_ERRORS: Final = (httpx.TransportError, ssl.SSLError)
 Reply = httpx.Response | httpx.TransportError | ssl.SSLError
+
+
+class UnsentError(UnavailableError):
+    """The time ran out before a request was sent, so nothing is known about the cluster."""
 
 
 @dataclass(frozen=True)

@@ -10,10 +10,10 @@ from typing import Any, Final
 
 import httpx
 
-from plinth._io.base import IO, NETWORK_ERRORS, Event, Reply, Request, Resource, Stream
+from plinth._io.base import IO, NETWORK_ERRORS, Event, Reply, Request, Resource, Stream, UnsentError
 from plinth._io.pool import Pool
 from plinth._settings import Settings
-from plinth.errors import UnavailableError, is_gateway_success
+from plinth.errors import is_gateway_success
 
 # Without a limit, gathering thousands of calls would run out of file descriptors.
 REQUESTS_IN_FLIGHT: Final = 64
@@ -136,7 +136,7 @@ async def _wait_until(deadline: float, awaitable: Awaitable[object], subject: st
         async with asyncio.timeout(deadline - time.monotonic()):
             await awaitable
     except TimeoutError:
-        raise UnavailableError("unreachable", f"timed out waiting for {subject}") from None
+        raise UnsentError("unreachable", f"timed out waiting for {subject}") from None
 
 
 class _Event:
