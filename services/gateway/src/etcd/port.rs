@@ -10,7 +10,7 @@ use plinth_runtime::Stream;
 use plinth_service::{Port, PortServer, PortSettings, SharedShell};
 use tokio::time::Instant;
 
-use super::authority::LenientAuthority;
+use super::authority::WithoutAuthority;
 use super::dispatch::Dispatcher;
 use super::metrics::WithMetrics;
 use super::server::Server;
@@ -102,7 +102,7 @@ fn settings(server: &Server) -> PortSettings {
     }
 }
 
-/// Returns a handshake that adds TLS if the port has it, and then admits old Go clients.
+/// Returns a handshake that adds TLS if the port has it, and then removes the authority from requests.
 fn handshake(tls: Option<Handshake>) -> plinth_service::Handshake {
     let refusals = Arc::new(Mutex::new(RefusalLog { window_start: Instant::now(), in_window: 0 }));
     Box::new(move |stream, from| {
@@ -118,7 +118,7 @@ fn handshake(tls: Option<Handshake>) -> plinth_service::Handshake {
                     refusals.lock().unwrap_or_else(PoisonError::into_inner).record(from, error);
                 }
             })?;
-            Ok((Box::new(LenientAuthority::new(stream)) as Stream, certificate_name))
+            Ok((Box::new(WithoutAuthority::new(stream)) as Stream, certificate_name))
         })
     })
 }
