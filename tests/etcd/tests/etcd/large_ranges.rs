@@ -72,6 +72,44 @@ async fn check_txns(client: &mut KvClient) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Kubernetes stops reading at the last key that it has asked for, and needs the revision by then.
+#[test]
+fn the_last_key_of_a_stream_comes_with_the_header() -> Outcome {
+    let plinth = Plinth::dev()?;
+    plinth.cli.run(&["shards", "split", "parts/5", "parts/z"])?;
+    block_on(async {
+        let session = Session::connect(&plinth.url(), "parts/").await?;
+        let mut client = session.client.kv_client().max_decoding_message_size(usize::MAX);
+        let mut revisions = Vec::new();
+        for number in 0..8 {
+            revisions.push(session.put(&number.to_string(), &"v".repeat(600_000)).await?);
+        }
+
+        // The list ends at a limit, at a filter or at an empty shard.
+        let all = || GetOptions::new().with_prefix();
+        for count in 1..=8 {
+            let limited = || all().with_limit(count as i64);
+            for (options, more) in [
+                (limited(), count < 8),
+                (limited().with_sort(SortTarget::Key, SortOrder::Descend), count < 8),
+                (limited().with_sort(SortTarget::Mod, SortOrder::Descend), count < 8),
+                (all().with_max_mod_revision(revisions[count - 1]), false),
+            ] {
+                let mut stream = client.get_stream("parts/", Some(options.clone())).await?;
+                let mut keys = 0;
+                while let Some(part) = stream.message().await? {
+                    keys += part.kvs().len();
+                    let summary = part.header().map(|_| (part.more(), part.count()));
+                    assert!(!part.kvs().is_empty(), "{options:?}");
+                    assert_eq!(summary, (keys == count).then_some((more, 8)), "{options:?}");
+                }
+                assert_eq!(keys, count, "{options:?}");
+            }
+        }
+        Ok(())
+    })
+}
+
 #[test]
 fn a_range_may_be_larger_than_the_gateways_memory() -> Outcome {
     let plinth = Plinth::start(&["dev", "--nodes", "1", "--memory", "512MB"])?;

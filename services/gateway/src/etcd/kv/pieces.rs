@@ -9,7 +9,7 @@ use plinth_types::{Key, KeyRange, Value, Version};
 
 use super::overlay::Overlay;
 use super::range_cursor::{Query, Source};
-use super::range_parts::{Remainder, measure};
+use super::range_parts::{End, Remainder, measure};
 use crate::core::engine::Scoped;
 use crate::etcd::call::Call;
 use crate::etcd::error::Error;
@@ -92,7 +92,7 @@ impl DeferredRows {
                         let source = Source { query: &query, overlay: &overlay };
                         let mut remainder = Remainder::after(&query, &[]);
                         while !remainder.is_empty() {
-                            let (kvs, memory) = remainder.next(&call, source).await?;
+                            let (kvs, memory) = remainder.next(&call, source, End::Eventually).await?;
                             if !kvs.is_empty() {
                                 let encoded = encoder.rows(kvs)?;
                                 yield piece(&call, encoded, memory);

@@ -102,6 +102,24 @@ impl Cursor {
         self.unread = page.rest.filter(|rest| !self.more && !rest.is_empty());
         Ok(entries)
     }
+
+    /// Skips the rows that the response omits, so that the cursor is at its end unless another row follows.
+    pub(super) async fn look_ahead(
+        &mut self,
+        reader: &mut Reader<'_>,
+        source: Source<'_>,
+    ) -> Result<(), Error> {
+        while !self.is_at_end() {
+            // For a cursor that wants no rows, any row of the response is beyond the limit.
+            let mut probe = Cursor::new(self.unread.clone(), 0);
+            probe.advance(reader, source, false, 0).await?;
+            if probe.more && self.wanted > 0 {
+                break;
+            }
+            (self.unread, self.more) = (probe.unread, probe.more);
+        }
+        Ok(())
+    }
 }
 
 /// Reports a version that has left the history as compacted, which ends the retries.

@@ -11,7 +11,7 @@ use super::overlay::Overlay;
 use super::pieces::DeferredRows;
 use super::range::{self, Snapshot};
 use super::range_cursor::{PART_BYTES, Query, Source};
-use super::range_parts::Remainder;
+use super::range_parts::{End, Remainder};
 use super::scan::select;
 use super::selection::{Selection, size};
 use crate::core::engine::Scoped;
@@ -48,7 +48,8 @@ pub(crate) async fn range(
     Output::single(call, encoding, first).await
 }
 
-/// As in etcd, only the last message has the header, `more` and `count`.
+/// As in etcd, only the last message has the header, `more` and `count`. That message also has the last key, because
+/// Kubernetes stops reading once it has as many keys as it asked for.
 pub(crate) async fn range_stream(
     call: Call,
     request: RangeRequest,
@@ -62,13 +63,15 @@ pub(crate) async fn range_stream(
     let call = call.clone();
     Ok(Box::pin(async_stream::try_stream! {
         if let Some(query) = unfinished {
+            // It is not known whether another row follows these, so the last one is left to the next part.
+            last.kvs.pop();
             let (mut remainder, overlay) = (Remainder::after(&query, &last.kvs), Overlay::default());
             while !remainder.is_empty() {
                 if !last.kvs.is_empty() {
                     let part = RangeResponse { kvs: std::mem::take(&mut last.kvs), ..RangeResponse::default() };
                     yield RangeStreamResponse { range_response: Some(part) };
                 }
-                let (kvs, memory) = remainder.next(&call, Source { query: &query, overlay: &overlay }).await?;
+                let (kvs, memory) = remainder.next(&call, Source { query: &query, overlay: &overlay }, End::WithLastRow).await?;
                 last.kvs = kvs;
                 call.keep(memory);
             }

@@ -14,6 +14,15 @@ use crate::etcd::call::Call;
 use crate::etcd::error::Error;
 use crate::etcd::patience::patiently;
 
+/// When the end of a list must be known.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum End {
+    /// Empty parts may follow the last row.
+    Eventually,
+    /// The remainder is empty after the part with the last row. This costs a small read for each part.
+    WithLastRow,
+}
+
 /// The rows of a list that have not been sent.
 pub(super) enum Remainder {
     ByKey(Cursor),
@@ -58,12 +67,14 @@ impl Remainder {
         &mut self,
         call: &Call,
         source: Source<'_>,
+        end: End,
     ) -> Result<(Vec<KeyValue>, Reservation), Error> {
         let scoped =
             call.server().gateway.engine().scoped(patiently(|| call.authenticate()).await?);
         scoped.authorize_read(&source.query.range)?;
 
-        let (part, memory) = self.read(&scoped, source, !source.query.request.keys_only).await?;
+        let (part, memory) =
+            self.read(&scoped, source, !source.query.request.keys_only, end).await?;
         Ok((part.into_iter().map(|it| it.kv).collect(), memory))
     }
 
@@ -73,12 +84,13 @@ impl Remainder {
         scoped: &'a Scoped<'a>,
         source: Source<'a>,
         with_values: bool,
+        end: End,
     ) -> BoxFuture<'a, Result<(Vec<Entry>, Reservation), Error>> {
         Box::pin(async move {
             match self {
                 Remainder::ByKey(cursor) => {
                     let (next, page, memory) =
-                        patiently(|| read_page(scoped, source, cursor.clone(), with_values))
+                        patiently(|| read_page(scoped, source, cursor.clone(), with_values, end))
                             .await?;
                     *cursor = next;
                     Ok((page, memory))
@@ -102,10 +114,14 @@ async fn read_page(
     source: Source<'_>,
     mut cursor: Cursor,
     with_values: bool,
+    end: End,
 ) -> Result<(Cursor, Vec<Entry>, Reservation), Error> {
     let mut reader = Reader::new(scoped).await?;
     let page = cursor.advance(&mut reader, source, with_values, 0).await?;
     reader.keep(page.iter().map(|it| size(&it.kv)).sum()).await?;
+    if end == End::WithLastRow && !page.is_empty() {
+        cursor.look_ahead(&mut reader, source).await?;
+    }
     Ok((cursor, page, reader.finish()))
 }
 
@@ -123,12 +139,13 @@ pub(super) async fn measure(
 
     let mut size = RangeSize::default();
     while !rest.is_empty() {
-        let (part, _memory) = rest.read(scoped, source, false).await.map_err(|error| {
-            // Nothing is sent yet, so a client that named no revision can simply try again.
-            let may_retry =
-                matches!(query.at, At::Recent(_)) && *error.status() == Status::COMPACTED;
-            if may_retry { Status::TIMEOUT.into() } else { error }
-        })?;
+        let (part, _memory) =
+            rest.read(scoped, source, false, End::Eventually).await.map_err(|error| {
+                // Nothing is sent yet, so a client that named no revision can simply try again.
+                let may_retry =
+                    matches!(query.at, At::Recent(_)) && *error.status() == Status::COMPACTED;
+                if may_retry { Status::TIMEOUT.into() } else { error }
+            })?;
         part.iter().try_for_each(|it| size.add(&it.kv, it.omitted_bytes))?;
     }
     Ok((size, rest.more()))
