@@ -15,8 +15,7 @@ pub(super) const RETRY: Duration = Duration::from_millis(250);
 /// Returns the error that sends a client elsewhere. Go's client resumes its watches after any `Unavailable` except
 /// "no leader", which it passes to the application.
 pub(super) fn cut_off() -> Error {
-    let message =
-        "plinth: this gateway cannot serve the watched keys; retry, or use another gateway";
+    let message = "plinth: this gateway cannot reach the data that the call needs; retry, or use another gateway";
     Status::new(Code::Unavailable, message).into()
 }
 
