@@ -19,7 +19,10 @@ use crate::log::Generation;
 use crate::{Endpoint, Nothing, Problem};
 
 pub use copies::{HISTORY_PAGE, HistoryRequest, PACKED_PAGE, PackedResponse};
-pub use history::{OLDEST_VERSION, PARTIAL_HISTORY, SUMMARY, SummaryRequest, SummaryResponse};
+pub use history::{
+    ChangeFilter, FILTERED_CHANGES, FilteredChangesRequest, OLDEST_VERSION, PARTIAL_HISTORY,
+    SUMMARY, SummaryRequest, SummaryResponse,
+};
 pub use row_watch::{RowWatchAnswer, RowWatchRequest, WATCH_ROW};
 pub use rows::{
     APPLIED_CHANGES, KeyRows, KeyRowsAnswer, KeyRowsRead, KeyRowsRequest, READ_KEY_ROWS,

@@ -19,7 +19,8 @@ use futures::{FutureExt as _, StreamExt as _, stream};
 use plinth_api::commit_proxy::AWAIT_COMMIT;
 use plinth_api::sequencer::CommittedRequest;
 use plinth_api::storage::{
-    APPLIED_CHANGES, ChangesAnswer, ChangesRequest, ROW_CHANGES, RowChanges,
+    APPLIED_CHANGES, ChangeFilter, ChangesAnswer, ChangesRequest, FILTERED_CHANGES,
+    FilteredChangesRequest, ROW_CHANGES, RowChanges,
 };
 use plinth_api::{CallError, ErrorCode, Problem, Target};
 use plinth_system_config::{Feature, Service};
@@ -105,7 +106,7 @@ impl Database {
         wait: Duration,
         within: Duration,
     ) -> Result<RowChanges, ClientError> {
-        self.committed_changes(ranges, after, wait, within, Witness::Storage).await
+        self.committed_changes(ranges, after, wait, within, Witness::Storage, None).await
     }
 
     /// As [`Database::row_changes`], but returns a change about when its writer gets the response, instead of a batch later.
@@ -120,7 +121,22 @@ impl Database {
         wait: Duration,
         within: Duration,
     ) -> Result<RowChanges, ClientError> {
-        self.committed_changes(ranges, after, wait, within, Witness::Proxy).await
+        self.committed_changes(ranges, after, wait, within, Witness::Proxy, None).await
+    }
+
+    /// As [`Database::prompt_row_changes`] without a wait. With a filter, the result may lack the changes that it omits, so
+    /// their expiry is no error. Changes at the version after `after` may then also have lost their previous rows.
+    ///
+    /// # Errors
+    /// As [`Database::changes`].
+    pub async fn filtered_row_changes(
+        &self,
+        ranges: &[KeyRange],
+        after: Version,
+        filter: Option<ChangeFilter>,
+        within: Duration,
+    ) -> Result<RowChanges, ClientError> {
+        self.committed_changes(ranges, after, Duration::ZERO, within, Witness::Proxy, filter).await
     }
 
     /// Returns the newest read or commit version that this client has got in the current epoch. It may be of any age.
@@ -136,6 +152,7 @@ impl Database {
         wait: Duration,
         within: Duration,
         mut witness: Witness,
+        filter: Option<ChangeFilter>,
     ) -> Result<RowChanges, ClientError> {
         let deadline = Deadline::after(wait + within);
         let mut attempts = Attempts::new(&self.shared.followed, deadline);
@@ -163,6 +180,7 @@ impl Database {
                 read_version,
                 turn,
                 witness,
+                filter,
                 deadline: Deadline::after(deadline.left().min(wait + within)),
             };
             let mut news = self.shared.followed.watch();
@@ -238,6 +256,7 @@ struct Poll<'a> {
     /// Selects the replica that is asked first.
     turn: usize,
     witness: Witness,
+    filter: Option<ChangeFilter>,
     /// The time at which late responses are given up.
     deadline: Deadline,
 }
@@ -473,9 +492,19 @@ impl Poll<'_> {
 
         let (peers, limit) = (&self.database.shared.peers, self.deadline.left().max(wait + GRACE));
         let endpoint = if self.witness == Witness::Proxy { APPLIED_CHANGES } else { ROW_CHANGES };
-        match self.topology.serves_rows() {
+        let result = match self.topology.serves_rows() {
             true => peers.call(&target, &endpoint, &request, Some(epoch), limit).await,
             false => compat::read_changes(peers, &target, &request, limit).await,
+        };
+
+        // The filter matters only for expired changes, and the ordinary request has no field for it.
+        let is_gone = result.as_ref().is_err_and(|it| it.code() == Some(ErrorCode::HistoryGone));
+        let Some(filter) = self.filter.filter(|_| is_gone) else { return result };
+        let request = FilteredChangesRequest { changes: request, filter };
+        match peers.call(&target, &FILTERED_CHANGES, &request, Some(epoch), limit).boxed().await {
+            // A storage of an earlier release lacks the endpoint, so its refusal stands.
+            Err(error) if error.code() == Some(ErrorCode::NotFound) => result,
+            filtered => filtered,
         }
     }
 }

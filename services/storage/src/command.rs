@@ -6,9 +6,9 @@ use plinth_api::log::{KeepRequest, Kept, PullAnswer};
 use plinth_api::shards::{MeasureRequest, Measurement, SweepRequest};
 use plinth_api::space::{FolderEstimateRequest, RangeUsage};
 use plinth_api::storage::{
-    Assignment, ChangesRequest, HistoryRequest, PackedResponse, PageRequest, RangeRowsRequest,
-    RowChanges, RowWatchAnswer, RowWatchRequest, ShardConfig, ShardConfigQuery, Status,
-    SummaryRequest, SummaryResponse,
+    Assignment, ChangesRequest, FilteredChangesRequest, HistoryRequest, PackedResponse,
+    PageRequest, RangeRowsRequest, RowChanges, RowWatchAnswer, RowWatchRequest, ShardConfig,
+    ShardConfigQuery, Status, SummaryRequest, SummaryResponse,
 };
 use plinth_service::{Mailbox, Reply};
 use plinth_types::{Epoch, Key, KeyRange, Tag, Version};
@@ -35,6 +35,7 @@ pub(crate) enum Command {
     Past(RangeRowsRequest, Reply<Delivery>),
     Changes(ChangesRequest, Reply<RowChanges>),
     AppliedChanges(ChangesRequest, Reply<RowChanges>),
+    FilteredChanges(FilteredChangesRequest, Reply<RowChanges>),
     ShardConfig(ShardConfigQuery, Reply<ShardConfig>),
     Keep(Box<KeepRequest>, Reply<Nothing>),
     Kept(Reply<Kept>),
@@ -71,9 +72,9 @@ impl Command {
             Command::Read(_, reply) | Command::Past(_, reply) => refuse(reply, refusal),
             Command::Compare(_, reply) => refuse(reply, refusal),
             Command::AwaitKey(_, reply) => refuse(reply, refusal),
-            Command::Changes(_, reply) | Command::AppliedChanges(_, reply) => {
-                refuse(reply, refusal)
-            }
+            Command::Changes(_, reply)
+            | Command::AppliedChanges(_, reply)
+            | Command::FilteredChanges(_, reply) => refuse(reply, refusal),
             Command::ShardConfig(_, reply) => refuse(reply, refusal),
             Command::Kept(reply) => refuse(reply, refusal),
             Command::Status(reply) => refuse(reply, refusal),

@@ -175,7 +175,10 @@ impl Driver {
             }
             Command::Past(request, reply) => self.past_reader.start(shards, request, reply),
             Command::ShardConfig(query, reply) => self.config_reader.query(shards, query, reply),
-            Command::Changes(request, reply) => self.feed.subscribe(shards, request, reply),
+            Command::Changes(request, reply) => self.feed.subscribe(shards, request, None, reply),
+            Command::FilteredChanges(it, reply) => {
+                self.feed.subscribe(shards, it.changes, Some(it.filter), reply)
+            }
             Command::AppliedChanges(it, reply) => self.feed.subscribe_applied(shards, it, reply),
             Command::AwaitKey(wait, reply) => self.feed.await_key(shards, wait, reply),
             Command::Keep(request, reply) => self.kept_config.keep(shards, *request, reply),

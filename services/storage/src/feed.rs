@@ -1,7 +1,7 @@
 //! The change feed: requests that wait for committed changes of ranges or of single keys.
 //!
 //! A subscriber is served from its shard's recent changes in memory, or from the archive if it is further behind. Below
-//! the archive's floor it continues only if its ranges have no expired change.
+//! the archive's floor it continues only if its ranges have no expired change that it needs.
 //!
 //! Only the next batch tells a storage that the last one is committed. A subscriber that will ask a commit proxy instead gets
 //! changes as soon as they are applied. Its request ends with its epoch, so it never sees both sides of a rollback.
@@ -12,7 +12,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_api::storage::{ChangesRequest, RowChanges};
+use plinth_api::storage::{ChangeFilter, ChangesRequest, RowChanges};
 use plinth_service::Reply;
 use plinth_store::{Reader, Store as _, StoreError};
 use plinth_system_config::Feature;
@@ -48,6 +48,7 @@ pub(crate) struct Feed {
 
 struct Subscriber {
     request: ChangesRequest,
+    filter: Option<ChangeFilter>,
     reply: Reply<RowChanges>,
     deadline: Instant,
     /// True once the request's own wait is over.
@@ -59,13 +60,21 @@ struct Subscriber {
 impl Subscriber {
     fn new(request: ChangesRequest, reply: Reply<RowChanges>) -> Subscriber {
         let deadline = deadline_after(request.wait_ms);
-        Subscriber { request, reply, deadline, is_catching_up: false, confirms_commits: false }
+        Subscriber {
+            request,
+            filter: None,
+            reply,
+            deadline,
+            is_catching_up: false,
+            confirms_commits: false,
+        }
     }
 }
 
 /// A read of the archive that has finished.
 pub(crate) struct ArchivedChanges {
     request: ChangesRequest,
+    filter: Option<ChangeFilter>,
     reply: Reply<RowChanges>,
     /// Present if the request begins below the archive's floor.
     resumption: Option<Resumption>,
@@ -158,9 +167,10 @@ impl Feed {
         &mut self,
         shards: &mut Shards,
         request: ChangesRequest,
+        filter: Option<ChangeFilter>,
         reply: Reply<RowChanges>,
     ) {
-        self.admit(shards, Subscriber::new(request, reply));
+        self.admit(shards, Subscriber { filter, ..Subscriber::new(request, reply) });
     }
 
     /// As [`Feed::subscribe`], but includes changes that are not known to be committed.
@@ -212,7 +222,7 @@ impl Feed {
                 self.subscribers.push(it);
             }
             Err(Refusal::HistoryGone { .. }) => {
-                self.read_archive(shards, stream, it.request, it.reply)
+                self.read_archive(shards, stream, it.request, it.filter, it.reply)
             }
             result => self.send(it.reply, result),
         }
@@ -223,6 +233,7 @@ impl Feed {
         shards: &Shards,
         stream: &Stream,
         request: ChangesRequest,
+        filter: Option<ChangeFilter>,
         reply: Reply<RowChanges>,
     ) {
         let waiting = self.archive_reads.len();
@@ -232,7 +243,7 @@ impl Feed {
         let plan = match stream.archived_changes(request.after) {
             Ok(plan) => plan,
             Err(Refusal::HistoryGone { .. }) if !self.env.fault("storage.refuses_quiet_ranges") => {
-                return self.resume(shards, request, reply);
+                return self.resume(shards, request, filter, reply);
             }
             Err(refusal) => return refuse(reply, refusal),
         };
@@ -246,20 +257,32 @@ impl Feed {
                 Some(version) => Ok(Some(RowChanges { version, ..RowChanges::default() })),
                 None => plan.changes(store, &request.ranges, through).map(Some),
             };
-            Box::new(ArchivedChanges { request, reply, resumption: None, result })
+            Box::new(ArchivedChanges { request, filter, reply, resumption: None, result })
         }));
     }
 
     /// Begins to check whether a request that starts below the archive's floor has missed a change.
-    fn resume(&mut self, shards: &Shards, request: ChangesRequest, reply: Reply<RowChanges>) {
-        let resumption = match resumption_for(shards, &request) {
+    fn resume(
+        &mut self,
+        shards: &Shards,
+        request: ChangesRequest,
+        filter: Option<ChangeFilter>,
+        reply: Reply<RowChanges>,
+    ) {
+        let resumption = match resumption_for(shards, &request, filter) {
             Ok(resumption) => resumption,
             Err(refusal) => return refuse(reply, refusal),
         };
         self.env.mark("storage.resumes_below_floor");
         self.archive_reads.push(self.env.read_archive(move |store| {
             let result = if reply.is_closed() { Ok(None) } else { resumption.changes(store) };
-            Box::new(ArchivedChanges { request, reply, resumption: Some(resumption), result })
+            Box::new(ArchivedChanges {
+                request,
+                filter,
+                reply,
+                resumption: Some(resumption),
+                result,
+            })
         }));
     }
 
@@ -275,23 +298,30 @@ impl Feed {
 
     /// Responds with changes from the archive, or begins again if a flush has invalidated the read.
     pub(crate) fn finish(&mut self, shards: &mut Shards, read: ArchivedChanges) {
-        let ArchivedChanges { request, reply, resumption, result } = read;
+        let ArchivedChanges { request, filter, reply, resumption, result } = read;
         let stream = match stream_for(shards, &request) {
             _ if reply.is_closed() => return,
             Ok(stream) => stream,
             Err(refusal) => return refuse(reply, refusal),
         };
         let is_valid = match resumption {
-            Some(consulted) => resumption_for(shards, &request).is_ok_and(|now| now == consulted),
+            Some(consulted) => {
+                resumption_for(shards, &request, filter).is_ok_and(|now| now == consulted)
+            }
             // The read stopped at the version that was durable when it began, so later flushes added nothing to it.
             None => stream.archived_changes(request.after).is_ok(),
         };
 
         match result {
-            _ if !is_valid => self.subscribe(shards, request, reply),
+            _ if !is_valid => self.subscribe(shards, request, filter, reply),
             // Nothing that was read concerns these ranges, so the request continues with the newer history.
             Ok(Some(it)) if it.changes.is_empty() && !it.more && it.version > request.after => {
-                self.subscribe(shards, ChangesRequest { after: it.version, ..request }, reply);
+                self.subscribe(
+                    shards,
+                    ChangesRequest { after: it.version, ..request },
+                    filter,
+                    reply,
+                );
             }
             Ok(Some(it)) => self.send(reply, Ok(RowChanges { more: true, ..it })),
             Ok(None) => refuse(reply, stream.history_gone(request.after)),
@@ -362,11 +392,16 @@ fn stream_for<'a>(shards: &'a Shards, request: &ChangesRequest) -> Result<&'a St
     shards.serving_all(&request.ranges)
 }
 
-fn resumption_for(shards: &Shards, request: &ChangesRequest) -> Result<Resumption, Refusal> {
+fn resumption_for(
+    shards: &Shards,
+    request: &ChangesRequest,
+    filter: Option<ChangeFilter>,
+) -> Result<Resumption, Refusal> {
     stream_for(shards, request)?.resumption(
         &request.ranges,
         request.after,
         shards.supports(Feature::RowFields),
+        filter,
     )
 }
 

@@ -60,6 +60,7 @@ fn routes() -> Routes<Handle> {
         .service(reading(routes!(range_rows)))
         .service(reading(routes!(row_changes)).fails(&[ErrorCode::HistoryGone]))
         .service(reading(routes!(feed::applied_changes)).fails(&[ErrorCode::HistoryGone]))
+        .service(reading(routes!(feed::filtered_changes)).fails(&[ErrorCode::HistoryGone]))
         .service(reading(routes!(page)))
         .service(reading(routes!(copies::packed_page)))
         .service(reading(routes!(copies::history_page)).fails(&[ErrorCode::HistoryGone]))

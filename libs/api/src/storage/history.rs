@@ -1,8 +1,10 @@
-//! The limits of a replica's history: the facts in its refusals, and the summary that it gives to a new copy.
+//! The limits of a replica's history: the facts in its refusals, the watches that can resume below it, and the summary that
+//! it gives to a new copy.
 
 use plinth_types::{Epoch, Tag, Value, ValueBytes, Version};
 use serde::{Deserialize, Serialize};
 
+use super::{ChangesRequest, RowChanges};
 use crate::{Endpoint, Problem};
 
 /// The fact of `history_gone` with the oldest version after which a watch of the same keys can start.
@@ -18,6 +20,31 @@ impl Problem {
         self.facts.get(OLDEST_VERSION)?.parse().ok().map(Version)
     }
 }
+
+/// The changes that a watcher does not need, so that their expiry is no reason to refuse it.
+///
+/// With any filter, even the default, the watcher also accepts expired changes that are rebuilt without their previous rows.
+/// These have `is_previous_lost`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct ChangeFilter {
+    /// True if the watcher ignores changes that give a key a row.
+    pub omits_writes: bool,
+    /// True if the watcher ignores deletions.
+    pub omits_deletions: bool,
+}
+
+/// Asks for changes on behalf of a watcher that does not need all of them.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct FilteredChangesRequest {
+    /// The ranges and the position.
+    pub changes: ChangesRequest,
+    /// The changes that the response may lack if they have expired.
+    pub filter: ChangeFilter,
+}
+
+/// `POST /v1/filtered_changes`. Release 0.3.0 and earlier ones do not have it.
+pub const FILTERED_CHANGES: Endpoint<FilteredChangesRequest, RowChanges> =
+    Endpoint::post("/v1/filtered_changes");
 
 /// Asks a member of a team which of the tag's keys have changed, for a storage that copies the tag.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]

@@ -181,9 +181,20 @@ impl Summary {
         self.unknown.newest()
     }
 
+    /// Returns true if [`Summary::writes`] or [`Summary::deletions`] may lack a change of the range after a version.
+    pub(super) fn is_incomplete(&self, range: &KeyRange, after: Version) -> bool {
+        self.unknown.is_after(range, after)
+    }
+
     /// Returns the written ranges that overlap `range`. Each comes with the version of the last write to any of its keys.
     pub(super) fn writes(&self, range: &KeyRange) -> impl Iterator<Item = (KeyRange, Version)> {
         let ranges = self.layers.iter().flat_map(|layer| layer.written.overlapping(range));
+        ranges.map(|(from, to, version)| (KeyRange::new(from.clone(), to.clone()), version))
+    }
+
+    /// As [`Summary::writes`], for deletions.
+    pub(super) fn deletions(&self, range: &KeyRange) -> impl Iterator<Item = (KeyRange, Version)> {
+        let ranges = self.layers.iter().flat_map(|layer| layer.deleted.overlapping(range));
         ranges.map(|(from, to, version)| (KeyRange::new(from.clone(), to.clone()), version))
     }
 }

@@ -1,6 +1,6 @@
 //! Which of a tag's older changes and versions can be served, and from where.
 
-use plinth_api::storage::{RowChange, RowChanges};
+use plinth_api::storage::{ChangeFilter, RowChange, RowChanges};
 use plinth_types::{KeyRange, Version};
 
 use super::Stream;
@@ -94,6 +94,7 @@ impl Stream {
         ranges: &[KeyRange],
         after: Version,
         has_create_versions: bool,
+        filter: Option<ChangeFilter>,
     ) -> Result<Resumption, Refusal> {
         self.check_position(after)?;
         let floor = self.archive.floor();
@@ -112,6 +113,7 @@ impl Stream {
             at_floor: self.archived_changes(floor)?,
             ranges,
             has_create_versions,
+            filter,
         })
     }
 

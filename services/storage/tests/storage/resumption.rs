@@ -1,7 +1,9 @@
 //! Watches that resume below the floor of the history.
 
 use plinth_api::ErrorCode;
-use plinth_api::storage::{Assignment, ChangesRequest, ROW_CHANGES};
+use plinth_api::storage::{
+    Assignment, ChangeFilter, ChangesRequest, FILTERED_CHANGES, FilteredChangesRequest, ROW_CHANGES,
+};
 use plinth_runtime::Runtime;
 use plinth_storage::Limits;
 use plinth_storage::stream::Stream;
@@ -13,6 +15,10 @@ use crate::model::rows;
 use crate::service::{Running, USER, assignment, new_disk, set, start_assigned};
 use crate::truth::{Truth, keys};
 
+const UNFILTERED: ChangeFilter = ChangeFilter { omits_writes: false, omits_deletions: false };
+const NO_WRITES: ChangeFilter = ChangeFilter { omits_writes: true, ..UNFILTERED };
+const NO_DELETIONS: ChangeFilter = ChangeFilter { omits_deletions: true, ..UNFILTERED };
+
 /// Checks for `model.rs` that no resumption hides a change, and that a range which no mutation has named always resumes.
 pub(crate) fn check(stream: &Stream, store: &dyn Reader, truth: &Truth) {
     let floor = stream.archive().floor();
@@ -21,7 +27,9 @@ pub(crate) fn check(stream: &Stream, store: &dyn Reader, truth: &Truth) {
             .map(|key| KeyRange::single(&key))
             .chain([KeyRange::new(vec![2].into(), vec![5].into())])
         {
-            let plan = stream.resumption(std::slice::from_ref(&range), after, false).unwrap();
+            check_filters(stream, store, truth, &range, after);
+
+            let plan = stream.resumption(std::slice::from_ref(&range), after, false, None).unwrap();
             if plan.changes(store).unwrap().is_some() {
                 let seen = rows(truth.at(after), &range);
                 assert!(
@@ -37,6 +45,37 @@ pub(crate) fn check(stream: &Stream, store: &dyn Reader, truth: &Truth) {
                     "{range:?} after {after} is refused"
                 );
             }
+        }
+    }
+}
+
+/// Checks that a resumption with a filter hides only changes that the filter omits, and invents none.
+fn check_filters(
+    stream: &Stream,
+    store: &dyn Reader,
+    truth: &Truth,
+    range: &KeyRange,
+    after: Version,
+) {
+    for filter in [UNFILTERED, NO_WRITES, NO_DELETIONS] {
+        let plan = stream.resumption(std::slice::from_ref(range), after, false, Some(filter));
+        let Some(response) = plan.unwrap().changes(store).unwrap() else { continue };
+
+        let mut before = truth.at(after);
+        for (version, data) in truth.data.range(after.plus(1)..=response.version) {
+            for key in keys().filter(|key| range.contains(key.as_bytes())) {
+                let single = KeyRange::single(&key);
+                let (old, new) = (rows(before, &single), rows(data, &single));
+                let is_omitted =
+                    if new.is_empty() { filter.omits_deletions } else { filter.omits_writes };
+                let is_reported =
+                    response.changes.iter().any(|it| (it.version, &it.key) == (*version, &key));
+                assert!(
+                    if is_reported { old != new } else { old == new || is_omitted },
+                    "{key} at {version}, {filter:?}"
+                );
+            }
+            before = data;
         }
     }
 }
@@ -109,6 +148,58 @@ async fn quiet_keys_resume_among_thousands_of_expired_changes() {
             changed_keys(&storage, range.clone(), after).await,
             expected,
             "{range:?} after {after}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_filtered_watch_is_refused_only_for_changes_that_it_needs() {
+    let (disk, log) = (new_disk(), Log::start("log-1@node-1", generation(1, Version::ZERO)).await);
+    log.held.send_modify(|held| held.row_fields = true);
+    let clear = |key: &str| vec![Mutation::Clear { key: key.into() }];
+    let names = ["once/put", "once/removed", "put/a", "removed/a", "both/a", "both/b"];
+    let created = log.push(USER, names.into_iter().flat_map(|key| set(key, "1")).collect());
+    let first = log.push(
+        USER,
+        [set("once/put", "2"), clear("once/removed"), set("put/a", "2"), clear("both/a")].concat(),
+    );
+    let last = log.push(USER, [set("put/a", "3"), clear("removed/a"), set("both/b", "2")].concat());
+    let storage = expire_and_restart(&disk, &log, last).await;
+
+    let (before, gone) = (first.minus(1), Err(ErrorCode::HistoryGone));
+    assert!(created < before);
+    for (prefix, after, filter, expected) in [
+        ("once/", before, UNFILTERED, Ok(vec![("once/put", true), ("once/removed", false)])),
+        ("once/put", created, UNFILTERED, gone.clone()),
+        ("once/removed", created, UNFILTERED, gone.clone()),
+        ("put/", before, UNFILTERED, gone.clone()),
+        ("put/", before, NO_WRITES, Ok(vec![])),
+        ("put/", before, NO_DELETIONS, gone.clone()),
+        ("removed/", before, NO_WRITES, gone.clone()),
+        ("removed/", before, NO_DELETIONS, Ok(vec![])),
+        ("both/", before, NO_WRITES, Ok(vec![("both/a", false)])),
+        ("both/", created, NO_WRITES, gone.clone()),
+        ("both/", before, NO_DELETIONS, gone.clone()),
+    ] {
+        let ranges = vec![KeyRange::of_prefix(&prefix.into())];
+        let changes =
+            ChangesRequest { epoch: Epoch(1), ranges, after, read_version: after, wait_ms: 0 };
+        let response =
+            storage.ask(FILTERED_CHANGES, &FilteredChangesRequest { changes, filter }).await;
+        let seen = response.map(|it| {
+            assert!(it.changes.iter().all(|it| it.version == first && it.is_previous_lost));
+            Vec::from_iter(it.changes.into_iter().map(|it| (it.key, it.row.is_some())))
+        });
+        let expected = expected
+            .map(|it| Vec::from_iter(it.into_iter().map(|(key, exists)| (Key::from(key), exists))));
+        assert_eq!(seen, expected, "{prefix} after {after}, {filter:?}");
+    }
+
+    // Other watchers would take a change without its previous row for a creation.
+    for key in ["once/put", "once/removed"] {
+        assert_eq!(
+            changed_keys(&storage, KeyRange::single(&key.into()), before).await,
+            Err(ErrorCode::HistoryGone)
         );
     }
 }

@@ -8,7 +8,7 @@ use plinth_test_processes::{PATIENCE, eventually};
 use tokio::time::{sleep, timeout};
 
 use crate::Outcome;
-use crate::cases::{Session, block_on, events, next};
+use crate::cases::{Session, block_on, events, next, revision};
 
 /// Runs steps on a new connection, with the keys below a prefix.
 fn with_session<T>(
@@ -72,6 +72,66 @@ fn a_quiet_watch_resumes_and_a_compacted_one_learns_the_oldest_revision() -> Out
         assert_eq!(next(&mut session.watch(from(start)).await?).await?.compact_revision(), oldest);
         Ok(())
     })
+}
+
+/// Go's client resumes a watch that has had no event at the revision of its creation, which may be that of a write.
+#[test]
+fn a_watch_resumes_if_it_can_get_every_event_that_it_wants() -> Outcome {
+    let plinth = Plinth::dev()?;
+    plinth.cli.run(&["shards", "split", "puts/m"])?;
+    let (updated, deleted) = with_session(&plinth, "", async |session| {
+        for key in ["updated/a", "deleted/a", "puts/z"] {
+            session.put(key, "1").await?;
+        }
+        let updated = session.put("updated/a", "2").await?;
+        let deleted = session.client.kv_client().delete("deleted/a", None).await?;
+        session.put("puts/a", "1").await?;
+        session.put("puts/z", "2").await?;
+        Ok((updated, revision(deleted.header())))
+    })?;
+    reconfigure(&plinth, &["config", "set", "history_ms=1"])?;
+    for prefix in ["deleted/", "updated/"] {
+        eventually("the history expires", || {
+            let read = with_session(&plinth, prefix, async |it| {
+                it.list(GetOptions::new().with_revision(deleted)).await
+            });
+            anyhow::ensure!(read.is_err_and(|error| error.to_string().contains("compacted")));
+            Ok(())
+        })?;
+    }
+    reconfigure(&plinth, &["config", "set", "history_ms=600000"])?;
+    // The new shards have no changes in memory.
+    reconfigure(&plinth, &["shards", "split", "e", "q"])?;
+    with_session(&plinth, "", async |session| {
+        session.client.kv_client().delete("puts/z", None).await?;
+        session.put("deleted/b", "3").await?;
+        session.put("updated/a", "3").await
+    })?;
+
+    let from = |revision| WatchOptions::new().with_start_revision(revision);
+    let without = |filter| from(updated).with_filters([filter]);
+    for (prefix, options, expected) in [
+        ("updated/", from(updated), Some("a=2 a=3")),
+        ("deleted/", from(deleted), Some("-a= b=3")),
+        ("puts/", without(WatchFilterType::NoPut).with_prev_key(), Some("-z=")),
+        ("deleted/", without(WatchFilterType::NoDelete), Some("b=3")),
+        ("updated/", from(updated).with_prev_key(), None),
+        ("deleted/", without(WatchFilterType::NoPut), None),
+        ("puts/", without(WatchFilterType::NoDelete), None),
+    ] {
+        with_session(&plinth, prefix, async |session| {
+            let mut stream = session.watch(options.clone()).await?;
+            if let Some(expected) = expected {
+                let events = events(&mut stream, expected.split(' ').count()).await?;
+                assert_eq!(session.show_events(&events), expected, "{options:?}");
+            } else {
+                let response = next(&mut stream).await?;
+                assert!(response.compact_revision() > 0, "{prefix} {options:?}: {response:?}");
+            }
+            Ok(())
+        })?;
+    }
+    Ok(())
 }
 
 /// The values exceed what one response of a storage has, so the gateway reads some of them separately.

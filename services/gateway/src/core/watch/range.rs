@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_api::storage::{OLDEST_VERSION, RowChange};
+use plinth_api::storage::{ChangeFilter, OLDEST_VERSION, RowChange};
 use plinth_api::{ErrorCode, Problem};
 use plinth_service::Failure;
 use plinth_types::Version;
@@ -42,6 +42,7 @@ pub(crate) struct RangeWatch {
     /// All changes up to this version have been read.
     at: Version,
     previous: PreviousRows,
+    filter: Option<ChangeFilter>,
     subscription: Option<Subscription>,
     pending: Option<Delivery>,
     /// Held while `pending` is a batch of past changes.
@@ -68,6 +69,7 @@ impl RangeWatch {
             start: at,
             at,
             previous,
+            filter: None,
             subscription: None,
             pending: None,
             group_permit: None,
@@ -81,6 +83,12 @@ impl RangeWatch {
     pub(super) fn skipping_catch_up(mut self, latest: Option<Version>) -> RangeWatch {
         self.subscription = self.feeds.subscribe_if_near(&self.permit.range, self.at, latest);
         self
+    }
+
+    /// Lets the watch continue past expired changes that its owner would drop. It still gets those that have not expired.
+    /// The owner must also handle changes with `is_previous_lost`.
+    pub(crate) fn with_filter(self, filter: ChangeFilter) -> RangeWatch {
+        RangeWatch { filter: Some(filter), ..self }
     }
 
     /// Returns a signal for a stream to report that part of the range cannot be read.
@@ -265,6 +273,7 @@ impl RangeWatch {
             range: self.permit.range.clone(),
             after: self.at,
             needs_previous: self.previous == PreviousRows::All,
+            filter: self.filter,
             group: self.group.clone(),
         };
         let Progress { changes, version, is_current } = tokio::select! {

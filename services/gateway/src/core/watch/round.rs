@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_api::ErrorCode;
-use plinth_api::storage::RowChange;
+use plinth_api::storage::{ChangeFilter, RowChange};
 use plinth_client::{ClientError, Database};
 use plinth_service::Failure;
 use plinth_types::{KeyRange, RangeSet, Version};
@@ -36,6 +36,7 @@ pub(super) struct Request {
     pub(super) range: KeyRange,
     pub(super) after: Version,
     pub(super) needs_previous: bool,
+    pub(super) filter: Option<ChangeFilter>,
     pub(super) group: WatchGroup,
 }
 
@@ -75,6 +76,8 @@ struct Span {
 struct Round {
     /// Disjoint and in key order.
     spans: Vec<Span>,
+    /// The filter that all members have in common, if any.
+    filter: Option<ChangeFilter>,
     start: Version,
     /// The spans have all their changes after `start` and up to here.
     end: Version,
@@ -137,6 +140,7 @@ impl Round {
     fn new(members: &[Admitted]) -> Option<Round> {
         let requests = || members.iter().map(|(member, _)| &member.request);
         let start = requests().map(|it| it.after).min()?;
+        let filter = requests().map(|it| it.filter).reduce(|a, b| a.filter(|_| a == b))?;
         let keys: RangeSet = requests().map(|it| &it.range).collect();
         let with_previous: RangeSet =
             requests().filter(|it| it.needs_previous).map(|it| &it.range).collect();
@@ -145,7 +149,7 @@ impl Round {
             let needs_previous = with_previous.within(&keys).next().is_some();
             Span { keys, needs_previous, changes: Vec::new(), bytes: 0 }
         });
-        Some(Round { spans: spans.collect(), start, end: start, is_current: false })
+        Some(Round { spans: spans.collect(), filter, start, end: start, is_current: false })
     }
 
     /// Collects about `limit` bytes. A shared round joins several pages, or each of many members would get its changes one by
@@ -168,7 +172,7 @@ impl Round {
 
         loop {
             let page = match database
-                .prompt_row_changes(&ranges, self.end, Duration::ZERO, FETCH_TIMEOUT)
+                .filtered_row_changes(&ranges, self.end, self.filter, FETCH_TIMEOUT)
                 .await
             {
                 Ok(page) => page,
@@ -203,7 +207,7 @@ impl Round {
 
     /// Responds to the members that the round has reached, and returns the others.
     async fn deliver(self, buffers: &Buffers, members: Vec<Admitted>) -> Vec<Member> {
-        let Round { spans, start, end, is_current } = self;
+        let Round { spans, start, end, is_current, .. } = self;
         let is_reached = |after| after == start || after < end || (is_current && after == end);
         let progress = |changes| Outcome::Done(Ok(Progress { changes, version: end, is_current }));
 
@@ -260,8 +264,10 @@ impl Round {
 
         let mut waiting = Vec::new();
         for (member, _) in members {
-            let Request { range, after, .. } = &member.request;
-            let is_own = *after == self.start && self.spans.iter().all(|span| span.keys == *range);
+            let Request { range, after, filter, .. } = &member.request;
+            let is_own = *after == self.start
+                && *filter == self.filter
+                && self.spans.iter().all(|span| span.keys == *range);
             if is_general || is_own {
                 let _ = member.reply.send(Outcome::Done(Err(failed(error.clone()))));
             } else if self.start < *after && oldest.is_some_and(|oldest| oldest <= *after) {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use plinth_api::ErrorCode;
+use plinth_api::storage::ChangeFilter;
 use plinth_etcd::{Status, WatchAction, WatchCreateRequest, WatchRequest};
 use plinth_service::Failure;
 use plinth_types::{KeyRange, Version};
@@ -132,6 +133,10 @@ impl Opener<'_> {
 
         let is_compacted = after.plus(1) < floor;
         let new = NewWatch { id: request.watch_id, options: Options::of(request), after, latest };
+        let filter = ChangeFilter {
+            omits_writes: new.options.omits_puts,
+            omits_deletions: new.options.omits_deletes,
+        };
         let scoped = patiently(|| self.call.admit(Effect::Read)).await?;
         let fresh = self.fresh();
         let (position, fresh, previous) = match () {
@@ -151,7 +156,7 @@ impl Opener<'_> {
                 Ok(watch) if is_compacted => {
                     Command::Compacted(new, Box::pin(oldest_start(watch)).await)
                 }
-                Ok(watch) => Command::Create(new, Box::new(watch)),
+                Ok(watch) => Command::Create(new, Box::new(watch.with_filter(filter))),
                 Err(failure) => Command::Refuse(cancel_reason(self.call, failure), latest),
             },
         )
