@@ -1,6 +1,6 @@
 //! The cluster file: what a process must know to find its cluster. `plinth up` writes it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;
@@ -9,9 +9,10 @@ use std::sync::Once;
 
 use anyhow::{Context as _, bail, ensure};
 use plinth_api::Target;
+pub use plinth_gateway::token_hash;
 use plinth_system_config::backup::Restore;
-use plinth_system_config::{BOUNDARY_BYTES, MOST_SHARDS, Parameters, ShardMap};
-use plinth_types::{ClusterId, Key, NodeId, ServiceKind, ServiceName, ServiceRef, Tag};
+use plinth_system_config::{BOUNDARY_BYTES, MOST_SHARDS, Parameters, ShardMap, User, check_users};
+use plinth_types::{ClusterId, Key, NodeId, ServiceKind, ServiceName, ServiceRef, Tag, UserName};
 use serde::{Deserialize, Serialize};
 
 /// The coordinator's port with `--join`.
@@ -70,6 +71,9 @@ pub struct ClusterFile {
     /// The backup that a new cluster restores. Like the parameters, it is ignored once the cluster is founded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<FromBackup>,
+    /// The users of a new cluster, with the hashes of their tokens. They too are ignored once the cluster is founded.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub users: BTreeMap<UserName, User>,
 }
 
 /// The backup that a new cluster restores.
@@ -122,6 +126,7 @@ impl ClusterFile {
             initial_nodes: nodes,
             parameters: Parameters::of_new_cluster(),
             from: None,
+            users: BTreeMap::new(),
         }
     }
 
@@ -229,6 +234,7 @@ impl ClusterFile {
             bail!("parameters: {problem}");
         }
         self.from.iter().try_for_each(FromBackup::check)?;
+        check_users(&self.users).context("users")?;
         let mut seen = BTreeSet::new();
         for entry in &self.coordinators {
             let service = &entry.service;
@@ -299,6 +305,7 @@ mod tests {
             initial_nodes: vec!["node-1".parse().unwrap()],
             parameters: Parameters::default(),
             from: None,
+            users: BTreeMap::new(),
         }
     }
 

@@ -259,6 +259,7 @@ async fn serve(world: World, launch: Launch, host: Host) -> Exit {
                 most_storages,
                 format_level: tuning.first_level,
                 restore,
+                users: cluster.users.clone(),
             };
             plinth_director::serve(host, config).await
         }

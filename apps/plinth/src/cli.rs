@@ -227,6 +227,9 @@ pub struct InitArgs {
     /// Host names and addresses that clients use, separated by commas, to include in the certificates
     #[arg(long, value_delimiter = ',', value_name = "NAMES", requires = "tls")]
     pub tls_names: Vec<String>,
+    /// Users of the new cluster, in the format of `plinth users apply`. With --join, pass it to `plinth node` instead
+    #[arg(long, value_name = "FILE", requires = "coordinators")]
+    pub users_file: Option<PathBuf>,
     /// The backup to restore.
     #[command(flatten)]
     pub from: FromArgs,

@@ -2,3 +2,4 @@
 
 pub(crate) mod certificates;
 pub(crate) mod data_dir;
+pub(crate) mod users_file;

@@ -32,7 +32,7 @@ pub use change::parameters::{
     ChangeError, Changed, NodeSupply, Proposal, Supply, WORKERS_PER_NODE,
 };
 pub use change::shards::{ShardChange, ShardError};
-pub use change::users::{Amendment, UserChange, UserError};
+pub use change::users::{Amendment, UserChange, UserError, check_users};
 pub use format::codec::{
     DecodeError, EncodeError, ShardMismatch, Stored, decode, decode_or_damage, decode_stored,
     encode, encode_stored,

@@ -1,11 +1,13 @@
 //! What a director is told when it starts, and its limits. What the operator may change is among
 //! the cluster's parameters instead.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use plinth_api::Target;
 use plinth_system_config::backup::Restore;
-use plinth_system_config::{Parameters, ShardMap};
+use plinth_system_config::{Parameters, ShardMap, User};
+use plinth_types::UserName;
 
 /// What a director is told when it starts.
 #[derive(Clone, Debug)]
@@ -25,6 +27,8 @@ pub struct Config {
     pub format_level: u32,
     /// The backup that a new cluster restores.
     pub restore: Option<Restore>,
+    /// The users that a new cluster begins with.
+    pub users: BTreeMap<UserName, User>,
 }
 
 /// How long one coordinator may take before the next one is asked.

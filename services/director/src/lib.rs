@@ -117,6 +117,7 @@ async fn direct(context: Context, config: Config, handle: DirectorHandle) -> Exi
     ctx.most_first_storages = config.most_storages;
     ctx.first_level = config.format_level;
     ctx.first_restore = config.restore.map(Arc::new);
+    ctx.first_users = Arc::new(config.users);
     let mut stopping = false;
     let fatal = tokio::select! {
         biased;

@@ -43,6 +43,7 @@ mod gateway;
 mod http;
 mod usage;
 
+pub use access::token_hash;
 pub use config::{Config, DownloadJwks, EtcdConfig, EtcdPort, Handshake};
 pub use http::routes::openapi;
 

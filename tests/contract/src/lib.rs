@@ -223,6 +223,7 @@ async fn serve(
                 parameters: Default::default(),
                 shards: plinth_system_config::ShardMap::initial(),
                 restore: None,
+                users: Default::default(),
                 most_storages: usize::MAX,
                 format_level: plinth_system_config::FORMAT_LEVEL,
             };

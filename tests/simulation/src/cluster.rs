@@ -138,6 +138,7 @@ impl Cluster {
             initial_nodes: ids[..usize::try_from(shape.nodes - shape.joining)?].to_vec(),
             parameters: shape.parameters.clone(),
             from: shape.from.clone(),
+            users: BTreeMap::new(),
         };
         let secrets = Secrets {
             cluster: Some(Secret::generate(&setup)),

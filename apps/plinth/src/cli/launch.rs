@@ -275,6 +275,10 @@ pub struct JoinArgs {
     /// Parameter of a new cluster, such as logs=5; may be repeated. Like --from, it is ignored once the cluster exists
     #[arg(long, value_name = "NAME=VALUE", requires = "join", value_parser = super::configuration::assignment)]
     pub set: Vec<(String, u64)>,
+    /// Users of a new cluster, in the format of `plinth users apply`. Give it to all nodes; it is ignored once the cluster
+    /// exists
+    #[arg(long, value_name = "FILE", requires = "join")]
+    pub users_file: Option<PathBuf>,
     /// Seconds for which the nodes of --join must all be empty before they found a cluster. Members that are not listed
     /// have this long to object
     #[arg(long, value_name = "SECONDS", default_value_t = 3, requires = "join", value_parser = clap::value_parser!(u64).range(3..=86_400))]
@@ -338,6 +342,9 @@ pub struct StartArgs {
     /// Serve etcd's v3 API at this port of the first gateway, such as 2379, and at the next free ports of the others
     #[arg(long, value_name = "PORT", env = "PLINTH_ETCD_PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub etcd_port: Option<u16>,
+    /// Users of a new cluster, in the format of `plinth users apply`; ignored at later starts
+    #[arg(long, value_name = "FILE")]
+    pub users_file: Option<PathBuf>,
     /// Print one line of JSON when the cluster is ready
     #[arg(long)]
     pub json: bool,

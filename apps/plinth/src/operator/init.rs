@@ -12,7 +12,7 @@ use plinth_types::ClusterId;
 use crate::cli::InitArgs;
 use crate::connection::bucket::{Source, describe, show_plan};
 use crate::files::data_dir::{make_directory, secret};
-use crate::files::{certificates, data_dir};
+use crate::files::{certificates, data_dir, users_file};
 use crate::output::{self, note};
 
 /// Makes the files that are missing. What is there is kept: it is the cluster's identity.
@@ -73,6 +73,7 @@ fn make(
             "{} names other coordinators or nodes; pass the same ones, or use another --dir",
             path.display()
         );
+        users_file::check_founded_with(args.users_file.as_deref(), &file.users)?;
         file
     } else {
         let mut file = ClusterFile {
@@ -81,6 +82,7 @@ fn make(
             initial_nodes: args.nodes.clone(),
             parameters: Parameters::of_new_cluster(),
             from: None,
+            users: users_file::founding_users(args.users_file.as_deref())?,
         };
         source.iter().for_each(|source| source.apply(&mut file));
         file.write(&path)?;
@@ -117,6 +119,7 @@ mod tests {
             nodes: vec!["a".parse().unwrap()],
             tls: false,
             tls_names: Vec::new(),
+            users_file: None,
             from: Default::default(),
         }
     }

@@ -1,6 +1,6 @@
 //! The rules for adding, amending and removing users.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use plinth_types::UserName;
 use serde::{Deserialize, Serialize};
@@ -156,6 +156,25 @@ impl Amendment {
         }
         Ok(user)
     }
+}
+
+/// Checks the users with which a cluster is founded, by the rules that apply to later changes.
+///
+/// # Errors
+/// There are too many users, one has an invalid grant, or two have the same token.
+pub fn check_users(users: &BTreeMap<UserName, User>) -> Result<(), UserError> {
+    if users.len() > USERS {
+        return Err(UserError::TooMany { what: "too many users".to_owned(), limit: USERS });
+    }
+
+    let mut owners = BTreeMap::new();
+    for (name, user) in users {
+        check(name, user)?;
+        if let Some(owner) = user.tokens.iter().find_map(|token| owners.insert(token, name)) {
+            return Err(UserError::TokenInUse(owner.clone()));
+        }
+    }
+    Ok(())
 }
 
 fn check(name: &UserName, user: &User) -> Result<(), UserError> {

@@ -1,6 +1,6 @@
 //! One epoch of one director: what all its phases share.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::future::Future;
 use std::sync::{Arc, MutexGuard};
@@ -12,9 +12,9 @@ use plinth_api::shards::Shards;
 use plinth_api::{CallError, Endpoint, ErrorCode, Nothing, Target, coordinator};
 use plinth_service::{Context, KnownCoordinators};
 use plinth_system_config::backup::Restore;
-use plinth_system_config::{Parameters, RecoveryPhase, ShardMap};
+use plinth_system_config::{Parameters, RecoveryPhase, ShardMap, User};
 use plinth_telemetry::{record_epoch, record_error, set_parent_from_traceparent, step_span};
-use plinth_types::{Epoch, NodeId, ServiceKind};
+use plinth_types::{Epoch, NodeId, ServiceKind, UserName};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
@@ -60,6 +60,7 @@ pub(crate) struct EpochContext {
     pub(crate) most_first_storages: usize,
     pub(crate) first_level: u32,
     pub(crate) first_restore: Option<Arc<Restore>>,
+    pub(crate) first_users: Arc<BTreeMap<UserName, User>>,
     pub(crate) meters: Arc<Meters>,
     registry: watch::Receiver<Arc<Registry>>,
     /// The first failure of anything that runs beside the phases.
@@ -106,6 +107,7 @@ impl EpochContext {
             most_first_storages: usize::MAX,
             first_level: plinth_system_config::FORMAT_LEVEL,
             first_restore: None,
+            first_users: Arc::default(),
             registry,
             failure,
         };

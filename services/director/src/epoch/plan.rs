@@ -11,11 +11,12 @@ use plinth_api::{commit_proxy, log, resolver, sequencer, storage};
 use plinth_system_config::backup::{Backups, Restore};
 use plinth_system_config::{
     ConfigDelta, Coordinator, Feature, Layout, LogEntry, NodeEntry, Parameters, Policies, Recorded,
-    ResolverEntry, ShardMap, Sharding, StorageMember, StorageTeam, SystemConfig, VersionMarks,
+    ResolverEntry, ShardMap, Sharding, StorageMember, StorageTeam, SystemConfig, User,
+    VersionMarks,
 };
 use plinth_types::{
     ClusterId, ConfigVersion, Epoch, GroupId, Incarnation, Key, KeyRange, NodeId, Pid, ServiceRef,
-    StoreId, Tag, Version, Zone,
+    StoreId, Tag, UserName, Version, Zone,
 };
 
 use crate::config::HEAVY_BACKLOG_BYTES;
@@ -62,6 +63,7 @@ pub(crate) struct Frame {
     pub(crate) first_shards: ShardMap,
     pub(crate) first_level: u32,
     pub(crate) first_restore: Option<Restore>,
+    pub(crate) first_users: Arc<BTreeMap<UserName, User>>,
     pub(crate) marks: VersionMarks,
     /// Where each tag begins, where an operator has given the earlier logs up.
     pub(crate) given_up: Vec<log::TagExtent>,
@@ -231,7 +233,7 @@ fn carry_over(
         parameters: previous.map_or(&recruits.parameters, |p| &p.parameters).clone(),
         policies: previous.map_or_else(Policies::default, |p| p.policies.clone()),
         nodes: every_node(frame, &layout, recruits),
-        users: previous.map(|p| p.users.clone()).unwrap_or_default(),
+        users: previous.map_or(&*frame.first_users, |p| &p.users).clone(),
         issuers: previous.map(|p| p.issuers.clone()).unwrap_or_default(),
         backups: previous.map_or_else(|| frame.first_backups(), |p| p.backups.clone()),
         sharding: previous.map_or_else(|| Sharding::pinning(&shards), |p| p.sharding.clone()),

@@ -106,6 +106,7 @@ async fn frame(
         first_shards: (*ctx.first_shards).clone(),
         first_level: ctx.first_level,
         first_restore: ctx.first_restore.as_deref().cloned(),
+        first_users: Arc::clone(&ctx.first_users),
         marks: choosing_version::marks(ctx, locked, versions.first, read.coordinated.loss_floor),
         given_up: locked.given_up.iter().flat_map(|remains| remains.tags.clone()).collect(),
         premature_merges,

@@ -53,6 +53,7 @@ impl Director {
         let context = host.context();
         let config = Config {
             restore: None,
+            users: Default::default(),
             most_storages: usize::MAX,
             format_level: plinth_system_config::FORMAT_LEVEL,
             coordinators: neighbours.coordinators(),

@@ -119,7 +119,9 @@ fn is_current(known: &KnownUser, now_unix_ms: u64) -> bool {
     known.user.expires_unix_ms.is_none_or(|expires| now_unix_ms < expires)
 }
 
-pub(crate) fn token_hash(token: &[u8]) -> TokenHash {
+/// Returns the hash under which the cluster stores a token.
+#[must_use]
+pub fn token_hash(token: &[u8]) -> TokenHash {
     TokenHash(Sha256::digest(token).into())
 }
 

@@ -21,8 +21,9 @@ use plinth_service::{Caller, Context, Failure, KnownUser};
 use plinth_system_config::ANONYMOUS;
 use tokio::time::{sleep, timeout};
 
+pub(crate) use authenticate::new_token;
+pub use authenticate::token_hash;
 use authenticate::{Users, unknown};
-pub(crate) use authenticate::{new_token, token_hash};
 pub(crate) use owner::Owner;
 pub(crate) use principal::Principal;
 use principal::{Fence, Role};

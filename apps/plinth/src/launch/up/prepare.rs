@@ -26,8 +26,8 @@ use rustix::fs::{FlockOperation, flock};
 use crate::cli::{DevArgs, StartArgs, UpArgs};
 use crate::connection::bucket::Source;
 use crate::connection::local;
-use crate::files::certificates;
 use crate::files::data_dir::{self, make_directory, pid_path, secret};
+use crate::files::{certificates, users_file};
 use crate::launch::ports;
 
 use super::cluster::Cluster;
@@ -109,7 +109,7 @@ fn prepare(
     source: Option<&Source>,
     runtime: &Runtime,
 ) -> anyhow::Result<Prepared> {
-    let StartArgs { nodes, gateway_port, etcd_port, .. } = *start;
+    let StartArgs { gateway_port, etcd_port, .. } = *start;
     let shown = data_dir.display();
     // Its own gateway may have the port that is named, which would be said instead.
     if let Some(running) = local::running(data_dir) {
@@ -125,7 +125,7 @@ fn prepare(
         .with_context(|| format!("--data-dir {shown} can't be used; name a writable directory"))?;
     let lock = lock(&data_dir)?;
     let named = gateway_port.into_iter().chain(etcd_port).chain(jaeger.flatten()).collect();
-    let file = Arc::new(cluster_file(&data_dir, nodes, &named, source, runtime)?);
+    let file = Arc::new(cluster_file(&data_dir, start, &named, source, runtime)?);
     let lock = (lock, exclusive::lock(file.cluster, &data_dir)?);
     let secrets = Secrets {
         cluster: Some(secret(&data_dir.join("secret"), runtime)?),
@@ -212,11 +212,12 @@ fn lock(data_dir: &Path) -> anyhow::Result<File> {
 /// named for others.
 fn cluster_file(
     data_dir: &Path,
-    nodes: Option<u32>,
+    start: &StartArgs,
     named: &BTreeSet<u16>,
     source: Option<&Source>,
     runtime: &Runtime,
 ) -> anyhow::Result<ClusterFile> {
+    let (nodes, users) = (start.nodes, start.users_file.as_deref());
     let path = data_dir.join("cluster.json");
     if path.exists() {
         let file = ClusterFile::read(&path)?;
@@ -226,9 +227,11 @@ fn cluster_file(
             "{} holds a cluster of {have} nodes: leave --nodes out, or name another --data-dir",
             data_dir.display()
         );
+        users_file::check_founded_with(users, &file.users)?;
         return Ok(file);
     }
     let mut file = new_cluster(nodes.unwrap_or(NODES), named, runtime)?;
+    file.users = users_file::founding_users(users)?;
     source.iter().for_each(|source| source.apply(&mut file));
     file.write(&path)?;
     Ok(file)
@@ -263,6 +266,7 @@ fn new_cluster(
         initial_nodes,
         parameters: Parameters::of_new_cluster(),
         from: None,
+        users: BTreeMap::new(),
     })
 }
 

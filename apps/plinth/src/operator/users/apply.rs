@@ -1,12 +1,12 @@
 //! `plinth users apply`: makes the cluster's users match a file. A run that fails halfway can simply be repeated.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
-use plinth_api::users::{ListedUser, NewUser, SetToken};
-use plinth_system_config::{Amendment, Grant, Permission, User};
-use plinth_types::{Key, UserName};
+use plinth_api::users::{ListedUser, NewUser};
+use plinth_system_config::{Amendment, User};
+use plinth_types::UserName;
 use reqwest::Method;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -15,47 +15,13 @@ use tokio::time::Instant;
 
 use crate::cli::AskArgs;
 use crate::connection::request::{Refused, Sent, exchange, insist};
-use crate::connection::token;
+use crate::files::users_file::{self, Declarations};
 use crate::operator::change::{CHANGE, send};
 use crate::output::{USAGE, say};
 
 /// How long changes are retried, for example during a recovery.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-
-/// One user of the file. A limit of 0 is no limit.
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct Declaration {
-    read: Vec<Key>,
-    write: Vec<Key>,
-    watch: Vec<Key>,
-    administer: bool,
-    requests_per_second: u32,
-    storage_bytes: u64,
-    token_file: Option<PathBuf>,
-    /// The contents of `token_file`.
-    #[serde(skip)]
-    token: Option<SetToken>,
-}
-
-impl Declaration {
-    fn grants(&self) -> BTreeSet<Grant> {
-        let administered = Vec::from_iter(self.administer.then(Key::default));
-        let mut grants = BTreeSet::new();
-        for (permission, prefixes) in [
-            (Permission::Read, &self.read),
-            (Permission::Write, &self.write),
-            (Permission::Watch, &self.watch),
-            (Permission::Administer, &administered),
-        ] {
-            grants.extend(prefixes.iter().cloned().map(|prefix| Grant { permission, prefix }));
-        }
-        grants
-    }
-}
-
-type Declarations = BTreeMap<UserName, Declaration>;
 
 /// The users in `/v1/config`, which comes from the coordinators. A gateway's own list may lag.
 #[derive(Deserialize)]
@@ -66,7 +32,7 @@ struct Configuration {
 
 pub(super) fn apply(args: &AskArgs, file: &Path, prune: bool) -> Result<(), Refused> {
     let invalid = |why: &str| Refused::new(USAGE, format!("{}: {why}", file.display()));
-    let declarations = read(file).map_err(|why| invalid(&why))?;
+    let declarations = users_file::read(file).map_err(|why| invalid(&why))?;
     if prune && declarations.is_empty() {
         return Err(invalid("it has no user, so --prune would open the cluster to everyone"));
     }
@@ -93,25 +59,6 @@ pub(super) fn apply(args: &AskArgs, file: &Path, prune: bool) -> Result<(), Refu
         removed.iter().for_each(|name| say(&format_args!("removed {name}")));
     }
     Ok(())
-}
-
-/// Reads the file and its tokens, so that a mistake in them is found before anything changes.
-fn read(file: &Path) -> Result<Declarations, String> {
-    let text = std::fs::read(file).map_err(|error| error.to_string())?;
-    let mut declarations: Declarations =
-        serde_json::from_slice(&text).map_err(|error| error.to_string())?;
-
-    let mut owners = BTreeMap::new();
-    for (name, declaration) in &mut declarations {
-        let Some(path) = &declaration.token_file else { continue };
-        let request = SetToken { token: token::read(&file.with_file_name("").join(path))? };
-        request.check(name)?;
-        if let Some(other) = owners.insert(request.token.clone(), name.clone()) {
-            return Err(format!("{other} and {name} have the same token"));
-        }
-        declaration.token = Some(request);
-    }
-    Ok(declarations)
 }
 
 /// Sends the changes. The cluster ignores those that change nothing.

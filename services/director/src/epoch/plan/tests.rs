@@ -17,6 +17,7 @@ fn frame() -> Frame {
         first_shards: ShardMap::initial(),
         first_level: config.format_level,
         first_restore: None,
+        first_users: Arc::default(),
         marks: Default::default(),
         given_up: vec![],
         premature_merges: BTreeSet::new(),

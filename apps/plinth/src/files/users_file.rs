@@ -1,0 +1,136 @@
+//! The file that declares users, for `plinth users apply` and for the founding of a cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, anyhow};
+use plinth_api::users::SetToken;
+use plinth_node::cluster_file::token_hash;
+use plinth_system_config::{Grant, Permission, User, check_users};
+use plinth_types::{Key, UserName};
+use serde::Deserialize;
+
+use crate::connection::token;
+
+/// One user of the file. A limit of 0 is no limit.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct Declaration {
+    read: Vec<Key>,
+    write: Vec<Key>,
+    watch: Vec<Key>,
+    administer: bool,
+    pub(crate) requests_per_second: u32,
+    pub(crate) storage_bytes: u64,
+    token_file: Option<PathBuf>,
+    /// The contents of `token_file`.
+    #[serde(skip)]
+    pub(crate) token: Option<SetToken>,
+}
+
+impl Declaration {
+    pub(crate) fn grants(&self) -> BTreeSet<Grant> {
+        let administered = Vec::from_iter(self.administer.then(Key::default));
+        let mut grants = BTreeSet::new();
+        for (permission, prefixes) in [
+            (Permission::Read, &self.read),
+            (Permission::Write, &self.write),
+            (Permission::Watch, &self.watch),
+            (Permission::Administer, &administered),
+        ] {
+            grants.extend(prefixes.iter().cloned().map(|prefix| Grant { permission, prefix }));
+        }
+        grants
+    }
+
+    fn user(&self) -> User {
+        User {
+            tokens: self.token.iter().map(|it| token_hash(it.token.as_bytes())).collect(),
+            grants: self.grants(),
+            requests_per_second: Some(self.requests_per_second).filter(|rate| *rate > 0),
+            storage_bytes: Some(self.storage_bytes).filter(|bytes| *bytes > 0),
+            ..User::default()
+        }
+    }
+}
+
+pub(crate) type Declarations = BTreeMap<UserName, Declaration>;
+
+/// Reads the file and its tokens, so that a mistake in them is found before anything changes.
+pub(crate) fn read(file: &Path) -> Result<Declarations, String> {
+    let text = std::fs::read(file).map_err(|error| error.to_string())?;
+    let mut declarations: Declarations =
+        serde_json::from_slice(&text).map_err(|error| error.to_string())?;
+
+    let mut owners = BTreeMap::new();
+    for (name, declaration) in &mut declarations {
+        let Some(path) = &declaration.token_file else { continue };
+        let request = SetToken { token: token::read(&file.with_file_name("").join(path))? };
+        request.check(name)?;
+        if let Some(other) = owners.insert(request.token.clone(), name.clone()) {
+            return Err(format!("{other} and {name} have the same token"));
+        }
+        declaration.token = Some(request);
+    }
+    Ok(declarations)
+}
+
+/// Returns the users with which `--users-file` founds a cluster, or none without the flag.
+pub(crate) fn founding_users(file: Option<&Path>) -> anyhow::Result<BTreeMap<UserName, User>> {
+    let Some(file) = file else { return Ok(BTreeMap::new()) };
+    let flag = || format!("--users-file {}", file.display());
+
+    let declarations = read(file).map_err(|why| anyhow!(why)).with_context(flag)?;
+    let users = declarations.into_iter().map(|(name, it)| (name, it.user())).collect();
+    check_users(&users).with_context(flag)?;
+    Ok(users)
+}
+
+/// Refuses `--users-file` for an existing cluster that began without users. Ignoring it would leave that cluster open.
+pub(crate) fn check_founded_with(
+    file: Option<&Path>,
+    founded: &BTreeMap<UserName, User>,
+) -> anyhow::Result<()> {
+    match file {
+        Some(file) if founded.is_empty() && !founding_users(Some(file))?.is_empty() => {
+            Err(anyhow!(
+                "--users-file applies only to a new cluster, and this one was created without users; omit the flag, and run \
+             `plinth users apply {}`",
+                file.display()
+            ))
+        }
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn founding_users_obey_the_rules_of_later_changes() {
+        let directory = tempfile::tempdir().unwrap();
+        let (file, token) = (directory.path().join("users.json"), format!("plinth-{:032}", 7));
+        std::fs::write(directory.path().join("token"), format!("{token}\n")).unwrap();
+        let found = |text: &str| {
+            std::fs::write(&file, text).unwrap();
+            founding_users(Some(&file)).map_err(|error| format!("{error:#}"))
+        };
+
+        let users = found(r#"{"a": {"storage_bytes": 5, "token_file": "token"}}"#).unwrap();
+        let tokens = vec![token_hash(token.as_bytes())];
+        let expected = User { tokens, storage_bytes: Some(5), ..User::default() };
+        assert_eq!(Vec::from_iter(users.values()), [&expected]);
+        check_founded_with(Some(&file), &users).unwrap();
+        check_founded_with(Some(&file), &BTreeMap::new()).unwrap_err();
+
+        for (text, expected) in [
+            (r#"{"anonymous": {"administer": true}}"#, "can't administer"),
+            (r#"{"a": {"token_file": "missing"}}"#, "cannot read the token file"),
+            ("", "EOF"),
+        ] {
+            let error = found(text).unwrap_err();
+            assert!(error.contains("--users-file") && error.contains(expected), "{error}");
+        }
+    }
+}
