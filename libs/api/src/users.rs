@@ -1,5 +1,7 @@
 //! Users, as the administrator sees and changes them.
 
+pub mod redaction;
+
 use std::collections::BTreeSet;
 
 use plinth_system_config::{ANONYMOUS, Amendment, Grant, Recorded, User, UserChange, UserError};

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use http::{HeaderMap, header};
+use plinth_api::users::redaction::Redact;
 use plinth_api::{ErrorCode, HEADER_FROM, HEADER_SECRET};
 use plinth_system_config::User;
 use plinth_types::UserName;
@@ -22,6 +23,18 @@ pub enum Caller {
     User,
     /// Nobody in particular.
     Anonymous,
+}
+
+impl Caller {
+    /// Returns the part of the cluster's state that this caller may see. Only administrators and services see users.
+    #[must_use]
+    pub fn view<T: Redact>(self, mut state: T) -> T {
+        match self {
+            Caller::Service | Caller::Administrator => {}
+            Caller::User | Caller::Anonymous => state.redact(),
+        }
+        state
+    }
 }
 
 /// A user that a service knows by its token.

@@ -283,13 +283,16 @@ fn export_layer(options: &Options, endpoint: &str) -> Result<(BoxedLayer, Export
         .with_id_generator(TraceIds::default())
         .with_span_processor(processor)
         .build();
+
+    // Audit entries name users and keys, and a trace store has no access control.
+    let is_exported = |it: &Metadata<'_>| is_ours(it) && it.target() != "plinth_audit";
     let layer = tracing_opentelemetry::layer()
         .with_tracer(MarkingTracer(provider.tracer(SCOPE)))
         .with_location(false)
         .with_threads(false)
         .with_target(false)
         .with_tracked_inactivity(false)
-        .with_filter(FilterFn::new(is_ours).with_max_level_hint(LevelFilter::INFO))
+        .with_filter(FilterFn::new(is_exported).with_max_level_hint(LevelFilter::INFO))
         .boxed();
     Ok((layer, Exporting { provider, health }))
 }

@@ -147,7 +147,7 @@ pub fn make(archive: &Path) -> anyhow::Result<()> {
     }
     let expected = Expected {
         release: env!("CARGO_PKG_VERSION").to_owned(),
-        config: cluster.get_json("/v1/config")?,
+        config: config(&cluster)?,
         stores: cluster.stores()?,
         values,
         tags,
@@ -213,6 +213,15 @@ fn get_as_administrator<T: DeserializeOwned>(cluster: &Cluster, path: &str) -> a
     let token = std::fs::read_to_string(cluster.directory().join("admin-token"))?;
     let request = cluster.http().get(format!("{}{path}", cluster.gateway()?));
     Ok(request.bearer_auth(token.trim()).send()?.error_for_status()?.json()?)
+}
+
+/// Returns the whole configuration, including the users and issuers that other callers do not see.
+///
+/// # Errors
+/// The gateway does not return it.
+pub fn config(cluster: &Cluster) -> anyhow::Result<SystemConfig<ServiceRef>> {
+    let request = cluster.http().get(format!("{}/v1/config", cluster.gateway()?));
+    Ok(cluster.as_service(request)?.send()?.error_for_status()?.json()?)
 }
 
 fn add_users_and_issuer(cluster: &Cluster) -> anyhow::Result<()> {

@@ -39,6 +39,8 @@ pub struct Span {
     pub os_pid: u32,
     /// Its attributes, as text.
     pub attributes: BTreeMap<String, String>,
+    /// The log entries within it, each with its message and attributes.
+    pub events: Vec<(String, BTreeMap<String, String>)>,
     /// Why it failed, if it did.
     pub error: Option<String>,
 }
@@ -300,6 +302,11 @@ fn of_wire(span: &WireSpan, instance: &str, os_pid: u32) -> anyhow::Result<Span>
         instance: instance.to_owned(),
         os_pid,
         attributes: attributes(&span.attributes),
+        events: span
+            .events
+            .iter()
+            .map(|it| (it.name.clone(), attributes(&it.attributes)))
+            .collect(),
         error: status.map(|status| status.message.clone()),
     })
 }

@@ -54,10 +54,11 @@ pub struct SystemConfig<S = Service> {
     pub policies: Policies,
     /// All nodes that have ever been part of the cluster, including removed ones.
     pub nodes: BTreeMap<NodeId, NodeEntry>,
-    /// The users, by name. Omitted if there are none; every client may then read and write all keys.
+    /// The users, by name. Omitted if there are none, or if the caller is no administrator.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub users: BTreeMap<UserName, User>,
-    /// The identity providers whose tokens are accepted, by their `iss` claim. Omitted if there are none.
+    /// The identity providers whose tokens are accepted, by their `iss` claim. Omitted if there are none, or if the caller
+    /// is no administrator.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub issuers: BTreeMap<String, Issuer>,
     /// The continuous backup and the restore in progress. Left out if there are none.

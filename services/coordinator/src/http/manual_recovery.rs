@@ -4,7 +4,7 @@ use axum::extract::State;
 use plinth_api::coordinator::{
     CARRY_OUT, CarriedOut, CarryOut, PlanQuery, RECOVERY_PLAN_WITHOUT, RecoveryPlan,
 };
-use plinth_service::{Json, Query};
+use plinth_service::{Caller, Json, Query};
 
 use super::{Forwarded, Served, Shared, served};
 use crate::consensus::Route;
@@ -22,15 +22,17 @@ use crate::manual_recovery;
 pub(super) async fn recovery_plan(
     State(node): State<Shared>,
     Forwarded(forwarded): Forwarded,
+    caller: Caller,
     Query(query): Query<PlanQuery>,
 ) -> Served<RecoveryPlan> {
     match node.consensus.route(forwarded) {
         Ok(Route::Remote(leader)) => {
             let answer = node.consensus.forward(&leader, &RECOVERY_PLAN_WITHOUT, &query).await?;
-            Ok(served(&leader.service, answer))
+            Ok(served(&leader.service, caller.view(answer)))
         }
         Ok(Route::Local(_)) | Err(_) => {
-            Ok(served(node.env.context.service(), manual_recovery::plan(&node, &query).await?))
+            let plan = manual_recovery::plan(&node, &query).await?;
+            Ok(served(node.env.context.service(), caller.view(plan)))
         }
     }
 }

@@ -10,7 +10,7 @@ use plinth_api::coordinator::{
 };
 use plinth_api::import::{REVISION_LIMIT, SKIP_VERSIONS, SkipVersions};
 use plinth_api::{ErrorCode, Nothing};
-use plinth_service::{Failure, Json, tagged};
+use plinth_service::{Caller, Failure, Json, config_response, tagged};
 use plinth_system_config::{Layout, Recorded, SystemConfig};
 use plinth_types::ServiceRef;
 
@@ -150,17 +150,18 @@ async fn recorded(node: &Node, forwarded: bool) -> Result<(ServiceRef, Recorded)
     get,
     path = "/v1/config",
     tag = "status",
-    summary = "The recorded configuration",
+    summary = "The recorded configuration, with all parameters; only administrators see users and issuers",
     responses((status = 200, body = SystemConfig<ServiceRef>), (status = 304, description = "The configuration matches If-None-Match"))
 )]
 pub(super) async fn config(
     State(node): State<Shared>,
     Forwarded(forwarded): Forwarded,
+    caller: Caller,
     asked: HeaderMap,
 ) -> Result<Response, Failure> {
     let (by, recorded) = recorded(&node, forwarded).await?;
     let tag = recorded.config.config_version;
-    Ok(tagged(&asked, &tag, served(&by, recorded.config)))
+    Ok(tagged(&asked, &tag, served(&by, config_response(caller, recorded.config))))
 }
 
 /// `GET /v1/layout`.
@@ -190,15 +191,16 @@ pub(super) async fn layout(
 pub(super) async fn recoveries(
     State(node): State<Shared>,
     Forwarded(forwarded): Forwarded,
+    caller: Caller,
 ) -> Served<Recoveries> {
     match node.consensus.route(forwarded)? {
         Route::Local(group) => {
             let recoveries = group.read().await?.recoveries.clone();
-            Ok(served(node.env.context.service(), Recoveries { recoveries }))
+            Ok(served(node.env.context.service(), caller.view(Recoveries { recoveries })))
         }
         Route::Remote(leader) => {
             let answer = node.consensus.forward(&leader, &RECOVERIES, &Nothing {}).await?;
-            Ok(served(&leader.service, answer))
+            Ok(served(&leader.service, caller.view(answer)))
         }
     }
 }

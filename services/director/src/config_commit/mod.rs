@@ -29,6 +29,7 @@ use std::time::Duration;
 
 use plinth_api::commit_proxy::Peer;
 use plinth_api::coordinator::{Recovery, TeamChange};
+use plinth_api::users::redaction::redact_change;
 use plinth_service::ChangeRequest;
 use plinth_system_config::{LastRecovery, Recorded};
 use plinth_telemetry::{config_change_span, record_error, set_parent_from_traceparent, step_span};
@@ -77,7 +78,9 @@ async fn commit_traced(
     what: String,
     request: Option<&ChangeRequest>,
 ) -> Result<(), Fatal> {
-    let span = config_change_span(&ctx.service.service().to_string(), ctx.epoch.0, &what);
+    // A trace store has no access control.
+    let service = ctx.service.service().to_string();
+    let span = config_change_span(&service, ctx.epoch.0, redact_change(&what));
     if let Some(traceparent) = request.and_then(|request| request.traceparent.as_deref()) {
         set_parent_from_traceparent(&span, traceparent);
     }
@@ -98,7 +101,8 @@ async fn commit(
         |error| Fatal::new(format!("a change of the configuration is not valid: {error}"));
     next.validate_after(&before.recorded).map_err(invalid)?;
     let plan = Arc::new(before.amended(next));
-    tracing::info!(stamp = %plan.recorded.stamp(), what, "the configuration changes");
+    // This entry goes into the trace too. The audit log has the full description.
+    tracing::info!(stamp = %plan.recorded.stamp(), what = redact_change(&what), "the configuration changes");
 
     let unix_ms = ctx.service.runtime().unix_ms();
     let events = [events::change(&before.recorded, &plan.recorded, &what, request, unix_ms)];

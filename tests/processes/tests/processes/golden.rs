@@ -17,20 +17,16 @@ use plinth_storage::records::{self, TABLES};
 use plinth_storage::stream::Stream;
 use plinth_store::Disk as _;
 use plinth_store_rocksdb::RocksDisk;
-use plinth_system_config::{Envelope, FORMAT_LEVEL, NodeState, Parameters, SystemConfig};
+use plinth_system_config::{Envelope, FORMAT_LEVEL, NodeState, Parameters};
 use plinth_test_processes::added::operate;
-use plinth_test_processes::golden::Expected;
+use plinth_test_processes::golden::{Expected, config};
 use plinth_test_processes::{Cluster, eventually, golden, signal, stores};
-use plinth_types::{KeyRange, LARGE_VALUE_LIMIT, ServiceRef, Tag};
+use plinth_types::{KeyRange, LARGE_VALUE_LIMIT, Tag};
 use rustix::process::Signal;
 use serde_json::json;
 
 use crate::Outcome;
 use crate::nodes::{ADDED, done, is_listed, left, ordered, refused, start_added};
-
-fn config(cluster: &Cluster) -> anyhow::Result<SystemConfig<ServiceRef>> {
-    cluster.get_json("/v1/config")
-}
 
 /// All that was written is there.
 fn is_complete(cluster: &Cluster, expected: &Expected) -> Outcome {

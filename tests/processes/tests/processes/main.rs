@@ -13,6 +13,7 @@ mod configuration;
 mod copies;
 mod deployment;
 mod diagnosis;
+mod disclosure;
 mod disks;
 mod drills;
 mod durability;

@@ -17,7 +17,7 @@ use crate::cli::AskArgs;
 use crate::connection::request::{Refused, Sent, exchange, insist};
 use crate::files::users_file::{self, Declarations};
 use crate::operator::change::{CHANGE, send};
-use crate::output::{USAGE, say};
+use crate::output::{FAILURE, USAGE, say};
 
 /// How long changes are retried, for example during a recovery.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -28,6 +28,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 struct Configuration {
     #[serde(default)]
     users: BTreeMap<UserName, User>,
+    /// True if the caller may not see the users.
+    #[serde(default)]
+    redacted: bool,
 }
 
 pub(super) fn apply(args: &AskArgs, file: &Path, prune: bool) -> Result<(), Refused> {
@@ -40,7 +43,12 @@ pub(super) fn apply(args: &AskArgs, file: &Path, prune: bool) -> Result<(), Refu
     let deadline = Instant::now() + TIMEOUT;
     let mut removed = BTreeSet::new();
     loop {
-        let Configuration { users } = insist(args, "/v1/config", &Sent::Nothing)?.read()?;
+        let Configuration { users, redacted } =
+            insist(args, "/v1/config", &Sent::Nothing)?.read()?;
+        if redacted {
+            let message = "only the administrator may change users; use --admin-token-file FILE";
+            return Err(Refused::new(FAILURE, message.to_owned()));
+        }
         removed.extend(users.keys().filter(|it| prune && !declarations.contains_key(*it)).cloned());
 
         match converge(args, &users, &declarations, &removed) {

@@ -17,9 +17,10 @@ use plinth_api::coordinator::{
 use plinth_api::diagnosis::{Traffic, TrafficQuery};
 use plinth_api::director::LiveLayout;
 use plinth_api::gateway::ClusterStatus;
-use plinth_api::{ErrorCode, Target, coordinator, director};
+use plinth_api::{Answered, ErrorCode, Target, coordinator, director};
 use plinth_service::{
-    Answer, Condition, Fails as _, Failure, Json, LED, Query, Routes, changed, tagged,
+    Answer, Caller, Condition, Fails as _, Failure, Json, LED, Query, Routes, changed,
+    config_response, tagged,
 };
 use plinth_system_config::SystemConfig;
 use plinth_types::ServiceRef;
@@ -111,7 +112,9 @@ async fn traffic(
     Json(if query.local { history.local() } else { history.cluster(gateway.coordinators()).await })
 }
 
-/// Returns the configuration. The ETag is its number.
+/// Returns the configuration, with all parameters. The ETag is its number.
+///
+/// Only administrators see users and issuers. If there are any, other callers get `"redacted": true` instead.
 #[utoipa::path(
     get, path = "/v1/config", operation_id = "get_config", tag = "cluster",
     responses(
@@ -119,10 +122,14 @@ async fn traffic(
         (status = 304, description = "The configuration matches If-None-Match"),
     )
 )]
-async fn config(State(gateway): State<HttpGateway>, asked: HeaderMap) -> Result<Response, Failure> {
-    let answer = gateway.coordinators().ask(&coordinator::CONFIG).await?;
-    let tag = answer.body.config_version;
-    Ok(tagged(&asked, &tag, served(answer)))
+async fn config(
+    State(gateway): State<HttpGateway>,
+    caller: Caller,
+    asked: HeaderMap,
+) -> Result<Response, Failure> {
+    let Answered { body, served_by } = gateway.coordinators().ask(&coordinator::CONFIG).await?;
+    let tag = body.config_version;
+    Ok(tagged(&asked, &tag, served(Answered { body: config_response(caller, body), served_by })))
 }
 
 /// Changes the given parameters atomically. Other parameters keep their values.
@@ -178,14 +185,18 @@ async fn raise_format_level(
 
 /// Returns the services of the current epoch and their processes.
 #[utoipa::path(get, path = "/v1/layout", operation_id = "get_layout", tag = "cluster", responses((status = 200, body = LiveLayout)))]
-async fn layout(State(gateway): State<HttpGateway>) -> Answer<LiveLayout> {
-    live(&gateway).await.map(Json)
+async fn layout(State(gateway): State<HttpGateway>, caller: Caller) -> Answer<LiveLayout> {
+    Ok(Json(caller.view(live(&gateway).await?)))
 }
 
 /// Returns the latest recoveries, newest first.
 #[utoipa::path(get, path = "/v1/recoveries", operation_id = "list_recoveries", tag = "cluster", responses((status = 200, body = Recoveries)))]
-async fn recoveries(State(gateway): State<HttpGateway>) -> Result<Response, Failure> {
-    gateway.coordinators().ask(&coordinator::RECOVERIES).await.map(served)
+async fn recoveries(
+    State(gateway): State<HttpGateway>,
+    caller: Caller,
+) -> Result<Response, Failure> {
+    let answer = gateway.coordinators().ask(&coordinator::RECOVERIES).await?;
+    Ok(served(answer.map(|recoveries| caller.view(recoveries))))
 }
 
 /// Starts a recovery, and returns without waiting for it. `/v1/status` shows its progress.
@@ -207,13 +218,12 @@ async fn begin_recovery(
 )]
 async fn recovery_plan(
     State(gateway): State<HttpGateway>,
+    caller: Caller,
     Query(query): Query<PlanQuery>,
 ) -> Result<Response, Failure> {
-    gateway
-        .coordinators()
-        .order(&coordinator::RECOVERY_PLAN_WITHOUT, &query, PLANNING)
-        .await
-        .map(served)
+    let coordinators = gateway.coordinators();
+    let answer = coordinators.order(&coordinator::RECOVERY_PLAN_WITHOUT, &query, PLANNING).await?;
+    Ok(served(answer.map(|plan| caller.view(plan))))
 }
 
 /// Applies the recovery plan, provided that it still has this `id`. `/v1/status` shows the progress.

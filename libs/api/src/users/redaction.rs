@@ -1,0 +1,90 @@
+//! Removes users and issuers from the cluster's state, for callers who may read that state but are no administrators.
+//!
+//! Every response that contains a configuration, or describes a change of one, implements [`Redact`].
+
+use plinth_system_config::{Recorded, SystemConfig};
+
+use crate::coordinator::{Recoveries, RecoveryPlan};
+use crate::director::LiveLayout;
+
+/// A response that may name users, their grants, the hashes of their tokens, or issuers.
+pub trait Redact {
+    /// Removes all of these.
+    fn redact(&mut self);
+}
+
+impl<S> Redact for SystemConfig<S> {
+    fn redact(&mut self) {
+        self.users.clear();
+        // An issuer's mappings name users and people.
+        self.issuers.clear();
+    }
+}
+
+impl Redact for Recorded {
+    fn redact(&mut self) {
+        self.config.redact();
+    }
+}
+
+impl Redact for LiveLayout {
+    fn redact(&mut self) {
+        self.config.redact();
+        self.recorded.redact();
+    }
+}
+
+impl Redact for RecoveryPlan {
+    fn redact(&mut self) {
+        self.recorded.iter_mut().for_each(Redact::redact);
+    }
+}
+
+impl Redact for Recoveries {
+    fn redact(&mut self) {
+        for change in self.recoveries.iter_mut().flat_map(|recovery| &mut recovery.changes) {
+            change.what = redact_change(&change.what).to_owned();
+        }
+    }
+}
+
+/// Returns the description of a configuration change without the name of any user or issuer.
+///
+/// This goes by the text, because the coordinators have stored nothing else about the changes of earlier releases.
+#[must_use]
+pub fn redact_change(description: &str) -> &str {
+    if description.starts_with("user ") || description.starts_with("the grants or limits of user ")
+    {
+        "a user is changed"
+    } else if description.starts_with("tokens from ") {
+        "an issuer is changed"
+    } else {
+        description
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use plinth_system_config::{Amendment, TokenHash, User, UserChange};
+
+    use super::*;
+    use crate::issuers::ChangeIssuer;
+    use crate::users::ChangeUser;
+
+    #[test]
+    fn only_changes_of_users_and_issuers_lose_their_descriptions() {
+        for change in [
+            UserChange::Add(User::default()),
+            UserChange::Remove,
+            UserChange::Token { hash: TokenHash([0; 32]), keep_last: false },
+            UserChange::Amend(Amendment::default()),
+        ] {
+            let description = ChangeUser { name: "ada".parse().unwrap(), change }.describe();
+            assert_eq!(redact_change(&description), "a user is changed", "{description}");
+        }
+
+        let issuer = ChangeIssuer { name: "https://login.example".to_owned(), issuer: None };
+        assert_eq!(redact_change(&issuer.describe()), "an issuer is changed");
+        assert_eq!(redact_change("backup stops"), "backup stops");
+    }
+}
