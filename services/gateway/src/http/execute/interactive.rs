@@ -19,7 +19,6 @@ use super::pages::{self, Content};
 use super::rows::Presenter;
 use super::sessions::{LIFE, Sessions};
 use super::writes::{authorize, check_and_read};
-use crate::access::Owner;
 use crate::activity::{Access, Subject};
 use crate::core::engine::Scoped;
 use crate::core::leases::new_lease;
@@ -248,13 +247,11 @@ impl<'a> Interactive<'a> {
         if id.incarnation != context.pid().incarnation {
             return Err(lost());
         }
-        self.scoped
-            .principal()
-            .may_use_transaction(self.sessions.owner(id.number).as_deref().map(Owner))?;
+        self.scoped.principal().may_use_transaction(self.sessions.owner(id.number).as_deref())?;
         Ok(Routed::Local(id.number))
     }
 
     fn owner_name(&self) -> Option<String> {
-        self.scoped.principal().owner().map(|owner| owner.0.to_owned())
+        self.scoped.principal().owner().map(|owner| owner.name.to_owned())
     }
 }
