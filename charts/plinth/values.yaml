@@ -1,5 +1,10 @@
 # docs/kubernetes.md has examples.
 
+# Objects are named RELEASE-plinth, or RELEASE if that contains "plinth". These replace "plinth" or the whole name.
+# Set them only at the first install: a cluster under another name has other volumes.
+nameOverride: ""
+fullnameOverride: ""
+
 # 1, or 3 and more. Change it with `helm upgrade`, never with `kubectl scale`.
 replicas: 3
 
@@ -112,6 +117,16 @@ podSecurityContext:
   fsGroup: 10001
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: {type: RuntimeDefault}
+
+# The Jobs that configure the cluster, and the pod of `helm test`.
+hooks:
+  resources:
+    requests: {cpu: 50m}
+    limits: {memory: 128Mi}
+  labels: {}
+  annotations: {}
+  podLabels: {}
+  podAnnotations: {}
 
 # Additions to `plinth node` and its container.
 extraArgs: []

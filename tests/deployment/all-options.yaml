@@ -1,4 +1,6 @@
 # Every value of the chart, for the lint.
+nameOverride: keys
+fullnameOverride: shop-keys
 replicas: 5
 image: {repository: registry.example.com/plinth, tag: "1", pullPolicy: Always, pullSecrets: [{name: registry}]}
 resources: {requests: {cpu: 2}, limits: {memory: 8Gi}}
@@ -31,6 +33,12 @@ affinity:
 podLabels: {tier: persistence}
 podAnnotations: {example.com/team: storage}
 podSecurityContext: {runAsUser: 1000660000}
+hooks:
+  resources: {requests: {cpu: 75m}, limits: {memory: 192Mi}}
+  labels: {example.com/task: setup}
+  annotations: {argocd.argoproj.io/sync-wave: "-7"}
+  podLabels: {example.com/mesh: outside}
+  podAnnotations: {example.com/proxy: absent}
 extraArgs: [--log-format=json]
 extraEnv: [{name: AWS_CA_BUNDLE, value: /authorities/s3.pem}]
 extraVolumes: [{name: authorities, configMap: {name: authorities}}]

@@ -1,16 +1,25 @@
 """The chart's files, and the programs that the lint and the trials run."""
 
+import json
+import os
 import re
 import subprocess
 from pathlib import Path
+from typing import Any
 
 from harness import require
+from ruamel.yaml import YAML
+
+from . import api_server
+
+Values = dict[str, Any]
 
 ROOT = Path(__file__).resolve().parents[2]
 CHART = ROOT / "charts/plinth"
 MANUAL = ROOT / "docs/kubernetes.md"
 PROGRAMS = ROOT / "target/tools/bin"
 HELM = PROGRAMS / "helm"
+PARSER = YAML(typ="safe")
 
 
 def run(*command: str | Path, stdin: str = "") -> str:
@@ -18,6 +27,39 @@ def run(*command: str | Path, stdin: str = "") -> str:
     result = subprocess.run(command, input=stdin, capture_output=True, text=True)
     require(result.returncode == 0, f"`{' '.join(map(str, command))}` failed: {result.stderr}{result.stdout}")
     return result.stdout
+
+
+def render(values: Values, *flags: str, chart: Path = CHART) -> list[Any]:
+    """Returns the objects of `helm template`."""
+    text = run(HELM, "template", "db", chart, "--values=-", *flags, stdin=json.dumps(values))
+    return [document for document in PARSER.load_all(text) if document]
+
+
+def render_release(values: Values, existing: list[Any] | None = None) -> list[Any]:
+    """Returns the objects and hooks of an install, or of an upgrade of `existing`."""
+    with api_server.serving(existing or []) as url:
+        server = f"--kube-apiserver={url}", f"--kubeconfig={os.devnull}", "--namespace=default"
+        upgrade = ["--is-upgrade"] if existing else []
+        return render(values, "--dry-run=server", "--disable-openapi-validation", *server, *upgrade)
+
+
+def find(objects: list[Any], kind: str, name: str | None = None) -> Any:
+    return next(it for it in objects if it["kind"] == kind and name in (None, it["metadata"]["name"]))
+
+
+def hooks_of(rendered: Any) -> set[str]:
+    return set(rendered["metadata"].get("annotations", {}).get("helm.sh/hook", "").split(",")) - {""}
+
+
+def projected_files(pod: Any, objects: list[Any]) -> dict[str, tuple[tuple[str, str], str]]:
+    """Returns each file below /secrets, with the kind and name of its source, and its key there."""
+    files: dict[str, tuple[tuple[str, str], str]] = {}
+    for projection in pod["volumes"][0]["projected"]["sources"]:
+        [(field, settings)] = projection.items()
+        source = "Secret" if field == "secret" else "ConfigMap", settings["name"]
+        items = settings.get("items") or [{"key": key, "path": key} for key in find(objects, *source)["data"]]
+        files |= {f"/secrets/{item['path']}": (source, item["key"]) for item in items}
+    return files
 
 
 def documented_ports() -> set[int]:

@@ -2,20 +2,33 @@
 
 import json
 import re
+import shutil
 import sys
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
 from harness import CheckError, require
-from ruamel.yaml import YAML
 
-from .chart import CHART, HELM, MANUAL, ROOT, documented_ports, run
+from .chart import (
+    CHART,
+    HELM,
+    MANUAL,
+    PARSER,
+    ROOT,
+    Values,
+    documented_ports,
+    find,
+    hooks_of,
+    projected_files,
+    render,
+    render_release,
+    run,
+)
+from .founding import check_founding
 
-Values = dict[str, Any]
-
-PARSER = YAML(typ="safe")
 ALL_OPTIONS: Values = PARSER.load(Path(__file__).with_name("all-options.yaml"))
 # The choices that exclude those of ALL_OPTIONS.
 ALTERNATIVES: Values = {
@@ -36,6 +49,8 @@ REFUSALS: list[tuple[Values, str]] = [
     ({"replica": 3}, "'replica' not allowed"),
     ({"replicas": 0}, "/replicas"),
     ({"replicas": 2}, "/replicas"),
+    ({"fullnameOverride": "a" * 53}, "set fullnameOverride"),
+    ({"hooks": {"label": {}}}, "'label' not allowed"),
     ({"zones": "rack"}, "/zones"),
     ({"volume": {"size": "20"}}, "/volume/size"),
     ({"volume": {"size": "1.2.3Gi"}}, "/volume/size"),
@@ -55,15 +70,6 @@ REFUSALS: list[tuple[Values, str]] = [
 ]
 
 
-def render(values: Values) -> list[Any]:
-    text = run(HELM, "template", "db", CHART, "--values=-", stdin=json.dumps(values))
-    return [document for document in PARSER.load_all(text) if document]
-
-
-def find(objects: list[Any], kind: str) -> Any:
-    return next(it for it in objects if it["kind"] == kind)
-
-
 def leaves(value: Any) -> Iterator[Any]:
     if isinstance(value, dict | list):
         for child in value.values() if isinstance(value, dict) else value:
@@ -77,9 +83,9 @@ def admitted_ports(rules: list[Any]) -> set[int]:
     return {port for it in ranges for port in range(it["port"], it.get("endPort", it["port"]) + 1)}
 
 
-def check_pod(pod: Any, plinth: str) -> None:
+def check_pod(pod: Any, objects: list[Any], plinth: str) -> None:
     require(pod["securityContext"]["runAsNonRoot"], "a pod may run as root")
-    mounted = {f"/secrets/{leaf}" for leaf in leaves(pod["volumes"])}
+    mounted = projected_files(pod, objects)
 
     for container in pod.get("initContainers", []) + pod["containers"]:
         name = container["name"]
@@ -97,9 +103,10 @@ def check_pod(pod: Any, plinth: str) -> None:
 def check_valid(values: Values, plinth: str) -> None:
     run(HELM, "lint", "--strict", CHART, "--values=-", stdin=json.dumps(values))
 
-    for it in render(values):
+    objects = render_release(values)
+    for it in objects:
         if it["kind"] in ("StatefulSet", "Job", "Pod"):
-            check_pod(it["spec"].get("template", it)["spec"], plinth)
+            check_pod(it["spec"].get("template", it)["spec"], objects, plinth)
         elif it["kind"] == "NetworkPolicy":
             require(all(rule["from"] for rule in it["spec"]["ingress"]), "the NetworkPolicy admits everyone")
 
@@ -119,6 +126,87 @@ def check_all_options() -> None:
     resized = render(ALL_OPTIONS | {"replicas": 1, "users": {}, "parameters": {}, "backup": {}})
     before, after = (find(it, "StatefulSet")["spec"]["template"] for it in (objects, resized))
     require(before == after, "a change of replicas, users, parameters or backup would restart the pods")
+
+
+def names(objects: list[Any]) -> list[tuple[str, str]]:
+    return [(it["kind"], it["metadata"]["name"]) for it in objects]
+
+
+def check_applicable() -> None:
+    """`kubectl apply` takes the output of `helm template` all at once, and again after any change of the values."""
+    values: Values = ALL_OPTIONS | {"fullnameOverride": "a" * 52}
+    objects = render(values)
+    require(len(set(names(objects))) == len(objects), f"two objects have one name: {names(objects)}")
+    require(all(not hooks_of(it) or "post-install" in hooks_of(it) for it in objects), "a hook would run out of turn")
+
+    def jobs(values: Values) -> dict[str, Any]:
+        return {it["metadata"]["name"]: it["spec"] for it in render(values) if it["kind"] == "Job"}
+
+    before = jobs(values)
+    require(all(len(name) <= 63 for name in before), f"a Job's name is too long for its pods' label: {list(before)}")
+    require(jobs(values) == before, "the same values give other Jobs")
+    changes: list[Values] = [{"replicas": 7}, {"parameters": {"logs": 4}}, {"image": {"tag": "2"}}, {"hooks": {}}]
+    for change in changes:
+        after = jobs(values | change)
+        require(after.keys() != before.keys(), f"no Job runs after the change {change}")
+        require(all(before.get(name, spec) == spec for name, spec in after.items()), f"{change} edits a Job")
+
+    # Grants are not in the Jobs' templates.
+    granted = jobs(values | {"users": values["users"] | {"anonymous": {"read": ["a"]}}})
+    require(not granted.keys() & before.keys(), "a Job does not run after a change of grants")
+
+
+def check_hooks() -> None:
+    """Helm itself gets the hooks that run before a change, and keeps the generated tokens."""
+    installed = render_release(ALL_OPTIONS)
+    existing = [it for it in installed if not hooks_of(it)]
+
+    for replicas, expected in ((5, {"pre-rollback"}), (3, {"pre-rollback", "pre-upgrade"})):
+        upgraded = render_release(ALL_OPTIONS | {"replicas": replicas}, existing)
+        jobs = [it for it in upgraded if it["kind"] == "Job" and hooks_of(it)]
+        require(expected in map(hooks_of, jobs), f"an upgrade to {replicas} replicas lacks the hook {expected}")
+        require(len(set(names(jobs))) == 1, "a hook would not delete the Job of an abandoned upgrade")
+        require(all(it in upgraded for it in existing if it["kind"] == "Secret"), "an upgrade changes a Secret")
+
+    wanted = ALL_OPTIONS["hooks"]
+    for it in (it for it in installed if it["kind"] in ("Job", "Pod")):
+        pod = it["spec"].get("template", it)
+        for field, pod_field in (("labels", "podLabels"), ("annotations", "podAnnotations")):
+            require(wanted[field].items() <= it["metadata"][field].items(), f"{names([it])} lacks hooks.{field}")
+            require(wanted[pod_field].items() <= pod["metadata"][field].items(), f"{names([it])} lacks {pod_field}")
+        containers = pod["spec"].get("initContainers", []) + pod["spec"]["containers"]
+        require(all(each["resources"] == wanted["resources"] for each in containers), "hooks.resources is ignored")
+
+    # With --reuse-values, an existing release has none of the newer values.
+    reused = render_release({"hooks": None, "nameOverride": None, "fullnameOverride": None})
+    require(find(reused, "Job") == find(render_release({}), "Job"), "an existing release gets other hooks")
+
+
+def check_names() -> None:
+    """Existing releases keep their names and selectors, also as subcharts. Overrides keep two clusters apart."""
+
+    def identities(objects: list[Any]) -> dict[str, str]:
+        sets = (it for it in objects if it["kind"] == "StatefulSet")
+        return {it["metadata"]["name"]: it["spec"]["selector"]["matchLabels"]["app.kubernetes.io/name"] for it in sets}
+
+    selector = find(render({}), "StatefulSet")["spec"]["selector"]["matchLabels"]
+    expected = {"name": "plinth", "instance": "db", "component": "node"}
+    require(selector == {f"app.kubernetes.io/{key}": value for key, value in expected.items()}, "a selector changed")
+
+    with tempfile.TemporaryDirectory() as directory:
+        parent = Path(directory)
+        shutil.copytree(CHART, parent / "charts/plinth")
+        dependencies = [{"name": "plinth", "version": "*", "alias": alias} for alias in ("a", "b", "c")]
+        description = {"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": dependencies}
+        (parent / "Chart.yaml").write_text(json.dumps(description))
+
+        users: Values = {"users": {"billing": {}}}
+        values = {"a": users, "b": users | {"nameOverride": "locks"}, "c": users | {"fullnameOverride": "keys"}}
+        objects = render(values, chart=parent)
+
+    found = identities(objects)
+    require(found == {"db-plinth": "plinth", "db-locks": "locks", "keys": "c"}, f"the subcharts are {found}")
+    require(len(set(names(objects))) == len(objects), f"two subcharts share an object: {names(objects)}")
 
 
 def check_monitoring(values: Values) -> None:
@@ -150,8 +238,8 @@ def check_monitoring(values: Values) -> None:
     schemes = {url.scheme, *(it["scheme"].lower() for it in (scrape, *monitor["endpoints"]))}
     require(schemes == {"https" if has_tls else "http"}, f"Prometheus uses {schemes}")
     if has_tls:
-        names = {it["tlsConfig"]["serverName"] for it in (discovery, scrape, *monitor["endpoints"])}
-        require(names == {"plinth.internal"}, f"Prometheus expects certificates for {names}")
+        hosts = {it["tlsConfig"]["serverName"] for it in (discovery, scrape, *monitor["endpoints"])}
+        require(hosts == {"plinth.internal"}, f"Prometheus expects certificates for {hosts}")
         issued = [it["spec"] for it in objects if it["kind"] == "Certificate"]
         clients = [it["secretName"] for it in issued if "server auth" not in it["usages"]]
         clients.append(values["serviceMonitor"].get("tlsSecret"))
@@ -176,11 +264,16 @@ def main(plinth: str) -> None:
         check_valid(values, plinth)
 
     check_all_options()
+    check_applicable()
+    check_hooks()
+    check_names()
     check_monitoring(MONITORED)
     check_monitoring(MONITORED | {"tls": ALL_OPTIONS["tls"]})
     check_monitoring(ALL_OPTIONS | {"tls": ALTERNATIVES["tls"]})
     for values, expected in REFUSALS:
         check_refused(values, expected)
+
+    check_founding(plinth)
 
 
 if __name__ == "__main__":

@@ -1,16 +1,29 @@
 {{/* The name of the StatefulSet and of the clients' Service, and the prefix of all other names. */}}
 {{- define "plinth.name" -}}
-{{- $name := ternary .Release.Name (print .Release.Name "-plinth") (contains "plinth" .Release.Name) -}}
+{{- $chart := .Values.nameOverride | default "plinth" -}}
+{{- $name := .Values.fullnameOverride | default (ternary .Release.Name (print .Release.Name "-" $chart) (contains $chart .Release.Name)) -}}
 {{- if not (regexMatch "^[a-z][a-z0-9-]{0,51}$" $name) -}}
-{{- fail (printf "%s must be a letter and up to 51 letters, digits and hyphens; choose another release name" $name) -}}
+{{- fail (printf "%s must be a letter and up to 51 letters, digits and hyphens; choose another release name, or set fullnameOverride" $name) -}}
 {{- end -}}
 {{ $name }}
 {{- end }}
 
-{{/* The labels of all objects and pods. */}}
+{{/*
+The labels that select a cluster's pods, and so can never change. A parent chart's alias counts only together with
+`fullnameOverride`, because existing releases have the name "plinth" under any alias.
+*/}}
 {{- define "plinth.labels" -}}
-app.kubernetes.io/name: plinth
+app.kubernetes.io/name: {{ .Values.nameOverride | default (ternary "plinth" .Chart.Name (empty .Values.fullnameOverride)) | quote }}
 app.kubernetes.io/instance: {{ quote .Release.Name }}
+{{- end }}
+
+{{/* The labels of all objects. Pods lack the chart's version, or every new chart would restart them. */}}
+{{- define "plinth.objectLabels" -}}
+{{ include "plinth.labels" . }}
+app.kubernetes.io/part-of: plinth
+app.kubernetes.io/version: {{ quote .Chart.AppVersion }}
+app.kubernetes.io/managed-by: {{ quote .Release.Service }}
+helm.sh/chart: {{ print .Chart.Name "-" .Chart.Version | replace "+" "_" | trunc 63 | trimSuffix "-" | quote }}
 {{- end }}
 
 {{/* The labels of the nodes' pods, as opposed to those of hooks. */}}
@@ -19,11 +32,11 @@ app.kubernetes.io/instance: {{ quote .Release.Name }}
 app.kubernetes.io/component: node
 {{- end }}
 
-{{/* An object's metadata. Takes the root context and the suffix of the name. */}}
+{{/* An object's metadata. Takes the root context, the suffix of the name, and optionally further labels. */}}
 {{- define "plinth.metadata" -}}
-name: {{ include "plinth.name" (first .) }}{{ last . }}
+name: {{ include "plinth.name" (first .) }}{{ index . 1 }}
 namespace: {{ quote (first .).Release.Namespace }}
-labels: {{- include "plinth.labels" (first .) | nindent 2 }}
+labels: {{- merge (dict) (slice . 2 | first | default dict) (include "plinth.objectLabels" (first .) | fromYaml) | toYaml | nindent 2 }}
 {{- end }}
 
 {{/* The nodes' names, separated by commas. */}}
@@ -53,6 +66,21 @@ labels: {{- include "plinth.labels" (first .) | nindent 2 }}
 
 {{- define "plinth.scheme" -}}
 http{{ if include "plinth.tlsSecret" . }}s{{ end }}
+{{- end }}
+
+{{/* `users` in the format of `plinth users apply`. Takes the root context, and the users that have a file token-NAME. */}}
+{{- define "plinth.usersFile" -}}
+{{- $users := dict }}
+{{- range $name, $user := (first .).Values.users }}
+{{- $entry := pick $user "read" "write" "watch" "administer" }}
+{{- $_ := set $entry "requests_per_second" (int64 $user.requestsPerSecond) }}
+{{- $_ := set $entry "storage_bytes" (int64 $user.storageBytes) }}
+{{- if hasKey (last $) $name }}
+{{- $_ := set $entry "token_file" (print "token-" $name) }}
+{{- end }}
+{{- $_ := set $users $name $entry }}
+{{- end }}
+{{- toJson $users }}
 {{- end }}
 
 {{/* The flags for access to the bucket, as a YAML list. The files are those of the nodes' pods. */}}
@@ -116,7 +144,8 @@ securityContext: {readOnlyRootFilesystem: true, allowPrivilegeEscalation: false,
 {{- define "plinth.client" -}}
 {{ include "plinth.container" . }}
 env: {{- include "plinth.clientEnv" (list . (include "plinth.host" .)) | nindent 2 }}
-resources: {requests: {cpu: 50m}, limits: {memory: 128Mi}}
+{{- /* `helm upgrade --reuse-values` supplies no defaults for values that are newer than the release. */}}
+resources: {{ (.Values.hooks).resources | default (dict "requests" (dict "cpu" "50m") "limits" (dict "memory" "128Mi")) | toJson }}
 volumeMounts: [{name: secrets, mountPath: /secrets}]
 {{- end }}
 

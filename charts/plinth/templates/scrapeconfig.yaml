@@ -7,11 +7,7 @@
 {{- $clientSecret := .Values.serviceMonitor.tlsSecret | default (print (include "plinth.name" .) "-monitor-tls") -}}
 apiVersion: monitoring.coreos.com/v1alpha1
 kind: ScrapeConfig
-metadata:
-  {{- include "plinth.metadata" (list . "") | nindent 2 }}
-    {{- with .Values.serviceMonitor.labels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+metadata: {{- include "plinth.metadata" (list . "" .Values.serviceMonitor.labels) | nindent 2 }}
 spec:
   httpSDConfigs:
     # Unlike the clients' Service, this one also works while no pod is ready.

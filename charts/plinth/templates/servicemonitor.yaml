@@ -1,14 +1,10 @@
 {{- if .Values.serviceMonitor.enabled -}}
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
-metadata:
-  {{- include "plinth.metadata" (list . "") | nindent 2 }}
-    {{- with .Values.serviceMonitor.labels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+metadata: {{- include "plinth.metadata" (list . "" .Values.serviceMonitor.labels) | nindent 2 }}
 spec:
   # The supplied alerts expect the job "plinth".
-  jobLabel: app.kubernetes.io/name
+  jobLabel: app.kubernetes.io/part-of
   selector:
     matchLabels: {{- include "plinth.nodeLabels" . | nindent 6 }}
   endpoints:

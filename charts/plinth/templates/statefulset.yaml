@@ -59,6 +59,7 @@ spec:
             - node
             - --data-dir=/data
             - --secret-file=/secrets/secret
+            - --users-file=/secrets/users.json
             {{- if include "plinth.tlsSecret" . }}
             - --tls-dir=/secrets/tls
             {{- end }}
@@ -135,6 +136,7 @@ spec:
               - secret:
                   name: {{ include "plinth.secret" . | quote }}
                   items: [{key: secret, path: secret}, {key: admin-token, path: admin-token}]
+              - secret: {name: {{ $name }}-founding-users}
               {{- with include "plinth.tlsSecret" . }}
               - secret:
                   name: {{ quote . }}

@@ -1,11 +1,10 @@
-{{- /* `helm test` writes a key through the Service, and deletes it on the condition that it has that value. */ -}}
+{{- /* `helm test` writes a key through the Service, and deletes it on the condition that it has that value. */}}
+{{- if include "plinth.runsHooks" . -}}
+{{- /* This pod has no Job, so it takes the pods' labels and annotations too. */}}
+{{- $metadata := include "plinth.hookMetadata" (list . (print (include "plinth.name" .) "-test") "test") | fromYaml -}}
 apiVersion: v1
 kind: Pod
-metadata:
-  {{- include "plinth.metadata" (list . "-test") | nindent 2 }}
-  annotations:
-    helm.sh/hook: test
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+metadata: {{- merge $metadata (include "plinth.jobPod" . | fromYaml).metadata | toYaml | nindent 2 }}
 spec:
   {{- include "plinth.pod" . | nindent 2 }}
   restartPolicy: Never
@@ -22,3 +21,4 @@ spec:
       projected:
         defaultMode: 0440
         sources: {{- include "plinth.clientSecrets" . | nindent 10 }}
+{{- end }}

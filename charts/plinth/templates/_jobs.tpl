@@ -1,0 +1,70 @@
+{{/*
+"true" if Helm is connected to Kubernetes, and will therefore run each hook at its time. Empty under `helm template`,
+whose output may be applied all at once. Only a real lookup returns a list, and Helm lists Jobs anyway to wait for hooks.
+*/}}
+{{- define "plinth.runsHooks" -}}
+{{ if lookup "batch/v1" "Job" .Release.Namespace "" }}true{{ end }}
+{{- end }}
+
+{{/*
+A Job's name that changes with its work, because Kubernetes neither updates nor repeats a Job.
+Takes the root context, the suffix of the name, and the Job's spec.
+*/}}
+{{- define "plinth.hashedName" -}}
+{{- $root := first . }}
+{{- $hash := print (last .) (toJson $root.Values.users) | sha256sum | trunc 8 }}
+{{- include "plinth.name" $root | trunc 44 | trimSuffix "-" }}{{ index . 1 }}-{{ $hash }}
+{{- end }}
+
+{{/* The metadata of a Job or a test's pod. Takes the root context, the name, and the hooks, if any. */}}
+{{- define "plinth.hookMetadata" -}}
+{{- $root := first . }}
+{{- $values := $root.Values.hooks | default dict }}
+{{- $annotations := dict }}
+{{- with last . }}
+{{- $annotations = dict "helm.sh/hook" . "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
+{{- end -}}
+name: {{ index . 1 }}
+namespace: {{ quote $root.Release.Namespace }}
+labels: {{- merge (include "plinth.objectLabels" $root | fromYaml) ($values.labels | default dict) | toYaml | nindent 2 }}
+{{- with merge $annotations ($values.annotations | default dict) }}
+annotations: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{/* A Job's pod template, up to its containers. */}}
+{{- define "plinth.jobPod" -}}
+{{- $values := .Values.hooks | default dict -}}
+metadata:
+  labels: {{ merge (include "plinth.labels" . | fromYaml) ($values.podLabels | default dict) | toJson }}
+  {{- with $values.podAnnotations }}
+  annotations: {{ toJson . }}
+  {{- end }}
+spec:
+  {{- include "plinth.pod" . | nindent 2 }}
+  restartPolicy: OnFailure
+  terminationGracePeriodSeconds: 1
+{{- end }}
+
+{{/* The container that applies `users`. */}}
+{{- define "plinth.usersContainer" -}}
+- name: users
+  args: [users, apply, /secrets/users.json{{ if .Values.pruneUsers }}, --prune{{ end }}]
+  {{- include "plinth.client" . | nindent 2 }}
+{{- end }}
+
+{{/* The volume of a Job that applies `users`. */}}
+{{- define "plinth.usersVolume" -}}
+{{- $name := include "plinth.name" . -}}
+- name: secrets
+  projected:
+    defaultMode: 0440
+    sources:
+      {{- include "plinth.clientSecrets" . | nindent 6 }}
+      - configMap: {name: {{ $name }}, items: [{key: users.json, path: users.json}]}
+      {{- range $user, $settings := omit .Values.users "anonymous" }}
+      - secret:
+          name: {{ $settings.existingSecret | default (print $name "-user-" $user) | quote }}
+          items: [{key: token, path: token-{{ $user }}}]
+      {{- end }}
+{{- end }}
