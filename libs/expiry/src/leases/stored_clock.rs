@@ -74,7 +74,8 @@ impl StoredClock {
     pub fn time_left(&self, record: &Value) -> Ttl {
         let deadline_ms = Lease::from_value(record).map_or(0, |it| self.timeline.deadline_ms(it));
         let left_ms = deadline_ms.saturating_sub(self.timeline.now_ms());
-        Ttl::new(left_ms.div_ceil(1_000)).unwrap_or(Ttl::SHORTEST)
+        // A deadline is rounded up, so a new lease can have more time left than the longest TTL.
+        Ttl::new(left_ms.div_ceil(1_000).min(Ttl::LONGEST)).unwrap_or(Ttl::SHORTEST)
     }
 }
 
