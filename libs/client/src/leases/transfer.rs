@@ -3,7 +3,7 @@
 use plinth_api::commit_proxy::{StampPart, StampPlace};
 use plinth_api::leases::{LeaseId, Ttl};
 use plinth_expiry::leases::rows::{self, Due, Lease};
-use plinth_types::{Key, Mutation, Row, Value, Versionstamp};
+use plinth_types::{KEY_LIMIT, Key, Mutation, Row, Value, Versionstamp};
 
 use crate::RawCommit;
 
@@ -43,8 +43,11 @@ impl RawCommit {
     pub fn restore_row(&mut self, key: Key, row: Row) {
         let lease = row.lease;
         self.mutations.push(Mutation::restore(key.clone(), row));
-        if lease.is_none() {
-            self.mutations.push(Mutation::Clear { key: key.lease_row() });
+
+        // The longest keys cannot have a lease row, and a commit that names one is refused.
+        let lease_row = key.lease_row();
+        if lease.is_none() && lease_row.0.len() <= KEY_LIMIT {
+            self.mutations.push(Mutation::Clear { key: lease_row });
         }
         self.attach(&key, lease);
     }
