@@ -40,16 +40,30 @@ enum Position {
     Array { is_first: bool },
 }
 
+/// What one response of etcd says about its completeness.
+#[derive(Default)]
+struct Page {
+    entries: u64,
+    /// The keys in the range, whatever the limit and the filters.
+    count: u64,
+    has_more: bool,
+}
+
 pub(crate) struct ForeignParser {
     is_etcd: bool,
     position: Position,
+    /// The current document of etcd.
+    page: Page,
+    /// The keys that the previous document has left for the next one, if it was cut short.
+    owed: Option<u64>,
     pub(crate) omissions: Omissions,
 }
 
 impl ForeignParser {
     pub(crate) fn new(format: Format) -> ForeignParser {
         let is_etcd = format == Format::Etcd;
-        ForeignParser { is_etcd, position: Position::Outside, omissions: Omissions::default() }
+        let (position, omissions) = (Position::Outside, Omissions::default());
+        ForeignParser { is_etcd, position, page: Page::default(), owed: None, omissions }
     }
 
     pub(crate) fn read(
@@ -59,7 +73,10 @@ impl ForeignParser {
     ) -> Result<Option<Record>, ReadError> {
         loop {
             self.position = match self.position {
-                Position::Outside if source.peek_token()?.is_none() => return Ok(None),
+                Position::Outside if source.peek_token()?.is_none() => {
+                    self.omissions.etcd_has_more |= self.owed.is_some();
+                    return Ok(None);
+                }
                 Position::Outside if self.is_etcd => {
                     source.require(b'{')?;
                     Position::Object { is_first: true }
@@ -70,7 +87,10 @@ impl ForeignParser {
                 }
                 Position::Object { is_first } => match has_next(source, is_first, b'}')? {
                     true => self.read_member(source, buffer)?,
-                    false => Position::Outside,
+                    false => {
+                        self.end_page();
+                        Position::Outside
+                    }
                 },
                 Position::Array { is_first } if has_next(source, is_first, b']')? => break,
                 Position::Array { .. } if self.is_etcd => Position::Object { is_first: false },
@@ -78,9 +98,20 @@ impl ForeignParser {
             };
         }
         self.position = Position::Array { is_first: false };
+        self.page.entries += 1;
         source.read_json_value(buffer)?;
         let record = if self.is_etcd { etcd_record(buffer) } else { self.consul_record(buffer) };
         record.map(Some).map_err(|reason| source.bad_record(reason))
+    }
+
+    /// A page that was cut short is made whole only by a next one that counts exactly its remaining keys.
+    fn end_page(&mut self) {
+        let Page { entries, count, has_more } = std::mem::take(&mut self.page);
+        let is_continued = self.owed.is_none_or(|owed| owed == count);
+        let is_only_count = entries == 0 && count > 0;
+
+        self.omissions.etcd_has_more |= !is_continued || is_only_count;
+        self.owed = has_more.then(|| count.saturating_sub(entries));
     }
 
     /// Reads a member of etcd's object, or only the opening bracket of `kvs`.
@@ -109,7 +140,11 @@ impl ForeignParser {
         source.read_json_value(buffer).map_err(fatal)?;
         let value: serde_json::Value =
             parse_json(buffer).map_err(|reason| source.bad_file(&reason))?;
-        self.omissions.etcd_has_more |= name == "more" && value == true;
+        self.page.has_more |= name == "more" && value == true;
+        if name == "count" {
+            // etcd's HTTP gateway writes numbers as strings.
+            self.page.count = value.to_string().trim_matches('"').parse().unwrap_or(0);
+        }
         Ok(Position::Object { is_first: false })
     }
 

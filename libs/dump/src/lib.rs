@@ -123,7 +123,8 @@ pub enum ReadError {
 pub struct Omissions {
     /// The number of Consul entries whose flags are not zero.
     pub consul_flags: u64,
-    /// True if etcd reported more keys than it returned, as it does with `--limit`.
+    /// True if etcd reported more keys than the file has, as with `--limit` or `--count-only`. Known only at
+    /// the end of the file.
     pub etcd_has_more: bool,
 }
 

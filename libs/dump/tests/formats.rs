@@ -198,6 +198,26 @@ fn exports_of_etcd_and_consul_are_read() {
 }
 
 #[test]
+fn an_export_of_etcd_is_complete_if_its_pages_continue_each_other() {
+    let first = r#"{"kvs":[{"key":"YQ=="}],"more":true,"count":2}"#;
+    let last = r#"{"kvs":[{"key":"Yg=="}],"count":1}"#;
+    let both = format!("{first}{last}");
+    let filtered = r#"{"kvs":[{"key":"Yw=="}],"count":7}"#;
+    let unrelated = format!("{first}{filtered}");
+    for (text, has_more) in [
+        (first, true),
+        (&both, false),
+        (&unrelated, true),
+        (filtered, false),
+        (r#"{"count":"5"}"#, true),
+    ] {
+        let mut reader = Reader::new(text.as_bytes(), None).unwrap();
+        while reader.read().unwrap().is_some() {}
+        assert_eq!(reader.omissions().etcd_has_more, has_more, "{text}");
+    }
+}
+
+#[test]
 fn a_bad_record_has_its_line_and_reading_continues() {
     let json = |bad: &str| format!("\r\n{bad}\r\n{{\"key\":\"z\",\"value\":\"\"}}").into_bytes();
     let csv = |bad: &[u8]| [b"key,value,ttl,base64\r\n", bad, b"\r\nz,"].concat();

@@ -205,6 +205,12 @@ impl<'a> Input<'a> {
     fn read(&mut self) -> Result<Option<Record>, ReadError> {
         loop {
             let record = match self.reader.read() {
+                Ok(None) if self.reader.omissions().etcd_has_more => {
+                    let reason = "the export is incomplete: etcd has more keys than the file; export without --limit and \
+                                  --count-only";
+                    let line = self.reader.record_line();
+                    return Err(ReadError::File { line, reason: reason.to_owned() });
+                }
                 Ok(None) => return Ok(None),
                 Err(error @ (ReadError::File { .. } | ReadError::Damaged { .. })) => {
                     return Err(error);
@@ -282,9 +288,6 @@ impl<'a> Input<'a> {
             warnings.push(format!(
                 "{keys} had a lease in etcd and will not expire; set a TTL with --etcd-ttl"
             ));
-        }
-        if omissions.etcd_has_more {
-            warnings.push("etcd has more keys than the file; export without --limit".to_owned());
         }
         if omissions.consul_flags > 0 {
             let keys = counted(omissions.consul_flags, "key");

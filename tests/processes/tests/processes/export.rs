@@ -148,7 +148,9 @@ fn an_import_continues_after_a_bad_record(shell: &Shell<'_>) -> Outcome {
     ensure!(shell.export("bad/")?.len() == 1_499);
     shell.succeeds("import bad.csv --skip 1500")?;
     ensure!(shell.export("bad/")?.len() == 1_599);
-    Ok(())
+
+    shell.save("limited", [json!({"count": 2, "kvs": [{"key": "YQ=="}], "more": true})])?;
+    shell.fails("import limited --dry-run", &["incomplete", "--limit"])
 }
 
 fn grants_apply(shell: &Shell<'_>) -> Outcome {
