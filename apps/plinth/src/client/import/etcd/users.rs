@@ -2,21 +2,42 @@
 //!
 //! Operators paste the result into a shell, so all text from etcd is escaped, and no command grants more than etcd did.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use plinth_etcd::{RoleAccess, RolePermission};
-use plinth_etcd_snapshot::{Accounts, UserRecord};
+use plinth_etcd_snapshot::{Accounts, RoleRecord, UserRecord};
 use plinth_system_config::ANONYMOUS;
 use plinth_types::{Key, KeyRange, UserName};
 
 use crate::client::escapes::escape;
 
+/// The most bytes of permissions that are translated. Users share roles, so a small file can stand for very many.
+const PERMISSION_BYTES: usize = 4 << 20;
+/// What a permission costs beside its keys.
+const PERMISSION_OVERHEAD: usize = 64;
+
 /// Returns the lines of a shell script. Comments describe whatever has no equivalent.
 pub(super) fn commands(accounts: &Accounts) -> Vec<String> {
-    accounts.users.iter().flat_map(|user| user_commands(user, accounts)).collect()
+    let by_name: BTreeMap<_, _> = accounts.roles.iter().map(|role| (&role.name, role)).collect();
+    let (mut lines, mut bytes) = (Vec::new(), 0);
+    for (done, user) in accounts.users.iter().enumerate() {
+        let roles: Vec<_> =
+            user.roles.iter().filter_map(|name| by_name.get(name).copied()).collect();
+
+        for permission in roles.iter().flat_map(|role| &role.permissions) {
+            bytes += PERMISSION_OVERHEAD + permission.key.len() + permission.range_end.len();
+            if bytes > PERMISSION_BYTES {
+                let left = accounts.users.len() - done;
+                lines.push(format!("# too many permissions to list; users left out: {left}"));
+                return lines;
+            }
+        }
+        lines.extend(user_commands(user, &roles));
+    }
+    lines
 }
 
-fn user_commands(user: &UserRecord, accounts: &Accounts) -> Vec<String> {
+fn user_commands(user: &UserRecord, roles: &[&RoleRecord]) -> Vec<String> {
     let name = escape(&user.name);
     // The grants of `anonymous` would apply to callers without a token.
     if name.parse::<UserName>().is_err() || name == ANONYMOUS {
@@ -28,8 +49,7 @@ fn user_commands(user: &UserRecord, accounts: &Accounts) -> Vec<String> {
     }
 
     let (mut flags, mut comments) = (BTreeSet::new(), BTreeSet::new());
-    let roles = accounts.roles.iter().filter(|role| user.roles.contains(&role.name));
-    for permission in roles.flat_map(|role| &role.permissions) {
+    for permission in roles.iter().flat_map(|role| &role.permissions) {
         let grants: &[&str] = match permission.access() {
             RoleAccess::Read => &["--read", "--watch"],
             RoleAccess::Write => &["--write"],
@@ -82,9 +102,17 @@ fn quote(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use plinth_etcd_snapshot::RoleRecord;
-
     use super::*;
+
+    #[test]
+    fn shared_roles_do_not_multiply_the_work() {
+        let permissions = vec![RolePermission::default(); 20_000];
+        let user = UserRecord { name: "ann".into(), roles: vec!["wide".into()] };
+        let roles = vec![RoleRecord { name: "wide".into(), permissions }];
+
+        let lines = commands(&Accounts { users: vec![user; 20_000], roles });
+        assert_eq!(lines.last().unwrap(), "# too many permissions to list; users left out: 19997");
+    }
 
     #[test]
     fn commands_are_quoted_and_grant_no_more_than_the_roles() {
