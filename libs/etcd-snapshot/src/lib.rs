@@ -20,7 +20,7 @@ mod tests;
 mod writer;
 
 pub use bolt::is_snapshot;
-pub use reader::Snapshot;
+pub use reader::{HEAD_BYTES, Producer, Snapshot, stated_bytes};
 pub use schema::{Accounts, LeaseRecord, RoleRecord, UserRecord};
 pub use sorter::Scratch;
 pub use writer::{Builder, Encoder};

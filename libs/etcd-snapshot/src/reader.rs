@@ -9,18 +9,44 @@ use plinth_etcd::KeyValue;
 use prost::Message;
 use sha2::{Digest as _, Sha256};
 
+use crate::bolt::Meta;
 use crate::bolt::read::{Database, damaged};
-use crate::schema::{self, Accounts, CHECKSUM_BYTES, LeaseRecord, Revision};
+use crate::schema::{self, Accounts, AlarmRecord, CHECKSUM_BYTES, LeaseRecord, Revision};
 use crate::sorter::{Entry, Merge, Scratch, Sorted, Sorter};
 
 /// Every page size is a multiple of this, so the length of a file shows whether it has a checksum.
 const SECTOR_BYTES: u64 = 512;
 const READ_BYTES: usize = 1 << 20;
 
+/// The bytes at the start of a snapshot that state its size.
+pub const HEAD_BYTES: usize = Meta::END;
+
+/// Returns the size of a snapshot that begins with these [`HEAD_BYTES`].
+///
+/// # Errors
+/// They are damaged.
+pub fn stated_bytes(head: &[u8]) -> io::Result<u64> {
+    let meta = Meta::of_page(head).ok_or_else(|| damaged("its header is invalid"))?;
+    Ok(meta.file_bytes().saturating_add(CHECKSUM_BYTES))
+}
+
+/// The server that has saved a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Producer {
+    /// etcd, whose revision grows by one with each write.
+    Etcd,
+    /// Plinth, whose revision grows with the clock.
+    Plinth {
+        /// When it saved the snapshot, in Unix milliseconds. Release 0.3.0 does not record that.
+        unix_ms: Option<u64>,
+    },
+}
+
 /// A snapshot that has been checked completely.
 pub struct Snapshot {
     database: Database,
     revision: i64,
+    producer: Producer,
     /// A [`Change`] for each key.
     index: Sorted,
     key_count: u64,
@@ -51,6 +77,7 @@ impl Snapshot {
     pub fn open(file: File, scratch: &Scratch) -> io::Result<Snapshot> {
         let length = verify_checksum(&file)?;
         let database = Database::open(file, length)?;
+        check_alarms(&database)?;
         let (index, mut revision) = index_keys(&database, scratch)?;
 
         // A compaction may have removed the last changes, if they were deletions.
@@ -74,7 +101,14 @@ impl Snapshot {
         }
 
         let accounts = read_accounts(&database)?;
-        Ok(Snapshot { database, revision, index, key_count, leases: leases.finish()?, accounts })
+        let (producer, leases) = (read_producer(&database, revision)?, leases.finish()?);
+        Ok(Snapshot { database, revision, producer, index, key_count, leases, accounts })
+    }
+
+    /// Returns the server that has saved the snapshot.
+    #[must_use]
+    pub fn producer(&self) -> Producer {
+        self.producer
     }
 
     /// Returns the revision at which a restored etcd would start.
@@ -146,6 +180,36 @@ fn verify_checksum(file: &File) -> io::Result<u64> {
         return Err(damaged("its checksum does not match"));
     }
     Ok(length)
+}
+
+/// An etcd with this alarm refuses to read its keys.
+fn check_alarms(database: &Database) -> io::Result<()> {
+    let visited = database.scan(schema::ALARMS, &mut |item| match decode(item.key)? {
+        AlarmRecord { member, kind: AlarmRecord::CORRUPT } => Err(damaged(format!(
+            "etcd has raised the alarm CORRUPT for member {member:x}; repair that member, run `etcdctl alarm disarm`, and \
+             save another snapshot"
+        ))),
+        _ => Ok(()),
+    });
+    visited.map(drop)
+}
+
+fn read_producer(database: &Database, revision: i64) -> io::Result<Producer> {
+    let (mut has_run_in_etcd, mut unix_ms) = (false, None);
+    database.scan(schema::META, &mut |item| {
+        has_run_in_etcd |= item.key == schema::INDEX_KEY;
+
+        // A restored etcd keeps the record, which describes its snapshots only until its first write.
+        if item.key == schema::SAVED_KEY
+            && let Some(time) = item.value.strip_prefix(&revision.to_be_bytes()[..])
+        {
+            unix_ms = time.try_into().ok().map(u64::from_be_bytes);
+        }
+        Ok(())
+    })?;
+
+    let is_from_etcd = has_run_in_etcd && unix_ms.is_none();
+    Ok(if is_from_etcd { Producer::Etcd } else { Producer::Plinth { unix_ms } })
 }
 
 /// Returns the last change of each key, and the revision of the last change of all.

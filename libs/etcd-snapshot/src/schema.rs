@@ -5,6 +5,8 @@
 //! | `key` | a [`Revision`] | a `KeyValue`; a deletion has only its key |
 //! | `lease` | the id, big-endian | a [`LeaseRecord`] |
 //! | `meta` | [`COMPACTION_KEYS`] and others | a [`Revision`] |
+//! | `meta` | [`SAVED_KEY`], which etcd ignores | the revision and the Unix time in milliseconds of a snapshot of Plinth, big-endian |
+//! | `alarm` | an [`AlarmRecord`] | empty |
 //! | `auth` | [`AUTH_ENABLED_KEY`] and others | the byte 0 or 1 |
 //! | `authUsers`, `authRoles` | the name | a [`UserRecord`] or [`RoleRecord`] |
 
@@ -13,13 +15,17 @@ use plinth_etcd::RolePermission;
 pub(crate) const KEYS: &str = "key";
 pub(crate) const LEASES: &str = "lease";
 pub(crate) const META: &str = "meta";
+pub(crate) const ALARMS: &str = "alarm";
 pub(crate) const AUTH: &str = "auth";
 pub(crate) const USERS: &str = "authUsers";
 pub(crate) const ROLES: &str = "authRoles";
 /// The buckets that describe a cluster, which a restore fills.
-pub(crate) const CLUSTER_BUCKETS: [&str; 4] = ["alarm", "cluster", "members", "members_removed"];
+pub(crate) const CLUSTER_BUCKETS: [&str; 4] = [ALARMS, "cluster", "members", "members_removed"];
 
 pub(crate) const COMPACTION_KEYS: [&[u8]; 2] = [b"finishedCompactRev", b"scheduledCompactRev"];
+pub(crate) const SAVED_KEY: &[u8] = b"plinthSaved";
+/// Every etcd writes this key of `meta`, and Plinth never does.
+pub(crate) const INDEX_KEY: &[u8] = b"consistent_index";
 pub(crate) const AUTH_ENABLED_KEY: &[u8] = b"authEnabled";
 
 /// The size of the SHA-256 that ends a snapshot.
@@ -72,6 +78,20 @@ impl LeaseRecord {
     pub(crate) fn ended(id: i64) -> LeaseRecord {
         LeaseRecord { id, ttl: 1, remaining_ttl: 0 }
     }
+}
+
+/// An alarm that etcd has raised.
+#[derive(Clone, Copy, prost::Message)]
+pub(crate) struct AlarmRecord {
+    #[prost(uint64, tag = 1)]
+    pub(crate) member: u64,
+    #[prost(int32, tag = 2)]
+    pub(crate) kind: i32,
+}
+
+impl AlarmRecord {
+    /// The kind for members whose data differs.
+    pub(crate) const CORRUPT: i32 = 2;
 }
 
 /// A user, without the hash of its password.

@@ -11,10 +11,12 @@ use sha2::{Digest as _, Sha256};
 
 use crate::bolt::Meta;
 use crate::bolt::write::Writer;
-use crate::schema::{self, Revision};
-use crate::{Builder, Scratch, Snapshot, is_snapshot};
+use crate::schema::{self, AlarmRecord, Revision};
+use crate::{Builder, HEAD_BYTES, Producer, Scratch, Snapshot, is_snapshot, stated_bytes};
 
 const REVISION: i64 = 1_000;
+const SAVED_MS: u64 = 1_800_000_000_000;
+const PAGE: usize = 4_096;
 
 /// The revision, the keys, and the TTLs by lease.
 type Contents = (i64, Vec<KeyValue>, BTreeMap<i64, i64>);
@@ -36,7 +38,7 @@ fn pair(random: &mut ChaCha8Rng, number: usize, value_bytes: usize) -> KeyValue 
 }
 
 fn write(keys: &[KeyValue], leases: &BTreeMap<i64, i64>, scratch: Scratch) -> io::Result<Vec<u8>> {
-    let mut builder = Builder::new(REVISION, scratch);
+    let mut builder = Builder::new(REVISION, SAVED_MS, scratch);
     leases.iter().try_for_each(|(id, ttl)| builder.add_lease(*id, *ttl))?;
     keys.iter().try_for_each(|pair| builder.add_key(pair))?;
 
@@ -47,10 +49,14 @@ fn write(keys: &[KeyValue], leases: &BTreeMap<i64, i64>, scratch: Scratch) -> io
     Ok(file)
 }
 
-fn read(bytes: &[u8]) -> io::Result<Contents> {
+fn open(bytes: &[u8]) -> io::Result<Snapshot> {
     let mut file = tempfile::tempfile()?;
     file.write_all(bytes)?;
-    let snapshot = Snapshot::open(file, &scratch(32 << 10))?;
+    Snapshot::open(file, &scratch(32 << 10))
+}
+
+fn read(bytes: &[u8]) -> io::Result<Contents> {
+    let snapshot = open(bytes)?;
 
     // Whatever is wrong with a file must show when it is opened.
     let keys: Vec<_> = snapshot.keys().unwrap().map(Result::unwrap).collect();
@@ -78,6 +84,7 @@ fn any_contents_are_read_back_however_they_were_sorted() {
 
         let file = write(&keys, &leases, scratch(usize::MAX)).unwrap();
         assert!(is_snapshot(&file));
+        assert_eq!(stated_bytes(&file[..HEAD_BYTES]).unwrap(), file.len() as u64);
         assert!(file == write(&keys, &leases, scratch(100_000)).unwrap(), "seed {seed}");
 
         for pair in keys.iter().filter(|pair| pair.lease != 0) {
@@ -151,6 +158,73 @@ fn damage_is_found_when_the_file_is_opened() {
         refused += usize::from(read(&with_checksum(&damaged[..database.len()])).is_err());
     }
     assert!(refused > 100, "only {refused} files were refused");
+}
+
+/// Each change leaves a file whose remaining keys could be read, and has a valid checksum.
+#[test]
+fn a_broken_structure_is_refused() {
+    let random = &mut ChaCha8Rng::seed_from_u64(0);
+    let keys: Vec<_> = (0..40).map(|number| pair(random, number, 500)).collect();
+    let file = write(&keys, &BTreeMap::new(), scratch(usize::MAX)).unwrap();
+    let database = &file[..file.len() - 32];
+
+    let (freelist, leaf) = (2 * PAGE, 3 * PAGE);
+    let branch = (0..database.len()).step_by(PAGE).find(|at| database[at + 8] == 1).unwrap();
+    let (count, first, second) = (10, 16, 32);
+    let branch_key = branch + second + usize::from(database[branch + second]);
+    let longer_value = [database[leaf + first + 12] + 1];
+    let fewer_children = [database[branch + count] - 1];
+
+    let cases: [(usize, &[u8], &str); 5] = [
+        (leaf + first + 12, &longer_value, "overlap"),
+        (branch + count, &fewer_children, "neither in a tree nor free"),
+        (branch + second + 8, &[3], "page 3 is used twice"),
+        (branch_key, &[0x7f], "out of order"),
+        (freelist + count, &[1, 0, 0, 0, 0, 0, 3], "page 3 is used twice"),
+    ];
+    for (position, bytes, reason) in cases {
+        let mut changed = database.to_vec();
+        changed[position..][..bytes.len()].copy_from_slice(bytes);
+
+        let error = read(&with_checksum(&changed)).map(drop).unwrap_err().to_string();
+        assert!(error.contains("damaged") && error.contains(reason), "{reason}: {error}");
+    }
+}
+
+/// Returns a snapshot at revision 1 with these entries in one bucket.
+fn with_entries(bucket: &str, entries: &[(&[u8], &[u8])]) -> Vec<u8> {
+    let run = |meta| {
+        let mut writer = Writer::new(meta);
+        writer.close_bucket(schema::KEYS);
+        entries.iter().for_each(|(key, value)| writer.put(key.to_vec(), value.to_vec()));
+        writer.close_bucket(bucket);
+        (writer.finish(), writer.take_output())
+    };
+    with_checksum(&run(run(Meta::default()).0).1)
+}
+
+#[test]
+fn only_the_alarm_about_corruption_is_an_error() {
+    let with_alarm = |kind| {
+        let alarm = AlarmRecord { member: 0xab, kind }.encode_to_vec();
+        read(&with_entries(schema::ALARMS, &[(&alarm[..], &[][..])]))
+    };
+    assert!(with_alarm(1).is_ok());
+    assert!(with_alarm(2).unwrap_err().to_string().contains("CORRUPT for member ab"));
+}
+
+#[test]
+fn a_snapshot_tells_who_saved_it_and_when() {
+    let own = write(&[], &BTreeMap::new(), scratch(usize::MAX)).unwrap();
+    assert_eq!(open(&own).unwrap().producer(), Producer::Plinth { unix_ms: Some(SAVED_MS) });
+
+    let producer =
+        |entries: &[(&[u8], &[u8])]| open(&with_entries(schema::META, entries)).unwrap().producer();
+    let index = (schema::INDEX_KEY, &[0_u8; 8][..]);
+    let of_another_revision = [7, SAVED_MS].map(u64::to_be_bytes).concat();
+    assert_eq!(producer(&[]), Producer::Plinth { unix_ms: None });
+    assert_eq!(producer(&[index]), Producer::Etcd);
+    assert_eq!(producer(&[index, (schema::SAVED_KEY, &of_another_revision[..])]), Producer::Etcd);
 }
 
 #[test]

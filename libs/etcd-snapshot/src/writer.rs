@@ -25,14 +25,16 @@ const META: u8 = 2;
 pub struct Builder {
     sorter: Sorter,
     revision: i64,
+    unix_ms: u64,
     keys: i64,
 }
 
 impl Builder {
-    /// Begins a snapshot from which etcd starts at `revision`, with all earlier ones compacted.
+    /// Begins a snapshot from which etcd starts at `revision`, with all earlier ones compacted. `unix_ms` is the
+    /// present time, from which an import estimates how far the cluster has gone since.
     #[must_use]
-    pub fn new(revision: i64, scratch: Scratch) -> Builder {
-        Builder { sorter: Sorter::new(scratch), revision, keys: 0 }
+    pub fn new(revision: i64, unix_ms: u64, scratch: Scratch) -> Builder {
+        Builder { sorter: Sorter::new(scratch), revision, unix_ms, keys: 0 }
     }
 
     /// Adds a key, at most once. If its lease is never added, the key expires just after the restore.
@@ -80,6 +82,8 @@ impl Builder {
         for key in schema::COMPACTION_KEYS {
             self.push(META, key, &revision.encode())?;
         }
+        let saved = [self.revision.to_be_bytes(), self.unix_ms.to_be_bytes()].concat();
+        self.push(META, schema::SAVED_KEY, &saved)?;
 
         // `snapshot status` and `--bump-revision` take the revision from the last change. This one deletes the empty key,
         // which no client can name.

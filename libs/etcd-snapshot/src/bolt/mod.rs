@@ -12,6 +12,7 @@
 //!
 //! A bucket's value is its root page (8 bytes) and a counter (8). If the page is 0, its only leaf follows inline.
 
+mod check;
 pub(crate) mod read;
 pub(crate) mod write;
 
@@ -27,6 +28,9 @@ const META: u16 = 0x04;
 const FREELIST: u16 = 0x10;
 /// The flag of a leaf's element that is a bucket.
 const IS_BUCKET: u32 = 1;
+
+/// The page number of a list of free pages that is not stored. etcd rebuilds it from the trees.
+const NO_FREELIST: u64 = u64::MAX;
 
 const MAGIC: u32 = 0xed0c_daed;
 const FORMAT_VERSION: u32 = 2;
@@ -50,6 +54,14 @@ pub(crate) struct Meta {
 
 impl Meta {
     const BYTES: usize = 64;
+
+    /// The bytes of a page up to the end of its description.
+    pub(crate) const END: usize = HEADER_BYTES + Meta::BYTES;
+
+    /// Decodes the description at the start of a page.
+    pub(crate) fn of_page(page: &[u8]) -> Option<Meta> {
+        Meta::decode(page.get(HEADER_BYTES..)?.first_chunk()?)
+    }
 
     /// Returns the size of the database.
     pub(crate) fn file_bytes(self) -> u64 {

@@ -7,10 +7,10 @@ use std::os::unix::fs::FileExt as _;
 
 use bytes::Buf as _;
 
-use super::{BRANCH, BUCKET_BYTES, ELEMENT_BYTES, HEADER_BYTES, LEAF, Meta};
+use super::{BRANCH, BUCKET_BYTES, ELEMENT_BYTES, HEADER_BYTES, IS_BUCKET, LEAF, Meta};
 
 /// Each branch has at least two children, so no real tree is deeper.
-const DEPTH_LIMIT: usize = 48;
+pub(super) const DEPTH_LIMIT: usize = 48;
 /// The largest node. bbolt does not split a leaf of up to four values, and etcd advises against values above 10 MiB.
 const NODE_LIMIT: u64 = 256 << 20;
 
@@ -30,16 +30,16 @@ type Visitor<'a> = &'a mut dyn FnMut(Item<'_>) -> io::Result<()>;
 
 pub(crate) struct Database {
     file: File,
-    meta: Meta,
+    pub(super) meta: Meta,
 }
 
 impl Database {
-    /// Opens the database in the first `length` bytes of a file.
+    /// Opens the database in the first `length` bytes of a file, and checks its structure.
     pub(crate) fn open(file: File, length: u64) -> io::Result<Database> {
         let read_meta = |offset: u64| {
-            let mut bytes = [0; Meta::BYTES];
-            file.read_exact_at(&mut bytes, offset + HEADER_BYTES as u64)?;
-            Meta::decode(&bytes).ok_or_else(|| damaged("its header is invalid"))
+            let mut bytes = [0; Meta::END];
+            file.read_exact_at(&mut bytes, offset)?;
+            Meta::of_page(&bytes).ok_or_else(|| damaged("its header is invalid"))
         };
         let first = read_meta(0)?;
         let second = read_meta(first.page_bytes.into())?;
@@ -48,13 +48,33 @@ impl Database {
         if meta.file_bytes() > length {
             return Err(damaged(format!("it has {length} of {} bytes", meta.file_bytes())));
         }
-        Ok(Database { file, meta })
+
+        let database = Database { file, meta };
+        super::check::check(&database).map(|()| database)
     }
 
     pub(crate) fn read(&self, offset: u64, length: usize) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; length];
         self.file.read_exact_at(&mut bytes, offset)?;
         Ok(bytes)
+    }
+
+    /// Returns the node that begins at a page.
+    pub(super) fn read_node(&self, page: u64) -> io::Result<(Header, Vec<u8>)> {
+        if page >= self.meta.pages {
+            return Err(damaged(format!("page {page} is missing")));
+        }
+        let page_bytes = u64::from(self.meta.page_bytes);
+        let node = self.read(page * page_bytes, page_bytes as usize)?;
+
+        let header = Header::decode(&node)?;
+        let bytes = header.pages * page_bytes;
+        if header.page != page || header.pages > self.meta.pages - page || bytes > NODE_LIMIT {
+            return Err(damaged(format!("page {page} is invalid")));
+        }
+
+        let is_whole = header.pages == 1;
+        Ok((header, if is_whole { node } else { self.read(page * page_bytes, bytes as usize)? }))
     }
 
     /// Visits a bucket's entries in the order of their keys. Returns false if there is no such bucket.
@@ -66,106 +86,94 @@ impl Database {
             }
             exists = true;
 
-            let mut walk = Walk::new(self, visit);
+            let mut walk = Walk { database: self, visit };
             match slice(item.value, 0, BUCKET_BYTES)?.get_u64_le() {
-                0 => walk.leaf(&item.value[BUCKET_BYTES..], item.offset + BUCKET_BYTES as u64),
+                0 => walk.node(&item.value[BUCKET_BYTES..], item.offset + BUCKET_BYTES as u64, 0),
                 root => walk.tree(root, 0),
             }
         };
 
-        Walk::new(self, &mut visit_bucket).tree(self.meta.root, 0)?;
+        Walk { database: self, visit: &mut visit_bucket }.tree(self.meta.root, 0)?;
         Ok(exists)
     }
 }
 
-/// One pass over a tree.
+/// One pass over a tree that has been checked.
 struct Walk<'a> {
     database: &'a Database,
     visit: Visitor<'a>,
-    last_key: Vec<u8>,
-    /// Ends the walk if branches share their children.
-    pages_left: u64,
 }
 
-impl<'a> Walk<'a> {
-    fn new(database: &'a Database, visit: Visitor<'a>) -> Walk<'a> {
-        Walk { database, visit, last_key: Vec::new(), pages_left: database.meta.pages }
-    }
-
+impl Walk<'_> {
     fn tree(&mut self, page: u64, depth: usize) -> io::Result<()> {
-        let (node, offset) = self.read_node(page)?;
-        let header = Header::decode(&node)?;
-        if header.kind != BRANCH {
-            return self.leaf(&node, offset);
-        }
-        if depth == DEPTH_LIMIT || header.elements == 0 {
+        // The file may have changed since the check.
+        if depth > DEPTH_LIMIT {
             return Err(damaged(format!("page {page} leads to no leaf")));
         }
-
-        let elements = slice(&node, HEADER_BYTES, header.elements * ELEMENT_BYTES)?.to_vec();
-        drop(node);
-        elements
-            .chunks(ELEMENT_BYTES)
-            .try_for_each(|element| self.tree((&element[8..]).get_u64_le(), depth + 1))
+        let (_, node) = self.database.read_node(page)?;
+        self.node(&node, page * u64::from(self.database.meta.page_bytes), depth)
     }
 
-    /// Returns a node and its position in the file.
-    fn read_node(&mut self, page: u64) -> io::Result<(Vec<u8>, u64)> {
-        let meta = self.database.meta;
-        if page >= meta.pages {
-            return Err(damaged(format!("page {page} is missing")));
-        }
-        let offset = page * u64::from(meta.page_bytes);
-        let node = self.database.read(offset, meta.page_bytes as usize)?;
-
-        let header = Header::decode(&node)?;
-        let bytes = header.pages * u64::from(meta.page_bytes);
-        if header.page != page
-            || header.pages > self.pages_left.min(meta.pages - page)
-            || bytes > NODE_LIMIT
-        {
-            return Err(damaged(format!("page {page} is invalid")));
-        }
-        self.pages_left -= header.pages;
-
-        let node =
-            if header.pages == 1 { node } else { self.database.read(offset, bytes as usize)? };
-        Ok((node, offset))
-    }
-
-    fn leaf(&mut self, node: &[u8], offset: u64) -> io::Result<()> {
-        let header = Header::decode(node)?;
-        if header.kind != LEAF {
-            return Err(damaged(format!("page {} is not part of a tree", header.page)));
-        }
-
-        for start in (HEADER_BYTES..).step_by(ELEMENT_BYTES).take(header.elements) {
-            let mut element = slice(node, start, ELEMENT_BYTES)?;
-            let [_flags, position, key_bytes, value_bytes] =
-                std::array::from_fn(|_| element.get_u32_le() as usize);
-            let value_start = start + position + key_bytes;
-            let (key, value) =
-                (slice(node, start + position, key_bytes)?, slice(node, value_start, value_bytes)?);
-
-            if key <= &self.last_key[..] {
-                return Err(damaged(format!("the keys of page {} are out of order", header.page)));
+    fn node(&mut self, node: &[u8], offset: u64, depth: usize) -> io::Result<()> {
+        elements(node)?.into_iter().try_for_each(|Element { key, content }| match content {
+            Content::Child(page) => self.tree(page, depth + 1),
+            Content::Value { bytes, start, .. } => {
+                (self.visit)(Item { key, value: bytes, offset: offset + start as u64 })
             }
-            key.clone_into(&mut self.last_key);
-            (self.visit)(Item { key, value, offset: offset + value_start as u64 })?;
-        }
-        Ok(())
+        })
     }
 }
 
-struct Header {
-    page: u64,
-    kind: u16,
-    elements: usize,
-    pages: u64,
+/// An element of a branch or a leaf.
+pub(super) struct Element<'a> {
+    pub(super) key: &'a [u8],
+    pub(super) content: Content<'a>,
+}
+
+pub(super) enum Content<'a> {
+    Child(u64),
+    Value { bytes: &'a [u8], start: usize, is_bucket: bool },
+}
+
+/// Decodes a node of a tree. Its entries must not overlap, or a small file could stand for any amount of data.
+pub(super) fn elements(node: &[u8]) -> io::Result<Vec<Element<'_>>> {
+    let Header { page, kind, elements: count, .. } = Header::decode(node)?;
+    if !(kind == LEAF || kind == BRANCH && count > 0) {
+        return Err(damaged(format!("page {page} is not part of a tree")));
+    }
+
+    let (mut elements, mut end) = (Vec::new(), HEADER_BYTES + count * ELEMENT_BYTES);
+    for at in (HEADER_BYTES..).step_by(ELEMENT_BYTES).take(count) {
+        let mut fields = slice(node, at, ELEMENT_BYTES)?;
+        let flags = if kind == LEAF { fields.get_u32_le() } else { 0 };
+        let (key_start, key_bytes) = (at + fields.get_u32_le() as usize, fields.get_u32_le());
+        if key_start < end {
+            return Err(damaged(format!("the entries of page {page} overlap")));
+        }
+        let key = slice(node, key_start, key_bytes as usize)?;
+        end = key_start + key.len();
+
+        let content = if kind == LEAF {
+            let (start, bytes) = (end, slice(node, end, fields.get_u32_le() as usize)?);
+            end += bytes.len();
+            Content::Value { bytes, start, is_bucket: flags & IS_BUCKET != 0 }
+        } else {
+            Content::Child(fields.get_u64_le())
+        };
+        elements.push(Element { key, content });
+    }
+    Ok(elements)
+}
+
+pub(super) struct Header {
+    pub(super) page: u64,
+    pub(super) kind: u16,
+    pub(super) elements: usize,
+    pub(super) pages: u64,
 }
 
 impl Header {
-    fn decode(node: &[u8]) -> io::Result<Header> {
+    pub(super) fn decode(node: &[u8]) -> io::Result<Header> {
         let mut bytes = slice(node, 0, HEADER_BYTES)?;
         Ok(Header {
             page: bytes.get_u64_le(),
@@ -176,6 +184,7 @@ impl Header {
     }
 }
 
-fn slice(node: &[u8], start: usize, length: usize) -> io::Result<&[u8]> {
-    node.get(start..start + length).ok_or_else(|| damaged("an entry exceeds its page"))
+pub(super) fn slice(node: &[u8], start: usize, length: usize) -> io::Result<&[u8]> {
+    let rest = node.get(start..).and_then(|rest| rest.get(..length));
+    rest.ok_or_else(|| damaged("an entry exceeds its page"))
 }

@@ -217,7 +217,7 @@ impl Spool {
         let scratch = Scratch { directory: directory.clone(), memory_bytes: SORT_BYTES };
         let disk =
             ScratchDisk { runtime: call.context().runtime().clone(), directory, is_used: false };
-        Spool { builder: Builder::new(revision, scratch), disk }
+        Spool { builder: Builder::new(revision, disk.runtime.unix_ms(), scratch), disk }
     }
 
     async fn add(

@@ -6,6 +6,7 @@ use std::os::fd::AsFd as _;
 use std::path::Path;
 
 use flate2::read::MultiGzDecoder;
+use plinth_runtime::Runtime;
 
 use crate::connection::request::Refused;
 use crate::output::{FAILURE, USAGE};
@@ -63,7 +64,7 @@ impl InputFile {
         Box::new(Cursor::new(self.head).chain(self.file.take(limit)))
     }
 
-    /// Returns the uncompressed contents as a regular file, which is a temporary copy if need be.
+    /// Returns an uncompressed snapshot as a regular file, which is a temporary copy if need be.
     pub(super) fn into_seekable(self) -> io::Result<File> {
         let mut contents: Box<dyn Read> = match (self.is_compressed(), self.size) {
             (true, _) => Box::new(MultiGzDecoder::new(self.into_reader())),
@@ -71,13 +72,41 @@ impl InputFile {
             (false, _) => return Ok(self.file),
         };
 
-        let copy = tempfile::tempfile()
-            .and_then(|mut copy| io::copy(&mut contents, &mut copy).map(|_| copy));
-        copy.map_err(|error| {
+        // Neither an endless pipe nor compressed padding may take more space than the snapshot says it has.
+        let mut head = Vec::new();
+        contents.by_ref().take(plinth_etcd_snapshot::HEAD_BYTES as u64).read_to_end(&mut head)?;
+        let size = plinth_etcd_snapshot::stated_bytes(&head)?;
+        check_free_space(size)?;
+        let mut contents = Cursor::new(head).chain(contents).take(size.saturating_add(1));
+
+        let copied = tempfile::tempfile()
+            .and_then(|mut copy| io::copy(&mut contents, &mut copy).map(|bytes| (copy, bytes)));
+        let (copy, bytes) = copied.map_err(|error| {
             io::Error::other(format!(
                 "cannot unpack it into {} (TMPDIR): {error}",
                 std::env::temp_dir().display()
             ))
-        })
+        })?;
+        if bytes > size {
+            let message = format!(
+                "the snapshot is longer than the {size} bytes that it states: it is damaged, or was not made by `etcdctl \
+                 snapshot save`"
+            );
+            return Err(io::Error::other(message));
+        }
+        Ok(copy)
+    }
+}
+
+/// Refuses a copy that would take nearly all free space. A header can state any size, and a node may share the disk.
+fn check_free_space(size: u64) -> io::Result<()> {
+    let directory = std::env::temp_dir();
+    match Runtime::real().disk_space(&directory) {
+        Some(space) if size > space.free / 10 * 9 => Err(io::Error::other(format!(
+            "it states a size of {size} bytes, and {} (TMPDIR) has only {} free; unpack it elsewhere, or set TMPDIR",
+            directory.display(),
+            space.free
+        ))),
+        _ => Ok(()),
     }
 }
