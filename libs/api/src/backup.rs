@@ -249,7 +249,9 @@ pub struct Timelines {
 pub fn refused(error: &BackupError) -> Problem {
     let code = match error {
         BackupError::Invalid(_) => ErrorCode::InvalidRequest,
-        BackupError::Restoring(_) | BackupError::Level(_) => ErrorCode::Unsatisfiable,
+        BackupError::Restoring(_) | BackupError::Importing | BackupError::Level(_) => {
+            ErrorCode::Unsatisfiable
+        }
     };
     Problem::new(code, error.to_string())
 }

@@ -1,7 +1,7 @@
 //! The import of an etcd, whose keys keep their revisions and leases.
 //!
-//! An import begins on an empty cluster, sends all keys and then all leases in batches, and finishes. Every request may
-//! be repeated.
+//! An import begins on an empty cluster, sends all keys and then all leases in batches, and finishes. Meanwhile the
+//! cluster refuses requests for data. Every request may be repeated.
 
 use plinth_types::{Key, Value, ValueBytes, Version};
 use serde::{Deserialize, Serialize};
@@ -16,14 +16,14 @@ pub const REVISION_LIMIT: Version = Version(100_000_000_000_000_000);
 /// The most keys and leases in one batch.
 pub const BATCH_LIMIT: usize = 1_000;
 
-/// Begins an import, and ends any earlier one.
+/// Begins an import, and discards an earlier one that has not finished.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BeginImport {
     /// A random name of 1 to 64 bytes, which the later requests repeat.
     #[schema(min_length = 1, max_length = 64)]
     pub id: String,
-    /// The revision at which etcd is read. The cluster's version is raised above it.
+    /// A revision that no imported key exceeds. The cluster's version is raised above it.
     pub revision: Version,
     /// Only check that the import could begin.
     #[serde(default)]

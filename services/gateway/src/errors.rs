@@ -19,6 +19,16 @@ pub(crate) fn system_key() -> Failure {
     )
 }
 
+/// Why a cluster with the fence of an import serves no data.
+pub(crate) const UNFINISHED_IMPORT: &str = "an import of etcd has not finished";
+/// The ways to lift that fence.
+pub(crate) const IMPORT_REMEDY: &str = "if `plinth import` is no longer running, run it again, or remove its keys with \
+    `plinth import --abandon`";
+
+pub(crate) fn unfinished_import() -> Failure {
+    Failure::new(ErrorCode::NotReady, format!("{UNFINISHED_IMPORT}; {IMPORT_REMEDY}"))
+}
+
 /// The error of a transaction's body. Client errors are kept apart because some of them cause a retry.
 pub(crate) enum BodyError {
     Client(ClientError),

@@ -51,14 +51,14 @@ pub enum ExportFormat {
 #[derive(Args, Clone, Debug)]
 #[command(
     mut_arg("escaped", |flag| flag.help(ESCAPED_HELP)),
-    after_help = "An export overwrites existing keys, and keeps the others. A snapshot of etcd and --from-etcd keep revisions and leases, and need an empty cluster; see docs/etcd.md."
+    after_help = "An export overwrites existing keys, and keeps the others. A snapshot of etcd and --from-etcd keep revisions and leases, and need an empty cluster, which serves no data until the import has finished. If it is interrupted, run it again, or use --abandon."
 )]
 pub struct ImportArgs {
     /// The cluster and credentials
     #[command(flatten)]
     pub common: KeyArgs,
     /// An export, or a file of `etcdctl snapshot save`. It may be compressed with gzip; - reads standard input
-    #[arg(required_unless_present = "from_etcd")]
+    #[arg(required_unless_present_any = ["from_etcd", "abandon"])]
     pub file: Option<PathBuf>,
     /// The format; by default it is detected from the contents
     #[arg(long)]
@@ -78,6 +78,14 @@ pub struct ImportArgs {
     /// Only check and count the keys. For an export, the cluster is not contacted
     #[arg(long)]
     pub dry_run: bool,
+    /// For a snapshot or a running etcd: continue above this version, the highest that clients of the original may have seen
+    #[arg(long, value_name = "VERSION")]
+    pub min_version: Option<Version>,
+    /// Delete the keys of an unfinished import of etcd, and serve the empty cluster
+    #[arg(long, conflicts_with_all = [
+        "file", "from_etcd", "format", "prefix", "into", "skip", "etcd_ttl", "dry_run", "min_version",
+    ])]
+    pub abandon: bool,
     /// A running etcd to import instead of a file
     #[command(flatten)]
     pub etcd: EtcdSourceArgs,

@@ -35,10 +35,18 @@ use crate::signals::on_interrupt;
 const LISTED_ERRORS: u64 = 20;
 
 pub(crate) fn import(args: &ImportArgs) -> Result<(), Stop> {
+    if args.abandon {
+        return Ok(etcd::abandon(args)?);
+    }
     let Some(path) = &args.file else { return etcd::import_live(args) };
     let file = InputFile::open(path)?;
     if file.is_snapshot() {
         return etcd::import_snapshot(args, file);
+    }
+
+    if args.min_version.is_some() {
+        let message = format!("{} is not a snapshot, so --min-version does not apply", file.name);
+        return Err(Refused::new(USAGE, message).into());
     }
 
     let mut input = Input::open(args, file)?;

@@ -130,6 +130,7 @@ impl Agent {
         let (level, backups) = (topology.live.recorded.config.format_level, topology.backups());
         match backups.whole_restore() {
             Some(restore) => Err(refused(&BackupError::Restoring(restore.location.url.clone()))),
+            None if backups.import().is_some() => Err(refused(&BackupError::Importing)),
             None if !Feature::Backups.is_in(level) => Err(refused(&BackupError::Level(level))),
             None => Ok(backups.clone()),
         }

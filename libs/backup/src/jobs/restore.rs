@@ -67,7 +67,7 @@ async fn run_phases(
     let step = |name| span.in_scope(|| step_span(name, &env.gateway));
     // The configuration can name a restore that is over: it was cancelled, or an order of a former holder came late. The
     // save proves that the row is no older than that configuration.
-    let configured = env.topology()?.backups().restore.clone();
+    let configured = env.topology()?.backups().restore.clone().filter(|it| !it.is_import());
     claim.save(|_| {}).await?;
     let job = claim.job().await;
     let is_over = |it: &Restore| it.target.is_some() && (it.id != job.id() || !job.is_running());

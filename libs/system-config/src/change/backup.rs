@@ -6,7 +6,7 @@ use std::path::Path;
 use plinth_types::{UserName, Version};
 use serde::{Deserialize, Serialize};
 
-use crate::model::backup::{Continuous, Location, Origin, Restore};
+use crate::model::backup::{Continuous, IMPORT_PREFIX, Location, Origin, Restore};
 use crate::{Feature, Issuer, Recorded, Unsupported, User};
 
 /// The shortest retention period, in milliseconds.
@@ -86,13 +86,13 @@ pub enum BackupChange {
     },
     /// Stops the continuous backup.
     Stop,
-    /// Begins the restore of a prefix.
+    /// Begins the restore of a prefix, or an import.
     BeginRestore(Box<Restore>),
     /// Ends a restore, and makes its keys available.
     EndRestore {
         /// The restore's name.
         id: String,
-        /// A version at or after the restore's last commit.
+        /// A version at or after the restore's last commit, or 0 for an import that has changed nothing.
         completed: Version,
         /// The users to add.
         users: BTreeMap<UserName, User>,
@@ -108,6 +108,10 @@ impl BackupChange {
         match self {
             BackupChange::Start { location, .. } => format!("backup to {} starts", location.url),
             BackupChange::Stop => "backup stops".to_owned(),
+            BackupChange::BeginRestore(it) if it.is_import() => "import begins".to_owned(),
+            BackupChange::EndRestore { id, .. } if id.starts_with(IMPORT_PREFIX) => {
+                "import ends".to_owned()
+            }
             BackupChange::BeginRestore(it) => format!("restore from {} begins", it.location.url),
             BackupChange::EndRestore { id, .. } => format!("restore {id} ends"),
         }
@@ -123,6 +127,9 @@ pub enum BackupError {
     /// Another restore is in progress.
     #[error("a restore from {0} is in progress; follow it with `plinth backup status`")]
     Restoring(String),
+    /// An import of etcd is running, or was interrupted.
+    #[error("an import has not finished; see `plinth status`")]
+    Importing,
     /// The cluster's format level is too low.
     #[error("{}", Unsupported { feature: Feature::Backups, level: *.0 })]
     Level(u32),
@@ -154,7 +161,10 @@ impl Recorded {
     pub fn with_backup(&self, change: &BackupChange) -> Result<Option<Recorded>, BackupError> {
         let mut next = self.clone();
         let config = &mut next.config;
-        let restoring = |it: &Restore| Err(BackupError::Restoring(it.location.url.clone()));
+        let restoring = |it: &Restore| match it.is_import() {
+            true => Err(BackupError::Importing),
+            false => Err(BackupError::Restoring(it.location.url.clone())),
+        };
         match change.clone() {
             BackupChange::Start { location, retention_ms, interval_ms } => {
                 location.check()?;
@@ -163,7 +173,8 @@ impl Recorded {
                     let why = format!("retention_ms must be at least {LEAST_RETENTION_MS}");
                     return Err(BackupError::Invalid(why));
                 }
-                config.backups.whole_restore().map_or(Ok(()), restoring)?;
+                let backups = &config.backups;
+                backups.whole_restore().or(backups.import()).map_or(Ok(()), restoring)?;
                 let is_same = |old: &Continuous| {
                     (&old.location.url, &old.location.key_file)
                         == (&location.url, &location.key_file)
@@ -180,12 +191,25 @@ impl Recorded {
                     let why = "only a new cluster can be restored as a whole".to_owned();
                     return Err(BackupError::Invalid(why));
                 }
+                if restore.is_import() && config.backups.continuous.is_some() {
+                    let why = "the continuous backup must be off during an import".to_owned();
+                    return Err(BackupError::Invalid(why));
+                }
                 let other = config.backups.restore.as_ref().filter(|it| it.id != restore.id);
                 other.map_or(Ok(()), restoring)?;
                 config.backups.restore = Some(*restore);
             }
             BackupChange::EndRestore { id, completed, users, issuers } => {
                 let ended = config.backups.restore.take_if(|restore| restore.id == id);
+                if let Some(import) = ended.as_ref().filter(|it| it.is_import())
+                    && completed > Version::ZERO
+                {
+                    // Imported keys have no history, so reads and watches must not begin earlier. An existing origin keeps its
+                    // timeline, which tells where the cluster's users came from.
+                    let (url, timeline, point) = ("import".to_owned(), String::new(), import.point);
+                    let origin = Origin { url, timeline, point, completed };
+                    config.backups.origin.get_or_insert(origin).completed = completed;
+                }
                 if let Some(Restore { location, timeline, point, target: None, .. }) = ended {
                     let url = location.url;
                     config.backups.origin = Some(Origin { url, timeline, point, completed });

@@ -3,6 +3,9 @@
 use plinth_types::{ConfigVersion, Key, KeyRange, Version};
 use serde::{Deserialize, Serialize};
 
+/// Begins the name of an import's restore. All other names are hexadecimal.
+pub(crate) const IMPORT_PREFIX: &str = "import-";
+
 /// Where a backup is kept, and how gateways reach it. Contains no secret, only the paths of files on the gateways' machines.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[schema(as = BackupLocation)]
@@ -91,6 +94,31 @@ pub struct Restore {
 }
 
 impl Restore {
+    /// Returns the restore that fences all keys during an import of etcd. A client writes them, so no gateway runs it.
+    /// `point` has the imported revision, and the time at which the import began.
+    #[must_use]
+    pub fn of_import(random: u64, point: Point) -> Restore {
+        let (prefix, into) = (Key::default(), Key::default());
+        Restore {
+            id: format!("{IMPORT_PREFIX}{random:016x}"),
+            // Never opened, but earlier releases require a valid URL.
+            location: Location { url: "file:///import".to_owned(), ..Location::default() },
+            timeline: String::new(),
+            snapshot: 0,
+            last_segment: 0,
+            point,
+            config_object: String::new(),
+            version_floor: point.version,
+            target: Some(Target { prefix, into, overwrite: false, range: None }),
+        }
+    }
+
+    /// Returns true if this restore is [that of an import](Restore::of_import).
+    #[must_use]
+    pub fn is_import(&self) -> bool {
+        self.id.starts_with(IMPORT_PREFIX)
+    }
+
     /// Returns the keys that are unavailable until the restore ends.
     #[must_use]
     pub fn range(&self) -> KeyRange {
@@ -103,7 +131,7 @@ impl Restore {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[schema(as = BackupOrigin)]
 pub struct Origin {
-    /// The backup's URL.
+    /// The backup's URL, or `import` for an import of etcd.
     pub url: String,
     /// The restored timeline.
     pub timeline: String,
@@ -123,7 +151,7 @@ pub struct Backups {
     /// The restore in progress.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restore: Option<Restore>,
-    /// Present if the cluster was created from a backup.
+    /// Present if the cluster was created from a backup, or has imported an etcd.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub origin: Option<Origin>,
 }
@@ -139,5 +167,11 @@ impl Backups {
     #[must_use]
     pub fn whole_restore(&self) -> Option<&Restore> {
         self.restore.as_ref().filter(|restore| restore.target.is_none())
+    }
+
+    /// Returns the restore of an import that is running or was interrupted.
+    #[must_use]
+    pub fn import(&self) -> Option<&Restore> {
+        self.restore.as_ref().filter(|restore| restore.is_import())
     }
 }

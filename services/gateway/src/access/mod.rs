@@ -268,6 +268,9 @@ fn fence(topology: &Topology) -> Result<Fence, Failure> {
         let detail = "the cluster is being restored from a backup; see `plinth backup status`";
         return Err(Failure::new(ErrorCode::NotReady, detail));
     }
+    if topology.backups().import().is_some() {
+        return Ok(Fence::Importing);
+    }
     let restore = topology.backups().restore.as_ref();
     Ok(restore.map_or(Fence::None, |it| Fence::Restoring(Box::new(it.range()))))
 }

@@ -8,7 +8,7 @@ use plinth_types::{KeyRange, UserName};
 
 use super::owner::Owner;
 use super::quota::Stored;
-use crate::errors::system_key;
+use crate::errors::{system_key, unfinished_import};
 
 /// An authenticated caller.
 #[derive(Clone, Debug)]
@@ -27,6 +27,8 @@ pub(super) enum Fence {
     None,
     /// The target of a restore in progress.
     Restoring(Box<KeyRange>),
+    /// All users' keys and all leases, because an import of etcd has not finished.
+    Importing,
     /// All keys, because the gateway does not know yet whether a restore is in progress.
     Unknown,
 }
@@ -104,6 +106,7 @@ impl Principal {
                 let detail = "some of these keys are being restored from a backup; see `plinth backup status`";
                 Err(Failure::new(ErrorCode::NotReady, detail))
             }
+            (_, Fence::Importing) if !range.from.is_system() => Err(unfinished_import()),
             (_, Fence::Unknown) => Err(Failure::new(
                 ErrorCode::NotReady,
                 "this gateway has not reached the cluster yet",
@@ -112,13 +115,27 @@ impl Principal {
         }
     }
 
-    /// Requires a permission on at least one prefix.
+    /// Requires a permission on at least one prefix, as every use of a lease does.
     pub(crate) fn may_somewhere(&self, permission: Permission) -> Result<(), Failure> {
         match self.restricted() {
             Some(known) if !known.user.may_somewhere(permission) => {
                 Err(refused(&known.name, permission, "any key"))
             }
-            _ => Ok(()),
+            _ => self.check_no_import(),
+        }
+    }
+
+    /// Fails while an import has not finished.
+    pub(crate) fn check_no_import(&self) -> Result<(), Failure> {
+        if matches!(self.fence, Fence::Importing) { Err(unfinished_import()) } else { Ok(()) }
+    }
+
+    /// Requires a write grant on all keys. Only this check passes the fence of an import.
+    pub(crate) fn may_import(&self) -> Result<(), Failure> {
+        let keys = KeyRange::user_keys();
+        match self.fence {
+            Fence::Importing => self.clone().behind(Fence::None).may(Permission::Write, &keys),
+            _ => self.may(Permission::Write, &keys),
         }
     }
 

@@ -6,12 +6,13 @@ use futures::FutureExt as _;
 use plinth_api::backup::{BackupStatus, CHANGE_BACKUP, ChangeBackup, ContinuousStatus, JobStatus};
 use plinth_api::diagnosis::Finding;
 use plinth_backup::{Agent, OrderChange, format_time};
-use plinth_client::Database;
+use plinth_client::{Database, Topology};
 use plinth_service::Context;
 use plinth_telemetry::MetricError;
 
 use super::coordinators::{CHANGE, Coordinators};
 use crate::config::Config;
+use crate::errors::{IMPORT_REMEDY, UNFINISHED_IMPORT};
 
 /// A backup is reported once its newest restorable point is this old, in milliseconds.
 const BEHIND_MS: u64 = 60_000;
@@ -57,6 +58,17 @@ pub(super) fn findings(status: &BackupStatus, now_ms: u64) -> Vec<Finding> {
     let restore = status.restore.as_ref().filter(|job| job.state == "running").map(restoring);
     let backup = status.continuous.iter().flat_map(|backup| [behind(backup), gap(backup, now_ms)]);
     restore.into_iter().chain(backup.flatten()).collect()
+}
+
+/// The kind of the finding about the fence of an import.
+pub(super) const IMPORT_UNFINISHED: &str = "import_unfinished";
+
+/// Returns a finding while an import is running or interrupted. Only the user can tell which.
+pub(super) fn import_finding(topology: &Topology) -> Option<Finding> {
+    let began = format_time(topology.backups().import()?.point.unix_ms);
+    let cause = format!("{UNFINISHED_IMPORT} (since {began})");
+    let effect = "requests for keys and leases are refused";
+    Some(finding(IMPORT_UNFINISHED, "critical", cause, effect, IMPORT_REMEDY))
 }
 
 fn finding(kind: &str, severity: &str, cause: String, effect: &str, action: &str) -> Finding {

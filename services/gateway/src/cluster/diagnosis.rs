@@ -15,6 +15,7 @@ use plinth_client::Topology;
 use plinth_system_config::{NodeState, RecoveryPhase};
 use plinth_types::{Epoch, NodeId, ServiceRef};
 
+use super::backups::IMPORT_UNFINISHED;
 use super::remedies::{Inventory, in_order};
 use super::wording::{CRITICAL, INFO, RECOVER, WARNING, are, list};
 
@@ -127,6 +128,11 @@ impl Observation {
         self.probe == Some(Ok(()))
     }
 
+    /// Returns true if the cluster refuses requests for data because an import has not finished.
+    pub(super) fn is_importing(&self) -> bool {
+        self.backups.iter().any(|finding| finding.kind == IMPORT_UNFINISHED)
+    }
+
     pub(super) fn lacks_copy(&self) -> bool {
         self.sentences().any(|it| it.contains(AVAILABLE))
     }
@@ -161,12 +167,14 @@ impl Observation {
     /// Returns the status without the releases and the notice about the format level.
     pub(crate) fn into_status(self) -> ClusterStatus {
         let findings = self.findings();
-        let ready = self.is_epoch_ready() && self.serves();
+        let ready = self.is_epoch_ready() && self.serves() && !self.is_importing();
         let notices = self.notices();
         let is_degraded = self.sentences().next().is_some()
             || self.unverified.is_some()
             || self.lacks_coordinator();
-        let health = if self.serves() {
+        let health = if self.is_importing() {
+            "unavailable"
+        } else if self.serves() {
             if is_degraded || self.has_lost_quorum() { "degraded" } else { "ready" }
         } else if self.coordinator.is_none()
             || self.has_lost_quorum()

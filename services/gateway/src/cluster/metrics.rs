@@ -44,7 +44,7 @@ impl Gauges {
 
     fn show(&mut self, seen: Observation) {
         self.updated = Some(Instant::now());
-        self.available.set(i64::from(seen.serves()));
+        self.available.set(i64::from(seen.serves() && !seen.is_importing()));
         self.nodes.reset();
         if let Some(census) = seen.census() {
             let down = census.down.len() as i64;

@@ -83,6 +83,8 @@ impl Observer {
         let ((coordinator, director), health) =
             join(self.statuses(), self.coordinators.ask(&coordinator::HEALTH)).await;
         let backups = self.backups.last_status().unwrap_or_default();
+        let mut backups = backups::findings(&backups, self.context.runtime().unix_ms());
+        backups.extend(self.readiness.topology().and_then(|it| backups::import_finding(&it)));
         Observation {
             node: self.context.service().node.clone(),
             epoch: self.context.epoch(),
@@ -94,7 +96,7 @@ impl Observer {
             unverified: None,
             request_for_operator: None,
             issuers: (self.issuers)(),
-            backups: backups::findings(&backups, self.context.runtime().unix_ms()),
+            backups,
             is_restoring: self
                 .readiness
                 .topology()

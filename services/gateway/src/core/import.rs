@@ -3,15 +3,31 @@
 //! Such rows are restored rather than written: they have no history, so watchers and backups do not see them. They are
 //! therefore accepted only between the beginning of an import, which needs an empty cluster, and its end. One row
 //! records that state. Every commit of an import conflicts with it, so a delayed batch cannot overwrite later writes.
+//!
+//! A *fence* in the configuration refuses all other requests meanwhile. The row and the configuration cannot change
+//! together, so the row names its fence, and the pair has these [`Phase`]s:
+//!
+//! | phase | the row | the cluster's keys | a new import, or `--abandon` |
+//! |---|---|---|---|
+//! | `Unfenced` | any | users' | keeps them |
+//! | `Raised` | names another fence, or none | users', if one wrote just in time | keeps them |
+//! | `Filling` | names the fence, and is unfinished | the import's | deletes them |
+//! | `Closed` | names the fence, and is finished | complete | keeps them, and lifts the fence |
+//!
+//! A fence is lifted only when it is closed, and no import begins behind a closed one. So a late order to lift a fence
+//! cannot expose a later import. An import that replaces an interrupted one takes its fence over without a gap.
+//!
+//! Gateways of release 0.3.0 raise no fence, and lift any that they see. A manual recovery can lose it too. An import that
+//! has lost its fence fails, because clients may have read or written its keys.
 
 use std::time::Duration;
 
 use futures::future::try_join_all;
 use plinth_api::ErrorCode;
 use plinth_api::import::{BATCH_LIMIT, ImportedKey, ImportedLease, REVISION_LIMIT};
-use plinth_client::{LEASED_KEY_LIMIT, Lease, RawCommit};
+use plinth_client::{Lease, RawCommit, check_imported_key};
 use plinth_service::Failure;
-use plinth_system_config::{Feature, Permission};
+use plinth_system_config::Feature;
 use plinth_types::{COMPACTED_KEY, Key, KeyRange, Mutation, Row, Value, Version};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
@@ -30,12 +46,57 @@ const VERSION_POLL: Duration = Duration::from_millis(50);
 const STATE_PATIENCE: Duration = Duration::from_secs(1);
 
 /// The latest import.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct State {
+    /// Empty if no import may write, as while the keys of one are being discarded.
     id: String,
     /// No imported key is newer.
     revision: Version,
     is_finished: bool,
+    /// The name of the fence behind which the import runs.
+    #[serde(default)]
+    fence: Option<String>,
+    /// True if the fence was closed before any import began behind it.
+    #[serde(default)]
+    is_unused: bool,
+}
+
+/// How the fence relates to the row. The module's table describes each case.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Phase {
+    Unfenced,
+    Raised,
+    Filling,
+    Closed,
+}
+
+/// The row at a version, and the fence that was up afterwards. A commit that is based on it conflicts if the row changes.
+pub(crate) struct Position {
+    pub(crate) version: Version,
+    pub(crate) fence: Option<String>,
+    state: Option<State>,
+}
+
+impl Position {
+    pub(crate) fn phase(&self) -> Phase {
+        match self.state.as_ref().filter(|state| state.fence == self.fence) {
+            _ if self.fence.is_none() => Phase::Unfenced,
+            None => Phase::Raised,
+            Some(State { is_finished: false, .. }) => Phase::Filling,
+            Some(State { is_finished: true, .. }) => Phase::Closed,
+        }
+    }
+
+    /// Returns the id of the latest import, if it is unfinished.
+    pub(crate) fn unfinished(&self) -> Option<&str> {
+        self.state.as_ref().filter(|state| !state.is_finished).map(|state| state.id.as_str())
+    }
+
+    /// Returns the version before which a closed fence leaves no history. An unused one must not cost users theirs.
+    pub(crate) fn completed(&self) -> Version {
+        let is_unused = self.state.as_ref().is_some_and(|state| state.is_unused);
+        if is_unused { Version::ZERO } else { self.version }
+    }
 }
 
 /// Returns the version that the cluster must exceed to continue an etcd at `revision`.
@@ -47,6 +108,13 @@ pub(crate) fn version_floor(revision: Version) -> Result<Version, Failure> {
     Ok(revision.plus(REVISION_MARGIN))
 }
 
+fn fence_lost() -> Failure {
+    refused(
+        "the import has lost its fence to a gateway of an earlier release or to a manual recovery, so clients can see \
+         its partial keys; stop them, complete any upgrade, run `plinth delete --prefix ''`, and import again",
+    )
+}
+
 fn refused(detail: &str) -> Failure {
     Failure::new(ErrorCode::Unsatisfiable, detail)
 }
@@ -56,25 +124,28 @@ pub(crate) async fn importer<'a>(
     scoped: &'a Scoped<'a>,
     id: &'a str,
 ) -> Result<Importer<'a>, Failure> {
-    let importer = unchecked_importer(scoped, id).await?;
-    importer.check_backup_is_off()?;
-    Ok(importer)
+    if !(1..=ID_LIMIT).contains(&id.len()) {
+        return Err(invalid("id", format!("must have 1 to {ID_LIMIT} bytes")));
+    }
+    Ok(Importer { id, ..abandoner(scoped).await? })
 }
 
-/// Checks that an import could begin, and returns the cluster's version. A refusal has one line for each obstacle.
-pub(crate) async fn check_import(scoped: &Scoped<'_>, id: &str) -> Result<Version, Failure> {
-    let importer = unchecked_importer(scoped, id).await?;
-    match (importer.check_backup_is_off(), importer.check_empty().await) {
-        (Err(backup), Err(keys)) if keys.0.code == ErrorCode::Unsatisfiable => {
-            Err(refused(&format!("{}\n{}", backup.0.detail, keys.0.detail)))
-        }
-        (backup, keys) => backup.and(keys),
-    }
+/// Returns the steps for a caller that has no import of its own.
+pub(crate) async fn abandoner<'a>(scoped: &'a Scoped<'a>) -> Result<Importer<'a>, Failure> {
+    scoped.principal().may_import()?;
+    let importer = Importer { scoped, id: "" };
+
+    // A version is returned only once the topology is known.
+    importer.version().await?;
+    scoped.database().require(Feature::RowFields).map_err(failed)?;
+    Ok(importer)
 }
 
 /// Returns true if the latest import is known to be unfinished at `version`. A failed read counts as false.
 pub(crate) async fn has_unfinished_import(scoped: &Scoped<'_>, version: Version) -> bool {
-    matches!(timeout(STATE_PATIENCE, unfinished_import(scoped, version)).await, Ok(Ok(Some(_))))
+    let read = unfinished_import(scoped, version);
+    scoped.principal().check_no_import().is_err()
+        || matches!(timeout(STATE_PATIENCE, read).await, Ok(Ok(Some(_))))
 }
 
 /// Returns the id of the latest import if it is unfinished at a recent version.
@@ -84,21 +155,6 @@ pub(crate) async fn unfinished_import(
 ) -> Result<Option<String>, Failure> {
     let state = Importer { scoped, id: "" }.state(version).await?;
     Ok(state.filter(|state| !state.is_finished).map(|state| state.id))
-}
-
-async fn unchecked_importer<'a>(
-    scoped: &'a Scoped<'a>,
-    id: &'a str,
-) -> Result<Importer<'a>, Failure> {
-    if !(1..=ID_LIMIT).contains(&id.len()) {
-        return Err(invalid("id", format!("must have 1 to {ID_LIMIT} bytes")));
-    }
-    scoped.principal().may(Permission::Write, &KeyRange::user_keys())?;
-    let importer = Importer { scoped, id };
-    // A version is returned only once the topology is known.
-    importer.version().await?;
-    scoped.database().require(Feature::RowFields).map_err(failed)?;
-    Ok(importer)
 }
 
 /// The steps of one import. Each returns the cluster's version, and may be repeated.
@@ -135,56 +191,143 @@ impl Importer<'_> {
         Ok(())
     }
 
-    /// Fails if the cluster has keys.
-    async fn check_empty(&self) -> Result<Version, Failure> {
-        let (version, mut rest) = (self.version().await?, Some(KeyRange::user_keys()));
+    /// Reads the row, and then awaits the name of the current fence.
+    pub(crate) async fn position(
+        &self,
+        fence: impl Future<Output = Result<Option<String>, Failure>>,
+    ) -> Result<Position, Failure> {
+        let version = self.version().await?;
+        let state = self.state(version).await?;
+        Ok(Position { version, state, fence: fence.await? })
+    }
+
+    /// Checks that an import could begin. A refusal has one line for each obstacle.
+    pub(crate) async fn check(&self, position: &Position) -> Result<(), Failure> {
+        let keys = match position.phase() {
+            Phase::Filling => Ok(()),
+            _ => self.check_empty(position).await,
+        };
+        match (self.check_backup_is_off(), keys) {
+            (Err(backup), Err(keys)) if keys.0.code == ErrorCode::Unsatisfiable => {
+                Err(refused(&format!("{}\n{}", backup.0.detail, keys.0.detail)))
+            }
+            (backup, keys) => backup.and(keys),
+        }
+    }
+
+    pub(crate) async fn has_keys(&self, version: Version) -> Result<bool, Failure> {
+        let mut rest = Some(KeyRange::user_keys());
         while let Some(range) = rest {
             let page =
                 self.scoped.database().scan(&range, version, 1, self.scoped.deadline()).await;
             let page = page.map_err(failed)?;
             if !page.rows.is_empty() {
-                return Err(refused(match self.state(version).await? {
-                    Some(State { is_finished: false, .. }) => {
-                        "the cluster has keys, and an earlier import has not finished; if they are only that import's, \
-                         remove them with `plinth delete --prefix ''`"
-                    }
-                    _ => "the cluster already has keys; import etcd into an empty cluster",
-                }));
+                return Ok(true);
             }
             rest = page.rest;
         }
-        Ok(version)
+        Ok(false)
     }
 
-    /// Begins the import. The cluster's version must be above `revision` already.
-    pub(crate) async fn begin(&self, revision: Version) -> Result<Version, Failure> {
-        self.check_empty().await?;
-        self.revoke_leftover_leases().await?;
-        let version = self.check_empty().await?;
+    async fn check_empty(&self, position: &Position) -> Result<(), Failure> {
+        if !self.has_keys(position.version).await? {
+            return Ok(());
+        }
+        Err(refused(match (position.phase(), position.unfinished()) {
+            (Phase::Filling, _) => "another import has begun meanwhile",
+            (_, Some(_)) => {
+                "the cluster has keys, and an earlier import has not finished; clients may have written since, so if the \
+                 keys are only that import's, remove them with `plinth delete --prefix ''`"
+            }
+            (_, None) => "the cluster already has keys; import etcd into an empty cluster",
+        }))
+    }
+
+    /// Removes whatever an earlier import has left. Fails if the cluster has keys that may be users'.
+    pub(crate) async fn discard(&self, position: &Position) -> Result<(), Failure> {
+        if position.phase() == Phase::Filling {
+            // The new row refuses the further batches of that import, if it is still running.
+            let state = State { fence: position.fence.clone(), ..State::default() };
+            let mut commit = RawCommit::default();
+            commit.mutations.push(Mutation::ClearRange(KeyRange::user_keys()));
+            self.commit(position.version, commit, &state).await?;
+            return self.revoke_leftover_leases(Some(state.id)).await;
+        }
+
+        self.check_empty(position).await?;
+        self.revoke_leftover_leases(position.state.as_ref().map(|state| state.id.clone())).await
+    }
+
+    /// Begins the import in an empty cluster, whose version must be above `revision` already. `fence` is the one that the
+    /// caller has raised or taken over.
+    pub(crate) async fn begin(
+        &self,
+        position: &Position,
+        fence: &str,
+        revision: Version,
+    ) -> Result<Version, Failure> {
+        let is_closed = |state: &State| state.is_finished && state.fence.as_deref() == Some(fence);
+        if position.phase() == Phase::Closed || position.state.as_ref().is_some_and(is_closed) {
+            return Err(refused("the import was abandoned before it began"));
+        }
+        if position.fence.is_none() {
+            return Err(fence_lost());
+        }
         // Otherwise a later write could give a key a lower revision than it has.
-        debug_assert!(version > revision, "version {version} is not above revision {revision}");
+        debug_assert!(position.version > revision, "the version is not above {revision}");
+
+        let (id, fence) = (self.id.to_owned(), position.fence.clone());
+        self.commit_if_empty(position, &State { id, revision, fence, ..State::default() }).await
+    }
+
+    /// Fails if this import is unfinished, and the fence behind which it began is gone.
+    pub(crate) fn check_fence(&self, position: &Position) -> Result<(), Failure> {
+        let own = position.state.as_ref().filter(|state| state.id == self.id && !state.is_finished);
+        let is_lost =
+            own.is_some_and(|state| state.fence.is_some() && state.fence != position.fence);
+        if is_lost { Err(fence_lost()) } else { Ok(()) }
+    }
+
+    /// Closes the fence of a cluster whose import was discarded.
+    pub(crate) async fn close_empty(&self, position: &Position) -> Result<(), Failure> {
+        let state = State { is_finished: true, fence: position.fence.clone(), ..State::default() };
+        self.commit_if_empty(position, &state).await.map(drop)
+    }
+
+    /// Closes a fence behind which no import has begun.
+    pub(crate) async fn close_unused(&self, position: &Position) -> Result<(), Failure> {
+        debug_assert_eq!(position.phase(), Phase::Raised);
+        let fence = position.fence.clone();
+        let state = State { is_finished: true, is_unused: true, fence, ..State::default() };
+        self.commit(position.version, RawCommit::default(), &state).await.map(drop)
+    }
+
+    async fn commit_if_empty(
+        &self,
+        position: &Position,
+        state: &State,
+    ) -> Result<Version, Failure> {
+        self.check_empty(position).await?;
         let mut commit = RawCommit::default();
         commit.reads.push(KeyRange::user_keys());
-        self.commit(
-            version,
-            commit,
-            &State { id: self.id.to_owned(), revision, is_finished: false },
-        )
-        .await
+        self.commit(position.version, commit, state).await
     }
 
     /// Revokes the etcd leases without an owner, which have no keys in an empty cluster. One that an earlier import has
-    /// left could otherwise expire during this one, and remove the keys that were just imported under its id.
-    async fn revoke_leftover_leases(&self) -> Result<(), Failure> {
+    /// left could otherwise expire during this one, and remove the keys that were just imported under its id. `first_id` is
+    /// the id in the row when the cluster was empty.
+    async fn revoke_leftover_leases(&self, first_id: Option<String>) -> Result<(), Failure> {
         let (database, within) = (self.scoped.database(), self.scoped.deadline());
         let unfinished =
             || Failure::new(ErrorCode::NotReady, "earlier leases are still being revoked; retry");
         // Ids are ordered as unsigned numbers.
         let (began, all) = (Instant::now(), stored_lease_id(None, 0)..=stored_lease_id(None, -1));
         loop {
-            let ids = database.lease_ids(all.clone(), self.version().await?, within).await;
-            let ids = ids.map_err(failed)?;
-            if ids.is_empty() {
+            let version = self.version().await?;
+            let ids = database.lease_ids(all.clone(), version, within).await.map_err(failed)?;
+
+            // If this request is late, the leases may be those of an import that has begun meanwhile.
+            if ids.is_empty() || self.state(version).await?.map(|state| state.id) != first_id {
                 return Ok(());
             }
             for ids in ids.chunks(CONCURRENT_REVOCATIONS) {
@@ -209,8 +352,9 @@ impl Importer<'_> {
             let detail = format!("a batch has at most {BATCH_LIMIT} keys and leases");
             return Err(Failure::new(ErrorCode::LimitExceeded, detail));
         }
+        self.check_backup_is_off()?;
         let version = self.version().await?;
-        let state = self.own_state(version).await?;
+        let state = self.own_state(self.state(version).await?)?;
         if state.is_finished {
             return Err(refused("the import has finished, and takes no more batches"));
         }
@@ -237,22 +381,26 @@ impl Importer<'_> {
         Ok(version)
     }
 
-    /// Fails unless this is the latest import.
+    /// Fails unless this is the latest import, and may finish.
     pub(crate) async fn check_latest(&self) -> Result<(), Failure> {
-        self.own_state(self.version().await?).await.map(drop)
+        let state = self.own_state(self.state(self.version().await?).await?)?;
+        if state.is_finished { Ok(()) } else { self.check_backup_is_off() }
     }
 
-    /// Ends the import, and compacts all earlier revisions: the cluster has neither etcd's history nor the import's.
-    pub(crate) async fn finish(&self) -> Result<Version, Failure> {
-        let version = self.version().await?;
-        let state = self.own_state(version).await?;
+    /// Ends the import, closes its fence, and compacts all earlier revisions: the cluster has neither etcd's history nor the
+    /// import's.
+    pub(crate) async fn finish(&self, position: &Position) -> Result<(), Failure> {
+        let state = self.own_state(position.state.clone())?;
         if state.is_finished {
-            return Ok(version);
+            return Ok(());
         }
+        self.check_fence(position)?;
+
         let (mut commit, key) = (RawCommit::default(), Key::from_static(COMPACTED_KEY));
         commit.reads.push(KeyRange::single(&key));
-        commit.mutations.push(Mutation::Set { key, value: version.to_value() });
-        self.commit(version, commit, &State { is_finished: true, ..state }).await
+        commit.mutations.push(Mutation::Set { key, value: position.version.to_value() });
+        let state = State { is_finished: true, fence: position.fence.clone(), ..state };
+        self.commit(position.version, commit, &state).await.map(drop)
     }
 
     async fn state(&self, version: Version) -> Result<Option<State>, Failure> {
@@ -261,9 +409,9 @@ impl Importer<'_> {
         Ok(stored.map_err(failed)?.and_then(|value| serde_json::from_slice(value.as_bytes()).ok()))
     }
 
-    async fn own_state(&self, version: Version) -> Result<State, Failure> {
-        let state = self.state(version).await?.filter(|state| state.id == self.id);
-        state.ok_or_else(|| refused("this import has not begun, or another has begun since"))
+    fn own_state(&self, state: Option<State>) -> Result<State, Failure> {
+        let gone = "this import has not begun, was abandoned, or another has begun since";
+        state.filter(|state| state.id == self.id).ok_or_else(|| refused(gone))
     }
 
     /// Commits together with the state, which must have been read at `version`.
@@ -285,22 +433,11 @@ impl Importer<'_> {
     }
 }
 
-/// Checks what the commit proxy does not: it admits some system keys, and takes a restored header as it is.
+/// The commit proxy admits some system keys, and takes a restored header as it is, so the key is checked here.
 fn row(imported: &ImportedKey, revision: Version) -> Result<Row, Failure> {
-    let ImportedKey { key, value, created, changed, count, lease } = imported.clone();
-    let is_ordered = Version::ZERO < created && created <= changed && changed <= revision;
-    let refuse = |problem: &str| Err(invalid("keys", format!("the key '{key}' {problem}")));
-    if key.is_system() {
-        return refuse(r"begins with \xff, which is reserved");
-    }
-    if !is_ordered || !(1..=REVISION_LIMIT.0).contains(&count) {
-        return refuse(&format!(
-            "needs 0 < created <= changed <= {revision}, and a positive count"
-        ));
-    }
+    check_imported_key(imported, revision).map_err(|fault| invalid("keys", fault))?;
+
+    let ImportedKey { value, created, changed, count, lease, .. } = imported.clone();
     let lease = (lease != 0).then(|| stored_lease_id(None, lease));
-    if lease.is_some() && key.0.len() > LEASED_KEY_LIMIT {
-        return refuse(&format!("has a lease and more than {LEASED_KEY_LIMIT} bytes"));
-    }
     Ok(Row { created: Some(created), count, lease, ..Row::new(value, Some(changed)) })
 }

@@ -12,10 +12,7 @@ use super::error::Error;
 use super::server::member_id;
 use crate::cluster::EtcdSurvey;
 use crate::core::import::has_unfinished_import;
-use crate::errors::failed;
-
-const UNFINISHED_IMPORT: &str = "plinth: an import from etcd has not finished, so keys may be missing; see `Moving \
-    from etcd` in docs/etcd.md";
+use crate::errors::{failed, unfinished_import};
 
 /// A gateway that reaches the cluster calls itself the leader, since it accepts writes without forwarding them.
 pub(super) async fn status(call: &Call, _: StatusRequest) -> Result<StatusResponse, Error> {
@@ -38,7 +35,7 @@ pub(super) async fn status(call: &Call, _: StatusRequest) -> Result<StatusRespon
         .await
         .map_err(failed)?;
     if has_unfinished_import(&admission, version).await {
-        status.errors.push(UNFINISHED_IMPORT.to_owned());
+        status.errors.push(format!("plinth: {}", unfinished_import().0.detail));
     }
     let bytes = server.survey().await.data_bytes.cast_signed();
     Ok(StatusResponse {

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::call::{Call, Responses};
 use super::error::Error;
 use super::server::Server;
+use crate::errors::unfinished_import;
 
 /// The route of [`check`], which is exempt from the limits on connections and calls.
 pub(super) const CHECK_ROUTE: &str = "/v3/health/check";
@@ -45,6 +46,11 @@ fn version(server: &Server) -> Value {
 async fn readiness(server: &Server) -> Result<(), String> {
     server.check_format_level().map_err(|status| status.message)?;
     server.gateway.readiness().serves().await?;
+
+    // The native port stays ready during an import, or a load balancer would cut off the import itself.
+    if server.gateway.readiness().topology().is_some_and(|it| it.backups().import().is_some()) {
+        return Err(unfinished_import().0.detail);
+    }
 
     // The native port's other checks apply here too, such as that of a planned stop.
     let failing = server.gateway.context().readiness().checks.into_iter().find(|it| !it.ok);

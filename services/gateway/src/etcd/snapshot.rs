@@ -23,6 +23,7 @@ use crate::core::engine::Scoped;
 use crate::core::import::unfinished_import;
 use crate::core::lease_ids::{etcd_lease_id, is_etcd_lease};
 use crate::core::reader::{At, PAGE_ROWS, Reader};
+use crate::errors::IMPORT_REMEDY;
 
 /// The memory for sorting. A gateway makes one snapshot at a time, so no budget counts it.
 const SORT_BYTES: usize = 16 << 20;
@@ -34,7 +35,10 @@ pub(super) async fn snapshot(
     call: Call,
     _: SnapshotRequest,
 ) -> Result<Responses<SnapshotResponse>, Error> {
-    call.admit(Effect::Read).await?.principal().may_copy_everything()?;
+    let principal = call.admit(Effect::Read).await?.principal().clone();
+    // `etcdctl` would report the fence only as a missing leader.
+    principal.check_no_import().map_err(|failure| import_error(&failure.0.detail))?;
+    principal.may_copy_everything()?;
     let turn = Arc::clone(&call.server().snapshot_turn).lock_owned().await;
 
     let version = patiently(|| choose_version(&call)).await?;
@@ -74,12 +78,13 @@ async fn choose_version(call: &Call) -> Result<Version, Error> {
 
     // Such a file would look valid, but lack keys and leases.
     if let Some(id) = unfinished_import(&scoped, version).await? {
-        let message = format!(
-            "plinth: the import {id:?} has not finished; see `What a snapshot needs` in docs/export.md"
-        );
-        return Err(Status::new(Code::FailedPrecondition, message).into());
+        return Err(import_error(&format!("the import {id:?} has not finished; {IMPORT_REMEDY}")));
     }
     Ok(version)
+}
+
+fn import_error(detail: &str) -> Error {
+    Status::new(Code::FailedPrecondition, format!("plinth: {detail}")).into()
 }
 
 async fn copy_keys(call: &Call, version: Version, mut spool: Spool) -> Result<Spool, Error> {

@@ -69,8 +69,14 @@ async fn storage() {
 
 /// The operations that end the epoch under all others, and again before the next one is ready, and the one that locks
 /// out callers without a token: they come last. Whatever parameters are made of it, the cluster serves.
-const ENDING: [&str; 5] =
-    ["patch_config", "begin_recovery", "begin_import", "split_shards", "add_user"];
+const ENDING: [&str; 6] = [
+    "patch_config",
+    "begin_recovery",
+    "begin_import",
+    "abandon_import",
+    "split_shards",
+    "add_user",
+];
 
 #[test]
 fn gateway() {

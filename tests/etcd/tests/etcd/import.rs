@@ -140,12 +140,9 @@ fn an_abandoned_import_is_superseded(plinth: &Plinth, import: &[&str]) -> Outcom
     let etcdctl = etcdctl(&plinth.url())?;
     assert!(etcdctl.run(&["endpoint", "status"])?.contains("has not finished"));
     let snapshot = cluster.directory().join("snapshot.db").display().to_string();
-    etcdctl
-        .fails(&["snapshot", "save", &snapshot], r#"the import "abandoned" has not finished"#)?;
-    plinth.cli.fails(import, "plinth delete --prefix ''")?;
-    plinth.cli.run(&["delete", "--prefix", ""])?;
-    assert!(etcdctl.run(&["lease", "list"])?.starts_with("found 1 leases"));
+    etcdctl.fails(&["snapshot", "save", &snapshot], "plinth import --abandon")?;
     plinth.cli.run(import)?;
+    assert_eq!(plinth.cli.run(&["list"])?, "");
     assert_eq!(etcdctl.run(&["lease", "list"])?, "found 0 leases");
     assert!(!etcdctl.run(&["endpoint", "status"])?.contains("has not finished"));
     assert_eq!(post("/batch", &batch(REVISION))?["code"], "unsatisfiable");

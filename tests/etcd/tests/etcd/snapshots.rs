@@ -1,16 +1,17 @@
 //! Snapshots take a cluster to a real etcd, and back.
 
-use std::process::Command;
+use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use anyhow::ensure;
-use etcd_client::{GetOptions, Txn, TxnOp};
+use etcd_client::{GetOptions, Txn, TxnOp, WatchOptions};
 use plinth_test_etcd::{Etcd, Plinth, etcdctl};
 use plinth_test_processes::eventually;
 use serde_json::Value;
 use tonic::Code;
 
 use crate::Outcome;
-use crate::cases::{Session, assert_refused, block_on, fields};
+use crate::cases::{Session, assert_refused, block_on, fields, next};
 use crate::kv::COMPACTED;
 
 type Rows = Vec<(Vec<u8>, Vec<u8>, [i64; 4])>;
@@ -118,6 +119,126 @@ fn a_snapshot_goes_to_etcd_and_back() -> Outcome {
     })
 }
 
+#[test]
+fn a_killed_import_is_never_served_and_versions_do_not_go_back() -> Outcome {
+    let (original, directory) = (Plinth::dev()?, tempfile::tempdir()?);
+    let file = directory.path().join("snapshot.db").display().to_string();
+    block_on(fill_to_the_limits(&original.url()))?;
+    let saved = block_on(rows(&original.url()))?;
+    etcdctl(&original.url())?.run(&["snapshot", "save", &file])?;
+
+    // The original goes on for as many versions as five minutes bring.
+    for _ in 0..3 {
+        let epoch = original.cluster.epoch()?;
+        original.cluster.begin_recovery("test")?;
+        original.cluster.ready_above(epoch)?;
+    }
+    let last_seen =
+        block_on(async { Session::connect(&original.url(), "").await?.put("lost", "").await })?;
+    original.cluster.stop()?;
+
+    let plinth = kill_imports(Plinth::dev()?, &file, &saved)?;
+    plinth.cli.run(&["import", &file])?;
+    assert!(block_on(rows(&plinth.url()))? == saved, "the imported rows differ");
+    block_on(resumed_watch_is_told(&plinth.url(), last_seen))?;
+
+    let far = last_seen + 5_000_000_000_000;
+    plinth.cli.run(&["delete", "--prefix", ""])?;
+    plinth.cli.run(&["import", &file, "--min-version", &far.to_string()])?;
+    block_on(resumed_watch_is_told(&plinth.url(), far))
+}
+
+/// Writes several batches of an import, with the longest keys and the values that grow most as JSON.
+async fn fill_to_the_limits(url: &str) -> Outcome {
+    let mut session = Session::connect(url, "").await?;
+    for round in 0..40 {
+        let puts = (0..100).map(|n| TxnOp::put(format!("k/{round}/{n}"), "v", None));
+        session.client.txn(Txn::new().and_then(Vec::from_iter(puts))).await?;
+    }
+
+    let lease = session.grant(366 * 86_400).await?;
+    session.put(&format!("k/{}", "a".repeat(9_998)), &"\0".repeat(1_500_000)).await?;
+    session.put_leased(&format!("k/{}", "b".repeat(9_898)), "", lease).await.map(drop)
+}
+
+/// Kills imports at seeded moments, and leaves the cluster with the last one unfinished.
+fn kill_imports(mut plinth: Plinth, file: &str, saved: &Rows) -> anyhow::Result<Plinth> {
+    let is_fenced = |plinth: &Plinth| {
+        anyhow::Ok(
+            plinth.cluster.status()?.findings.iter().any(|it| it.kind == "import_unfinished"),
+        )
+    };
+    let mut random: u64 = std::env::var("PLINTH_IMPORT_SEED").map_or(Ok(1), |it| it.parse())?;
+
+    for round in 0..6 {
+        random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        let moment = Duration::from_millis((random >> 33) % 3_000);
+        let mut import = plinth.cli.command(&["import", file]).stdout(Stdio::null()).spawn()?;
+        std::thread::park_timeout(moment);
+        import.kill()?;
+        import.wait()?;
+
+        // A request of the dead command may still be running, so the state can change between two looks.
+        let what = format!("round {round}, killed after {moment:?}");
+        let count = eventually(&what, || {
+            let response = plinth.cluster.http().get(listing(&plinth)?).send()?.json::<Value>()?;
+            let is_refused = response.to_string().contains("plinth import --abandon");
+            ensure!(
+                response["keys"].is_array() || is_refused && is_fenced(&plinth)?,
+                "{response}"
+            );
+            Ok(response["keys"].as_array().map(Vec::len))
+        })?;
+        assert!([None, Some(0), Some(saved.len())].contains(&count), "{what}: {count:?} keys");
+
+        // Otherwise the next round takes the import over.
+        if count.is_some() || round % 2 == 0 {
+            empty(&plinth)?;
+        }
+    }
+
+    // A fenced cluster starts again, and is still fenced.
+    empty(&plinth)?;
+    let mut import = plinth.cli.command(&["import", file]).spawn()?;
+    let fenced = eventually("the fence is up", || {
+        ensure!(is_fenced(&plinth)?, "no finding");
+        Ok(())
+    });
+    import.kill()?;
+    import.wait()?;
+    fenced?;
+
+    let port = plinth.url().rsplit(':').next().unwrap().to_owned();
+    plinth = plinth.restart(&["dev", "--nodes", "1", "--etcd-port", &port])?;
+    assert!(plinth.cli.run(&["status"])?.contains("plinth import --abandon"));
+    Ok(plinth)
+}
+
+fn listing(plinth: &Plinth) -> anyhow::Result<String> {
+    Ok(format!("{}/v1/keys?prefix=&keys_only=true&limit=5000", plinth.cluster.gateway()?))
+}
+
+/// Abandons an unfinished import, or deletes the keys of a finished one.
+fn empty(plinth: &Plinth) -> Outcome {
+    let output = plinth.cli.command(&["import", "--abandon"]).output()?;
+    if !output.status.success() {
+        let message = String::from_utf8(output.stderr)?;
+        ensure!(message.contains("keeps those that it has"), "{message}");
+        plinth.cli.run(&["delete", "--prefix", ""])?;
+    }
+    ensure!(plinth.cli.run(&["list"])?.is_empty(), "keys are left");
+    Ok(())
+}
+
+async fn resumed_watch_is_told(url: &str, last_seen: i64) -> Outcome {
+    let session = Session::connect(url, "").await?;
+    let mut resumed = session.watch(WatchOptions::new().with_start_revision(last_seen + 1)).await?;
+    let end = next(&mut resumed).await?;
+    assert!(end.canceled() && end.compact_revision() > last_seen, "{end:?}");
+    assert!(session.put("new", "").await? > last_seen);
+    Ok(())
+}
+
 /// Writes more than a gateway sorts in memory, not in the order of the keys. Returns a lease.
 async fn fill(url: &str) -> anyhow::Result<i64> {
     let mut session = Session::connect(url, "").await?;
@@ -204,6 +325,12 @@ fn damaged_files_store_nothing(plinth: &Plinth, file: &str) -> Outcome {
         std::fs::write(&copy, contents)?;
         assert!(plinth.cli.fails(&["import", &copy], reason)?.contains("nothing was imported"));
     }
+
+    // Only the stated size of a compressed file is unpacked.
+    std::fs::write(&copy, [std::fs::read(file)?, vec![0; 1 << 20]].concat())?;
+    ensure!(Command::new("gzip").args(["-1", &copy]).status()?.success());
+    plinth.cli.fails(&["import", &format!("{copy}.gz")], "longer than")?;
+
     plinth.cli.fails(&["import", file, "--into", "copy/"], "do not apply")?;
     assert_eq!(plinth.cli.run(&["list"])?, "");
     Ok(())

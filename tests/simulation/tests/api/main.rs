@@ -10,6 +10,7 @@ mod client_rows;
 mod events;
 mod harness;
 mod idle;
+mod imports;
 mod inspection;
 mod isolation;
 mod leases;

@@ -2,7 +2,8 @@
 //!
 //! etcd is read twice at one revision: first to find what Plinth cannot hold, then to copy. Keys keep their revisions,
 //! so a client that has cached them still compares the right numbers. Leases come last, because one that expired during
-//! the copy would leave its later keys behind.
+//! the copy would leave its later keys behind. The cluster serves no data until the last request, so the command may end at
+//! any point.
 
 mod channel;
 mod client;
@@ -10,6 +11,7 @@ mod live;
 mod snapshot;
 mod source;
 mod users;
+mod versions;
 
 use plinth_api::ErrorCode;
 use plinth_api::import::{
@@ -17,9 +19,11 @@ use plinth_api::import::{
 };
 use plinth_api::leases::Ttl;
 use plinth_api::users::Users;
-use plinth_client::LEASED_KEY_LIMIT;
+use plinth_client::check_imported_key;
 use plinth_etcd::KeyValue;
-use plinth_types::{KEY_LIMIT, Key, LARGE_VALUE_LIMIT, Value, Version};
+use plinth_runtime::Runtime;
+use plinth_types::{Key, Value, Version};
+use reqwest::Method;
 use serde::Serialize;
 use serde_json::json;
 
@@ -41,12 +45,10 @@ const BATCH_BYTES: usize = 1 << 20;
 const BATCH_LEASES: usize = 100;
 /// The most obstacles that are listed.
 const LISTED_OBSTACLES: usize = 20;
-/// The most bytes of a key that are shown.
-const SHOWN_KEY_BYTES: usize = 100;
 
 const NOTHING_IMPORTED: &str = "nothing was imported";
-const INCOMPLETE: &str = "the cluster may have some of the keys, so do not start etcd's clients on it; etcd is unchanged\n\
-    hint: remove them with `plinth delete --prefix ''`, and run the import again";
+const INCOMPLETE: &str = "the cluster refuses requests for data until an import finishes; etcd is unchanged\n\
+    hint: run the import again, or give it up with `plinth import --abandon`";
 
 pub(super) fn import_live(args: &ImportArgs) -> Result<(), Stop> {
     Ok(import(args, &mut LiveEtcd::connect(&args.etcd, &prefix(args)?)?)?)
@@ -65,6 +67,18 @@ pub(super) fn import_snapshot(args: &ImportArgs, file: InputFile) -> Result<(), 
     Ok(import(args, &mut source.map_err(|error| with_advice(error, NOTHING_IMPORTED))?)?)
 }
 
+/// Deletes the keys of an unfinished import.
+pub(super) fn abandon(args: &ImportArgs) -> Result<(), Refused> {
+    let pool = GatewayPool::new(&args.common.ask)?;
+    let step: ImportStep = pool.send("/v1/import", &Sent::Idempotent(Method::DELETE))?.read()?;
+    if args.common.ask.json {
+        say(&json!(step));
+    } else {
+        say(&"no import is unfinished; the cluster is empty, and serves requests");
+    }
+    Ok(())
+}
+
 fn prefix(args: &ImportArgs) -> Result<Vec<u8>, Stop> {
     Ok(args
         .prefix
@@ -76,23 +90,47 @@ fn prefix(args: &ImportArgs) -> Result<Vec<u8>, Stop> {
 
 fn import(args: &ImportArgs, source: &mut dyn Source) -> Result<(), Refused> {
     let target = Target { pool: GatewayPool::new(&args.common.ask)?, id: new_name() };
-    let revision = source.revision();
+    let floor = version_floor(args, source);
+    warn_if_age_is_unknown(args, source);
     warn_if_unprotected(source, &target).map_err(|error| with_advice(error, NOTHING_IMPORTED))?;
     if args.dry_run {
-        return dry_run(args, source, &target)
+        return dry_run(args, source, &target, floor)
             .map_err(|error| with_advice(error, NOTHING_IMPORTED));
     }
 
     let survey = target
-        .begin(revision, true)
+        .begin(floor, true)
         .and_then(|()| Survey::take(source))
-        .and_then(|survey| target.begin(revision, false).map(|()| survey))
         .map_err(|error| with_advice(error, NOTHING_IMPORTED))?;
 
     on_interrupt(|| format!("the import was interrupted\n{INCOMPLETE}"));
-    let outcome = copy(source, &target).map_err(|error| with_advice(error, INCOMPLETE))?;
+    target.begin(floor, false).map_err(|error| {
+        let is_refused = error.is(ErrorCode::Unsatisfiable);
+        with_advice(error, if is_refused { NOTHING_IMPORTED } else { INCOMPLETE })
+    })?;
+    let outcome = copy(source, &target).map_err(|error| {
+        // The gateway's refusal says what has become of the import.
+        if error.is(ErrorCode::Unsatisfiable) { error } else { with_advice(error, INCOMPLETE) }
+    })?;
     report(args, &survey, Some(outcome));
     Ok(())
+}
+
+/// Returns the version above which the cluster continues.
+fn version_floor(args: &ImportArgs, source: &dyn Source) -> Version {
+    let now_ms = Runtime::real().unix_ms();
+    let bound = versions::upper_bound(version(source.revision()), source.producer(), now_ms);
+    bound.max(args.min_version.unwrap_or_default())
+}
+
+fn warn_if_age_is_unknown(args: &ImportArgs, source: &dyn Source) {
+    let doubt = versions::doubt(source.producer(), Runtime::real().unix_ms());
+    if let Some(doubt) = doubt.filter(|_| args.min_version.is_none()) {
+        note!(
+            "plinth: warning: {doubt}; if its cluster ran on for longer, pass the highest version that clients may have \
+             seen as --min-version, or restart them"
+        );
+    }
 }
 
 /// Clients with their old passwords keep working in a cluster without users, so nobody would notice that it is open.
@@ -121,8 +159,13 @@ fn warn_if_unprotected(source: &mut dyn Source, target: &Target<'_>) -> Result<(
 }
 
 /// Checks etcd's data even if the cluster is not ready for it, and then fails with the obstacles of both.
-fn dry_run(args: &ImportArgs, source: &mut dyn Source, target: &Target<'_>) -> Result<(), Refused> {
-    let obstacles = match target.begin(source.revision(), true) {
+fn dry_run(
+    args: &ImportArgs,
+    source: &mut dyn Source,
+    target: &Target<'_>,
+    floor: Version,
+) -> Result<(), Refused> {
+    let obstacles = match target.begin(floor, true) {
         Ok(()) => None,
         // The gateway gives one line for each obstacle.
         Err(error) if error.is(ErrorCode::Unsatisfiable) => {
@@ -163,10 +206,10 @@ impl Survey {
             }
         };
 
-        let mut progress = Progress::new(true);
+        let (mut progress, revision) = (Progress::new(true), version(source.revision()));
         source.keys(&mut |(pair, percent)| {
             count(&mut totals, &pair);
-            check_key(&pair).unwrap_or_else(&mut note);
+            check_imported_key(&imported_key(pair), revision).unwrap_or_else(&mut note);
             progress.show(Some(percent), || format!("checked {totals}"));
             Ok(())
         })?;
@@ -195,20 +238,15 @@ fn count(totals: &mut Totals, pair: &KeyValue) {
     totals.bytes += (pair.key.len() + pair.value.len()) as u64;
 }
 
-fn check_key(pair: &KeyValue) -> Result<(), String> {
-    let key_limit = if pair.lease == 0 { KEY_LIMIT } else { LEASED_KEY_LIMIT };
-    let reason = match (pair.key.len(), pair.value.len()) {
-        _ if pair.key.starts_with(b"\xff") => r"begins with \xff, which is reserved".to_owned(),
-        (bytes, _) if bytes > key_limit => {
-            format!("has {bytes} bytes, but the limit is {key_limit}")
-        }
-        (_, bytes) if bytes > LARGE_VALUE_LIMIT => {
-            format!("has a value of {bytes} bytes, but the limit is {LARGE_VALUE_LIMIT}")
-        }
-        _ => return Ok(()),
-    };
-    let shown = Key(pair.key.slice(..pair.key.len().min(SHOWN_KEY_BYTES)));
-    Err(format!("the key '{shown}' {reason}"))
+fn imported_key(pair: KeyValue) -> ImportedKey {
+    ImportedKey {
+        key: Key(pair.key),
+        value: Value(pair.value),
+        created: version(pair.create_revision),
+        changed: version(pair.mod_revision),
+        count: pair.version.unsigned_abs(),
+        lease: pair.lease,
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -225,14 +263,7 @@ fn copy(source: &mut dyn Source, target: &Target<'_>) -> Result<Outcome, Refused
     source.keys(&mut |(pair, percent)| {
         count(&mut totals, &pair);
         bytes += pair.key.len() + pair.value.len();
-        keys.push(ImportedKey {
-            key: Key(pair.key),
-            value: Value(pair.value),
-            created: version(pair.create_revision),
-            changed: version(pair.mod_revision),
-            count: pair.version.unsigned_abs(),
-            lease: pair.lease,
-        });
+        keys.push(imported_key(pair));
         if keys.len() == BATCH_LIMIT || bytes >= BATCH_BYTES {
             target.write(std::mem::take(&mut keys), Vec::new())?;
             bytes = 0;
@@ -255,7 +286,9 @@ fn copy(source: &mut dyn Source, target: &Target<'_>) -> Result<Outcome, Refused
     })?;
     target.write(Vec::new(), leases)?;
 
-    Ok(Outcome { version: target.finish(source.latest_revision()?)?, is_outdated })
+    // The margin of the first floor covers what etcd has written since, so this seldom needs another recovery.
+    let latest = version(source.latest_revision()?);
+    Ok(Outcome { version: target.finish(latest)?, is_outdated })
 }
 
 /// A lease that has ended since the imported revision gets the shortest TTL, so that its keys go as they did in etcd.
@@ -306,8 +339,8 @@ impl Target<'_> {
         Ok(!self.pool.send("/v1/users", &Sent::Nothing)?.read::<Users>()?.users.is_empty())
     }
 
-    fn begin(&self, revision: i64, dry_run: bool) -> Result<(), Refused> {
-        let request = BeginImport { id: self.id.clone(), revision: version(revision), dry_run };
+    fn begin(&self, revision: Version, dry_run: bool) -> Result<(), Refused> {
+        let request = BeginImport { id: self.id.clone(), revision, dry_run };
         self.send("/v1/import", &request).map(drop)
     }
 
@@ -315,8 +348,8 @@ impl Target<'_> {
         self.send("/v1/import/batch", &ImportBatch { id: self.id.clone(), keys, leases }).map(drop)
     }
 
-    fn finish(&self, revision: i64) -> Result<Version, Refused> {
-        let request = FinishImport { id: self.id.clone(), revision: version(revision) };
+    fn finish(&self, revision: Version) -> Result<Version, Refused> {
+        let request = FinishImport { id: self.id.clone(), revision };
         self.send("/v1/import/finish", &request)
     }
 

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use super::cluster::Cluster;
 use super::progress::{Report, Voice, log_location};
-use crate::output::progress_line;
+use crate::output::{note, progress_line};
 
 /// Between two looks at the gateways.
 const LOOK: Duration = Duration::from_millis(20);
@@ -74,12 +74,15 @@ pub(crate) async fn wait(
             }
         }
         let waits_for = match &seen {
-            Some(status) if status.ready => match processes(&client, &gateways).await {
+            Some(status) if is_started(status) => match processes(&client, &gateways).await {
                 Ok(processes) => {
                     let serving = *serving.get_or_insert_with(Instant::now);
                     // By their addresses: where the coordinators refuse these nodes, they list others.
                     let listed = processes.iter().filter(|row| gateways.contains(&row.url)).count();
                     if listed >= gateways.len() || listed > 0 && serving.elapsed() > OTHERS {
+                        if !status.ready {
+                            status.problems.iter().for_each(|it| note!("plinth: warning: {it}"));
+                        }
                         let recovery_trace = recovery_trace(&client, &gateways).await;
                         return Ok(Ready {
                             processes,
@@ -118,6 +121,12 @@ pub(crate) async fn wait(
         }
         sleep(LOOK).await;
     }
+}
+
+/// A cluster with an unfinished import is not ready, but must keep running so that the import can be repeated.
+fn is_started(status: &ClusterStatus) -> bool {
+    let is_importing = status.findings.iter().any(|it| it.kind == "import_unfinished");
+    status.ready || is_importing && status.coordinator.as_ref().is_some_and(|it| it.ready)
 }
 
 fn is_restoring(status: &ClusterStatus) -> bool {

@@ -161,7 +161,8 @@ impl Restoring {
 
 impl Job for Restoring {
     fn pending(kind: JobKind, config: &Config, stored: Option<Restoring>) -> Option<Restoring> {
-        let configured = config.backups.restore.as_ref().filter(|_| kind == JobKind::Restore);
+        let is_own = |it: &&Restore| kind == JobKind::Restore && !it.is_import();
+        let configured = config.backups.restore.as_ref().filter(is_own);
         match (stored, configured) {
             (Some(stored), _) => (stored.is_running() || configured.is_some()).then_some(stored),
             (None, None) => None,

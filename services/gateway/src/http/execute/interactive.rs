@@ -215,6 +215,8 @@ impl<'a> Interactive<'a> {
     /// Returns the outcome of a commit whose transaction is gone. If none is stored, records that the commit was given
     /// up, so that an attempt still in flight finds the record or conflicts with it.
     pub(crate) async fn settle(&self, key: &IdempotencyKey) -> Result<TransactionAnswer, Failure> {
+        self.scoped.principal().check_no_import().map_err(outcome_unknown)?;
+
         let settled =
             self.scoped.database().run(self.scoped.deadline(), async |transaction: Transaction| {
                 let lookup = look_up(&self.scoped, &transaction, key).await?;

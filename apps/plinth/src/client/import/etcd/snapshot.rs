@@ -5,7 +5,7 @@ use std::io;
 
 use plinth_api::leases::Ttl;
 use plinth_etcd::KeyValue;
-use plinth_etcd_snapshot::{Accounts, LeaseRecord, Scratch, Snapshot};
+use plinth_etcd_snapshot::{Accounts, LeaseRecord, Producer, Scratch, Snapshot};
 
 use super::source::{Source, SourceLease, Visitor};
 use crate::client::import::file::InputFile;
@@ -103,6 +103,10 @@ impl Source for SnapshotFile {
 
     fn latest_revision(&mut self) -> Result<i64, Refused> {
         Ok(self.revision())
+    }
+
+    fn producer(&self) -> Producer {
+        self.snapshot.producer()
     }
 
     fn is_protected(&self) -> bool {

@@ -1,7 +1,7 @@
 //! The interface that a running etcd and a snapshot share.
 
 use plinth_etcd::KeyValue;
-use plinth_etcd_snapshot::Accounts;
+use plinth_etcd_snapshot::{Accounts, Producer};
 
 use crate::connection::request::Refused;
 
@@ -32,6 +32,11 @@ pub(super) trait Source {
 
     /// Returns the highest revision that etcd is known to have reached.
     fn latest_revision(&mut self) -> Result<i64, Refused>;
+
+    /// Returns the server that has saved the snapshot. A running source counts as etcd, since its revision is current.
+    fn producer(&self) -> Producer {
+        Producer::Etcd
+    }
 
     /// Returns true if etcd's clients need credentials.
     fn is_protected(&self) -> bool;

@@ -1,17 +1,18 @@
-//! The steps of `plinth import --from-etcd`.
+//! The steps of `plinth import` for an etcd or a snapshot. `core::import` describes their phases.
 
 use std::time::Duration;
 
-use plinth_api::ErrorCode;
 use plinth_api::import::{
     BeginImport, FinishImport, ImportBatch, ImportStep, SKIP_VERSIONS, SkipVersions,
 };
-use plinth_service::{Answer, Fails as _, Failure, Json, LED, Routes};
+use plinth_api::{ErrorCode, Nothing};
+use plinth_service::{Answer, Fails as _, Failure, Json, LED, Query, Routes};
 use plinth_types::Version;
 use utoipa_axum::routes;
 
+use crate::cluster::ImportFence;
 use crate::core::import;
-use crate::core::import::{Importer, version_floor};
+use crate::core::import::{Importer, Phase, Position, version_floor};
 use crate::http::routes::admission::Admitted;
 use crate::http::routes::codes::{COMMIT, READ};
 use crate::http::state::HttpGateway;
@@ -19,60 +20,201 @@ use crate::http::state::HttpGateway;
 /// How long the coordinators may take to accept an order.
 const ORDER: Duration = Duration::from_secs(3);
 
+const FINISHED: &str = "the previous import had already finished, and its keys are now served";
+const NOTHING_TO_ABANDON: &str =
+    "no unfinished import has stored keys, so the cluster keeps those that it has, and serves them";
+
 pub(crate) fn routes() -> Routes<HttpGateway> {
     let refusals = &[ErrorCode::Unsatisfiable];
     Routes::new()
-        .administrator(routes!(begin).fails(LED).fails(READ).fails(COMMIT).fails(refusals))
+        .administrator(routes!(begin, abandon).fails(LED).fails(READ).fails(COMMIT).fails(refusals))
         .administrator(routes!(write).fails(READ).fails(COMMIT).fails(refusals))
         .administrator(routes!(finish).fails(LED).fails(READ).fails(COMMIT).fails(refusals))
 }
 
-/// Begins the import of an etcd. The cluster must have no keys and no continuous backup. If its version is not far
-/// above etcd's revision, a recovery raises it.
+/// Begins the import of an etcd. The cluster must have no continuous backup, and no keys but those of an unfinished import,
+/// which are deleted. Requests for keys and leases fail with `not_ready` until the import is finished or abandoned. If the
+/// cluster's version is not far above etcd's revision, a recovery raises it.
 #[utoipa::path(post, path = "/v1/import", operation_id = "begin_import", tag = "import", request_body = BeginImport, responses((status = 200, body = ImportStep)))]
 async fn begin(admitted: Admitted, Json(request): Json<BeginImport>) -> Answer<ImportStep> {
     let scoped = admitted.authenticate(&()).await?;
-    let floor = version_floor(request.revision)?;
-    let mut version = import::check_import(&scoped, &request.id).await?;
-    if !request.dry_run {
-        let importer = import::importer(&scoped, &request.id).await?;
-        raise_version(admitted.gateway(), &importer, floor).await?;
-        version = importer.begin(request.revision).await?;
+    version_floor(request.revision)?;
+    let importer = import::importer(&scoped, &request.id).await?;
+    let steps = Steps { gateway: admitted.gateway(), importer };
+
+    if request.dry_run {
+        let position = Box::pin(steps.complete_previous()).await?;
+        steps.importer.check(&position).await?;
+        return Ok(Json(ImportStep { version: position.version }));
     }
-    Ok(Json(ImportStep { version }))
+    Ok(Json(ImportStep { version: Box::pin(steps.begin(&request)).await? }))
 }
 
 /// Stores up to 1,000 keys and leases of the import in progress. Watchers do not see them.
 #[utoipa::path(post, path = "/v1/import/batch", operation_id = "write_import_batch", tag = "import", request_body = ImportBatch, responses((status = 200, body = ImportStep)))]
 async fn write(admitted: Admitted, Json(batch): Json<ImportBatch>) -> Answer<ImportStep> {
     let scoped = admitted.authenticate(&()).await?;
-    let version =
-        import::importer(&scoped, &batch.id).await?.write(&batch.keys, &batch.leases).await?;
+    let importer = import::importer(&scoped, &batch.id).await?;
+    let steps = Steps { gateway: admitted.gateway(), importer };
+
+    // This gateway may only be late to learn of the fence, so the coordinators decide.
+    if scoped.principal().check_no_import().is_ok() {
+        steps.importer.check_fence(&Box::pin(steps.position()).await?)?;
+    }
+    let version = steps.importer.write(&batch.keys, &batch.leases).await?;
     Ok(Json(ImportStep { version }))
 }
 
-/// Finishes the import in progress. etcd's API then reports all earlier revisions as compacted.
+/// Finishes the import in progress, and serves its keys. Reads and watches cannot begin at an earlier version.
 #[utoipa::path(post, path = "/v1/import/finish", operation_id = "finish_import", tag = "import", request_body = FinishImport, responses((status = 200, body = ImportStep)))]
 async fn finish(admitted: Admitted, Json(request): Json<FinishImport>) -> Answer<ImportStep> {
     let scoped = admitted.authenticate(&()).await?;
-    let (importer, floor) =
-        (import::importer(&scoped, &request.id).await?, version_floor(request.revision)?);
-    importer.check_latest().await?;
-    // etcd may have gone on during the import, and its clients may have seen those revisions.
-    raise_version(admitted.gateway(), &importer, floor).await?;
-    Ok(Json(ImportStep { version: importer.finish().await? }))
+    let importer = import::importer(&scoped, &request.id).await?;
+    let steps = Steps { gateway: admitted.gateway(), importer };
+    Ok(Json(ImportStep { version: Box::pin(steps.finish(request.revision)).await? }))
 }
 
-/// Returns once the cluster's version is above `floor`.
-async fn raise_version(
-    gateway: &HttpGateway,
-    importer: &Importer<'_>,
-    floor: Version,
-) -> Result<(), Failure> {
-    // No version is returned during a recovery, so a retry does not interrupt the one that its predecessor began.
-    if importer.version().await? > floor {
-        return Ok(());
+/// Deletes the keys and leases of an unfinished import, and serves the empty cluster. Other keys are never deleted: a cluster
+/// that has any is served again, and the request fails with `unsatisfiable`.
+#[utoipa::path(delete, path = "/v1/import", operation_id = "abandon_import", tag = "import", responses((status = 200, body = ImportStep)))]
+async fn abandon(
+    admitted: Admitted,
+    // Refuses `?dry_run`, which other routes take and this one would ignore.
+    _: Query<Nothing>,
+) -> Answer<ImportStep> {
+    let scoped = admitted.authenticate(&()).await?;
+    let steps = Steps { gateway: admitted.gateway(), importer: import::abandoner(&scoped).await? };
+    Ok(Json(ImportStep { version: Box::pin(steps.abandon()).await? }))
+}
+
+/// Orders the changes of the row and of the fence. A request may end after any of them, and be repeated.
+struct Steps<'a> {
+    gateway: &'a HttpGateway,
+    importer: Importer<'a>,
+}
+
+impl Steps<'_> {
+    /// Lifts a fence that an interrupted request has closed, and returns the position after that. Even a dry run does so,
+    /// because the outcome is already decided, and every import begins with a dry run.
+    async fn complete_previous(&self) -> Result<Position, Failure> {
+        let found = self.position().await?;
+        if found.phase() != Phase::Closed {
+            return Ok(found);
+        }
+        self.lift_if_closed().await?;
+
+        let position = self.position().await?;
+        if found.completed() > Version::ZERO && self.importer.has_keys(position.version).await? {
+            return Err(Failure::new(ErrorCode::Unsatisfiable, FINISHED));
+        }
+        Ok(position)
     }
-    gateway.coordinators().order(&SKIP_VERSIONS, &SkipVersions { above: floor }, ORDER).await?;
-    importer.wait_for_version(floor).await
+
+    async fn begin(&self, request: &BeginImport) -> Result<Version, Failure> {
+        let position = self.complete_previous().await?;
+        let result = self.begin_at(&position, request).await;
+        // A user who wrote just before the fence keeps the cluster.
+        if result.as_ref().is_err_and(|failure| failure.0.code == ErrorCode::Unsatisfiable)
+            && self.importer.has_keys(self.importer.version().await?).await?
+        {
+            self.lift_if_unused().await?;
+        }
+        result
+    }
+
+    async fn begin_at(&self, first: &Position, request: &BeginImport) -> Result<Version, Failure> {
+        // A late copy of the request must not delete the import's own keys.
+        let has_begun = |it: &Position| it.unfinished() == Some(request.id.as_str());
+        if has_begun(first) && first.phase() == Phase::Filling {
+            return Ok(first.version);
+        }
+        self.importer.check(first).await?;
+
+        let fence = match &first.fence {
+            Some(name) => name.clone(),
+            None => match self.fence().raise(request.revision).await {
+                Ok(name) => name,
+                // Another request may have raised one first, which this one then shares.
+                Err(failure) => self.fence().current().await?.ok_or(failure)?,
+            },
+        };
+        if first.phase() != Phase::Filling {
+            self.fence().settle().await;
+        }
+        self.raise_version(request.revision).await?;
+
+        let position = self.position().await?;
+        if has_begun(&position) && position.phase() == Phase::Filling {
+            return Ok(position.version);
+        }
+        self.importer.discard(&position).await?;
+        self.importer.begin(&self.position().await?, &fence, request.revision).await
+    }
+
+    async fn finish(&self, revision: Version) -> Result<Version, Failure> {
+        version_floor(revision)?;
+        self.importer.check_latest().await?;
+
+        // etcd may have gone on during the import, and its clients may have seen those revisions.
+        self.raise_version(revision).await?;
+        self.importer.finish(&self.position().await?).await?;
+        self.lift_if_closed().await
+    }
+
+    async fn abandon(&self) -> Result<Version, Failure> {
+        self.lift_if_unused().await?;
+
+        let position = self.position().await?;
+        if position.unfinished().is_some() {
+            self.importer.discard(&position).await?;
+            self.importer.close_empty(&self.position().await?).await?;
+            return self.lift_if_closed().await;
+        }
+
+        if self.importer.has_keys(position.version).await? {
+            return Err(Failure::new(ErrorCode::Unsatisfiable, NOTHING_TO_ABANDON));
+        }
+        Ok(position.version)
+    }
+
+    /// Lifts the fence unless an unfinished import is behind it.
+    async fn lift_if_unused(&self) -> Result<(), Failure> {
+        let position = self.position().await?;
+        match position.phase() {
+            Phase::Unfenced | Phase::Filling => return Ok(()),
+            Phase::Raised => self.importer.close_unused(&position).await?,
+            Phase::Closed => {}
+        }
+        self.lift_if_closed().await.map(drop)
+    }
+
+    /// Returns a version that is not before the fence was closed.
+    async fn lift_if_closed(&self) -> Result<Version, Failure> {
+        let position = self.position().await?;
+        if let (Phase::Closed, Some(name)) = (position.phase(), &position.fence) {
+            self.fence().lift(name, position.completed()).await?;
+        }
+        Ok(position.version)
+    }
+
+    /// Returns once the cluster's version is far enough above `revision`.
+    async fn raise_version(&self, revision: Version) -> Result<(), Failure> {
+        // No version is returned during a recovery, so a retry does not interrupt the one that its predecessor began.
+        let floor = version_floor(revision)?;
+        if self.importer.version().await? > floor {
+            return Ok(());
+        }
+
+        let skip = SkipVersions { above: floor };
+        self.gateway.coordinators().order(&SKIP_VERSIONS, &skip, ORDER).await?;
+        self.importer.wait_for_version(floor).await
+    }
+
+    async fn position(&self) -> Result<Position, Failure> {
+        self.importer.position(self.fence().current()).await
+    }
+
+    fn fence(&self) -> ImportFence<'_> {
+        ImportFence(self.gateway.observer())
+    }
 }

@@ -1,0 +1,61 @@
+//! Raises and lifts the fence of an import, which is a restore of all keys in the configuration.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use plinth_api::backup::{CHANGE_BACKUP, ChangeBackup};
+use plinth_api::coordinator::COORDINATED_STATE;
+use plinth_service::Failure;
+use plinth_system_config::Stamp;
+use plinth_system_config::backup::{BackupChange, Point, Restore};
+use plinth_types::Version;
+use tokio::time::sleep;
+
+use super::coordinators::CHANGE;
+use super::observer::Observer;
+
+/// The time in which all gateways learn of a new fence, as for the restore of a backup.
+const SETTLE: Duration = Duration::from_secs(1);
+
+pub(crate) struct ImportFence<'a>(pub(crate) &'a Observer);
+
+impl ImportFence<'_> {
+    /// Returns the name of the fence that is up. The coordinators are asked, because this gateway's layout may be stale.
+    pub(crate) async fn current(&self) -> Result<Option<String>, Failure> {
+        let recorded = self.0.coordinators.ask(&COORDINATED_STATE).await?.body.recorded;
+        Ok(recorded.and_then(|it| Some(it.config.backups.import()?.id.clone())))
+    }
+
+    /// Raises a fence for the import of an etcd at `revision`, and returns its name.
+    pub(crate) async fn raise(&self, revision: Version) -> Result<String, Failure> {
+        let runtime = self.0.context.runtime();
+        let point = Point { version: revision, unix_ms: runtime.unix_ms() };
+        let restore = Restore::of_import(runtime.random_u64(), point);
+
+        let name = restore.id.clone();
+        self.change(BackupChange::BeginRestore(Box::new(restore))).await.map(|()| name)
+    }
+
+    /// Waits until the other gateways know of a new fence.
+    pub(crate) async fn settle(&self) {
+        sleep(SETTLE).await;
+    }
+
+    /// Lifts the fence with this name, if it is still up. Reads and watches cannot begin before `completed` any more.
+    pub(crate) async fn lift(&self, name: &str, completed: Version) -> Result<(), Failure> {
+        let (users, issuers) = (BTreeMap::new(), BTreeMap::new());
+        self.change(BackupChange::EndRestore { id: name.to_owned(), completed, users, issuers })
+            .await
+    }
+
+    async fn change(&self, change: BackupChange) -> Result<(), Failure> {
+        let Observer { coordinators, readiness, .. } = self.0;
+        let changed = coordinators.order(&CHANGE_BACKUP, &ChangeBackup { change }, CHANGE).await?;
+
+        // The caller's next request should see the change. It is in force even if the layout is late.
+        let stamp =
+            Stamp { epoch: changed.body.epoch, config_version: changed.body.config_version };
+        let _ = readiness.topology_since(stamp).await;
+        Ok(())
+    }
+}

@@ -1,0 +1,174 @@
+//! An import of etcd is complete, or it is not served.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use plinth_backup::MemoryBucket;
+use plinth_test_simulation::Shape;
+use plinth_types::{KeyRange, Mutation};
+use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
+
+use crate::harness::{Client, Testbed, simulate_on};
+
+const SECOND: Duration = Duration::from_secs(1);
+const BATCHES: usize = 3;
+const REMEDY: &str = "plinth import --abandon";
+
+/// Returns the requests of an import with one key in each batch.
+fn requests(id: &str) -> Vec<String> {
+    let batch = |number| {
+        let key = format!("{id}/{number}");
+        let key = json!({"key": key, "value": "v", "created": "2", "changed": "3", "count": 2});
+        format!("POST /v1/import/batch {}", json!({"id": id, "keys": [key]}))
+    };
+
+    let bounds = json!({"id": id, "revision": "900000000"});
+    let mut requests = vec![format!("POST /v1/import {bounds}")];
+    requests.extend((0..BATCHES).map(batch));
+    requests.push(format!("POST /v1/import/finish {bounds}"));
+    requests
+}
+
+/// Repeats a request as the command does. Returns false if it is refused for good.
+async fn insist(admin: &Client, request: &str) -> bool {
+    let is_final = |it: &Value| it["code"].is_null() || it["code"] == "unsatisfiable";
+    admin.until_json(request, is_final).await["code"].is_null()
+}
+
+async fn run(admin: &Client, requests: &[String]) -> bool {
+    for request in requests {
+        if !insist(admin, request).await {
+            return false;
+        }
+    }
+    true
+}
+
+/// Returns the keys that a gateway serves, or `None` if it names the way to continue an import.
+async fn served(client: &Client) -> Option<Vec<String>> {
+    let is_clear = |it: &Value| it["items"].is_array() || it.to_string().contains(REMEDY);
+    let page = client.until_json("GET /v1/keys?prefix=", is_clear).await;
+    let key = |item: &Value| item["key"].as_str().expect("a key").to_owned();
+    Some(page["items"].as_array()?.iter().map(key).collect())
+}
+
+fn all_keys(id: &str) -> Vec<String> {
+    (0..BATCHES).map(|number| format!("{id}/{number}")).collect()
+}
+
+#[test]
+fn every_gateway_refuses_data_until_an_import_is_finished() -> Result<(), String> {
+    let mut shape = Shape::default();
+    shape.tuning.destinations = Arc::new(MemoryBucket::default());
+    simulate_on(&shape, 1, None, async |bed| {
+        let (admin, first) = (&bed.service, requests("first"));
+        let before = admin.send("GET /v1/read_version").await.field("version");
+        assert!(run(admin, &first[..2]).await);
+
+        // The gateways' jobs for backups must leave the fence alone, and a late request must not delete the import's keys.
+        sleep(20 * SECOND).await;
+        assert!(run(admin, &first[..1]).await);
+        for gateway in 0..3 {
+            is_fenced(&bed.anonymous.at(gateway)).await;
+        }
+        let backup = admin.send(r#"PUT /v1/backup {"location": {"url": "s3://backup"}}"#).await;
+        assert!(backup.body.contains("an import has not finished"), "{backup:?}");
+
+        assert!(run(&admin.at(1), &first[2..]).await);
+        assert_eq!(served(&admin.at(1)).await, Some(all_keys("first")));
+        let old = admin.at(1).send(&format!("GET /v1/keys?prefix=&at={before}")).await;
+        assert!(old.body.contains("history_gone"), "{old:?}");
+        let watch =
+            admin.at(1).send(&format!("GET /v1/keys?prefix=&watch&wait=1s&after={before}")).await;
+        assert!(watch.body.contains("history_gone"), "{watch:?}");
+
+        // Neither request deletes keys that have been served.
+        assert!(!insist(admin, "DELETE /v1/import").await);
+        assert!(!run(admin, &requests("second")).await);
+        assert_eq!(served(admin).await, Some(all_keys("first")));
+        Ok(())
+    })
+}
+
+async fn is_fenced(client: &Client) {
+    let etcd = client.etcd();
+    for (client, request) in [
+        (client, "GET /v1/keys/first/0"),
+        (client, "PUT /v1/keys/a v"),
+        (client, r#"POST /v1/leases {"ttl": "30s"}"#),
+        (&etcd, "GET /readyz"),
+        (&etcd, r#"POST /v3/kv/range {"key": "YQ=="}"#),
+        (&etcd, r#"POST /v3/lease/timetolive {"ID": 7}"#),
+    ] {
+        assert_eq!(client.send(request).await.status, 503, "{request}");
+    }
+
+    let status = client.send("GET /v1/status").await.json();
+    assert_eq!((&status["health"], &status["ready"]), (&json!("unavailable"), &json!(false)));
+    assert!(status["problems"].to_string().contains(REMEDY), "{status}");
+
+    // The import itself may arrive through a load balancer that asks this.
+    client.until(200, "GET /readyz").await;
+}
+
+#[test]
+fn a_write_that_races_with_an_import_is_kept_or_refused() -> Result<(), String> {
+    let shape = Shape { nodes: 1, coordinators: 1, ..Shape::default() };
+    simulate_on(&shape, 1, None, async |bed| {
+        for delay_ms in (0..24).step_by(2) {
+            let write = async {
+                sleep(Duration::from_millis(delay_ms)).await;
+                bed.anonymous.send("PUT /v1/keys/user v").await.status == 200
+            };
+            let requests = requests("import");
+            let (is_written, is_imported) = tokio::join!(write, run(&bed.service, &requests));
+
+            assert_ne!(is_written, is_imported, "after {delay_ms} ms");
+            let expected = if is_written { vec!["user".to_owned()] } else { all_keys("import") };
+            assert_eq!(served(&bed.anonymous).await, Some(expected));
+            clear(bed).await?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn an_import_that_loses_power_at_any_moment_can_be_continued() -> Result<(), String> {
+    let shape = Shape { nodes: 1, coordinators: 1, ..Shape::default() };
+    simulate_on(&shape, 1, None, async |bed| {
+        let (admin, mut fenced) = (&bed.service, 0);
+        for round in 0..20 {
+            let (id, next) = (format!("cut-{round}"), format!("next-{round}"));
+            let cut = requests(&id);
+
+            // The first request waits a second for the other gateways between its steps.
+            let (step, pause_ms) = (round % cut.len(), bed.below(2) * 1_000);
+            let moment_ms = bed.below(20) + if step == 0 { pause_ms } else { 0 };
+            assert!(run(admin, &cut[..step]).await);
+            let _ = timeout(Duration::from_millis(moment_ms as u64), admin.send(&cut[step])).await;
+            bed.power(0).await;
+            bed.power(1).await;
+
+            let mut expected = [Vec::new(), all_keys(&id)].to_vec();
+            if served(admin).await.is_none() {
+                fenced += 1;
+                expected = match bed.below(2) {
+                    0 if insist(admin, "DELETE /v1/import").await => vec![Vec::new()],
+                    1 if run(admin, &requests(&next)).await => vec![all_keys(&next)],
+                    _ => vec![all_keys(&id)],
+                };
+            }
+            let keys = served(admin).await.expect("no fence");
+            assert!(expected.contains(&keys), "round {round}: {keys:?}");
+            clear(bed).await?;
+        }
+        assert!(fenced >= 12, "only {fenced} imports were interrupted");
+        Ok(())
+    })
+}
+
+async fn clear(bed: &Testbed) -> anyhow::Result<()> {
+    bed.database().write(vec![Mutation::ClearRange(KeyRange::user_keys())], 10 * SECOND).await?;
+    Ok(())
+}
