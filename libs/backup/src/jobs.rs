@@ -3,6 +3,7 @@
 //! | module | job |
 //! |---|---|
 //! | `clock` | gives times to versions, and doubts a wall clock that has jumped |
+//! | `uptime` | measures the age of versions without a wall clock |
 //! | `env` | what jobs need of their gateway |
 //! | `claim` | a job's row, and exclusive updates of it |
 //! | `rows` | reads the rows of all jobs |
@@ -29,6 +30,7 @@ mod rows;
 mod status;
 mod supervisor;
 mod timeline;
+mod uptime;
 mod verification;
 mod writer;
 

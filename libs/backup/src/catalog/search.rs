@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use futures::future::try_join_all;
+use plinth_system_config::backup::Point;
 use serde::de::DeserializeOwned;
 
 use super::{Kind, PROBLEMS, READERS, Timeline};
@@ -10,13 +11,15 @@ use crate::format::Manifest;
 use crate::{Error, Store};
 
 impl Timeline {
-    /// Returns the newest snapshot that ends by a time, or else the oldest one.
+    /// Returns the newest snapshot that ends by both the time and the version of `cutoff`, or else the oldest one.
     pub(crate) async fn snapshot_before(
         &self,
         store: &Store,
-        unix_ms: u64,
+        cutoff: Point,
     ) -> Result<Option<(u64, Manifest)>, Error> {
-        let is_old = |manifest: &Manifest| manifest.point.unix_ms <= unix_ms;
+        let is_old = |Manifest { point, .. }: &Manifest| {
+            point.unix_ms <= cutoff.unix_ms && point.version <= cutoff.version
+        };
         let Some((number, manifest)) = self.manifests.iter().rfind(|(_, it)| is_old(it)) else {
             return Ok(self.manifests.first_key_value().map(|(number, it)| (*number, it.clone())));
         };

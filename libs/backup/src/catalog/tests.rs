@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use plinth_runtime::Runtime;
-use plinth_system_config::backup::Location;
+use plinth_system_config::backup::{Location, Point};
 use plinth_types::Version;
 use tokio::time::{Instant, sleep};
 
@@ -187,7 +187,8 @@ async fn expiry_finds_the_snapshot_of_any_retention_period() {
         let (store, requests) = Aged::open(period, None).await;
         let timeline = within(3, &requests, timelines(&store)).await.unwrap().remove(0);
         for (segment, seconds) in [(FIRST + 3, 1), (4_000_003, 6), (LAST, 1)] {
-            let found = timeline.snapshot_before(&store, segment * 2_000);
+            let cutoff = Point { version: Version(u64::MAX), unix_ms: segment * 2_000 };
+            let found = timeline.snapshot_before(&store, cutoff);
             let (number, _) = within(seconds, &requests, found).await.unwrap().unwrap();
             assert_eq!(number, segment / period * period);
         }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::claim::{Config, Job, JobKind};
 use super::timeline::TimelineState;
+use super::uptime::Uptime;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -24,10 +25,13 @@ pub(super) struct Backup {
     pub(super) timeline: Option<TimelineState>,
     pub(super) interruption: Option<JobError>,
     pub(super) expiry_error: Option<JobError>,
+    /// A holder of release 0.3.0 drops this field, which only delays expiry.
+    #[serde(default)]
+    pub(super) uptime: Uptime,
 }
 
 impl Backup {
-    pub(super) const fn new(mode: Mode, location: Location) -> Backup {
+    pub(super) fn new(mode: Mode, location: Location) -> Backup {
         Backup {
             mode,
             location,
@@ -35,6 +39,7 @@ impl Backup {
             timeline: None,
             interruption: None,
             expiry_error: None,
+            uptime: Uptime::default(),
         }
     }
 
@@ -64,7 +69,11 @@ impl Job for Backup {
             Some(stored) if since == Some(settings.since) => {
                 Some(Backup { mode, location: settings.location, ..stored })
             }
-            _ => Some(Backup::new(mode, settings.location)),
+            // A backup that is stopped and started within every retention period must expire its old timelines too.
+            stored => {
+                let uptime = stored.map(|it| it.uptime).unwrap_or_default();
+                Some(Backup { uptime, ..Backup::new(mode, settings.location) })
+            }
         }
     }
 

@@ -210,3 +210,33 @@ fn old_objects_expire_and_the_retention_period_stays_restorable() {
         assert!(!bucket.objects().keys().any(|name| name.contains("/000000000000")));
     });
 }
+
+#[test]
+fn a_clock_that_stays_far_ahead_expires_nothing_before_its_time() {
+    with_backup(json!({"retention_ms": 200_000}), async |bed, bucket| {
+        // The jump makes an earlier timeline look old, and also the beginning of the current one.
+        let mut versions = vec![write(bed).await];
+        sleep(5 * SECOND).await;
+        bed.service.until(200, "DELETE /v1/backup").await;
+        let settings = json!({"location": {"url": URL}, "retention_ms": 200_000});
+        bed.service.until(200, &format!("PUT /v1/backup {settings}")).await;
+        sleep(10 * SECOND).await;
+        versions.push(write(bed).await);
+        sleep(5 * SECOND).await;
+
+        // After two minutes the new time is accepted, and a pass of expiry follows.
+        let names = || bucket.objects().keys().cloned().collect::<Vec<_>>();
+        let before = names();
+        bed.world.set_clock("node-1", 30 * DAY_MS);
+        sleep(160 * SECOND).await;
+        let kept = names();
+        assert!(before.iter().all(|name| kept.contains(name)), "{kept:?}");
+        for version in &versions {
+            assert_eq!(planned(bed, &bucket, At::Version(*version)).await, Ok(*version));
+        }
+
+        // Expiry has not stopped.
+        sleep(70 * SECOND).await;
+        assert!(planned(bed, &bucket, At::Version(versions[0])).await.is_err());
+    });
+}

@@ -1,5 +1,8 @@
 //! Deletes what the retention period no longer needs (invariant 4).
 //!
+//! An object must be old both by the wall clock and by the backup's [uptime](crate::jobs::uptime), so that no wrong clock
+//! deletes it early.
+//!
 //! A pass lists only what it deletes, a page at a time. Before each page it reads the jobs' rows, and spares what a
 //! running restore or verification needs.
 
@@ -7,8 +10,9 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use plinth_api::backup::JobError;
+use plinth_system_config::backup::Point;
 use plinth_telemetry::{backup_span, record_error};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tracing::Instrument as _;
 
 use super::Writer;
@@ -24,9 +28,33 @@ use crate::jobs::verification::Verify;
 const INTERVAL_MS: (u64, u64) = (1_000, 3_600_000);
 /// The delay before a holder's first pass. Holders change with every recovery, so it must be short.
 const FIRST_MS: u64 = 60_000;
+/// The interval at which the uptime advances. Each holder loses up to this much of it.
+const TICK: Duration = Duration::from_millis(250);
 
 /// Expires objects periodically. A failure to do so is reported, but does not stop the backup.
 pub(super) async fn run(writer: &Writer<'_>, retention_ms: u64) -> Result<Infallible, Error> {
+    tokio::select! {
+        biased;
+        result = count_uptime(writer, retention_ms) => result,
+        result = run_passes(writer, retention_ms) => result,
+    }
+}
+
+/// Advances the uptime in memory. The claim's heartbeat stores it.
+async fn count_uptime(writer: &Writer<'_>, retention_ms: u64) -> Result<Infallible, Error> {
+    let (started, mut counted_ms) = (Instant::now(), 0);
+    loop {
+        sleep(TICK).await;
+
+        // Read the version first, so that it is committed by the time of its sample.
+        let version = writer.state().await?.checked.version;
+        let now_ms = started.elapsed().as_millis() as u64;
+        let elapsed_ms = now_ms - std::mem::replace(&mut counted_ms, now_ms);
+        writer.claim.edit(|job| job.uptime.advance(elapsed_ms, version, retention_ms)).await;
+    }
+}
+
+async fn run_passes(writer: &Writer<'_>, retention_ms: u64) -> Result<Infallible, Error> {
     let interval_ms = (retention_ms / 10).clamp(INTERVAL_MS.0, INTERVAL_MS.1);
     let mut pause_ms = interval_ms.min(FIRST_MS);
     loop {
@@ -35,9 +63,13 @@ pub(super) async fn run(writer: &Writer<'_>, retention_ms: u64) -> Result<Infall
         let (Some(_), Some(unix_ms)) = (state.last_snapshot, writer.trusted_time(&state)) else {
             continue;
         };
+        let cutoff = Point {
+            version: writer.claim.job().await.uptime.version_older_than(retention_ms),
+            unix_ms: unix_ms.saturating_sub(retention_ms),
+        };
+
         let span = backup_span("expire", &writer.env.gateway);
-        let result =
-            expire(writer, unix_ms.saturating_sub(retention_ms)).instrument(span.clone()).await;
+        let result = expire(writer, cutoff).instrument(span.clone()).await;
         if let Err(error @ Error::Interrupted(_)) = result {
             return Err(error);
         }
@@ -51,7 +83,7 @@ pub(super) async fn run(writer: &Writer<'_>, retention_ms: u64) -> Result<Infall
     }
 }
 
-async fn expire(writer: &Writer<'_>, cutoff_ms: u64) -> Result<(), Error> {
+async fn expire(writer: &Writer<'_>, cutoff: Point) -> Result<(), Error> {
     let timelines = catalog::timelines(writer.store).await?;
     let own = timelines.iter().find(|timeline| timeline.id == writer.id);
     let Some(own) = own else { return Ok(()) };
@@ -65,7 +97,7 @@ async fn expire(writer: &Writer<'_>, cutoff_ms: u64) -> Result<(), Error> {
             return Err(Error::Interrupted(writer.store.missing(&own.id, *object).to_string()));
         }
     }
-    let Some((number, kept)) = own.snapshot_before(writer.store, cutoff_ms).await? else {
+    let Some((number, kept)) = own.snapshot_before(writer.store, cutoff).await? else {
         return Ok(());
     };
     // An older snapshot or timeline may be all that a damaged backup can still restore.
@@ -78,12 +110,14 @@ async fn expire(writer: &Writer<'_>, cutoff_ms: u64) -> Result<(), Error> {
 
     // Times of different timelines can be compared only by a settled clock. But once this timeline covers the whole
     // period, the others are too old by any clock.
-    if kept.point.unix_ms > cutoff_ms && !writer.env.clock().is_settled() {
+    if kept.point.unix_ms > cutoff.unix_ms && !writer.env.clock().is_settled() {
         return Ok(());
     }
     // Other clusters' timelines stay, so that a restored cluster never expires the original's backup.
     for timeline in &timelines {
-        let is_old = timeline.end().is_some_and(|end| end.unix_ms < cutoff_ms);
+        let is_old = timeline
+            .end()
+            .is_some_and(|end| end.unix_ms < cutoff.unix_ms && end.version <= cutoff.version);
         if timeline.id != own.id
             && timeline.cluster() == own.cluster()
             && !timeline.is_once()
