@@ -23,6 +23,8 @@ use crate::{Feature, Recorded, Resumption, Stamp};
 pub enum Doubt {
     /// It has not answered.
     Unheard(Missing),
+    /// A worker has responded, but has not described its data, so a rebuilt layout omits it.
+    Undescribed(Keeper),
     /// A coordinator that has not answered will be no member.
     LeftOut(ServiceRef),
     /// A group is given up.
@@ -81,6 +83,11 @@ impl fmt::Display for Doubt {
             Doubt::Unheard(missing) => {
                 write!(f, "{missing} has not responded, so its data is ignored")
             }
+            Doubt::Undescribed(Keeper { service, store }) => write!(
+                f,
+                "{service} (store {store}) is running, but has not described its data in time, so this plan \
+                 omits it; run `plinth recover` again for a plan that includes it"
+            ),
             Doubt::LeftOut(service) => write!(
                 f,
                 "{service} has not answered and will not be a member of the new group; if it comes back, \
@@ -234,6 +241,7 @@ pub fn recovery_option(inputs: &Inputs, now_ms: u64) -> Result<RecoveryOption, N
         (None, None, BootstrapSource::Default)
     } else {
         let rebuilt = manifests::rebuild(inputs, &members).map_err(NoOption::NothingLeft)?;
+        doubts.extend(undescribed(inputs, &survey));
         doubts.extend(rebuilt.1);
         doubts.extend(uncounted(inputs));
         (Some(Arc::new(rebuilt.0)), None, BootstrapSource::Manifests)
@@ -258,6 +266,17 @@ pub fn recovery_option(inputs: &Inputs, now_ms: u64) -> Result<RecoveryOption, N
         resumption,
         doubts,
     })
+}
+
+/// Names the workers that a rebuilt layout omits although they are not among the silent ones. A worker is asked for its
+/// configuration and for its data separately, so a slow one can respond to only one of the requests.
+fn undescribed(inputs: &Inputs, survey: &Survey) -> Vec<Doubt> {
+    let omitted = inputs.own_manifests().filter(|manifest| manifest.held.is_none());
+    omitted
+        .map(|manifest| Keeper { service: manifest.service.clone(), store: manifest.store })
+        .filter(|keeper| !survey.missing.contains(&Missing::Worker(keeper.clone())))
+        .map(Doubt::Undescribed)
+        .collect()
 }
 
 /// Without a configuration, only the cluster file names nodes to ask, and it is as old as the cluster.

@@ -345,3 +345,23 @@ fn a_cluster_is_begun_anew_only_where_everybody_has_nothing() {
     let silent = inputs.peer(3, Known::Unknown);
     assert!(matches!(recovery_option(&silent, 0), Err(NoOption::NothingLeft(_))));
 }
+
+#[test]
+fn a_plan_names_every_worker_that_its_rebuilt_layout_omits() {
+    for kind in [ServiceKind::Log, ServiceKind::Storage] {
+        for kept in [corrupt(), Known::None, Known::Unknown] {
+            let (mut inputs, slow) = (only_logs(&corrupt()), service(kind, 2));
+            let workers = &mut inputs.foremen.get_mut(&node(2)).unwrap().workers;
+            let manifest = workers.iter_mut().find(|it| it.service == slow).unwrap();
+            manifest.held = None;
+            let store = manifest.store;
+            inputs.workers.get_mut(&store).unwrap().kept = kept;
+
+            let option = recovery_option(&inputs, 0).unwrap();
+            assert!(!option.recorded.unwrap().config.layout.names_store(store));
+            let risks = option.doubts.iter().map(ToString::to_string);
+            let mentions = risks.filter(|risk| risk.starts_with(&slow.to_string()));
+            assert_eq!(mentions.count(), 1, "{:?}", option.doubts);
+        }
+    }
+}
