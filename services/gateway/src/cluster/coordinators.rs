@@ -44,6 +44,8 @@ impl Coordinators {
     /// Returns the status of a coordinator that has heard of `epoch`, if there is one. A coordinator whose disk has
     /// stalled still responds, but with the epoch and the director of the moment it stalled.
     pub(crate) async fn status(&self, epoch: Epoch) -> Result<coordinator::Status, Failure> {
+        // A coordinator that is still starting reports epoch 0, and a gateway that has started with it knows no better.
+        let epoch = epoch.max(Epoch(1));
         Ok(self.ask_until(&coordinator::STATUS, |status| status.body.epoch >= epoch).await?.body)
     }
 
