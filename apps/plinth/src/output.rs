@@ -1,6 +1,9 @@
 //! Output and exit statuses that all commands share.
+//!
+//! Anything that may contain a key, a value or a reason is printed through this module, which escapes control characters.
 
 mod error;
+mod stream;
 
 use std::io::{IsTerminal as _, Write as _};
 use std::process::ExitCode;
@@ -8,8 +11,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use comfy_table::{ContentArrangement, Table, presets};
 pub(crate) use plinth_node::errors::with_sources;
+use plinth_telemetry::escape_controls;
 
 pub(crate) use error::{ErrorKind, print_error, set_json_errors};
+pub(crate) use stream::{Stream, stderr, stdout};
 
 /// The exit status of a request that the cluster refuses or of a failure.
 pub(crate) const FAILURE: u8 = 1;
@@ -26,7 +31,7 @@ pub(crate) use note;
 
 /// Implements [`note!`]. A failure is ignored, because there is nowhere left to report it.
 pub(crate) fn write_note(text: std::fmt::Arguments<'_>) {
-    let _ = writeln!(std::io::stderr(), "{text}");
+    let _ = writeln!(stderr(), "{text}");
 }
 
 /// Set once [`say`] has lost output.
@@ -37,7 +42,7 @@ static OUTPUT_FAILED: AtomicBool = AtomicBool::new(false);
 /// Any other failure, such as a full disk, is reported once and makes [`has_failed`] true. The command continues, so
 /// that it does not leave a change half done.
 pub(crate) fn say(text: &dyn std::fmt::Display) {
-    if let Err(error) = writeln!(std::io::stdout(), "{text}")
+    if let Err(error) = writeln!(stdout(), "{text}")
         && error.kind() != std::io::ErrorKind::BrokenPipe
         && !OUTPUT_FAILED.swap(true, Ordering::Relaxed)
     {
@@ -98,15 +103,17 @@ pub(crate) fn redraw(line: &str) {
     let mut stderr = std::io::stderr();
     if stderr.is_terminal() {
         // A terminal that has gone away must not end the command.
-        let _ = write!(stderr, "\r\x1b[K{line}");
+        let _ = write!(stderr, "\r\x1b[K{}", escape_controls(line, &[]));
     }
 }
 
-/// Rows in columns, as wide as the terminal at most.
+/// Rows in columns, as wide as the terminal at most. Line feeds in a cell are escaped too, or it could forge a row.
 pub(crate) fn columns<const N: usize>(rows: impl IntoIterator<Item = [String; N]>) -> String {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Dynamic);
-    table.add_rows(rows);
+    table.add_rows(
+        rows.into_iter().map(|row| row.map(|cell| escape_controls(&cell, &[]).into_owned())),
+    );
     table.trim_fmt()
 }
 

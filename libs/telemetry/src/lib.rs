@@ -15,6 +15,7 @@
 //! [`Metrics`] belongs to one service instance and not to the process, since several services may
 //! live in one.
 
+mod controls;
 mod error;
 mod exporter;
 mod late_traces;
@@ -30,6 +31,7 @@ mod setup;
 mod spans;
 mod system_traces;
 
+pub use controls::{escape_controls, is_control};
 pub use error::{FlushError, InitError};
 pub use late_traces::{EndedRequest, trace_slow_request};
 pub use log_file::LOG_FILE;

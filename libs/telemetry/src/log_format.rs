@@ -1,4 +1,5 @@
-//! Logs as JSON, one object a line, each with the trace it belongs to.
+//! The formats of the log: text, and JSON with each event's trace. In both, an event is one line whose fields have no
+//! control characters.
 
 use std::fmt;
 
@@ -8,12 +9,29 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Subscriber};
-use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields, FormattedFields};
 use tracing_subscriber::registry::LookupSpan;
 
+use crate::controls::escape_controls;
 use crate::log_queue::CurrentService;
+
+/// Formats the message and the fields of events and spans as text.
+pub(crate) struct TextFields;
+
+impl<'writer> FormatFields<'writer> for TextFields {
+    fn format_fields<R: RecordFields>(
+        &self,
+        mut writer: Writer<'writer>,
+        fields: R,
+    ) -> fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&escape_controls(&text, &[]))
+    }
+}
 
 /// Formats events as JSON lines.
 pub(crate) struct JsonLines {
@@ -91,7 +109,7 @@ where
             spans,
         };
         let line = serde_json::to_string(&line).map_err(|_| fmt::Error)?;
-        writeln!(writer, "{line}")
+        writeln!(writer, "{}", escape_controls(&line, &[]))
     }
 }
 
@@ -195,6 +213,32 @@ mod tests {
         assert_eq!(line["fields"]["tag"], 3);
         assert_eq!(line["spans"][0]["name"], "recovery");
         assert_eq!(line["spans"][0]["fields"]["plinth.epoch"], 7);
+    }
+
+    #[test]
+    fn no_format_logs_a_control_character() {
+        const TEXT: &str = "a\n\r\x1b[2J\x7f\u{9b}\u{202e}z";
+        let buffer = Buffer::default();
+        let layer = || {
+            let writer = buffer.clone();
+            tracing_subscriber::fmt::layer().with_ansi(false).with_writer(move || writer.clone())
+        };
+        let json = JsonLines { instance: "log-1@node-1".to_owned(), current_service: None };
+        let subscriber = tracing_subscriber::Registry::default().with(vec![
+            layer().fmt_fields(TextFields).boxed(),
+            layer().fmt_fields(JsonFields::new()).event_format(json).boxed(),
+        ]);
+        tracing::subscriber::with_default(subscriber, || {
+            let span = tracing::info_span!("request", key = %TEXT, late = tracing::field::Empty);
+            span.record("late", tracing::field::display(TEXT));
+            span.in_scope(|| tracing::warn!(shown = %TEXT, quoted = TEXT, "{TEXT}"));
+        });
+
+        let log = String::from_utf8(buffer.0.lock().unwrap().clone()).unwrap();
+        let [text, json] = log.lines().collect::<Vec<_>>()[..] else { panic!("{log:?}") };
+        assert!(!text.contains(crate::is_control) && !json.contains(crate::is_control), "{log:?}");
+        assert_eq!(text.matches("\\u202ez").count(), 4, "{text}");
+        assert_eq!(serde_json::from_str::<Value>(json).unwrap()["message"], TEXT);
     }
 
     #[test]

@@ -22,7 +22,7 @@ use crate::error::{FlushError, InitError};
 use crate::exporter::{self, Health};
 use crate::late_traces::TRACER;
 use crate::log_file::Output;
-use crate::log_format::JsonLines;
+use crate::log_format::{JsonLines, TextFields};
 use crate::log_queue::{CurrentService, LogQueue};
 use crate::passthrough::PassThrough;
 use crate::sampler::{RootSampler, set_request_ratio};
@@ -254,9 +254,11 @@ fn log_layer(options: &Options, queue: Option<LogQueue>) -> Result<BoxedLayer, I
     // A closed standard error must not take the service down, and reporting on it would panic.
     let layer = tracing_subscriber::fmt::layer().with_writer(writer).log_internal_errors(false);
     Ok(match options.log_format {
-        LogFormat::Text => {
-            layer.with_ansi(std::io::stderr().is_terminal()).with_filter(filter).boxed()
-        }
+        LogFormat::Text => layer
+            .with_ansi(std::io::stderr().is_terminal())
+            .fmt_fields(TextFields)
+            .with_filter(filter)
+            .boxed(),
         LogFormat::Json => layer
             .with_ansi(false)
             .fmt_fields(JsonFields::new())

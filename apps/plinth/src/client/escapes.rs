@@ -2,6 +2,8 @@
 
 use std::fmt::Write as _;
 
+use plinth_telemetry::is_control;
+
 /// The text of these bytes.
 pub(crate) fn escape(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
@@ -16,7 +18,7 @@ pub(crate) fn escape(bytes: &[u8]) -> String {
                 '\n' => text.push_str("\\n"),
                 '\r' => text.push_str("\\r"),
                 '\t' => text.push_str("\\t"),
-                control if control.is_control() => {
+                control if is_control(control) => {
                     let mut encoded = [0; 4];
                     let encoded = control.encode_utf8(&mut encoded).bytes();
                     encoded.for_each(|one| byte(&mut text, one));
@@ -71,9 +73,9 @@ mod tests {
     #[test]
     fn any_bytes_come_back() {
         let all: Vec<u8> = (0..=255).collect();
-        for bytes in [&all[..], "söme text\n\\x00 \u{85}".as_bytes(), b"\xc3", b""] {
+        for bytes in [&all[..], "söme text\n\\x00 \u{85}\u{202e}".as_bytes(), b"\xc3", b""] {
             let text = escape(bytes);
-            assert!(!text.chars().any(char::is_control), "{text}");
+            assert!(!text.chars().any(is_control), "{text}");
             assert_eq!(unescape(text.as_bytes()).unwrap(), bytes);
         }
         assert_eq!(escape("ö\\\t\0\u{ff}\u{85}".as_bytes()), r"ö\\\t\x00ÿ\xc2\x85");

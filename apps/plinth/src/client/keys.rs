@@ -1,9 +1,10 @@
 //! The commands that read and write keys: `put`, `get`, `delete` and `add`. `list`, `watch` and
 //! `transaction` have modules of their own.
 //!
-//! Keys and values are any bytes. They go to standard output as they are, or escaped, or as the API's JSON.
+//! Keys and values are any bytes. They go to standard output as they are, or escaped, or as the API's JSON. A terminal
+//! never gets them as they are.
 
-use std::io::{self, BufWriter, IsTerminal as _, StdoutLock, Write as _};
+use std::io::{self, BufWriter, Stdout, Write as _};
 use std::path::Path;
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
@@ -24,21 +25,26 @@ use super::stop::Stop;
 use super::transaction::commit;
 use crate::cli::{AddArgs, AskArgs, DeleteArgs, GetArgs, KeyArgs, PutArgs};
 use crate::connection::request::{ANSWER, Refused, Sent, exchange, insist};
-use crate::output::{ErrorKind, FAILURE};
+use crate::output::{ErrorKind, FAILURE, Stream, stdout};
 
 /// Where keys and values are printed.
 pub(crate) struct Output<'a> {
-    pub(crate) to: BufWriter<StdoutLock<'static>>,
+    pub(crate) to: BufWriter<Stream<Stdout>>,
     common: &'a KeyArgs,
 }
 
 impl Output<'_> {
     pub(crate) fn new(common: &KeyArgs) -> Output<'_> {
-        Output { to: BufWriter::new(io::stdout().lock()), common }
+        Output { to: BufWriter::new(stdout()), common }
     }
 
+    fn is_terminal(&self) -> bool {
+        self.to.get_ref().is_escaping()
+    }
+
+    /// Prints one field of a line. On a terminal, a line feed or tab in it must not look like the end of the field.
     pub(crate) fn bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
-        if self.common.escaped {
+        if self.common.escaped || self.is_terminal() {
             self.to.write_all(escape(bytes).as_bytes())
         } else {
             self.to.write_all(bytes)
@@ -55,11 +61,15 @@ impl Output<'_> {
         self.line()
     }
 
-    /// A value alone, as it is: nothing is added to it in a pipe or a file.
+    /// A value alone, as it is: nothing is added to it in a pipe or a file, and a terminal shows its lines.
     fn value(&mut self, value: &Value) -> io::Result<()> {
-        self.bytes(value.as_bytes())?;
-        let is_open = !value.as_bytes().ends_with(b"\n") && io::stdout().is_terminal();
-        if self.common.escaped || is_open { self.line() } else { Ok(()) }
+        if self.common.escaped {
+            self.bytes(value.as_bytes())?;
+            return self.line();
+        }
+
+        self.to.write_all(value.as_bytes())?;
+        if self.is_terminal() && !value.as_bytes().ends_with(b"\n") { self.line() } else { Ok(()) }
     }
 
     /// Must be called at the end: an error at the drop would be lost.

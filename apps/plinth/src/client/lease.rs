@@ -1,6 +1,6 @@
 //! `plinth lease`, and the requests for leases that `plinth lock` shares.
 
-use std::io::{self, Write as _};
+use std::io::Write as _;
 use std::time::Duration;
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
@@ -16,6 +16,7 @@ use super::stop::Stop;
 use super::transaction::new_name;
 use crate::cli::{AskArgs, LeaseAction, LeaseArgs};
 use crate::connection::request::{Refused, Sent, exchange, insist};
+use crate::output;
 
 /// The pause after a renewal that failed.
 const RETRY: Duration = Duration::from_millis(200);
@@ -24,7 +25,7 @@ const LONGEST_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Carries out an operation on a lease, and prints its result.
 pub(crate) fn lease(args: &LeaseArgs) -> Result<(), Stop> {
-    let (ask, mut stdout) = (&args.ask, io::stdout());
+    let (ask, mut stdout) = (&args.ask, output::stdout());
     match args.action {
         LeaseAction::Grant { ttl } => {
             let granted = grant(ask, ttl)?;

@@ -3,7 +3,7 @@
 //! An idempotency key makes a transaction safe to retry, but the cluster stores the results of its reads under that key,
 //! and they must fit into one value. So a transaction gets a key only if it writes, and only if its reads fit.
 
-use std::io::{self, Write as _};
+use std::io::Write as _;
 
 use plinth_api::ErrorCode;
 use plinth_api::gateway::{TransactionAnswer, TransactionRequest};
@@ -16,7 +16,7 @@ use super::arguments::contents;
 use super::stop::{Stop, usage};
 use crate::cli::{AskArgs, TransactionArgs};
 use crate::connection::request::{ANSWER, Answer, Refused, Sent, exchange, insist};
-use crate::output::FAILURE;
+use crate::output::{FAILURE, stdout};
 
 const PATH: &str = "/v1/transactions";
 const ID: &str = "idempotency_id";
@@ -40,7 +40,7 @@ pub(crate) fn transaction(args: &TransactionArgs) -> Result<(), Stop> {
         return Err(wrong("it must be a JSON object".to_owned()));
     }
     let answer = send(&args.ask, body)?;
-    writeln!(io::stdout(), "{}", answer.document)?;
+    writeln!(stdout(), "{}", answer.document)?;
     Ok(())
 }
 

@@ -52,5 +52,5 @@ pub(crate) fn print_error(kind: ErrorKind, message: &str, problem: Option<&Value
     };
 
     // There is nowhere left to report a failure.
-    let _ = writeln!(std::io::stderr(), "{line}");
+    let _ = writeln!(super::stderr(), "{line}");
 }

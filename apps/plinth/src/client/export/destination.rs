@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use tempfile::NamedTempFile;
 
+use crate::output;
 use crate::signals::on_interrupt;
 
 pub(super) enum Destination {
@@ -19,11 +20,12 @@ impl Destination {
     /// Opens a file, or standard output for `None`.
     pub(super) fn open(path: Option<&Path>) -> io::Result<Destination> {
         let Some(path) = path.filter(|path| *path != Path::new("/dev/stdout")) else {
-            return Ok(Destination::Stream(Box::new(io::stdout().lock())));
+            return Ok(Destination::Stream(Box::new(output::stdout())));
         };
         // Renaming would replace a device or named pipe instead of writing to it.
         if fs::metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
-            return Ok(Destination::Stream(Box::new(File::options().write(true).open(path)?)));
+            let device = File::options().write(true).open(path)?;
+            return Ok(Destination::Stream(Box::new(output::Stream::new(device))));
         }
         // Follow a symbolic link, as a redirection would.
         let path = std::path::absolute(path)?;
