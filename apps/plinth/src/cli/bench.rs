@@ -22,6 +22,9 @@ pub struct BenchArgs {
     /// File with a user's token
     #[arg(long, value_name = "FILE", env = "PLINTH_TOKEN_FILE")]
     pub token_file: Option<PathBuf>,
+    /// File with the administrator's token, for `--target plinth`; found automatically for a local cluster
+    #[arg(long, value_name = "FILE", env = "PLINTH_ADMIN_TOKEN_FILE")]
+    pub admin_token_file: Option<PathBuf>,
     /// File with the cluster secret, for `--target rust-client`; found automatically for a local cluster
     #[arg(long, value_name = "FILE", env = "PLINTH_SECRET_FILE")]
     pub secret_file: Option<PathBuf>,

@@ -37,14 +37,14 @@ pub struct AskArgs {
         env = "PLINTH_URL"
     )]
     pub url: String,
-    /// PEM file with the trusted certificate authorities; found automatically for a local cluster in plinth-data or data
+    /// PEM file with the trusted certificate authorities; found automatically for a local cluster
     #[arg(long, global = true, value_name = "FILE", env = "PLINTH_CA")]
     pub ca: Option<PathBuf>,
     /// File with a user's token
     #[arg(long, global = true, value_name = "FILE", env = "PLINTH_TOKEN_FILE")]
     pub token_file: Option<PathBuf>,
     /// File with the administrator's token, required for changes and for remote status queries; found automatically for a
-    /// local cluster in plinth-data or data
+    /// local cluster
     #[arg(long, global = true, value_name = "FILE", env = "PLINTH_ADMIN_TOKEN_FILE")]
     pub admin_token_file: Option<PathBuf>,
     /// Print JSON

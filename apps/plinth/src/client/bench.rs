@@ -15,8 +15,9 @@ use plinth_runtime::Runtime;
 use plinth_tls::{Callers, Credentials, Plaintext};
 use tokio::time::{Instant, timeout};
 
-use crate::cli::{BenchArgs, BenchTarget, FillOrder};
-use crate::connection::endpoints;
+use crate::cli::{AskArgs, BenchArgs, BenchTarget, FillOrder};
+use crate::connection::request::find_token;
+use crate::connection::{endpoints, token};
 use crate::files::{certificates, data_dir};
 use crate::output::{self, FAILURE, note};
 
@@ -38,17 +39,12 @@ pub(crate) fn bench(args: &BenchArgs) -> ExitCode {
 /// The load, and the network that it is sent over.
 fn prepare(args: &BenchArgs) -> anyhow::Result<(Runtime, Load)> {
     let mut load = load(args);
-    if let Some(file) = &args.token_file {
-        let shown = file.display();
-        let token = std::fs::read_to_string(file);
-        let token = token.with_context(|| format!("--token-file {shown} can't be read"))?;
-        load.token = Some(token.trim().to_owned());
-    }
+    load.token = token_for(args)?;
     if load.protocol == Protocol::RustClient {
         let file = args
             .secret_file
             .clone()
-            .unwrap_or_else(|| data_dir::secret_path(&data_dir::meant(None)));
+            .unwrap_or_else(|| data_dir::secret_path(&data_dir::local_cluster()));
         load.secret =
             Some(Secret::from_file(&file).context("the Rust client needs --secret-file")?);
     }
@@ -59,12 +55,27 @@ fn prepare(args: &BenchArgs) -> anyhow::Result<(Runtime, Load)> {
     for url in &mut load.urls {
         *url = url.replacen("https://", "http://", 1);
     }
-    let own = || data_dir::tls_path(&data_dir::meant(None));
+    let own = || data_dir::tls_path(&data_dir::local_cluster());
     let directory = args.tls_dir.clone().unwrap_or_else(own);
     let directory = certificates::of_node(&directory, None);
     let credentials = Credentials::read(&directory, Callers::Anyone)
         .with_context(|| format!("--tls-dir {} can't be used", directory.display()))?;
     Ok((Tls { credentials, plaintext: Plaintext::Refused }.encrypt(world), load))
+}
+
+/// Finds the token as other commands do. Only Plinth's gateways get the administrator's, because any other target may be
+/// a different store.
+fn token_for(args: &BenchArgs) -> anyhow::Result<Option<String>> {
+    let is_gateway = args.target == BenchTarget::Plinth;
+    let ask = AskArgs {
+        url: args.url.join(","),
+        token_file: args.token_file.clone(),
+        admin_token_file: args.admin_token_file.clone().filter(|_| is_gateway),
+        ..AskArgs::default()
+    };
+
+    let named = token::named(&ask).map_err(anyhow::Error::msg)?;
+    Ok(if named.is_none() && is_gateway { find_token(&ask, "/v1/keys?limit=1") } else { named })
 }
 
 async fn run(world: &Runtime, load: Load, args: &BenchArgs) -> anyhow::Result<ExitCode> {

@@ -152,6 +152,22 @@ pub(crate) fn insist(args: &AskArgs, path: &str, sent: &Sent<'_>) -> Result<Answ
     }
 }
 
+/// Returns the token with which other commands would read `path` from the first service in `--url`. This is for a command
+/// that makes its own connections, and that will report any failure itself.
+pub(crate) fn find_token(args: &AskArgs, path: &str) -> Option<String> {
+    let asked = Asked::new(args, ANSWER).ok()?;
+    let base = asked.bases.first()?;
+
+    let attempt = |token: Option<&str>| {
+        let request = with_token(asked.request(asked.url(base, path)?, &Sent::Nothing), token);
+        match asked.send(base, request, path, &Sent::Nothing) {
+            Err(refused) if refused.wants_token() => Err(refused),
+            _ => Ok(token.map(str::to_owned)),
+        }
+    };
+    asked.authenticated(base, attempt, |_| false).ok()?
+}
+
 /// Shortens `limit` so that it ends no later than [`AskArgs::cutoff`].
 fn limit_before_cutoff(args: &AskArgs, limit: Duration) -> Duration {
     args.cutoff.map_or(limit, |cutoff| limit.min(cutoff.saturating_duration_since(Instant::now())))
@@ -171,7 +187,7 @@ impl Asked<'_> {
     fn new(args: &AskArgs, limit: Duration) -> Result<Asked<'_>, Refused> {
         let mut bases = tls::base_urls(&args.url, args.ca.is_some())
             .map_err(|error| Refused::new(USAGE, format!("--url: {error}")))?;
-        if args.url == GATEWAY && data_dir::authority(&data_dir::meant(None)).is_some() {
+        if args.url == GATEWAY && data_dir::authority(&data_dir::local_cluster()).is_some() {
             bases = vec![GATEWAY.replacen("http", "https", 1)];
         }
         let trusted = tls::trusting(args.ca.as_deref(), &bases)
@@ -183,9 +199,7 @@ impl Asked<'_> {
             .tls_backend_preconfigured(trusted)
             .build()
             .map_err(|error| Refused::new(FAILURE, crate::output::with_sources(&error)))?;
-        let token = args.token_file.as_ref().or(args.admin_token_file.as_ref());
-        let token = token.map(|file| token::read(file)).transpose();
-        let token = token.map_err(|message| Refused::new(USAGE, message))?;
+        let token = token::named(args).map_err(|message| Refused::new(USAGE, message))?;
         Ok(Asked { args, bases, client, limit, token })
     }
 
@@ -198,30 +212,36 @@ impl Asked<'_> {
         })
     }
 
-    fn with_token(&self, request: RequestBuilder) -> RequestBuilder {
-        match &self.token {
-            Some(token) => request.bearer_auth(token),
-            None => request,
-        }
-    }
+    /// Makes an attempt with the token that the user has named, if any. Without one, it is repeated as the administrator
+    /// if it is refused or its result `is_redacted`, and the cluster runs on this machine.
+    ///
+    /// Every request of every command gets its credentials here.
+    fn authenticated<T>(
+        &self,
+        base: &str,
+        attempt: impl Fn(Option<&str>) -> Result<T, Refused>,
+        is_redacted: impl Fn(&T) -> bool,
+    ) -> Result<T, Refused> {
+        let result = attempt(self.token.as_deref());
 
-    /// Asks one service; again as the administrator where that is needed, no token is named, and the cluster runs
-    /// on this machine.
-    fn one(&self, base: &str, path: &str, sent: &Sent<'_>) -> Result<Answer, Refused> {
-        let url = self.url(base, path)?;
-        let mut answer =
-            self.send(base, self.with_token(self.request(url.clone(), sent)), path, sent);
-
-        let wants_token = match &answer {
-            Ok(answer) => matches!(sent, Sent::Nothing) && answer.document["redacted"] == true,
-            Err(refused) => refused.wants_token(),
-        };
+        let wants_token = result.as_ref().map_or_else(Refused::wants_token, is_redacted);
         if wants_token
             && self.token.is_none()
             && let Some(token) = token::admin_token(base, &self.client)
         {
-            answer = self.send(base, self.request(url, sent).bearer_auth(token), path, sent);
+            return attempt(Some(&token));
         }
+        result
+    }
+
+    /// Asks one service.
+    fn one(&self, base: &str, path: &str, sent: &Sent<'_>) -> Result<Answer, Refused> {
+        let url = self.url(base, path)?;
+        let answer = self.authenticated(
+            base,
+            |token| self.send(base, with_token(self.request(url.clone(), sent), token), path, sent),
+            |answer| matches!(sent, Sent::Nothing) && answer.document["redacted"] == true,
+        );
         answer.map_err(|refused| Refused { is_write: sent.is_write(path), ..refused })
     }
 
@@ -277,6 +297,13 @@ impl Asked<'_> {
             return Ok(Answer { tag, trace, document });
         }
         Err(refusal(self.args, status, document))
+    }
+}
+
+fn with_token(request: RequestBuilder, token: Option<&str>) -> RequestBuilder {
+    match token {
+        Some(token) => request.bearer_auth(token),
+        None => request,
     }
 }
 

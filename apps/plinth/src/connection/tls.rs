@@ -34,7 +34,8 @@ pub(crate) fn trusting(ca: Option<&Path>, bases: &[String]) -> anyhow::Result<Cl
     if encrypted.peek().is_none() {
         return Ok(Trust::Nobody.config()?);
     }
-    let own = data_dir::authority(&data_dir::meant(None)).and_then(|path| std::fs::read(path).ok());
+    let own =
+        data_dir::authority(&data_dir::local_cluster()).and_then(|path| std::fs::read(path).ok());
     match own.filter(|_| encrypted.all(|base| is_loopback(base))) {
         Some(pem) => Ok(Trust::Authorities(&pem).config()?),
         None => Ok(Trust::System.config()?),
@@ -47,7 +48,7 @@ pub(crate) fn trusting(ca: Option<&Path>, bases: &[String]) -> anyhow::Result<Cl
 /// token.
 pub(crate) fn base_urls(urls: &str, has_authority: bool) -> Result<Vec<String>, String> {
     let is_local_tls =
-        |base: &str| is_loopback(base) && data_dir::authority(&data_dir::meant(None)).is_some();
+        |base: &str| is_loopback(base) && data_dir::authority(&data_dir::local_cluster()).is_some();
     let mut bases = endpoints::parse(urls)?;
     for (base, given) in bases.iter_mut().zip(urls.split(',')) {
         if !given.contains("://")

@@ -10,10 +10,16 @@ use plinth_node::cluster_file::ClusterFile;
 use plinth_service::decode_text;
 use reqwest::blocking::Client;
 
-use crate::files::data_dir::{DEFAULTS, file_path, has_cluster, token_path};
+use crate::cli::AskArgs;
+use crate::files::data_dir::{self, file_path, token_path};
 
 /// The last non-empty token that was read from each file.
 static LAST_TOKENS: Mutex<BTreeMap<PathBuf, String>> = Mutex::new(BTreeMap::new());
+
+/// Returns the token that the flags or their variables name. A user's takes precedence over the administrator's.
+pub(crate) fn named(args: &AskArgs) -> Result<Option<String>, String> {
+    args.token_file.as_deref().or(args.admin_token_file.as_deref()).map(read).transpose()
+}
 
 /// Reads a token file. A long-running command calls this for each request, so it follows a rotation. If the file has
 /// become empty or unreadable, the previous token is returned.
@@ -51,15 +57,13 @@ pub(crate) fn admin_token(base: &str, client: &Client) -> Option<String> {
     if !is_loopback(base) {
         return None;
     }
-    let named = std::env::var_os("PLINTH_DATA_DIR").filter(|it| !it.is_empty()).map(PathBuf::from);
-    let directories = named.into_iter().chain(DEFAULTS.map(PathBuf::from));
-    directories.filter(|data_dir| has_cluster(data_dir)).find_map(|data_dir| {
+    data_dir::local_clusters().into_iter().find_map(|data_dir| {
         let file = ClusterFile::read(&file_path(&data_dir)).ok()?;
         // A service of another cluster refuses this.
         let request = client.get(format!("{base}/v1/info"));
         let answer = request.header(HEADER_CLUSTER, file.cluster.to_string()).send().ok()?;
-        let token = std::fs::read_to_string(token_path(&data_dir)).ok()?;
-        answer.status().is_success().then(|| token.trim().to_owned())
+        let token = read_file(&token_path(&data_dir)).ok()?;
+        answer.status().is_success().then_some(token)
     })
 }
 

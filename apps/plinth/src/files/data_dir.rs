@@ -12,6 +12,24 @@ use rustix::fs::{FlockOperation, flock};
 
 /// Where clusters are that nobody has named another directory for: that of `plinth up`, and that of `make up`.
 pub(crate) const DEFAULTS: [&str; 2] = ["plinth-data", "data"];
+/// The default directory of `plinth dev`.
+const DEV: &str = "plinth-dev";
+
+/// Returns the directories in which commands look for credentials, the likeliest first: that of `PLINTH_DATA_DIR`, the
+/// default ones whose clusters run, and the other default ones. Each has a cluster.
+pub(crate) fn local_clusters() -> Vec<PathBuf> {
+    let mut directories: Vec<PathBuf> =
+        DEFAULTS.into_iter().chain([DEV]).map(PathBuf::from).collect();
+    directories.sort_by_cached_key(|directory| !runs(directory));
+
+    let named = std::env::var_os("PLINTH_DATA_DIR").filter(|it| !it.is_empty()).map(PathBuf::from);
+    named.into_iter().chain(directories).filter(|directory| has_cluster(directory)).collect()
+}
+
+/// Returns the likeliest of [`local_clusters`], or the default directory if there is none.
+pub(crate) fn local_cluster() -> PathBuf {
+    local_clusters().into_iter().next().unwrap_or_else(|| DEFAULTS[0].into())
+}
 
 /// The directory that a command means: the one that is named, or the first default one whose cluster runs, or else
 /// the first that has a cluster.

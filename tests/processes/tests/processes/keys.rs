@@ -4,6 +4,7 @@ mod json_errors;
 mod lock;
 mod reports;
 mod scripting;
+mod terminal;
 mod watch_outages;
 
 use std::ffi::{OsStr, OsString};

@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader};
 use std::time::Duration;
 
-use super::{Asked, Refused, refusal, unreachable};
+use super::{Asked, Refused, refusal, unreachable, with_token};
 use crate::cli::AskArgs;
 use crate::output::USAGE;
 
@@ -44,17 +44,22 @@ impl<'a> EventSource<'a> {
             self.turn += 1;
 
             let url = asked.url(base, path)?;
-            let request = asked.client.get(url).header("accept", "text/event-stream");
-            match asked.with_token(request).send() {
-                Ok(response) if response.status().is_success() => {
-                    return Ok(read_events(base, BufReader::new(response), each));
+            let open = |token: Option<&str>| {
+                let request = asked.client.get(url.clone()).header("accept", "text/event-stream");
+                let response = with_token(request, token).send();
+                let response = response.map_err(|error| unreachable(base, false, error))?;
+
+                let status = response.status();
+                if status.is_success() {
+                    return Ok(response);
                 }
-                Ok(response) => {
-                    let status = response.status();
-                    let problem = serde_json::from_str(&response.text().unwrap_or_default());
-                    return Err(refusal(self.args, status, problem.unwrap_or_default()));
-                }
-                Err(error) => failure = unreachable(base, false, error),
+                let problem = serde_json::from_str(&response.text().unwrap_or_default());
+                Err(refusal(self.args, status, problem.unwrap_or_default()))
+            };
+            match asked.authenticated(base, open, |_| false) {
+                Ok(response) => return Ok(read_events(base, BufReader::new(response), each)),
+                Err(refused) if refused.silence.is_some() => failure = refused,
+                Err(refused) => return Err(refused),
             }
         }
         Err(failure)

@@ -152,7 +152,10 @@ impl Refused {
 
     /// Whether the administrator's token may help.
     pub(super) fn wants_token(&self) -> bool {
-        self.has_status(StatusCode::UNAUTHORIZED) || self.is(ErrorCode::SystemKey)
+        // A caller without a token is forbidden if the user `anonymous` exists, but lacks the grant.
+        self.has_status(StatusCode::UNAUTHORIZED)
+            || self.is(ErrorCode::Forbidden)
+            || self.is(ErrorCode::SystemKey)
     }
 }
 
