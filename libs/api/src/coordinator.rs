@@ -436,6 +436,9 @@ pub struct BootstrapReport {
     /// The nodes that have recently reported to the coordinator.
     #[serde(default)]
     pub nodes: Vec<NodeReport>,
+    /// True if the coordinator's process has never seen an appointed director running.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_fresh: bool,
 }
 
 /// The id, members and initial configuration of a new Raft group.

@@ -29,6 +29,9 @@ pub struct Appointment {
     /// True if the last director ended its epoch by choice. That epoch commits until its logs are locked.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub planned: bool,
+    /// The caller that has requested this epoch, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub author: Option<String>,
 }
 
 /// A node that has slowed down or ended an epoch although its services were running.

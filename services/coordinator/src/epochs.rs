@@ -4,6 +4,7 @@
 //! director hears of it (invariant 1). A director that has exited or was presumed dead is never appointed again.
 
 mod backoff;
+mod restart;
 mod silences;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,7 +15,7 @@ use futures::future::join_all;
 use plinth_api::coordinator::{Appointed, Begun, EpochEnded};
 use plinth_api::director::{APPOINT, Appointment, DISMISS, Dismissal, FaultyNode, STATUS};
 use plinth_api::{ErrorCode, Nothing, Target};
-use plinth_service::{Failure, MonitorEnd};
+use plinth_service::{Author, Failure, MonitorEnd};
 use plinth_system_config::{NodeState, Parameters};
 use plinth_telemetry::{record_error, recovery_span};
 use plinth_types::{Epoch, Incarnation, NodeId, Pid, ServiceRef, Version};
@@ -55,6 +56,7 @@ pub(crate) enum Event {
         /// The epoch to end. The request is ignored if this is no longer the latest.
         superseded: Epoch,
         reason: String,
+        author: Option<String>,
     },
 }
 
@@ -129,7 +131,8 @@ impl Appointer {
     ) -> Result<Begun, Failure> {
         let superseded = group.read().await?.epoch;
         tracing::info!(epoch = %superseded, reason, "a new epoch is asked for");
-        if self.events.try_send(Event::Begin { superseded, reason }).is_err() {
+        let author = Author::current().name();
+        if self.events.try_send(Event::Begin { superseded, reason, author }).is_err() {
             return Err(Failure::new(ErrorCode::Overloaded, "too many requests at once"));
         }
         Ok(Begun { superseded })
@@ -137,8 +140,10 @@ impl Appointer {
 
     /// Requests a new epoch in place of `superseded`, and waits for space in the queue if it is full.
     pub(crate) async fn supersede(&self, superseded: Epoch, reason: String) {
+        let author = Author::current().name();
+
         // Sending fails only if the leader's task has ended, which leaves no epoch to end.
-        drop(self.events.send(Event::Begin { superseded, reason }).await);
+        drop(self.events.send(Event::Begin { superseded, reason, author }).await);
     }
 
     /// Appoints and watches directors, after committing `adopt` if there is one. Never returns: when the leadership ends,
@@ -163,6 +168,7 @@ impl Appointer {
             is_first: true,
             is_requested: false,
             ended_by_plan: None,
+            requester: None,
             ended_on_request: BTreeSet::new(),
             above: None,
         };
@@ -206,6 +212,8 @@ struct Term<'a> {
     is_requested: bool,
     /// The last epoch that its director has ended by choice.
     ended_by_plan: Option<Epoch>,
+    /// The caller whose request has ended an epoch, with the epoch that is to replace it.
+    requester: Option<(Epoch, String)>,
     /// The epochs that a request has ended. They do not count as failures.
     ended_on_request: BTreeSet<Epoch>,
     /// The highest epoch that a director has met and this group does not know, such as one of a lost group.
@@ -267,7 +275,8 @@ impl Term<'_> {
 
     /// Retires a director, and keeps the cause and the suspects for its successor.
     fn end_epoch(&mut self, appointed: &Appointed, cause: String, suspects: Vec<ServiceRef>) {
-        if self.ended_by_plan == Some(appointed.epoch) {
+        let is_restart = cause == restart::CAUSE;
+        if is_restart || self.ended_by_plan == Some(appointed.epoch) {
             tracing::info!(epoch = %appointed.epoch, director = %appointed.service, cause, "the epoch is over");
         } else {
             tracing::warn!(epoch = %appointed.epoch, director = %appointed.service, cause, "the epoch is over");
@@ -275,7 +284,8 @@ impl Term<'_> {
 
         let was_ready = self.group.state().ready_epoch == appointed.epoch;
         self.env.meters.count_end(was_ready);
-        if was_ready {
+        // A leader may appoint one more director while the cluster is stopping, which is no failure to report later.
+        if was_ready || is_restart {
             self.outage = Some(cause.clone());
         } else if self.outage.is_none() {
             // The outage began before this term, so only the appointment knows its cause.
@@ -309,10 +319,14 @@ impl Term<'_> {
         let peers = self.env.context.peers();
         let target = Target::from(&appointed.pid);
         let who = &appointed.service;
-        let status = peers
-            .call(&target, &STATUS, &Nothing {}, None, ASK_LIMIT)
-            .await
-            .map_err(|error| format!("{who} is gone: {error}"))?;
+        let status = match peers.call(&target, &STATUS, &Nothing {}, None, ASK_LIMIT).await {
+            Ok(status) => status,
+            Err(_) if self.is_first && restart::is_restart(self.env, self.registry).await => {
+                return Err(restart::CAUSE.to_owned());
+            }
+            Err(error) => return Err(format!("{who} is gone: {error}")),
+        };
+        self.registry.note_director();
         if status.epoch == appointed.epoch {
             self.env.context.runtime().mark("coordinator.adopted_living_director");
             return Ok(None);
@@ -335,6 +349,11 @@ impl Term<'_> {
             group_age_ms: u64::try_from(age).unwrap_or(u64::MAX),
             leader: Some(self.env.context.pid().address.clone()),
             planned: self.ended_by_plan.is_some_and(|ended| ended.0 + 1 == appointed.epoch.0),
+            author: self
+                .requester
+                .clone()
+                .filter(|(epoch, _)| *epoch == appointed.epoch)
+                .map(|(_, name)| name),
         };
         let epoch = Some(state.epoch);
         let call = async { peers.call(&target, &APPOINT, &appointment, epoch, ASK_LIMIT).await };
@@ -407,7 +426,8 @@ impl Term<'_> {
                         self.ended_by_plan = planned.then_some(epoch);
                         break (format!("{}: {reason}", appointed.service), suspects);
                     }
-                    Some(Event::Begin { superseded, reason }) if superseded == epoch => {
+                    Some(Event::Begin { superseded, reason, author }) if superseded == epoch => {
+                        self.requester = author.map(|author| (Epoch(epoch.0 + 1), author));
                         self.is_requested = true;
                         self.ended_on_request.insert(epoch);
                         break (reason, Vec::new());

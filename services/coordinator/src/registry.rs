@@ -9,6 +9,7 @@ pub(crate) mod health;
 mod reports;
 
 use std::ops::Deref;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -43,11 +44,18 @@ pub(crate) struct Registry {
     consensus: Arc<Consensus>,
     reports: Mutex<Reports>,
     changed: Notify,
+    has_seen_director: AtomicBool,
 }
 
 impl Registry {
     pub(crate) fn new(env: Arc<Env>, consensus: Arc<Consensus>) -> Registry {
-        Registry { env, consensus, reports: Mutex::default(), changed: Notify::new() }
+        Registry {
+            env,
+            consensus,
+            reports: Mutex::default(),
+            changed: Notify::new(),
+            has_seen_director: AtomicBool::new(false),
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, Reports> {
@@ -99,6 +107,16 @@ impl Registry {
         self.lock().certificate_problems(Instant::now())
     }
 
+    /// Returns true if this process has ever seen an appointed director running.
+    pub(crate) fn has_seen_director(&self) -> bool {
+        self.has_seen_director.load(Ordering::Relaxed)
+    }
+
+    /// Records that an appointed director is running.
+    pub(crate) fn note_director(&self) {
+        self.has_seen_director.store(true, Ordering::Relaxed);
+    }
+
     /// Returns true if every running node has had the time to report.
     pub(crate) fn has_listened(&self) -> bool {
         self.lock().has_listened(Instant::now())
@@ -127,6 +145,13 @@ impl Registry {
     ) -> Result<Registration, Failure> {
         if let Registration::Undecided = self.check_name(report, forwarded).await? {
             return Ok(Registration::Undecided);
+        }
+
+        let state = self.consensus.active().map(|group| group.state());
+        if let Some(appointed) = state.as_ref().and_then(|state| state.appointed.as_ref())
+            && report.workers.iter().any(|worker| worker.pid.as_ref() == Some(&appointed.pid))
+        {
+            self.note_director();
         }
 
         let is_new = self.lock().report(Instant::now(), report.clone());

@@ -469,6 +469,7 @@ impl Founder {
             voter_ids,
             configuration: state.recorded.clone(),
             nodes,
+            is_fresh: !self.registry.has_seen_director(),
         })
     }
 

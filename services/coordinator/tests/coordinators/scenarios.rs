@@ -313,6 +313,7 @@ async fn every_director_that_is_not_appointed_again_is_dismissed() {
             suspects: vec![],
             group_age_ms: 0,
             planned: false,
+            author: None,
             leader: None,
         };
         let (peers, target) = (second.context.peers(), Target::from(&second.pid()));

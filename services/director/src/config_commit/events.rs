@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use plinth_api::config_change::ConfigChange;
+use plinth_api::director::Appointment;
 use plinth_api::events::{CONFIG, ClusterEvent, RECOVERY, SHARD};
 use plinth_service::ChangeRequest;
 use plinth_system_config::{LastRecovery, Recorded, User};
@@ -12,9 +13,14 @@ use plinth_types::Tag;
 pub(crate) const LAST_SEQUENCE: u32 = 1;
 
 /// Describes the recovery that begins with this configuration.
-pub(crate) fn recovery(recorded: &Recorded, last: &LastRecovery, planned: bool) -> ClusterEvent {
+pub(crate) fn recovery(
+    recorded: &Recorded,
+    last: &LastRecovery,
+    appointment: &Appointment,
+) -> ClusterEvent {
     let event = ClusterEvent::new(RECOVERY, recorded.stamp(), 0, last.started_unix_ms, &last.cause);
-    ClusterEvent { duration_ms: Some(last.duration_ms), planned, ..event }
+    let (planned, author) = (appointment.planned, appointment.author.clone());
+    ClusterEvent { duration_ms: Some(last.duration_ms), planned, author, ..event }
 }
 
 /// Describes the splits, merges and abandonments that take effect with an epoch's first configuration.

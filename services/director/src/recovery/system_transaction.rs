@@ -47,11 +47,7 @@ pub(crate) async fn run(
 
     // The transaction also stores the events of changes that were recorded, but may never have been committed.
     let mut history = read.coordinated.unstored_events.clone();
-    history.push(events::recovery(
-        &plan.recorded,
-        &last_recovery,
-        ctx.accepted.appointment.planned,
-    ));
+    history.push(events::recovery(&plan.recorded, &last_recovery, &ctx.accepted.appointment));
     history.extend(reshaped);
 
     let version = persist(ctx, plan, &last_recovery, read.ready(), &history, deadline).await?;

@@ -82,6 +82,7 @@ impl Director {
             suspects: suspects.iter().map(|suspect| service(suspect)).collect(),
             group_age_ms: 60_000,
             planned: false,
+            author: None,
             leader: None,
         };
         let target = Target::from(context.pid());

@@ -183,10 +183,7 @@ fn kill_imports(mut plinth: Plinth, file: &str, saved: &Rows) -> anyhow::Result<
         let count = eventually(&what, || {
             let response = plinth.cluster.http().get(listing(&plinth)?).send()?.json::<Value>()?;
             let is_refused = response.to_string().contains("plinth import --abandon");
-            ensure!(
-                response["keys"].is_array() || is_refused && is_fenced(&plinth)?,
-                "{response}"
-            );
+            ensure!(response["keys"].is_array() || is_refused && is_fenced(&plinth)?, "{response}");
             Ok(response["keys"].as_array().map(Vec::len))
         })?;
         assert!([None, Some(0), Some(saved.len())].contains(&count), "{what}: {count:?} keys");

@@ -235,3 +235,38 @@ fn many_events_of_one_kind_displace_no_others() {
         only(&others, "user ada is added");
     });
 }
+
+#[test]
+fn a_recovery_names_its_true_cause_and_its_author() {
+    on_nodes(3, async |bed, ada| {
+        let last_recovery = async || {
+            sleep(Duration::from_secs(5)).await;
+            events(&ada, "kind=recovery").await.pop().expect("a recovery")
+        };
+
+        ada.at(1).until(200, r#"POST /v1/recoveries {"reason": "a test"}"#).await;
+        let requested = last_recovery().await;
+        assert!(requested.message == "a test" && is_by_ada(&requested), "{requested:?}");
+
+        bed.shut_down().await;
+        bed.power(3).await;
+        let restart = last_recovery().await;
+        assert_eq!(
+            (&*restart.message, restart.author.as_deref()),
+            ("the cluster was restarted", None)
+        );
+
+        // One node that returns at once is no restart of the cluster, even if it had the leader and the director.
+        let layout = ada.until(200, "GET /v1/layout").await.json();
+        let director =
+            layout["recorded"]["config"]["layout"]["director"].as_str().expect("a director");
+        let node = (0..3).find(|node| director.ends_with(&format!("node-{}", node + 1)));
+        bed.power_off(node.expect("a node")).await;
+        bed.power(3).await;
+        let failure = last_recovery().await;
+        assert!(
+            failure.epoch > restart.epoch && !failure.message.contains(&restart.message),
+            "{failure:?}"
+        );
+    });
+}
