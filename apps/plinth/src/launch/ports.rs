@@ -1,10 +1,15 @@
-//! Ports on loopback for `plinth up`.
+//! Ports on loopback for `plinth up` and `plinth dev`.
+//!
+//! A port is chosen well before its service binds it. It is therefore reserved with a lock, or a cluster that starts at the
+//! same time would find it free too.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, TcpListener};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::bail;
+use plinth_os::MachineLock;
 use plinth_runtime::Runtime;
 
 /// Where ports that must stay the same are taken from: below what the system gives to outgoing
@@ -17,18 +22,39 @@ const TRIES: u16 = 200;
 const LOOKS: u32 = 25;
 const PAUSE: Duration = Duration::from_millis(20);
 
-fn is_free(port: u16) -> bool {
-    // Asked before any service runs, and let go at once: nothing is served.
-    TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
+/// The ports that this process has reserved. They stay reserved until it exits, because their services may restart.
+static RESERVED: Mutex<BTreeMap<u16, MachineLock>> = Mutex::new(BTreeMap::new());
+
+fn lock_name(port: u16) -> String {
+    format!("plinth-port-{port}")
 }
 
-/// Whether a port is free, now or in a moment: a process that was just killed holds it until it has ended.
-fn is_free_soon(port: u16) -> bool {
+/// Reserves a port for this process. Returns false if it is in use, or reserved by another.
+fn reserve(port: u16) -> bool {
+    let mut reserved = RESERVED.lock().unwrap_or_else(PoisonError::into_inner);
+
+    // Lock first, so that the trial below never takes a port that another cluster is about to bind. A system that
+    // refuses such locks is left with the trial alone.
+    let lock = match reserved.remove(&port) {
+        Some(lock) => Some(lock),
+        None => match MachineLock::try_acquire(&lock_name(port)) {
+            Ok(None) => return false,
+            result => result.ok().flatten(),
+        },
+    };
+
+    let is_free = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
+    reserved.extend(lock.filter(|_| is_free).map(|lock| (port, lock)));
+    is_free
+}
+
+/// Reserves a port now or in a moment: a process that was just killed holds it until it has ended.
+fn reserve_soon(port: u16) -> bool {
     let look = |number| {
         if number > 0 {
             std::thread::park_timeout(PAUSE);
         }
-        is_free(port)
+        reserve(port)
     };
     (0..LOOKS).any(look)
 }
@@ -49,7 +75,7 @@ pub(crate) fn pick_kept(
         }
         let offset = runtime.random_u64() % u64::from(KEPT.end - KEPT.start);
         let port = KEPT.start + u16::try_from(offset).unwrap_or_default();
-        if !taken.contains(&port) && is_free(port) {
+        if !taken.contains(&port) && reserve(port) {
             picked.insert(port);
         }
     }
@@ -61,8 +87,8 @@ pub(crate) fn pick_kept(
 
 /// The first free port from `first` on that is not in `taken`.
 fn next_free(first: u16, taken: &BTreeSet<u16>) -> Option<u16> {
-    let is_free = |port| if port == first { is_free_soon(port) } else { is_free(port) };
-    (first..=first.saturating_add(TRIES)).find(|port| !taken.contains(port) && is_free(*port))
+    let take = |port| if port == first { reserve_soon(port) } else { reserve(port) };
+    (first..=first.saturating_add(TRIES)).find(|port| !taken.contains(port) && take(*port))
 }
 
 /// Checks that a port is free, where a flag names one.
@@ -71,7 +97,7 @@ fn next_free(first: u16, taken: &BTreeSet<u16>) -> Option<u16> {
 /// It is taken.
 pub(crate) fn check_named(flag: &str, named: Option<u16>) -> anyhow::Result<()> {
     match named {
-        Some(port) if !is_free_soon(port) => bail!(taken_message(flag, port)),
+        Some(port) if !reserve_soon(port) => bail!(taken_message(flag, port)),
         Some(_) | None => Ok(()),
     }
 }
@@ -91,7 +117,7 @@ pub(crate) fn named_or_next(
     taken: &BTreeSet<u16>,
 ) -> anyhow::Result<u16> {
     match named {
-        Some(port) if taken.contains(&port) || !is_free_soon(port) => {
+        Some(port) if taken.contains(&port) || !reserve_soon(port) => {
             bail!(taken_message(flag, port))
         }
         Some(port) => Ok(port),
@@ -130,6 +156,17 @@ mod tests {
             assert_eq!(named_or_next("--gateway-port", named, port, &none).unwrap(), port);
             dying.join().unwrap();
         }
+    }
+
+    #[test]
+    fn a_port_that_another_cluster_has_chosen_but_not_bound_is_taken() {
+        let port =
+            TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap().port();
+        let _other = MachineLock::try_acquire(&lock_name(port)).unwrap().unwrap();
+
+        let chosen = named_or_next("--jaeger-port", None, port, &BTreeSet::new()).unwrap();
+        assert_ne!(chosen, port);
+        assert!(MachineLock::try_acquire(&lock_name(chosen)).unwrap().is_none());
     }
 
     #[test]
