@@ -62,6 +62,50 @@ fn both_kinds_of_lock_share_one_queue() -> Outcome {
     cli.fails(&["lock", "job", "--timeout=0", "--", "true"], "is taken").map(drop)
 }
 
+/// Tries to take the lock `job` from Python, and prints the class of the error.
+const TRY: &str = r#"
+import sys, plinth
+try:
+    plinth.Database(sys.argv[1]).lock("job", timeout=0)
+except plinth.PlinthError as error:
+    print(type(error).__name__)
+"#;
+
+#[test]
+fn data_below_the_name_lets_no_client_pass_a_waiter_of_etcd() -> Outcome {
+    let plinth = Plinth::dev()?;
+    let (cli, etcdctl) = (&plinth.cli, &etcdctl(&plinth.url())?);
+    let is_refused = |tickets: &str, message: &str, class: &str| -> Outcome {
+        let mut lock = cli.command(&["lock", "job", "--timeout=0", "--", "true"]);
+        let output = lock.env("PLINTH_LOCK_TICKETS", tickets).output()?;
+        let has_message = String::from_utf8_lossy(&output.stderr).contains(message);
+        ensure!(!output.status.success() && has_message, "{output:?}");
+
+        let output = Command::new(python()?)
+            .args(["-B", "-c", TRY, plinth.cluster.gateway()?])
+            .env(
+                "PYTHONPATH",
+                Path::new(env!("CARGO_MANIFEST_DIR")).join("../../clients/python/src"),
+            )
+            .env("PLINTH_LOCK_TICKETS", tickets)
+            .output()?;
+        ensure!(output.stdout.trim_ascii() == class.as_bytes(), "{output:?}");
+        Ok(())
+    };
+
+    cli.run(&["put", "job/state", "1"])?;
+    is_refused("required", "does not exclude", "RefusedError")?;
+    assert_eq!(etcdctl.run(&["get", "job"])?, "");
+
+    // The waiter gets the lock as soon as the data is deleted, whoever else would hold it.
+    let mut waiter = etcdctl.command(&["lock", "job", "--", "true"]).spawn()?;
+    until_queued(etcdctl, 2)?;
+    is_refused("", "is taken", "LockTimeoutError")?;
+    cli.run(&["delete", "job/state"])?;
+    assert!(waiter.wait()?.success());
+    Ok(())
+}
+
 /// A client of etcd takes the lock after the Python client has found it free. The waiter's lease is then revoked.
 const RACE: &str = r#"
 import sys, httpx, plinth

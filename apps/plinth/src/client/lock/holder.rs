@@ -125,7 +125,7 @@ impl Holder {
                 if !ticket.confirm(ask)? {
                     return Ok(None);
                 }
-                ticket.warn_if_absent();
+                ticket.check_exclusion()?;
                 let renewed_at = refresh(ask, &lease, granted_at)?;
                 // The timeout does not apply to the holder's requests.
                 let ask = AskArgs { cutoff: None, ..ask.clone() };

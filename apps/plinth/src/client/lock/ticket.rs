@@ -14,8 +14,10 @@ use crate::cli::AskArgs;
 use crate::client::escapes::escape;
 use crate::client::transaction::commit;
 use crate::connection::request::{Refused, Sent, insist};
-use crate::output::{note, redraw};
+use crate::output::{FAILURE, note, redraw};
 
+/// `0` switches tickets off, and `required` refuses a lock that cannot have one.
+const SETTING: &str = "PLINTH_LOCK_TICKETS";
 /// A longer name gets no ticket, because that could exceed the limits on keys and URLs.
 const MAX_NAME_BYTES: usize = 1_000;
 
@@ -47,7 +49,7 @@ impl Ticket {
             Key::from([name.as_bytes(), b"/", LOCK_TICKET.as_bytes(), owner.as_bytes()].concat());
         // A binary name is usually a tuple, and a ticket would be an invalid key among its neighbours.
         let is_text = name.0.len() <= MAX_NAME_BYTES && name.0.iter().all(|byte| *byte >= b' ');
-        let is_enabled = std::env::var_os("PLINTH_LOCK_TICKETS").is_none_or(|value| value != "0");
+        let is_enabled = std::env::var_os(SETTING).is_none_or(|value| value != "0");
         Ticket {
             name: name.clone(),
             key,
@@ -63,16 +65,23 @@ impl Ticket {
         (self.state == State::Written).then_some(&self.key)
     }
 
-    /// Warns if the lock, which the caller has acquired, has no ticket.
-    pub(super) fn warn_if_absent(&self) {
-        if let Some(obstacle) = self.obstacle.filter(|_| self.state == State::Absent) {
-            redraw("");
-            note!(
-                "plinth: warning: the lock {} does not exclude etcd's clients, because {obstacle}; \
-                 if none uses it, set PLINTH_LOCK_TICKETS=0",
-                escape(self.name.as_bytes())
-            );
+    /// Warns if the lock, which the caller has acquired, has no ticket. Fails instead if the user requires one.
+    pub(super) fn check_exclusion(&self) -> Result<(), Refused> {
+        let Some(obstacle) = self.obstacle.filter(|_| self.state == State::Absent) else {
+            return Ok(());
+        };
+        let name = escape(self.name.as_bytes());
+        let problem =
+            format!("the lock {name} does not exclude etcd's clients, because {obstacle}");
+        if std::env::var_os(SETTING).is_some_and(|value| value == "required") {
+            return Err(Refused::new(FAILURE, problem));
         }
+
+        redraw("");
+        note!(
+            "plinth: warning: {problem}; set {SETTING} to 0 if none uses it, and otherwise to `required`"
+        );
+        Ok(())
     }
 
     /// Returns true if the caller must begin again with a new lease.
@@ -118,12 +127,9 @@ impl Ticket {
                 break;
             }
 
-            // Behind ordinary data, a client of etcd may wait for ever.
+            // A client of etcd that only waits for ordinary data counts too: it gets the lock once that is deleted.
             let ahead = queue.leases.iter().take_while(|it| !it.keys.contains(&self.key));
-            let blocker = ahead
-                .filter(|it| it.api == LeaseApi::Etcd)
-                .filter(|it| is_written || it.lock.as_ref().is_some_and(|role| role.holds))
-                .last();
+            let blocker = ahead.filter(|it| it.api == LeaseApi::Etcd).last();
             self.may_be_blocked = blocker.is_some() || !is_written;
             return Ok(blocker
                 .and_then(|it| it.keys.last())

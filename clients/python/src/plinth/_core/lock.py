@@ -53,7 +53,7 @@ class LockHolder:
                     if not lease.remaining():
                         # The response was delayed, and the lock may have expired meanwhile.
                         await lease.renew()
-                    ticket.warn_if_absent()
+                    ticket.check_exclusion()
                     holder = cls(gateways, ticket, owner, token, lease)
                     return holder
             except RefusedError as error:

@@ -44,11 +44,17 @@ class Ticket:
         self._may_be_blocked = is_enabled and is_text
         self._obstacle = "its name is binary or too long" if is_enabled and not is_text else None
 
-    def warn_if_absent(self) -> None:
-        """Warns if the acquired lock has no ticket. A process logs each cause once."""
-        if self._obstacle and not self.written and self._obstacle not in _logged_obstacles:
+    def check_exclusion(self) -> None:
+        """Warns if the acquired lock has no ticket, once per process and cause. Raises if tickets are required."""
+        if self.written or not self._obstacle:
+            return
+        problem = f"the lock {self.name!r} does not exclude etcd's clients, because {self._obstacle}"
+        if os.environ.get("PLINTH_LOCK_TICKETS") == "required":
+            raise RefusedError("invalid_request", problem, key=self.name)
+
+        if self._obstacle not in _logged_obstacles:
             _logged_obstacles.add(self._obstacle)
-            _log.warning("the lock %r does not exclude etcd's clients, because %s", self.name, self._obstacle)
+            _log.warning("%s", problem)
 
     async def find_blocker(self) -> tuple[bytes, int] | None:
         """Joins the queue unless its prefix holds a program's data.
@@ -80,8 +86,8 @@ class Ticket:
                 keys = [from_json(key) for key in contender["keys"]]
                 if self.key in keys:
                     break
-                # Behind ordinary data, a client of etcd may wait for ever.
-                if contender["api"] == "etcd" and (self.written or contender["lock"]["holds"]):
+                # One that only waits for ordinary data counts too: it gets the lock once that is deleted.
+                if contender["api"] == "etcd":
                     blocker = keys[-1], int(queue["version"])
             else:
                 self.lost = self.written
