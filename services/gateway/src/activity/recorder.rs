@@ -10,7 +10,9 @@ use std::time::Duration;
 use plinth_api::activity::{SlowRequest, StageTime};
 use plinth_client::timeline::{self, Stage};
 use plinth_service::{Context, Failure};
-use plinth_telemetry::{CounterVec, EndedRequest, MetricError, trace_slow_request};
+use plinth_telemetry::{
+    CounterVec, EndedRequest, Histogram, LATENCY_SECONDS, MetricError, trace_slow_request,
+};
 use plinth_types::Key;
 use tokio::time::Instant;
 
@@ -19,6 +21,9 @@ use super::slow_log::{SlowLog, millis};
 use super::slowness::{Detector, Slowness};
 use crate::access::{CallerName, Principal};
 use crate::config::Config;
+
+/// The operations whose route does not tell whether they write.
+const TRANSACTIONS: [&str; 4] = ["transaction", "transaction step", "commit", "/v3/kv/txn"];
 
 /// The facts about a request that are known before it runs.
 #[derive(Clone, Copy)]
@@ -59,6 +64,7 @@ pub(crate) struct Recorder {
     threshold: Duration,
     trace_ui: Option<String>,
     slow_requests: CounterVec,
+    transaction_writes: Histogram,
     samples: Mutex<Samples>,
     /// Reads and writes are judged separately, or many fast reads would hide that every write is slow.
     reads: Mutex<Detector>,
@@ -98,11 +104,18 @@ impl Recorder {
             slow_requests.with_label_values(&[stage.name()]).reset();
         }
 
+        let transaction_writes = context.metrics().histogram(
+            "gateway_transaction_write_seconds",
+            "The duration of the requests of transactions that write. Their other requests only read.",
+            &LATENCY_SECONDS,
+        )?;
+
         Ok(Recorder {
             started: Instant::now(),
             threshold: config.slow_request,
             trace_ui: config.traces.as_ref().map(|url| url.trim_end_matches('/').to_owned()),
             slow_requests,
+            transaction_writes,
             samples: Mutex::default(),
             reads: Mutex::default(),
             writes: Mutex::default(),
@@ -169,6 +182,10 @@ impl Recorder {
 
         // Leases and interactive transactions commit without naming a key.
         let writes = writes || timeline::has_waited_in(Stage::Commit);
+        if writes && request.outcome.is_some() && TRANSACTIONS.contains(&request.label.operation) {
+            self.transaction_writes.observe(duration.as_secs_f64());
+        }
+
         let slow_in = (duration >= self.threshold).then(longest_stage);
         let detector = if writes { &self.writes } else { &self.reads };
         lock(detector).in_epoch(self.context.epoch()).add(now, duration, slow_in);

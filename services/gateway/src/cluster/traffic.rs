@@ -104,10 +104,15 @@ impl Totals {
                 .iter()
                 .any(|it| label(series, "route").starts_with(it))
         };
+        // Transactions count as reads at first. Those that write have a metric of their own.
         let is_read = |series: &Series| {
+            let route = label(series, "route");
             matches!(label(series, "method"), "GET" | "HEAD")
-                || label(series, "route") == "/v3/kv/range"
+                || ["/v3/kv/range", "/v3/kv/txn", "/v1/transactions"]
+                    .iter()
+                    .any(|it| route.starts_with(it))
         };
+
         let mut totals = Totals::default();
         for series in metrics.series("http_requests_total").iter().filter(is_data) {
             *(if is_read(series) { &mut totals.reads } else { &mut totals.writes }) += series.count;
@@ -117,8 +122,17 @@ impl Totals {
                 _ => {}
             }
         }
+
+        let transactions = metrics.series("gateway_transaction_write_seconds");
+        for series in &transactions {
+            totals.reads = totals.reads.saturating_sub(series.count);
+            totals.writes += series.count;
+        }
+
         let timed = metrics.series("http_request_seconds");
-        for series in timed.iter().filter(is_data).filter(|series| !is_read(series)) {
+        for series in
+            timed.iter().filter(is_data).filter(|series| !is_read(series)).chain(&transactions)
+        {
             let counts = series.buckets.iter().chain([&series.count]);
             totals.writes_within.iter_mut().zip(counts).for_each(|(sum, count)| *sum += count);
         }
@@ -160,8 +174,8 @@ mod tests {
         seconds.unwrap().with_label_values(&["PUT", "/v1/keys"]).observe(0.004);
         let sample = Totals::of(&metrics).since(&before, Duration::from_secs(2));
         let expected = TrafficSample {
-            reads: 10.0,
-            writes: 5.0,
+            reads: 14.0,
+            writes: 1.0,
             conflicts: 4.0,
             errors: 1.0,
             write_p99_ms: 5.0,
@@ -170,6 +184,6 @@ mod tests {
 
         let traffic = |count| Traffic { gateways: 1, interval_ms: 1, samples: vec![sample; count] };
         let sum = merge(traffic(1), traffic(2));
-        assert_eq!((sum.gateways, sum.samples[0].reads, sum.samples[1]), (2, 20.0, sample));
+        assert_eq!((sum.gateways, sum.samples[0].reads, sum.samples[1]), (2, 28.0, sample));
     }
 }

@@ -184,3 +184,28 @@ fn a_prefix_is_deleted_unless_it_is_empty_or_ambiguous() {
     });
     result.expect("the deletions");
 }
+
+#[test]
+fn only_transactions_that_write_count_as_writes() {
+    let result = simulate(1, None, async |bed| {
+        let client = &bed.anonymous;
+        let totals = async || {
+            sleep(5 * SECOND).await;
+            let traffic = bed.service.until(200, "GET /v1/traffic").await.json();
+            let samples = traffic["samples"].as_array().expect("samples");
+            let rates = |kind: &str| samples.iter().filter_map(|it| it[kind].as_f64()).sum::<f64>();
+            ["reads", "writes"].map(|kind| (2.0 * rates(kind)).round() as u64)
+        };
+        fill(client, "a", 1, None).await;
+        let before = totals().await;
+
+        for _ in 0..5 {
+            client.until(200, r#"POST /v1/transactions {"reads": [{"key": "a"}]}"#).await;
+        }
+        fill(client, "b", 1, None).await;
+        client.until(200, "PUT /v1/keys/c v").await;
+        assert_eq!(totals().await, [before[0] + 5, before[1] + 2]);
+        Ok(())
+    });
+    result.expect("a simulation");
+}
