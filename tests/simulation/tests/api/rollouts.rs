@@ -194,8 +194,11 @@ fn an_operator_can_recover_if_a_coordinator_vanishes_while_another_rejoins() {
         let result = simulate(1, None, async move |bed| {
             let lost_group = interrupt_rejoin(bed, restarted).await?;
             sleep(Duration::from_secs(15)).await;
-            let status = bed.service.send("GET /v1/status").await.body;
-            ensure!(status.contains(NEEDS_OPERATOR), "{status}");
+            for node in [0, 2].repeat(5) {
+                let status = bed.service.at(node).send("GET /v1/status").await.body;
+                ensure!(status.contains(NEEDS_OPERATOR), "node {node}: {status}");
+                sleep(Duration::from_millis(300)).await;
+            }
 
             recover(&bed.service, None).await;
             bed.anonymous.until(200, "PUT /v1/keys/b new").await;
