@@ -1,4 +1,4 @@
-//! The commands of `docs/containers.md`, as they stand there.
+//! The commands of `docs/operate/compose.md`, as they stand there.
 
 use anyhow::{Context as _, ensure};
 

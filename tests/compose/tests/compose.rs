@@ -196,9 +196,9 @@ fn container_of_instance(service: &str, node: &str) -> String {
     }
 }
 
-/// Every curl of `docs/containers.md` as it stands there, but for the port.
+/// Every curl of `docs/operate/compose.md` as it stands there, but for the port.
 fn the_guides_commands(stack: &Stack) -> Outcome {
-    let text = std::fs::read_to_string(repository()?.join("docs/containers.md"))?;
+    let text = std::fs::read_to_string(repository()?.join("docs/operate/compose.md"))?;
     let commands = readme::commands(&text, "Start and use it")?;
     let gateway = stack.published("gateway", 7000)?;
     stack.ready_above(0)?;
@@ -237,7 +237,7 @@ fn etcds_port_has_the_same_keys(stack: &Stack) -> Outcome {
 }
 
 fn the_tour(stack: &Stack) -> Outcome {
-    let text = std::fs::read_to_string(repository()?.join("docs/containers.md"))?;
+    let text = std::fs::read_to_string(repository()?.join("docs/operate/compose.md"))?;
     let before = stack.ready_above(0)?.epoch.0;
     let output = stack.script(&readme::commands(&text, "The tour")?)?;
     let (change, wipe) = output.split_once("source: ").context(output.clone())?;

@@ -44,7 +44,9 @@ impl Terminal {
         for heading in headings {
             let (_, rest) =
                 text.split_once(&format!("# {heading}\n")).context(heading.to_string())?;
-            let section = rest.lines().take_while(|line| !line.starts_with('#'));
+            // Fenced blocks have output or another language.
+            let unfenced = rest.split("```").step_by(2).flat_map(str::lines);
+            let section = unfenced.take_while(|line| !line.starts_with('#'));
             let code = section.filter_map(|line| line.strip_prefix("    "));
             // Lines that begin with an arrow show a response.
             let commands: Vec<&str> = code.filter(|line| !line.starts_with("->")).collect();

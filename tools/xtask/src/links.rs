@@ -4,23 +4,24 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 
+use crate::sources::collect_by_extension;
+
 /// The pages outside of `docs/`.
-const PAGES: [&str; 4] = ["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "CHANGELOG.md"];
+const PAGES: [&str; 7] = [
+    "README.md",
+    "ARCHITECTURE.md",
+    "CONTRIBUTING.md",
+    "CHANGELOG.md",
+    "clients/python/README.md",
+    "tests/failures.md",
+    "tests/processes/golden/README.md",
+];
 /// What a path of code begins with.
 const ROOTS: [&str; 6] = ["libs/", "services/", "apps/", "tests/", "tools/", "examples/"];
 
 fn pages(root: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut pages: Vec<PathBuf> = PAGES.iter().map(|name| root.join(name)).collect();
-    for name in ["docs", "docs/adr"] {
-        let entries = std::fs::read_dir(root.join(name)).with_context(|| name.to_owned())?;
-        for entry in entries {
-            let path = entry?.path();
-            if path.extension().is_some_and(|extension| extension == "md") {
-                pages.push(path);
-            }
-        }
-    }
-    pages.sort();
+    collect_by_extension(&root.join("docs"), "md", &mut pages)?;
     Ok(pages)
 }
 
@@ -87,5 +88,14 @@ mod tests {
         assert_eq!(links(text), ["b.md#c"]);
         assert_eq!(paths(text), ["libs/f/src"]);
         assert!(has_heading(text, "what-it-is-now") && !has_heading(text, "what"));
+    }
+
+    #[test]
+    fn pages_in_the_folders_of_the_manual_are_found() {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+        let pages = pages(&root).expect("the pages");
+        for page in ["docs/README.md", "docs/start/tour.md", "docs/adr/README.md"] {
+            assert!(pages.contains(&root.join(page)), "{page}");
+        }
     }
 }

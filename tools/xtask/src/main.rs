@@ -4,8 +4,8 @@
 //!   ARCHITECTURE.md says.
 //! - `cargo xtask openapi` writes each service's OpenAPI document into `openapi/`;
 //!   `cargo xtask openapi --check` only compares.
-//! - `cargo xtask docs` writes the tables of `docs/parameters.md` and `docs/metrics.md`, and the benchmark's figures;
-//!   `cargo xtask docs --check` only compares.
+//! - `cargo xtask docs` writes the manual's tables of parameters, metrics and flags, and the benchmark's figures;
+//!   `cargo xtask docs --check` only compares. Both read the flags from `plinth`, so build that first.
 //! - `cargo xtask tidy` checks the house rules that no compiler checks.
 
 mod failures;
@@ -29,7 +29,9 @@ fn main() -> ExitCode {
     let result = match task.as_str() {
         "deps" => dependencies(),
         "openapi" => openapi(check),
-        "docs" => reference::generate(check).and_then(|()| performance::generate(check)),
+        "docs" => reference::generate(check)
+            .and_then(|()| performance::generate(check))
+            .and_then(|()| reference::flags::generate(check)),
         "tidy" => tidy::tidy(),
         _ => {
             eprintln!("usage: cargo xtask deps | openapi [--check] | docs [--check] | tidy");

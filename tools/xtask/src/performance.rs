@@ -16,7 +16,12 @@ use anyhow::{Context as _, ensure};
 use self::results::Results;
 
 const RESULTS: &str = "docs/performance.json";
-const PAGES: [&str; 3] = ["README.md", "docs/performance.md", "docs/sizing.md"];
+const PAGES: [&str; 4] = [
+    "README.md",
+    "docs/reference/performance.md",
+    "docs/internals/benchmarks.md",
+    "docs/operate/sizing.md",
+];
 const BEGIN: &str = "<!-- bench:";
 const END: &str = "<!-- /bench -->";
 

@@ -67,9 +67,16 @@ fn only_join_replaces_the_name_and_the_cluster_file() {
 #[test]
 fn every_command_in_the_manual_parses() {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let docs = std::fs::read_dir(root.join("docs")).unwrap().map(|entry| entry.unwrap().path());
+    let mut paths = vec![root.join("docs"), root.join("README.md")];
     let mut parsed = 0;
-    for page in docs.chain([root.join("README.md")]).filter(|path| path.is_file()) {
+    while let Some(page) = paths.pop() {
+        if page.is_dir() {
+            paths.extend(std::fs::read_dir(&page).unwrap().map(|entry| entry.unwrap().path()));
+        }
+        if page.extension().is_none_or(|extension| extension != "md") {
+            continue;
+        }
+
         let text = std::fs::read_to_string(&page).unwrap().replace("\\\n", "");
         let code = text.lines().filter(|line| line.starts_with("    ") && !line.contains('…'));
         for line in code.map(str::trim).filter(|line| line.starts_with("plinth ")) {

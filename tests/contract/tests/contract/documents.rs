@@ -133,7 +133,7 @@ fn every_reference_leads_somewhere() {
 
 #[test]
 fn the_table_of_codes_is_the_codes() {
-    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../docs/api.md");
+    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/http.md");
     let page = std::fs::read_to_string(path).expect("the page");
     let rows: Vec<&str> = page.lines().skip_while(|line| *line != "## Problems").collect();
     let rows: Vec<&str> = rows.into_iter().filter(|line| line.starts_with("| `")).collect();

@@ -13,8 +13,8 @@ use rustix::process::Signal;
 
 use crate::Outcome;
 
-const SECURITY: &str = include_str!("../../../../docs/security.md");
-const MONITORING: &str = include_str!("../../../../docs/monitoring.md");
+const SECURITY: &str = include_str!("../../../../docs/operate/security.md");
+const MONITORING: &str = include_str!("../../../../docs/operate/monitoring.md");
 
 /// Returns the commands of the first code block below a heading.
 fn documented(page: &str, heading: &str) -> anyhow::Result<Vec<String>> {
@@ -97,7 +97,7 @@ fn expect_current_certificates(cluster: &Cluster) -> Outcome {
 }
 
 fn add_node_and_renew(cluster: &Cluster, written: &AtomicUsize) -> anyhow::Result<NodeGuard> {
-    let [issue, start] = &documented(SECURITY, "Add a node")?[..] else {
+    let [issue, start] = &documented(SECURITY, "Issue a certificate")?[..] else {
         anyhow::bail!("expected two commands");
     };
     run(cluster, issue)?;

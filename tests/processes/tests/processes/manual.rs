@@ -14,6 +14,23 @@ fn repository() -> PathBuf {
 }
 
 #[test]
+fn the_manuals_tour_reads_the_configuration_after_the_wipe() -> Outcome {
+    let terminal = Terminal::open()?;
+    let headings = [
+        "Look at the cluster",
+        "Write and read keys",
+        "Kill a service",
+        "Change the configuration",
+        "Delete every coordinator",
+    ];
+    let output = terminal.run("docs/start/tour.md", &headings)?;
+
+    let (_, after) = output.split_once("source: storage").context(output.clone())?;
+    ensure!(after.contains("45000") && after.contains("again"), "data was lost: {output}");
+    terminal.cluster.stop()
+}
+
+#[test]
 fn the_packaged_manual_contains_the_files_that_it_links_to() -> Outcome {
     let docs = tempfile::tempdir()?;
     let copied = Command::new(repository().join("packages/copy-docs")).arg(docs.path()).output()?;
@@ -23,36 +40,43 @@ fn the_packaged_manual_contains_the_files_that_it_links_to() -> Outcome {
     let whole = check.output()?;
     ensure!(whole.status.success(), "{}", String::from_utf8_lossy(&whole.stderr));
 
-    std::fs::remove_file(docs.path().join("docs/api.md"))?;
+    std::fs::remove_file(docs.path().join("docs/reference/http.md"))?;
     let damaged = check.output()?;
     let complaint = String::from_utf8_lossy(&damaged.stderr);
-    ensure!(!damaged.status.success() && complaint.contains("links to docs/api.md"), "{damaged:?}");
+    ensure!(
+        !damaged.status.success() && complaint.contains("links to reference/http.md"),
+        "{damaged:?}"
+    );
     Ok(())
 }
 
 #[test]
 fn the_commands_of_the_manual_succeed() -> Outcome {
     let terminal = Terminal::open()?;
-    let pages: [(&str, &[&str]); 5] = [
+    let pages: &[(&str, &[&str])] = &[
+        ("docs/reference/cli.md", &["Keys", "Conditions", "Transactions", "Scripts"]),
+        ("docs/develop/locks.md", &["Leases", "Take a lock"]),
+        ("docs/develop/watches.md", &["Read an earlier version", "Watch a prefix"]),
         (
-            "docs/cli.md",
+            "docs/operate/troubleshooting.md",
             &[
-                "Keys",
-                "Conditions",
-                "Leases",
-                "Locks",
-                "Transactions",
-                "Inspecting a cluster",
-                "Scripts",
+                "Troubleshooting",
+                "Why is it slow?",
+                "What is hot?",
+                "What takes the space?",
+                "Who holds this lock?",
+                "What happened last night?",
             ],
         ),
+        ("docs/operate/tracing.md", &["Follow a system transaction", "Trace a request"]),
         (
-            "docs/persistent-configuration.md",
+            "docs/internals/configuration.md",
             &["What is stored", "Where a coordinator takes it from"],
         ),
-        ("docs/api.md", &["Health", "Changes to the cluster", "Parameters"]),
-        ("docs/operations.md", &["Operations", "Parameters"]),
-        ("docs/upgrades.md", &["Raise the format level", "With curl"]),
+        ("docs/reference/http.md", &["Health", "Changes to the cluster", "Parameters"]),
+        ("docs/reference/parameters.md", &["Parameters"]),
+        ("docs/operate/nodes.md", &["Nodes"]),
+        ("docs/operate/upgrades.md", &["Raise the format level", "With curl"]),
     ];
     for (page, headings) in pages {
         terminal.run(page, headings)?;

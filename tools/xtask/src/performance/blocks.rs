@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, bail};
 
-use super::format::{decimal, label, mark, or_dash, ratio, table, whole};
+use super::format::{factor, is_tie, label, mark, measured, or_dash, ratio, table, whole};
 use super::results::{Case, Cost, Results, Throughput};
 
 /// The number of clients that stands for a busy cluster. The Kubernetes load has as many.
@@ -48,7 +48,7 @@ fn conditions(results: &Results) -> String {
         machine.cores,
         machine.processor,
         machine.memory_mib / 1024.0,
-        whole(machine.syncs_per_second),
+        measured(machine.syncs_per_second),
         machine.load_average,
     )
 }
@@ -82,7 +82,7 @@ fn rates_summary(results: &Results) -> String {
         let ratios = loads.map(|load| load.ratio()).chain(updates);
         let (low, high) = ratios
             .fold((f64::INFINITY, 0.0_f64), |(low, high), value| (low.min(value), high.max(value)));
-        format!("{low:.2} to {high:.2}")
+        format!("{} to {}", factor(low), factor(high))
     });
     let is_valid = busy().all(|load| load.is_valid());
     let caveat = if is_valid { "" } else { " Some of these loads had errors or a backlog." };
@@ -94,7 +94,7 @@ fn rates_summary(results: &Results) -> String {
 }
 
 fn rate(figure: &Throughput) -> String {
-    format!("{}{}", whole(figure.per_second), mark(figure.is_valid))
+    format!("{}{}", measured(figure.per_second), mark(figure.is_valid))
 }
 
 fn rate_ratio(value: f64) -> String {
@@ -112,8 +112,8 @@ fn short_rates(results: &Results) -> String {
     let updates = [
         "watched updates of 2 kB objects, as in Kubernetes".to_owned(),
         whole(BUSY_CLIENTS),
-        whole(results.kubernetes.etcd.updates_per_second),
-        whole(results.kubernetes.per_service.updates_per_second),
+        measured(results.kubernetes.etcd.updates_per_second),
+        measured(results.kubernetes.per_service.updates_per_second),
         rate_ratio(results.kubernetes.ratio()),
     ];
 
@@ -133,7 +133,7 @@ fn rates(results: &Results) -> String {
         let systems = &load.systems;
         let [etcd, per_service, per_node] = systems
             .named()
-            .map(|(_, it)| format!("{} ({})", rate(it), or_dash(it.p99_ms.map(decimal))));
+            .map(|(_, it)| format!("{} ({})", rate(it), or_dash(it.p99_ms.map(measured))));
         [
             load.operation.clone(),
             whole(load.clients),
@@ -158,8 +158,10 @@ fn rates(results: &Results) -> String {
 
 fn cpu(results: &Results) -> String {
     let rows = results.headline.iter().filter(|load| load.clients == BUSY_CLIENTS).map(|load| {
-        let [etcd, per_service, per_node] =
-            load.systems.named().map(|(_, it)| or_dash(it.cpu_us.map(whole)) + mark(it.is_valid));
+        let [etcd, per_service, per_node] = load
+            .systems
+            .named()
+            .map(|(_, it)| or_dash(it.cpu_us.map(measured)) + mark(it.is_valid));
         [load.operation.clone(), whole(load.clients), etcd, per_service, per_node]
     });
     table(["operation", "clients", "etcd", "a process per service", "a process per node"], rows)
@@ -167,8 +169,8 @@ fn cpu(results: &Results) -> String {
 
 fn kubernetes(results: &Results) -> String {
     let rows = results.kubernetes.named().map(|(name, it)| {
-        let [update, event] = [it.update_ms, it.event_ms].map(|pair| pair.map(decimal).join(", "));
-        [name.to_owned(), whole(it.updates_per_second), update, event, whole(it.list_ms)]
+        let [update, event] = [it.update_ms, it.event_ms].map(|pair| pair.map(measured).join(", "));
+        [name.to_owned(), measured(it.updates_per_second), update, event, measured(it.list_ms)]
     });
     table(["system", "updates per second", "update: p50, p99", "event: p50, p99", "list"], rows)
 }
@@ -188,18 +190,19 @@ fn patterns_summary(results: &Results) -> anyhow::Result<String> {
         && cases.iter().all(|case| case.etcd.is_valid && case.plinth.is_valid);
     Ok(format!(
         "Plinth costs more than etcd in {} of {} cases, at worst {:.1} times as much ({}). \
-         The geometric mean of the ratios is {mean:.2}.{}",
-        cases.iter().filter(|case| case.ratio() > 1.0).count(),
+         The geometric mean of the ratios is {}.{}",
+        cases.iter().filter(|case| case.ratio() > 1.0 && !is_tie(case.ratio())).count(),
         cases.len(),
         worst.ratio(),
         case_name(worst),
+        factor(mean),
         if is_valid { "" } else { " Some cases had errors or did not finish." },
     ))
 }
 
 fn patterns(results: &Results) -> String {
     let note = |text: String| [text, String::new(), String::new(), String::new()];
-    let cost = |cost: &Cost| decimal(cost.cost_us) + mark(cost.is_valid);
+    let cost = |cost: &Cost| measured(cost.cost_us) + mark(cost.is_valid);
     let mut rows = Vec::new();
     for group in &results.patterns.groups {
         rows.push(note(format!("*{}*", group.description)));
@@ -222,22 +225,25 @@ fn patterns(results: &Results) -> String {
 fn failures_summary(results: &Results) -> anyhow::Result<String> {
     let median = |victim: &str| {
         let kind = results.failures.kinds.iter().find(|kind| kind.killed == victim);
-        kind.map(|kind| whole(kind.median_ms)).with_context(|| format!("no trial killed {victim}"))
+        kind.map(|kind| measured(kind.median_ms / 1e3))
+            .with_context(|| format!("no trial killed {victim}"))
     };
     Ok(format!(
-        "When the leader's whole node is killed, commits pause for a median of {} ms, against {} ms on etcd.",
+        "When the leader's whole node is killed, commits pause for about {} s, against {} s on etcd \
+         (medians of {} trials).",
         median("plinth: the leader's whole node")?,
         median("etcd: leader")?,
+        results.settings.kills,
     ))
 }
 
 fn failures(results: &Results) -> String {
     let rows = results.failures.kinds.iter().map(|kind| {
         let failed: u32 = kind.failed_commits.values().sum();
-        [label(&kind.killed), whole(kind.median_ms), whole(kind.worst_ms), whole(failed)]
+        [label(&kind.killed), measured(kind.median_ms), measured(kind.worst_ms), whole(failed)]
     });
     format!(
-        "{}\n\nWithout a failure, commits are {:.0} ms apart. The number of trials per row is {}, here and below.\n\
+        "{}\n\nWithout a failure, commits are {:.0} ms apart. The number of trials per row is {}.\n\
          A commit that still awaits its response at the end of a trial does not count as failed in it.",
         table(["`kill -9` of", "median, ms", "worst, ms", "failed commits"], rows),
         1e3 / results.failures.commits_per_second,
@@ -247,14 +253,19 @@ fn failures(results: &Results) -> String {
 
 fn starts(results: &Results) -> String {
     let rows = results.starts.starts.iter().map(|start| {
-        [label(&start.system), start.from.clone(), whole(start.median_ms), whole(start.worst_ms)]
+        [
+            label(&start.system),
+            start.from.clone(),
+            measured(start.median_ms),
+            measured(start.worst_ms),
+        ]
     });
     table(["system", "start from", "median, ms", "worst, ms"], rows)
 }
 
 fn idle(results: &Results) -> String {
     let rows = results.idle.systems.named().map(|(name, usage)| {
-        [name.to_owned(), decimal(usage.cpu_ms_per_second), whole(usage.memory_mib)]
+        [name.to_owned(), measured(usage.cpu_ms_per_second), measured(usage.memory_mib)]
     });
     let time = format!("CPU time in ms per second, over {} s", results.idle.seconds);
     table(["system", time.as_str(), "memory, MiB"], rows)
@@ -268,10 +279,10 @@ fn capacity_summary(results: &Results) -> String {
         count => format!(" The load was paused by {count} recoveries."),
     };
     format!(
-        "Three nodes stored {} GB in values of {} kB, each with at most {} MiB of resident memory.{caveat}",
+        "Three nodes stored {} GB in values of {} kB, each with a peak of about {} MiB of resident memory.{caveat}",
         capacity.gigabytes,
         capacity.value_bytes / 1_000,
-        whole(capacity.peak_memory_mib),
+        measured(capacity.peak_memory_mib),
     )
 }
 
@@ -280,8 +291,8 @@ fn capacity(results: &Results) -> String {
     let row = [
         format!("{} GB in values of {} kB", capacity.gigabytes, capacity.value_bytes / 1_000),
         format!("{} GiB", results.settings.memory_gib),
-        format!("{} MiB", whole(capacity.peak_memory_mib)),
-        format!("{} MB/s", decimal(capacity.megabytes_per_second)),
+        format!("{} MiB", measured(capacity.peak_memory_mib)),
+        format!("{} MB/s", measured(capacity.megabytes_per_second)),
         whole(capacity.recoveries),
         whole(capacity.retries),
     ];

@@ -1,6 +1,6 @@
 //! Bar charts in SVG. They have their own background, so that they are legible on a dark page.
 
-use super::format::{label, mark, whole};
+use super::format::{factor, is_tie, label, mark, measured, whole};
 use super::results::Results;
 
 const BARS_LEFT: f64 = 270.0;
@@ -17,8 +17,8 @@ struct Bar {
 
 pub(super) fn rates(results: &Results) -> String {
     let bar = |label: String, value: f64, is_valid: bool| {
-        let caption = format!("{value:.2}{}", mark(is_valid));
-        Bar { label, value, caption, is_highlighted: value < 1.0 }
+        let caption = factor(value) + mark(is_valid);
+        Bar { label, value, caption, is_highlighted: value < 1.0 && !is_tie(value) }
     };
     let mut bars = Vec::new();
     for load in &results.headline {
@@ -34,7 +34,7 @@ pub(super) fn failures(results: &Results) -> String {
     let bars = results.failures.kinds.iter().map(|kind| Bar {
         label: label(&kind.killed),
         value: kind.median_ms,
-        caption: format!("{} ms", whole(kind.median_ms)),
+        caption: format!("{} ms", measured(kind.median_ms)),
         is_highlighted: kind.killed.starts_with("etcd"),
     });
     draw(

@@ -12,9 +12,24 @@ pub(super) fn whole(number: impl Into<f64>) -> String {
     text
 }
 
-/// Keeps one decimal below 100.
-pub(super) fn decimal(number: f64) -> String {
-    if number < 100.0 { format!("{number:.1}") } else { whole(number) }
+/// Rounds a measurement to two significant digits, and at most one decimal. Repeated runs differ by more than that.
+pub(super) fn measured(number: f64) -> String {
+    if number < 9.95 {
+        return format!("{number:.1}");
+    }
+
+    let step = 10_f64.powf(number.log10().floor() - 1.0).max(1.0);
+    whole((number / step).round() * step)
+}
+
+/// Rounds a ratio to one decimal, or to two if one would leave nothing.
+pub(super) fn factor(ratio: f64) -> String {
+    if ratio < 0.095 { format!("{ratio:.2}") } else { format!("{ratio:.1}") }
+}
+
+/// Returns true if a ratio is too near 1 to count as a win or a loss.
+pub(super) fn is_tie(ratio: f64) -> bool {
+    factor(ratio) == "1.0"
 }
 
 /// Writes a dash for a figure that could not be measured.
@@ -24,7 +39,7 @@ pub(super) fn or_dash(figure: Option<String>) -> String {
 
 /// Writes a ratio, in bold if Plinth loses.
 pub(super) fn ratio(ratio: f64, is_loss: bool) -> String {
-    if is_loss { format!("**{ratio:.2}**") } else { format!("{ratio:.2}") }
+    if is_loss && !is_tie(ratio) { format!("**{}**", factor(ratio)) } else { factor(ratio) }
 }
 
 /// Returns the mark of a figure that is not valid. [`table`] explains it.

@@ -1,5 +1,6 @@
 use serde_json::{Value, json};
 
+use super::format::{measured, ratio};
 use super::results::Results;
 use super::{blocks, charts, fill, generate};
 
@@ -29,9 +30,9 @@ fn synthetic() -> Value {
     let usage = json!({ "cpu_ms_per_second": 1, "memory_mib": 2 });
     let group = json!({ "description": "Juggling.", "rows": [case(10, 2), case(1_000, 32)] });
     let kinds = [
-        kill("etcd: leader", 33),
+        kill("etcd: leader", 1_215),
         kill("plinth: log", 22),
-        kill("plinth: the leader's whole node", 11),
+        kill("plinth: the leader's whole node", 808),
     ];
 
     json!({
@@ -76,18 +77,18 @@ fn blocks_and_charts_show_wins_losses_and_invalid_figures() {
 
     for (name, expected) in [
         ("conditions", "is not the build of `make release`: made up."),
-        ("rates-summary", "reads at 2.00 to 3.00 times etcd's rate and writes at 0.50 to 1.00"),
-        ("rates-short", "| get | 64 | 1,000 | 2,000 | 2.00 |"),
-        ("rates", "| 500 (1.0) | **0.50** | 500 † (–) | **0.50** |\n\n† A request failed"),
-        ("kubernetes", "| etcd | 1 | 2.0, 3.0 | 4.0, 5.0 | 6 |"),
+        ("rates-summary", "reads at 2.0 to 3.0 times etcd's rate and writes at 0.5 to 1.0"),
+        ("rates-short", "| get | 64 | 1,000 | 2,000 | 2.0 |"),
+        ("rates", "| 500 (1.0) | **0.5** | 500 † (–) | **0.5** |\n\n† A request failed"),
+        ("kubernetes", "| etcd | 1.0 | 2.0, 3.0 | 4.0, 5.0 | 6.0 |"),
         ("patterns-summary", "1 of 2 cases, at worst 8.0 times as much (juggle 1,000 keys)"),
-        ("patterns-summary", "mean of the ratios is 2.00."),
-        ("patterns", "| juggle 1,000 keys | 4.0 | 32.0 | **8.00** |"),
-        ("failures-summary", "11 ms, against 33 ms"),
+        ("patterns-summary", "mean of the ratios is 2.0."),
+        ("patterns", "| juggle 1,000 keys | 4.0 | 32 | **8.0** |"),
+        ("failures-summary", "about 0.8 s, against 1.2 s on etcd (medians of 1 trials)"),
         ("failures", "| Plinth: log | 22 | 99 | 3 |"),
         ("capacity-summary", "paused by 5 recoveries."),
-        ("idle", "| etcd | 1.0 | 2 |"),
-        ("capacity", "| 1 GB in values of 2 kB | 1 GiB | 4 MiB | 3.0 MB/s | 5 | 6 |"),
+        ("idle", "| etcd | 1.0 | 2.0 |"),
+        ("capacity", "| 1 GB in values of 2 kB | 1 GiB | 4.0 MiB | 3.0 MB/s | 5 | 6 |"),
     ] {
         let block = blocks::render(name, &results).expect("a block");
         assert!(block.contains(expected), "{name}: {block}");
@@ -95,6 +96,15 @@ fn blocks_and_charts_show_wins_losses_and_invalid_figures() {
 
     // The puts' bar has a sixth of the full length, and the colour of a loss.
     assert!(charts::rates(&results).contains("width='63.3' height='16' fill='#e69f00'"));
+}
+
+#[test]
+fn figures_are_rounded_and_a_tie_is_no_loss() {
+    let figures = [0.86, 9.97, 18.1, 505.0, 996.0, 20_378.0].map(measured);
+    assert_eq!(figures, ["0.9", "10", "18", "510", "1,000", "20,000"]);
+
+    let losses = [0.02, 0.87, 0.96, 1.04, 6.19].map(|value| ratio(value, true));
+    assert_eq!(losses, ["**0.02**", "**0.9**", "1.0", "1.0", "**6.2**"]);
 }
 
 #[test]

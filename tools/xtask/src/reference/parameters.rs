@@ -13,7 +13,7 @@ pub(super) fn table(old: &str) -> anyhow::Result<String> {
     for Parameter { name, value, least, most, applied } in Parameters::of_new_cluster().all() {
         let meaning = meaning(old, name).with_context(|| {
             format!(
-                "docs/parameters.md does not explain {name}: add the row \"| `{name}` | | | | Its meaning. |\" \
+                "docs/reference/parameters.md does not explain {name}: add the row \"| `{name}` | | | | Its meaning. |\" \
                  and run `cargo xtask docs`"
             )
         })?;
