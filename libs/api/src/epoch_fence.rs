@@ -33,7 +33,7 @@ pub enum FenceError {
         serving: Epoch,
     },
     /// Its epoch has not begun here.
-    #[error("epoch {asked} has not begun here: epoch {serving} is served; retry shortly")]
+    #[error("epoch {asked} has not begun here: epoch {serving} is served")]
     NotBegun {
         /// The request's epoch.
         asked: Epoch,

@@ -271,20 +271,18 @@ pub fn without_retry_advice(message: &str) -> String {
 }
 
 impl Problem {
-    /// A problem of this code. If its outcome is unknown, `detail` [loses any advice to retry](without_retry_advice).
+    /// A problem of this code.
+    ///
+    /// `detail` must not advise a plain retry. It may be quoted after an earlier attempt that has taken effect, so clients
+    /// derive that advice from the outcome of all their attempts.
     #[must_use]
     pub fn new(code: ErrorCode, detail: impl Into<String>) -> Problem {
-        let mut detail: String = detail.into();
-        if code.outcome() == Outcome::Unknown {
-            detail = without_retry_advice(&detail);
-        }
-
         Problem {
             kind: format!("urn:plinth:problem:{}", code.as_str()),
             title: code.as_str().replace('_', " "),
             status: code.status().as_u16(),
             code,
-            detail,
+            detail: detail.into(),
             retryable: code.retryable(),
             retry: Some(code.retry()),
             outcome: code.outcome(),
@@ -332,19 +330,6 @@ impl std::error::Error for Problem {}
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn an_unknown_outcome_never_advises_a_retry() {
-        for (detail, expected) in [
-            ("unknown (full: retry shortly, or use another one): retry", "unknown (full)"),
-            ("9 wait; slow down and try again (429)", "9 wait (429)"),
-            ("busy. Retry, or wait; see 10.0.0.1:80", "busy; see 10.0.0.1:80"),
-            ("é: no storage holds retry/1; retrying", "é: no storage holds retry/1; retrying"),
-        ] {
-            assert_eq!(Problem::new(ErrorCode::CommitUnknownResult, detail).detail, expected);
-            assert_eq!(Problem::new(ErrorCode::NotReady, detail).detail, detail);
-        }
-    }
 
     #[test]
     fn codes_are_unique_and_client_errors_never_claim_an_effect() {

@@ -57,9 +57,8 @@ impl Database {
             && !runtime.fault("client.ignores_absent_replica")
         {
             runtime.mark("client.history_of_absent_replica");
-            let detail = format!(
-                "a storage of shard {tag} that may have this version is down or behind; retry shortly"
-            );
+            let detail =
+                format!("a storage of shard {tag} that may have this version is down or behind");
             return ClientError::Unavailable { within_ms: 0, detail };
         }
 

@@ -42,8 +42,7 @@ impl Share {
         let has = held.as_ref().map_or(0, HeldBytes::bytes);
         let Some(more) = self.budget.0.try_hold(bytes.saturating_sub(has)) else {
             let limit = self.budget.0.bytes();
-            let detail =
-                format!("the buffer for request bodies ({limit} bytes) is full; retry shortly");
+            let detail = format!("the buffer for request bodies ({limit} bytes) is full");
             return Err(Failure::new(ErrorCode::Overloaded, detail));
         };
         match held.as_mut() {

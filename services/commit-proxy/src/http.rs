@@ -174,8 +174,7 @@ async fn await_commit(
     let version = request.version;
     let committed = handle.answer(|reply| Event::AwaitCommit(request, reply));
     timeout(COMMIT_WAIT, committed).await.map_err(|_| {
-        let detail =
-            format!("version {version} is not known to be committed; retry, or ask another proxy");
+        let detail = format!("version {version} is not known to be committed");
         Failure::new(ErrorCode::NotReady, detail)
     })?
 }

@@ -19,20 +19,20 @@ pub enum Refusal {
         problem: String,
     },
     /// The epoch is not open to clients yet.
-    #[error("epoch {0} does not accept commits yet: its recovery goes on; try again shortly")]
+    #[error("epoch {0} does not accept commits yet: its recovery goes on")]
     Closed(Epoch),
     /// The transaction needs a higher format level than the epoch began with.
     #[error(transparent)]
     Level(#[from] TransactionError),
     /// The queue is full.
-    #[error("{waiting} requests wait already; slow down and try again")]
+    #[error("{waiting} requests wait already; slow down")]
     Full {
         /// How many wait.
         waiting: usize,
     },
     /// The commit has waited too long for the storages to catch up.
     #[error(
-        "the storages are behind, and this commit was not admitted in time; write more slowly and retry (/v1/status names the storage)"
+        "the storages are behind, and this commit was not admitted in time; write more slowly (/v1/status names the storage)"
     )]
     Throttled,
     /// The disks are nearly full, and it would write more.
@@ -45,13 +45,13 @@ pub enum Refusal {
         why: String,
     },
     /// What it read was written since.
-    #[error("a concurrent transaction wrote what this one read; try again with a new read version")]
+    #[error("a concurrent transaction wrote what this one read")]
     Conflict,
     /// It read too long ago.
-    #[error("it read too long ago for conflicts to be detected; try again with a new read version")]
+    #[error("it read too long ago for conflicts to be detected")]
     TooOld,
     /// The epoch ended before any log was given the transaction.
-    #[error("not committed: {reason}; try again")]
+    #[error("not committed: {reason}")]
     GivenUp {
         /// Why.
         reason: String,

@@ -148,7 +148,7 @@ impl Reservations {
 }
 
 fn not_free() -> Failure {
-    Failure::new(ErrorCode::Overloaded, "the keys did not become free in time; try again")
+    Failure::new(ErrorCode::Overloaded, "the keys did not become free in time")
 }
 
 /// The numbers of the reservations and delayed commits that overlap a new reservation.
@@ -213,7 +213,7 @@ impl Queue {
         }
         let count = self.reservations.len();
         if count >= MAX_RESERVATIONS || (is_paced && self.pacer.members() >= MAX_PACED) {
-            let detail = format!("there are {count} reservations already; try again");
+            let detail = format!("there are {count} reservations already");
             return Err(Failure::new(ErrorCode::Overloaded, detail));
         }
 

@@ -111,9 +111,7 @@ impl Consensus {
             let member = group.members().into_iter().find(|member| member.raft_id == leader)?;
             Some(Leader { target: Target::address(&member.address), service: member.service })
         });
-        leader
-            .map(Route::Remote)
-            .ok_or_else(|| no_quorum("the coordinators have no leader now: try again"))
+        leader.map(Route::Remote).ok_or_else(|| no_quorum("the coordinators have no leader now"))
     }
 
     /// Forwards a request to the leader.

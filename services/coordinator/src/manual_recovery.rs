@@ -240,7 +240,7 @@ async fn found(node: &Arc<Node>, option: RecoveryOption, action: &str) -> Result
             BallotOutcome::Failed { highest } => heard = highest,
         }
     }
-    Err(no_quorum(format!("not all of {} take part: try again", names(&members))))
+    Err(no_quorum(format!("not all of {} take part", names(&members))))
 }
 
 /// A change of the recorded configuration that lets recovery go on.

@@ -94,7 +94,7 @@ async fn create(State(handle): State<Handle>, Json(request): Json<CreateWorker>)
         })
         .await;
     handle.worker(name).map(Json).ok_or_else(|| {
-        let detail = format!("{name} was started but has already exited; retry");
+        let detail = format!("{name} was started but has already exited");
         Failure::new(ErrorCode::NotReady, detail)
     })
 }

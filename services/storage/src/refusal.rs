@@ -39,9 +39,7 @@ pub enum Refusal {
         at: Version,
     },
     /// The version is no longer readable, or never was.
-    #[error(
-        "version {asked} is not readable, the oldest that is is {oldest}: begin the transaction again"
-    )]
+    #[error("version {asked} is not readable, the oldest that is is {oldest}")]
     TooOld {
         /// The version asked for.
         asked: Version,
@@ -98,7 +96,7 @@ pub enum Refusal {
     #[error("tag {0} is still being copied to this storage: ask a member of its team")]
     Joining(Tag),
     /// A tag would be copied or deleted while something else of it is being written.
-    #[error("tag {0} is being written; retry shortly")]
+    #[error("tag {0} is being written")]
     Writing(Tag),
     /// Another directory is asked for.
     #[error("this storage has directory {here}, not {asked}")]
@@ -126,10 +124,10 @@ pub enum Refusal {
     #[error("{0} requests are already waiting for a version or for the disk")]
     Waiting(usize),
     /// The memory for responses is taken.
-    #[error("too many large values are being read at once; retry shortly")]
+    #[error("too many large values are being read at once")]
     NoMemory,
     /// Too many watches wait.
-    #[error("{0} watches wait already: watch fewer keys, or try again later")]
+    #[error("{0} watches wait already: watch fewer keys")]
     Watches(usize),
     /// A newer configuration is kept.
     #[error("the configuration of {kept} is kept already, and is not replaced by that of {asked}")]

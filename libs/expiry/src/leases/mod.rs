@@ -124,7 +124,7 @@ impl LeaseExpiry {
             Some(delay) => Box::pin(sleep(delay)).await,
             None => {
                 let detail = format!(
-                    "expiry is {} s behind: retry later, or write fewer than {grants} keys with a ttl at a time",
+                    "expiry is {} s behind; write fewer than {grants} keys with a ttl at a time",
                     lag.as_secs()
                 );
                 return Err(Box::new(Problem::new(ErrorCode::Overloaded, detail)));

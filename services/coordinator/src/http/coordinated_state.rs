@@ -17,10 +17,7 @@ use crate::state::Command;
 pub(super) async fn read_holding(node: &Node, group: &Group) -> Result<CoordinatedState, Failure> {
     let state = group.read().await?;
     let (Some(cluster), Some(id)) = (state.cluster, state.group) else {
-        return Err(Failure::new(
-            ErrorCode::NotReady,
-            "the coordinators' group is being founded: try again",
-        ));
+        return Err(Failure::new(ErrorCode::NotReady, "the coordinators' group is being founded"));
     };
     let (coordinators, next_coordinators) = group.seats().coordinators_to_record(&state);
     Ok(CoordinatedState {

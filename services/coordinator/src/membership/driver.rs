@@ -170,7 +170,7 @@ impl Membership {
             Ok(Err(error)) => {
                 Err(no_quorum(format!("the membership can't be changed now: {error}")))
             }
-            Err(_) => Err(no_quorum("the membership change timed out; retry it")),
+            Err(_) => Err(no_quorum("the membership change timed out")),
         }
     }
 
@@ -199,7 +199,7 @@ impl Membership {
         self.set_address(group, newcomer).await?;
         if timeout(CATCH_UP_LIMIT, until_caught_up(group, newcomer.raft_id)).await.is_err() {
             let detail = format!(
-                "{} has not caught up within {} s: try again",
+                "{} has not caught up within {} s",
                 newcomer.service,
                 CATCH_UP_LIMIT.as_secs()
             );
@@ -238,7 +238,7 @@ impl Membership {
     ) -> Result<(), Failure> {
         let _guard = self.raft_change.lock().await;
         let Some(seats) = group.seats().stable_voters().map(<[_]>::to_vec) else {
-            return Err(no_quorum("the membership is being changed: try again"));
+            return Err(no_quorum("the membership is being changed"));
         };
         let mut voters: BTreeSet<u64> = seats
             .iter()
@@ -264,7 +264,7 @@ impl Membership {
             Ok(Err(error)) => {
                 Err(no_quorum(format!("the membership can't be changed now: {error}")))
             }
-            Err(_) => Err(no_quorum("the membership change timed out; retry it")),
+            Err(_) => Err(no_quorum("the membership change timed out")),
         }
     }
 }

@@ -19,9 +19,9 @@ pub(crate) fn routes() -> Routes<DirectorHandle> {
 #[utoipa::path(get, path = "/v1/check", responses((status = 200, description = "The state of the check", body = CheckStatus)))]
 async fn get_check(State(handle): State<DirectorHandle>) -> Answer<CheckStatus> {
     let status = handle.check.borrow().clone();
-    status.map(Json).ok_or_else(|| {
-        Failure::new(ErrorCode::NotReady, "the epoch is still recovering; retry shortly")
-    })
+    status
+        .map(Json)
+        .ok_or_else(|| Failure::new(ErrorCode::NotReady, "the epoch is still recovering"))
 }
 
 /// Starts or cancels a pass at full speed.

@@ -25,8 +25,7 @@ pub(crate) fn routes() -> Routes<DirectorHandle> {
 /// Returns the shards with their sizes, nodes and moves.
 #[utoipa::path(get, path = "/v1/shards", responses((status = 200, description = "The shards", body = Shards)))]
 async fn list_shards(State(handle): State<DirectorHandle>) -> Answer<Shards> {
-    let not_ready =
-        || Failure::new(ErrorCode::NotReady, "the epoch is still recovering; retry shortly");
+    let not_ready = || Failure::new(ErrorCode::NotReady, "the epoch is still recovering");
     let live = handle.live.subscribe();
     let current =
         live.borrow().as_ref().filter(|it| it.accepting_commits).map(|it| it.config.config_version);

@@ -163,7 +163,7 @@ fn goes_on(error: &CallError) -> bool {
 }
 
 fn no_answer(error: &CallError) -> Failure {
-    let detail = format!("no coordinator responds (last error: {error}); retry shortly");
+    let detail = format!("no coordinator responds (last error: {error})");
     Failure::new(ErrorCode::NoQuorum, detail)
 }
 

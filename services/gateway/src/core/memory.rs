@@ -343,9 +343,8 @@ impl Drop for Pending<'_> {
 }
 
 fn overloaded(limit: usize) -> Failure {
-    let detail = format!(
-        "the response buffer of this gateway ({limit} bytes) is full; read less at a time, or retry shortly"
-    );
+    let detail =
+        format!("the response buffer of this gateway ({limit} bytes) is full; read less at a time");
     Failure::new(ErrorCode::Overloaded, detail)
 }
 

@@ -40,10 +40,7 @@ impl WatchPermits {
     ) -> Result<WatchPermit, Failure> {
         principal.may(Permission::Watch, &range)?;
         let slot = Arc::clone(&self.slots).try_acquire_owned().map_err(|_| {
-            Failure::new(
-                ErrorCode::Overloaded,
-                "too many watches are open at this gateway; retry shortly, or use another gateway",
-            )
+            Failure::new(ErrorCode::Overloaded, "too many watches are open at this gateway")
         })?;
         Ok(WatchPermit {
             gatekeeper: Arc::clone(&self.gatekeeper),

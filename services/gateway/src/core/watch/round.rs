@@ -305,5 +305,5 @@ impl Span {
 }
 
 pub(super) fn overloaded() -> Failure {
-    Failure::new(ErrorCode::Overloaded, "the watch buffers of this gateway are full: retry shortly")
+    Failure::new(ErrorCode::Overloaded, "the watch buffers of this gateway are full")
 }

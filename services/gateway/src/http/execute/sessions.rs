@@ -107,7 +107,8 @@ impl Sessions {
         self.with(|kept, now| {
             let most = self.bounds.transactions;
             if kept.sessions.len() >= most {
-                let detail = format!("{most} transactions are open at this gateway, which is the limit; retry shortly");
+                let detail =
+                    format!("{most} transactions are open at this gateway, which is the limit");
                 return Err(Failure::new(ErrorCode::Overloaded, detail));
             }
             let until = now + LIFE;
@@ -149,9 +150,8 @@ impl Sessions {
             let Some(session) = kept.sessions.get_mut(&number) else { return Ok(None) };
             let most = self.bounds.bytes;
             if kept.bytes.saturating_add(bytes) > most {
-                let detail = format!(
-                    "this gateway's buffer for open transactions ({most} bytes) is full; retry shortly, or use another gateway"
-                );
+                let detail =
+                    format!("this gateway's buffer for open transactions ({most} bytes) is full");
                 return Err(Failure::new(ErrorCode::Overloaded, detail));
             }
             kept.bytes += bytes;

@@ -7,7 +7,7 @@ use plinth_service::Failure;
 pub(crate) fn ended() -> Failure {
     Failure::new(
         ErrorCode::TransactionEnded,
-        "there is no such transaction: it was committed or rolled back, exceeded 5 s, or lost its gateway; begin it again",
+        "there is no such transaction: it was committed or rolled back, exceeded 5 s, or lost its gateway",
     )
 }
 

@@ -37,7 +37,7 @@ impl FromRequestParts<HttpGateway> for Admitted {
         if parts.extensions.get::<ExcessConnection>().is_some() {
             let limit = gateway.config().connections;
             let detail = format!(
-                "this gateway has reached its limit of {limit} connections; use another gateway, or raise --max-connections"
+                "this gateway has reached its limit of {limit} connections; add gateways, or raise --max-connections"
             );
             let failure = Failure::new(ErrorCode::Overloaded, detail);
             return Err(if has_idempotency_key { outcome_unknown(failure) } else { failure });
@@ -45,7 +45,7 @@ impl FromRequestParts<HttpGateway> for Admitted {
         let Some(permit) = gateway.request_permit() else {
             let failure = Failure::new(
                 ErrorCode::Overloaded,
-                "too many requests are in flight at this gateway: retry shortly, or use another one",
+                "too many requests are in flight at this gateway",
             );
             return Err(if has_idempotency_key { outcome_unknown(failure) } else { failure });
         };
@@ -53,7 +53,7 @@ impl FromRequestParts<HttpGateway> for Admitted {
         if matches!(write, Some(None)) {
             let failure = Failure::new(
                 ErrorCode::NotReady,
-                "this gateway is about to stop, and is finishing the backup: retry shortly, or use another one",
+                "this gateway is about to stop, and is finishing the backup",
             );
             return Err(if has_idempotency_key { outcome_unknown(failure) } else { failure });
         }

@@ -140,7 +140,7 @@ async fn when_ready<T, F: Future<Output = Result<T, Failure>>>(
         let result = match gateway.coordinators().status(gateway.context().epoch()).await?.director
         {
             Some(director) => call(Target::from(&director.pid)).await,
-            None => Err(not_ready("no director is appointed; retry shortly")),
+            None => Err(not_ready("no director is appointed")),
         };
         match result {
             Err(Failure(problem))
