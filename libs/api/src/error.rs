@@ -240,36 +240,6 @@ impl From<Unsupported> for Problem {
     }
 }
 
-/// Removes clauses such as "; retry shortly" from a message.
-///
-/// An error of unknown outcome often quotes the failure of the last attempt, whose advice assumes that nothing was
-/// applied. Following it could apply a write twice.
-#[must_use]
-pub fn without_retry_advice(message: &str) -> String {
-    const ADVICE: [&str; 5] = [
-        " retry ",
-        " try again ",
-        " begin it again ",
-        " transaction again ",
-        " use another gateway ",
-    ];
-
-    // Each clause begins with its punctuation.
-    let ends = message.match_indices([';', ':', '.', '(', ')', '\n']).map(|(index, _)| index);
-    let (mut kept, mut start) = (String::new(), 0);
-    for end in ends.chain([message.len()]) {
-        let clause = &message[start..end];
-        let words = format!("{clause} ").to_ascii_lowercase().replace(',', " ");
-        if !clause.starts_with([';', ':', '.']) || !ADVICE.iter().any(|it| words.contains(*it)) {
-            kept.push_str(clause);
-        } else if clause.ends_with(' ') {
-            kept.push(' ');
-        }
-        start = end;
-    }
-    kept
-}
-
 impl Problem {
     /// A problem of this code.
     ///

@@ -42,5 +42,5 @@ pub use call::{
     HEADER_VERSION, Nothing, Route, Target, TimeLimit, TransportError, encode_linked,
 };
 pub use epoch_fence::{Acceptance, EpochFence, FenceError};
-pub use error::{ErrorCode, Outcome, Problem, Retry, without_retry_advice};
+pub use error::{ErrorCode, Outcome, Problem, Retry};
 pub use link::{LINK_LEVEL, LINK_PATH, LINK_PROTOCOL, LinkedAnswer, LinkedCall, Links};

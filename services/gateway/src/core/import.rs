@@ -173,7 +173,7 @@ impl Importer<'_> {
         let began = Instant::now();
         while self.version().await? <= floor {
             if began.elapsed() > self.scoped.deadline() {
-                let detail = format!("the cluster's version is not yet above {floor}; retry");
+                let detail = format!("the cluster's version is not yet above {floor}");
                 return Err(Failure::new(ErrorCode::NotReady, detail));
             }
             sleep(VERSION_POLL).await;
@@ -319,7 +319,7 @@ impl Importer<'_> {
     async fn revoke_leftover_leases(&self, first_id: Option<String>) -> Result<(), Failure> {
         let (database, within) = (self.scoped.database(), self.scoped.deadline());
         let unfinished =
-            || Failure::new(ErrorCode::NotReady, "earlier leases are still being revoked; retry");
+            || Failure::new(ErrorCode::NotReady, "earlier leases are still being revoked");
         // Ids are ordered as unsigned numbers.
         let (began, all) = (Instant::now(), stored_lease_id(None, 0)..=stored_lease_id(None, -1));
         loop {

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::process::ExitCode;
 
-use plinth_api::{ErrorCode, without_retry_advice};
+use plinth_api::ErrorCode;
 use reqwest::StatusCode;
 use serde_json::Value;
 
@@ -91,18 +91,25 @@ impl Refused {
         }
     }
 
-    /// Rewords an error of unknown outcome. The last response may advise a retry, unaware of earlier attempts.
-    fn replace_retry_advice(&mut self) {
-        self.message = without_retry_advice(&self.message);
-        if self.is_write && !self.message.contains(CHECK_FIRST) {
-            let line_end = self.message.find('\n').unwrap_or(self.message.len());
-            self.message.insert_str(line_end, &format!("; {CHECK_FIRST}"));
+    /// Returns what to do next. The last response alone cannot decide that, because it is unaware of earlier attempts.
+    fn advice(&self) -> Option<&'static str> {
+        if self.kind() == ErrorKind::UnknownOutcome {
+            return self.is_write.then_some(CHECK_FIRST);
         }
 
-        if let Some((_, problem)) = &mut self.answer
-            && let Some(Value::String(detail)) = problem.get_mut("detail")
-        {
-            *detail = without_retry_advice(detail);
+        let (_, problem) = self.answer.as_ref()?;
+        match problem.get("retry")?.as_str()? {
+            "same_request" => Some("retry later"),
+            "begin_again" if self.is_retryable() => Some("begin again"),
+            _ => None,
+        }
+    }
+
+    /// Appends the advice to the first line of the message.
+    fn add_advice(&mut self) {
+        if let Some(advice) = self.advice().filter(|it| !self.message.contains(it)) {
+            let line_end = self.message.find('\n').unwrap_or(self.message.len());
+            self.message.insert_str(line_end, &format!("; {advice}"));
         }
     }
 
@@ -170,9 +177,7 @@ impl std::error::Error for Refused {}
 /// Prints the error that ends a command, and returns the exit status.
 pub(crate) fn failed(mut refused: Refused) -> ExitCode {
     let kind = refused.kind();
-    if kind == ErrorKind::UnknownOutcome {
-        refused.replace_retry_advice();
-    }
+    refused.add_advice();
 
     let problem = refused.answer.map(|(_, body)| body).filter(|body| body.get("code").is_some());
     print_error(kind, &refused.message, problem.as_ref());
@@ -184,13 +189,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_in_doubt_advises_a_check_instead_of_a_retry() {
-        let problem = serde_json::json!({"detail": "down; retry shortly"});
-        let message = "down; retry shortly (503)\nhint".to_owned();
-        let last = Refused::of_response(StatusCode::SERVICE_UNAVAILABLE, problem, message);
-        let mut refused = Refused { is_write: true, follows_unknown: true, ..last };
-        refused.replace_retry_advice();
-        assert_eq!(refused.message, format!("down (503); {CHECK_FIRST}\nhint"));
-        assert_eq!(refused.answer.unwrap().1["detail"], "down");
+    fn the_advice_follows_from_the_outcome_of_all_attempts() {
+        for (code, is_write, follows_unknown, advice) in [
+            (ErrorCode::NotReady, true, false, Some("retry later")),
+            (ErrorCode::NotReady, true, true, Some(CHECK_FIRST)),
+            (ErrorCode::DeadlineExceeded, true, false, Some(CHECK_FIRST)),
+            (ErrorCode::DeadlineExceeded, false, false, Some("retry later")),
+            (ErrorCode::TransactionEnded, true, false, Some("begin again")),
+            (ErrorCode::TransactionEnded, true, true, Some(CHECK_FIRST)),
+            (ErrorCode::Forbidden, true, false, None),
+        ] {
+            let problem = serde_json::to_value(plinth_api::Problem::new(code, "why")).unwrap();
+            let last = Refused::of_response(code.status(), problem, "why\nhint".to_owned());
+            let mut refused = Refused { is_write, follows_unknown, ..last };
+            refused.add_advice();
+
+            let advice = advice.map(|it| format!("; {it}")).unwrap_or_default();
+            assert_eq!(refused.message, format!("why{advice}\nhint"), "{code:?}");
+        }
     }
 }
