@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use plinth_test_launcher::Terminal;
 use plinth_test_processes::python;
 
@@ -55,6 +55,7 @@ fn the_commands_of_the_manual_succeed() -> Outcome {
     let terminal = Terminal::open()?;
     let pages: &[(&str, &[&str])] = &[
         ("docs/reference/cli.md", &["Keys", "Conditions", "Transactions", "Scripts"]),
+        ("docs/operate/nodes.md", &["Nodes"]),
         ("docs/develop/locks.md", &["Leases", "Take a lock"]),
         ("docs/develop/watches.md", &["Read an earlier version", "Watch a prefix"]),
         (
@@ -75,7 +76,6 @@ fn the_commands_of_the_manual_succeed() -> Outcome {
         ),
         ("docs/reference/http.md", &["Health", "Changes to the cluster", "Parameters"]),
         ("docs/reference/parameters.md", &["Parameters"]),
-        ("docs/operate/nodes.md", &["Nodes"]),
         ("docs/operate/upgrades.md", &["Raise the format level", "With curl"]),
     ];
     for (page, headings) in pages {
