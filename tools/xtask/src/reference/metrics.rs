@@ -17,8 +17,8 @@ const METHODS: [&str; 6] =
 const EXPORTERS: [(&str, &str); 4] = [
     ("libs/service/", "all"),
     ("libs/backup/", "gateway"),
-    ("apps/plinth/src/launch/certificate_monitor.rs", "all, with TLS"),
-    ("apps/plinth/src/launch/machine_metrics.rs", "[several](#processes-and-disks)"),
+    ("apps/node/src/certificate_monitor.rs", "all, with TLS"),
+    ("apps/node/src/machine_metrics.rs", "[several](#processes-and-disks)"),
 ];
 
 /// Returns the table, sorted by name.
