@@ -213,12 +213,8 @@ impl Recorded {
                 if let Some(Restore { location, timeline, point, target: None, .. }) = ended {
                     let url = location.url;
                     config.backups.origin = Some(Origin { url, timeline, point, completed });
-
-                    // Entries from the founding or from during the restore are newer, but the restored leases are theirs.
-                    for (name, restored) in users {
-                        let lease_salt = restored.lease_salt;
-                        config.users.entry(name).or_insert(restored).lease_salt = lease_salt;
-                    }
+                    // Entries that the administrator has made during the restore are newer.
+                    config.users = users.into_iter().chain(config.users.clone()).collect();
                     config.issuers = issuers.into_iter().chain(config.issuers.clone()).collect();
                 }
             }

@@ -127,10 +127,6 @@ pub struct User {
     /// The storage quota for the user's writable prefixes, in bytes of keys and values.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage_bytes: Option<u64>,
-    /// A random number that tells the user's leases from those of a removed user with the same name. Omitted if no such
-    /// lease existed when the user was added.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub lease_salt: Option<u32>,
 }
 
 impl User {

@@ -132,10 +132,10 @@ fn users() -> impl Strategy<Value = BTreeMap<UserName, User>> {
     ];
     let grant = (permission, keys()).prop_map(|(permission, prefix)| Grant { permission, prefix });
     let tokens = vec(any::<[u8; 32]>().prop_map(TokenHash), 0..3);
-    let limits = any::<(Option<u64>, Option<u32>, Option<u64>, Option<u32>)>();
+    let limits = any::<(Option<u64>, Option<u32>, Option<u64>)>();
     let user = (tokens, btree_set(grant, 0..3), limits).prop_map(|(tokens, grants, limits)| {
-        let (expires_unix_ms, requests_per_second, storage_bytes, lease_salt) = limits;
-        User { tokens, grants, expires_unix_ms, requests_per_second, storage_bytes, lease_salt }
+        let (expires_unix_ms, requests_per_second, storage_bytes) = limits;
+        User { tokens, grants, expires_unix_ms, requests_per_second, storage_bytes }
     });
     let name = "[a-z]{1,8}".prop_map(|name| name.parse().unwrap());
     btree_map(name, user, 0..3)

@@ -122,21 +122,3 @@ fn a_restored_cluster_gets_its_users_as_it_opens_and_only_once() {
     open.config.users.clear();
     assert_eq!(open.with_backup(&end), Ok(None), "a late order must not bring a removed user back");
 }
-
-#[test]
-fn a_founding_user_keeps_its_limits_and_gets_the_leases_of_its_restored_namesake() {
-    let mut recorded = samples::recorded(2, 5);
-    recorded.config.backups.restore = Some(Restore { target: None, ..sample().restore.unwrap() });
-    let founding = User { storage_bytes: Some(1), ..User::default() };
-    recorded.config.users = [("ada".parse().unwrap(), founding.clone())].into();
-
-    let restored = User { storage_bytes: Some(2), lease_salt: Some(7), ..User::default() };
-    let end = BackupChange::EndRestore {
-        id: "a".to_owned(),
-        completed: Version(10),
-        users: [("ada".parse().unwrap(), restored)].into(),
-        issuers: Default::default(),
-    };
-    let users = recorded.with_backup(&end).unwrap().unwrap().config.users;
-    assert_eq!(Vec::from_iter(users.into_values()), [User { lease_salt: Some(7), ..founding }]);
-}

@@ -80,7 +80,6 @@ fn users() -> BTreeMap<UserName, User> {
         expires_unix_ms: Some(1_800_000_000_000),
         requests_per_second: Some(500),
         storage_bytes: Some(1 << 40),
-        lease_salt: None,
     };
     let name = |text: &str| text.parse().unwrap();
     [(name("anonymous"), everybody), (name("worker"), worker)].into()

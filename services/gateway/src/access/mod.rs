@@ -15,7 +15,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_api::ErrorCode;
-use plinth_api::leases::LeaseId;
 use plinth_client::{Database, Topology};
 use plinth_runtime::Runtime;
 use plinth_service::{Caller, Context, Failure, KnownUser};
@@ -99,7 +98,7 @@ impl Gatekeeper {
             (Some(user), ..) => Role::User(user.clone()),
             (None, Caller::Administrator, _) => Role::Administrator,
             (None, Caller::Service, None) => Role::Service,
-            (None, Caller::Service, Some(name)) if name == Owner::ADMINISTRATOR.name => {
+            (None, Caller::Service, Some(name)) if Owner(name) == Owner::ADMINISTRATOR => {
                 Role::Administrator
             }
             (None, Caller::Service, Some(name)) => {
@@ -223,30 +222,6 @@ impl Gatekeeper {
                 "this cluster has users: send a token as `Authorization: Bearer …`",
             )
         })
-    }
-
-    /// Returns the salt for the leases of a user who is about to be added, if a removed namesake has left any.
-    ///
-    /// # Errors
-    /// `not_ready` if the leases cannot be read `within` the limit.
-    pub(crate) async fn lease_salt_for(
-        &self,
-        name: &UserName,
-        within: Duration,
-    ) -> Result<Option<u32>, Failure> {
-        // A random salt differs from those of earlier namesakes, so only unsalted leases can be inherited.
-        let owner = Owner::unsalted(name.as_str());
-        let ids = owner.claim(LeaseId(0))..=owner.claim(LeaseId(u128::MAX));
-        let read = async {
-            let version = self.database.read_version(within).await?;
-            self.database.lease_ids(ids, version, within).await
-        };
-
-        let leftovers = read.await.map_err(|error| {
-            let detail = format!("cannot check for leases of an earlier user {name}: {error}");
-            Failure::new(ErrorCode::NotReady, detail)
-        })?;
-        Ok((!leftovers.is_empty()).then(|| self.runtime.random_u64() as u32))
     }
 
     /// Returns the topology, which lists the users. A gateway that has just started waits up to `within` for it.

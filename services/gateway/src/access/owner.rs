@@ -3,53 +3,25 @@
 //! A lease's id begins with a hash of its owner's name. The stored rows therefore keep the format that older gateways
 //! renew and expire, and each owner's rows are contiguous, so that storages can measure them. An id that begins with
 //! no current owner's hash, such as one from an earlier release, has no owner.
-//!
-//! A user who is added while leases of a removed namesake exist gets a salt for that hash, so those leases stay without an
-//! owner. Nobody else has a salt, because older gateways ignore it.
-
-use std::collections::BTreeMap;
 
 use plinth_api::leases::LeaseId;
 use plinth_client::{IdempotencyId, Lease};
-use plinth_system_config::User;
-use plinth_types::{KeyRange, UserName};
+use plinth_types::KeyRange;
 use sha2::{Digest as _, Sha256};
 
 /// Bytes of a lease id that identify the owner. The other ten keep the owner's leases apart.
 const TAG_BYTES: usize = 6;
 
-/// A user, or [`Owner::ADMINISTRATOR`].
+/// The name of a user, or [`Owner::ADMINISTRATOR`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Owner<'a> {
-    pub(crate) name: &'a str,
-    lease_salt: Option<u32>,
-}
+pub(crate) struct Owner<'a>(pub(crate) &'a str);
 
-impl<'a> Owner<'a> {
+impl Owner<'_> {
     /// The holder of the administrator's token. No user can have this name.
-    pub(crate) const ADMINISTRATOR: Owner<'static> = Owner::unsalted("*");
-
-    pub(crate) const fn unsalted(name: &'a str) -> Owner<'a> {
-        Owner { name, lease_salt: None }
-    }
-
-    pub(crate) fn of(name: &'a UserName, user: &User) -> Owner<'a> {
-        Owner { name: name.as_str(), lease_salt: user.lease_salt }
-    }
-
-    /// Returns the owners among the current users.
-    pub(crate) fn of_users(users: &'a BTreeMap<UserName, User>) -> impl Iterator<Item = Owner<'a>> {
-        users.iter().map(|(name, user)| Owner::of(name, user))
-    }
+    pub(crate) const ADMINISTRATOR: Owner<'static> = Owner("*");
 
     fn tag(self) -> [u8; TAG_BYTES] {
-        let mut hash = Sha256::new_with_prefix(self.name);
-        if let Some(salt) = self.lease_salt {
-            // No name contains a zero byte.
-            hash.update([0]);
-            hash.update(salt.to_be_bytes());
-        }
-        hash.finalize().first_chunk().copied().unwrap_or_default()
+        Sha256::digest(self.0).first_chunk().copied().unwrap_or_default()
     }
 
     /// Turns a random or derived id into one that belongs to this owner.
@@ -70,7 +42,7 @@ impl<'a> Owner<'a> {
 
     /// Returns the range of system keys that holds the owner's idempotency keys.
     pub(super) fn idempotency_rows(self) -> KeyRange {
-        IdempotencyId::rows_of(self.name)
+        IdempotencyId::rows_of(self.0)
     }
 }
 
@@ -80,9 +52,8 @@ mod tests {
 
     #[test]
     fn the_stored_tag_is_the_start_of_the_names_sha_256() {
-        let id = Owner::unsalted("abc").claim(LeaseId(u128::MAX));
+        let id = Owner("abc").claim(LeaseId(u128::MAX));
         assert_eq!(id.to_string(), "ba7816bf8f01ffffffffffffffffffff");
-        assert!(Owner::unsalted("abc").owns(id) && !Owner::unsalted("abd").owns(id));
-        assert!(!Owner { name: "abc", lease_salt: Some(0) }.owns(id));
+        assert!(Owner("abc").owns(id) && !Owner("abd").owns(id));
     }
 }

@@ -7,7 +7,6 @@ use std::time::Duration;
 use plinth_client::{ClientError, Database, Topology};
 use plinth_runtime::Scope;
 use plinth_service::KnownUser;
-use plinth_system_config::User;
 use plinth_types::{KeyRange, UserName};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -60,15 +59,15 @@ impl Usage {
         let mut layouts = database.layouts();
         loop {
             let users =
-                layouts.borrow_and_update().as_deref().map(charged_users).unwrap_or_default();
+                layouts.borrow_and_update().as_deref().map(charged_ranges).unwrap_or_default();
             if users.is_empty() {
                 if layouts.changed().await.is_err() {
                     return;
                 }
                 continue;
             }
-            for (name, user) in users {
-                match stored(&database, &name, &user).await {
+            for (name, ranges) in users {
+                match stored(&database, &name, ranges).await {
                     Ok(bytes) => drop(self.lock().insert(name, bytes)),
                     Err(error) => tracing::debug!(%error, user = %name, "cannot measure storage"),
                 }
@@ -79,17 +78,21 @@ impl Usage {
     }
 }
 
-/// Returns each user with a quota.
-fn charged_users(topology: &Topology) -> Vec<(UserName, User)> {
+/// Returns each user with a quota, and the ranges that it may write.
+fn charged_ranges(topology: &Topology) -> Vec<(UserName, Vec<KeyRange>)> {
     let users = topology.live.recorded.config.users.iter();
     let charged = users.filter(|(_, user)| user.storage_bytes.is_some());
-    charged.map(|(name, user)| (name.clone(), user.clone())).collect()
+    charged.map(|(name, user)| (name.clone(), user.writable())).collect()
 }
 
-async fn stored(database: &Database, name: &UserName, user: &User) -> Result<Stored, ClientError> {
-    let owner = Owner::of(name, user);
+async fn stored(
+    database: &Database,
+    name: &UserName,
+    writable: Vec<KeyRange>,
+) -> Result<Stored, ClientError> {
+    let owner = Owner(name.as_str());
     Ok(Stored {
-        keys: size(database, user.writable()).await?,
+        keys: size(database, writable).await?,
         leases: size(database, owner.lease_rows()).await?,
         idempotency_keys: size(database, vec![owner.idempotency_rows()]).await?,
     })

@@ -10,7 +10,6 @@ use plinth_service::Failure;
 use plinth_system_config::Permission;
 
 use super::engine::Scoped;
-use crate::access::Owner;
 use crate::errors::{BodyError, failed};
 
 pub(crate) fn ended(id: LeaseId) -> Failure {
@@ -35,8 +34,9 @@ pub(crate) fn authorize_lease(
     scoped.principal().may_somewhere(permission)?;
     // A user is authenticated only once the topology is known.
     let topology = scoped.database().topology();
-    let users = topology.iter().flat_map(|now| Owner::of_users(&now.live.recorded.config.users));
-    scoped.principal().may_use_lease(id, users)
+    scoped
+        .principal()
+        .may_use_lease(id, topology.iter().flat_map(|now| now.live.recorded.config.users.keys()))
 }
 
 /// Ends a lease and removes its keys, provided that the caller may write all of them.

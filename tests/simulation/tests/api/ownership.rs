@@ -102,40 +102,6 @@ fn leases_and_idempotency_keys_count_towards_the_quota() {
 }
 
 #[test]
-fn a_new_user_does_not_inherit_the_leases_of_a_removed_namesake() {
-    let result = simulate(4, None, async |bed| {
-        let other = bed.add_user("b", "b/", &["read", "write"]).await;
-        let mut leases: Vec<String> = Vec::new();
-
-        // The third user must not get the leases of the second one either.
-        for _ in 0..3 {
-            let user = bed.add_user("a", "a/", &["read", "write"]).await;
-            assert_eq!(user.at(1).send("GET /v1/leases").await.json()["leases"], json!([]));
-
-            let lease = user.send(r#"POST /v1/leases {"ttl":"1h"}"#).await.field("lease");
-            let renew = format!("PUT /v1/leases/{lease}");
-            user.at(2).send(&renew).await.json();
-            assert_eq!(other.send(&renew).await.status, 403);
-            leases.push(lease);
-
-            let all = bed.service.send("GET /v1/leases").await.json();
-            let listed = all["leases"].as_array().expect("leases");
-            let owned = listed.iter().filter(|it| it["user"] == "a").map(|it| &it["lease"]);
-            assert_eq!(Vec::from_iter(owned), [&json!(leases.last())], "{all}");
-            assert_eq!(listed.len(), leases.len(), "a lease has ended with its owner");
-
-            bed.service.send("DELETE /v1/users/a").await.json();
-        }
-
-        // Older gateways ignore the salt, so a user without such a namesake must not have one.
-        let config = bed.service.send("GET /v1/config").await.json();
-        assert!(config["users"]["b"].as_object().is_some_and(|it| !it.contains_key("lease_salt")));
-        Ok(())
-    });
-    result.expect("separate leases");
-}
-
-#[test]
 fn an_observer_gets_every_parameter_but_no_user_from_the_configuration_or_a_recovery_plan() {
     let result = simulate(5, None, async |bed| {
         bed.add_user("payroll", "a/", &["read"]).await;

@@ -45,7 +45,7 @@ pub(super) async fn look_up<'a>(
         topology.is_some_and(|now| now.live.recorded.config.has_legacy_versionstamps())
     };
     let fingerprint = key.legacy_fingerprint.as_ref().filter(is_legacy).unwrap_or(&key.fingerprint);
-    let Some(Owner { name, .. }) = owner else {
+    let Some(Owner(name)) = owner else {
         let [shared] = transaction.outcome_records([&key.id]).await?;
         return Ok(Lookup {
             key,
@@ -104,9 +104,7 @@ impl Lookup<'_> {
     ) -> Result<(), ClientError> {
         let (id, outcome) =
             (&self.key.id, Outcome { fingerprint: self.fingerprint.to_owned(), answer });
-        let Some(Owner { name, .. }) = self.owner else {
-            return transaction.set_outcome(id, &outcome);
-        };
+        let Some(Owner(name)) = self.owner else { return transaction.set_outcome(id, &outcome) };
         if self.is_shared {
             transaction.copy_outcome(id, &outcome)?;
         }

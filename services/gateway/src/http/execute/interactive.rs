@@ -19,6 +19,7 @@ use super::pages::{self, Content};
 use super::rows::Presenter;
 use super::sessions::{LIFE, Sessions};
 use super::writes::{authorize, check_and_read};
+use crate::access::Owner;
 use crate::activity::{Access, Subject};
 use crate::core::engine::Scoped;
 use crate::core::leases::new_lease;
@@ -249,11 +250,13 @@ impl<'a> Interactive<'a> {
         if id.incarnation != context.pid().incarnation {
             return Err(lost());
         }
-        self.scoped.principal().may_use_transaction(self.sessions.owner(id.number).as_deref())?;
+        self.scoped
+            .principal()
+            .may_use_transaction(self.sessions.owner(id.number).as_deref().map(Owner))?;
         Ok(Routed::Local(id.number))
     }
 
     fn owner_name(&self) -> Option<String> {
-        self.scoped.principal().owner().map(|owner| owner.name.to_owned())
+        self.scoped.principal().owner().map(|owner| owner.0.to_owned())
     }
 }

@@ -61,12 +61,7 @@ async fn add(State(gateway): State<HttpGateway>, Json(new): Json<NewUser>) -> An
     let tokens = if is_anonymous { Vec::new() } else { vec![hash] };
     let requests_per_second = requests_per_second.filter(|rate| *rate > 0);
     let storage_bytes = storage_bytes.filter(|bytes| *bytes > 0);
-
-    gateway.started().await?;
-    let lease_salt = gateway.gatekeeper().lease_salt_for(&name, gateway.config().deadline).await?;
-
-    let user =
-        User { tokens, grants, expires_unix_ms, requests_per_second, storage_bytes, lease_salt };
+    let user = User { tokens, grants, expires_unix_ms, requests_per_second, storage_bytes };
     let user = gone(change_user(&gateway, name, UserChange::Add(user)).await?)?;
     Ok(Json(UserToken { user, token: (!is_anonymous).then_some(token) }))
 }
