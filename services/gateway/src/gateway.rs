@@ -1,7 +1,5 @@
 //! The state that both front ends share. It gives no access to the database except through [`Engine::scoped`].
 
-mod credentials;
-
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,11 +52,6 @@ impl Gateway {
         let etcd_url = etcd.map(|port| port.url.clone());
         // Both ports serve the same keys, so protecting only one would protect nothing.
         let is_closed = etcd.is_some_and(|port| port.requires_credentials);
-        if is_closed {
-            let coordinators =
-                Coordinators::new(context.peers().clone(), config.coordinators.clone());
-            credentials::require_credentials(&context, &database, coordinators);
-        }
         let gatekeeper = Arc::new(Gatekeeper::start(
             &context,
             database.clone(),

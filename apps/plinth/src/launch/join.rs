@@ -21,7 +21,9 @@ use tokio::time::sleep;
 use super::addresses::check_bind;
 use super::own_address;
 use super::settings;
-use crate::cli::{ANYWHERE, DISCOVERY_PORT, FOREMAN_PORT, GATEWAY_PORT, NodeArgs, WORKER_PORTS};
+use crate::cli::{
+    ANYWHERE, DISCOVERY_PORT, FOREMAN_PORT, GATEWAY_PORT, JoinArgs, NodeArgs, WORKER_PORTS,
+};
 use crate::connection::bucket::{Source, describe};
 use crate::files::users_file::founding_users;
 
@@ -108,7 +110,7 @@ impl JoiningNode {
             lists_only_itself,
             coordinator_port: COORDINATOR_PORT,
             founding_wait: Duration::from_secs(args.join.founding_wait),
-            new_cluster: new_cluster(world.runtime, args.clone()),
+            new_cluster: new_cluster(world.runtime, args.join.clone()),
             secrets,
             stop,
         };
@@ -183,7 +185,7 @@ async fn advertised(runtime: &Runtime, args: &NodeArgs) -> String {
 }
 
 /// Returns the function with which the founder creates the cluster file. No other node reads the backup of `--from`.
-fn new_cluster(runtime: Runtime, args: NodeArgs) -> NewCluster {
+fn new_cluster(runtime: Runtime, args: JoinArgs) -> NewCluster {
     Box::new(move |nodes| {
         let (runtime, args) = (runtime.clone(), args.clone());
         async move {
@@ -198,7 +200,7 @@ fn new_cluster(runtime: Runtime, args: NodeArgs) -> NewCluster {
 fn cluster_file(
     cluster: ClusterId,
     nodes: Vec<NodeId>,
-    NodeArgs { join: args, etcd, .. }: &NodeArgs,
+    args: &JoinArgs,
 ) -> anyhow::Result<serde_json::Value> {
     let mut file = ClusterFile::of_joining_nodes(cluster, nodes);
 
@@ -208,11 +210,6 @@ fn cluster_file(
         source.apply(&mut file);
     }
     file.parameters.set_initial(&args.set).context("--set")?;
-
-    // A protected cluster is closed from its first epoch.
     file.users = founding_users(args.users_file.as_deref())?;
-    if etcd.bind().is_some() && etcd.etcd_client_ca.is_some() {
-        file.parameters.require_credentials = 1;
-    }
     Ok(serde_json::to_value(file)?)
 }

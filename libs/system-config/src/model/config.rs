@@ -193,10 +193,6 @@ pub struct Parameters {
     /// `replication` makes this 0. Left out if 0.
     #[serde(skip_serializing_if = "is_zero")]
     pub automatic_replication: u32,
-    /// 1 if callers need a token or a certificate even while the cluster has no users. A gateway with `--etcd-client-ca`
-    /// keeps this at 1. Left out if 0. Applied live.
-    #[serde(skip_serializing_if = "is_zero")]
-    pub require_credentials: u32,
 }
 
 const HISTORY_MS: u64 = 300_000;
@@ -237,7 +233,6 @@ impl Default for Parameters {
             automatic_commit_proxies: 0,
             automatic_config_team: 0,
             automatic_replication: 0,
-            require_credentials: 0,
         }
     }
 }

@@ -208,12 +208,6 @@ impl Gatekeeper {
                               administrator's token as `Authorization: Bearer …`, or add a user with `plinth users add`";
                 return Err(Failure::new(ErrorCode::Unauthenticated, detail));
             }
-            if topology.live.recorded.config.parameters.require_credentials != 0 {
-                let detail = "this cluster refuses anonymous callers, as it does once a gateway has run with \
-                              --etcd-client-ca: send the administrator's token as `Authorization: Bearer …`, add a user \
-                              with `plinth users add`, or open it with `plinth config set require_credentials=0`";
-                return Err(Failure::new(ErrorCode::Unauthenticated, detail));
-            }
             return Ok(Role::Open);
         }
         self.users.by_name(topology, ANONYMOUS).map(Role::User).ok_or_else(|| {

@@ -81,8 +81,7 @@ async fn amend(
     gone(change_user(&gateway, name, UserChange::Amend(amendment)).await?).map(Json)
 }
 
-/// Removes a user and revokes its tokens. Removing the last user opens the cluster to everyone, unless the parameter
-/// `require_credentials` is 1.
+/// Removes a user and revokes its tokens. Removing the last user opens the cluster to everyone.
 #[utoipa::path(
     delete, path = "/v1/users/{name}", operation_id = "remove_user", tag = "users",
     params(("name" = UserName, Path, description = "The user's name, such as billing")),
@@ -94,13 +93,11 @@ async fn remove(
 ) -> Answer<UserRemoved> {
     change_user(&gateway, name.clone(), UserChange::Remove).await?;
     // Prefer the coordinators' configuration, because this gateway's may lag.
-    let config = match gateway.coordinators().ask(&coordinator::CONFIG).await {
-        Ok(config) => Some(config.body),
-        Err(_) => gateway.readiness().topology().map(|now| now.live.recorded.config.clone()),
+    let users = match gateway.coordinators().ask(&coordinator::CONFIG).await {
+        Ok(config) => Some(config.body.users),
+        Err(_) => gateway.readiness().topology().map(|now| now.live.recorded.config.users.clone()),
     };
-    let is_open = config.is_some_and(|config| {
-        config.parameters.require_credentials == 0 && config.users.keys().all(|user| *user == name)
-    });
+    let is_open = users.is_some_and(|users| users.keys().all(|user| *user == name));
     if is_open {
         tracing::warn!(target: "plinth_audit", user = %name, "{NOW_OPEN}");
     }
