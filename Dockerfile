@@ -1,5 +1,5 @@
 # Two images come from this file: `final` compiles the executable, and `prebuilt` takes one that exists.
-# Docker's classic builder and BuildKit both work. See docs/containers.md#the-image.
+# Docker's classic builder and BuildKit both work. See docs/operate/compose.md#the-image.
 ARG BASE=debian:trixie-slim
 ARG RUST_BASE=rust:1.95-slim-trixie
 

@@ -161,7 +161,7 @@ MEMORY_MIB ?= 1024
 test-large: setup ## load more data than fits in memory
 	BENCH_PARTS=large tools/bench/run --large-keys $(KEYS) --memory-mib $(MEMORY_MIB) $(if $(PHASES),--phases $(PHASES))
 
-## Measure (docs/performance.md)
+## Measure (docs/internals/benchmarks.md)
 
 bench: setup ## compare with etcd
 	tools/bench/run
@@ -177,7 +177,7 @@ scale: setup ## simulate the cost of large clusters
 	$(BUILD) --bin simulate
 	target/full/simulate scale
 
-## Release (docs/packages.md)
+## Release (docs/start/install.md)
 
 release: setup ## build target/release/plinth with profile-guided optimisation
 	tools/release

@@ -48,7 +48,7 @@ x-plinth: &plinth
     secret:
       condition: service_completed_successfully
 
-# Passed on if they are set: docs/containers.md#backups.
+# Passed on if they are set: docs/operate/compose.md#backups.
 x-backup: &backup
   AWS_ACCESS_KEY_ID:
   AWS_SECRET_ACCESS_KEY:

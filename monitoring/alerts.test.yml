@@ -79,7 +79,7 @@ tests:
           - exp_labels: {severity: page, kind: differs}
             exp_annotations:
               summary: 'The replica check found damage: differs.'
-              description: '`/v1/check` names the replica. Check its hardware, and see docs/replica-check.md.'
+              description: '`/v1/check` names the replica. Check its hardware, and see docs/operate/disks.md.'
       - eval_time: 20m
         alertname: PlinthReplicaDamaged
 
@@ -353,7 +353,7 @@ tests:
           - exp_labels: {severity: ticket, node: node-1, method: POST, route: /v3/kv/put}
             exp_annotations:
               summary: One in a hundred POST /v3/kv/put at node-1 takes over 250 ms.
-              description: docs/troubleshooting.md shows how to find the slow requests and their cause.
+              description: docs/operate/troubleshooting.md shows how to find the slow requests and their cause.
 
   - name: lasting stalls are reported, but not one burst
     interval: 1m
@@ -441,7 +441,7 @@ tests:
           - exp_labels: {severity: ticket, node: node-1, api: etcd}
             exp_annotations:
               summary: The etcd API of node-1 uses over 90% of its connections or watches.
-              description: Spread the clients over more gateways, or raise the limit as docs/resources.md describes.
+              description: Spread the clients over more gateways, or raise the limit as docs/reference/limits.md describes.
 
   - name: a gateway runs out of watches
     interval: 1m
@@ -462,4 +462,4 @@ tests:
           - exp_labels: {severity: ticket, node: node-1, api: etcd}
             exp_annotations:
               summary: The etcd API of node-1 uses over 90% of its connections or watches.
-              description: Spread the clients over more gateways, or raise the limit as docs/resources.md describes.
+              description: Spread the clients over more gateways, or raise the limit as docs/reference/limits.md describes.

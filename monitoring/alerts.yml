@@ -60,7 +60,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: '{{ $labels.service }} on {{ $labels.node }} has an unusable configuration.'
-          description: Its log names the reason. docs/persistent-configuration.md says what to do.
+          description: Its log names the reason. docs/internals/configuration.md says what to do.
 
       - alert: PlinthReplicaDamaged
         # The window bridges recoveries, and keeps the alert up after a quick rebuild.
@@ -68,7 +68,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: 'The replica check found damage: {{ $labels.kind }}.'
-          description: '`/v1/check` names the replica. Check its hardware, and see docs/replica-check.md.'
+          description: '`/v1/check` names the replica. Check its hardware, and see docs/operate/disks.md.'
 
       - alert: PlinthProcessDown
         expr: up{job="plinth"} == 0
@@ -126,7 +126,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: 'One in a hundred {{ $labels.method }} {{ $labels.route }} at {{ $labels.node }} takes over 250 ms.'
-          description: docs/troubleshooting.md shows how to find the slow requests and their cause.
+          description: docs/operate/troubleshooting.md shows how to find the slow requests and their cause.
 
       - alert: PlinthStorageStalls
         expr: rate(plinth_storage_stalled_milliseconds_total[5m]) / 1000 > 0.1
@@ -164,7 +164,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: The {{ $labels.api }} API of {{ $labels.node }} uses over 90% of its connections or watches.
-          description: Spread the clients over more gateways, or raise the limit as docs/resources.md describes.
+          description: Spread the clients over more gateways, or raise the limit as docs/reference/limits.md describes.
 
       - alert: PlinthBackupBehind
         # Commits that are not uploaded within history_ms, ten minutes by default, leave a gap in the backup.

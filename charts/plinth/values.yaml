@@ -1,4 +1,4 @@
-# docs/kubernetes.md has examples.
+# docs/operate/kubernetes.md has examples.
 
 # Objects are named RELEASE-plinth, or RELEASE if that contains "plinth". These replace "plinth" or the whole name.
 # Set them only at the first install: a cluster under another name has other volumes.

@@ -1,4 +1,4 @@
-"""A Prometheus that is set up as docs/monitoring.md describes, but scrapes more often."""
+"""A Prometheus that is set up as docs/operate/monitoring.md describes, but scrapes more often."""
 
 import contextlib
 import math

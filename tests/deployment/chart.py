@@ -16,7 +16,7 @@ Values = dict[str, Any]
 
 ROOT = Path(__file__).resolve().parents[2]
 CHART = ROOT / "charts/plinth"
-MANUAL = ROOT / "docs/kubernetes.md"
+MANUAL = ROOT / "docs/operate/kubernetes.md"
 PROGRAMS = ROOT / "target/tools/bin"
 HELM = PROGRAMS / "helm"
 PARSER = YAML(typ="safe")

@@ -146,7 +146,7 @@ def test_a_range_outlives_its_version_if_it_may(database: plinth.Database, rever
     free = database.list("n/", reverse=reverse, one_version=False)
     next(pinned)
     found = [next(free)[0]]
-    # A deletion beyond the limits of history.md ends older reads of its ranges, which here lie in the second page.
+    # A deletion beyond the documented limits ends older reads of its ranges, which here lie in the second page.
     version, large = database.read_version(), "n/0100/" if reverse else "n/1400/"
     clear = plinth.Batch()
     for number in range(8_200):

@@ -1,4 +1,4 @@
-//! The envelope around each object: compression, optional encryption, and a checksum. See `docs/backup-format.md`.
+//! The envelope around each object: compression, optional encryption, and a checksum. See `docs/internals/backup-format.md`.
 
 use std::io::{Read as _, Write as _};
 

@@ -1,4 +1,4 @@
-//! The names and contents of a backup's objects. `docs/backup-format.md` describes them, and a golden backup pins them.
+//! The names and contents of a backup's objects. `docs/internals/backup-format.md` describes them, and a golden backup pins them.
 //!
 //! Contents are encoded with postcard, which stores no field names. Any change here needs a new format number. Format 2
 //! adds [`Action::SetRow`] and large values. An object without these keeps format 1, so that earlier releases can still read the backups of

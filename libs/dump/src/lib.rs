@@ -1,4 +1,4 @@
-//! The file formats of `plinth export` and `plinth import`, which `docs/export.md` describes.
+//! The file formats of `plinth export` and `plinth import`, which `docs/reference/export.md` describes.
 //!
 //! [`Writer`] writes JSON Lines and CSV. [`Reader`] reads both, and the exports of etcd and Consul. Each holds one record
 //! in memory at a time.

@@ -1,4 +1,4 @@
-//! The bytes of a segment file. `docs/journal-format.md` describes them.
+//! The bytes of a segment file. `docs/internals/journal-format.md` describes them.
 
 /// The first page of a segment holds its header alone, so that no later write touches it.
 pub(crate) const FIRST_RECORD: u32 = 4096;

@@ -7,7 +7,7 @@
 //! dropped. Entries that are no longer needed go with their segment: only the oldest segments are removed.
 //!
 //! The journal does no work of its own and waits for nobody: it blocks, one call at a time. The format is
-//! in `docs/journal-format.md`, and why there is a journal at all in `docs/adr/0010-journal.md`.
+//! in `docs/internals/journal-format.md`, and why there is a journal at all in `docs/adr/0010-journal.md`.
 
 mod files;
 mod format;
@@ -33,7 +33,7 @@ const ZEROS_AHEAD: u32 = 1 << 20;
 /// From this mean size of a sync, in bytes, no zeros are written: they would double the traffic to save few flushes.
 ///
 /// Zeros only save time. A segment has its final size and reads as zeros before it gets its name, so a power cut leaves
-/// the same states with and without them. `docs/journal-format.md` lists the cases.
+/// the same states with and without them. `docs/internals/journal-format.md` lists the cases.
 const LARGE_SYNC: u64 = 16 << 10;
 /// The mean size of a sync follows about this many of the latest syncs.
 const RECENT_SYNCS: u64 = 16;

@@ -28,7 +28,7 @@ use crate::workloads::{self, LAYOUT, Workloads};
 
 /// How long a healed cluster may take to accept commits, and then to be whole.
 pub(crate) const CONVERGENCE: Duration = Duration::from_secs(60);
-/// The limit of a move's wait for history: docs/shards.md.
+/// The limit of a move's wait for history: docs/internals/balancing.md.
 const LONGEST_HISTORY_WAIT: Duration = Duration::from_secs(60);
 /// Between two attempts.
 const PAUSE: Duration = Duration::from_millis(300);

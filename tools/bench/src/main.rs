@@ -1,7 +1,7 @@
 //! `make bench`: three nodes of Plinth and of etcd take turns on loopback, under the same load.
 //!
 //! Each [`Part`] prints Markdown tables and adds its figures to one results file, from which `cargo xtask docs` generates
-//! `docs/performance.md`. `tools/xtask/src/performance/results.rs` defines the fields that the manual needs.
+//! `docs/reference/performance.md`. `tools/xtask/src/performance/results.rs` defines the fields that the manual needs.
 //!
 //! Absolute figures say something about the machine; the ratios are what is compared.
 

@@ -318,7 +318,7 @@ pub struct NodeArgs {
     /// The limits of gateways.
     #[command(flatten)]
     pub limits: GatewayLimitArgs,
-    /// Run all of the node's services in one process. This uses less memory and speeds up lone requests, but the services
+    /// Run all of the node's services in one process. This uses less memory, but the services
     /// fail together
     #[arg(long, env = "PLINTH_ONE_PROCESS")]
     pub one_process: bool,
@@ -391,7 +391,7 @@ pub struct UpArgs {
     /// Turn etcd's API off, and forget the --etcd-* flags, which otherwise stay in effect at later starts
     #[arg(long, conflicts_with = "etcd_client_ca")]
     pub no_etcd: bool,
-    /// Run one process per node instead of one per service, which uses less memory and speeds up lone requests
+    /// Run one process per node instead of one per service, which uses less memory
     #[arg(long)]
     pub one_process: bool,
     /// Set by `--detach` for the process that stays

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 static IS_JSON: AtomicBool = AtomicBool::new(false);
 
-/// The class of an error. Scripts depend on these names, which `docs/cli.md` lists.
+/// The class of an error. Scripts depend on these names, which `docs/reference/cli.md` lists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum ErrorKind {

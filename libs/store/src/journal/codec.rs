@@ -1,4 +1,4 @@
-//! A batch as an entry of the journal. `docs/journal-format.md` describes the bytes.
+//! A batch as an entry of the journal. `docs/internals/journal-format.md` describes the bytes.
 //!
 //! Values have checksums of their own, and all the rest of an entry another one. So where a disk has damaged a
 //! value, it is known whose it was, and only that row can't be read.

@@ -1,4 +1,4 @@
-//! The stored state of splits, merges and moves. `docs/shards.md` describes the protocol.
+//! The stored state of splits, merges and moves. `docs/adr/0019-shards.md` describes the protocol.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Behaviour in which Plinth differs from etcd, as `docs/etcd.md` describes it.
+//! Behaviour in which Plinth differs from etcd, as `docs/etcd/compatibility.md` describes it.
 
 use plinth_test_etcd::{Plinth, etcdctl};
 use tonic::Code;

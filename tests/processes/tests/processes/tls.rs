@@ -70,7 +70,7 @@ fn replace(path: &Path, text: &str) -> Outcome {
     Ok(std::fs::rename(aside, path)?)
 }
 
-/// The steps of docs/security.md, one node after the other.
+/// The steps of docs/operate/security.md, one node after the other.
 #[test]
 fn certificates_and_secrets_are_replaced_without_a_failed_request() -> Outcome {
     let directory = tempfile::tempdir()?;

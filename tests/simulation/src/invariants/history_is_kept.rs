@@ -1,4 +1,4 @@
-//! An old read or a resumed watch is refused only for one of the causes in `docs/history.md`, and only if that cause
+//! An old read or a resumed watch is refused only for one of the causes in `docs/internals/history.md`, and only if that cause
 //! concerns the requested version.
 
 use std::collections::BTreeMap;

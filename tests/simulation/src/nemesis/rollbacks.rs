@@ -21,7 +21,7 @@ const SLOW_FOREMEN: Duration = Duration::from_secs(7);
 const KNOWN_TO_OTHERS: u64 = 60;
 
 /// Whether a log's disk would go back by so little that the others may not know of anything it loses. Nothing
-/// could show the loss then, as docs/operations.md says.
+/// could show the loss then, as docs/internals/repairs.md says.
 pub(super) fn is_too_early(undo: &Undo, acknowledged: impl FnOnce() -> u64) -> bool {
     matches!(undo, Undo::RollBack(worker, _, before)
         if worker.kind() == ServiceKind::Log && acknowledged() - before < KNOWN_TO_OTHERS)

@@ -2,7 +2,7 @@
 //!
 //! A scenario is a text file in `tests/simulation/scenarios`. It begins with settings, which describe the cluster and its
 //! users, and continues with steps. The seed still decides timing, keys and placement. After the last step the run is
-//! healed and checked like any other. `docs/simulation.md` lists the settings and steps.
+//! healed and checked like any other. `docs/internals/simulation.md` lists the settings and steps.
 //!
 //! ```text
 //! workloads lists      # a setting

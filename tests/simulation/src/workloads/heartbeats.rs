@@ -54,7 +54,7 @@ pub(super) enum WatchKind {
 impl WatchKind {
     /// Returns the longest that an outage may go unreported.
     fn silence(self) -> Duration {
-        // etcd's streams are ended only after about 20 s without the cluster: docs/etcd.md.
+        // etcd's streams are ended only after about 20 s without the cluster: docs/internals/etcd.md.
         Duration::from_secs(if self == WatchKind::Etcd { 30 } else { 15 })
     }
 }

@@ -46,7 +46,7 @@ const LISTED_KEYS: i64 = 256;
 /// A commit is refused 5 s after its read version, so a delete that took longer than this to read is not checked.
 const CHECKED_TIME: Duration = Duration::from_secs(3);
 /// Every storage keeps the history of a transaction that deletes at most so many keys, with so many bytes of keys and
-/// copied values. See "Large deletions" in `docs/history.md`.
+/// copied values. See "Large deletions" in `docs/reference/limits.md`.
 const KEPT_KEYS: usize = 128_000;
 const KEPT_BYTES: usize = 30 << 20;
 /// The history refers to longer values instead of copying them.
