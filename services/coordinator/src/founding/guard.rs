@@ -68,8 +68,11 @@ impl ColdStartGuard {
             peers.call(&target, &log::KEPT, &Nothing {}, None, ALIVE_LIMIT).await
         });
         let responses = join_all(asked).await;
+
+        // A worker announces itself before it opens its store, and responds with `not_ready` meanwhile.
+        let is_final = |error: &CallError| error.code() == Some(ErrorCode::Damaged);
         let is_complete = (report.settled || durable().next().is_none())
-            && responses.iter().all(|it| matches!(it, Ok(_) | Err(CallError::Problem(_))));
+            && responses.iter().all(|it| it.as_ref().err().is_none_or(is_final));
 
         let mut kept = responses.iter().flatten().filter_map(|kept| kept.recorded.as_ref());
         let cluster = self.env.cluster.cluster_id;
@@ -78,7 +81,8 @@ impl ColdStartGuard {
             return Ok(false);
         }
 
-        if is_complete {
+        // A worker that is down now is asked once it runs.
+        if is_complete && durable().all(|worker| worker.pid.is_some()) {
             self.lock().cleared.insert(node.clone(), foreman);
         }
         Ok(is_complete)
