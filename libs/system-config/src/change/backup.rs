@@ -213,7 +213,15 @@ impl Recorded {
                 if let Some(Restore { location, timeline, point, target: None, .. }) = ended {
                     let url = location.url;
                     config.backups.origin = Some(Origin { url, timeline, point, completed });
-                    // Entries that the administrator has made during the restore are newer.
+
+                    // A founding user that was declared without a token keeps those that its clients have.
+                    for (name, user) in &mut config.users {
+                        if let Some(restored) = users.get(name).filter(|_| user.tokens.is_empty()) {
+                            user.tokens.clone_from(&restored.tokens);
+                        }
+                    }
+
+                    // Entries from the founding or from during the restore are newer.
                     config.users = users.into_iter().chain(config.users.clone()).collect();
                     config.issuers = issuers.into_iter().chain(config.issuers.clone()).collect();
                 }

@@ -3,7 +3,7 @@
 use plinth_system_config::backup::{
     BackupChange, BackupError, Backups, Continuous, Location, Origin, Point, Restore, Target,
 };
-use plinth_system_config::{Recorded, User};
+use plinth_system_config::{Recorded, TokenHash, User};
 use plinth_types::{ConfigVersion, Version};
 
 use crate::samples;
@@ -121,4 +121,25 @@ fn a_restored_cluster_gets_its_users_as_it_opens_and_only_once() {
     assert_eq!((open.config.users.len(), &open.config.backups.restore), (1, &None));
     open.config.users.clear();
     assert_eq!(open.with_backup(&end), Ok(None), "a late order must not bring a removed user back");
+}
+
+#[test]
+fn a_founding_user_without_a_token_keeps_its_restored_ones() {
+    let with_token = |byte| User { tokens: vec![TokenHash([byte; 32])], ..User::default() };
+    let named = |users: [User; 2]| {
+        ["ada", "bob"].map(|name| name.parse().unwrap()).into_iter().zip(users).collect()
+    };
+
+    let mut recorded = samples::recorded(2, 5);
+    recorded.config.backups.restore = Some(Restore { target: None, ..sample().restore.unwrap() });
+    recorded.config.users = named([User::default(), with_token(3)]);
+    let end = BackupChange::EndRestore {
+        id: "a".to_owned(),
+        completed: Version(10),
+        users: named([with_token(1), with_token(2)]),
+        issuers: Default::default(),
+    };
+
+    let open = recorded.with_backup(&end).unwrap().unwrap();
+    assert_eq!(open.config.users, named([with_token(1), with_token(3)]));
 }
