@@ -1,7 +1,7 @@
 //! The real clusters of `make test`: the README's tour, etcd's port, a cold start, a warm start from storage, a failed system
 //! transaction and a restart of everything.
 //!
-//! These tests must pass on an unoptimised executable, and need no programs but `bash` and `curl`. All other tests of real
+//! These tests must pass on an unoptimised executable, and need no programs but `bash`, `curl` and `jq`. All other tests of real
 //! clusters belong in `tests/processes`.
 
 #![cfg(feature = "rocksdb")]
