@@ -43,8 +43,8 @@ build: setup-full
 	cargo build --profile full $(SLOW) --bins --tests
 
 test: setup-test ## run the quick tests: those of the crates, and a few real clusters; CRATE=log for one crate
-	PLINTH_TEST_ROUNDS=1 $(NEXTEST) $(if $(CRATE),--filterset 'package(plinth-$(CRATE))')
-	$(if $(CRATE),,cargo test --quiet --doc)
+	PLINTH_TEST_ROUNDS=1 $(NEXTEST) $(if $(CRATE),--filterset 'package(plinth-$(CRATE))',$(SELECTION))
+	$(if $(CRATE)$(FILTER),,cargo test --quiet --doc)
 
 test-full: test ## run the quick tests, and then the slow ones
 	$(MAKE) test-slow

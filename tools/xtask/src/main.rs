@@ -1,7 +1,7 @@
 //! House tools.
 //!
 //! - `cargo xtask deps` checks that dependencies between the workspace's crates point the way that
-//!   ARCHITECTURE.md says.
+//!   ARCHITECTURE.md says, and that `make test` can reuse the build of `make up`.
 //! - `cargo xtask openapi` writes each service's OpenAPI document into `openapi/`;
 //!   `cargo xtask openapi --check` only compares.
 //! - `cargo xtask docs` writes the manual's tables of parameters, metrics and flags, and the benchmark's figures;
@@ -9,6 +9,7 @@
 //! - `cargo xtask tidy` checks the house rules that no compiler checks.
 
 mod failures;
+mod features;
 mod links;
 mod performance;
 mod reference;
@@ -148,6 +149,7 @@ fn dependencies() -> anyhow::Result<()> {
             }
         }
     }
+    wrong.extend(features::check()?);
     anyhow::ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
     println!("dependency directions: {} crates, as they should be", members.len());
     Ok(())
