@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, OptionFuture};
+use plinth_api::Target;
 use plinth_foreman::{Spawner, discovery};
 use plinth_runtime::Runtime;
 use plinth_service::{Exit, Host, HostError, HostOptions};
@@ -245,23 +246,7 @@ async fn serve(world: World, launch: Launch, host: Host) -> Exit {
             plinth_coordinator::serve(host, config, disk).await
         }
         ServiceKind::Director => {
-            let parameters = cluster.parameters.founded_on(cluster.initial_nodes.len());
-            let shards =
-                cluster.from.as_ref().and_then(FromBackup::shards).unwrap_or(tuning.first_shards);
-            let most_storages =
-                if shards.is_split() { cluster.initial_nodes.len() } else { usize::MAX };
-            let restore = cluster.from.as_ref().map(|from| from.restore.clone());
-            let config = plinth_director::Config {
-                coordinators,
-                foreman,
-                parameters,
-                shards,
-                most_storages,
-                format_level: tuning.first_level,
-                restore,
-                users: cluster.users.clone(),
-            };
-            plinth_director::serve(host, config).await
+            plinth_director::serve(host, director_config(&cluster, foreman, tuning)).await
         }
         ServiceKind::Sequencer => {
             let config = plinth_sequencer::Config { foreman, limits: tuning.sequencer };
@@ -302,5 +287,28 @@ async fn serve(world: World, launch: Launch, host: Host) -> Exit {
             }
         }
         ServiceKind::Foreman => Exit::usage("a foreman is started with `plinth node`"),
+    }
+}
+
+/// Returns a director's settings, most of which describe the cluster that it would found.
+fn director_config(
+    cluster: &ClusterFile,
+    foreman: Option<Target>,
+    tuning: Tuning,
+) -> plinth_director::Config {
+    let parameters = cluster.parameters.founded_on(cluster.initial_nodes.len());
+    let shards = cluster.from.as_ref().and_then(FromBackup::shards).unwrap_or(tuning.first_shards);
+    let most_storages = if shards.is_split() { cluster.initial_nodes.len() } else { usize::MAX };
+    let restore = cluster.from.as_ref().map(|from| from.restore.clone());
+
+    plinth_director::Config {
+        coordinators: cluster.targets(),
+        foreman,
+        parameters,
+        shards,
+        most_storages,
+        format_level: tuning.first_level,
+        restore,
+        users: cluster.users.clone(),
     }
 }

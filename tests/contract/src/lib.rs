@@ -196,21 +196,9 @@ async fn serve(
     let disk = Arc::new(disk);
     match kind {
         ServiceKind::Coordinator => {
-            let names = (1..=3).map(|number| format!("coordinator-1@node-{number}"));
-            let coordinators = names.filter_map(|name| {
-                let service = name.parse().ok()?;
-                let address = "127.0.0.1:1".to_owned();
-                Some(plinth_coordinator::CoordinatorAddress { service, address })
-            });
-            let cluster = plinth_coordinator::ClusterFile {
-                cluster_id: CLUSTER,
-                coordinators: coordinators.collect(),
-                initial_nodes: std::iter::once(service.node.clone()).collect(),
-                from_backup: false,
-            };
             let config = plinth_coordinator::Config {
                 directory,
-                cluster,
+                cluster: cluster_file(&service),
                 foreman: None,
                 cold_start_wait: Duration::ZERO,
             };
@@ -260,5 +248,21 @@ async fn serve(
             config.deadline = Duration::from_millis(100);
             plinth_gateway::serve(host, config).await
         }
+    }
+}
+
+/// Returns a cluster of three coordinators, none of which can be reached.
+fn cluster_file(service: &ServiceRef) -> plinth_coordinator::ClusterFile {
+    let names = (1..=3).map(|number| format!("coordinator-1@node-{number}"));
+    let coordinators = names.filter_map(|name| {
+        let service = name.parse().ok()?;
+        let address = "127.0.0.1:1".to_owned();
+        Some(plinth_coordinator::CoordinatorAddress { service, address })
+    });
+    plinth_coordinator::ClusterFile {
+        cluster_id: CLUSTER,
+        coordinators: coordinators.collect(),
+        initial_nodes: std::iter::once(service.node.clone()).collect(),
+        from_backup: false,
     }
 }

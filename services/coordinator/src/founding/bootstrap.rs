@@ -138,18 +138,8 @@ impl Rounds<'_> {
                 self.propose(plan, &rejected, has_waited).await;
             }
 
-            // Invariant 11: defaults need the promise of every coordinator, since a silent one may have a configuration.
             Decision::ColdStart { members } => {
-                if members.len() == 1 && self.since.elapsed() < self.cold_start_wait {
-                    return self.waiting_for("reports of nodes that have joined later", &rejected);
-                }
-
-                let floor = Floor { epoch: Epoch::ZERO, version: Version::ZERO };
-                let founding = new_founding(env, cold_source(env), floor);
-                let nobody = BTreeSet::new();
-                let plan =
-                    plan_ballot(env, [&members, &nobody], Quorum::All, BTreeSet::new(), founding);
-                self.propose(plan, &rejected, has_waited).await;
+                self.cold_start(&members, &rejected, has_waited).await
             }
 
             // No start is known to be safe.
@@ -166,6 +156,25 @@ impl Rounds<'_> {
                 self.waiting_for(&format!("an operator: {obstacle}"), &rejected);
             }
         }
+    }
+
+    /// Proposes a group with the default configuration.
+    async fn cold_start(
+        &mut self,
+        members: &BTreeSet<ServiceRef>,
+        rejected: &[String],
+        has_waited: bool,
+    ) {
+        if members.len() == 1 && self.since.elapsed() < self.cold_start_wait {
+            return self.waiting_for("reports of nodes that have joined later", rejected);
+        }
+
+        // Invariant 11: defaults need the promise of every coordinator, since a silent one may have a configuration.
+        let (env, nobody) = (self.founder.env(), BTreeSet::new());
+        let floor = Floor { epoch: Epoch::ZERO, version: Version::ZERO };
+        let founding = new_founding(env, cold_source(env), floor);
+        let plan = plan_ballot(env, [members, &nobody], Quorum::All, BTreeSet::new(), founding);
+        self.propose(plan, rejected, has_waited).await;
     }
 
     /// Logs the configurations that have become unusable since the last round, and updates the metric.
