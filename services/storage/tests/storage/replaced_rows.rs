@@ -7,7 +7,7 @@ use plinth_storage::Limits;
 use plinth_types::{Epoch, Key, KeyRange, Mutation, Version};
 
 use crate::fixture::{Log, generation};
-use crate::service::{Running, USER, assignment, new_disk, set, start_assigned};
+use crate::service::{Running, USER, assignment, for_large_entries, new_disk, set, start_assigned};
 
 fn name(number: usize) -> Key {
     format!("key/{number:05}").as_str().into()
@@ -20,6 +20,7 @@ fn inline_values() -> Limits {
 
 /// Returns a storage whose keys are only on disk, and their version.
 async fn filled(keys: usize, value_bytes: usize, limits: Limits) -> (Log, Running, Version) {
+    let limits = for_large_entries(limits);
     let (disk, first) = (new_disk(), generation(1, Version::ZERO));
     let log = Log::start("log-1@node-1", first).await;
     log.held.send_modify(|held| held.row_fields = true);

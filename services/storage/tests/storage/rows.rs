@@ -20,7 +20,9 @@ use plinth_types::{
 };
 
 use crate::fixture::{Log, generation};
-use crate::service::{Running, USER, assignment, new_disk, recorded, set, start_in};
+use crate::service::{
+    Running, USER, assignment, for_large_entries, new_disk, recorded, set, start_in,
+};
 
 /// Makes every read wait for the disk.
 struct NoCache;
@@ -36,6 +38,7 @@ async fn stored(
     mutations: Vec<Mutation>,
     limits: Limits,
 ) -> (SimulatedDisk, Log, Running, Version) {
+    let limits = for_large_entries(limits);
     let (disk, first) = (new_disk(), generation(1, Version::ZERO));
     let log = Log::start("log-1@node-1", first).await;
     log.held.send_modify(|held| held.row_fields = true);

@@ -55,6 +55,12 @@ pub(crate) async fn start_as(name: &str, disk: &SimulatedDisk, limits: Limits) -
     start_in(Runtime::real(), name, disk, limits).await
 }
 
+/// Returns the limits for a test with many megabytes in one entry. Unoptimised, the mock log's JSON for such an entry takes
+/// longer than the second after which a storage repeats its pull.
+pub(crate) const fn for_large_entries(limits: Limits) -> Limits {
+    Limits { peer_timeout: PATIENCE, ..limits }
+}
+
 pub(crate) async fn start_in(
     runtime: Runtime,
     name: &str,
