@@ -13,12 +13,12 @@ use crate::cluster_file::ClusterFile;
 use crate::etcd::EtcdLaunch;
 use crate::tls::Tls;
 
-/// Everything that a service is told at its start.
+/// The settings of one service.
 #[derive(Clone)]
 pub struct Launch {
     /// Which service.
     pub service: ServiceRef,
-    /// What its node fails together with.
+    /// The failure zone of its node.
     pub zone: Zone,
     /// Where it listens.
     pub bind: String,
@@ -32,13 +32,13 @@ pub struct Launch {
     pub foreman: Option<Target>,
     /// The cluster.
     pub cluster: Arc<ClusterFile>,
-    /// What proves who calls.
+    /// The secrets that authenticate callers.
     pub secrets: Secrets,
     /// Who may read the cluster's state.
     pub state_reads: StateReads,
     /// Whether it was said that others may read along.
     pub insecure: bool,
-    /// What its connections are encrypted with; none where they are not.
+    /// The TLS settings, if its connections are encrypted.
     pub tls: Option<Tls>,
     /// A gateway's port for etcd's API.
     pub etcd: Option<EtcdLaunch>,

@@ -10,7 +10,7 @@ use plinth_tls::{Credentials, Plaintext, TlsNetwork};
 pub struct Tls {
     /// The node's certificate and trusted authorities.
     pub credentials: Credentials,
-    /// What is done without.
+    /// The treatment of connections without TLS.
     pub plaintext: Plaintext,
 }
 
