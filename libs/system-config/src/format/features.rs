@@ -101,6 +101,10 @@ features! {
     AutomaticReplication = 17, "an automatic number of copies";
     /// Every gateway removes the row with a lease's origin when the lease ends.
     LeaseOrigins = 17, "the addresses and ages of leases";
+    /// The parameter `require_credentials` closes every gateway to anonymous callers.
+    RequiredCredentials = 18, "client certificates that protect all gateways";
+    /// A new user has a salt, which tells its leases and idempotency keys from those of a removed user with the same name.
+    SaltedUsers = 18, "users who inherit nothing from a removed namesake";
 }
 
 /// The cluster's format level is too low for a feature.

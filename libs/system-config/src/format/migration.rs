@@ -8,7 +8,7 @@ use plinth_types::UserName;
 use serde_json::{Map, Value};
 
 /// The newest level of the written form that this release reads and writes.
-pub const FORMAT_LEVEL: u32 = 17;
+pub const FORMAT_LEVEL: u32 = 18;
 
 /// JSON pointers to the fields that level 12 added. Each is left out while it has its default.
 const LEVEL_12_FIELDS: &[&str] = &[
@@ -43,6 +43,7 @@ const STEPS: [Step; FORMAT_LEVEL as usize] = [
     Step { up: written_the_same, down: written_the_same },
     Step { up: written_the_same, down: from_16_to_15 },
     Step { up: written_the_same, down: from_17_to_16 },
+    Step { up: written_the_same, down: written_the_same },
 ];
 
 /// Why a body can't be brought from one level to the next.

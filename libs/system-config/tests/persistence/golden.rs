@@ -85,7 +85,7 @@ fn users() -> BTreeMap<UserName, User> {
     [(name("anonymous"), everybody), (name("worker"), worker)].into()
 }
 
-const CONFIGS: [&[u8]; 18] = [
+const CONFIGS: [&[u8]; 19] = [
     include_bytes!("../golden/config-level-0.json"),
     include_bytes!("../golden/config-level-1.json"),
     include_bytes!("../golden/config-level-2.json"),
@@ -104,8 +104,9 @@ const CONFIGS: [&[u8]; 18] = [
     include_bytes!("../golden/config-level-15.json"),
     include_bytes!("../golden/config-level-16.json"),
     include_bytes!("../golden/config-level-17.json"),
+    include_bytes!("../golden/config-level-18.json"),
 ];
-const RECORDED: [&[u8]; 18] = [
+const RECORDED: [&[u8]; 19] = [
     include_bytes!("../golden/recorded-level-0.json"),
     include_bytes!("../golden/recorded-level-1.json"),
     include_bytes!("../golden/recorded-level-2.json"),
@@ -124,6 +125,7 @@ const RECORDED: [&[u8]; 18] = [
     include_bytes!("../golden/recorded-level-15.json"),
     include_bytes!("../golden/recorded-level-16.json"),
     include_bytes!("../golden/recorded-level-17.json"),
+    include_bytes!("../golden/recorded-level-18.json"),
 ];
 
 #[test]
