@@ -14,6 +14,7 @@ use opentelemetry_sdk::trace::{
 
 use plinth_tls::Trust;
 
+use crate::by_service::ByService;
 use crate::error::InitError;
 
 /// How long a finished span waits for company. Short, so that a trace can be looked at soon. The exporter's thread wakes
@@ -109,7 +110,8 @@ pub(crate) fn processor(endpoint: &str) -> Result<(BatchSpanProcessor, Health), 
         .build()
         .map_err(|error| InitError::Exporter(Box::new(error)))?;
     let health = Health::default();
-    let exporter = Quiet { inner: exporter, endpoint: endpoint.to_owned(), health: health.clone() };
+    let inner = ByService::new(exporter);
+    let exporter = Quiet { inner, endpoint: endpoint.to_owned(), health: health.clone() };
     let processor = BatchSpanProcessor::builder(exporter)
         .with_batch_config(
             BatchConfigBuilder::default()

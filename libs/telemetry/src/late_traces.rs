@@ -7,7 +7,7 @@ use opentelemetry::trace::{Span as _, SpanBuilder, SpanKind, TraceContextExt as 
 use opentelemetry::{Context, KeyValue};
 
 use crate::propagation::{current_trace_id, current_traceparent};
-use crate::spans::HTTP_ROUTE;
+use crate::spans::{HTTP_ROUTE, SERVICE};
 use crate::system_traces::MarkingTracer;
 
 /// Set if this process exports traces of requests. Spans of `tracing` cannot begin in the past.
@@ -37,7 +37,7 @@ pub fn trace_slow_request(request: EndedRequest<'_>) -> Option<String> {
         return current_trace_id();
     }
 
-    let service = KeyValue::new("plinth.service", request.service.to_owned());
+    let service = KeyValue::new(SERVICE, request.service.to_owned());
     let ended = UNIX_EPOCH + Duration::from_millis(request.ended_unix_ms);
     let mut at = ended.checked_sub(request.steps.iter().map(|(_, time)| *time).sum())?;
 

@@ -15,6 +15,7 @@
 //! [`Metrics`] belongs to one service instance and not to the process, since several services may
 //! live in one.
 
+mod by_service;
 mod controls;
 mod error;
 mod exporter;
@@ -50,6 +51,6 @@ pub use setup::{LogFormat, Options, Telemetry, build, init};
 pub use spans::{
     ClientCall, ServerCall, backup_span, client_span, config_change_span, deferred_span,
     record_epoch, record_error, record_status, record_version, recovery_span, server_span,
-    step_span,
+    step_span, untraced,
 };
 pub use system_traces::{begin_system_trace, is_system_trace};

@@ -18,6 +18,7 @@ use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::{Layer, Registry};
 
+use crate::by_service::service_name;
 use crate::error::{FlushError, InitError};
 use crate::exporter::{self, Health};
 use crate::late_traces::TRACER;
@@ -82,7 +83,7 @@ impl Options {
     pub fn for_service(service: &ServiceRef, os_pid: u32) -> Self {
         Options {
             node: Some(service.node.clone()),
-            ..Options::new(format!("plinth-{}", service.kind()), service.to_string(), os_pid)
+            ..Options::new(service_name(service), service.to_string(), os_pid)
         }
     }
 

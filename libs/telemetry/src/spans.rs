@@ -4,6 +4,8 @@
 use std::fmt::Display;
 
 use http::{Method, StatusCode};
+use opentelemetry::Context;
+use opentelemetry::context::FutureExt as _;
 use opentelemetry::trace::Status;
 use tracing::{Span, info_span};
 use tracing_opentelemetry::OpenTelemetrySpanExt;
@@ -14,6 +16,7 @@ use crate::begin_system_trace;
 pub(crate) const BACKUP: &str = "backup.";
 
 pub(crate) const HTTP_ROUTE: &str = "http.route";
+pub(crate) const SERVICE: &str = "plinth.service";
 const STATUS_CODE: &str = "http.response.status_code";
 const EPOCH: &str = "plinth.epoch";
 const VERSION: &str = "plinth.version";
@@ -46,9 +49,23 @@ pub struct ServerCall<'a> {
     pub request_id: &'a str,
 }
 
+/// Marks the context of the work in [`untraced`].
+#[derive(Debug)]
+struct Untraced;
+
+/// Keeps the calls that `work` makes out of the current trace. Use it for probes and polls: they are many, and their failures
+/// are expected, so they would bury the steps that a reader looks for. Log events still attach to the current span.
+pub fn untraced<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    work.with_context(Context::new().with_value(Untraced))
+}
+
 /// The span of an outgoing request. [`crate::inject_from`] puts it into the request's headers.
 #[must_use]
 pub fn client_span(call: ClientCall<'_>) -> Span {
+    if Context::map_current(|context| context.get::<Untraced>().is_some()) {
+        return Span::none();
+    }
+
     let name = format!("{} {}", call.method, call.route);
     let (host, port) = split_address(call.address);
     info_span!(

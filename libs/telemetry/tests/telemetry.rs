@@ -20,12 +20,13 @@ use plinth_telemetry::{
     begin_system_trace, build, client_span, config_change_span, current_trace_id,
     current_traceparent, init, inject, inject_from, is_system_trace, record_epoch, record_error,
     record_status, recovery_span, server_span, set_parent, set_parent_from_traceparent, step_span,
-    trace_id, traceparent,
+    trace_id, traceparent, untraced,
 };
 use prost::Message;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
+use tracing::Instrument as _;
 use tracing::dispatcher::DefaultGuard;
 
 const PARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
@@ -143,8 +144,8 @@ async fn a_span_arrives_with_its_sender() {
     let spans = receiver.wait_for(1).await;
     let Received { resource, attributes, span } = &spans[0];
     for (key, value) in [
-        ("service.name", "plinth-storage"),
-        ("service.instance.id", "storage-1@node-1"),
+        ("service.name", "plinth-coordinator"),
+        ("service.instance.id", "coordinator-1@node-1"),
         ("process.pid", "4711"),
         ("plinth.node", "node-1"),
         ("plinth.cluster", "000102030405060708090a0b0c0d0e0f"),
@@ -158,6 +159,53 @@ async fn a_span_arrives_with_its_sender() {
     assert_eq!(span.events.len(), 1);
     assert_eq!(span.events[0].name, "appointed");
     assert_eq!(text(&span.events[0].attributes)["answer"], "42");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_services_of_one_process_keep_their_own_names() {
+    let mut receiver = Receiver::start();
+    let (_guard, _telemetry) = start(options(Some(&receiver.url)));
+    recovery_span("coordinator-1@node-1", 7).in_scope(|| {
+        drop(step_span("fsync", "log-1@node-2"));
+        drop(step_span("other", "not a service"));
+    });
+
+    let spans = receiver.wait_for(3).await;
+    for (span, service, instance, node) in [
+        ("recovery", "plinth-coordinator", "coordinator-1@node-1", "node-1"),
+        ("fsync", "plinth-log", "log-1@node-2", "node-2"),
+        ("other", "plinth-storage", "storage-1@node-1", "node-1"),
+    ] {
+        let keys = ["service.name", "service.instance.id", "plinth.node", "process.pid"];
+        let found = keys.map(|key| named(&spans, span).resource[key].as_str());
+        assert_eq!(found, [service, instance, node, "4711"]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_untraced_call_has_no_span_and_its_event_is_kept() {
+    let mut receiver = Receiver::start();
+    let (_guard, _telemetry) = start(options(Some(&receiver.url)));
+    let is_traced = || {
+        let mut headers = HeaderMap::new();
+        inject_from(&client_span(client_call(&Method::POST)), &mut headers);
+        assert_eq!(headers.is_empty(), current_traceparent().is_none());
+        !headers.is_empty()
+    };
+
+    let phase = async {
+        let probe = untraced(async {
+            tokio::task::yield_now().await;
+            tracing::info!(target: "plinth_director", "passed over");
+            is_traced()
+        });
+        (probe.await, is_traced())
+    };
+    assert_eq!(phase.instrument(recovery_span("director-1@node-1", 7)).await, (false, true));
+
+    let spans = receiver.wait_for(2).await;
+    assert_eq!(spans.len(), 2);
+    assert_eq!(named(&spans, "recovery").span.events[0].name, "passed over");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
