@@ -49,6 +49,8 @@ pub struct InProcess {
     pub etcd_binds: BTreeMap<NodeId, String>,
     /// The zones of certain nodes. Every other node is its own zone.
     pub zones: BTreeMap<NodeId, Zone>,
+    /// The base URL of the Jaeger UI, for links to traces.
+    pub traces: Option<String>,
     /// The services that run.
     pub running: Running,
 }
@@ -162,7 +164,7 @@ impl InProcess {
             tls: None,
             etcd: self.etcd_binds.get(&service.node).cloned().map(EtcdLaunch::plain),
             no_links: false,
-            traces: None,
+            traces: self.traces.clone(),
             stop: stopped,
         };
         let task = Task::start(stop, run(launch));

@@ -21,6 +21,9 @@ pub(crate) const FAILURE: u8 = 1;
 /// The exit status of a wrong use.
 pub(crate) const USAGE: u8 = 2;
 
+/// Appended to a link to a trace, this makes Jaeger select the system transaction and collapse the other steps.
+pub(crate) const FIND_SYSTEM_TRANSACTION: &str = "?uiFind=system_transaction";
+
 /// Prints a line to standard error. Unlike `eprintln!`, it does not panic if that is full or closed.
 macro_rules! note {
     ($($argument:tt)*) => {

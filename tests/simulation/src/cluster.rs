@@ -211,6 +211,7 @@ impl Cluster {
                     binds: binds.clone(),
                     etcd_binds: [(id.clone(), format!("{id}:{ETCD_PORT}"))].into(),
                     zones: zones.clone(),
+                    traces: None,
                     running: running.clone(),
                 };
                 run_node(cluster, id.clone())

@@ -49,12 +49,32 @@ pub struct TelemetryArgs {
     /// Base URL of an OTLP receiver over HTTP, such as http://127.0.0.1:4318
     #[arg(long, value_name = "URL", env = "PLINTH_OTLP", value_parser = otlp_url)]
     pub otlp: Option<String>,
+    /// Base URL of the Jaeger UI that responses and the console link to; defaults to --otlp if that has port 16686
+    #[arg(long, value_name = "URL", env = "PLINTH_TRACE_UI", value_parser = otlp_url)]
+    pub trace_ui: Option<String>,
     /// Format of the log on standard error
     #[arg(long, value_enum, default_value_t, env = "PLINTH_LOG_FORMAT")]
     pub log_format: LogFormat,
     /// Log level, or directives such as info,plinth_log=debug
     #[arg(long, value_name = "FILTER", default_value = "info", env = "PLINTH_LOG")]
     pub log: String,
+}
+
+impl TelemetryArgs {
+    /// Returns the base URL for links to traces. A receiver shows nothing, unless it is `plinth jaeger` on the UI's port.
+    pub(crate) fn trace_ui(&self) -> Option<String> {
+        let is_ui = |otlp: &String| otlp.trim_end_matches('/').ends_with(":16686");
+        self.trace_ui.clone().or_else(|| self.otlp.clone().filter(is_ui))
+    }
+
+    /// Returns these settings for a cluster that sends its traces to the built-in store at `url`, if there is one.
+    pub(crate) fn with_store(&self, url: Option<String>) -> TelemetryArgs {
+        TelemetryArgs {
+            otlp: self.otlp.clone().or_else(|| url.clone()),
+            trace_ui: self.trace_ui.clone().or(url),
+            ..self.clone()
+        }
+    }
 }
 
 /// The memory and processors that a node uses.
@@ -179,9 +199,6 @@ pub struct ServiceArgs {
     /// Call other services only by HTTP and JSON, without binary links
     #[arg(long, env = "PLINTH_NO_LINKS", value_parser = clap::builder::BoolishValueParser::new())]
     pub no_links: bool,
-    /// Base URL of the Jaeger UI that responses and the status page link to, if it differs from --otlp
-    #[arg(long, value_name = "URL", env = "PLINTH_TRACE_UI", value_parser = otlp_url)]
-    pub trace_ui: Option<String>,
     /// The cluster.
     #[command(flatten)]
     pub cluster: ClusterArgs,

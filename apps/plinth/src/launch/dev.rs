@@ -63,8 +63,8 @@ async fn run(
     up::exclusive::check(&cluster).await?;
     let jaeger =
         up::start_jaeger(&args.start.telemetry.otlp, jaeger_port, &cluster.data_dir).await?;
-    let mut telemetry = args.start.telemetry.clone();
-    telemetry.otlp = telemetry.otlp.or_else(|| jaeger.as_ref().map(Jaeger::url));
+    let telemetry = args.start.telemetry.with_store(jaeger.as_ref().map(Jaeger::url));
+    let traces = telemetry.trace_ui();
     let mut options = plinth_telemetry::Options::new("plinth-dev", "dev", std::process::id());
     options.cluster = Some(cluster.file.cluster);
     let telemetry = process::init_telemetry(options, &telemetry)?;
@@ -82,6 +82,7 @@ async fn run(
         binds: cluster.nodes.iter().map(gateway).collect(),
         etcd_binds: cluster.etcd_binds.clone(),
         zones: [].into(),
+        traces,
         running: Running::default(),
     };
     let mut nodes: Vec<Task> = cluster

@@ -298,7 +298,7 @@ fn worker_arguments(args: &NodeArgs, cluster: &ClusterFile, order: &WorkerOrder)
         flag("--plaintext", plaintext.get_name().into());
     }
     line.extend(Resources::of(service.resources, 1).arguments().map(OsString::from));
-    if let Some(url) = &service.trace_ui {
+    if let Some(url) = &service.telemetry.trace_ui {
         line.extend(["--trace-ui".into(), url.into()]);
     }
     if service.no_links {

@@ -72,8 +72,7 @@ pub(super) fn launch(
         etcd: etcd_launch(etcd, &args.cluster, tls.as_ref())?,
         tls,
         no_links: args.no_links,
-        traces: (args.trace_ui.clone())
-            .or_else(|| args.telemetry.otlp.clone().filter(|otlp| shows_traces(otlp))),
+        traces: args.telemetry.trace_ui(),
         stop,
     })
 }
@@ -102,12 +101,6 @@ pub(super) fn etcd_launch(
         tls: tls.map(acceptor).transpose().context("--etcd-client-ca cannot be used")?,
         requires_credentials: authority.is_some(),
     }))
-}
-
-/// Whether traces are shown where they are sent: Plinth's own store has one port for both. 4318 is where OTLP alone is
-/// taken.
-fn shows_traces(otlp: &str) -> bool {
-    !otlp.trim_end_matches('/').ends_with(":4318")
 }
 
 /// Returns the service that flags name.

@@ -82,14 +82,8 @@ async fn run(
     exclusive::check(&cluster).await?;
 
     let jaeger = start_jaeger(&args.start.telemetry.otlp, jaeger_port, &cluster.data_dir).await?;
-    let otlp = args.start.telemetry.otlp.clone().or_else(|| jaeger.as_ref().map(Jaeger::url));
-    let mut foremen = Foremen::start(
-        &cluster,
-        &args.start.telemetry,
-        otlp.as_deref(),
-        args.one_process,
-        args.start.resources,
-    )?;
+    let telemetry = args.start.telemetry.with_store(jaeger.as_ref().map(Jaeger::url));
+    let mut foremen = Foremen::start(&cluster, &telemetry, args.one_process, args.start.resources)?;
     let limit = Duration::from_secs(args.start.ready_timeout);
     let outcome = tokio::select! {
         biased;

@@ -14,7 +14,7 @@ use super::{keep, status};
 use crate::cli::{AskArgs, HealthArgs, MembersAction, NodesAction, OrderArgs, RaiseArgs, SetArgs};
 use crate::connection::request::{ANSWER, Answer, Refused, Sent, exchange, failed};
 use crate::connection::tls;
-use crate::output::{FAILURE, USAGE, columns, say};
+use crate::output::{FAILURE, FIND_SYSTEM_TRANSACTION, USAGE, columns, say};
 
 /// The same for a change: the director waits until it is in storage.
 const CHANGE: Duration = Duration::from_secs(25);
@@ -39,7 +39,7 @@ fn report(
         Ok(Answer { document, trace, .. }) => {
             say(&describe(&document));
             if let Some(trace) = trace.filter(|_| document["state"] == "durable") {
-                say(&format_args!("trace: {trace}"));
+                say(&format_args!("trace: {trace}{FIND_SYSTEM_TRANSACTION}"));
             }
         }
         Err(refused) => return failed(refused),

@@ -22,7 +22,7 @@ use crate::cli::{AskArgs, DrillAction, DrillArgs, LocalClusterArgs};
 use crate::connection::local;
 use crate::connection::request::{Refused, Sent, exchange, failed};
 use crate::files::data_dir;
-use crate::output::{self, say};
+use crate::output::{self, FIND_SYSTEM_TRANSACTION, say};
 use crate::signals;
 
 use handle::Handle;
@@ -317,7 +317,9 @@ fn report(
     }
     if let Some(Restoration { source, trace }) = restored {
         say(&format_args!("the coordinators restored the configuration; source: {source}"));
-        trace.iter().for_each(|trace| say(&format_args!("trace: {trace}")));
+        if let Some(trace) = trace {
+            say(&format_args!("trace: {trace}{FIND_SYSTEM_TRANSACTION}"));
+        }
     }
     if let Some(ms) = longest_ms {
         say(&format_args!("the longest wait for a commit was {ms} ms"));

@@ -161,6 +161,8 @@ fn a_users_commit_is_traced_through_the_pipeline() -> Outcome {
         .body("value")
         .send()?;
     ensure!(answer.status().is_success(), "{answer:?}");
+    let link = answer.headers().get(plinth_api::HEADER_TRACE);
+    ensure!(link.is_none(), "a link to a receiver, which shows no traces: {link:?}");
     eventually("the trace of the commit", || {
         let trace = receiver.trace(id)?;
         let mut requests = trace.spans().filter(|span| span.parent.as_deref() == Some(caller));
@@ -213,13 +215,16 @@ fn a_slow_request_has_a_trace_although_it_was_not_sampled() -> Outcome {
 fn a_change_of_the_configuration_is_one_trace_through_the_pipeline() -> Outcome {
     let receiver = Receiver::start()?;
     let directory = tempfile::tempdir()?;
-    let cluster = Cluster::start_with(directory.path(), &["--otlp", receiver.url()])?;
+    // In one process too, each span must belong to its own service.
+    let flags = ["--one-process", "--otlp", receiver.url(), "--trace-ui", "http://ui.example"];
+    let cluster = Cluster::start_with(directory.path(), &flags)?;
     let token = std::fs::read_to_string(directory.path().join("admin-token"))?;
     let request = cluster.http().patch(format!("{}/v1/config", cluster.gateway()?));
     let body = serde_json::json!({"parameters": {"storage_lost_ms": 31_000}});
     let response = request.bearer_auth(token.trim()).header("if-match", "*").json(&body).send()?;
     let link = response.error_for_status_ref()?.headers().get(plinth_api::HEADER_TRACE);
-    let (_, id) = link.context("no link")?.to_str()?.split_once("/trace/").context("no id")?;
+    let link = link.context("no link")?.to_str()?;
+    let id = link.strip_prefix("http://ui.example/trace/").context("a link to another place")?;
     let epoch = cluster.epoch()?;
     eventually("the trace of the change", || {
         let trace = receiver.trace(id)?;

@@ -372,6 +372,7 @@ impl NodeRun {
                 .into(),
             etcd_binds: BTreeMap::new(),
             zones: BTreeMap::new(),
+            traces: None,
             running: Running::default(),
             worlds: Arc::new(move |service| World {
                 runtime: self.with_dns(self.world.runtime_of(&machine, &service.to_string())),

@@ -52,7 +52,6 @@ impl Foremen {
     pub(crate) fn start(
         cluster: &Cluster,
         telemetry: &TelemetryArgs,
-        otlp: Option<&str>,
         one_process: bool,
         resources: ResourceArgs,
     ) -> anyhow::Result<Foremen> {
@@ -63,7 +62,7 @@ impl Foremen {
             std::fs::create_dir_all(&directory)
                 .with_context(|| format!("{} can't be made", directory.display()))?;
             let log = directory.join("foreman-1.log");
-            let mut arguments = arguments(cluster, node, *gateway_port, telemetry, otlp);
+            let mut arguments = arguments(cluster, node, *gateway_port, telemetry);
             arguments.extend(Resources::of(resources, cluster.nodes.len()).arguments());
             if one_process {
                 arguments.push("--one-process".to_owned());
@@ -219,7 +218,6 @@ fn arguments(
     node: &NodeId,
     gateway_port: u16,
     telemetry: &TelemetryArgs,
-    otlp: Option<&str>,
 ) -> Vec<String> {
     let path = |path: PathBuf| path.to_string_lossy().into_owned();
     let mut line: Vec<String> = ["node", "--parent-pipe"].map(str::to_owned).into();
@@ -241,8 +239,11 @@ fn arguments(
     if let Some(tls) = &cluster.tls {
         flag("--tls-dir", path(tls.join(node.as_str())));
     }
-    if let Some(otlp) = otlp {
-        flag("--otlp", otlp.to_owned());
+    if let Some(otlp) = &telemetry.otlp {
+        flag("--otlp", otlp.clone());
+    }
+    if let Some(url) = &telemetry.trace_ui {
+        flag("--trace-ui", url.clone());
     }
     let format = match telemetry.log_format {
         LogFormat::Text => "text",

@@ -8,7 +8,7 @@ use plinth_api::coordinator::ProcessRow;
 use serde::Serialize;
 
 use super::cluster::Cluster;
-use crate::output::{fail, listing, note};
+use crate::output::{FIND_SYSTEM_TRANSACTION, fail, listing, note};
 
 /// What `--json` prints.
 #[derive(Clone, Debug, Serialize)]
@@ -146,7 +146,7 @@ fn table(report: &Report, cluster: &Cluster) -> String {
     if let Some(jaeger) = &report.jaeger {
         line("traces", jaeger);
         if let Some(id) = &report.recovery_trace {
-            line("bootstrap", &format!("{jaeger}/trace/{id}"));
+            line("bootstrap", &format!("{jaeger}/trace/{id}{FIND_SYSTEM_TRANSACTION}"));
         }
     }
     line("logs", &log_location(cluster));
