@@ -361,5 +361,7 @@ async fn record_members(
     responses((status = 200, description = "The director's status", body = Status))
 )]
 async fn status(State(handle): State<DirectorHandle>) -> Answer<Status> {
-    Ok(Json(handle.progress.status()))
+    let mut status = handle.progress.status();
+    status.degraded = [handle.health.descriptions(), status.degraded].concat();
+    Ok(Json(status))
 }

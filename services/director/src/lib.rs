@@ -1,48 +1,64 @@
-//! The director: one epoch's recovery, its system transaction, and the watch over it.
+//! The director: recovers the cluster into one epoch, and watches over that epoch until it ends.
 //!
-//! A director stands by until a coordinator appoints it to an epoch (`PUT /v1/appointment`). It then
-//! goes once through the phases of a recovery, each a module of `recovery` that says what it does
-//! and which invariant it keeps:
+//! A director stands by until a coordinator appoints it (`PUT /v1/appointment`). It serves one epoch and repairs nothing in
+//! place: whatever fails, it reports why and exits, and the next epoch begins with another director.
 //!
-//! | phase | does |
+//! # A recovery with a silent node
+//!
+//! Epoch 7 has a log and a storage on each of the nodes A, B and C. Then C freezes.
+//!
+//! | step | module |
 //! |---|---|
-//! | `recovery::reading_layout` | a linearizable read of the last layout |
-//! | `recovery::locking` | locks its logs: no earlier epoch acknowledges anything any more |
-//! | `recovery::choosing_version` | how far the committed history goes |
-//! | `recovery::recruiting` | keeps the healthy, fills vacancies |
-//! | `recovery::replaying` | every log has exactly what survives |
-//! | `recovery::starting_transaction_system` | everybody takes up the epoch, closed to clients |
-//! | `recovery::recording_layout` | compare-and-set at the coordinators; logs and storages keep it |
-//! | `recovery::monitoring` | a watch on every component |
-//! | `recovery::system_transaction` | the configuration goes into storage; proves the pipeline |
-//! | `recovery::accepting_commits` | clients may commit |
-//! | `recovery::fully_recovered` | storages have caught up, the old generation is not needed |
+//! | No commit succeeds, because each needs C's log. After `failure_timeout_ms` without a heartbeat from that log, the director of epoch 7 ends its epoch. | `recovery::monitoring` |
+//! | It records a fault of C, reports that to the coordinators, and exits. Their leader appoints a standby for epoch 8. | `watchdog`, `epoch::health` |
+//! | The new director reads the layout of epoch 7 linearizably. | `recovery::reading_layout` |
+//! | It locks the logs on A and B. They hold every tag, so it does not wait for C. Epoch 7 can acknowledge nothing more. | `recovery::locking` |
+//! | Every acknowledged commit is on every log, so the lower of the two ends is the recovery version. | `recovery::choosing_version` |
+//! | It keeps both logs, and finds a third log, a sequencer, a resolver and a commit proxy on A and B. C's storage keeps its place in the teams. | `recovery::recruiting` |
+//! | The kept logs discard what is above the recovery version, and the new log copies what they still hold. | `recovery::replaying` |
+//! | The other services join the epoch, closed to clients. | `recovery::starting_transaction_system` |
+//! | The coordinators record the layout by compare-and-set. Logs and storages keep a copy. | `recovery::recording_layout` |
+//! | The director begins to watch every component. | `recovery::monitoring` |
+//! | It commits the configuration, and waits until a majority of the config team, A and B, has it on disk. | `recovery::system_transaction` |
+//! | It opens the commit proxy. The pause is over. | `recovery::accepting_commits` |
+//! | The last phase ends when C's storage has caught up, or has been replaced. | `recovery::fully_recovered` |
 //!
-//! | the other modules | do |
+//! When C returns, the director ends epoch 8 by choice, so that epoch 9 has a log on each node again.
+//!
+//! # Layers
+//!
+//! Each layer imports only from those below it.
+//!
+//! | module | job |
 //! |---|---|
-//! | `epoch` | the appointment, what all parts of an epoch share, and what is told of it |
-//! | `config_commit` | a change of the configuration while the epoch lasts, each whole and durable before the next |
-//! | `distributor` | membership of storage teams, and the storages' assignments; splits, merges and moves of shards |
+//! | `http` | the endpoints |
+//! | `recovery` | one module for each phase, which asserts its invariant; `handover` ends the epoch for a planned stop |
 //! | `checker` | compares the replicas of each team, and estimates the size of the data |
 //! | `historian` | stores the gateways' findings in the history of events, and trims the history |
+//! | `distributor` | replaces storages; splits, merges and moves shards |
 //! | `ratekeeper` | reports the storages' progress and free space to the commit proxies |
-//! | `recovery::handover` | ends the epoch for a planned stop, once the replacements are running |
-//! | `watchdog` | finds slow and half-connected nodes, which later recoveries avoid |
+//! | `watchdog` | finds slow and half-connected nodes, and tests them until they can return |
+//! | `config_commit` | changes the configuration within the epoch, each change durable before the next |
+//! | `epoch` | the owners of the epoch's state, which `EpochContext` connects |
 //!
-//! Decisions are pure and apart from I/O: which logs count and when they are enough
-//! (`recovery::locking::machine`), the versions (`recovery::choosing_version`), where each service runs
-//! (`recovery::recruiting::placement`), what each service is told (`epoch::plan`), when the system transaction
-//! is proved (`config_commit::proof`), which storages join and leave a team (`distributor::teams`), which storages
-//! commits wait for (`ratekeeper::controller`), which nodes are avoided (`epoch::faulty_nodes`).
+//! | owner | state |
+//! |---|---|
+//! | `Live` | the recorded layout, with the process of each service |
+//! | `ChangeQueue` | the requested changes of the configuration |
+//! | `NodeHealth` | the nodes' faults |
+//! | `CheckState` | the replica check |
+//! | `Progress` | everything that the status shows |
+//! | `Coordinators` | the coordinator to call first |
 //!
-//! While the epoch lasts, storages are no cause to end it. One that is gone for good is replaced meanwhile.
-//! Where a change of parameters asks for other components, the epoch ends once the change is durable.
+//! Decisions are pure: which logs count and when they are enough (`recovery::locking::machine`), the versions
+//! (`recovery::choosing_version`), where each service runs (`recovery::recruiting::placement`), what each service is told
+//! (`epoch::plan`), and when the system transaction is proved (`config_commit::proof`).
 //!
-//! **What it refuses to do.** It repairs nothing in place: whatever fails, it tells the coordinators
-//! why (`fatal`) and exits, and the next epoch begins with another director. It serves one epoch in
-//! its life. It never goes on with a layout that it could not record, never counts a log by its name
-//! alone, and never takes silence for an answer: where something is lacking, it waits `stalled` and
-//! says so. Storages, gateways, foremen and coordinators are no cause to end an epoch.
+//! # Rules
+//!
+//! - A director never continues with a layout that it could not record, and never counts a log by its name alone.
+//! - Silence is never a response. If a service is missing that the recovery needs, it waits, and the status says why.
+//! - The loss of a storage, gateway, foreman or coordinator does not end an epoch.
 
 mod checker;
 mod config;
@@ -58,12 +74,9 @@ mod recovery;
 mod samples;
 mod watchdog;
 
-use std::sync::Arc;
-
 use plinth_api::coordinator::{EPOCH_ENDED, EpochEnded};
 use plinth_service::{Context, Exit, Host, KnownCoordinators, Serving, announce};
-use plinth_system_config::Feature;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 pub use config::Config;
 
@@ -71,6 +84,7 @@ use crate::config::EPOCH_ENDED_LIMIT;
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::Fatal;
 use crate::epoch::handle::DirectorHandle;
+use crate::epoch::initial::InitialSettings;
 
 /// The director's OpenAPI document.
 #[must_use]
@@ -96,8 +110,8 @@ async fn direct(context: Context, config: Config, handle: DirectorHandle) -> Exi
         return Exit::usage("no coordinator is named: a director can't serve without one");
     }
     context.set_state(epoch::progress::STANDBY);
-    let mut coordinators = KnownCoordinators::new(config.coordinators);
-    if let Some(foreman) = config.foreman {
+    let mut coordinators = KnownCoordinators::new(config.coordinators.clone());
+    if let Some(foreman) = config.foreman.clone() {
         coordinators = coordinators.with_news(announce(&context, foreman, None));
     }
     let accepted = tokio::select! {
@@ -108,16 +122,8 @@ async fn direct(context: Context, config: Config, handle: DirectorHandle) -> Exi
             return Exit::failure(format!("dismissed while it stood by: {reason}"));
         }
     };
-    let parameters = Arc::new(config.parameters);
-    let mut ctx = EpochContext::begin(context.clone(), accepted, coordinators, parameters, &handle);
-    ctx.first_shards = Arc::new(match Feature::ServiceShard.is_in(config.format_level) {
-        true => config.shards.with_service_shard(),
-        false => config.shards,
-    });
-    ctx.most_first_storages = config.most_storages;
-    ctx.first_level = config.format_level;
-    ctx.first_restore = config.restore.map(Arc::new);
-    ctx.first_users = Arc::new(config.users);
+
+    let ctx = EpochContext::begin(accepted, coordinators, InitialSettings::from(config), &handle);
     let mut stopping = false;
     let fatal = tokio::select! {
         biased;
@@ -149,7 +155,7 @@ async fn report_end(ctx: &EpochContext, fatal: &Fatal) {
         director: ctx.service.pid().incarnation,
         reason: fatal.reason.clone(),
         suspects: fatal.suspects.clone(),
-        faulty_nodes: ctx.faulty_nodes().hand_over(Instant::now()),
+        faulty_nodes: ctx.health.hand_over(),
         later: fatal.later,
         planned: fatal.is_planned,
     };

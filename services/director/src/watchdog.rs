@@ -12,7 +12,7 @@ use plinth_api::common::INFO;
 use plinth_api::log::{self, ProbeRequest, SyncTimes};
 use plinth_api::{CallError, ErrorCode, Nothing, TransportError};
 use plinth_types::{NodeId, ServiceKind, ServiceRef};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::config::{LOCK_LIMIT, PROBE_LIMIT, SUSPECT_PROBE_LIMIT};
 use crate::config_commit::CurrentPlan;
@@ -76,23 +76,22 @@ async fn inspect(ctx: &EpochContext, plan: &Plan) -> Result<(), Fatal> {
     let syncs = Syncs::of(ctx, logs, PROBE_LIMIT).await;
     if let Some((log, ms)) = syncs.persistently_slow()
         // A log that was recruited in spite of its exclusion had no replacement, and the next epoch would have none.
-        && !ctx.faulty_nodes().is_excluded(&log.node)
+        && !ctx.health.excluded().contains(&log.node)
     {
-        ctx.faulty_nodes().exclude(&log.node, slow_disk(ms), Instant::now());
+        ctx.health.exclude(&log.node, slow_disk(ms));
         // The epoch ends only if the next one can do without the node.
-        if ctx.avoided_nodes().contains(&log.node) {
+        if ctx.health.avoided(&ctx.nodes()).contains(&log.node) {
             ctx.mark("director.leaves_slow_disk");
             return Err(Fatal::of(log, format_args!("takes {ms} ms or more for each sync")));
         }
     }
-    let due = ctx.faulty_nodes().due(Instant::now());
-    for node in due {
+    for node in ctx.health.due() {
         let result = test(ctx, plan, &node, &syncs).await;
         if result.is_ok() {
             tracing::info!(%node, "the node is no longer excluded");
             ctx.mark("director.readmits_node");
         }
-        ctx.faulty_nodes().tested(&node, result, Instant::now());
+        ctx.health.tested(&node, result);
     }
     Ok(())
 }
@@ -150,11 +149,7 @@ pub(crate) async fn blame(ctx: &EpochContext, fatal: &Fatal) {
     let is_running = match ctx.call(&peer, INFO, &Nothing {}, SUSPECT_PROBE_LIMIT).await {
         Ok(info) => info.epoch == ctx.epoch,
         Err(CallError::Transport(TransportError::Timeout { .. })) => {
-            return ctx.faulty_nodes().warn(
-                &service.node,
-                format!("{service} did not respond"),
-                Instant::now(),
-            );
+            return ctx.health.warn(&service.node, format!("{service} did not respond"));
         }
         Err(_) => false,
     };
@@ -164,10 +159,10 @@ pub(crate) async fn blame(ctx: &EpochContext, fatal: &Fatal) {
     let syncs = Syncs::of(ctx, running_logs(ctx), SUSPECT_PROBE_LIMIT).await;
     let own = syncs.0.iter().find(|(log, _)| log == service).map(|(_, syncs)| syncs.latest_ms());
     match own.filter(|ms| syncs.is_slow(&service.node, *ms)) {
-        Some(ms) => ctx.faulty_nodes().exclude(&service.node, slow_disk(ms), Instant::now()),
+        Some(ms) => ctx.health.exclude(&service.node, slow_disk(ms)),
         None => {
             let reason = format!("{service} is running, but could not communicate with its peers");
-            ctx.faulty_nodes().warn(&service.node, reason, Instant::now());
+            ctx.health.warn(&service.node, reason);
         }
     }
 }

@@ -18,7 +18,7 @@ pub(crate) fn routes() -> Routes<DirectorHandle> {
 /// Returns the state of the replica check.
 #[utoipa::path(get, path = "/v1/check", responses((status = 200, description = "The state of the check", body = CheckStatus)))]
 async fn get_check(State(handle): State<DirectorHandle>) -> Answer<CheckStatus> {
-    let status = handle.check.borrow().clone();
+    let status = handle.check.current();
     status
         .map(Json)
         .ok_or_else(|| Failure::new(ErrorCode::NotReady, "the epoch is still recovering"))
@@ -31,10 +31,7 @@ async fn set_check_speed(
     State(handle): State<DirectorHandle>,
     Json(CheckSpeed { fast }): Json<CheckSpeed>,
 ) -> Answer<CheckStatus> {
-    handle.check.send_modify(|status| {
-        if let Some(status) = status {
-            passes::set_speed(status, fast, handle.context.runtime().unix_ms());
-        }
-    });
+    let unix_ms = handle.context.runtime().unix_ms();
+    handle.check.update(|status| passes::set_speed(status, fast, unix_ms));
     get_check(State(handle)).await
 }

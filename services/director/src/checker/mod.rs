@@ -43,7 +43,7 @@ pub(crate) fn start(ctx: &EpochContext, current: &CurrentPlan) {
     let (scope, ctx, current) = (ctx.service.scope().clone(), ctx.clone(), current.clone());
     let task = async move {
         let restored = checkpoint::restore(&ctx, &current).await;
-        ctx.check.send_replace(Some(restored));
+        ctx.check.restore(restored);
         futures::join!(
             run_passes(&ctx, &current),
             scrub::poll(&ctx, &current),
@@ -63,8 +63,8 @@ async fn run_passes(ctx: &EpochContext, current: &CurrentPlan) {
     loop {
         let is_fast = |status: &Option<CheckStatus>| running(status).is_some_and(|pass| pass.fast);
         let _ = timeout(pause, changes.wait_for(is_fast)).await;
-        update(ctx, |status| passes::start_if_due(status, ctx.service.runtime().unix_ms()));
-        let pass = running(&ctx.check.borrow()).cloned();
+        ctx.check.update(|status| passes::start_if_due(status, ctx.service.runtime().unix_ms()));
+        let pass = ctx.check.current().and_then(|status| status.running);
         pause = match pass {
             Some(pass) if !pass.unscrubbed.is_empty() => scrub_step(ctx, current, &pass).await,
             Some(pass) => step(ctx, current, &mut comparer, &pass).await,
@@ -83,7 +83,7 @@ async fn step(
     let plan = Arc::clone(&current.borrow());
     if pass.position.0.is_empty() {
         let expected = sizes::estimate(ctx, &plan).await.map(|estimate| estimate.size);
-        update(ctx, |status| {
+        ctx.check.update(|status| {
             passes::prepare(status, plan.members().into_keys().collect(), expected)
         });
     }
@@ -121,7 +121,7 @@ fn report(ctx: &EpochContext, damage: &ReplicaDamage) {
 /// Records a step, apart from the damage of replicas that have left the layout during it.
 fn record(ctx: &EpochContext, current: &CurrentPlan, step: impl FnOnce(&mut CheckStatus, u64)) {
     let (now_ms, members) = (ctx.service.runtime().unix_ms(), current.borrow().members());
-    update(ctx, |status| {
+    ctx.check.update(|status| {
         step(status, now_ms);
         status.damaged.retain(|damage| members.contains_key(&damage.store));
     });
@@ -141,7 +141,8 @@ async fn forget_former_members(ctx: &EpochContext, current: &CurrentPlan) {
     let mut plans = current.subscribe();
     loop {
         let members = plans.borrow_and_update().members();
-        update(ctx, |status| status.damaged.retain(|damage| members.contains_key(&damage.store)));
+        ctx.check
+            .update(|status| status.damaged.retain(|damage| members.contains_key(&damage.store)));
         if plans.changed().await.is_err() {
             return;
         }
@@ -150,15 +151,6 @@ async fn forget_former_members(ctx: &EpochContext, current: &CurrentPlan) {
 
 fn running(status: &Option<CheckStatus>) -> Option<&CheckPass> {
     status.as_ref()?.running.as_ref()
-}
-
-fn update(ctx: &EpochContext, change: impl FnOnce(&mut CheckStatus)) {
-    ctx.check.send_if_modified(|status| {
-        let Some(status) = status else { return false };
-        let before = status.clone();
-        change(status);
-        *status != before
-    });
 }
 
 /// Returns the process of a storage that has joined the epoch.

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use super::comparison::{CHECKSUM_TIMEOUT, CONFIRMATION_DELAY, PATIENCE};
 use super::passes::{self, ScrubOutcome};
 use super::vote::Member;
-use super::{peer, report, update};
+use super::{peer, report};
 use crate::config_commit::CurrentPlan;
 use crate::epoch::context::EpochContext;
 use crate::epoch::plan::Plan;
@@ -68,7 +68,7 @@ pub(super) async fn poll(ctx: &EpochContext, current: &CurrentPlan) {
     loop {
         sleep(POLL_INTERVAL).await;
         let plan = Arc::clone(&current.borrow());
-        let known = ctx.check.borrow().as_ref().map(|it| it.damaged.clone()).unwrap_or_default();
+        let known = ctx.check.current().map(|it| it.damaged).unwrap_or_default();
         let mut members = members(&plan);
         members.retain(|store, _| known.iter().all(|damage| damage.store != *store));
 
@@ -80,7 +80,8 @@ pub(super) async fn poll(ctx: &EpochContext, current: &CurrentPlan) {
         for damage in join_all(polls).await.into_iter().flatten() {
             if current.borrow().members().contains_key(&damage.store) {
                 report(ctx, &damage);
-                update(ctx, |it| passes::suspect(it, &damage, ctx.service.runtime().unix_ms()));
+                ctx.check
+                    .update(|it| passes::suspect(it, &damage, ctx.service.runtime().unix_ms()));
             }
         }
     }

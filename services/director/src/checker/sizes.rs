@@ -26,7 +26,7 @@ pub(super) async fn refresh(ctx: &EpochContext, current: &CurrentPlan) {
         let (plan, started) = (Arc::clone(&current.borrow()), Instant::now());
         let mut interval = MIN_INTERVAL;
         if let Some(estimate) = estimate(ctx, &plan).await {
-            let last = ctx.check.borrow().as_ref().and_then(|status| status.last.clone());
+            let last = ctx.check.current().and_then(|status| status.last);
             let DataSize { keys, bytes, .. } = refine(estimate, last.as_ref());
             ctx.progress.show_data(DataEstimate { keys, bytes });
             // Register the gauges only now, so that they do not drop to zero after each recovery.
@@ -44,7 +44,8 @@ pub(super) async fn estimate(ctx: &EpochContext, plan: &Plan) -> Option<Estimate
     let mut total = Estimate { size: DataSize::default(), counted: true };
     if plan.recorded.shards.is_split() {
         // The engine's statistics cannot tell shards apart, and the distributor measures them anyway.
-        for shard in &ctx.shards.borrow().as_ref()?.shards {
+        let listing = ctx.progress.shards();
+        for shard in &listing.borrow().as_ref()?.shards {
             total.size += DataSize { keys: shard.keys?, bytes: shard.bytes?, rows: shard.keys? };
         }
         return Some(total);

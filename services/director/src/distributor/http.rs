@@ -29,7 +29,7 @@ async fn list_shards(State(handle): State<DirectorHandle>) -> Answer<Shards> {
     let live = handle.live.subscribe();
     let current =
         live.borrow().as_ref().filter(|it| it.accepting_commits).map(|it| it.config.config_version);
-    let (current, mut listing) = (current.ok_or_else(not_ready)?, handle.shards.subscribe());
+    let (current, mut listing) = (current.ok_or_else(not_ready)?, handle.progress.shards());
     let is_current =
         |it: &Option<Shards>| it.as_ref().is_some_and(|it| it.config_version >= current);
     let _ = timeout(LISTING_WAIT, listing.wait_for(is_current)).await;

@@ -72,7 +72,7 @@ async fn replicate(
         let observed = look(ctx, current, &mut history).await;
         let view = observed.view();
         ctx.progress.show_copies(copies(&observed), history.degraded(teams::degraded(&view)));
-        ctx.shards.send_replace(Some(listing::shards(&view, ctx.progress.data())));
+        ctx.progress.show_shards(listing::shards(&view, ctx.progress.data()));
         let step = teams::next(&view).or_else(|| balance::next(&view, ctx.elapsed()));
         let is_still = step.is_none();
         match step {

@@ -216,7 +216,7 @@ pub(super) async fn look(
     history.unable.retain(|_, until| *until > now);
     let retained = history.note_retained(&joining_tags(plan.layout()), retained);
     let mut unable: BTreeSet<NodeId> = history.unable.keys().cloned().collect();
-    unable.extend(ctx.faulty_nodes().excluded().map(|(node, _)| node.clone()));
+    unable.extend(ctx.health.excluded());
     unable.extend(ctx.nodes().nodes().filter(|it| it.stopping).map(|it| it.node.clone()));
     let unfit = history.advances.unfit(now);
     let retired = |store: &StoreId| history.retired.contains(store) && !named.contains_key(store);
@@ -239,7 +239,7 @@ pub(super) async fn look(
         backlogs,
         retained,
         busy,
-        check: ctx.check.borrow().clone().unwrap_or_default(),
+        check: ctx.check.current().unwrap_or_default(),
         held,
         unable,
         unfit,

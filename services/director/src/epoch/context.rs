@@ -1,35 +1,31 @@
-//! One epoch of one director: what all its phases share.
+//! One epoch of one director: the owners of its state, and the ways in which its tasks run phases and call services.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::future::Future;
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_api::check::CheckStatus;
 use plinth_api::commit_proxy::Peer;
-use plinth_api::shards::Shards;
-use plinth_api::{CallError, Endpoint, ErrorCode, Nothing, Target, coordinator};
+use plinth_api::{CallError, Endpoint, ErrorCode, Target};
 use plinth_service::{Context, KnownCoordinators};
-use plinth_system_config::backup::Restore;
-use plinth_system_config::{Parameters, RecoveryPhase, ShardMap, User};
+use plinth_system_config::RecoveryPhase;
 use plinth_telemetry::{record_epoch, record_error, set_parent_from_traceparent, step_span};
-use plinth_types::{Epoch, NodeId, ServiceKind, UserName};
+use plinth_types::{Epoch, ServiceKind};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::Instrument as _;
 
-use crate::config::{
-    ASSIGN_LIMIT, BUSY_PAUSE, COORDINATOR_LIMIT, REGISTRY_PERIOD, REGISTRY_PERIOD_RECOVERING,
-    RETRY, SUPERSEDED_PERIOD,
-};
+use crate::config::{ASSIGN_LIMIT, BUSY_PAUSE, RETRY};
 use crate::epoch::change_queue::ChangeQueue;
+use crate::epoch::check_state::CheckState;
 use crate::epoch::coordinators::Coordinators;
-use crate::epoch::fatal::Fatal;
-use crate::epoch::faulty_nodes::FaultyNodes;
+use crate::epoch::fatal::{Fatal, FirstFailure};
+use crate::epoch::followers::{follow_epoch, follow_nodes};
 use crate::epoch::handle::{Accepted, DirectorHandle, FindingsMailbox};
+use crate::epoch::health::NodeHealth;
+use crate::epoch::initial::InitialSettings;
 use crate::epoch::live::Live;
 use crate::epoch::progress::Progress;
 use crate::epoch::registry::Registry;
@@ -38,81 +34,67 @@ use crate::meters::{Meters, Step};
 /// How long a director lingers before a phase, where a simulation wants it to.
 const LINGER: Duration = Duration::from_millis(300);
 
-/// One epoch of one director. Cheap to clone.
+/// Connects the parts of one epoch. It has no state of its own: each field is either fixed at the appointment, or an owner
+/// whose state is private. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct EpochContext {
+    // Fixed at the appointment.
     pub(crate) service: Context,
     pub(crate) epoch: Epoch,
     pub(crate) accepted: Arc<Accepted>,
+    pub(crate) initial: Arc<InitialSettings>,
+
+    // The owners.
     pub(crate) coordinators: Arc<Coordinators>,
-    pub(crate) progress: Arc<Progress>,
     pub(crate) live: Live,
-    /// Changes of the configuration that are asked for.
     pub(crate) changes: ChangeQueue,
-    /// The state of the replica check; `None` until it has been restored from the previous epoch.
-    pub(crate) check: watch::Sender<Option<CheckStatus>>,
-    /// The distributor's latest description of the shards.
-    pub(crate) shards: watch::Sender<Option<Shards>>,
+    pub(crate) health: NodeHealth,
+    pub(crate) check: CheckState,
+    pub(crate) progress: Arc<Progress>,
     pub(crate) findings: FindingsMailbox,
-    /// What a new cluster begins with.
-    pub(crate) first_parameters: Arc<Parameters>,
-    pub(crate) first_shards: Arc<ShardMap>,
-    pub(crate) most_first_storages: usize,
-    pub(crate) first_level: u32,
-    pub(crate) first_restore: Option<Arc<Restore>>,
-    pub(crate) first_users: Arc<BTreeMap<UserName, User>>,
     pub(crate) meters: Arc<Meters>,
     registry: watch::Receiver<Arc<Registry>>,
-    /// The first failure of anything that runs beside the phases.
-    failure: watch::Sender<Option<Fatal>>,
+    failure: FirstFailure,
 }
 
 impl EpochContext {
-    /// Begins the epoch: from now on the registry is followed.
+    /// Begins the epoch, and starts the tasks that follow the coordinators.
     pub(crate) fn begin(
-        context: Context,
         accepted: Accepted,
         coordinators: KnownCoordinators,
-        first_parameters: Arc<Parameters>,
+        initial: InitialSettings,
         handle: &DirectorHandle,
     ) -> EpochContext {
-        let (progress, live) = (Arc::clone(&handle.progress), handle.live.clone());
-        let epoch = accepted.appointment.epoch;
+        let (context, epoch) = (handle.context.clone(), accepted.appointment.epoch);
         context.set_epoch(epoch);
-        progress.appointed(epoch);
-        *progress.faulty_nodes() =
-            FaultyNodes::inherit(&accepted.appointment.faulty_nodes, accepted.at);
+        handle.progress.appointed(epoch);
+        handle.health.inherit(&accepted.appointment.faulty_nodes, accepted.at);
+
         let leader = accepted.appointment.leader.as_deref().map(Target::address);
         let coordinators = Arc::new(Coordinators::new(context.clone(), coordinators, leader));
         let (nodes, registry) = watch::channel(Arc::default());
-        let follow = follow(Arc::clone(&coordinators), epoch, nodes, live.clone());
-        drop(context.scope().spawn("registry", follow));
-        let accepted = Arc::new(accepted);
-        let failure = watch::Sender::new(None);
-        let meters = Arc::new(Meters::new(context.metrics()));
-        let ctx = EpochContext {
+        let (live, failure) = (handle.live.clone(), FirstFailure::new());
+        let nodes = follow_nodes(Arc::clone(&coordinators), epoch, live.clone(), nodes);
+        drop(context.scope().spawn("registry", nodes));
+        let later = follow_epoch(Arc::clone(&coordinators), epoch, live.clone(), failure.clone());
+        drop(context.scope().spawn("superseded", later));
+
+        EpochContext {
+            meters: Arc::new(Meters::new(context.metrics())),
             service: context,
             epoch,
-            accepted,
+            accepted: Arc::new(accepted),
+            initial: Arc::new(initial),
             coordinators,
-            progress,
             live,
-            meters,
             changes: handle.changes.clone(),
+            health: handle.health.clone(),
             check: handle.check.clone(),
-            shards: handle.shards.clone(),
+            progress: Arc::clone(&handle.progress),
             findings: Arc::clone(&handle.findings),
-            first_parameters,
-            first_shards: Arc::new(ShardMap::initial()),
-            most_first_storages: usize::MAX,
-            first_level: plinth_system_config::FORMAT_LEVEL,
-            first_restore: None,
-            first_users: Arc::default(),
             registry,
             failure,
-        };
-        drop(ctx.service.scope().spawn("superseded", heed(ctx.clone())));
-        ctx
+        }
     }
 
     /// Since the appointment.
@@ -130,42 +112,14 @@ impl EpochContext {
         Arc::clone(&self.registry.borrow())
     }
 
-    /// The nodes that this epoch and earlier ones had trouble with.
-    pub(crate) fn faulty_nodes(&self) -> MutexGuard<'_, FaultyNodes> {
-        self.progress.faulty_nodes()
-    }
-
-    /// The excluded nodes that the commit path can do without, among those that can run a log and are not stopping.
-    pub(crate) fn avoided_nodes(&self) -> BTreeSet<NodeId> {
-        let nodes = self.nodes();
-        let running =
-            nodes.nodes().filter(|it| !it.stopping && it.kinds.contains(&ServiceKind::Log));
-        self.faulty_nodes().avoided(&running.map(|report| &report.node).collect())
-    }
-
     /// Ends the epoch. Only the first reason counts.
     pub(crate) fn fail(&self, fatal: Fatal) {
-        self.failure.send_if_modified(|first| {
-            let is_first = first.is_none();
-            if is_first {
-                *first = Some(fatal);
-            }
-            is_first
-        });
+        self.failure.set(fatal);
     }
 
     /// Waits for something beside the phases to fail.
     pub(crate) async fn failed(&self) -> Fatal {
-        let mut failure = self.failure.subscribe();
-        loop {
-            let first = failure.borrow_and_update().clone();
-            if let Some(fatal) = first {
-                return fatal;
-            }
-            if failure.changed().await.is_err() {
-                std::future::pending::<()>().await;
-            }
-        }
+        self.failure.wait().await
     }
 
     /// Goes through a phase, under its name in status, monitor stream, log and trace. Whatever
@@ -319,56 +273,5 @@ impl EpochContext {
         self.call(peer, endpoint, request, limit)
             .await
             .map_err(|error| Fatal::call(peer, doing, &error))
-    }
-}
-
-/// Hears of a later epoch while this one recovers. A recovery that waits for what is not there would
-/// otherwise wait for ever, and its director could not be appointed again.
-async fn heed(ctx: EpochContext) {
-    while !ctx.live.accepts_commits() {
-        sleep(SUPERSEDED_PERIOD).await;
-        let epoch = ctx.epoch;
-        let told =
-            ctx.coordinators.call(coordinator::STATUS, &Nothing {}, epoch, COORDINATOR_LIMIT);
-        if let Ok(status) = told.await
-            && status.epoch > epoch
-        {
-            let later = format_args!("epoch {} has begun", status.epoch).to_string();
-            return ctx.fail(Fatal::superseded(later));
-        }
-    }
-}
-
-/// Follows the coordinators' registry of nodes.
-async fn follow(
-    coordinators: Arc<Coordinators>,
-    epoch: Epoch,
-    nodes: watch::Sender<Arc<Registry>>,
-    live: Live,
-) {
-    let layout = live.subscribe();
-    let is_ready = || layout.borrow().as_ref().is_some_and(|live| live.accepting_commits);
-    let mut known = None;
-    loop {
-        let query = coordinator::NodesQuery { known: known.take() };
-        let wait = query.known.map_or(Duration::ZERO, |_| coordinator::NodesQuery::WAIT);
-        let limit = COORDINATOR_LIMIT + wait;
-        match coordinators.call(coordinator::CHANGED_NODES, &query, epoch, limit).await {
-            Ok(answer) => {
-                // A recovery uses no long polls, so that it leaves a silent coordinator sooner.
-                known = is_ready().then(|| coordinator::NodesQuery::digest(&answer.nodes));
-                let registry = Registry::new(answer.nodes);
-                nodes.send_if_modified(|known| {
-                    let changed = **known != registry;
-                    *known = Arc::new(registry);
-                    changed
-                });
-            }
-            Err(error) => {
-                tracing::debug!(%error, "no coordinator tells the nodes");
-                sleep(RETRY).await;
-            }
-        }
-        sleep(if is_ready() { REGISTRY_PERIOD } else { REGISTRY_PERIOD_RECOVERING }).await;
     }
 }

@@ -5,6 +5,7 @@ use std::fmt;
 use plinth_api::commit_proxy::Peer;
 use plinth_api::{CallError, ErrorCode, TransportError};
 use plinth_types::{Epoch, ServiceRef};
+use tokio::sync::watch;
 
 /// Why a director ends. Everything that can go wrong in an epoch comes to this, since nothing is
 /// repaired in place. The reason names services by what survives them: the next epoch persists it
@@ -83,6 +84,38 @@ impl Fatal {
         let is_cut_off = error.is_late() || error.code() == Some(ErrorCode::PeerUnavailable);
         let unresponsive = is_cut_off.then(|| Box::new(peer.service.clone()));
         Fatal { is_late: error.is_late(), unresponsive, ..fatal }
+    }
+}
+
+/// Holds the first failure of any task that runs beside the phases. A clone refers to the same failure.
+#[derive(Clone)]
+pub(super) struct FirstFailure(watch::Sender<Option<Fatal>>);
+
+impl FirstFailure {
+    pub(super) fn new() -> FirstFailure {
+        FirstFailure(watch::Sender::new(None))
+    }
+
+    /// Records a failure, unless there has been one.
+    pub(super) fn set(&self, fatal: Fatal) {
+        self.0.send_if_modified(|first| {
+            let is_first = first.is_none();
+            first.get_or_insert(fatal);
+            is_first
+        });
+    }
+
+    pub(super) async fn wait(&self) -> Fatal {
+        let mut failure = self.0.subscribe();
+        loop {
+            let first = failure.borrow_and_update().clone();
+            if let Some(fatal) = first {
+                return fatal;
+            }
+            if failure.changed().await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        }
     }
 }
 

@@ -88,10 +88,6 @@ impl FaultyNodes {
         );
     }
 
-    pub(crate) fn is_excluded(&self, node: &NodeId) -> bool {
-        self.0.get(node).is_some_and(|entry| entry.is_excluded)
-    }
-
     /// The excluded nodes that are to be tested now.
     pub(crate) fn due(&self, now: Instant) -> Vec<NodeId> {
         let due = self.0.iter().filter(|(_, entry)| entry.is_excluded && entry.until <= now);

@@ -3,16 +3,16 @@
 use std::sync::{Arc, OnceLock};
 
 use plinth_api::Nothing;
-use plinth_api::check::CheckStatus;
 use plinth_api::director::{Appointment, Dismissal};
 use plinth_api::events::FindingsReport;
-use plinth_api::shards::Shards;
 use plinth_service::{Context, Mailbox, Reply};
 use plinth_types::Epoch;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::epoch::change_queue::ChangeQueue;
+use crate::epoch::check_state::CheckState;
+use crate::epoch::health::NodeHealth;
 use crate::epoch::live::Live;
 use crate::epoch::progress::Progress;
 
@@ -37,10 +37,8 @@ pub(crate) struct DirectorHandle {
     pub(crate) progress: Arc<Progress>,
     pub(crate) live: Live,
     pub(crate) changes: ChangeQueue,
-    /// The state of the replica check; `None` until it has been restored from the previous epoch.
-    pub(crate) check: watch::Sender<Option<CheckStatus>>,
-    /// The distributor's latest description of the shards.
-    pub(crate) shards: watch::Sender<Option<Shards>>,
+    pub(crate) health: NodeHealth,
+    pub(crate) check: CheckState,
     pub(crate) findings: FindingsMailbox,
     appointed: watch::Sender<Option<Accepted>>,
     /// The highest epoch that it was asked to serve.
@@ -55,8 +53,8 @@ impl DirectorHandle {
             progress: Arc::default(),
             live: Live::new(),
             changes: ChangeQueue::new(),
-            check: watch::Sender::new(None),
-            shards: watch::Sender::new(None),
+            health: NodeHealth::default(),
+            check: CheckState::new(),
             findings: Arc::default(),
             appointed: watch::Sender::new(None),
             highest: watch::Sender::new(Epoch::ZERO),

@@ -58,6 +58,11 @@ impl Live {
         self.change(|live| live.accepting_commits = true);
     }
 
+    /// Returns true once the layout is recorded at the coordinators.
+    pub(crate) fn is_recorded(&self) -> bool {
+        self.layout.borrow().is_some()
+    }
+
     /// Whether commits are accepted.
     pub(crate) fn accepts_commits(&self) -> bool {
         self.layout.borrow().as_ref().is_some_and(|live| live.accepting_commits)

@@ -1,12 +1,16 @@
 //! The epoch that a director serves: its appointment, what all its parts share, and what is told of it.
 
 pub(crate) mod change_queue;
+pub(crate) mod check_state;
 pub(crate) mod context;
 pub(crate) mod coordinators;
 pub(crate) mod fatal;
 pub(crate) mod faulty_nodes;
+mod followers;
 pub(crate) mod handle;
+pub(crate) mod health;
 pub(crate) mod history;
+pub(crate) mod initial;
 mod keep_requests;
 pub(crate) mod keeping;
 mod layout_updates;

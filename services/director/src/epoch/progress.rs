@@ -1,13 +1,13 @@
-//! What the director shows of its recovery: the phases with their times, and why it waits.
+//! What the director shows: the phases of its recovery, why it waits, and the latest results of the epoch's tasks.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use plinth_api::director::{CopyProgress, DataEstimate, PhaseTime, RateStatus, Status};
+use plinth_api::shards::Shards;
 use plinth_system_config::{PhaseDuration, RecoveryPhase};
 use plinth_types::Epoch;
-
-use crate::epoch::faulty_nodes::FaultyNodes;
+use tokio::sync::watch;
 
 /// The state shown before an appointment.
 pub(crate) const STANDBY: &str = "standby";
@@ -28,7 +28,10 @@ struct Timeline {
 
 /// The course of a recovery. Times count from the appointment.
 #[derive(Default)]
-pub(crate) struct Progress(Mutex<Timeline>, Mutex<FaultyNodes>);
+pub(crate) struct Progress {
+    timeline: Mutex<Timeline>,
+    shards: watch::Sender<Option<Shards>>,
+}
 
 fn ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
@@ -36,11 +39,16 @@ fn ms(duration: Duration) -> u64 {
 
 impl Progress {
     fn timeline(&self) -> MutexGuard<'_, Timeline> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.timeline.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn faulty_nodes(&self) -> MutexGuard<'_, FaultyNodes> {
-        self.1.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Subscribes to the distributor's latest description of the shards.
+    pub(crate) fn shards(&self) -> watch::Receiver<Option<Shards>> {
+        self.shards.subscribe()
+    }
+
+    pub(crate) fn show_shards(&self, shards: Shards) {
+        self.shards.send_replace(Some(shards));
     }
 
     pub(crate) fn appointed(&self, epoch: Epoch) {
@@ -107,10 +115,6 @@ impl Progress {
     pub(crate) fn status(&self) -> Status {
         let timeline = self.timeline();
         let phase = timeline.phases.last().map_or(STANDBY, |(phase, ..)| phase.as_str());
-        let faulty_nodes = self.faulty_nodes();
-        let excluded = faulty_nodes.excluded().map(|(node, reason)| {
-            format!("commits avoid {node} until it passes a test, because {reason}")
-        });
         let others = timeline.degraded.iter().chain(&timeline.disks).chain(&timeline.damage);
         Status {
             epoch: timeline.epoch,
@@ -120,7 +124,7 @@ impl Progress {
             data: timeline.data,
             checked_unix_ms: timeline.checked_unix_ms,
             copies: timeline.copies.clone(),
-            degraded: excluded.chain(others.cloned()).collect(),
+            degraded: others.cloned().collect(),
             phases: timeline
                 .phases
                 .iter()

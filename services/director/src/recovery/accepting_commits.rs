@@ -18,6 +18,8 @@ use crate::epoch::plan::Plan;
 
 /// Opens the epoch. Returns what the coordinators were told of it.
 pub(crate) async fn run(ctx: &EpochContext, plan: &Plan) -> Result<Recovery, Fatal> {
+    assert!(ctx.live.is_recorded(), "invariant 6: the layout is recorded before a client commits");
+
     let recovery = recovery(ctx, plan);
     mark_ready(ctx, plan, &recovery).await?;
     let told = Opening { epoch: ctx.epoch, director: ctx.service.pid().incarnation };

@@ -21,6 +21,11 @@ pub(crate) fn run(ctx: &EpochContext, locked: &Locked, floor: Version) -> Result
     if runtime.fault("director.forgets_first_version") {
         versions.first = versions.recovery.plus(VERSION_GAP);
     }
+    assert!(
+        versions.known_committed <= versions.recovery && versions.recovery < versions.first,
+        "invariants 5 and 7: an epoch keeps every known commit and begins above it: {versions:?}"
+    );
+
     for log in &locked.logs {
         tracing::info!(log = %log.service, end = %log.answer.end, "locked");
     }
@@ -36,7 +41,7 @@ pub(crate) fn marks(
     founding_loss: Option<Version>,
 ) -> VersionMarks {
     let previous = locked.recorded.as_ref().map(|recorded| &recorded.config);
-    let level = previous.map_or(ctx.first_level, |config| config.format_level);
+    let level = previous.map_or(ctx.initial.format_level, |config| config.format_level);
     if !Feature::VersionMarks.is_in(level) {
         return VersionMarks::default();
     }

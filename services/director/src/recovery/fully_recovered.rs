@@ -22,6 +22,8 @@ use crate::epoch::plan::Plan;
 use crate::epoch::registry::WorkerStatus;
 
 pub(crate) async fn run(ctx: &EpochContext, current: &CurrentPlan) -> Result<(), Fatal> {
+    assert!(ctx.live.accepts_commits(), "no commit waits for the storages to catch up");
+
     let mut done = BTreeSet::new();
     loop {
         // The teams may change meanwhile: a member that never returns is replaced.

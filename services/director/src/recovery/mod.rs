@@ -37,7 +37,7 @@ pub(crate) async fn recover(ctx: &EpochContext) -> Result<Infallible, Fatal> {
     let read = ctx.phase(Phase::ReadingLayout, reading_layout::run(ctx)).await?;
     let locked = ctx.phase(Phase::Locking, locking::run(ctx, &read.coordinated)).await?;
     // A cluster from a backup must not reuse a version of the original, which its keys still carry.
-    let original = ctx.first_restore.as_ref().map(|restore| restore.version_floor);
+    let original = ctx.initial.restore.as_ref().map(|restore| restore.version_floor);
     let floor = read.coordinated.version_floor.max(original.unwrap_or_default());
     let chosen = ready(choosing_version::run(ctx, &locked, floor));
     let versions = ctx.phase(Phase::ChoosingVersion, chosen).await?;
@@ -103,10 +103,10 @@ async fn frame(
         director: ctx.service.service().clone(),
         incarnation: ctx.service.pid().incarnation,
         follows: kept.max(read.expected()).unwrap_or_default(),
-        first_shards: (*ctx.first_shards).clone(),
-        first_level: ctx.first_level,
-        first_restore: ctx.first_restore.as_deref().cloned(),
-        first_users: Arc::clone(&ctx.first_users),
+        first_shards: ctx.initial.shards.clone(),
+        first_level: ctx.initial.format_level,
+        first_restore: ctx.initial.restore.clone(),
+        first_users: Arc::clone(&ctx.initial.users),
         marks: choosing_version::marks(ctx, locked, versions.first, read.coordinated.loss_floor),
         given_up: locked.given_up.iter().flat_map(|remains| remains.tags.clone()).collect(),
         premature_merges,

@@ -65,6 +65,8 @@ async fn first_lost_recruit(ctx: &EpochContext, plan: &Plan, busy: Duration) -> 
 }
 
 pub(crate) async fn run(ctx: &EpochContext, current: &CurrentPlan) -> Result<(), Fatal> {
+    assert!(!ctx.live.accepts_commits(), "every component is watched before a client commits");
+
     let components: Vec<Peer> = current.borrow().components().cloned().collect();
     let (heard, mut hearing) = mpsc::channel(components.len().max(1));
     let count = components.len();

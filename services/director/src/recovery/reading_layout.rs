@@ -63,6 +63,11 @@ pub(crate) async fn run(ctx: &EpochContext) -> Result<Read, Fatal> {
     };
     ctx.stalled(None);
     check(ctx, &coordinated)?;
+    assert!(
+        coordinated.recorded.as_ref().is_none_or(|recorded| recorded.config.epoch < ctx.epoch),
+        "invariant 1: an epoch follows only earlier ones"
+    );
+
     if ctx.service.cluster().is_none() {
         ctx.service.set_cluster(coordinated.cluster);
     }

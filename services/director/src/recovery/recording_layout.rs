@@ -27,6 +27,11 @@ pub(crate) async fn run(
     events: &[ClusterEvent],
 ) -> Result<Assigned, Fatal> {
     let expected = coordinated.recorded.as_ref().map(|recorded| recorded.config.config_version);
+    assert!(
+        expected < Some(plan.recorded.config.config_version),
+        "invariant 11: a configuration replaces only an older one"
+    );
+
     record(ctx, &plan.recorded, expected, events).await?;
     tracing::info!(stamp = %plan.recorded.stamp(), "layout recorded: {}", super::summary(plan.layout()));
     let assigned = keep(ctx, plan, assigned).await?;

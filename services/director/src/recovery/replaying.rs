@@ -21,6 +21,11 @@ pub(crate) async fn run(
     plan: &Plan,
     locked: &[LockedLog],
 ) -> Result<(), Fatal> {
+    assert!(
+        locked.iter().all(|log| log.answer.end >= plan.versions.recovery),
+        "invariant 5: every log that is kept or copied reaches the recovery version"
+    );
+
     let patience = REPLAY_LIMIT + copy_time(locked);
     let logs = plan.recruits.logs.iter().zip(plan.log_assignments());
     let replays = logs.map(|(log, (_, assignment))| replay(ctx, plan, log, assignment, patience));

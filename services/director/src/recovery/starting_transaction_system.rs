@@ -27,6 +27,11 @@ pub(crate) async fn run(
     ctx: &EpochContext,
     plan: &Plan,
 ) -> Result<(Assigned, Arc<Registry>), Fatal> {
+    assert!(
+        plan.layout().epoch == ctx.epoch && plan.layout().first_version > plan.versions.recovery,
+        "invariant 7: the services join this epoch, above every version that survives"
+    );
+
     let told = plan.sequencer_assignment();
     let sequencer = &plan.recruits.sequencer;
     let sequencer =

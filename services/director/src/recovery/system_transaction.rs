@@ -36,6 +36,11 @@ pub(crate) async fn run(
     read: &Read,
     reshaped: Option<ClusterEvent>,
 ) -> Result<Option<LastRecovery>, Fatal> {
+    assert!(
+        ctx.live.is_recorded() && !ctx.live.accepts_commits(),
+        "invariant 6: the configuration is stored after it is recorded, and before a client commits"
+    );
+
     if ctx.service.runtime().fault("director.skip_system_transaction") {
         return Ok(None);
     }

@@ -83,7 +83,7 @@ pub(crate) async fn run(ctx: &EpochContext, state: &CoordinatedState) -> Result<
     if let Some(recorded) = &mut locked.recorded
         && ctx.service.runtime().fault("director.write_old_parameters_back")
     {
-        recorded.config.parameters = (*ctx.first_parameters).clone();
+        recorded.config.parameters = ctx.initial.parameters.clone();
     }
     Ok(locked)
 }
@@ -126,9 +126,9 @@ struct Attempt {
 async fn lock(ctx: &EpochContext, recorded: &Recorded) -> Result<Outcome, Fatal> {
     let appointment = &ctx.accepted.appointment;
     let mut suspects: BTreeSet<ServiceRef> = appointment.suspects.iter().cloned().collect();
-    for (node, _) in ctx.faulty_nodes().excluded() {
+    for node in ctx.health.excluded() {
         let logs = recorded.config.layout.logs.iter().map(|log| &log.service);
-        suspects.extend(logs.filter(|log| log.node == *node).cloned());
+        suspects.extend(logs.filter(|log| log.node == node).cloned());
     }
     let patience = Patience::new(recorded, Duration::from_millis(appointment.group_age_ms));
     let mut set = LockSet::new(recorded, &suspects, patience);
@@ -263,5 +263,12 @@ fn locked(recorded: &Recorded, set: &LockSet<'_>) -> Locked {
     for service in set.torn_off() {
         tracing::warn!(%service, "the end of a log is torn and others have more: it counts as missing");
     }
-    Locked { recorded: Some(recorded.clone()), logs: set.locked(), damaged, given_up: None }
+
+    let logs = set.locked();
+    let held: BTreeSet<&Tag> = logs.iter().flat_map(|log| &log.tags).collect();
+    assert!(
+        recorded.config.layout.storage_teams.iter().all(|team| held.contains(&team.tag)),
+        "invariant 5: every tag is on a locked log"
+    );
+    Locked { recorded: Some(recorded.clone()), logs, damaged, given_up: None }
 }

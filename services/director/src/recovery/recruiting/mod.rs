@@ -8,6 +8,7 @@
 //! once it is locked, which shows that its disk works.
 
 mod placement;
+mod step;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,6 +28,7 @@ use plinth_types::{Epoch, Incarnation, NodeId, ServiceKind, ServiceRef, StoreId,
 use tokio::time::{Instant, sleep};
 
 use self::placement::{Candidate, Placement, Site, Wanted, place_without};
+use self::step::{Awaited, Step, lacks_a_log};
 use super::locking::Locked;
 use crate::config::{
     HEAVY_BACKLOG_BYTES, MAKE_LIMIT, MAKE_PAUSE, OPENING_LOOK, OPENING_PATIENCE, OPENING_SPEED,
@@ -70,46 +72,37 @@ pub(crate) async fn run(
         let candidates = candidates(ctx, &nodes, locked, wanted, &mut probes).await;
         let sites = sites(ctx, &nodes, locked, &probes);
         let vacated = locked.recorded.as_ref().map(|it| nodes.vacated(it)).unwrap_or_default();
-        match place_without(&vacated, wanted, &sites, &candidates) {
-            Ok(placement) if placement.to_make().next().is_none() => {
+        let placed = place_without(&vacated, wanted, &sites, &candidates);
+        let awaited = Awaited {
+            log: opening_log(ctx, locked, &probes),
+            nodes: coming_nodes(ctx, &nodes, coordinated, locked, &parameters),
+        };
+
+        match step::next(placed, awaited) {
+            Step::Take(placement) => {
                 ctx.stalled(None);
                 // Storages are found by the registry from here on.
                 if are_registered(&nodes, &placement) {
-                    let NewLogs { stuck, held } = lock_new_logs(ctx, locked, &placement).await?;
-                    if !stuck.is_empty() {
-                        for (log, incarnation) in stuck {
-                            probes.unresponsive.insert(incarnation);
-                            // Another one there would be on the same disk.
-                            let why = format!("{log} can't be locked");
-                            let until = Instant::now() + STUCK_PAUSE;
-                            ctx.faulty_nodes().warn(&log.node, why.clone(), Instant::now());
-                            probes.unable.insert(log.node, (until, why));
-                        }
-                        continue;
+                    match take(ctx, &nodes, locked, &parameters, &placement, &mut probes).await? {
+                        Some(recruits) => return Ok(recruits),
+                        None => continue,
                     }
-                    let recruits = recruits(ctx, &nodes, locked, &parameters, &placement, &held)
-                        .ok_or_else(|| Fatal::new("the placement has no sequencer"))?;
-                    if locked.recorded.is_some() {
-                        for service in &recruits.made {
-                            ctx.mark(format_args!("director.replaced.{}", service.kind()));
-                        }
-                    }
-                    return Ok(recruits);
                 }
             }
-            // A log that can't open its store ends, and is started again and again: there is no
-            // point in recruiting it before the store is open.
-            ref lacking if lacks_a_log(lacking) && is_opening(ctx, locked, &probes) => {
+            Step::WaitForLog(log) => {
+                ctx.stalled(Some(format!("waiting for {log} to open its store")));
                 sleep(OPENING_LOOK).await;
                 continue;
             }
-            // Somebody is lacking who may be about to come by itself.
-            _ if is_coming(ctx, &nodes, coordinated, locked, &parameters) => {}
-            Ok(placement) => {
+            Step::WaitForNodes(coming) => {
+                let names: Vec<&str> = coming.iter().map(NodeId::as_str).collect();
+                ctx.stalled(Some(format!("waiting for {} to come up", names.join(", "))));
+            }
+            Step::Make(placement) => {
                 make(ctx, &nodes, &placement, &mut probes).await?;
                 continue;
             }
-            Err(lacking) => {
+            Step::Stall(lacking) => {
                 if let Some(log) = &probes.restarted {
                     let reason = format!("{log} was started again after it had been locked");
                     return Err(Fatal::new(reason));
@@ -119,12 +112,50 @@ pub(crate) async fn run(
                 ctx.stalled(Some(lacking + &unable.collect::<String>()));
             }
         }
+
         tokio::select! {
             biased;
             Ok(()) = registry.changed() => {}
             () = sleep(RETRY) => {}
         }
     }
+}
+
+/// Locks the new logs of a complete placement, and returns its recruits. Returns `None` if a log cannot be locked, so that
+/// the next round must replace it.
+async fn take(
+    ctx: &EpochContext,
+    nodes: &Registry,
+    locked: &Locked,
+    parameters: &Parameters,
+    placement: &Placement,
+    probes: &mut ProbeResults,
+) -> Result<Option<Recruits>, Fatal> {
+    let NewLogs { stuck, held } = lock_new_logs(ctx, locked, placement).await?;
+    if !stuck.is_empty() {
+        for (log, incarnation) in stuck {
+            probes.unresponsive.insert(incarnation);
+            // Another log on that node would be on the same disk.
+            let why = format!("{log} can't be locked");
+            ctx.health.warn(&log.node, why.clone());
+            probes.unable.insert(log.node, (Instant::now() + STUCK_PAUSE, why));
+        }
+        return Ok(None);
+    }
+
+    let recruits = recruits(ctx, nodes, locked, parameters, placement, &held)
+        .ok_or_else(|| Fatal::new("the placement has no sequencer"))?;
+    assert!(
+        recruits.logs.iter().all(|log| locked.damaged.iter().all(|(_, it, _)| *it != log.store)),
+        "invariant 5: a damaged log gets no seat"
+    );
+
+    if locked.recorded.is_some() {
+        for service in &recruits.made {
+            ctx.mark(format_args!("director.replaced.{}", service.kind()));
+        }
+    }
+    Ok(Some(recruits))
 }
 
 /// Starts the workers that the next recovery would have to wait for, while the epoch of `plan` still commits. Returns
@@ -176,15 +207,15 @@ pub(super) async fn start_standbys(
 fn parameters(ctx: &EpochContext, nodes: &Registry, locked: &Locked) -> Parameters {
     let supply = || Supply(nodes.nodes().map(NodeReport::supply).collect());
     let recorded = locked.recorded.as_ref().map(|recorded| recorded.config.parameters.clone());
-    recorded.unwrap_or_else(|| ctx.first_parameters.sized_for(&supply()))
+    recorded.unwrap_or_else(|| ctx.initial.parameters.sized_for(&supply()))
 }
 
 fn wanted(ctx: &EpochContext, parameters: &Parameters, locked: &Locked) -> Wanted {
     let size = |count: u32| usize::try_from(count).unwrap_or(usize::MAX);
     let storages = match &locked.recorded {
         // Restored shards all begin on the storages of an unsplit cluster. The distributor then spreads them by zone.
-        None if ctx.first_restore.is_some() => first_storages(parameters, &ShardMap::initial()),
-        None => first_storages(parameters, &ctx.first_shards).min(ctx.most_first_storages),
+        None if ctx.initial.restore.is_some() => first_storages(parameters, &ShardMap::initial()),
+        None => first_storages(parameters, &ctx.initial.shards).min(ctx.initial.max_storages),
         Some(recorded) if lacks_a_team(recorded) => {
             first_storages(parameters, &ShardMap::initial())
         }
@@ -209,48 +240,34 @@ fn lacks_a_team(recorded: &Recorded) -> bool {
     recorded.config.layout.storage_teams.iter().any(|team| team.members.is_empty())
 }
 
-/// Whether a log may be what is lacking. Others can be made meanwhile.
-fn lacks_a_log(placed: &Result<Placement, String>) -> bool {
-    placed.as_ref().map_or(true, |placement| {
-        placement.to_make().any(|service| service.kind() == ServiceKind::Log)
-    })
-}
-
-/// Whether a log that is lacking is opening its store, and there is still time for that.
-fn is_opening(ctx: &EpochContext, locked: &Locked, probes: &ProbeResults) -> bool {
-    let Some(log) = &probes.opening else { return false };
-    // Another one would have to copy all that, which takes longer.
+/// Returns a log that is opening its store, if there is still time to wait for it.
+fn opening_log(ctx: &EpochContext, locked: &Locked, probes: &ProbeResults) -> Option<ServiceRef> {
+    // Another log would have to copy all that the others hold, which takes longer than reading it.
     let most = locked.logs.iter().map(|log| log::bytes_of(&log.answer.tags)).max().unwrap_or(0);
     let patience = OPENING_PATIENCE + Duration::from_secs(most / OPENING_SPEED);
-    let is_opening = ctx.elapsed() < patience;
-    if is_opening {
-        ctx.stalled(Some(format!("waiting for {log} to open its store")));
-    }
-    is_opening
+    probes.opening.clone().filter(|_| ctx.elapsed() < patience)
 }
 
-/// Whether a node that the cluster knows has yet to report or to bring up what it has, and there is
-/// still time for that: better its own workers than others made in their place.
-fn is_coming(
+/// Returns the known nodes that have yet to report or to start their workers, if there is still time to wait for them.
+fn coming_nodes(
     ctx: &EpochContext,
     nodes: &Registry,
     coordinated: &CoordinatedState,
     locked: &Locked,
     parameters: &Parameters,
-) -> bool {
+) -> Vec<NodeId> {
     let group_age = Duration::from_millis(ctx.accepted.appointment.group_age_ms);
     let start = Duration::from_millis(parameters.start_grace_ms).saturating_sub(group_age);
     let patience = start.max(Duration::from_millis(parameters.rejoin_grace_ms));
+    if ctx.elapsed() >= patience {
+        return Vec::new();
+    }
+
     let coordinators = coordinated.coordinators.iter().map(|coordinator| &coordinator.service.node);
     let before = locked.recorded.iter().flat_map(|recorded| known_nodes(&recorded.config));
     let unsettled: BTreeSet<&NodeId> =
         coordinators.chain(before).filter(|node| !nodes.is_settled(node)).collect();
-    let is_coming = !unsettled.is_empty() && ctx.elapsed() < patience;
-    if is_coming {
-        let names: Vec<String> = unsettled.iter().map(ToString::to_string).collect();
-        ctx.stalled(Some(format!("waiting for {} to come up", names.join(", "))));
-    }
-    is_coming
+    unsettled.into_iter().cloned().collect()
 }
 
 /// The nodes that the cluster counts on. One that is drained may be switched off.
@@ -277,7 +294,7 @@ fn sites(
     };
     let suspects: BTreeSet<&NodeId> =
         ctx.accepted.appointment.suspects.iter().map(|suspect| &suspect.node).collect();
-    let (now, avoided) = (Instant::now(), ctx.avoided_nodes());
+    let (now, avoided) = (Instant::now(), ctx.health.avoided(nodes));
     let site = |report: &NodeReport| {
         let made = probes.made.keys().filter(|made| made.node == report.node);
         // A storage that does not run may be one whose directory is damaged.
@@ -379,7 +396,7 @@ async fn probe(ctx: &EpochContext, locked: &Locked, service: ServiceRef, worker:
         Some(_) => return Probed::Restarted(service),
         None => {
             let is_suspect = ctx.accepted.appointment.suspects.contains(&service)
-                || ctx.avoided_nodes().contains(&service.node);
+                || ctx.health.avoided(&ctx.nodes()).contains(&service.node);
             let limit = if is_suspect { SUSPECT_PROBE_LIMIT } else { PROBE_LIMIT };
             let target = Target::from(&pid);
             let peers = ctx.service.peers();
@@ -394,9 +411,7 @@ async fn probe(ctx: &EpochContext, locked: &Locked, service: ServiceRef, worker:
                     match says(ctx, &service, &target, limit).await {
                         Standby::Ready => {}
                         // It remains a candidate, in case there is no other.
-                        Standby::Slow(ms) => {
-                            ctx.faulty_nodes().exclude(&service.node, slow_disk(ms), Instant::now())
-                        }
+                        Standby::Slow(ms) => ctx.health.exclude(&service.node, slow_disk(ms)),
                         Standby::Opening => return Probed::Opening(service),
                         Standby::Damaged => {
                             tracing::warn!(%service, "passed over, for it is damaged");
@@ -568,11 +583,11 @@ fn recruits(
             })
         })
         .collect();
-    let shards = locked.recorded.as_ref().map_or(&*ctx.first_shards, |recorded| &recorded.shards);
+    let shards = locked.recorded.as_ref().map_or(&ctx.initial.shards, |recorded| &recorded.shards);
     let storages = placement.taken(ServiceKind::Storage).filter_map(|storage| {
         Some(StorageMember { store: storage.store?, service: storage.service.clone() })
     });
-    let is_rotated = ctx.first_restore.is_none();
+    let is_rotated = ctx.initial.restore.is_none();
     let mut teams = first_teams(parameters, shards, &storages.collect::<Vec<_>>(), is_rotated);
     if let Some(recorded) = &locked.recorded {
         let before = recorded.config.layout.storage_teams.iter();
