@@ -1,7 +1,7 @@
 # The commands of this project. Each does its own set-up on Debian. `make help` prints the comments that begin with ##.
 SHELL := /bin/bash
 .DELETE_ON_ERROR:
-.PHONY: help setup setup-test setup-full up down build test test-full test-slow check fix deny sim soak test-power test-compose test-image test-upgrade \
+.PHONY: help setup setup-test setup-full up down build test test-full test-slow test-long check fix deny sim soak test-power test-compose test-image test-upgrade \
   test-kubernetes test-helm test-connections test-snapshot test-large bench cost profile scale release package test-package
 
 # Set-up puts nextest there if the machine has none.
@@ -49,13 +49,13 @@ test: setup-test ## run the quick tests: those of the crates, and a few real clu
 test-full: test ## run the quick tests, and then the slow ones
 	$(MAKE) test-slow
 
-# The second command runs the few long tests of the product's crates, in the build of `make test`. Nextest's status 4 means that
-# it selected no test, which only one of the commands may do.
 SELECTION = $(if $(FILTER),--filterset '$(FILTER)') $(if $(PART),--partition hash:$(PART))
-test-slow: build ## run the simulation's tests and all real clusters; FILTER='test(lease)' or PART=1/3 for some
-	$(NEXTEST) $(SELECTION) --cargo-profile full $(SLOW); slow=$$?; \
-	  $(NEXTEST) $(SELECTION) --profile long --run-ignored only; long=$$?; \
-	  [[ $$slow,$$long == 0,[04] || $$slow,$$long == $(if $(FILTER),4,0),0 ]]
+test-slow: build ## run the simulation's tests and all real clusters, and then test-long; FILTER='test(lease)' or PART=1/3 for some
+	$(NEXTEST) $(SELECTION) --cargo-profile full $(SLOW)
+	$(if $(FILTER)$(PART),,$(MAKE) test-long)
+
+test-long: setup-test ## run the few tests of the crates that are too long for `make test`, in its build
+	$(NEXTEST) $(SELECTION) --profile long --run-ignored only
 
 # What `cargo clippy` sets. With the same values, `cargo doc` does not check the workspace's crates a second time.
 # `--examples` gives it the same features, by including the dependencies of tests.

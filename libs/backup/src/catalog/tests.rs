@@ -164,7 +164,7 @@ async fn ninety_days_are_listed_within_four_seconds() {
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "long: make test-slow"]
+#[ignore = "long: make test-long"]
 async fn any_point_of_ninety_days_is_planned_within_seven_seconds() {
     for period in PERIODS {
         let (store, requests) = Aged::open(period, None).await;

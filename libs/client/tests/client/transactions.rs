@@ -135,7 +135,7 @@ async fn play(world: &World, base: Data, steps: Vec<Step>, with_own: bool) {
 }
 
 #[tokio::test]
-#[ignore = "long: make test-slow"]
+#[ignore = "long: make test-long"]
 async fn whatever_is_read_is_the_data_with_the_transactions_own_writes_or_without() {
     let world = remembering().await;
     let mut runner = TestRunner::new(Config::default());

@@ -420,7 +420,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 256, ..ProptestConfig::default() })]
 
     #[test]
-    #[ignore = "long: make test-slow"]
+    #[ignore = "long: make test-long"]
     fn a_copy_is_whole_or_known_not_to_be(ops in prop::collection::vec(op(), 1..100), seed: u64, with_versions: bool) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
         runtime.unwrap().block_on(run(ops, seed, with_versions));

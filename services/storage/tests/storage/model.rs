@@ -492,7 +492,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 256, ..ProptestConfig::default() })]
 
     #[test]
-    #[ignore = "long: make test-slow"]
+    #[ignore = "long: make test-long"]
     fn every_readable_version_is_what_was_committed(ops in prop::collection::vec(op(), 1..80), seed: u64, row_fields_from in 0..4_u64) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
         runtime.unwrap().block_on(run(ops, seed, row_fields_from));

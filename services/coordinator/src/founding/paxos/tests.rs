@@ -242,7 +242,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 8_000, ..ProptestConfig::default() })]
 
     #[test]
-    #[ignore = "long: make test-slow"]
+    #[ignore = "long: make test-long"]
     fn two_foundings_never_both_come_to_life(
         all in any::<bool>(),
         steps in proptest::collection::vec(step(), 1..60),
@@ -260,7 +260,7 @@ proptest! {
     }
 
     #[test]
-    #[ignore = "long: make test-slow"]
+    #[ignore = "long: make test-long"]
     fn two_foundings_between_two_memberships_never_both_come_to_life(
         grows in any::<bool>(),
         heard in proptest::collection::vec(any::<bool>(), 60),

@@ -176,7 +176,7 @@ fn a_hot_key_among_others_causes_one_split() {
 }
 
 #[test]
-#[ignore = "long: make test-slow"]
+#[ignore = "long: make test-long"]
 fn a_hot_spot_that_keeps_moving_is_no_longer_followed() {
     let patterns: [Pattern; 2] = [
         |time, random| Some(time / 60 * 1_000 + random % 1_000),
