@@ -214,15 +214,8 @@ impl Recorded {
                     let url = location.url;
                     config.backups.origin = Some(Origin { url, timeline, point, completed });
 
-                    // A founding user that was declared without a token keeps those that its clients have.
-                    for (name, user) in &mut config.users {
-                        if let Some(restored) = users.get(name).filter(|_| user.tokens.is_empty()) {
-                            user.tokens.clone_from(&restored.tokens);
-                        }
-                    }
-
                     // Entries from the founding or from during the restore are newer.
-                    config.users = users.into_iter().chain(config.users.clone()).collect();
+                    config.users = self.merge_restored_users(users)?;
                     config.issuers = issuers.into_iter().chain(config.issuers.clone()).collect();
                 }
             }
@@ -232,5 +225,33 @@ impl Recorded {
         }
         next.number_after(self).map_err(BackupError::Level)?;
         Ok(Some(next))
+    }
+
+    /// Adds this cluster's users to the restored ones. None of them owns anything yet, because the cluster has served no
+    /// request, so their salts can still change.
+    fn merge_restored_users(
+        &self,
+        mut users: BTreeMap<UserName, User>,
+    ) -> Result<BTreeMap<UserName, User>, BackupError> {
+        if users.values().any(|user| user.salt.is_some()) {
+            let checked = self.config.require(Feature::SaltedUsers);
+            checked.map_err(|error| BackupError::Invalid(error.to_string()))?;
+        }
+
+        for (name, mut user) in self.config.users.clone() {
+            match users.remove(&name) {
+                // Both entries describe one user. Without a token of its own, it keeps those that its clients have.
+                Some(restored) => {
+                    user.salt = restored.salt;
+                    if user.tokens.is_empty() {
+                        user.tokens = restored.tokens;
+                    }
+                }
+                // The backup may have leases of a namesake whom the original has removed.
+                None => user.salt = self.new_salt(),
+            }
+            users.insert(name, user);
+        }
+        Ok(users)
     }
 }

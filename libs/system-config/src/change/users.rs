@@ -101,7 +101,7 @@ impl Recorded {
             UserChange::Add(_) if users.contains_key(name) => {
                 return Err(UserError::Exists(name.clone()));
             }
-            UserChange::Add(user) => Some(user.clone()),
+            UserChange::Add(user) => Some(User { salt: self.new_salt(), ..user.clone() }),
             UserChange::Remove => {
                 known()?;
                 None
@@ -137,6 +137,16 @@ impl Recorded {
         next.number_after(self)
             .map_err(|level| UserError::Level(Unsupported { feature, level }))?;
         Ok(Some(next))
+    }
+
+    /// Returns the salt of a user whom the next change adds, if the format level can store one.
+    ///
+    /// A namesake was added by another change, so its salt comes from another stamp. The cluster's id keeps a restored
+    /// cluster, whose stamps begin again, apart from its original.
+    pub(crate) fn new_salt(&self) -> Option<u32> {
+        let config = &self.config;
+        let source = format!("{} {} {}", config.cluster_id, config.epoch, config.config_version);
+        config.supports(Feature::SaltedUsers).then(|| crc32c::crc32c(source.as_bytes()))
     }
 }
 

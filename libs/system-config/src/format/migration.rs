@@ -43,7 +43,7 @@ const STEPS: [Step; FORMAT_LEVEL as usize] = [
     Step { up: written_the_same, down: written_the_same },
     Step { up: written_the_same, down: from_16_to_15 },
     Step { up: written_the_same, down: from_17_to_16 },
-    Step { up: written_the_same, down: written_the_same },
+    Step { up: written_the_same, down: from_18_to_17 },
 ];
 
 /// Why a body can't be brought from one level to the next.
@@ -272,6 +272,19 @@ fn from_17_to_16(config: &mut Map<String, Value>) -> Result<(), String> {
     }
 }
 
+fn from_18_to_17(config: &mut Map<String, Value>) -> Result<(), String> {
+    let mut users = config.get("users").and_then(Value::as_object).into_iter().flatten();
+    if users.any(|(_, user)| user.get("salt").is_some()) {
+        return Err("level 17 cannot store a user's salt".to_owned());
+    }
+
+    let name = "require_credentials";
+    match config.get("parameters").and_then(|all| all.get(name)) {
+        Some(_) => Err(format!("level 17 cannot store {name}: run `plinth config raise` first")),
+        None => Ok(()),
+    }
+}
+
 /// Spelled out, as are the default policies of level 1.
 const LEVEL_2_STORAGE_LOST_MS: u64 = 30_000;
 
@@ -344,6 +357,12 @@ mod tests {
             json!({"issuers": {"a": {"subjects": {}}}}),
         ] {
             assert_eq!(downgrade(&mut config.clone(), 7).unwrap_err().from, 8, "{config}");
+        }
+        for config in [
+            json!({"users": {"a": {}, "b": {"salt": 0}}}),
+            json!({"parameters": {"require_credentials": 1}}),
+        ] {
+            assert_eq!(downgrade(&mut config.clone(), 17).unwrap_err().from, 18, "{config}");
         }
         assert!(upgrade(&mut json!({}), 0).is_err());
         assert!(upgrade(&mut json!([]), 0).is_err());

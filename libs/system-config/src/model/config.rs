@@ -76,6 +76,14 @@ pub struct SystemConfig<S = Service> {
     pub shards: ShardSummary,
 }
 
+impl<S> SystemConfig<S> {
+    /// Returns true if the configuration lets callers without credentials read and write all keys.
+    #[must_use]
+    pub fn is_open(&self) -> bool {
+        self.users.is_empty() && self.parameters.require_credentials == 0
+    }
+}
+
 plinth_types::decode_once!(SystemConfig<Service>);
 plinth_types::decode_once!(SystemConfig<ServiceRef>);
 
@@ -193,6 +201,10 @@ pub struct Parameters {
     /// `replication` makes this 0. Left out if 0.
     #[serde(skip_serializing_if = "is_zero")]
     pub automatic_replication: u32,
+    /// 1 if callers need a token or a certificate even while the cluster has no users. A gateway with `--etcd-client-ca`
+    /// keeps this at 1. Left out if 0. Applied live.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub require_credentials: u32,
 }
 
 const HISTORY_MS: u64 = 300_000;
@@ -233,6 +245,7 @@ impl Default for Parameters {
             automatic_commit_proxies: 0,
             automatic_config_team: 0,
             automatic_replication: 0,
+            require_credentials: 0,
         }
     }
 }

@@ -130,6 +130,7 @@ impl Parameters {
             "automatic_commit_proxies" => self.automatic_commit_proxies = count,
             "automatic_config_team" => self.automatic_config_team = count,
             "automatic_replication" => self.automatic_replication = count,
+            "require_credentials" => self.require_credentials = count,
             _ => return Err(ParameterError::Unknown { name: name.to_owned() }),
         }
         Ok(())
@@ -137,7 +138,7 @@ impl Parameters {
 
     /// Every parameter by name, in the order of the fields.
     #[must_use]
-    pub fn all(&self) -> [Parameter; 22] {
+    pub fn all(&self) -> [Parameter; 23] {
         // Taken apart by name, so that a new field can't be forgotten here.
         let Parameters {
             replication,
@@ -162,6 +163,7 @@ impl Parameters {
             automatic_commit_proxies,
             automatic_config_team,
             automatic_replication,
+            require_credentials,
         } = *self;
         [
             new_epoch("replication", replication.into(), 1, 5),
@@ -191,6 +193,7 @@ impl Parameters {
             live("automatic_commit_proxies", automatic_commit_proxies.into(), 0, 1),
             live("automatic_config_team", automatic_config_team.into(), 0, 1),
             live("automatic_replication", automatic_replication.into(), 0, 1),
+            live("require_credentials", require_credentials.into(), 0, 1),
         ]
     }
 
@@ -224,6 +227,7 @@ mod tests {
             history_bytes: MIB,
             shard_bytes: MIB,
             move_bytes_per_second: MIB,
+            require_credentials: 1,
             ..Parameters::of_new_cluster()
         };
         let Value::Object(json) = serde_json::to_value(&parameters).unwrap() else {

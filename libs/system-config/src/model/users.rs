@@ -1,7 +1,7 @@
 //! Users: by which tokens they are known, and what they may do with which keys. Pure.
 //!
-//! A cluster without users lets everybody read and write all keys. Once there is a user, a caller without a token may
-//! do what the user [`ANONYMOUS`] may, and nothing where there is none.
+//! A cluster without users lets everybody read and write all keys, unless it has the parameter `require_credentials`. Once
+//! there is a user, a caller without a token may do what the user [`ANONYMOUS`] may, and nothing where there is none.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -127,6 +127,10 @@ pub struct User {
     /// The storage quota for the user's writable prefixes, in bytes of keys and values.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage_bytes: Option<u64>,
+    /// A number that tells the user's leases and idempotency keys from those of a removed user with the same name. Omitted
+    /// for a user with whom the cluster was founded, or who was added below format level 18.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub salt: Option<u32>,
 }
 
 impl User {

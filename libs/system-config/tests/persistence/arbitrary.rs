@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use plinth_system_config::{
-    Coordinator, Directory, FORMAT_LEVEL, Grant, Issuer, JoiningMember, Layout, LogEntry,
+    Coordinator, Directory, FORMAT_LEVEL, Feature, Grant, Issuer, JoiningMember, Layout, LogEntry,
     MEMBERS_LEVEL, NodeEntry, NodeState, Parameters, Permission, Policies, Recorded, ResolverEntry,
     Service, ShardMap, StorageMember, StorageTeam, SystemConfig, TokenHash, USERS_LEVEL, User,
 };
@@ -132,10 +132,10 @@ fn users() -> impl Strategy<Value = BTreeMap<UserName, User>> {
     ];
     let grant = (permission, keys()).prop_map(|(permission, prefix)| Grant { permission, prefix });
     let tokens = vec(any::<[u8; 32]>().prop_map(TokenHash), 0..3);
-    let limits = any::<(Option<u64>, Option<u32>, Option<u64>)>();
+    let limits = any::<(Option<u64>, Option<u32>, Option<u64>, Option<u32>)>();
     let user = (tokens, btree_set(grant, 0..3), limits).prop_map(|(tokens, grants, limits)| {
-        let (expires_unix_ms, requests_per_second, storage_bytes) = limits;
-        User { tokens, grants, expires_unix_ms, requests_per_second, storage_bytes }
+        let (expires_unix_ms, requests_per_second, storage_bytes, salt) = limits;
+        User { tokens, grants, expires_unix_ms, requests_per_second, storage_bytes, salt }
     });
     let name = "[a-z]{1,8}".prop_map(|name| name.parse().unwrap());
     btree_map(name, user, 0..3)
@@ -163,6 +163,9 @@ pub(crate) fn recorded() -> impl Strategy<Value = Recorded> {
             let (mut users, mut issuers) = users;
             let ([cluster, group], format_level, [epoch, config_version]) = ids;
             let (mut coordinators, mut next_coordinators) = coordinators;
+            if !Feature::SaltedUsers.is_in(format_level) {
+                users.values_mut().for_each(|user| user.salt = None);
+            }
             if format_level < USERS_LEVEL {
                 users.clear();
                 issuers.clear();

@@ -68,6 +68,11 @@ fn golden(level: u32) -> Recorded {
         }
         recorded.config.issuers = [("https://issuer.example".to_owned(), issuer)].into();
     }
+    if level >= 18 {
+        recorded.config.parameters.require_credentials = 1;
+        let worker: UserName = "worker".parse().unwrap();
+        recorded.config.users.get_mut(&worker).unwrap().salt = Some(7);
+    }
     recorded
 }
 
@@ -80,6 +85,7 @@ fn users() -> BTreeMap<UserName, User> {
         expires_unix_ms: Some(1_800_000_000_000),
         requests_per_second: Some(500),
         storage_bytes: Some(1 << 40),
+        salt: None,
     };
     let name = |text: &str| text.parse().unwrap();
     [(name("anonymous"), everybody), (name("worker"), worker)].into()

@@ -20,4 +20,5 @@ mod node_state;
 mod rows;
 mod samples;
 mod sharding;
+mod users;
 mod validation;

@@ -98,7 +98,7 @@ impl Gatekeeper {
             (Some(user), ..) => Role::User(user.clone()),
             (None, Caller::Administrator, _) => Role::Administrator,
             (None, Caller::Service, None) => Role::Service,
-            (None, Caller::Service, Some(name)) if Owner(name) == Owner::ADMINISTRATOR => {
+            (None, Caller::Service, Some(name)) if name == Owner::ADMINISTRATOR.name => {
                 Role::Administrator
             }
             (None, Caller::Service, Some(name)) => {

@@ -1,27 +1,52 @@
 //! Owners of leases, idempotency keys and interactive transactions.
 //!
-//! A lease's id begins with a hash of its owner's name. The stored rows therefore keep the format that older gateways
+//! An owner's *identity* is its name and its salt, so a new user owns nothing of a removed one with the same name.
+//!
+//! A lease's id begins with a hash of that identity. The stored rows therefore keep the format that older gateways
 //! renew and expire, and each owner's rows are contiguous, so that storages can measure them. An id that begins with
 //! no current owner's hash, such as one from an earlier release, has no owner.
 
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
 use plinth_api::leases::LeaseId;
 use plinth_client::{IdempotencyId, Lease};
-use plinth_types::KeyRange;
+use plinth_system_config::User;
+use plinth_types::{KeyRange, UserName};
 use sha2::{Digest as _, Sha256};
 
 /// Bytes of a lease id that identify the owner. The other ten keep the owner's leases apart.
 const TAG_BYTES: usize = 6;
 
-/// The name of a user, or [`Owner::ADMINISTRATOR`].
+/// A user, or [`Owner::ADMINISTRATOR`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Owner<'a>(pub(crate) &'a str);
+pub(crate) struct Owner<'a> {
+    pub(crate) name: &'a str,
+    salt: Option<u32>,
+}
 
-impl Owner<'_> {
+impl<'a> Owner<'a> {
     /// The holder of the administrator's token. No user can have this name.
-    pub(crate) const ADMINISTRATOR: Owner<'static> = Owner("*");
+    pub(crate) const ADMINISTRATOR: Owner<'static> = Owner { name: "*", salt: None };
+
+    pub(crate) fn of(name: &'a UserName, user: &User) -> Owner<'a> {
+        Owner { name: name.as_str(), salt: user.salt }
+    }
+
+    pub(crate) fn of_users(users: &'a BTreeMap<UserName, User>) -> impl Iterator<Item = Owner<'a>> {
+        users.iter().map(|(name, user)| Owner::of(name, user))
+    }
+
+    /// Returns the owner's identity in its stored form. No name contains `#`.
+    pub(crate) fn identity(self) -> Cow<'a, str> {
+        match self.salt {
+            Some(salt) => Cow::Owned(format!("{}#{salt:08x}", self.name)),
+            None => Cow::Borrowed(self.name),
+        }
+    }
 
     fn tag(self) -> [u8; TAG_BYTES] {
-        Sha256::digest(self.0).first_chunk().copied().unwrap_or_default()
+        Sha256::digest(self.identity().as_bytes()).first_chunk().copied().unwrap_or_default()
     }
 
     /// Turns a random or derived id into one that belongs to this owner.
@@ -42,7 +67,7 @@ impl Owner<'_> {
 
     /// Returns the range of system keys that holds the owner's idempotency keys.
     pub(super) fn idempotency_rows(self) -> KeyRange {
-        IdempotencyId::rows_of(self.0)
+        IdempotencyId::rows_of(&self.identity())
     }
 }
 
@@ -51,9 +76,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_stored_tag_is_the_start_of_the_names_sha_256() {
-        let id = Owner("abc").claim(LeaseId(u128::MAX));
+    fn the_stored_tag_is_the_start_of_the_identitys_sha_256() {
+        let owner = |name, salt| Owner { name, salt };
+        let id = owner("abc", None).claim(LeaseId(u128::MAX));
         assert_eq!(id.to_string(), "ba7816bf8f01ffffffffffffffffffff");
-        assert!(Owner("abc").owns(id) && !Owner("abd").owns(id));
+        assert!(owner("abc", None).owns(id) && !owner("abd", None).owns(id));
+
+        let salted = owner("abc", Some(7));
+        assert_eq!(salted.identity(), "abc#00000007");
+        assert_eq!(salted.claim(id).to_string(), "7c77d8d8d3cfffffffffffffffffffff");
     }
 }

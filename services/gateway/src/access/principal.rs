@@ -77,7 +77,7 @@ impl Principal {
         match &self.role {
             Role::Open | Role::Service => None,
             Role::Administrator => Some(Owner::ADMINISTRATOR),
-            Role::User(known) => Some(Owner(known.name.as_str())),
+            Role::User(known) => Some(Owner::of(&known.name, &known.user)),
         }
     }
 
@@ -95,7 +95,7 @@ impl Principal {
             if permission == Permission::Write || !self.reads_system_keys() {
                 return Err(system_key());
             }
-            let user = self.owner().map(|owner| owner.0);
+            let user = self.owner().map(|owner| owner.name);
             tracing::info!(target: "plinth_audit", caller = %"Administrator", user, from = %range.from, "system keys read");
         }
         match (self.restricted(), &self.fence) {
@@ -180,19 +180,20 @@ impl Principal {
     pub(crate) fn may_use_lease<'a>(
         &self,
         id: LeaseId,
-        users: impl Iterator<Item = &'a UserName>,
+        users: impl Iterator<Item = Owner<'a>>,
     ) -> Result<(), Failure> {
         let Some(known) = self.restricted() else { return Ok(()) };
-        let mut owners = users.map(|name| Owner(name.as_str())).chain([Owner::ADMINISTRATOR]);
-        if Owner(known.name.as_str()).owns(id) || !owners.any(|owner| owner.owns(id)) {
+        let mut owners = users.chain([Owner::ADMINISTRATOR]);
+        if Owner::of(&known.name, &known.user).owns(id) || !owners.any(|owner| owner.owns(id)) {
             return Ok(());
         }
         Err(Failure::new(ErrorCode::Forbidden, format!("lease {id} belongs to another user")))
     }
 
-    /// Refuses an interactive transaction that another owner began.
-    pub(crate) fn may_use_transaction(&self, owner: Option<Owner<'_>>) -> Result<(), Failure> {
-        if self.restricted().is_none() || owner.is_none() || owner == self.owner() {
+    /// Refuses an interactive transaction that an owner with another identity began.
+    pub(crate) fn may_use_transaction(&self, identity: Option<&str>) -> Result<(), Failure> {
+        let is_own = || identity == self.owner().map(Owner::identity).as_deref();
+        if self.restricted().is_none() || identity.is_none() || is_own() {
             return Ok(());
         }
         Err(Failure::new(ErrorCode::Forbidden, "the transaction belongs to another user"))

@@ -7,6 +7,7 @@ use std::time::Duration;
 use plinth_client::{ClientError, Database, Topology};
 use plinth_runtime::Scope;
 use plinth_service::KnownUser;
+use plinth_system_config::User;
 use plinth_types::{KeyRange, UserName};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -59,15 +60,15 @@ impl Usage {
         let mut layouts = database.layouts();
         loop {
             let users =
-                layouts.borrow_and_update().as_deref().map(charged_ranges).unwrap_or_default();
+                layouts.borrow_and_update().as_deref().map(charged_users).unwrap_or_default();
             if users.is_empty() {
                 if layouts.changed().await.is_err() {
                     return;
                 }
                 continue;
             }
-            for (name, ranges) in users {
-                match stored(&database, &name, ranges).await {
+            for (name, user) in users {
+                match stored(&database, &name, &user).await {
                     Ok(bytes) => drop(self.lock().insert(name, bytes)),
                     Err(error) => tracing::debug!(%error, user = %name, "cannot measure storage"),
                 }
@@ -78,21 +79,17 @@ impl Usage {
     }
 }
 
-/// Returns each user with a quota, and the ranges that it may write.
-fn charged_ranges(topology: &Topology) -> Vec<(UserName, Vec<KeyRange>)> {
+/// Returns each user with a quota.
+fn charged_users(topology: &Topology) -> Vec<(UserName, User)> {
     let users = topology.live.recorded.config.users.iter();
     let charged = users.filter(|(_, user)| user.storage_bytes.is_some());
-    charged.map(|(name, user)| (name.clone(), user.writable())).collect()
+    charged.map(|(name, user)| (name.clone(), user.clone())).collect()
 }
 
-async fn stored(
-    database: &Database,
-    name: &UserName,
-    writable: Vec<KeyRange>,
-) -> Result<Stored, ClientError> {
-    let owner = Owner(name.as_str());
+async fn stored(database: &Database, name: &UserName, user: &User) -> Result<Stored, ClientError> {
+    let owner = Owner::of(name, user);
     Ok(Stored {
-        keys: size(database, writable).await?,
+        keys: size(database, user.writable()).await?,
         leases: size(database, owner.lease_rows()).await?,
         idempotency_keys: size(database, vec![owner.idempotency_rows()]).await?,
     })

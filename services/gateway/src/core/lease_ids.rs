@@ -48,8 +48,8 @@ mod tests {
     fn a_lease_keeps_its_etcd_id_under_every_owner() {
         assert_eq!(stored_lease_id(None, 7).to_string(), "00000000000065330000000000000007");
         for id in [1, -1, i64::MAX, i64::MIN] {
-            let owned = stored_lease_id(Some(Owner("abc")), id);
-            assert!(Owner("abc").owns(owned));
+            let owned = stored_lease_id(Some(Owner::ADMINISTRATOR), id);
+            assert!(Owner::ADMINISTRATOR.owns(owned));
             assert_eq!([owned, stored_lease_id(None, id)].map(etcd_lease_id), [id, id]);
         }
         assert_ne!(etcd_lease_id(LeaseId(7)), 7, "the id of another lease must stay secret");

@@ -10,6 +10,7 @@ use plinth_service::Failure;
 use plinth_system_config::Permission;
 
 use super::engine::Scoped;
+use crate::access::Owner;
 use crate::errors::{BodyError, failed};
 
 pub(crate) fn ended(id: LeaseId) -> Failure {
@@ -34,9 +35,8 @@ pub(crate) fn authorize_lease(
     scoped.principal().may_somewhere(permission)?;
     // A user is authenticated only once the topology is known.
     let topology = scoped.database().topology();
-    scoped
-        .principal()
-        .may_use_lease(id, topology.iter().flat_map(|now| now.live.recorded.config.users.keys()))
+    let users = topology.iter().flat_map(|now| Owner::of_users(&now.live.recorded.config.users));
+    scoped.principal().may_use_lease(id, users)
 }
 
 /// Ends a lease and removes its keys, provided that the caller may write all of them.

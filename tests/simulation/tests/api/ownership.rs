@@ -102,6 +102,42 @@ fn leases_and_idempotency_keys_count_towards_the_quota() {
 }
 
 #[test]
+fn a_new_user_inherits_nothing_from_a_removed_namesake() {
+    let result = simulate(4, None, async |bed| {
+        let other = bed.add_user("b", "b/", &["read", "write"]).await;
+        let mut leases: Vec<String> = Vec::new();
+
+        // The third user must not get the leases of the second one either.
+        for round in 0..3 {
+            let user = bed.add_user("a", "a/", &["read", "write"]).await;
+            assert_eq!(user.at(1).send("GET /v1/leases").await.json()["leases"], json!([]));
+
+            // With the predecessor's record, another request under the same key would be a mismatch.
+            let named = user.with("idempotency-key", "grant");
+            let grant = format!(r#"POST /v1/leases {{"ttl":"{}h"}}"#, round + 1);
+            let lease = named.send(&grant).await.field("lease");
+            let renew = format!("PUT /v1/leases/{lease}");
+            assert_eq!(other.send(&renew).await.status, 403);
+            leases.push(lease);
+
+            // A change of the user takes nothing away from it.
+            bed.service.send(r#"PATCH /v1/users/a {"requests_per_second":1000}"#).await.json();
+            assert_eq!(Some(&named.at(2).send(&grant).await.field("lease")), leases.last());
+
+            let all = bed.service.send("GET /v1/leases").await.json();
+            let listed = all["leases"].as_array().expect("leases");
+            let owned = listed.iter().filter(|it| it["user"] == "a").map(|it| &it["lease"]);
+            assert_eq!(Vec::from_iter(owned), [&json!(leases.last())], "{all}");
+            assert_eq!(listed.len(), leases.len(), "a lease has ended with its owner");
+
+            bed.service.send("DELETE /v1/users/a").await.json();
+        }
+        Ok(())
+    });
+    result.expect("separate leases");
+}
+
+#[test]
 fn an_observer_gets_every_parameter_but_no_user_from_the_configuration_or_a_recovery_plan() {
     let result = simulate(5, None, async |bed| {
         bed.add_user("payroll", "a/", &["read"]).await;

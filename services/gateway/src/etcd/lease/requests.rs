@@ -271,9 +271,9 @@ fn foreign_lease_ids(scoped: &Scoped<'_>, id: i64) -> Vec<LeaseId> {
 fn other_owners_ids(scoped: &Scoped<'_>, id: i64, of_users: bool) -> Vec<LeaseId> {
     let (mut owners, topology) = (vec![None], scoped.database().topology());
     if of_users {
-        let users = topology.iter().flat_map(|now| now.live.recorded.config.users.keys());
-        owners
-            .extend(users.map(|name| Owner(name.as_str())).chain([Owner::ADMINISTRATOR]).map(Some));
+        let users =
+            topology.iter().flat_map(|now| Owner::of_users(&now.live.recorded.config.users));
+        owners.extend(users.chain([Owner::ADMINISTRATOR]).map(Some));
     }
     owners.retain(|owner| *owner != scoped.principal().owner());
     owners.into_iter().map(|owner| stored_lease_id(owner, id)).collect()

@@ -45,7 +45,7 @@ pub(super) async fn look_up<'a>(
         topology.is_some_and(|now| now.live.recorded.config.has_legacy_versionstamps())
     };
     let fingerprint = key.legacy_fingerprint.as_ref().filter(is_legacy).unwrap_or(&key.fingerprint);
-    let Some(Owner(name)) = owner else {
+    let Some(identity) = owner.map(Owner::identity) else {
         let [shared] = transaction.outcome_records([&key.id]).await?;
         return Ok(Lookup {
             key,
@@ -55,7 +55,7 @@ pub(super) async fn look_up<'a>(
             earlier: replay(shared, key)?,
         });
     };
-    let [own, shared] = transaction.outcome_records([&key.id.owned_by(name), &key.id]).await?;
+    let [own, shared] = transaction.outcome_records([&key.id.owned_by(&identity), &key.id]).await?;
     let is_free = shared.as_ref().is_none_or(|record| record.outcome.answer == GIVEN_UP);
     let shared_stamp = shared.as_ref().map(|record| record.versionstamp);
     let earlier = match replay(own, key)? {
@@ -104,11 +104,11 @@ impl Lookup<'_> {
     ) -> Result<(), ClientError> {
         let (id, outcome) =
             (&self.key.id, Outcome { fingerprint: self.fingerprint.to_owned(), answer });
-        let Some(Owner(name)) = self.owner else { return transaction.set_outcome(id, &outcome) };
+        let Some(owner) = self.owner else { return transaction.set_outcome(id, &outcome) };
         if self.is_shared {
             transaction.copy_outcome(id, &outcome)?;
         }
-        transaction.set_outcome(&id.owned_by(name), &outcome)
+        transaction.set_outcome(&id.owned_by(&owner.identity()), &outcome)
     }
 }
 

@@ -19,7 +19,6 @@ use super::pages::{self, Content};
 use super::rows::Presenter;
 use super::sessions::{LIFE, Sessions};
 use super::writes::{authorize, check_and_read};
-use crate::access::Owner;
 use crate::activity::{Access, Subject};
 use crate::core::engine::Scoped;
 use crate::core::leases::new_lease;
@@ -79,7 +78,8 @@ impl<'a> Interactive<'a> {
             incarnation: context.pid().incarnation,
             number: context.runtime().random_u64(),
         };
-        self.sessions.add(id.number, self.scoped.new_transaction(LIFE), self.owner_name())?;
+        let owner = self.scoped.principal().owner().map(|owner| owner.identity().into_owned());
+        self.sessions.add(id.number, self.scoped.new_transaction(LIFE), owner)?;
         let expires_in_ms = u64::try_from(LIFE.as_millis()).unwrap_or(u64::MAX);
         Ok(Begun { transaction: id.to_string(), expires_in_ms })
     }
@@ -250,13 +250,11 @@ impl<'a> Interactive<'a> {
         if id.incarnation != context.pid().incarnation {
             return Err(lost());
         }
-        self.scoped
-            .principal()
-            .may_use_transaction(self.sessions.owner(id.number).as_deref().map(Owner))?;
+        self.scoped.principal().may_use_transaction(self.sessions.owner(id.number).as_deref())?;
         Ok(Routed::Local(id.number))
     }
 
     fn owner_name(&self) -> Option<String> {
-        self.scoped.principal().owner().map(|owner| owner.0.to_owned())
+        self.scoped.principal().owner().map(|owner| owner.name.to_owned())
     }
 }

@@ -121,7 +121,7 @@ impl PageReader<'_> {
         let (principal, first, last) = (self.scoped.principal(), LeaseId(0), LeaseId(u128::MAX));
         match principal.owner().filter(|_| !principal.reads_system_keys()) {
             // Anonymous callers share a name, but are strangers to each other. This range is empty.
-            Some(Owner(ANONYMOUS)) => last..=first,
+            Some(owner) if owner.name == ANONYMOUS => last..=first,
             Some(owner) => owner.claim(first)..=owner.claim(last),
             None => first..=last,
         }
@@ -224,8 +224,9 @@ impl PageReader<'_> {
         let details = database.lease_details(&ids, self.version, self.time_left()).await?;
 
         let topology = database.topology().filter(|_| !ids.is_empty());
-        let users = topology.iter().flat_map(|now| now.live.recorded.config.users.keys());
-        let owners = users.map(|name| Owner(name.as_str())).chain([Owner::ADMINISTRATOR]);
+        let users =
+            topology.iter().flat_map(|now| Owner::of_users(&now.live.recorded.config.users));
+        let owners = users.chain([Owner::ADMINISTRATOR]);
         let owners: BTreeMap<LeaseId, Owner<'_>> =
             owners.map(|it| (it.claim(LeaseId(0)), it)).collect();
         let (visible, now_ms) = (self.visible_ids(), database.unix_ms());
@@ -239,7 +240,7 @@ impl PageReader<'_> {
                 lease: is_visible.then_some(id),
                 api: if is_etcd { LeaseApi::Etcd } else { LeaseApi::Http },
                 etcd_id: (is_visible && is_etcd).then(|| etcd_lease_text(etcd_lease_id(id))),
-                user: owner.filter(|it| is_visible && it.owns(id)).map(|it| it.0.to_owned()),
+                user: owner.filter(|it| is_visible && it.owns(id)).map(|it| it.name.to_owned()),
                 address: origin.filter(|_| is_visible).map(|it| it.address.to_string()),
                 age_seconds: origin.map(|it| now_ms.saturating_sub(it.granted_unix_ms) / 1_000),
                 // A closed lease has no record, but holds its locks until their keys are removed.

@@ -61,7 +61,10 @@ async fn add(State(gateway): State<HttpGateway>, Json(new): Json<NewUser>) -> An
     let tokens = if is_anonymous { Vec::new() } else { vec![hash] };
     let requests_per_second = requests_per_second.filter(|rate| *rate > 0);
     let storage_bytes = storage_bytes.filter(|bytes| *bytes > 0);
-    let user = User { tokens, grants, expires_unix_ms, requests_per_second, storage_bytes };
+
+    // The director chooses the salt, since this gateway may not know the format level yet.
+    let user =
+        User { tokens, grants, expires_unix_ms, requests_per_second, storage_bytes, salt: None };
     let user = gone(change_user(&gateway, name, UserChange::Add(user)).await?)?;
     Ok(Json(UserToken { user, token: (!is_anonymous).then_some(token) }))
 }
