@@ -27,7 +27,10 @@ pub(crate) fn shared_routes() -> &'static Routes<()> {
 }
 
 fn routes() -> Routes {
-    Routes::new().anyone(routes!(docs)).anyone(routes!(file).fails(&[ErrorCode::NotFound]))
+    Routes::new()
+        .anyone(routes!(docs))
+        .anyone(routes!(docs_folder))
+        .anyone(routes!(file).fails(&[ErrorCode::NotFound]))
 }
 
 /// Returns a page for browsing this API.
@@ -35,6 +38,13 @@ fn routes() -> Routes {
     responses((status = 303, description = "The page is at `/docs/index.html`", headers(("location" = String, description = "The URL of the page")))))]
 async fn docs() -> Redirect {
     Redirect::to("/docs/index.html")
+}
+
+/// Returns a page for browsing this API.
+#[utoipa::path(get, path = "/docs/", tag = "process",
+    responses((status = 303, description = "The page is at `/docs/index.html`", headers(("location" = String, description = "The URL of the page")))))]
+async fn docs_folder() -> Redirect {
+    docs().await
 }
 
 /// Returns a file of the API browser.
@@ -48,7 +58,13 @@ async fn file(Path(name): Path<String>) -> Result<Response, Failure> {
         let detail = format!("there is no {name:?}: the page is /docs/index.html");
         return Err(Failure::new(ErrorCode::NotFound, detail));
     };
-    let bytes = if file.gzpipped { unpacked(&file.bytes)? } else { file.bytes.into_owned() };
+
+    let mut bytes = if file.gzpipped { unpacked(&file.bytes)? } else { file.bytes.into_owned() };
+    if name == "index.html" {
+        let page = String::from_utf8_lossy(&bytes);
+        bytes = page.replace("<title>Swagger UI<", "<title>Plinth API<").into_bytes();
+    }
+
     let mut response = bytes.into_response();
     let headers = response.headers_mut();
     if let Ok(kind) = HeaderValue::try_from(file.content_type) {

@@ -203,6 +203,10 @@ pub(crate) fn finish(parts: &[Arc<OpenApi>]) -> OpenApi {
     let mut openapi = schemas::name(openapi);
     let mut strict = BTreeSet::new();
     for operation in openapi.paths.paths.values_mut().flat_map(operations) {
+        // Summaries come from doc comments, but OpenAPI allows Markdown only in descriptions.
+        if let Some(summary) = &mut operation.summary {
+            summary.retain(|it| it != '`');
+        }
         for (status, response) in &mut operation.responses.responses {
             if let RefOr::T(response) = response
                 && response.description.is_empty()

@@ -90,6 +90,9 @@ async fn the_page_for_people_needs_nothing_from_elsewhere() {
         let page = client.get(format!("{url}{place}")).send().await.expect("a page");
         assert_eq!(page.status(), 200);
         let page = page.text().await.expect("a text");
+        assert!(page.contains("<title>Plinth API</title>"), "{page}");
+        let folder = client.get(format!("{url}/docs/")).send().await.expect("an answer");
+        assert_eq!(folder.headers()["location"], place.as_str());
         let links = page.split('"').filter(|text| text.ends_with(".js") || text.ends_with(".css"));
         let mut count = 0;
         for link in links {
