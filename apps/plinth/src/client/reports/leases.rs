@@ -1,5 +1,7 @@
 //! `plinth lease list`.
 
+use std::cmp::Reverse;
+
 use plinth_api::leases::{LeaseList, ListedLease};
 use serde_json::json;
 
@@ -13,7 +15,7 @@ const PATH: &str = "/v1/leases";
 
 /// Prints leases, or the holder and the waiters of one lock.
 pub(crate) fn list(ask: &AskArgs, args: &LeaseListArgs) -> Result<(), Stop> {
-    let list = fetch(ask, args)?;
+    let mut list = fetch(ask, args)?;
     if ask.json {
         say(&json!(list));
         return Ok(());
@@ -26,6 +28,10 @@ pub(crate) fn list(ask: &AskArgs, args: &LeaseListArgs) -> Result<(), Stop> {
             _ => "there are no leases that you may see",
         });
     } else {
+        // The gateway orders one lock's queue itself.
+        if args.lock.is_none() {
+            group_by_lock(&mut list.leases);
+        }
         say(&listing(
             ["LEASE", "USER", "CLIENT", "AGE", "LEFT", "TTL", "LOCK OR KEYS"],
             list.leases.iter().map(row),
@@ -64,6 +70,15 @@ fn fetch(ask: &AskArgs, args: &LeaseListArgs) -> Result<LeaseList, Stop> {
     }
 }
 
+/// Sorts leases by their lock, with the holder before its waiters. Leases without a lock follow in their given order.
+fn group_by_lock(leases: &mut [ListedLease]) {
+    leases.sort_by_key(|lease| {
+        let age = Reverse(lease.age_seconds);
+        let place = lease.lock.as_ref().map(|lock| (lock.name.clone(), !lock.holds, age));
+        (place.is_none(), place)
+    });
+}
+
 fn row(lease: &ListedLease) -> [String; 7] {
     let label = lease.lock.as_ref().and_then(|lock| lock.label.as_deref());
     let client = match (label, lease.address.as_deref()) {
@@ -90,4 +105,25 @@ fn row(lease: &ListedLease) -> [String; 7] {
         duration(lease.ttl.seconds()),
         purpose,
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_holder_of_each_lock_precedes_its_waiters() {
+        let lease = |lock: Option<(&str, bool)>| -> ListedLease {
+            let lock = lock.map(|(name, holds)| json!({"name": name, "holds": holds}));
+            let lease = json!({"api": "http", "ttl": "5s", "remaining_seconds": 1, "keys": ["k"],
+                "more_keys": false, "lock": lock});
+            serde_json::from_value(lease).unwrap()
+        };
+        let mut leases =
+            [None, Some(("b", false)), Some(("a", true)), Some(("b", true))].map(lease);
+
+        group_by_lock(&mut leases);
+        let purposes = leases.map(|lease| row(&lease)[6].clone());
+        assert_eq!(purposes, ["holds a", "holds b", "waits for b", "k"]);
+    }
 }
