@@ -22,6 +22,9 @@ pub struct SpaceUsage {
     /// The largest folders directly below the prefix, largest first. The remainder of the totals belongs to smaller
     /// folders and to keys in no folder.
     pub folders: Vec<FolderUsage>,
+    /// The largest keys that are in no folder, largest first. Only keys that were counted are considered.
+    #[serde(default)]
+    pub largest_keys: Vec<KeyUsage>,
     /// The ranges that are missing from the figures, in key order. Normally empty.
     pub unmeasured: Vec<UnmeasuredRange>,
 }
@@ -37,6 +40,15 @@ pub struct FolderUsage {
     pub keys: u64,
     /// True if every key of the folder was counted. Otherwise its figures are estimates.
     pub exact: bool,
+}
+
+/// The size of one key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct KeyUsage {
+    /// The whole key.
+    pub key: Key,
+    /// The bytes of the key and its value.
+    pub bytes: u64,
 }
 
 /// A range whose size is unknown, because its shard is unavailable or its storages have just started.
@@ -103,6 +115,9 @@ pub struct RangeUsage {
     pub keys: u64,
     /// The first, the last and the largest folders, in key order.
     pub folders: Vec<FolderUsage>,
+    /// The keys in no folder, if the range was counted. They are never sent.
+    #[serde(skip)]
+    pub loose_keys: Vec<KeyUsage>,
 }
 
 /// The path at a gateway where `GET` returns a [`SpaceUsage`].

@@ -9,8 +9,8 @@ use std::time::Duration;
 use futures::{FutureExt as _, StreamExt as _, stream};
 use plinth_api::Target;
 use plinth_api::space::{
-    ESTIMATE_FOLDERS, FolderEstimateRequest, FolderQuery, FolderUsage, RangeUsage, SpaceUsage,
-    UnmeasuredRange,
+    ESTIMATE_FOLDERS, FolderEstimateRequest, FolderQuery, FolderUsage, KeyUsage, RangeUsage,
+    SpaceUsage, UnmeasuredRange,
 };
 use plinth_types::{KeyRange, KeyRow, Tag};
 use tokio::time::{Instant, sleep};
@@ -126,6 +126,9 @@ impl Survey<'_> {
             if let Some(prefix) = self.query.folder_of(key) {
                 let folder = FolderUsage { prefix: prefix.into(), bytes, keys: 1, exact: true };
                 append(&mut usage.folders, folder);
+            } else {
+                // A copy, because the key shares the memory of the whole page.
+                usage.loose_keys.push(KeyUsage { key: key.as_bytes().into(), bytes });
             }
         }
         Ok((usage, page.rest))
@@ -195,10 +198,15 @@ impl Totals {
             append(&mut self.usage.folders, folder);
         }
         query.prune(&mut self.usage.folders);
+
+        self.usage.loose_keys.extend(usage.loose_keys);
+        self.usage.loose_keys.sort_by_key(|key| Reverse(key.bytes));
+        self.usage.loose_keys.truncate(query.limit);
     }
 
     fn finish(self, query: &FolderQuery) -> SpaceUsage {
-        let Totals { usage: RangeUsage { bytes, keys, mut folders }, uncounted, unmeasured } = self;
+        let Totals { usage, uncounted, unmeasured } = self;
+        let RangeUsage { bytes, keys, mut folders, loose_keys: largest_keys } = usage;
         folders.sort_by_key(|folder| Reverse(folder.bytes));
         folders.truncate(query.limit);
         for folder in &mut folders {
@@ -207,7 +215,7 @@ impl Totals {
         }
 
         let (prefix, exact) = (query.prefix.clone(), uncounted.is_empty());
-        SpaceUsage { prefix, bytes, keys, exact, folders, unmeasured }
+        SpaceUsage { prefix, bytes, keys, exact, folders, largest_keys, unmeasured }
     }
 }
 

@@ -38,7 +38,7 @@ pub(super) fn estimate(sample: &Sample, range: &KeyRange, query: &FolderQuery) -
 
     query.prune(&mut folders);
     let size = sample.size(range);
-    RangeUsage { bytes: size.bytes, keys: size.keys, folders }
+    RangeUsage { bytes: size.bytes, keys: size.keys, folders, loose_keys: Vec::new() }
 }
 
 #[cfg(test)]

@@ -150,6 +150,9 @@ fn small_prefixes_are_counted_and_large_ones_estimated_also_after_a_restart() {
         assert_eq!(column(&all["folders"], "/bytes"), json!([60_000, 10_000, 800]));
         assert_eq!(column(&all["folders"], "/exact"), json!([false, false, true]));
 
+        let flat = client.send("GET /v1/space?prefix=a/x&limit=2").await.json();
+        assert_eq!(column(&flat["largest_keys"], "/bytes"), json!([20, 20]));
+
         bed.power(0).await;
         bed.power(3).await;
         let is_complete = |usage: &Value| usage["unmeasured"] == json!([]);

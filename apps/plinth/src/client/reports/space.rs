@@ -9,6 +9,9 @@ use crate::cli::DuArgs;
 use crate::client::stop::Stop;
 use crate::output::{listing, note, say, size};
 
+/// A key of this size gets its own row, although it is in no folder.
+const LARGE_KEY_BYTES: u64 = 100_000;
+
 /// Prints the size of a prefix and of its largest folders.
 pub(crate) fn du(args: &DuArgs) -> Result<(), Stop> {
     let usage: SpaceUsage = Query::new(SPACE_PATH)
@@ -49,9 +52,14 @@ fn describe(usage: &SpaceUsage) -> String {
     let mut rows: Vec<_> =
         folders().map(|it| row(it.bytes, it.keys, it.exact, key(&it.prefix))).collect();
 
+    let large_keys = || usage.largest_keys.iter().filter(|it| it.bytes >= LARGE_KEY_BYTES);
+    rows.extend(large_keys().map(|it| row(it.bytes, 1, true, key(&it.key))));
+
     // Estimates of the folders can add up to more than that of the total.
-    let other_bytes = usage.bytes.saturating_sub(folders().map(|it| it.bytes).sum());
-    let other_keys = usage.keys.saturating_sub(folders().map(|it| it.keys).sum());
+    let listed_bytes = folders().map(|it| it.bytes).chain(large_keys().map(|it| it.bytes));
+    let listed_keys = folders().map(|it| it.keys).chain(large_keys().map(|_| 1));
+    let other_bytes = usage.bytes.saturating_sub(listed_bytes.sum());
+    let other_keys = usage.keys.saturating_sub(listed_keys.sum());
     if other_bytes > 0 && !rows.is_empty() {
         rows.push(row(other_bytes, other_keys, is_exact, "(other)".to_owned()));
     }
@@ -62,6 +70,16 @@ fn describe(usage: &SpaceUsage) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_large_key_in_no_folder_has_its_own_row() {
+        let keys = json!([{"key": "dump", "bytes": 1_400_000}, {"key": "small", "bytes": 10}]);
+        let usage = json!({"prefix": "", "bytes": 1_400_010, "keys": 2, "exact": true, "folders": [], "largest_keys": keys, "unmeasured": []});
+
+        let table = describe(&serde_json::from_value(usage).unwrap());
+        let names = table.lines().skip(1).filter_map(|line| line.split_whitespace().last());
+        assert_eq!(Vec::from_iter(names), ["dump", "(other)", "(total)"]);
+    }
 
     #[test]
     fn estimates_are_marked_and_the_remainder_has_a_row() {

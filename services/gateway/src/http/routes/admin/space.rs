@@ -1,6 +1,7 @@
 //! The space that prefixes take.
 
 use axum::response::{IntoResponse as _, Response};
+use plinth_api::ErrorCode;
 use plinth_api::space::{FolderQuery, SpaceUsage};
 use plinth_service::{Fails as _, Failure, Json, Routes};
 use plinth_types::KeyRange;
@@ -38,6 +39,15 @@ async fn space(
     let mut reservation = scoped.begin_read(ANSWER_BYTES).await?;
     let usage = Box::pin(scoped.database().space_usage(&query, reservation.time_left()));
     let usage = usage.await.map_err(failed)?;
-    reservation.shrink_to(usage.folders.iter().map(|folder| folder.prefix.0.len()).sum());
+
+    // Totals of zero would say that the prefix is empty.
+    if let Some(gap) = usage.unmeasured.first().filter(|_| usage.keys == 0) {
+        let detail = format!("the prefix cannot be measured now: {}", gap.reason);
+        return Err(Failure::new(ErrorCode::NotReady, detail));
+    }
+
+    let folders = usage.folders.iter().map(|folder| &folder.prefix);
+    let names = folders.chain(usage.largest_keys.iter().map(|it| &it.key));
+    reservation.shrink_to(names.map(|name| name.0.len()).sum());
     Ok(respond::until_sent(reservation, Json(usage).into_response()))
 }
