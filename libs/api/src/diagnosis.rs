@@ -75,7 +75,7 @@ impl Census {
     }
 }
 
-/// Requests for keys and transactions over the last five minutes.
+/// Requests for keys and transactions over the last five minutes, or the last hour.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Traffic {
     /// The number of gateways whose requests are included.
@@ -91,7 +91,7 @@ pub struct Traffic {
 pub struct TrafficSample {
     /// Reads per second.
     pub reads: f64,
-    /// Writes and transactions per second.
+    /// Writes per second, including transactions that write.
     pub writes: f64,
     /// Conflicts and failed conditions per second.
     pub conflicts: f64,
@@ -101,13 +101,17 @@ pub struct TrafficSample {
     pub write_p99_ms: f64,
 }
 
-/// Selects the gateways whose traffic is reported.
+/// Selects the gateways and the period whose traffic is reported.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, utoipa::IntoParams)]
 pub struct TrafficQuery {
     /// Report only the requests of this gateway.
     #[serde(default)]
     #[param(required = false)]
     pub local: bool,
+    /// Report the last hour in samples of 10 s, instead of five minutes in samples of 2 s.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[param(required = false)]
+    pub hour: bool,
 }
 
 /// `GET /v1/traffic`.

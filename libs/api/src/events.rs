@@ -146,6 +146,8 @@ pub struct EventsQuery {
     pub limit: Option<u32>,
     /// Return only events older than the one with this id. Pass the `next` of the previous page.
     pub before: Option<String>,
+    /// Search only this gateway's copy of the latest 100 events. This works during an outage, but may miss the newest ones.
+    pub cached: Option<bool>,
 }
 
 /// A page of the cluster's history.

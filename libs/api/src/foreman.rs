@@ -8,6 +8,7 @@ use plinth_types::{ClusterId, Epoch, NodeId, Pid, ServiceKind, ServiceName, Stor
 use serde::{Deserialize, Serialize};
 
 use crate::contact::CoordinatorContact;
+use crate::resources::NodeResources;
 use crate::{Endpoint, Nothing};
 
 /// The time over which [`Worker::restarts`] counts exits.
@@ -77,6 +78,9 @@ pub struct NodeReport {
     /// True from the beginning of a planned stop: other nodes are to take over the leadership and the roles.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopping: bool,
+    /// The node's use of its machine, once the foreman has measured it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resources: Option<NodeResources>,
 }
 
 plinth_types::decode_once!(NodeReport);

@@ -503,6 +503,9 @@ pub struct ClusterStatus {
     /// The releases of Plinth that run on each node that reports.
     #[serde(default)]
     pub releases: Vec<crate::diagnosis::NodeReleases>,
+    /// The resources and the logs of each node that reports.
+    #[serde(default)]
+    pub nodes: Vec<crate::resources::NodeFigures>,
     /// The status of a coordinator.
     pub coordinator: Option<crate::coordinator::Status>,
     /// The status of the director.

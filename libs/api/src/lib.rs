@@ -30,6 +30,7 @@ pub mod log;
 pub mod members;
 pub mod nodes;
 pub mod resolver;
+pub mod resources;
 pub mod sequencer;
 pub mod shards;
 pub mod space;

@@ -379,6 +379,14 @@ impl SyncTimes {
     /// The number of completed syncs that a log reports.
     pub const KEPT: usize = 5;
 
+    /// The median of the latest completed syncs, if there are any.
+    #[must_use]
+    pub fn median_ms(&self) -> Option<u64> {
+        let mut times = self.recent_ms.clone();
+        times.sort_unstable();
+        times.get(times.len() / 2).copied()
+    }
+
     /// The duration of the last sync, or of the one in flight if that is already longer.
     #[must_use]
     pub fn latest_ms(&self) -> u64 {

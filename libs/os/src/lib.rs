@@ -10,6 +10,8 @@
 //! | [`ProcessHandle`] | Works for processes that are not children. Never signals a later process with the same id. The descriptor becomes readable when the process exits, and stays so. |
 //! | [`process_start_ticks`] | Constant for a process, even if the clock is set, and different for a later process with the same id. `None` for a zombie. The unit is free, but the foreman stores the value. |
 //! | [`process_cpu_time`] | Includes all threads and no children. Accurate to 10 ms. |
+//! | [`thread_cpu_waits`] | Counts only the time in which a thread could run. Thread ids are unique across processes. Empty on a system that does not measure it. |
+//! | [`process_memory_kib`] | Excludes mapped files. |
 //! | [`process_command_line`] | Keeps the bytes and boundaries of the arguments. |
 //! | [`process_working_directory`] | Leads to the directory even if that was renamed after the process started. |
 //! | [`process_parents`] | Includes every process of this user that exists throughout the call. |
@@ -30,6 +32,7 @@
 //! |---|---|
 //! | [`machine_memory_bytes`] | Excludes swap. |
 //! | [`memory_limit_bytes`] | The lowest limit that applies. Always `None` on a system without such limits. |
+//! | [`cpu_quota`] | The lowest quota that applies. Always `None` on a system without quotas. |
 //! | [`MachineLock`] | Excludes every process that shares the loopback interface, whatever its user or file system. Ends with its holder, even after SIGKILL. Programs that the holder starts do not inherit it. |
 //!
 //! # Files
@@ -45,10 +48,11 @@ mod linux;
 
 #[cfg(target_os = "linux")]
 pub use linux::{
-    MachineLock, ProcessHandle, SecretFile, adopt_orphans, anonymous_memory_kib, die_with_parent,
-    drop_cached_pages, is_signal_ignored, machine_memory_bytes, memory_limit_bytes,
-    process_command_line, process_cpu_time, process_parents, process_start_ticks,
-    process_working_directory, reserve_space, running_executable,
+    CpuQuota, MachineLock, ProcessHandle, SecretFile, adopt_orphans, anonymous_memory_kib,
+    cpu_quota, die_with_parent, drop_cached_pages, is_signal_ignored, machine_memory_bytes,
+    memory_limit_bytes, process_command_line, process_cpu_time, process_memory_kib,
+    process_parents, process_start_ticks, process_working_directory, reserve_space,
+    running_executable, thread_cpu_waits,
 };
 
 #[cfg(not(target_os = "linux"))]

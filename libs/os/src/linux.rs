@@ -67,6 +67,26 @@ pub fn process_cpu_time(pid: u32) -> Option<Duration> {
     StatLine(&read_stat(pid)?).cpu_time()
 }
 
+/// Returns the id of each thread of a process, with the time that it has spent waiting for a processor.
+#[must_use]
+pub fn thread_cpu_waits(pid: u32) -> Vec<(u32, Duration)> {
+    let with_wait = |entry: io::Result<fs::DirEntry>| {
+        let entry = entry.ok()?;
+        let thread: u32 = entry.file_name().to_str()?.parse().ok()?;
+
+        // The fields are the nanoseconds on a processor and in the run queue, and the number of time slices.
+        let times = fs::read_to_string(entry.path().join("schedstat")).ok()?;
+        Some((thread, Duration::from_nanos(times.split(' ').nth(1)?.parse().ok()?)))
+    };
+    fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().filter_map(with_wait).collect()
+}
+
+/// Returns a process's resident memory that no file backs, or `None` if the system does not report it.
+#[must_use]
+pub fn process_memory_kib(pid: u32) -> Option<u64> {
+    read_kib(&format!("/proc/{pid}/status"), "RssAnon:")
+}
+
 /// Returns a process's program and arguments, each followed by a zero byte, or `None` if they cannot be read. The
 /// result is empty for a zombie, and for a moment after a program starts.
 #[must_use]
@@ -202,6 +222,60 @@ fn cgroup_limit(memberships: &str, read: impl Fn(&Path) -> Option<String>) -> Op
     files.filter_map(|file| read(&file)?.trim().parse().ok()).min()
 }
 
+/// The limit on the processor time of a container or service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CpuQuota {
+    /// The limit, in thousandths of a processor.
+    pub millicores: u32,
+    /// The time for which the limit has stopped the processes so far.
+    pub throttled: Duration,
+}
+
+/// Returns the quota of this process's container or service, if it has one.
+#[must_use]
+pub fn cpu_quota() -> Option<CpuQuota> {
+    let memberships = fs::read_to_string("/proc/self/cgroup").ok()?;
+    cgroup_quota(&memberships, |path| fs::read_to_string(path).ok())
+}
+
+/// Returns the lowest quota of this process's cgroup and its ancestors, in version 1 or 2.
+fn cgroup_quota(memberships: &str, read: impl Fn(&Path) -> Option<String>) -> Option<CpuQuota> {
+    let hierarchies = memberships.lines().filter_map(|line| {
+        let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
+        if controllers.is_empty() {
+            return Some(("/sys/fs/cgroup", path));
+        }
+        controllers.split(',').any(|it| it == "cpu").then_some(("/sys/fs/cgroup/cpu", path))
+    });
+    let groups = hierarchies.flat_map(|(root, path)| {
+        let groups = Path::new(path.trim_start_matches('/')).ancestors();
+        groups.map(move |group| Path::new(root).join(group))
+    });
+
+    let quotas = groups.filter_map(|group| group_quota(|file| read(&group.join(file))));
+    quotas.min_by_key(|quota| quota.millicores)
+}
+
+/// Parses the files of one cgroup. One without a quota has `max` or `-1` in its place.
+fn group_quota(read: impl Fn(&str) -> Option<String>) -> Option<CpuQuota> {
+    let version_1 = || Some([read("cpu.cfs_quota_us")?, read("cpu.cfs_period_us")?].join(" "));
+    let limit = read("cpu.max").or_else(version_1)?;
+    let mut numbers = limit.split_ascii_whitespace().map(|it| it.parse::<u64>().ok());
+    let (quota_us, period_us) = (numbers.next()??, numbers.next()??);
+
+    let stat = read("cpu.stat")?;
+    let counter = |label: &str| -> Option<u64> {
+        stat.lines().find_map(|line| line.strip_prefix(label))?.parse().ok()
+    };
+    let summed_us =
+        counter("throttled_usec ").or_else(|| Some(counter("throttled_time ")? / 1_000))?;
+
+    // The kernel sums the time over all processors, so it can exceed the length of the throttled periods.
+    let throttled_us = summed_us.min(counter("nr_throttled ")?.saturating_mul(period_us));
+    let millicores = u32::try_from(quota_us.saturating_mul(1_000).checked_div(period_us)?).ok()?;
+    Some(CpuQuota { millicores, throttled: Duration::from_micros(throttled_us) })
+}
+
 /// A named lock among the processes that share a loopback interface. Dropping it or exiting releases it.
 ///
 /// The lock is an abstract socket, which belongs to the network namespace and leaves no file behind.
@@ -317,6 +391,29 @@ mod tests {
         assert_eq!(cgroup_limit("0::/a/b\n", read), Some(2_000));
         assert_eq!(cgroup_limit("4:memory:/docker/1\n0::/\n", read), Some(1_000));
         assert_eq!(cgroup_limit("0::/other\n", read), None);
+    }
+
+    #[test]
+    fn the_lowest_quota_applies_with_its_throttled_time() {
+        let read = |path: &Path| {
+            let content = match path.to_str()?.strip_prefix("/sys/fs/cgroup/")? {
+                "a/b/cpu.max" => "max 100000\n",
+                "a/cpu.max" => "50000 100000\n",
+                "a/cpu.stat" => "nr_throttled 10\nthrottled_usec 700000\n",
+                "cpu/cpu.cfs_quota_us" => "-1\n",
+                "cpu/c/cpu.cfs_quota_us" => "2000\n",
+                "cpu/cpu.cfs_period_us" | "cpu/c/cpu.cfs_period_us" => "100000\n",
+                "cpu/c/cpu.stat" => "nr_throttled 10\nthrottled_time 4000000000\n",
+                _ => return None,
+            };
+            Some(content.to_owned())
+        };
+        let quota =
+            |millicores, ms| Some(CpuQuota { millicores, throttled: Duration::from_millis(ms) });
+
+        assert_eq!(cgroup_quota("0::/a/b\n", read), quota(500, 700));
+        assert_eq!(cgroup_quota("3:cpuset:/\n2:cpu,cpuacct:/c\n0::/\n", read), quota(20, 1_000));
+        assert_eq!(cgroup_quota("3:cpuset:/c\n2:cpu:/\n0::/\n", read), None);
     }
 
     #[test]

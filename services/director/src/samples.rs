@@ -36,6 +36,7 @@ pub(crate) fn node(name: &str, zone: &str, kinds: &[ServiceKind]) -> NodeReport 
         format_level: Some(FORMAT_LEVEL),
         certificate: None,
         stopping: false,
+        resources: None,
     }
 }
 

@@ -550,6 +550,7 @@ fn snapshot(context: &Context, config: &Config, machine: &Workers) -> Snapshot {
             format_level: Some(FORMAT_LEVEL),
             certificate: None,
             stopping: false,
+            resources: None,
         },
         missing: machine.health().missing,
     }

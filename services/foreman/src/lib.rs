@@ -23,6 +23,7 @@ mod http;
 mod planned_stop;
 mod registration;
 mod removal;
+mod resources;
 pub mod spawner;
 pub mod workers;
 
@@ -71,7 +72,8 @@ async fn run(host: Host, config: Config, disk: Arc<dyn Disk>, spawner: Arc<dyn S
         Ok(begun) => begun,
         Err(error) => return exit(&error),
     };
-    registration::spawn(&context, &coordinators, &snapshot, &sender);
+    let resources = resources::spawn(&context, directory_path.clone(), &snapshot);
+    registration::spawn(&context, &coordinators, &snapshot, &resources, &sender);
     context.set_state("serving");
     let cleaning =
         removal::clean(context.clone(), Arc::clone(&disk), directory_path, coordinators.clone());

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use crate::config::{REFUSED_FOR, REPORT_EVERY, REPORT_LIMIT};
 use crate::coordinators::Targets;
 use crate::handle::{Message, Snapshot};
+use crate::resources::LatestResources;
 
 /// The pause after the first report that did not get through; it doubles up to the usual interval.
 /// Short, because at a cold start everybody waits for the coordinators to appear.
@@ -43,10 +44,11 @@ pub(crate) fn spawn(
     context: &Context,
     coordinators: &Targets,
     snapshot: &watch::Receiver<Arc<Snapshot>>,
+    resources: &LatestResources,
     driver: &mpsc::Sender<Message>,
 ) {
     let (context, snapshot, driver) = (context.clone(), snapshot.clone(), driver.clone());
-    let mut targets = coordinators.clone();
+    let (mut targets, resources) = (coordinators.clone(), resources.clone());
     drop(context.scope().clone().spawn("registrations", async move {
         let accepted = Accepted::default();
         let mut reported: BTreeSet<Target> = BTreeSet::new();
@@ -58,6 +60,7 @@ pub(crate) fn spawn(
                     coordinator.clone(),
                     targets.clone(),
                     snapshot.clone(),
+                    resources.clone(),
                     driver.clone(),
                     accepted.clone(),
                 );
@@ -77,6 +80,7 @@ async fn report(
     coordinator: Target,
     targets: Targets,
     mut snapshot: watch::Receiver<Arc<Snapshot>>,
+    resources: LatestResources,
     driver: mpsc::Sender<Message>,
     accepted: Accepted,
 ) {
@@ -92,6 +96,9 @@ async fn report(
         let (sent, period) = (Instant::now(), context.runtime().until_tick(REPORT_EVERY));
         let is_direct = previous.as_ref() == Some(&report) && reaches_all(&targets, &accepted);
         let path = if is_direct { DIRECT_REPORT_PATH } else { REPORT.path };
+
+        // New measurements are no reason to forward a report, so they are left out of the comparison.
+        report.resources = *resources.borrow();
         let answer =
             context.peers().call_at(&coordinator, &REPORT, path, &report, None, REPORT_LIMIT).await;
         let pause = match answer {
@@ -130,6 +137,7 @@ async fn report(
                 pause
             }
         };
+        report.resources = None;
         previous = Some(report);
 
         let earliest = Instant::now() + BREATH;

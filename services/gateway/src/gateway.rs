@@ -14,8 +14,8 @@ use tokio::time::Instant;
 use crate::access::Gatekeeper;
 use crate::activity::Recorder;
 use crate::cluster::{
-    Coordinators, ForemanContact, Observer, Readiness, RejoinProbe, ReleaseCache, export_diagnosis,
-    report_findings, start_backups,
+    Coordinators, EventCache, ForemanContact, Observer, Readiness, RejoinProbe, ReleaseCache,
+    ResourceRecorder, export_diagnosis, report_findings, start_backups,
 };
 use crate::config::{Config, EtcdPort};
 use crate::core::admission::WriteGate;
@@ -75,6 +75,8 @@ impl Gateway {
             issuers: Box::new(move || tokens.signed_tokens().problems()),
             releases: ReleaseCache::default(),
             recorder,
+            resources: ResourceRecorder::new(),
+            events: EventCache::default(),
         });
         export_diagnosis(&observer);
         report_findings(&observer);

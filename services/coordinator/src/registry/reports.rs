@@ -30,14 +30,16 @@ pub(crate) struct Reports {
 }
 
 impl Reports {
-    /// Stores a report. Returns true if it differs from the node's previous one.
+    /// Stores a report. Returns true if it differs from the node's previous one in more than its measurements.
     pub(super) fn report(&mut self, now: Instant, report: NodeReport) -> bool {
         self.expire(now);
         if !self.is_listening(now) {
             self.listening_since = Some(now);
         }
         let before = self.reports.insert(report.node.clone(), (now, report.clone()));
-        before.is_none_or(|(_, before)| before != report)
+        before.is_none_or(|(_, before)| {
+            NodeReport { resources: report.resources, ..before } != report
+        })
     }
 
     /// Returns true if every running node has had the time to report. Before that, a missing report says nothing.
@@ -247,6 +249,7 @@ mod tests {
             format_level: None,
             certificate: None,
             stopping: false,
+            resources: None,
         }
     }
 

@@ -46,6 +46,7 @@ fn report(foreman: &Played, store: Option<StoreId>) -> NodeReport {
         format_level: Some(FORMAT_LEVEL),
         certificate: None,
         stopping: false,
+        resources: None,
     }
 }
 

@@ -445,6 +445,7 @@ async fn report(
                 format_level: reads.lock().unwrap().get(on).copied().unwrap_or(Some(FORMAT_LEVEL)),
                 certificate: None,
                 stopping: false,
+                resources: None,
             };
             for coordinator in &file.coordinators {
                 let target = Target::address(&coordinator.address);

@@ -330,6 +330,7 @@ impl World {
             format_level: self.reads.get(node).copied().unwrap_or(Some(FORMAT_LEVEL)),
             certificate: None,
             stopping: false,
+            resources: None,
         }
     }
 

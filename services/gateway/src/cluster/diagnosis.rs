@@ -16,6 +16,7 @@ use plinth_system_config::{NodeState, RecoveryPhase};
 use plinth_types::{Epoch, NodeId, ServiceRef};
 
 use super::backups::IMPORT_UNFINISHED;
+use super::node_figures::starvation;
 use super::remedies::{Inventory, in_order};
 use super::wording::{CRITICAL, INFO, RECOVER, WARNING, are, list};
 
@@ -164,7 +165,7 @@ impl Observation {
         health.healthy &= health.reasons.is_empty();
     }
 
-    /// Returns the status without the releases and the notice about the format level.
+    /// Returns the status without the releases, the nodes' figures and the notice about the format level.
     pub(crate) fn into_status(self) -> ClusterStatus {
         let findings = self.findings();
         let ready = self.is_epoch_ready() && self.serves() && !self.is_importing();
@@ -193,6 +194,7 @@ impl Observation {
             findings,
             notices,
             releases: Vec::new(),
+            nodes: Vec::new(),
             coordinator: self.coordinator,
             director: self.director,
         }
@@ -215,6 +217,8 @@ impl Observation {
         let blamed: Vec<NodeId> = findings.iter().flat_map(|it| &it.nodes).cloned().collect();
         findings
             .extend(self.nodes.iter().flat_map(|it| &it.nodes).flat_map(|it| self.restarts(it)));
+        // A starved node can cause any of the following.
+        findings.extend(self.nodes.iter().flat_map(|it| &it.nodes).filter_map(starvation));
         findings.extend(self.unavailable_shards());
         findings.extend(self.last_copies());
         findings.extend(self.config_majority());

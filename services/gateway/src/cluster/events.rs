@@ -1,5 +1,6 @@
-//! Reads the history of events from the system shard.
+//! Reads the history of events from the system shard, and keeps the latest ones for an outage.
 
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use plinth_api::events::{ClusterEvent, ClusterEvents};
@@ -8,6 +9,34 @@ use plinth_client::{ClientError, RangeOptions};
 use super::readiness::Readiness;
 
 const PAGE_ROWS: usize = 500;
+const CACHED_EVENTS: usize = 100;
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// This gateway's copy of the latest events, newest first.
+#[derive(Default)]
+pub(crate) struct EventCache(Mutex<Vec<ClusterEvent>>);
+
+impl EventCache {
+    /// Reads the latest events. Returns false, and keeps the old ones, if that fails.
+    pub(super) async fn refresh(&self, readiness: &Readiness) -> bool {
+        let read = read_events(readiness, None, CACHED_EVENTS, |_| true, REFRESH_TIMEOUT).await;
+        let Ok(ClusterEvents { events, .. }) = read else { return false };
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = events;
+        true
+    }
+
+    /// Returns what [`read_events`] would, if the history consisted of the copy.
+    pub(crate) fn select(
+        &self,
+        before: Option<&str>,
+        limit: usize,
+        matches: impl Fn(&ClusterEvent) -> bool,
+    ) -> ClusterEvents {
+        let events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let older = events.iter().filter(|event| before.is_none_or(|id| event.id.as_str() < id));
+        first_page(older.filter(|event| matches(event)).cloned().collect(), limit)
+    }
+}
 
 /// Returns up to `limit` matching events below the id `before`, newest first. Only administrators may see them.
 ///
@@ -36,8 +65,12 @@ pub(crate) async fn read_events(
         range.to = Some(last.key.clone());
     }
 
+    Ok(first_page(events, limit))
+}
+
+fn first_page(mut events: Vec<ClusterEvent>, limit: usize) -> ClusterEvents {
     let has_more = events.len() > limit;
     events.truncate(limit);
     let next = events.last().filter(|_| has_more).map(|event| event.id.clone());
-    Ok(ClusterEvents { events, next })
+    ClusterEvents { events, next }
 }

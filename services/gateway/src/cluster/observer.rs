@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use futures::future::join;
+use futures::future::{join, join3};
 use plinth_api::coordinator::Nodes;
 use plinth_api::gateway::ClusterStatus;
 use plinth_api::{Nothing, Target, coordinator, director};
@@ -13,9 +13,11 @@ use plinth_system_config::Stamp;
 use super::coordinators::{ASK, Coordinators};
 use super::copies::CopySurvey;
 use super::diagnosis::Observation;
+use super::events::EventCache;
 use super::readiness::Readiness;
 use super::releases::ReleaseCache;
-use super::{backups, format_level, slow_requests, version_digits};
+use super::resource_history::ResourceRecorder;
+use super::{backups, format_level, node_figures, slow_requests, version_digits};
 use crate::activity::Recorder;
 
 pub(crate) struct Observer {
@@ -27,18 +29,21 @@ pub(crate) struct Observer {
     pub(crate) backups: Arc<Agent>,
     pub(crate) releases: ReleaseCache,
     pub(crate) recorder: Arc<Recorder>,
+    pub(crate) resources: ResourceRecorder,
+    pub(crate) events: EventCache,
 }
 
 impl Observer {
     /// Returns the response of `/v1/status`.
     pub(crate) async fn status(&self) -> ClusterStatus {
-        let (mut releases, mut slow_requests) = (Vec::new(), None);
+        let (mut releases, mut slow_requests, mut figures) = (Vec::new(), None, Vec::new());
         let nodes = async {
             let nodes = self.nodes().await?;
             let resolved = self.releases.resolve(self.context.peers(), &nodes.nodes);
             let slowness =
                 slow_requests::at_any_gateway(&self.context, &self.recorder, &nodes.nodes);
-            (releases, slow_requests) = join(resolved, slowness).await;
+            let collected = node_figures::collect(&self.context, &nodes.nodes);
+            (releases, slow_requests, figures) = join3(resolved, slowness, collected).await;
             Some(nodes)
         };
         let (seen, nodes) = join(self.ask_services(), nodes).await;
@@ -52,6 +57,7 @@ impl Observer {
         status.notices.extend(notice);
         status.notices.extend(version_digits::notice(self.readiness.probed_version()));
         status.releases = releases;
+        status.nodes = figures;
         status
     }
 

@@ -1,6 +1,7 @@
 //! Reports this gateway's findings and outages to the director, which stores them in the history of events.
 //!
 //! During an outage nothing can be stored, so each gateway remembers its findings until a director acknowledges them.
+//! The same round records the nodes' resources, and refreshes the gateway's copy of the latest events.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use std::time::Duration;
 use plinth_api::diagnosis::Finding;
 use plinth_api::events::{FindingSubject, FindingsReport, REPORT_FINDINGS, Sighting};
 use plinth_api::{ErrorCode, Target};
-use plinth_system_config::Service;
+use plinth_system_config::{Service, Stamp};
 use plinth_types::NodeId;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
@@ -33,9 +34,17 @@ pub(crate) fn report_findings(observer: &Arc<Observer>) {
     drop(scope.spawn("reporting findings", async move {
         let mut backlog = Backlog::default();
         let mut outages = Vec::new();
+        let mut refresh = RefreshSchedule::default();
         loop {
             sleep(PERIOD).await;
-            let findings = observer.observe_passively().await.into_status().findings;
+            let seen = observer.observe_passively().await;
+            for report in seen.nodes.iter().flat_map(|it| &it.nodes) {
+                if let Some(resources) = &report.resources {
+                    observer.resources.record(&report.node, resources);
+                }
+            }
+
+            let findings = seen.into_status().findings;
             while outages.len() < MAX_OUTAGES
                 && let Ok(outage) = measured.try_recv()
             {
@@ -44,9 +53,16 @@ pub(crate) fn report_findings(observer: &Arc<Observer>) {
 
             let now = Instant::now();
             backlog.sample(findings, now);
-            if deliver(&observer, backlog.sightings(now), &outages).await {
+            let sightings = backlog.sightings(now);
+            let stamp = observer.readiness.topology().map(|it| it.live.recorded.stamp());
+            refresh.observe(stamp, &sightings);
+
+            if deliver(&observer, sightings, &outages).await {
                 outages.clear();
                 backlog.0.retain(|span| span.last == now);
+                if refresh.rounds > 0 && observer.events.refresh(&observer.readiness).await {
+                    refresh.rounds -= 1;
+                }
             } else {
                 backlog.qualify(&observer.context.service().node);
             }
@@ -65,6 +81,28 @@ async fn deliver(observer: &Observer, sightings: Vec<Sighting>, outages: &[Outag
     let (peers, director) = (observer.context.peers(), Target::from(director));
     let response = peers.call(&director, &REPORT_FINDINGS, &report, None, TIMEOUT).await;
     response.err().is_none_or(|error| error.code() == Some(ErrorCode::NotFound))
+}
+
+/// Decides when to read the events again. A read in every round would wake an idle cluster's logs and storages.
+#[derive(Default)]
+struct RefreshSchedule {
+    /// The configuration and the findings of the last round. Events record their changes.
+    state: (Option<Stamp>, Vec<FindingSubject>),
+    /// The number of reads that are still due.
+    rounds: u32,
+}
+
+impl RefreshSchedule {
+    /// The director may store an event a little later, for example once all gateways have reported.
+    const ROUNDS: u32 = 3;
+
+    fn observe(&mut self, stamp: Option<Stamp>, sightings: &[Sighting]) {
+        let subjects: Vec<FindingSubject> = sightings.iter().map(|it| it.subject.clone()).collect();
+        let state = (stamp, subjects);
+        if state != self.state {
+            *self = RefreshSchedule { state, rounds: RefreshSchedule::ROUNDS };
+        }
+    }
 }
 
 struct FindingSpan {

@@ -3,19 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures::future::join_all;
 use plinth_api::diagnosis::Finding;
 use plinth_api::foreman::NodeReport;
-use plinth_api::{Nothing, Target, log};
+use plinth_api::resources::NodeResources;
 use plinth_client::timeline::Stage;
 use plinth_service::Context;
-use plinth_types::{NodeId, ServiceKind};
+use plinth_types::NodeId;
 
-use super::activity::{ActivityRequest, GatewayActivity, workers};
-use super::wording::{WARNING, list};
+use super::activity::{ActivityRequest, GatewayActivity};
+use super::node_figures::survey_logs;
+use super::wording::{WARNING, are, list};
 use crate::activity::{Recorder, Slowness};
 
-/// The time limit of each of the two rounds of questions. A frozen node must not delay the status.
+/// The time limit for asking the gateways. A frozen node must not delay the status.
 const LIMIT: Duration = Duration::from_millis(300);
 
 /// Returns the finding if requests are persistently slow at any gateway.
@@ -55,27 +55,19 @@ async fn diagnose(
         .map(|it| it.gateway.node.clone())
         .collect();
 
-    Some(finding(worst, &Vec::from_iter(affected), sync_times(context, nodes).await, threshold_ms))
+    let logs = survey_logs(context, nodes).await.into_iter();
+    let syncs = logs.filter_map(|log| Some((log.service.node, log.sync_ms?))).collect();
+    let waits =
+        nodes.iter().filter_map(|it| Some((it.node.clone(), it.resources?.cpu_wait_percent)));
+    Some(finding(worst, &Vec::from_iter(affected), syncs, waits.collect(), threshold_ms))
 }
 
-/// Returns the median time of a sync on each node that has a log of this epoch, in milliseconds.
-async fn sync_times(context: &Context, nodes: &[NodeReport]) -> BTreeMap<NodeId, u64> {
-    let calls = workers(nodes, ServiceKind::Log).into_iter().map(|(service, pid)| async move {
-        let target = Target::from(&pid?);
-        let status = context.peers().call(&target, &log::STATUS, &Nothing {}, None, LIMIT).await;
-        let status = status.ok().filter(|it| it.open && it.locked >= context.epoch())?;
-
-        let mut times = status.syncs.recent_ms;
-        times.sort_unstable();
-        Some((service.node, *times.get(times.len() / 2)?))
-    });
-    join_all(calls).await.into_iter().flatten().collect()
-}
-
+/// `syncs` has each node's median sync time in milliseconds, and `waits` its percentage of time waiting for a processor.
 fn finding(
     worst: &Slowness,
     gateways: &[NodeId],
     mut syncs: BTreeMap<NodeId, u64>,
+    mut waits: BTreeMap<NodeId, u32>,
     threshold_ms: u64,
 ) -> Finding {
     let Slowness { class, requests, slow, mean_ms, stage } = worst;
@@ -85,12 +77,24 @@ fn finding(
     // to three syncs in a row, and contended keys are written one commit at a time.
     let waits_for_logs = matches!(stage, Stage::Commit | Stage::Conflicts | Stage::ReadVersion);
     syncs.retain(|_, ms| waits_for_logs && *ms > threshold_ms / 3);
-    let nodes: Vec<NodeId> = syncs.keys().cloned().collect();
+
+    // A log that waits for a processor is late to notice that its sync has ended, so its disk only seems slow.
+    waits.retain(|_, percent| *percent >= NodeResources::STARVED_PERCENT);
+    syncs.retain(|node, _| !waits.contains_key(node));
+    let nodes: Vec<NodeId> = if syncs.is_empty() {
+        waits.into_keys().collect()
+    } else {
+        syncs.keys().cloned().collect()
+    };
 
     let (cause, advice) = match syncs.values().max() {
         Some(ms) => (
             format!("{class} are slow because a disk sync takes up to {ms} ms on {}", list(&nodes)),
             "check for a failing disk, and for other programs that use it",
+        ),
+        None if !nodes.is_empty() => (
+            format!("{class} are slow, and {} short of processor time", are(&nodes)),
+            "add processors, or reduce the load and that of other programs",
         ),
         None => (
             format!("{class} are slow, and spend most of their time {}", stage.description()),
@@ -124,5 +128,29 @@ fn advice(stage: Stage) -> &'static str {
         Stage::Recovery | Stage::Retry | Stage::Forward | Stage::ReadVersion => {
             "check the nodes' processors and network"
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_disk_of_a_starved_node_is_not_blamed() {
+        let worst: Slowness = serde_json::from_value(
+            json!({"class": "writes", "requests": 10, "slow": 5, "mean_ms": 900, "stage": "commit"}),
+        )
+        .unwrap();
+        let node = |name: &str| name.parse::<NodeId>().unwrap();
+        let cause = |slow_syncs: &str, starved: &str| {
+            let syncs = BTreeMap::from([(node(slow_syncs), 300)]);
+            let waits = BTreeMap::from([(node(starved), 90), (node("c"), 5)]);
+            finding(&worst, &[node("c")], syncs, waits, 100).cause
+        };
+
+        assert_eq!(cause("a", "a"), "writes are slow, and a is short of processor time");
+        assert_eq!(cause("b", "a"), "writes are slow because a disk sync takes up to 300 ms on b");
     }
 }

@@ -1,4 +1,4 @@
-//! A short history of request rates, for `plinth status` and the status page.
+//! The history of request rates, for `plinth status` and the console.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,43 +17,80 @@ use super::coordinators::{ASK, Coordinators};
 const INTERVAL_MS: u64 = 2_000;
 /// Five minutes.
 const SAMPLES: usize = 150;
+pub(super) const HOUR_INTERVAL_MS: u64 = 10_000;
+pub(super) const HOUR_SAMPLES: usize = 360;
 
-/// This gateway's samples, newest first.
+/// This gateway's samples of the last five minutes, and of the last hour.
 pub(crate) struct TrafficHistory {
     context: Context,
-    samples: Arc<Mutex<VecDeque<TrafficSample>>>,
+    windows: Arc<Mutex<[Window; 2]>>,
+}
+
+/// The samples of one length.
+struct Window {
+    interval_ms: u64,
+    capacity: usize,
+    /// Newest first.
+    samples: VecDeque<TrafficSample>,
+    /// The time and the totals at which the sample in progress began.
+    began: (Instant, Totals),
+}
+
+impl Window {
+    fn new(interval_ms: u64, capacity: usize) -> Window {
+        let began = (Instant::now(), Totals::default());
+        Window { interval_ms, capacity, samples: VecDeque::new(), began }
+    }
+
+    /// Ends the sample in progress if it is long enough. Called every [`INTERVAL_MS`].
+    fn advance(&mut self, now: Instant, totals: &Totals) {
+        let elapsed = now - self.began.0;
+        let intervals = (elapsed.as_millis() as u64 + INTERVAL_MS / 2) / self.interval_ms;
+        if intervals == 0 {
+            return;
+        }
+
+        // A gateway that was frozen repeats the mean, so that the older samples keep their ages.
+        let sample = totals.since(&self.began.1, elapsed);
+        let repeats =
+            (elapsed.as_millis() as u64 / self.interval_ms).clamp(1, self.capacity as u64);
+        (0..repeats).for_each(|_| self.samples.push_front(sample));
+        self.samples.truncate(self.capacity);
+        self.began = (now, totals.clone());
+    }
 }
 
 impl TrafficHistory {
     /// Starts sampling the gateway's request metrics.
     pub(crate) fn start(context: Context) -> TrafficHistory {
-        let samples = Arc::<Mutex<VecDeque<TrafficSample>>>::default();
-        let (metrics, history) = (context.metrics().clone(), Arc::clone(&samples));
+        let windows = Arc::new(Mutex::new([
+            Window::new(INTERVAL_MS, SAMPLES),
+            Window::new(HOUR_INTERVAL_MS, HOUR_SAMPLES),
+        ]));
+        let (metrics, shared) = (context.metrics().clone(), Arc::clone(&windows));
         drop(context.scope().spawn("sampling traffic", async move {
-            let (mut before, mut at) = (Totals::default(), Instant::now());
             loop {
                 sleep(Duration::from_millis(INTERVAL_MS)).await;
-                let totals = Totals::of(&metrics);
-                let mut history = history.lock().unwrap_or_else(PoisonError::into_inner);
-                history.push_front(totals.since(&before, at.elapsed()));
-                history.truncate(SAMPLES);
-                (before, at) = (totals, Instant::now());
+                let (now, totals) = (Instant::now(), Totals::of(&metrics));
+                let mut windows = shared.lock().unwrap_or_else(PoisonError::into_inner);
+                windows.iter_mut().for_each(|window| window.advance(now, &totals));
             }
         }));
-        TrafficHistory { context, samples }
+        TrafficHistory { context, windows }
     }
 
-    pub(crate) fn local(&self) -> Traffic {
-        let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(crate) fn local(&self, hour: bool) -> Traffic {
+        let windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
+        let Window { interval_ms, samples, .. } = &windows[usize::from(hour)];
         Traffic {
             gateways: 1,
-            interval_ms: INTERVAL_MS,
+            interval_ms: *interval_ms,
             samples: samples.iter().copied().collect(),
         }
     }
 
     /// Adds up the traffic of all gateways that respond.
-    pub(crate) async fn cluster(&self, coordinators: &Coordinators) -> Traffic {
+    pub(crate) async fn cluster(&self, coordinators: &Coordinators, hour: bool) -> Traffic {
         let nodes = coordinators.ask(&coordinator::NODES).await.map(|response| response.body.nodes);
         let others: Vec<Target> = (nodes.iter().flatten())
             .flat_map(|node| &node.workers)
@@ -63,14 +100,19 @@ impl TrafficHistory {
             .map(Target::from)
             .collect();
         let (peers, endpoint, query) =
-            (self.context.peers(), TRAFFIC, TrafficQuery { local: true });
+            (self.context.peers(), TRAFFIC, TrafficQuery { local: true, hour });
         let calls = others.iter().map(|other| peers.call(other, &endpoint, &query, None, ASK));
-        join_all(calls).await.into_iter().flatten().fold(self.local(), merge)
+        join_all(calls).await.into_iter().flatten().fold(self.local(hour), merge)
     }
 }
 
 /// Aligns samples by age, which needs no common clock and is exact to one interval.
 fn merge(mut sum: Traffic, other: Traffic) -> Traffic {
+    // A gateway of an earlier release has no samples of an hour.
+    if other.interval_ms != sum.interval_ms {
+        return sum;
+    }
+
     sum.gateways += other.gateways;
     sum.samples.resize(sum.samples.len().max(other.samples.len()), TrafficSample::default());
     for (sum, other) in sum.samples.iter_mut().zip(other.samples) {
@@ -84,7 +126,7 @@ fn merge(mut sum: Traffic, other: Traffic) -> Traffic {
 }
 
 /// Requests for keys and transactions since the gateway started.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Totals {
     reads: u64,
     writes: u64,
@@ -157,6 +199,22 @@ impl Totals {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_window_keeps_its_newest_samples_at_their_ages() {
+        let mut window = Window::new(HOUR_INTERVAL_MS, 4);
+        let start = window.began.0;
+        let mut advance = |seconds, reads| {
+            let totals = Totals { reads, ..Totals::default() };
+            window.advance(start + Duration::from_secs(seconds), &totals);
+            Vec::from_iter(window.samples.iter().map(|sample| sample.reads))
+        };
+
+        assert!(advance(8, 80).is_empty());
+        assert_eq!(advance(10, 100), [10.0]);
+        assert_eq!(advance(20, 300), [20.0, 10.0]);
+        assert_eq!(advance(50, 330), [1.0, 1.0, 1.0, 20.0]);
+    }
 
     #[test]
     fn data_requests_become_rates_that_add_up_across_gateways() {

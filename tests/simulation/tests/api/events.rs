@@ -177,6 +177,22 @@ fn the_findings_of_an_outage_are_stored_after_it() {
 }
 
 #[test]
+fn the_latest_events_can_be_read_during_an_outage() {
+    on_nodes(3, async |bed, ada| {
+        assert_eq!(set_grace(&ada, 7_000).await.status, 200);
+        sleep(SETTLE).await;
+        let stored = events(&ada, "kind=config").await;
+        assert!(is_by_ada(only(&stored, "rejoin_grace_ms")));
+
+        bed.switch(0b001).await;
+        sleep(SETTLE).await;
+        assert_eq!(ada.send("GET /v1/events").await.status, 503);
+        assert_eq!(events(&ada, "kind=config&cached=true&limit=1").await, stored);
+        assert_eq!(bed.anonymous.send("GET /v1/events?cached=true").await.status, 401);
+    });
+}
+
+#[test]
 fn a_recovery_tells_the_length_of_a_short_outage() {
     on_nodes(3, async |bed, ada| {
         sleep(Duration::from_secs(1)).await;

@@ -1,5 +1,6 @@
 //! `plinth events`.
 
+use plinth_api::ErrorCode;
 use plinth_api::events::{ClusterEvent, ClusterEvents, EVENTS, RECOVERY};
 use plinth_backup::format_time;
 use serde_json::json;
@@ -11,13 +12,34 @@ use crate::client::stop::{Stop, usage};
 use crate::connection::request::Refused;
 use crate::output::{listing, note, say};
 
+/// The errors with which a gateway responds when it cannot read from the cluster.
+const OUTAGE: [ErrorCode; 4] = [
+    ErrorCode::NotReady,
+    ErrorCode::NoQuorum,
+    ErrorCode::PeerUnavailable,
+    ErrorCode::DeadlineExceeded,
+];
+
 /// Prints the cluster's history, oldest first like a log.
 pub(crate) fn events(args: &EventsArgs) -> Result<(), Stop> {
     if args.since.zip(args.until).is_some_and(|(since, until)| since >= until) {
         return Err(usage("--since must be earlier than --until".to_owned()));
     }
 
-    let mut history = fetch(args)?;
+    let mut history = match fetch(args, false) {
+        Ok(history) => history,
+        Err(refused) if !OUTAGE.into_iter().any(|code| refused.is(code)) => {
+            return Err(refused.into());
+        }
+        Err(refused) => {
+            let cached =
+                fetch(args, true).ok().filter(|it| !it.events.is_empty()).ok_or(refused)?;
+            note!(
+                "plinth: warning: the history cannot be read now; this is the gateway's copy, which may lack the newest events"
+            );
+            cached
+        }
+    };
     if args.ask.json {
         say(&json!(history));
     } else if history.events.is_empty() {
@@ -39,12 +61,13 @@ pub(crate) fn events(args: &EventsArgs) -> Result<(), Stop> {
 }
 
 /// Reads pages up to the limit.
-fn fetch(args: &EventsArgs) -> Result<ClusterEvents, Refused> {
+fn fetch(args: &EventsArgs, is_cached: bool) -> Result<ClusterEvents, Refused> {
     let kinds = (!args.kind.is_empty()).then(|| args.kind.join(","));
     let query = Query::new(EVENTS.path)
         .with("since", args.since)
         .with("until", args.until)
-        .with("kind", kinds);
+        .with("kind", kinds)
+        .with("cached", is_cached.then_some(true));
 
     let (mut events, mut next) = (Vec::new(), None);
     loop {

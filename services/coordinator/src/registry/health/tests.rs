@@ -104,6 +104,7 @@ fn report(number: u32) -> NodeReport {
         format_level: None,
         certificate: None,
         stopping: false,
+        resources: None,
     }
 }
 

@@ -16,24 +16,41 @@ const POLICY: HeaderValue = HeaderValue::from_static(
     "default-src 'self'; img-src 'self' data:; base-uri 'none'; form-action 'self'; frame-ancestors 'none'",
 );
 
+/// Pairs the names of files in the page's directory with their contents.
+macro_rules! embed {
+    ($($name:literal),* $(,)?) => {
+        &[$(($name, include_str!(concat!("../../../page/", $name)))),*]
+    };
+}
+
 const INDEX: &str = include_str!("../../../page/index.html");
-const SCRIPT: &str = "text/javascript; charset=utf-8";
-const FILES: [(&str, &str, &str); 15] = [
-    ("page.css", "text/css; charset=utf-8", include_str!("../../../page/page.css")),
-    ("activity.js", SCRIPT, include_str!("../../../page/activity.js")),
-    ("api.js", SCRIPT, include_str!("../../../page/api.js")),
-    ("bytes.js", SCRIPT, include_str!("../../../page/bytes.js")),
-    ("editor.js", SCRIPT, include_str!("../../../page/editor.js")),
-    ("events.js", SCRIPT, include_str!("../../../page/events.js")),
-    ("keys.js", SCRIPT, include_str!("../../../page/keys.js")),
-    ("leases.js", SCRIPT, include_str!("../../../page/leases.js")),
-    ("listing.js", SCRIPT, include_str!("../../../page/listing.js")),
-    ("page.js", SCRIPT, include_str!("../../../page/page.js")),
-    ("report.js", SCRIPT, include_str!("../../../page/report.js")),
-    ("shards.js", SCRIPT, include_str!("../../../page/shards.js")),
-    ("space.js", SCRIPT, include_str!("../../../page/space.js")),
-    ("users.js", SCRIPT, include_str!("../../../page/users.js")),
-    ("view.js", SCRIPT, include_str!("../../../page/view.js")),
+const FILES: &[(&str, &str)] = embed![
+    "access.js",
+    "activity.js",
+    "api.js",
+    "attention.js",
+    "backup.js",
+    "bytes.js",
+    "chart.js",
+    "configuration.js",
+    "editor.js",
+    "events.js",
+    "keys.js",
+    "leases.js",
+    "listing.js",
+    "load.js",
+    "nodes.js",
+    "overview.js",
+    "page.css",
+    "page.js",
+    "recoveries.js",
+    "report.js",
+    "router.js",
+    "shards.js",
+    "space.js",
+    "state.js",
+    "users.js",
+    "view.js",
 ];
 
 pub(crate) fn routes() -> Routes<HttpGateway> {
@@ -52,14 +69,14 @@ fn served(kind: &'static str, text: &'static str) -> Response {
     (headers, text).into_response()
 }
 
-/// The status page: nodes, recoveries, configuration, keys.
+/// Returns the console, a page that shows the cluster in a browser.
 #[utoipa::path(get, path = "/", operation_id = "get_page", tag = "cluster",
     responses((status = 200, description = "The page", content_type = "text/html", body = String)))]
 async fn index() -> Response {
     served("text/html; charset=utf-8", INDEX)
 }
 
-/// Settings of the status page that are not part of the cluster's state.
+/// Settings of the console that are not part of the cluster's state.
 #[derive(Clone, Debug, Serialize, utoipa::ToSchema)]
 pub(crate) struct PageSettings {
     /// The base URL of the trace UI, if known. A trace is at `/trace/{id}` below it.
@@ -67,21 +84,24 @@ pub(crate) struct PageSettings {
     traces: Option<String>,
 }
 
-/// Returns the settings of the status page.
+/// Returns the settings of the console.
 #[utoipa::path(get, path = "/page/settings.json", operation_id = "get_page_settings", tag = "cluster",
     responses((status = 200, body = PageSettings)))]
 async fn settings(State(gateway): State<HttpGateway>) -> Json<PageSettings> {
     Json(PageSettings { traces: gateway.config().traces.clone() })
 }
 
-/// Returns a file of the status page.
+/// Returns a file of the console.
 #[utoipa::path(get, path = "/page/{file}", operation_id = "get_page_file", tag = "cluster",
     params(("file" = String, Path, description = "The file's name, such as page.js")),
     responses((status = 200, description = "The file", content((String = "text/css"), (String = "text/javascript")))))]
 async fn file(Path(name): Path<String>) -> Result<Response, Failure> {
-    let found = FILES.iter().find(|(file, ..)| *file == name);
-    let (_, kind, text) = found.ok_or_else(|| {
+    let found = FILES.iter().find(|(file, _)| *file == name);
+    let (_, text) = found.ok_or_else(|| {
         Failure::new(ErrorCode::NotFound, format!("there is no {name:?}: the page is at /"))
     })?;
+
+    let is_style = name.ends_with(".css");
+    let kind = if is_style { "text/css; charset=utf-8" } else { "text/javascript; charset=utf-8" };
     Ok(served(kind, text))
 }

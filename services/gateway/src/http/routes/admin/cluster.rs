@@ -17,6 +17,7 @@ use plinth_api::coordinator::{
 use plinth_api::diagnosis::{Traffic, TrafficQuery};
 use plinth_api::director::LiveLayout;
 use plinth_api::gateway::ClusterStatus;
+use plinth_api::resources::ResourceHistory;
 use plinth_api::{Answered, ErrorCode, Target, coordinator, director};
 use plinth_service::{
     Answer, Caller, Condition, Fails as _, Failure, Json, LED, Query, Routes, changed,
@@ -58,6 +59,7 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
         .observer(routes!(status))
         .observer(routes!(health))
         .observer(routes!(traffic))
+        .observer(routes!(resources))
         .observer(routes!(config).fails(LED))
         .administrator(routes!(patch_config).fails(LED).fails(PATCH_REFUSALS))
         .administrator(
@@ -102,14 +104,23 @@ async fn status(State(gateway): State<HttpGateway>) -> Answer<ClusterStatus> {
     Ok(Json(gateway.observer().status().await))
 }
 
-/// Returns the rates of requests for keys and transactions over the last five minutes, summed over all gateways.
+/// Returns the rates of requests for keys and transactions over the last five minutes or hour, summed over all gateways.
 #[utoipa::path(get, path = "/v1/traffic", operation_id = "get_traffic", tag = "cluster", params(TrafficQuery), responses((status = 200, body = Traffic)))]
 async fn traffic(
     State(gateway): State<HttpGateway>,
     Query(query): Query<TrafficQuery>,
 ) -> Json<Traffic> {
     let history = gateway.traffic();
-    Json(if query.local { history.local() } else { history.cluster(gateway.coordinators()).await })
+    if query.local {
+        return Json(history.local(query.hour));
+    }
+    Json(history.cluster(gateway.coordinators(), query.hour).await)
+}
+
+/// Returns the nodes' processor time, memory and sync times over the last hour. Also works during an outage.
+#[utoipa::path(get, path = "/v1/resources", operation_id = "get_resources", tag = "cluster", responses((status = 200, body = ResourceHistory)))]
+async fn resources(State(gateway): State<HttpGateway>) -> Json<ResourceHistory> {
+    Json(gateway.observer().resources.history())
 }
 
 /// Returns the configuration, with all parameters. The ETag is its number.

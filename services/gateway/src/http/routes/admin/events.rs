@@ -41,6 +41,10 @@ async fn list_events(
     let matches = |event: &ClusterEvent| {
         period.contains(&event.unix_ms) && (kinds.is_empty() || kinds.contains(&&*event.kind))
     };
+    if query.cached == Some(true) {
+        return Ok(Json(gateway.observer().events.select(before, limit as usize, matches)));
+    }
+
     let deadline = gateway.config().deadline;
     let events = read_events(gateway.readiness(), before, limit as usize, matches, deadline).await;
     events.map(Json).map_err(failed)

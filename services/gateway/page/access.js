@@ -1,0 +1,1 @@
+// Asks for a token when the gateway needs one.

@@ -1,0 +1,1 @@
+// Collects everything that needs attention.

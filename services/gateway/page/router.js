@@ -1,0 +1,1 @@
+// Shows the view that the address names.

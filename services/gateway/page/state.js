@@ -1,0 +1,1 @@
+// Polls the cluster's state.
