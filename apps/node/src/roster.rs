@@ -213,12 +213,16 @@ pub fn serve_foreman(
     foreman: ForemanLaunch,
     host: Host,
 ) -> BoxFuture<'static, Exit> {
+    let has_gateway = foreman.statics.iter().any(|name| name.kind == ServiceKind::Gateway);
+    let is_protected = launch.etcd.as_ref().is_some_and(|port| port.requires_credentials);
+
     let config = plinth_foreman::Config {
         directory: launch.directory,
         zone: launch.zone,
         cluster: Some(launch.cluster.cluster),
         coordinators: launch.cluster.targets(),
         statics: foreman.statics,
+        requires_credentials: has_gateway.then_some(is_protected),
         kinds: foreman.kinds,
         lock_patience: foreman.lock_patience,
         planned_stop: Some(launch.stop),

@@ -34,6 +34,7 @@ pub(crate) fn node(name: &str, zone: &str, kinds: &[ServiceKind]) -> NodeReport 
         workers: vec![],
         settled: true,
         format_level: Some(FORMAT_LEVEL),
+        requires_credentials: None,
         certificate: None,
         stopping: false,
         resources: None,

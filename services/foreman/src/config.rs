@@ -42,6 +42,8 @@ pub struct Config {
     pub coordinators: Vec<Target>,
     /// Workers that run whatever the layout says: coordinator, director, gateway.
     pub statics: Vec<ServiceName>,
+    /// True if the gateway among `statics` refuses anonymous callers. `None` if there is no such gateway.
+    pub requires_credentials: Option<bool>,
     /// The kinds of worker that a director may ask for.
     pub kinds: Vec<ServiceKind>,
     /// How long to wait for a directory that another process still has: one that is just ending.

@@ -548,6 +548,7 @@ fn snapshot(context: &Context, config: &Config, machine: &Workers) -> Snapshot {
             workers: machine.list(),
             settled: machine.settled(),
             format_level: Some(FORMAT_LEVEL),
+            requires_credentials: config.requires_credentials,
             certificate: None,
             stopping: false,
             resources: None,

@@ -226,6 +226,7 @@ async fn serve(
                 statics: Vec::new(),
                 kinds: plinth_foreman::Config::KINDS.to_vec(),
                 lock_patience: Duration::ZERO,
+                requires_credentials: None,
                 planned_stop: None,
             };
             plinth_foreman::serve(host, config, disk, Arc::new(NoWorkers)).await

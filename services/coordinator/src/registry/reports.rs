@@ -247,6 +247,7 @@ mod tests {
             workers,
             settled: true,
             format_level: None,
+            requires_credentials: None,
             certificate: None,
             stopping: false,
             resources: None,

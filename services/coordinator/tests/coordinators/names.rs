@@ -44,6 +44,7 @@ fn report(foreman: &Played, store: Option<StoreId>) -> NodeReport {
         workers: store.map(storage).into_iter().collect(),
         settled: true,
         format_level: Some(FORMAT_LEVEL),
+        requires_credentials: None,
         certificate: None,
         stopping: false,
         resources: None,

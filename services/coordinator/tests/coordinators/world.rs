@@ -443,6 +443,7 @@ async fn report(
                 workers: here,
                 settled: true,
                 format_level: reads.lock().unwrap().get(on).copied().unwrap_or(Some(FORMAT_LEVEL)),
+                requires_credentials: None,
                 certificate: None,
                 stopping: false,
                 resources: None,

@@ -328,6 +328,7 @@ impl World {
             workers: services.into_iter().map(|service| self.worker(service)).collect(),
             settled: true,
             format_level: self.reads.get(node).copied().unwrap_or(Some(FORMAT_LEVEL)),
+            requires_credentials: None,
             certificate: None,
             stopping: false,
             resources: None,

@@ -140,6 +140,7 @@ async fn serve(
         statics: Vec::new(),
         kinds: Config::KINDS.to_vec(),
         lock_patience: PATIENCE,
+        requires_credentials: None,
         planned_stop: None,
     };
     let served = plinth_foreman::serve(host, config, Arc::new(disk.clone()), Arc::new(Idle));

@@ -102,6 +102,7 @@ fn report(number: u32) -> NodeReport {
         workers: kinds.map(worker).to_vec(),
         settled: true,
         format_level: None,
+        requires_credentials: None,
         certificate: None,
         stopping: false,
         resources: None,

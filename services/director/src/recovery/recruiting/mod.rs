@@ -21,8 +21,8 @@ use plinth_api::coordinator::CoordinatedState;
 use plinth_api::foreman::{CREATE, CreateWorker, NodeReport, Worker, WorkerState};
 use plinth_api::{CallError, Nothing, Target, TransportError, log, storage};
 use plinth_system_config::{
-    NodeEntry, NodeState, Parameters, Recorded, ShardMap, StorageMember, StorageTeam, Supply,
-    SystemConfig,
+    Feature, NodeEntry, NodeState, Parameters, Recorded, ShardMap, StorageMember, StorageTeam,
+    Supply, SystemConfig,
 };
 use plinth_types::{Epoch, Incarnation, NodeId, ServiceKind, ServiceRef, StoreId, Tag, Version};
 use tokio::time::{Instant, sleep};
@@ -205,9 +205,18 @@ pub(super) async fn start_standbys(
 
 /// Only a new cluster is sized here. Later the distributor does it, when the reports of the nodes have settled.
 fn parameters(ctx: &EpochContext, nodes: &Registry, locked: &Locked) -> Parameters {
-    let supply = || Supply(nodes.nodes().map(NodeReport::supply).collect());
-    let recorded = locked.recorded.as_ref().map(|recorded| recorded.config.parameters.clone());
-    recorded.unwrap_or_else(|| ctx.initial.parameters.sized_for(&supply()))
+    if let Some(recorded) = &locked.recorded {
+        return recorded.config.parameters.clone();
+    }
+    let supply = Supply(nodes.nodes().map(NodeReport::supply).collect());
+    let mut parameters = ctx.initial.parameters.sized_for(&supply);
+
+    // A protected gateway sets this too, but only after the others have begun to serve anonymous callers.
+    let is_protected = nodes.nodes().any(|report| report.requires_credentials == Some(true));
+    if is_protected && Feature::RequiredCredentials.is_in(ctx.initial.format_level) {
+        parameters.require_credentials = 1;
+    }
+    parameters
 }
 
 fn wanted(ctx: &EpochContext, parameters: &Parameters, locked: &Locked) -> Wanted {
