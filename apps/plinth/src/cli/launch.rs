@@ -221,7 +221,8 @@ fn port_range(text: &str) -> Result<RangeInclusive<u16>, &'static str> {
 /// The flags of a gateway's port for etcd's API.
 #[derive(Args, Clone, Debug, Default)]
 pub struct EtcdArgs {
-    /// Serve etcd's v3 API at this host:port, such as 0.0.0.0:2379; off by default
+    /// Serve etcd's v3 API at this host:port, such as 0.0.0.0:2379; off by default. With --join, :2379 uses the
+    /// host of --bind
     #[arg(long, value_name = "ADDRESS", env = "PLINTH_ETCD_BIND")]
     pub etcd_bind: Option<String>,
     /// Address that the member list gives to etcd clients, as host, host:port or URL; defaults to --etcd-bind, with

@@ -152,6 +152,9 @@ fn with_defaults(mut args: NodeArgs) -> anyhow::Result<NodeArgs> {
     if args.gateway_bind == ANYWHERE {
         args.gateway_bind = format!("{host}:{GATEWAY_PORT}");
     }
+    if let Some(bind) = args.etcd.etcd_bind.as_mut().filter(|bind| bind.starts_with(':')) {
+        bind.insert_str(0, &host);
+    }
     flags.worker_ports.get_or_insert(WORKER_PORTS);
     // Every node runs a coordinator, so that any can become a member without a restart.
     args.coordinator = Some(format!("{host}:{COORDINATOR_PORT}"));
