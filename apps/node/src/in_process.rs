@@ -132,6 +132,7 @@ impl InProcess {
             ),
             kinds: plinth_foreman::Config::KINDS.to_vec(),
             lock_patience: std::time::Duration::ZERO,
+            stop_wait: std::time::Duration::ZERO,
         };
         let directory = node_directory(data_dir, node);
         let world = (self.worlds)(&service);

@@ -32,6 +32,8 @@ pub struct ForemanLaunch {
     pub kinds: Vec<ServiceKind>,
     /// How long to wait for a directory that an ending process still has.
     pub lock_patience: Duration,
+    /// The longest delay of a planned stop while the cluster depends on the node.
+    pub stop_wait: Duration,
 }
 
 /// The world that services run in.
@@ -226,6 +228,7 @@ pub fn serve_foreman(
         kinds: foreman.kinds,
         lock_patience: foreman.lock_patience,
         planned_stop: Some(launch.stop),
+        stop_wait: foreman.stop_wait,
     };
     plinth_foreman::serve(host, config, world.disk, foreman.spawner).boxed()
 }

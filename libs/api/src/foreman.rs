@@ -82,6 +82,9 @@ pub struct NodeReport {
     /// True from the beginning of a planned stop: other nodes are to take over the leadership and the roles.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopping: bool,
+    /// True once a node with `--stop-wait` has been signalled. It works as usual until it is `stopping`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub waits_to_stop: bool,
     /// The node's use of its machine, once the foreman has measured it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resources: Option<NodeResources>,

@@ -37,6 +37,7 @@ pub(crate) fn node(name: &str, zone: &str, kinds: &[ServiceKind]) -> NodeReport 
         requires_credentials: None,
         certificate: None,
         stopping: false,
+        waits_to_stop: false,
         resources: None,
     }
 }

@@ -50,6 +50,8 @@ pub struct Config {
     pub lock_patience: Duration,
     /// Becomes true to stop the node after a handover. A stop that is requested through the context has none.
     pub planned_stop: Option<watch::Receiver<bool>>,
+    /// The longest delay of a planned stop while the cluster depends on this node. Setting `planned_stop` again ends it.
+    pub stop_wait: Duration,
 }
 
 impl Config {

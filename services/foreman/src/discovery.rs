@@ -30,7 +30,7 @@ use plinth_store::Disk;
 use plinth_types::NodeId;
 use serde_json::Value;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use exchange::{Exchange, Progress};
 use files::JoinFiles;
@@ -99,9 +99,11 @@ pub fn serve(host: Host, config: Config, disk: Arc<dyn Disk>, mut node: Serving)
                 biased;
                 exit = &mut node => exit,
                 exit = exchange.until_conflict() => {
-                    // Workers outlive a foreman that is merely dropped.
+                    // Workers outlive a foreman that is merely dropped. The repetition overrides `--stop-wait`.
                     stop.send_replace(true);
-                    node.await;
+                    while timeout(POLL, &mut node).await.is_err() {
+                        stop.send_replace(true);
+                    }
                     exit
                 }
             }

@@ -22,6 +22,7 @@ use crate::handle::{Message, Snapshot};
 use crate::planned_stop::PlannedStop;
 use crate::removal;
 use crate::spawner::{Ending, Process, Spawner, WorkerOrder};
+use crate::stop_wait;
 use crate::workers::{Command, Refusal, WorkerRecord, Workers};
 
 /// Bytes that are written to find out whether the disk accepts a new worker's data.
@@ -56,6 +57,8 @@ pub(crate) struct Driver {
     /// The same once this foreman ends for it.
     last_refusal: Option<String>,
     planned_stop: Option<PlannedStop>,
+    /// True once the signal to stop has arrived, if `--stop-wait` delays it.
+    waits_to_stop: bool,
 }
 
 impl Driver {
@@ -97,12 +100,23 @@ impl Driver {
             refusal: None,
             last_refusal: None,
             planned_stop: None,
+            waits_to_stop: false,
         };
         driver.take_stock(disk)?;
         // What can't be noted must not be started first: the next life of this foreman would start it again.
         driver.keep(disk)?;
         driver.after_step(disk)?;
         Ok((driver, receiver, coordinators))
+    }
+
+    /// Makes a planned stop wait until the cluster can spare this node, if the configuration asks for that.
+    pub(crate) fn delay_planned_stop(&mut self, coordinators: &Targets) {
+        let limit = self.config.stop_wait;
+        if let Some(signal) = self.config.planned_stop.take_if(|_| !limit.is_zero()) {
+            let (coordinators, messages) = (coordinators.clone(), self.messages.clone());
+            let delayed = stop_wait::delay(&self.context, signal, limit, coordinators, messages);
+            self.config.planned_stop = Some(delayed);
+        }
     }
 
     fn take_stock(&mut self, disk: &dyn Disk) -> Result<(), DirectoryError> {
@@ -279,6 +293,9 @@ impl Driver {
                 let _ = answer.send(Ok(()));
             }
             Message::Refused { reason, is_final } => self.note_refusal(reason, is_final),
+            // A node that has never been part of a cluster has nobody to wait for.
+            Message::WaitsToStop if self.machine.cluster().is_none() => self.context.request_stop(),
+            Message::WaitsToStop => self.waits_to_stop = true,
             Message::Orders(orders) => self.apply_orders(disk, orders)?,
             Message::Ended { name, number, last_words } => {
                 tracing::info!(worker = %name, %last_words, "a worker has ended");
@@ -450,6 +467,7 @@ impl Driver {
         self.keep(disk)?;
         let mut next = snapshot(&self.context, &self.config, &self.machine);
         next.report.stopping = self.planned_stop.is_some();
+        next.report.waits_to_stop = self.waits_to_stop;
         self.snapshot.send_if_modified(|current| {
             let differs = **current != next;
             if differs {
@@ -551,6 +569,7 @@ fn snapshot(context: &Context, config: &Config, machine: &Workers) -> Snapshot {
             requires_credentials: config.requires_credentials,
             certificate: None,
             stopping: false,
+            waits_to_stop: false,
             resources: None,
         },
         missing: machine.health().missing,

@@ -34,6 +34,8 @@ pub(crate) enum Message {
     Resume(ServiceName, oneshot::Sender<Result<(), Refusal>>),
     /// A coordinator's answer to a report.
     Orders(NodeOrders),
+    /// The signal to stop has arrived, and `stop_wait` delays it.
+    WaitsToStop,
     /// The coordinators refuse the node: another living foreman has its name.
     Refused {
         /// What they say.

@@ -8,6 +8,7 @@
 //! - A worker that ends is started again: at once at first, with growing pauses while it keeps dying
 //!   young. A worker that something else started is only listed.
 //! - A planned stop is first only reported to the coordinators. The workers run on until the other nodes have taken over.
+//!   With `--stop-wait`, the node first waits until they are able to.
 //! - It decides nothing about the cluster: what is to run, besides the node's own coordinator,
 //!   director and gateway and the durable workers it finds, directors say. A log's or storage's
 //!   directory is removed only once it has read itself, at the coordinators, that the recorded layout
@@ -25,6 +26,7 @@ mod registration;
 mod removal;
 mod resources;
 pub mod spawner;
+mod stop_wait;
 pub mod workers;
 
 use std::sync::Arc;
@@ -68,12 +70,13 @@ async fn run(host: Host, config: Config, disk: Arc<dyn Disk>, spawner: Arc<dyn S
     let (sender, inbox) = mpsc::channel(config::QUEUE);
     let directory_path = config.directory.clone();
     let begun = Driver::begin(context.clone(), config, directory, &*disk, spawner, sender.clone());
-    let (driver, snapshot, coordinators) = match begun {
+    let (mut driver, snapshot, coordinators) = match begun {
         Ok(begun) => begun,
         Err(error) => return exit(&error),
     };
     let resources = resources::spawn(&context, directory_path.clone(), &snapshot);
     registration::spawn(&context, &coordinators, &snapshot, &resources, &sender);
+    driver.delay_planned_stop(&coordinators);
     context.set_state("serving");
     let cleaning =
         removal::clean(context.clone(), Arc::clone(&disk), directory_path, coordinators.clone());

@@ -228,6 +228,7 @@ async fn serve(
                 lock_patience: Duration::ZERO,
                 requires_credentials: None,
                 planned_stop: None,
+                stop_wait: Duration::ZERO,
             };
             plinth_foreman::serve(host, config, disk, Arc::new(NoWorkers)).await
         }

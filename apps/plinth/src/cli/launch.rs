@@ -346,6 +346,10 @@ pub struct NodeArgs {
     /// Seconds to wait for an exiting process to release the data directory
     #[arg(long, default_value_t = 0, value_name = "SECONDS")]
     pub lock_patience: u64,
+    /// After SIGTERM, keep running for up to this many seconds while the cluster needs this node because another is
+    /// down. A second signal ends the wait
+    #[arg(long, default_value_t = 0, value_name = "SECONDS", env = "PLINTH_STOP_WAIT")]
+    pub stop_wait: u32,
 }
 
 /// The flags that `plinth up` and `plinth dev` share.

@@ -136,6 +136,7 @@ pub(crate) fn foreman(disk: MakeDisk, args: &ForemanArgs) -> ExitCode {
         one_process: false,
         parent_pipe: false,
         lock_patience: 0,
+        stop_wait: 0,
     };
     process::run_with(
         disk,
@@ -163,7 +164,9 @@ async fn run(world: World, launch: Launch, args: NodeArgs, statics: Vec<ServiceN
         return exit;
     }
     let cluster = Arc::clone(&launch.cluster);
-    let (is_one_process, patience) = (args.one_process, args.lock_patience);
+    let is_one_process = args.one_process;
+    let lock_patience = Duration::from_secs(args.lock_patience);
+    let stop_wait = Duration::from_secs(args.stop_wait.into());
     let kinds = args.foreman.makes.clone().unwrap_or(plinth_foreman::Config::KINDS.to_vec());
     let shared = launch.tls.as_ref().map(|tls| share_with_workers(&tls.credentials)).transpose();
     let shared = match shared {
@@ -184,8 +187,7 @@ async fn run(world: World, launch: Launch, args: NodeArgs, statics: Vec<ServiceN
         true => Arc::new(NodeTasks { world: world.clone(), arguments }),
         false => Arc::new(ChildProcesses::new(executable, arguments)),
     };
-    let foreman =
-        ForemanLaunch { statics, kinds, lock_patience: Duration::from_secs(patience), spawner };
+    let foreman = ForemanLaunch { statics, kinds, lock_patience, stop_wait, spawner };
     roster::serve_foreman(world, launch, foreman, host).await
 }
 

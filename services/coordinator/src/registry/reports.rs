@@ -250,6 +250,7 @@ mod tests {
             requires_credentials: None,
             certificate: None,
             stopping: false,
+            waits_to_stop: false,
             resources: None,
         }
     }

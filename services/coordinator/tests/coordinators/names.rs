@@ -47,6 +47,7 @@ fn report(foreman: &Played, store: Option<StoreId>) -> NodeReport {
         requires_credentials: None,
         certificate: None,
         stopping: false,
+        waits_to_stop: false,
         resources: None,
     }
 }

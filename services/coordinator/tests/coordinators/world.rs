@@ -446,6 +446,7 @@ async fn report(
                 requires_credentials: None,
                 certificate: None,
                 stopping: false,
+                waits_to_stop: false,
                 resources: None,
             };
             for coordinator in &file.coordinators {

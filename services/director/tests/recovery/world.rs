@@ -331,6 +331,7 @@ impl World {
             requires_credentials: None,
             certificate: None,
             stopping: false,
+            waits_to_stop: false,
             resources: None,
         }
     }

@@ -142,6 +142,7 @@ async fn serve(
         lock_patience: PATIENCE,
         requires_credentials: None,
         planned_stop: None,
+        stop_wait: Duration::ZERO,
     };
     let served = plinth_foreman::serve(host, config, Arc::new(disk.clone()), Arc::new(Idle));
     drop(scope.spawn("foreman", served));

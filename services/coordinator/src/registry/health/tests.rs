@@ -105,6 +105,7 @@ fn report(number: u32) -> NodeReport {
         requires_credentials: None,
         certificate: None,
         stopping: false,
+        waits_to_stop: false,
         resources: None,
     }
 }
