@@ -4,13 +4,15 @@
 //! A position is a version alone, so it stays valid across splits, merges and moves.
 //!
 //! Every request carries a recent read version. A replica that has no changes and does not reach that version is behind,
-//! so another one is asked. This keeps invariant 15 when a storage responds but no longer follows the logs.
+//! so another one is asked. This keeps invariant 15 when a storage responds but no longer follows the logs. One that
+//! does not respond at all is found by the probes of `replicas`.
 //!
 //! A storage applies a batch before it learns that the batch is committed. [`Database::prompt_row_changes`] fetches the changes
 //! then, and holds them until a commit proxy has confirmed them. Both must be of one epoch: a later epoch's versions are
 //! higher than those that its recovery has discarded.
 
 use std::collections::BTreeMap;
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,11 +27,11 @@ use plinth_api::storage::{
 use plinth_api::{CallError, ErrorCode, Problem, Target};
 use plinth_system_config::{Feature, Service};
 use plinth_types::{KeyRange, Pid, Tag, VERSIONS_PER_SECOND, Version};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::attempts::{Attempt, Attempts, Deadline};
 use crate::origin::check_origin;
-use crate::replicas::no_storage;
+use crate::replicas::{Preference, no_storage};
 use crate::{ClientError, Database, Topology, compat};
 
 /// Shards that are asked for their changes at a time.
@@ -38,7 +40,7 @@ const CONCURRENT_SHARDS: usize = 32;
 const MERGED_BYTES: usize = 4 << 20;
 /// The longest that a storage is asked to wait. One that stands still is noticed within two such waits.
 const POLL: Duration = Duration::from_secs(2);
-/// If a response takes this much longer, the next replica is asked as well.
+/// If a response takes this much longer, the next replica is asked as well, even if this one serves its probes.
 const GRACE: Duration = Duration::from_millis(1_500);
 /// A replica that delivers changes is avoided if it is this many versions behind.
 const TOLERATED_LAG: u64 = VERSIONS_PER_SECOND;
@@ -157,7 +159,6 @@ impl Database {
         let deadline = Deadline::after(wait + within);
         let mut attempts = Attempts::new(&self.shared.followed, deadline);
         let mut position = after;
-        let mut turn = usize::try_from(self.shared.lot % 1_024).unwrap_or(0);
         loop {
             let (topology, left) = attempts.next().await?;
             check_origin(&topology, after)?;
@@ -178,7 +179,6 @@ impl Database {
                 topology: &topology,
                 after: position,
                 read_version,
-                turn,
                 witness,
                 filter,
                 deadline: Deadline::after(deadline.left().min(wait + within)),
@@ -216,10 +216,7 @@ impl Database {
                     }
                     return Ok(answer);
                 }
-                Attempt::Again(why) => {
-                    turn = turn.wrapping_add(1);
-                    attempts.failed(why);
-                }
+                Attempt::Again(why) => attempts.failed(why),
             }
         }
     }
@@ -253,8 +250,6 @@ struct Poll<'a> {
     after: Version,
     /// The version that shards without changes are to reach.
     read_version: Version,
-    /// Selects the replica that is asked first.
-    turn: usize,
     witness: Witness,
     filter: Option<ChangeFilter>,
     /// The time at which late responses are given up.
@@ -407,10 +402,8 @@ impl Poll<'_> {
     /// it before it is gone.
     async fn ask(self, tag: Tag, ranges: &[KeyRange], wait: Duration) -> Outcome {
         let (shared, wait) = (&self.database.shared, Deadline::after(wait));
-        let mut unasked = shared
-            .replica_health
-            .prefer_current(self.topology.replicas(tag, self.turn))
-            .into_iter();
+        let mut unasked =
+            shared.replicas.ranked(self.topology, tag, Preference::Fastest).into_iter();
         let mut in_flight = FuturesUnordered::new();
         let (mut refusals, mut failure, mut furthest) = (Vec::new(), None, None);
         loop {
@@ -419,13 +412,25 @@ impl Poll<'_> {
             in_flight.extend(
                 next.map(|it| self.call(it, ranges, wait.left()).map(move |result| (it, result))),
             );
-            let (replica, result) = match timeout(wait.left() + GRACE, in_flight.next()).await {
-                Ok(Some(response)) => response,
-                Ok(None) => break,
-                Err(_) => {
+            let is_silent = async move {
+                match next {
+                    Some(replica) => shared.replicas.until_silent(replica).await,
+                    None => pending().await,
+                }
+            };
+            let response = tokio::select! {
+                biased;
+                response = in_flight.next() => Some(response),
+                () = is_silent => None,
+                () = sleep(wait.left() + GRACE) => None,
+            };
+            let (replica, result) = match response {
+                Some(Some(response)) => response,
+                Some(None) => break,
+                None => {
                     // A director that is cut off would otherwise be believed until every replica has timed out.
                     shared.followed.doubt();
-                    next.inspect(|late| shared.replica_health.record_lag(late));
+                    next.inspect(|late| shared.replicas.record_lag(late, tag));
                     continue;
                 }
             };
@@ -434,7 +439,7 @@ impl Poll<'_> {
                 Ok(answer) if !self.is_behind(&answer) => return Ok(Attempt::Done(answer)),
                 Ok(answer) => {
                     shared.runtime.mark("client.feed_replica_behind");
-                    shared.replica_health.record_lag(replica);
+                    shared.replicas.record_lag(replica, tag);
                     if !answer.changes.is_empty() {
                         return Ok(Attempt::Done(answer));
                     }
@@ -445,6 +450,7 @@ impl Poll<'_> {
                 }
                 Err(error) => {
                     shared.followed.doubt();
+                    shared.replicas.record_error(replica, tag, &error);
                     failure = Some(error.to_string());
                 }
             }
@@ -466,7 +472,7 @@ impl Poll<'_> {
             });
             return Ok(Attempt::Again(stalled.or(failure).unwrap_or_else(|| no_storage(tag))));
         }
-        Err(self.database.history_error(self.topology, tag, refusals, furthest.is_some()))
+        Err(shared.replicas.history_error(self.topology, tag, refusals, furthest.is_some()))
     }
 
     /// Returns true if a replica has sent all that it has, and lacks commits that it should have by now.

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use crate::key_reads::KeyReads;
 use crate::read_versions::ReadVersions;
-use crate::replica_health::ReplicaHealth;
+use crate::replicas::Replicas;
 use crate::{ClientError, Followed, Topology, follow};
 
 /// A cluster, as a client sees it. Cheap to clone.
@@ -27,7 +27,7 @@ pub(crate) struct Shared {
     pub(crate) followed: Followed,
     pub(crate) read_versions: ReadVersions,
     pub(crate) key_reads: KeyReads,
-    pub(crate) replica_health: ReplicaHealth,
+    pub(crate) replicas: Replicas,
     pub(crate) expiry: plinth_expiry::LeaseExpiry,
     /// Which commit proxy it keeps to.
     pub(crate) lot: u64,
@@ -70,14 +70,15 @@ impl Database {
         let lot = runtime.random_u64();
         let read_versions = ReadVersions::new(scope, peers.clone(), followed.clone(), lot);
         let key_reads = KeyReads::new(scope, peers.clone());
+        let replicas = Replicas::start(runtime, scope, &followed, &read_versions, &key_reads, lot);
         let runtime = runtime.clone();
         let shared = Shared {
-            replica_health: ReplicaHealth::start(scope, &followed),
             runtime,
             peers,
             followed,
             read_versions,
             key_reads,
+            replicas,
             expiry: plinth_expiry::LeaseExpiry::default(),
             lot,
             _connection: connection,

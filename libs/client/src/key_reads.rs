@@ -23,9 +23,6 @@ use tracing::{Instrument as _, Span};
 use crate::batching::{Overlap, collect, drain};
 use crate::compat;
 
-/// How long the same replica is asked first. What is read within that time goes together, and over a longer one each
-/// replica has its share.
-const TURN: Duration = Duration::from_millis(20);
 /// Reads that may wait for one storage. Further reads go to another replica.
 const QUEUE: usize = 4_096;
 
@@ -62,18 +59,11 @@ pub(crate) struct KeyReads {
     scope: Scope,
     peers: Peers,
     queues: Arc<Mutex<BTreeMap<Target, mpsc::Sender<Request>>>>,
-    since: Instant,
 }
 
 impl KeyReads {
     pub(crate) fn new(scope: &Scope, peers: Peers) -> KeyReads {
-        KeyReads { scope: scope.clone(), peers, queues: Arc::default(), since: Instant::now() }
-    }
-
-    /// Which of a shard's replicas is asked first at this moment, counted on without end.
-    pub(crate) fn turn(&self) -> usize {
-        let turns = self.since.elapsed().as_micros() / TURN.as_micros();
-        usize::try_from(turns).unwrap_or(0)
+        KeyReads { scope: scope.clone(), peers, queues: Arc::default() }
     }
 
     /// Asks one storage.
@@ -102,7 +92,13 @@ impl KeyReads {
         }
     }
 
-    async fn get_alone(&self, storage: &Target, read: &KeyRead, until: Instant) -> Answer {
+    /// Asks one storage in a request of its own, which waits for the version if necessary.
+    pub(crate) async fn get_alone(
+        &self,
+        storage: &Target,
+        read: &KeyRead,
+        until: Instant,
+    ) -> Answer {
         let KeyRead { epoch, is_legacy, version, newest, keys, value_limit, .. } = read.clone();
         let reads = vec![KeyRowsRead { version, newest, keys, value_limit }];
         let request = KeyRowsRequest { epoch, reads, is_patient: true };

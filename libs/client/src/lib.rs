@@ -59,7 +59,6 @@ mod range_reads;
 mod raw;
 mod read_versions;
 mod reads;
-mod replica_health;
 mod replicas;
 mod rows;
 mod run;

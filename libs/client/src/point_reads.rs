@@ -169,16 +169,11 @@ impl Database {
         }
         let Some(first) = keys.first() else { return Ok(Attempt::Done((version, Vec::new()))) };
         let tag = tag_of(topology, first, version)?;
-        let turn = match first.as_bytes().last() {
-            // Nothing else fits into such a request, and one reader may have many: they go to all replicas at a time.
-            Some(byte) if keys.len() >= READ_BATCH_KEYS => usize::from(*byte),
-            _ => self.turn(tag),
-        };
         let (epoch, is_legacy) = (topology.epoch(), !topology.serves_rows());
         let value_limit = projection.value_limit;
         let read = KeyRead { epoch, is_legacy, tag, version, newest, keys, value_limit };
         let ask = |storage: Target| self.shared.key_reads.get(storage, &read, left.min(PEER));
-        Ok(match self.ask_team(topology, tag, turn, ask).await? {
+        Ok(match self.shared.replicas.read(topology, tag, ask).await? {
             Attempt::Done((version, mut rows)) if is_legacy => {
                 if has_version_rows {
                     rows = compat::join_versions(&read.keys, rows);

@@ -11,9 +11,8 @@ use tokio::time::Instant;
 
 use crate::attempts::{Attempt, Attempts, Deadline};
 use crate::origin::check_origin;
-use crate::replicas::{PEER, no_storage};
+use crate::replicas::{PEER, Preference, no_storage};
 use crate::rows::Projection;
-use crate::timeline::{self, Stage};
 use crate::{ClientError, Database, RowOptions, RowPage, Topology, compat};
 
 /// Rows that are requested at a time.
@@ -175,7 +174,7 @@ impl<'a> RangeReader<'a> {
                     self.ask_history(&topology, tag, &request).await?
                 } else {
                     let ask = |storage| self.ask(&topology, storage, &request, left);
-                    database.ask_team(&topology, tag, database.turn(tag), ask).await?
+                    database.shared.replicas.read(&topology, tag, ask).await?
                 };
                 match attempt {
                     Attempt::Done(part) => {
@@ -197,31 +196,36 @@ impl<'a> RangeReader<'a> {
         request: &RangeRowsRequest,
     ) -> Result<Attempt<RangeRows>, ClientError> {
         check_origin(topology, self.version)?;
-        let _stage = timeline::enter(Stage::Read);
+        let replicas = &self.database.shared.replicas;
+        let ask = |storage| self.ask(topology, storage, request, self.deadline.left());
+        let errors = match replicas.race(topology, tag, Preference::Fastest, ask).await {
+            Ok(part) => return Ok(Attempt::Done(part)),
+            Err(errors) => errors,
+        };
+
         let (mut refusals, mut failure, mut behind) = (Vec::new(), None, None);
-        for replica in topology.replicas(tag, self.database.turn(tag)) {
-            match self.ask(topology, Target::from(replica), request, self.deadline.left()).await {
-                Ok(part) => return Ok(Attempt::Done(part)),
-                Err(CallError::Problem(it)) if it.code == ErrorCode::TransactionTooOld => {
+        for error in errors {
+            match error {
+                CallError::Problem(it) if it.code == ErrorCode::TransactionTooOld => {
                     refusals.push(*it)
                 }
-                Err(error) if error.code() == Some(ErrorCode::NotFound) => {
+                error if error.code() == Some(ErrorCode::NotFound) => {
                     refusals.push(Problem::new(
                         ErrorCode::HistoryGone,
                         "the storages run a release without history",
                     ));
                 }
-                Err(error) if error.code() == Some(ErrorCode::FutureVersion) => {
+                error if error.code() == Some(ErrorCode::FutureVersion) => {
                     behind = Some(error.to_string())
                 }
-                Err(error) => failure = Some(error.to_string()),
+                error => failure = Some(error.to_string()),
             }
         }
 
         if failure.is_some() || refusals.is_empty() {
             return Ok(Attempt::Again(failure.or(behind).unwrap_or_else(|| no_storage(tag))));
         }
-        match self.database.history_error(topology, tag, refusals, behind.is_some()) {
+        match replicas.history_error(topology, tag, refusals, behind.is_some()) {
             ClientError::Unavailable { detail, .. } => Ok(Attempt::Again(detail)),
             gone => Err(gone),
         }

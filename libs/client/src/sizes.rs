@@ -7,7 +7,7 @@ use plinth_api::storage::{SIZE, SizeRequest};
 use plinth_types::{KeyRange, Version};
 
 use crate::attempts::{Attempts, Deadline};
-use crate::replicas::{PEER, no_storage};
+use crate::replicas::{PEER, Preference, no_storage};
 use crate::{ClientError, Database};
 
 /// How much the first part of a range has.
@@ -40,22 +40,23 @@ impl Database {
             };
             let epoch = topology.epoch();
             let request = SizeRequest { epoch, range: part.clone() };
-            let mut why = no_storage(tag);
-            for storage in topology.storages(tag) {
-                let (target, limit) = (Target::from(storage), left.min(PEER));
-                let answer =
-                    self.shared.peers.call(&target, &SIZE, &request, Some(epoch), limit).await;
-                match answer {
-                    Ok(size) => {
-                        let from = size.next.or(part.to);
-                        let rest = from.map(|from| KeyRange { from, to: range.to.clone() });
-                        let rest = rest.filter(|rest| !rest.is_empty());
-                        return Ok(SizedPart { keys: size.keys, bytes: size.bytes, rest });
-                    }
-                    Err(error) => why = error.to_string(),
+            let (peers, limit) = (&self.shared.peers, left.min(PEER));
+            let ask = async |storage: Target| {
+                peers.call(&storage, &SIZE, &request, Some(epoch), limit).await
+            };
+
+            match self.shared.replicas.race(&topology, tag, Preference::Fastest, ask).await {
+                Ok(size) => {
+                    let from = size.next.or(part.to);
+                    let rest = from.map(|from| KeyRange { from, to: range.to.clone() });
+                    let rest = rest.filter(|rest| !rest.is_empty());
+                    return Ok(SizedPart { keys: size.keys, bytes: size.bytes, rest });
+                }
+                Err(errors) => {
+                    attempts
+                        .failed(errors.last().map_or_else(|| no_storage(tag), ToString::to_string));
                 }
             }
-            attempts.failed(why);
         }
     }
 }

@@ -15,10 +15,10 @@ use plinth_api::space::{
 use plinth_types::{KeyRange, KeyRow, Tag};
 use tokio::time::{Instant, sleep};
 
-use crate::attempts::{Attempt, Attempts, Deadline};
+use crate::attempts::{Attempts, Deadline};
 use crate::database::Database;
 use crate::error::ClientError;
-use crate::replicas::{PEER, no_storage};
+use crate::replicas::{PEER, Preference, no_storage};
 use crate::rows::RowOptions;
 use crate::topology::Topology;
 
@@ -144,10 +144,11 @@ impl Survey<'_> {
 
         loop {
             // Each storage has another sample. Preferring the same one keeps the figures steady.
-            let reason = match database.ask_team(self.topology, tag, 0, ask).await {
-                Ok(Attempt::Done(usage)) => return Ok(usage),
-                Ok(Attempt::Again(reason)) => reason,
-                Err(error) => error.to_string(),
+            let race =
+                database.shared.replicas.race(self.topology, tag, Preference::Spread(0), ask);
+            let reason = match race.await {
+                Ok(usage) => return Ok(usage),
+                Err(errors) => errors.last().map_or_else(|| no_storage(tag), ToString::to_string),
             };
             if Instant::now() >= self.sample_deadline {
                 return Err(format!("no storage of shard {tag} has an estimate: {reason}"));

@@ -87,6 +87,6 @@ impl Database {
         let ask = async |storage: Target| {
             peers.call(&storage, &READ, request, Some(request.epoch), limit).await
         };
-        self.ask_team(topology, tag, self.turn(tag), ask).await
+        self.shared.replicas.read(topology, tag, ask).await
     }
 }

@@ -9,10 +9,11 @@ use plinth_api::storage::{
     RowWatchAnswer, RowWatchRequest, WATCH, WATCH_ROW, WatchAnswer, WatchRequest,
 };
 use plinth_api::{CallError, ErrorCode, Target};
-use plinth_types::{Key, Pid, Row, Version};
+use plinth_types::{Key, Pid, Row, Tag, Version};
 use tokio::time::{Instant, sleep_until};
 
 use crate::attempts::{Attempts, Deadline};
+use crate::replicas::Preference;
 use crate::{ClientError, Database, Freshness, Read, RowRead, Topology};
 
 /// The longest that one storage is asked to wait; then another one may be.
@@ -98,7 +99,7 @@ impl Database {
                 Err(error) => return Err(error),
             };
             let epoch = topology.epoch();
-            let Some(replica) = self.replica_to_watch(&topology, key, failures) else {
+            let Some((replica, tag)) = self.replica_to_watch(&topology, key, failures) else {
                 attempts.failed("no storage of the key runs".to_owned());
                 continue;
             };
@@ -124,8 +125,12 @@ impl Database {
                 answer = call => answer,
                 // A storage that has not heard of the epoch might wait on in the last one.
                 _ = over => continue,
+                () = self.shared.replicas.until_silent(replica) => {
+                    failures = 0;
+                    continue;
+                }
                 missed = Box::pin(self.until_missed_change(&request, interval, &mut checks)) => {
-                    self.shared.replica_health.record_lag(replica);
+                    self.shared.replicas.record_lag(replica, tag);
                     Ok(missed)
                 }
             };
@@ -134,7 +139,7 @@ impl Database {
                     return Ok(Some(RowRead { version, row }));
                 }
                 Ok(RowWatchAnswer { changed: false, version, .. }) => {
-                    from = from.max(version);
+                    (from, failures) = (from.max(version), 0);
                     attempts.set_reason("no storage of the key is current; see `plinth status`");
                 }
                 Err(error) => {
@@ -151,17 +156,18 @@ impl Database {
         }
     }
 
-    /// Selects a running storage of a key. Keys are spread over the replicas, and each failure moves on to the next one.
+    /// Selects a running storage of a key. A storage takes only so many watches, so keys are spread over the fast replicas,
+    /// and each failure moves on to the next one.
     fn replica_to_watch<'a>(
         &self,
         topology: &'a Topology,
         key: &Key,
         failures: usize,
-    ) -> Option<&'a Pid> {
-        let turn = usize::from(key.as_bytes().last().copied().unwrap_or(0));
-        let replicas = topology.replicas(topology.tag_of(key.as_bytes())?, turn);
-        let replicas = self.shared.replica_health.prefer_current(replicas);
-        replicas.get(failures.checked_rem(replicas.len())?).copied()
+    ) -> Option<(&'a Pid, Tag)> {
+        let tag = topology.tag_of(key.as_bytes())?;
+        let spread = Preference::Spread(usize::from(key.as_bytes().last().copied().unwrap_or(0)));
+        let replicas = self.shared.replicas.ranked(topology, tag, spread);
+        Some((replicas[failures.checked_rem(replicas.len())?], tag))
     }
 
     /// Reads the watched key at intervals, and returns once it has changed.

@@ -63,7 +63,7 @@ async fn a_silent_replica_costs_little() {
     world.appoint(Epoch(5), 0);
     world.second.script(|script| script.storage_silent = true);
     let started = Instant::now();
-    // Keys begin at different replicas, so some of these begin at the silent one.
+    // The first of these may begin at the silent replica.
     for key in ["a", "b", "c", "d"] {
         world.database.get(&Key::from(key), WITHIN).await.unwrap();
     }
@@ -79,7 +79,6 @@ async fn reads_collect_while_one_is_under_way_and_a_lone_one_goes_at_once() {
     world.second.script(|script| script.hold = Some(hold));
     let transaction = world.database.begin(WITHIN);
     transaction.read_version().await.unwrap();
-    // All of them end alike, so the same storage is asked first.
     let (scope, _end) = Scope::new();
     let read = |number: usize| {
         let transaction = transaction.clone();

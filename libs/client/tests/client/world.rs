@@ -25,7 +25,8 @@ use plinth_system_config::{
     StorageTeam, SystemConfig,
 };
 use plinth_types::{
-    ClusterId, ConfigVersion, Epoch, GroupId, KeyRange, Pid, ServiceRef, StoreId, Value, Version,
+    ClusterId, ConfigVersion, Epoch, GroupId, Key, KeyRange, Pid, ServiceRef, StoreId, Value,
+    Version,
 };
 use utoipa_axum::routes;
 
@@ -64,7 +65,7 @@ pub(crate) struct Script {
     pub(crate) asked_for: Vec<u32>,
     /// How many of them the proxy lets begin; all if absent.
     pub(crate) granted: Option<u32>,
-    /// How many keys each batch of reads had.
+    /// How many keys each batch of reads had, except for probes.
     pub(crate) batches: Vec<usize>,
     /// No batch is answered before this is true.
     pub(crate) hold: Option<tokio::sync::watch::Receiver<bool>>,
@@ -206,7 +207,11 @@ async fn read_batch(
     State(played): State<Played>,
     Json(batch): Json<ReadBatch>,
 ) -> Answer<ReadBatchAnswer> {
-    played.script(|script| script.batches.push(batch.reads.iter().map(|r| r.keys.len()).sum()));
+    // The client's probes read the first key of a shard, which no test does.
+    if batch.reads.iter().any(|read| read.keys != [Key::default()]) {
+        let keys = batch.reads.iter().map(|read| read.keys.len()).sum();
+        played.script(|script| script.batches.push(keys));
+    }
     let hold = played.script(|script| script.hold.clone());
     if let Some(mut hold) = hold {
         hold.wait_for(|open| *open).await.unwrap();

@@ -3,6 +3,7 @@
 #![expect(clippy::expect_used, reason = "a failed expectation fails the test")]
 
 mod backpressure;
+mod bad_replicas;
 mod check;
 mod controls;
 mod deltas;

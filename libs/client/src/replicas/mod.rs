@@ -1,0 +1,235 @@
+//! Chooses the replicas of a shard for reads and watches, and works around those that fail.
+//!
+//! Suppose that a gateway reads at its own node's storage, which then freezes:
+//!
+//! 1. `table` ranks the team by each replica's `health`: its round trip, and the queue of this client's reads there. The
+//!    local storage comes first, until its queue outweighs the distance to the others. That spreads a hot range.
+//! 2. A read gets no response within three times the expected time, so `hedging` asks the next replica as well. A budget
+//!    limits these duplicates, because on an overloaded cluster every read is late.
+//! 3. The second replica responds first, and the local one has served nothing meanwhile. It becomes a *suspect*: new reads
+//!    avoid it, and those that still wait there move on without charge to the budget.
+//! 4. A watch cannot tell a frozen replica from a quiet key, so `probes` reads from every replica at which one waits. When a
+//!    probe is overtaken like the read above, the watches leave.
+//! 5. The suspect is probed until it is current again. Only then does it get requests.
+//!
+//! Health only orders the replicas. A request that the others cannot serve still reaches a suspect.
+//!
+//! `outages` answers another question: whether a replica that is down or behind is still worth waiting for.
+
+mod health;
+mod hedging;
+mod outages;
+mod probes;
+mod table;
+
+use std::collections::BTreeSet;
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use plinth_api::storage::PARTIAL_HISTORY;
+use plinth_api::{CallError, ErrorCode, Problem, Target};
+use plinth_runtime::{Runtime, Scope};
+use plinth_types::{Pid, Tag, Version};
+use tokio::time::Instant;
+
+use self::outages::Outages;
+use self::probes::Prober;
+pub(crate) use self::table::Preference;
+use self::table::Table;
+use crate::attempts::Attempt;
+use crate::key_reads::KeyReads;
+use crate::read_versions::ReadVersions;
+use crate::timeline::{self, Stage};
+use crate::{ClientError, Followed, Topology};
+
+/// The longest that one peer may take before another one is tried.
+pub(crate) const PEER: Duration = Duration::from_millis(1_500);
+
+/// Returns the reason for a read of a shard whose storages are all down.
+pub(crate) fn no_storage(tag: Tag) -> String {
+    format!("no storage of shard {tag} is running; see `plinth status`")
+}
+
+/// One client's knowledge of the storages.
+pub(crate) struct Replicas {
+    runtime: Runtime,
+    /// A random number that breaks ties, so that clients differ in their choice among equal replicas.
+    affinity: usize,
+    table: Arc<Table>,
+    outages: Outages,
+}
+
+impl Replicas {
+    /// Starts the tasks that follow the layout and send probes. They live in `scope`.
+    pub(crate) fn start(
+        runtime: &Runtime,
+        scope: &Scope,
+        followed: &Followed,
+        read_versions: &ReadVersions,
+        key_reads: &KeyReads,
+        affinity: u64,
+    ) -> Replicas {
+        let (table, to_probe) = Table::new();
+        let (table, outages) = (Arc::new(table), Outages::default());
+
+        let prober = Prober {
+            table: Arc::clone(&table),
+            followed: followed.clone(),
+            read_versions: read_versions.clone(),
+            key_reads: key_reads.clone(),
+        };
+        drop(scope.spawn("probing storages", prober.run(to_probe)));
+        let following =
+            follow_layout(followed.clone(), Arc::clone(&table), outages.clone(), key_reads.clone());
+        drop(scope.spawn("following the storages", following));
+
+        Replicas { runtime: runtime.clone(), affinity: (affinity % 1_024) as usize, table, outages }
+    }
+
+    /// Returns the running storages of a shard, the best first.
+    pub(crate) fn ranked<'a>(
+        &self,
+        topology: &'a Topology,
+        tag: Tag,
+        preference: Preference,
+    ) -> Vec<&'a Pid> {
+        let mut team: Vec<&Pid> = topology.storages(tag).collect();
+        if team.len() < 2 {
+            return team;
+        }
+
+        let turn = match preference {
+            Preference::Fastest => self.affinity + tag.0 as usize,
+            Preference::Spread(number) => number,
+        };
+        let first = turn % team.len();
+        team.rotate_left(first);
+
+        // A feed that is to trust a stalled replica must not learn of it from reads or probes either.
+        if self.runtime.fault("client.ignores_replica_health")
+            || self.runtime.fault("client.feed_trusts_stalled_replica")
+        {
+            self.table.retain(|_| false);
+        } else {
+            self.table.rank(&mut team, tag, preference);
+        }
+        team
+    }
+
+    /// Returns the first response to a hedged read, or else the error of every running replica.
+    pub(crate) async fn race<T: Send, F: Future<Output = Result<T, CallError>> + Send>(
+        &self,
+        topology: &Topology,
+        tag: Tag,
+        preference: Preference,
+        ask: impl Fn(Target) -> F,
+    ) -> Result<T, Vec<CallError>> {
+        let _stage = timeline::enter(Stage::Read);
+        let ranked = self.ranked(topology, tag, preference);
+        hedging::race(&self.table, &ranked, ask).await
+    }
+
+    /// Makes one attempt at a hedged read of a recent version. That is too old only if every replica says so.
+    pub(crate) async fn read<T: Send, F: Future<Output = Result<T, CallError>> + Send>(
+        &self,
+        topology: &Topology,
+        tag: Tag,
+        ask: impl Fn(Target) -> F,
+    ) -> Result<Attempt<T>, ClientError> {
+        match self.race(topology, tag, Preference::Fastest, ask).await {
+            Ok(response) => Ok(Attempt::Done(response)),
+            Err(errors) if errors.is_empty() => Ok(Attempt::Again(no_storage(tag))),
+            Err(errors) => {
+                let other =
+                    errors.iter().rfind(|it| it.code() != Some(ErrorCode::TransactionTooOld));
+                other.map(|error| Attempt::Again(error.to_string())).ok_or(ClientError::TooOld)
+            }
+        }
+    }
+
+    /// Has a replica probed while a watch waits there. Returns once it is silent although another replica responds.
+    pub(crate) async fn until_silent(&self, replica: &Pid) {
+        struct Waiting<'a>(&'a Table, &'a Pid);
+        impl Drop for Waiting<'_> {
+            fn drop(&mut self) {
+                self.0.update(self.1, |it| it.watches = it.watches.saturating_sub(1));
+            }
+        }
+
+        let desertion = self.table.update(replica, |it| {
+            it.watches += 1;
+            Arc::clone(&it.desertion)
+        });
+        let Some(desertion) = desertion else { return pending().await };
+        let _waiting = Waiting(&self.table, replica);
+        desertion.notified().await;
+    }
+
+    /// Makes a replica a suspect because it has kept a watch of a shard waiting for a commit.
+    pub(crate) fn record_lag(&self, replica: &Pid, tag: Tag) {
+        self.table.update(replica, |it| {
+            it.focus(tag);
+            it.health.record_failure(Instant::now());
+        });
+    }
+
+    /// Makes a replica a suspect if a watch's request has failed through its fault.
+    pub(crate) fn record_error(&self, replica: &Pid, tag: Tag, error: &CallError) {
+        // A storage that has too many watches may still serve reads well.
+        if hedging::is_replicas_fault(error) && error.code() != Some(ErrorCode::Overloaded) {
+            self.record_lag(replica, tag);
+        }
+    }
+
+    /// Returns the error for a version that every current replica of a shard has refused.
+    ///
+    /// After a move, the replicas that are running may all be new copies. If the one with the history is restarting, the
+    /// version is only unavailable. That holds for a limited time, or a node that stays down would keep callers from reading
+    /// their keys again. A replica that is behind counts likewise.
+    pub(crate) fn history_error(
+        &self,
+        topology: &Topology,
+        tag: Tag,
+        refusals: Vec<Problem>,
+        is_one_behind: bool,
+    ) -> ClientError {
+        let Replicas { runtime, outages, .. } = self;
+        let replicas = || topology.storages(tag).cloned().collect();
+        if refusals.iter().all(|it| it.facts.contains_key(PARTIAL_HISTORY))
+            && ((is_one_behind && outages.expects_catch_up(tag, replicas()))
+                || outages.expects_replica(topology, tag))
+            && !runtime.fault("client.ignores_absent_replica")
+        {
+            runtime.mark("client.history_of_absent_replica");
+            let detail =
+                format!("a storage of shard {tag} that may have this version is down or behind");
+            return ClientError::Unavailable { within_ms: 0, detail };
+        }
+
+        // The replica with the longest history decides where a watch can start.
+        let longest =
+            refusals.into_iter().min_by_key(|it| it.oldest_version().unwrap_or(Version(u64::MAX)));
+        let (detail, mut facts) = longest.map(|it| (it.detail, it.facts)).unwrap_or_default();
+        facts.remove(PARTIAL_HISTORY);
+        ClientError::Refused(Box::new(Problem {
+            facts,
+            ..Problem::new(ErrorCode::HistoryGone, detail)
+        }))
+    }
+}
+
+/// Times the outages in the layout, and forgets the storages that have left it.
+async fn follow_layout(followed: Followed, table: Arc<Table>, outages: Outages, reads: KeyReads) {
+    let mut layouts = followed.watch();
+    layouts.mark_changed();
+    while layouts.changed().await.is_ok() {
+        let Some(topology) = layouts.borrow_and_update().clone() else { continue };
+        outages.record(&topology);
+
+        let storages = topology.all_storages();
+        let running: BTreeSet<_> = storages.iter().filter_map(|it| it.incarnation).collect();
+        table.retain(|incarnation| running.contains(&incarnation));
+        reads.keep_only(&storages);
+    }
+}

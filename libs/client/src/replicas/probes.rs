@@ -1,0 +1,161 @@
+//! Probes replicas in the background, so that no request has to find out whether one has failed or recovered.
+//!
+//! A probe reads the header of one key at the newest version that this client knows to be committed. Only a replica that is
+//! reachable, running and following the logs can serve it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::future::join;
+use futures::stream::FuturesUnordered;
+use plinth_api::{ErrorCode, Target};
+use plinth_types::{Pid, Tag};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::PEER;
+use super::health::ProbeTimes;
+use super::hedging::is_replicas_fault;
+use super::table::{Preference, Table};
+use crate::key_reads::{KeyRead, KeyReads};
+use crate::read_versions::ReadVersions;
+use crate::{Followed, Topology};
+
+/// The interval between probes of a suspect, and of a replica at which watches wait.
+const INTERVAL: Duration = Duration::from_millis(250);
+/// The shortest time after which a probe is late. It is well above a read's hedging delay, because moving a thousand watches
+/// costs more than repeating a read.
+const MIN_LATENESS: Duration = Duration::from_millis(150);
+
+pub(super) struct Prober {
+    pub(super) table: Arc<Table>,
+    pub(super) followed: Followed,
+    pub(super) read_versions: ReadVersions,
+    pub(super) key_reads: KeyReads,
+}
+
+impl Prober {
+    /// Monitors the replicas that the table names, each for as long as it needs probes.
+    pub(super) async fn run(self, mut to_probe: mpsc::UnboundedReceiver<Pid>) {
+        let mut monitors = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                biased;
+                Some(()) = monitors.next() => {}
+                replica = to_probe.recv() => match replica {
+                    Some(replica) => monitors.push(self.monitor(replica)),
+                    None => return,
+                },
+            }
+        }
+    }
+
+    async fn monitor(&self, replica: Pid) {
+        while let Some(tag) = self.table.begin_probe(&replica) {
+            let next = Instant::now() + INTERVAL;
+            let Some(topology) = self.followed.newest() else { return };
+
+            // A request with an outdated layout may have recorded a replica that has left.
+            let Some(read) = self.read_for(&topology, &replica, tag) else {
+                return self.table.retain(|incarnation| incarnation != replica.incarnation);
+            };
+
+            let comparison = self.compare_if_late(&topology, &replica, &read);
+            join(comparison, self.measure(&replica, &read)).await;
+            sleep_until(next).await;
+        }
+    }
+
+    /// Returns a read of `tag`, or of another shard if the replica no longer has that one.
+    fn read_for(&self, topology: &Topology, replica: &Pid, tag: Tag) -> Option<KeyRead> {
+        let shards = &topology.live.recorded.shards;
+        let preferred = shards.ranges_of(tag).map(|range| (range, tag));
+        let (range, tag) = preferred
+            .chain(shards.shards())
+            .find(|(_, tag)| topology.storages(*tag).any(|it| it == replica))?;
+
+        let version = self.read_versions.recent(topology.epoch(), Duration::MAX);
+        Some(KeyRead {
+            epoch: topology.epoch(),
+            is_legacy: !topology.serves_rows(),
+            tag,
+            version: version.unwrap_or_default(),
+            newest: version.is_none(),
+            keys: vec![range.from],
+            value_limit: 0,
+        })
+    }
+
+    /// Sends a late probe to another replica too. If that one serves it first, the delay is not this client's own: the late
+    /// replica becomes a suspect, and its watches leave.
+    async fn compare_if_late(&self, topology: &Topology, replica: &Pid, read: &KeyRead) {
+        let before = self.table.update(replica, |it| (it.health.served(), it.health.expected()));
+        let Some((served, expected)) = before else { return };
+        sleep((expected.unwrap_or_default() * 3).clamp(MIN_LATENESS, PEER)).await;
+
+        let is_in_doubt = self.table.update(replica, |it| {
+            it.health.served() == served && (it.watches > 0 || !it.health.is_silent())
+        });
+        if is_in_doubt != Some(true) {
+            return;
+        }
+
+        let mut others: Vec<&Pid> = topology.storages(read.tag).collect();
+        others.retain(|it| *it != replica);
+        self.table.rank(&mut others, read.tag, Preference::Fastest);
+        let Some(other) = others.first().copied() else { return };
+        if self.measure(other, read).await {
+            self.table.update(replica, |it| {
+                if it.health.served() == served {
+                    it.health.record_failure(Instant::now());
+                    it.desertion.notify_waiters();
+                }
+            });
+        }
+    }
+
+    /// Probes a replica and records the result. Returns true if it has served the probe.
+    async fn measure(&self, replica: &Pid, read: &KeyRead) -> bool {
+        let is_idle = || self.table.update(replica, |it| it.health.is_idle()) == Some(true);
+        let was_idle = is_idle();
+        let Some(first) = self.time(replica, read).await else { return false };
+
+        // A slow response may have waited for a connection or for the version. A second one waits for neither.
+        let usual = self.table.update(replica, |it| {
+            let usual = it.health.confirmed_round_trip(first);
+            it.health.record_response(first);
+            usual
+        });
+        let round_trip = match usual.flatten() {
+            Some(usual) => usual,
+            None => match self.time(replica, read).await {
+                Some(second) => second.min(first),
+                None => return false,
+            },
+        };
+
+        let was_idle = was_idle && is_idle();
+        let times = ProbeTimes { round_trip, lag: first - round_trip, was_idle };
+        self.table.update(replica, |it| it.health.record_probe(times, Instant::now()));
+        true
+    }
+
+    /// Returns the time in which a replica serves a read, or records its failure.
+    async fn time(&self, replica: &Pid, read: &KeyRead) -> Option<Duration> {
+        let served = self.table.update(replica, |it| it.health.served());
+        let (target, sent) = (Target::from(replica), Instant::now());
+        match self.key_reads.get_alone(&target, read, sent + PEER).await {
+            // A replica that has forgotten the version is beyond it.
+            Err(error) if error.code() != Some(ErrorCode::TransactionTooOld) => {
+                self.table.update(replica, |it| {
+                    if is_replicas_fault(&error) && served == Some(it.health.served()) {
+                        it.health.record_failure(Instant::now());
+                    }
+                });
+                None
+            }
+            _ => Some(sent.elapsed()),
+        }
+    }
+}
