@@ -27,7 +27,8 @@ pub struct EtcdLaunch {
 
 impl EtcdLaunch {
     /// A port without TLS.
-    pub(crate) fn plain(bind: String) -> EtcdLaunch {
+    #[must_use]
+    pub fn plain(bind: String) -> EtcdLaunch {
         EtcdLaunch { bind, advertise: None, tls: None, requires_credentials: false }
     }
 

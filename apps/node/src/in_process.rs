@@ -45,8 +45,8 @@ pub struct InProcess {
     pub bind: String,
     /// Where certain services listen.
     pub binds: BTreeMap<ServiceRef, String>,
-    /// Where the gateways of certain nodes serve etcd's API.
-    pub etcd_binds: BTreeMap<NodeId, String>,
+    /// How the gateways of certain nodes serve etcd's API.
+    pub etcd_ports: BTreeMap<NodeId, EtcdLaunch>,
     /// The zones of certain nodes. Every other node is its own zone.
     pub zones: BTreeMap<NodeId, Zone>,
     /// The base URL of the Jaeger UI, for links to traces.
@@ -163,7 +163,7 @@ impl InProcess {
             state_reads: self.state_reads,
             insecure: true,
             tls: None,
-            etcd: self.etcd_binds.get(&service.node).cloned().map(EtcdLaunch::plain),
+            etcd: self.etcd_ports.get(&service.node).cloned(),
             no_links: false,
             traces: self.traces.clone(),
             stop: stopped,

@@ -96,8 +96,19 @@ impl ListedUser {
 /// The cluster's users.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Users {
-    /// The users. If there are none, every client may read and write all keys.
+    /// The users. If there are none, every client may read and write all keys, unless `require_credentials` is true.
     pub users: Vec<ListedUser>,
+    /// True if the parameter of this name refuses anonymous callers even without users. Omitted if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub require_credentials: bool,
+}
+
+impl Users {
+    /// Returns true if callers without credentials may read and write all keys.
+    #[must_use]
+    pub fn is_open(&self) -> bool {
+        self.users.is_empty() && !self.require_credentials
+    }
 }
 
 /// A request to add a user.
@@ -163,7 +174,7 @@ impl SetToken {
 /// The response to `DELETE /v1/users/{name}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct UserRemoved {
-    /// Present if this was the last user, so that the cluster is now open to everyone.
+    /// Present if this was the last user, and the cluster is now open to everyone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
 }

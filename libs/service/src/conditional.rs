@@ -16,6 +16,12 @@ use crate::{Failure, Json};
 pub struct Condition(HeaderValue);
 
 impl Condition {
+    /// Returns the condition that always holds.
+    #[must_use]
+    pub const fn any() -> Condition {
+        Condition(HeaderValue::from_static("*"))
+    }
+
     /// The condition of a write that must have one.
     ///
     /// # Errors

@@ -15,7 +15,7 @@ use crate::access::Gatekeeper;
 use crate::activity::Recorder;
 use crate::cluster::{
     Coordinators, EventCache, ForemanContact, Observer, Readiness, RejoinProbe, ReleaseCache,
-    ResourceRecorder, export_diagnosis, report_findings, start_backups,
+    ResourceRecorder, export_diagnosis, keep_requiring_credentials, report_findings, start_backups,
 };
 use crate::config::{Config, EtcdPort};
 use crate::core::admission::WriteGate;
@@ -80,6 +80,9 @@ impl Gateway {
         });
         export_diagnosis(&observer);
         report_findings(&observer);
+        if is_closed {
+            keep_requiring_credentials(&observer);
+        }
         Ok(Gateway(Arc::new(Inner {
             engine,
             rejoin: RejoinProbe::new(Arc::clone(&observer), foreman),

@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 use plinth_api::Target;
 use plinth_node::cluster_file::{ClusterFile, CoordinatorEntry, FromBackup};
+use plinth_node::etcd::EtcdLaunch;
 use plinth_node::in_process::{InProcess, Running};
 use plinth_node::limits::Tuning;
 use plinth_node::roster::World;
@@ -43,6 +44,8 @@ pub struct Shape {
     pub joining: u32,
     /// The zones of the first nodes. Every other node is its own zone.
     pub zones: &'static [&'static str],
+    /// The nodes whose gateways require credentials, as with `--etcd-client-ca`.
+    pub protected: &'static [&'static str],
     /// How slow the disks are.
     pub disks: DiskDelays,
     /// What the cluster begins with.
@@ -62,6 +65,7 @@ impl Default for Shape {
             waiting: 0,
             joining: 0,
             zones: &[],
+            protected: &[],
             disks: DiskDelays::default(),
             parameters: Parameters::default(),
             tuning: Tuning::default(),
@@ -112,6 +116,7 @@ pub struct Cluster {
     /// The coordinators that wait to be let in.
     waiting: Vec<CoordinatorEntry>,
     zones: BTreeMap<NodeId, Zone>,
+    protected: &'static [&'static str],
     secrets: Secrets,
     tuning: Tuning,
 }
@@ -155,8 +160,17 @@ impl Cluster {
         let zones = ids.iter().zip(shape.zones).map(|(id, zone)| Ok((id.clone(), zone.parse()?)));
         let zones = zones.collect::<anyhow::Result<_>>()?;
         let nodes = ids.into_iter().map(node).collect();
-        let (world, tuning) = (world.clone(), shape.tuning.clone());
-        Ok(Cluster { world, nodes, file: Arc::new(file), waiting, zones, secrets, tuning })
+        let (world, tuning, protected) = (world.clone(), shape.tuning.clone(), shape.protected);
+        Ok(Cluster {
+            world,
+            nodes,
+            file: Arc::new(file),
+            waiting,
+            zones,
+            protected,
+            secrets,
+            tuning,
+        })
     }
 
     /// The machines.
@@ -198,6 +212,10 @@ impl Cluster {
             let waiting = here.map(|entry| (entry.service.clone(), entry.address()));
             let binds: BTreeMap<ServiceRef, String> =
                 [gateway].into_iter().chain(waiting).collect();
+            let etcd = EtcdLaunch {
+                requires_credentials: self.protected.contains(&id.as_str()),
+                ..EtcdLaunch::plain(format!("{id}:{ETCD_PORT}"))
+            };
             sim.host(host, move || {
                 let worlds =
                     worlds(world.clone(), disk.clone(), tuning.clone(), Arc::clone(&views));
@@ -209,7 +227,7 @@ impl Cluster {
                     state_reads: StateReads::Anyone,
                     bind: format!("{id}:0"),
                     binds: binds.clone(),
-                    etcd_binds: [(id.clone(), format!("{id}:{ETCD_PORT}"))].into(),
+                    etcd_ports: [(id.clone(), etcd.clone())].into(),
                     zones: zones.clone(),
                     traces: None,
                     running: running.clone(),

@@ -80,7 +80,7 @@ async fn run(
         state_reads: StateReads::default(),
         bind: ANYWHERE.to_owned(),
         binds: cluster.nodes.iter().map(gateway).collect(),
-        etcd_binds: cluster.etcd_binds.clone(),
+        etcd_ports: cluster.plain_etcd_ports(),
         zones: [].into(),
         traces,
         running: Running::default(),

@@ -71,7 +71,7 @@ fn show(args: &AskArgs) -> Result<(), Refused> {
 /// An issuer alone protects nothing.
 fn warn_if_open(args: &AskArgs) {
     let answer = exchange(args, "/v1/users", &Sent::Nothing, ANSWER);
-    if matches!(answer.and_then(|answer| answer.read()), Ok(Users { users }) if users.is_empty()) {
+    if answer.and_then(|answer| answer.read::<Users>()).is_ok_and(|users| users.is_open()) {
         note!(
             "plinth: warning: the cluster has no users, so it stays open to everyone; add one with `plinth users add`"
         );

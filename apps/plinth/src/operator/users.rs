@@ -32,9 +32,14 @@ fn show(args: &AskArgs) -> Result<(), Refused> {
         say(&answer.document);
         return Ok(());
     }
-    let Users { users } = answer.read()?;
+    let Users { users, require_credentials } = answer.read()?;
     if users.is_empty() {
-        say(&"there are no users: anyone who reaches a gateway may read and write all keys");
+        let access = if require_credentials {
+            "keys need the administrator's token or a client certificate"
+        } else {
+            "anyone who reaches a gateway may read and write all keys"
+        };
+        say(&format_args!("there are no users: {access}"));
         return Ok(());
     }
     let rows = users.iter().map(|user| {

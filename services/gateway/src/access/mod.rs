@@ -202,13 +202,21 @@ impl Gatekeeper {
     fn anonymous(&self, topology: &Topology) -> Result<Role, Failure> {
         // A cluster that is being restored has no users yet, but is not open.
         fence(topology)?;
-        if topology.live.recorded.config.users.is_empty() {
-            if self.requires_credentials {
-                let detail = "this gateway runs with --etcd-client-ca, so it refuses anonymous callers: send the \
-                              administrator's token as `Authorization: Bearer …`, or add a user with `plinth users add`";
-                return Err(Failure::new(ErrorCode::Unauthenticated, detail));
-            }
-            return Ok(Role::Open);
+
+        let config = &topology.live.recorded.config;
+        if config.users.is_empty() {
+            let cause = match (self.requires_credentials, config.is_open()) {
+                (true, _) => "this gateway runs with --etcd-client-ca",
+                (false, false) => {
+                    "this cluster has require_credentials=1, as after any gateway has run with --etcd-client-ca"
+                }
+                (false, true) => return Ok(Role::Open),
+            };
+            let detail = format!(
+                "{cause}, so it refuses anonymous callers: send the administrator's token as `Authorization: Bearer …`, or add \
+                 a user with `plinth users add`"
+            );
+            return Err(Failure::new(ErrorCode::Unauthenticated, detail));
         }
         self.users.by_name(topology, ANONYMOUS).map(Role::User).ok_or_else(|| {
             Failure::new(

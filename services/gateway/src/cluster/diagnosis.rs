@@ -16,6 +16,7 @@ use plinth_system_config::{NodeState, RecoveryPhase};
 use plinth_types::{Epoch, NodeId, ServiceRef};
 
 use super::backups::IMPORT_UNFINISHED;
+use super::credentials::open_gateways;
 use super::node_figures::starvation;
 use super::remedies::{Inventory, in_order};
 use super::wording::{CRITICAL, INFO, RECOVER, WARNING, are, list};
@@ -253,8 +254,13 @@ impl Observation {
             "repair the identity provider, or replace its keys with `plinth users issuer add`";
         let issuers = self.issuers.iter();
         findings.extend(issuers.map(|it| self.finding("issuer", WARNING, it).action(repair)));
+        findings.extend(self.open_gateways());
         findings.extend(self.backups.iter().cloned());
         findings
+    }
+
+    fn open_gateways(&self) -> Option<Finding> {
+        open_gateways(&self.topology.as_ref()?.live.recorded.config, &self.nodes.as_ref()?.nodes)
     }
 
     /// Returns no notices during an outage, when their commands would fail.

@@ -109,7 +109,7 @@ impl Observer {
                 .is_some_and(|it| it.backups().whole_restore().is_some()),
             slow_requests: None,
             nodes: None,
-            topology: None,
+            topology: self.readiness.topology(),
         }
     }
 

@@ -40,7 +40,7 @@ pub(super) async fn status(call: &Call, _: AuthStatusRequest) -> Result<AuthStat
     let server = call.server();
     let topology = server.gateway.gatekeeper().topology(server.gateway.config().deadline).await?;
     let config = &topology.live.recorded.config;
-    let enabled = server.requires_credentials || !config.users.is_empty();
+    let enabled = server.requires_credentials || !config.is_open();
     Ok(AuthStatusResponse {
         header: call.header(0),
         enabled,

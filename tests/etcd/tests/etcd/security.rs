@@ -162,6 +162,13 @@ fn a_client_certificate_names_a_user() -> Outcome {
     let plinth = plinth.restart(&[&up[..], &["--no-etcd"]].concat())?;
     assert!(plinth.cluster.ready.etcd.is_empty());
     assert!(!plinth.cluster.directory().join("etcd.json").exists());
+
+    // A gateway without the flag keeps the protection, even without users, until the administrator lifts it.
+    plinth.cli.run(&["users", "remove", "kube"])?;
+    let read = ["get", "kube/a"];
+    eventually("kube is gone", || plinth.anonymous_cli.fails(&read, "require_credentials=1"))?;
+    plinth.cli.run(&["config", "set", "require_credentials=0"])?;
+    assert_eq!(eventually("the cluster is open", || plinth.anonymous_cli.run(&read))?, "1");
     Ok(())
 }
 

@@ -275,6 +275,7 @@ pub(crate) fn simulate_with(
     let switch = Rc::clone(&powered);
     let terminate = Rc::new(Cell::new(false));
     let is_terminated = Rc::clone(&terminate);
+    let is_protected = !shape.protected.is_empty();
     sim.client("user", async move {
         let (scope, _guard) = Scope::new();
         let [anonymous, service] = [Sender::default(), service].map(|sender| Client {
@@ -284,8 +285,9 @@ pub(crate) fn simulate_with(
             headers: Vec::new(),
             body_time: BODY_TIME,
         });
+        let admitted = if is_protected { &service } else { &anonymous };
         for gateway in 0..initial_nodes {
-            anonymous.at(gateway).until(200, "GET /v1/read_version").await;
+            admitted.at(gateway).until(200, "GET /v1/read_version").await;
         }
         let peers = Peers::new(service.transport.clone());
         let connect =

@@ -7,6 +7,7 @@ mod allocations;
 mod backup_writer;
 mod busy_leases;
 mod client_rows;
+mod credentials;
 mod events;
 mod harness;
 mod idle;

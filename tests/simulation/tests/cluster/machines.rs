@@ -370,7 +370,7 @@ impl NodeRun {
             binds: binds
                 .map(|(kind, port)| (self.service(kind), format!("{machine}:{port}")))
                 .into(),
-            etcd_binds: BTreeMap::new(),
+            etcd_ports: BTreeMap::new(),
             zones: BTreeMap::new(),
             traces: None,
             running: Running::default(),

@@ -135,7 +135,7 @@ fn warn_if_age_is_unknown(args: &ImportArgs, source: &dyn Source) {
 
 /// Clients with their old passwords keep working in a cluster without users, so nobody would notice that it is open.
 fn warn_if_unprotected(source: &mut dyn Source, target: &Target<'_>) -> Result<(), Refused> {
-    if !source.is_protected() || target.has_users()? {
+    if !source.is_protected() || !target.is_open()? {
         return Ok(());
     }
     note!(
@@ -335,8 +335,8 @@ struct Target<'a> {
 }
 
 impl Target<'_> {
-    fn has_users(&self) -> Result<bool, Refused> {
-        Ok(!self.pool.send("/v1/users", &Sent::Nothing)?.read::<Users>()?.users.is_empty())
+    fn is_open(&self) -> Result<bool, Refused> {
+        Ok(self.pool.send("/v1/users", &Sent::Nothing)?.read::<Users>()?.is_open())
     }
 
     fn begin(&self, revision: Version, dry_run: bool) -> Result<(), Refused> {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use plinth_api::HEADER_CLUSTER;
 use plinth_node::cluster_file::ClusterFile;
+use plinth_node::etcd::EtcdLaunch;
 use plinth_service::Secrets;
 use plinth_types::NodeId;
 
@@ -74,6 +75,13 @@ impl Cluster {
     pub(crate) fn etcd_urls(&self) -> Vec<String> {
         let binds = self.nodes.iter().filter_map(|(node, _)| self.etcd_binds.get(node));
         binds.map(|bind| self.url(bind)).collect()
+    }
+
+    /// Returns each node's port for etcd's API, without TLS.
+    #[must_use]
+    pub(crate) fn plain_etcd_ports(&self) -> BTreeMap<NodeId, EtcdLaunch> {
+        let binds = self.etcd_binds.clone().into_iter();
+        binds.map(|(node, bind)| (node, EtcdLaunch::plain(bind))).collect()
     }
 
     /// The base URL of an address.

@@ -45,7 +45,9 @@ fn gone(user: Option<ListedUser>) -> Result<ListedUser, Failure> {
 #[utoipa::path(get, path = "/v1/users", operation_id = "list_users", tag = "users", responses((status = 200, body = ListedUsers)))]
 async fn users(State(gateway): State<HttpGateway>) -> Answer<ListedUsers> {
     let topology = gateway.started().await?;
-    Ok(Json(ListedUsers { users: ListedUser::all(&topology.live.recorded) }))
+    let recorded = &topology.live.recorded;
+    let require_credentials = recorded.config.parameters.require_credentials != 0;
+    Ok(Json(ListedUsers { users: ListedUser::all(recorded), require_credentials }))
 }
 
 /// Adds a user and returns its token, which cannot be shown again. Once any user exists, clients without a token have
@@ -84,7 +86,8 @@ async fn amend(
     gone(change_user(&gateway, name, UserChange::Amend(amendment)).await?).map(Json)
 }
 
-/// Removes a user and revokes its tokens. Removing the last user opens the cluster to everyone.
+/// Removes a user and revokes its tokens. Removing the last user opens the cluster to everyone, unless the parameter
+/// `require_credentials` is 1.
 #[utoipa::path(
     delete, path = "/v1/users/{name}", operation_id = "remove_user", tag = "users",
     params(("name" = UserName, Path, description = "The user's name, such as billing")),
@@ -96,11 +99,14 @@ async fn remove(
 ) -> Answer<UserRemoved> {
     change_user(&gateway, name.clone(), UserChange::Remove).await?;
     // Prefer the coordinators' configuration, because this gateway's may lag.
-    let users = match gateway.coordinators().ask(&coordinator::CONFIG).await {
-        Ok(config) => Some(config.body.users),
-        Err(_) => gateway.readiness().topology().map(|now| now.live.recorded.config.users.clone()),
+    let config = match gateway.coordinators().ask(&coordinator::CONFIG).await {
+        Ok(config) => Some(config.body),
+        Err(_) => gateway.readiness().topology().map(|now| now.live.recorded.config.clone()),
     };
-    let is_open = users.is_some_and(|users| users.keys().all(|user| *user == name));
+    let is_open = config.is_some_and(|mut config| {
+        config.users.remove(&name);
+        config.is_open()
+    });
     if is_open {
         tracing::warn!(target: "plinth_audit", user = %name, "{NOW_OPEN}");
     }

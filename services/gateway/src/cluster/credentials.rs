@@ -1,0 +1,85 @@
+//! Extends the protection of `--etcd-client-ca` to the whole cluster.
+//!
+//! All gateways serve the same keys, so one that admitted anonymous callers would undo the protection of the others. A
+//! gateway with the flag therefore keeps the parameter `require_credentials` at 1. The parameter is stored, and so stays in
+//! force while that gateway is down. Until the format level can store it, status reports the open gateways.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use plinth_api::config::{ConfigPatch, PATCH_CONFIG, ParameterChanges, PatchQuery};
+use plinth_api::diagnosis::Finding;
+use plinth_api::foreman::NodeReport;
+use plinth_client::Topology;
+use plinth_service::Condition;
+use plinth_system_config::{Feature, SystemConfig};
+use plinth_types::{NodeId, ServiceRef};
+use tokio::time::sleep;
+
+use super::observer::Observer;
+use super::wording::{WARNING, list};
+
+/// The pause after an attempt, in which the new configuration normally arrives.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// Sets `require_credentials` whenever the configuration can store it and lacks it, until the gateway stops.
+pub(crate) fn keep_requiring_credentials(observer: &Arc<Observer>) {
+    let (scope, observer) = (observer.context.scope(), Arc::clone(observer));
+    let mut layouts = observer.readiness.database().layouts();
+    let changes = [("require_credentials".to_owned(), 1)].into();
+    let patch = ConfigPatch { parameters: ParameterChanges(changes) };
+
+    drop(scope.spawn("requiring credentials", async move {
+        while layouts.wait_for(|now| now.as_deref().is_some_and(lacks_parameter)).await.is_ok() {
+            let (query, condition) = (PatchQuery::default(), Condition::any());
+            match observer.coordinators.change(&PATCH_CONFIG, query, &condition, &patch).await {
+                Ok(_) => tracing::info!("require_credentials is set because of --etcd-client-ca"),
+                Err(failure) => {
+                    tracing::warn!(error = failure.0.detail, "cannot set require_credentials yet");
+                }
+            }
+            sleep(PAUSE).await;
+        }
+    }));
+}
+
+fn lacks_parameter(topology: &Topology) -> bool {
+    let config = &topology.live.recorded.config;
+    config.supports(Feature::RequiredCredentials) && config.parameters.require_credentials == 0
+}
+
+/// Returns a finding if some gateways require credentials, while others serve the same keys to anyone.
+pub(super) fn open_gateways(
+    config: &SystemConfig<ServiceRef>,
+    reports: &[NodeReport],
+) -> Option<Finding> {
+    let nodes_with = |flag: bool| -> Vec<NodeId> {
+        let matching = reports.iter().filter(|report| report.requires_credentials == Some(flag));
+        matching.map(|report| report.node.clone()).collect()
+    };
+    let (protected, open) = (nodes_with(true), nodes_with(false));
+    if !config.is_open() || protected.is_empty() || open.is_empty() {
+        return None;
+    }
+
+    let feature = Feature::RequiredCredentials;
+    let remedy = if config.supports(feature) {
+        "run `plinth config set require_credentials=1`".to_owned()
+    } else {
+        format!("raise the format level to {}", feature.level())
+    };
+    Some(Finding {
+        kind: "gateway_open".to_owned(),
+        severity: WARNING.to_owned(),
+        cause: format!(
+            "--etcd-client-ca is set on {}, but not on {}",
+            list(&protected),
+            list(&open)
+        ),
+        effect: Some(
+            "anyone who reaches a gateway without it can read and write all keys".to_owned(),
+        ),
+        action: Some(format!("set the flag on every node, add a user, or {remedy}")),
+        nodes: open,
+    })
+}

@@ -1,0 +1,89 @@
+//! A gateway that requires credentials protects the keys at every gateway.
+
+use plinth_system_config::Feature;
+use plinth_test_simulation::Shape;
+use serde_json::{Value, json};
+
+use crate::harness::{Client, simulate_on};
+
+const CHANGES: &str = "GET /v1/events?kind=config";
+const READ: &str = "GET /v1/keys?prefix=";
+const ETCD_READ: &str = r#"POST /v3/kv/range {"key": "YQ=="}"#;
+
+/// Returns true if the events show that a change of the running cluster has set the parameter.
+fn was_set_later(events: &Value) -> bool {
+    events.to_string().contains("require_credentials")
+}
+
+async fn set_parameter(admin: &Client, value: u32) -> u16 {
+    let patch = json!({"parameters": {"require_credentials": value}});
+    let reply = admin.with("if-match", "*").send(&format!("PATCH /v1/config {patch}")).await;
+    assert!(reply.status == 200 || reply.body.contains("plinth config raise"), "{reply:?}");
+    reply.status
+}
+
+fn open_nodes(status: &Value) -> Option<&Value> {
+    let finding = status["findings"].as_array()?.iter().find(|it| it["kind"] == "gateway_open")?;
+    Some(&finding["nodes"])
+}
+
+#[test]
+fn a_cluster_is_founded_closed_whichever_node_requires_credentials() -> Result<(), String> {
+    // The founding director runs on at most one of these.
+    for protected in [&["node-1"], &["node-3"]] {
+        simulate_on(&Shape { protected, ..Shape::default() }, 1, None, async |bed| {
+            for gateway in 0..3 {
+                let anonymous = bed.anonymous.at(gateway);
+                assert_eq!(anonymous.send(READ).await.status, 401);
+                let refusal = anonymous.etcd().send(ETCD_READ).await;
+                assert!(refusal.body.contains("user name is empty"), "{refusal:?}");
+            }
+
+            // The last user's removal opens nothing.
+            bed.add_user("a", "a/", &["read"]).await;
+            assert_eq!(bed.service.send("DELETE /v1/users/a").await.json()["warning"], Value::Null);
+            let other = bed.anonymous.at(1);
+            other.until_json(READ, |it| it.to_string().contains("require_credentials=1")).await;
+
+            let has_all = |it: &Value| it["events"].as_array().is_some_and(|all| all.len() >= 2);
+            let events = bed.service.until_json(CHANGES, has_all).await;
+            assert!(!was_set_later(&events), "the first epoch began open: {events}");
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+fn open_gateways_are_reported_until_the_format_level_closes_them() -> Result<(), String> {
+    let level = Feature::RequiredCredentials.level();
+    let mut shape = Shape { protected: &["node-3"], ..Shape::default() };
+    shape.tuning.first_level = level - 1;
+    simulate_on(&shape, 1, None, async move |bed| {
+        let (admin, anonymous) = (&bed.service, &bed.anonymous);
+        anonymous.until(200, READ).await;
+        assert_eq!(anonymous.at(2).send(READ).await.status, 401);
+        let open = json!(["node-1", "node-2"]);
+        admin.until_json("GET /v1/status", |it| open_nodes(it) == Some(&open)).await;
+        assert_ne!(set_parameter(admin, 1).await, 200);
+
+        let raise = format!("PUT /v1/format_level {}", json!({"level": level}));
+        admin.with("if-match", "*").until(200, &raise).await;
+        anonymous.until(401, READ).await;
+        admin.until_json(CHANGES, was_set_later).await;
+        assert_eq!(open_nodes(&admin.send("GET /v1/status").await.json()), None);
+
+        // The protection outlasts its gateway, until the administrator lifts it.
+        let epoch = admin.send("GET /v1/status").await.json()["epoch"].as_u64();
+        bed.power_off(2).await;
+        let has_recovered = |it: &Value| it["ready"] == true && it["epoch"].as_u64() > epoch;
+        admin.until_json("GET /v1/status", has_recovered).await;
+        assert_eq!(anonymous.send(READ).await.status, 401);
+        assert_eq!(set_parameter(admin, 0).await, 200);
+        anonymous.until(200, READ).await;
+
+        bed.power_on(2).await;
+        anonymous.until(401, READ).await;
+        Ok(())
+    })
+}
