@@ -1,11 +1,12 @@
 //! Removes users and issuers from the cluster's state, for callers who may read that state but are no administrators.
 //!
-//! Every response that contains a configuration, or describes a change of one, implements [`Redact`].
+//! Every response that contains a configuration, or describes its users or issuers, implements [`Redact`].
 
 use plinth_system_config::{Recorded, SystemConfig};
 
 use crate::coordinator::{Recoveries, RecoveryPlan};
 use crate::director::LiveLayout;
+use crate::gateway::ClusterStatus;
 
 /// A response that may name users, their grants, the hashes of their tokens, or issuers.
 pub trait Redact {
@@ -45,6 +46,19 @@ impl Redact for Recoveries {
         for change in self.recoveries.iter_mut().flat_map(|recovery| &mut recovery.changes) {
             change.what = redact_change(&change.what).to_owned();
         }
+    }
+}
+
+impl Redact for ClusterStatus {
+    fn redact(&mut self) {
+        // The cause has the issuer's name, the URL of its keys, and which of them has leaked.
+        for finding in self.findings.iter_mut().filter(|finding| finding.kind == "issuer") {
+            finding.cause =
+                "an identity provider's keys have a problem, which `plinth users issuer` shows"
+                    .to_owned();
+            finding.nodes.clear();
+        }
+        self.problems = self.findings.iter().map(ToString::to_string).collect();
     }
 }
 

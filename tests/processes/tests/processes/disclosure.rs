@@ -52,18 +52,20 @@ fn no_route_and_no_trace_shows_the_users_to_others() -> Outcome {
     let hash = config["users"]["payroll-root"]["tokens"][0].as_str().context("no hash")?;
     let reveals = |text: &str| text.contains(MARKER) || text.contains(hash);
 
-    for process in cluster.processes()? {
-        let document = cluster.http().get(format!("{}/openapi.json", process.url)).send()?;
+    // Only gateways know users' tokens. A refused token would make its walk see nothing.
+    let read =
+        cluster.http().get(format!("{gateway}/v1/keys/a")).bearer_auth(READER_TOKEN).send()?;
+    ensure!(read.status() == 200, "the reader is refused: {read:?}");
+    let processes = cluster.processes()?;
+    ensure!(!cluster.of_kind("coordinator")?.is_empty(), "too few are listed: {processes:?}");
+
+    let anonymous = processes.iter().map(|process| (process.url.as_str(), None));
+    for (url, token) in anonymous.chain([(gateway, Some(READER_TOKEN))]) {
+        let document = cluster.http().get(format!("{url}/openapi.json")).send()?;
         for (method, path) in operations(&document.error_for_status()?.json()?)? {
-            // Only gateways know users' tokens.
-            let tokens =
-                [None].into_iter().chain((process.url == gateway).then_some(Some(READER_TOKEN)));
-            for token in tokens {
-                let request =
-                    cluster.http().request(method.clone(), format!("{}{path}", process.url));
-                let shown = response(token.into_iter().fold(request, RequestBuilder::bearer_auth))?;
-                ensure!(!reveals(&shown), "{method} {path} at {}: {shown}", process.service);
-            }
+            let request = cluster.http().request(method.clone(), format!("{url}{path}"));
+            let shown = response(token.into_iter().fold(request, RequestBuilder::bearer_auth))?;
+            ensure!(!reveals(&shown), "{method} {url}{path}: {shown}");
         }
     }
 

@@ -8,7 +8,7 @@ use anyhow::{Context as _, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use plinth_runtime::Runtime;
-use plinth_test_processes::added::{done, refused};
+use plinth_test_processes::added::{done, operate, refused};
 use plinth_test_processes::{Cluster, PATIENCE, eventually};
 use plinth_tls::{Authority, Callers, Credentials, Plaintext, TlsNetwork};
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
@@ -146,7 +146,14 @@ fn keys_rotate_at_a_jwks_url_without_ending_valid_watches() -> Outcome {
     provider.respond(500, "");
     expect(&cluster, &third, 503, "have not been fetched")?;
     expect(&cluster, &second, 200, "")?;
-    ensure!(cluster.status()?.problems.iter().any(|it| it.contains("returned 500")));
+    let (_, shown) = operate(&cluster, &["status"])?;
+    ensure!(shown.contains(&provider.url) && shown.contains("returned 500"), "{shown}");
+
+    // Others learn that an issuer fails, but not which.
+    let status = cluster.status()?;
+    ensure!(status.findings.iter().any(|it| it.kind == "issuer"), "{status:?}");
+    let shown = format!("{status:?}");
+    ensure!(!shown.contains(&provider.url) && !shown.contains(ISSUER), "{shown}");
     ensure!(is_delivered("during-the-outage")?);
 
     provider.publish(&[jwk(2), jwk(3)]);

@@ -100,8 +100,8 @@ async fn live(gateway: &HttpGateway) -> Result<LiveLayout, Failure> {
 
 /// Returns a summary of the cluster and a diagnosis of its problems. Also works during an outage.
 #[utoipa::path(get, path = "/v1/status", operation_id = "get_status", tag = "cluster", responses((status = 200, body = ClusterStatus)))]
-async fn status(State(gateway): State<HttpGateway>) -> Answer<ClusterStatus> {
-    Ok(Json(gateway.observer().status().await))
+async fn status(State(gateway): State<HttpGateway>, caller: Caller) -> Answer<ClusterStatus> {
+    Ok(Json(caller.view(gateway.observer().status().await)))
 }
 
 /// Returns the rates of requests for keys and transactions over the last five minutes or hour, summed over all gateways.
