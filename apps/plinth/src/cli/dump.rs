@@ -86,6 +86,9 @@ pub struct ImportArgs {
         "file", "from_etcd", "format", "prefix", "into", "skip", "etcd_ttl", "dry_run", "min_version",
     ])]
     pub abandon: bool,
+    /// With --abandon, keep the partial keys that `plinth status` reports as being served
+    #[arg(long, requires = "abandon")]
+    pub keep_keys: bool,
     /// A running etcd to import instead of a file
     #[command(flatten)]
     pub etcd: EtcdSourceArgs,

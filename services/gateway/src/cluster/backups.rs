@@ -71,6 +71,19 @@ pub(super) fn import_finding(topology: &Topology) -> Option<Finding> {
     Some(finding(IMPORT_UNFINISHED, "critical", cause, effect, IMPORT_REMEDY))
 }
 
+/// The kind of the finding about an unfinished import that has no fence.
+pub(super) const IMPORT_UNFENCED: &str = "import_unfenced";
+
+/// Returns the finding for partial keys that are being served. Only the user can tell whether clients have written since.
+pub(super) fn unfenced_import_finding() -> Finding {
+    let cause = format!(
+        "{UNFINISHED_IMPORT}, and a manual recovery or an earlier release has left it without a fence"
+    );
+    let action = "stop the clients, run `plinth delete --prefix ''`, and import again; or accept the present keys with \
+                  `plinth import --abandon --keep-keys`";
+    finding(IMPORT_UNFENCED, "critical", cause, "clients are served a part of etcd's keys", action)
+}
+
 fn finding(kind: &str, severity: &str, cause: String, effect: &str, action: &str) -> Finding {
     let (kind, severity) = (kind.to_owned(), severity.to_owned());
     let (effect, action) = (Some(effect.to_owned()), Some(action.to_owned()));

@@ -15,7 +15,7 @@ use plinth_client::Topology;
 use plinth_system_config::{NodeState, RecoveryPhase};
 use plinth_types::{Epoch, NodeId, ServiceRef};
 
-use super::backups::IMPORT_UNFINISHED;
+use super::backups::{IMPORT_UNFENCED, IMPORT_UNFINISHED};
 use super::credentials::open_gateways;
 use super::node_figures::starvation;
 use super::remedies::{Inventory, in_order};
@@ -173,7 +173,8 @@ impl Observation {
         let notices = self.notices();
         let is_degraded = self.sentences().next().is_some()
             || self.unverified.is_some()
-            || self.lacks_coordinator();
+            || self.lacks_coordinator()
+            || findings.iter().any(|finding| finding.kind == IMPORT_UNFENCED);
         let health = if self.is_importing() {
             "unavailable"
         } else if self.serves() {

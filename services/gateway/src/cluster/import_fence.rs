@@ -1,4 +1,4 @@
-//! Raises and lifts the fence of an import, which is a restore of all keys in the configuration.
+//! Raises, lifts and checks the fence of an import, which is a restore of all keys in the configuration.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,8 +11,9 @@ use plinth_system_config::backup::{BackupChange, Point, Restore};
 use plinth_types::Version;
 use tokio::time::sleep;
 
-use super::coordinators::CHANGE;
+use super::coordinators::{ASK, CHANGE};
 use super::observer::Observer;
+use crate::import_row::ImportRow;
 
 /// The time in which all gateways learn of a new fence, as for the restore of a backup.
 const SETTLE: Duration = Duration::from_secs(1);
@@ -24,6 +25,25 @@ impl ImportFence<'_> {
     pub(crate) async fn current(&self) -> Result<Option<String>, Failure> {
         let recorded = self.0.coordinators.ask(&COORDINATED_STATE).await?.body.recorded;
         Ok(recorded.and_then(|it| Some(it.config.backups.import()?.id.clone())))
+    }
+
+    /// Returns true if an unfinished import is known to have no fence, so that its partial keys are served.
+    pub(super) async fn is_lost(&self) -> bool {
+        if self.0.readiness.topology().is_none_or(|it| it.backups().import().is_some()) {
+            return false;
+        }
+        let Some(row) = self.unfinished().await else { return false };
+
+        // A fence is up for as long as its row is unfinished. The import may have ended since the first read, so only
+        // the same row after the coordinators' response proves the loss.
+        matches!(self.current().await, Ok(None)) && self.unfinished().await == Some(row)
+    }
+
+    /// Returns the import's row if it is readable and unfinished.
+    async fn unfinished(&self) -> Option<ImportRow> {
+        let database = self.0.readiness.database();
+        let version = database.read_version(ASK).await.ok()?;
+        ImportRow::read(database, version, ASK).await.ok()?.filter(|row| !row.is_finished)
     }
 
     /// Raises a fence for the import of an etcd at `revision`, and returns its name.

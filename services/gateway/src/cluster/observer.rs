@@ -14,6 +14,7 @@ use super::coordinators::{ASK, Coordinators};
 use super::copies::CopySurvey;
 use super::diagnosis::Observation;
 use super::events::EventCache;
+use super::import_fence::ImportFence;
 use super::readiness::Readiness;
 use super::releases::ReleaseCache;
 use super::resource_history::ResourceRecorder;
@@ -120,7 +121,10 @@ impl Observer {
         // An open epoch goes on serving without the coordinators.
         if !seen.is_restoring && (seen.is_epoch_ready() || seen.is_open() && seen.has_lost_quorum())
         {
-            let (probe, copies) = join(self.readiness.serves(), self.survey(&seen)).await;
+            let fence = ImportFence(self);
+            let (probe, copies, is_unfenced) =
+                join3(self.readiness.serves(), self.survey(&seen), fence.is_lost()).await;
+            seen.backups.extend(is_unfenced.then(backups::unfenced_import_finding));
 
             // A gateway that is cut off cannot judge the copies.
             let copies = if probe.is_ok() { copies } else { Ok(None) };

@@ -18,7 +18,8 @@
 //! cannot expose a later import. An import that replaces an interrupted one takes its fence over without a gap.
 //!
 //! Gateways of release 0.3.0 raise no fence, and lift any that they see. A manual recovery can lose it too. An import that
-//! has lost its fence fails, because clients may have read or written its keys.
+//! has lost its fence fails, because clients may have read or written its keys. For the same reason the fence is not raised
+//! again. Status reports such an import until the operator has deleted its keys, or has chosen to keep them.
 
 use std::time::Duration;
 
@@ -29,14 +30,13 @@ use plinth_client::{Lease, RawCommit, check_imported_key};
 use plinth_service::Failure;
 use plinth_system_config::Feature;
 use plinth_types::{COMPACTED_KEY, Key, KeyRange, Mutation, Row, Value, Version};
-use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::engine::Scoped;
 use super::lease_ids::stored_lease_id;
 use crate::errors::{failed, invalid};
+use crate::import_row::ImportRow;
 
-const STATE_KEY: &[u8] = b"\xff/etcd/import";
 const ID_LIMIT: usize = 64;
 /// The revisions that etcd may still reach after the import without meeting the cluster's.
 const REVISION_MARGIN: u64 = 10_000_000;
@@ -44,22 +44,6 @@ const CONCURRENT_REVOCATIONS: usize = 100;
 const VERSION_POLL: Duration = Duration::from_millis(50);
 /// How long a status call waits for the state, whose shard may be unavailable.
 const STATE_PATIENCE: Duration = Duration::from_secs(1);
-
-/// The latest import.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-struct State {
-    /// Empty if no import may write, as while the keys of one are being discarded.
-    id: String,
-    /// No imported key is newer.
-    revision: Version,
-    is_finished: bool,
-    /// The name of the fence behind which the import runs.
-    #[serde(default)]
-    fence: Option<String>,
-    /// True if the fence was closed before any import began behind it.
-    #[serde(default)]
-    is_unused: bool,
-}
 
 /// How the fence relates to the row. The module's table describes each case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,7 +58,7 @@ pub(crate) enum Phase {
 pub(crate) struct Position {
     pub(crate) version: Version,
     pub(crate) fence: Option<String>,
-    state: Option<State>,
+    state: Option<ImportRow>,
 }
 
 impl Position {
@@ -82,8 +66,8 @@ impl Position {
         match self.state.as_ref().filter(|state| state.fence == self.fence) {
             _ if self.fence.is_none() => Phase::Unfenced,
             None => Phase::Raised,
-            Some(State { is_finished: false, .. }) => Phase::Filling,
-            Some(State { is_finished: true, .. }) => Phase::Closed,
+            Some(ImportRow { is_finished: false, .. }) => Phase::Filling,
+            Some(ImportRow { is_finished: true, .. }) => Phase::Closed,
         }
     }
 
@@ -247,7 +231,7 @@ impl Importer<'_> {
     pub(crate) async fn discard(&self, position: &Position) -> Result<(), Failure> {
         if position.phase() == Phase::Filling {
             // The new row refuses the further batches of that import, if it is still running.
-            let state = State { fence: position.fence.clone(), ..State::default() };
+            let state = ImportRow { fence: position.fence.clone(), ..ImportRow::default() };
             let mut commit = RawCommit::default();
             commit.mutations.push(Mutation::ClearRange(KeyRange::user_keys()));
             self.commit(position.version, commit, &state).await?;
@@ -266,7 +250,8 @@ impl Importer<'_> {
         fence: &str,
         revision: Version,
     ) -> Result<Version, Failure> {
-        let is_closed = |state: &State| state.is_finished && state.fence.as_deref() == Some(fence);
+        let is_closed =
+            |state: &ImportRow| state.is_finished && state.fence.as_deref() == Some(fence);
         if position.phase() == Phase::Closed || position.state.as_ref().is_some_and(is_closed) {
             return Err(refused("the import was abandoned before it began"));
         }
@@ -277,7 +262,8 @@ impl Importer<'_> {
         debug_assert!(position.version > revision, "the version is not above {revision}");
 
         let (id, fence) = (self.id.to_owned(), position.fence.clone());
-        self.commit_if_empty(position, &State { id, revision, fence, ..State::default() }).await
+        self.commit_if_empty(position, &ImportRow { id, revision, fence, ..ImportRow::default() })
+            .await
     }
 
     /// Fails if this import is unfinished, and the fence behind which it began is gone.
@@ -290,7 +276,8 @@ impl Importer<'_> {
 
     /// Closes the fence of a cluster whose import was discarded.
     pub(crate) async fn close_empty(&self, position: &Position) -> Result<(), Failure> {
-        let state = State { is_finished: true, fence: position.fence.clone(), ..State::default() };
+        let state =
+            ImportRow { is_finished: true, fence: position.fence.clone(), ..ImportRow::default() };
         self.commit_if_empty(position, &state).await.map(drop)
     }
 
@@ -298,14 +285,30 @@ impl Importer<'_> {
     pub(crate) async fn close_unused(&self, position: &Position) -> Result<(), Failure> {
         debug_assert_eq!(position.phase(), Phase::Raised);
         let fence = position.fence.clone();
-        let state = State { is_finished: true, is_unused: true, fence, ..State::default() };
+        let state = ImportRow { is_finished: true, is_unused: true, fence, ..ImportRow::default() };
+        self.commit(position.version, RawCommit::default(), &state).await.map(drop)
+    }
+
+    /// Ends an import that has lost its fence, and leaves its keys as they are.
+    pub(crate) async fn close_unfenced(&self, position: &Position) -> Result<(), Failure> {
+        if position.fence.is_some() {
+            return Err(refused(
+                "the import still has its fence, so no client has seen its keys; run it again, or abandon it without \
+                 keeping them",
+            ));
+        }
+        if position.unfinished().is_none() {
+            return Ok(());
+        }
+
+        let state = ImportRow { is_finished: true, ..ImportRow::default() };
         self.commit(position.version, RawCommit::default(), &state).await.map(drop)
     }
 
     async fn commit_if_empty(
         &self,
         position: &Position,
-        state: &State,
+        state: &ImportRow,
     ) -> Result<Version, Failure> {
         self.check_empty(position).await?;
         let mut commit = RawCommit::default();
@@ -399,17 +402,17 @@ impl Importer<'_> {
         let (mut commit, key) = (RawCommit::default(), Key::from_static(COMPACTED_KEY));
         commit.reads.push(KeyRange::single(&key));
         commit.mutations.push(Mutation::Set { key, value: position.version.to_value() });
-        let state = State { is_finished: true, fence: position.fence.clone(), ..state };
+        let state = ImportRow { is_finished: true, fence: position.fence.clone(), ..state };
         self.commit(position.version, commit, &state).await.map(drop)
     }
 
-    async fn state(&self, version: Version) -> Result<Option<State>, Failure> {
-        let key = Key::from_static(STATE_KEY);
-        let stored = self.scoped.database().get_raw(&key, version, self.scoped.deadline()).await;
-        Ok(stored.map_err(failed)?.and_then(|value| serde_json::from_slice(value.as_bytes()).ok()))
+    async fn state(&self, version: Version) -> Result<Option<ImportRow>, Failure> {
+        ImportRow::read(self.scoped.database(), version, self.scoped.deadline())
+            .await
+            .map_err(failed)
     }
 
-    fn own_state(&self, state: Option<State>) -> Result<State, Failure> {
+    fn own_state(&self, state: Option<ImportRow>) -> Result<ImportRow, Failure> {
         let gone = "this import has not begun, was abandoned, or another has begun since";
         state.filter(|state| state.id == self.id).ok_or_else(|| refused(gone))
     }
@@ -419,9 +422,9 @@ impl Importer<'_> {
         &self,
         version: Version,
         mut commit: RawCommit,
-        state: &State,
+        state: &ImportRow,
     ) -> Result<Version, Failure> {
-        let key = Key::from_static(STATE_KEY);
+        let key = ImportRow::key();
         commit.reads.push(KeyRange::single(&key));
         let value = Value::from(serde_json::json!(state).to_string().into_bytes());
         commit.mutations.push(Mutation::Set { key, value });

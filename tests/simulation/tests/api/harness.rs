@@ -72,6 +72,12 @@ impl Client {
         Client { gateways: gateways.collect(), ..self.clone() }
     }
 
+    /// Returns a client of the coordinators on the gateways' nodes.
+    pub(crate) fn coordinator(&self) -> Client {
+        let gateways = self.gateways.iter().map(|address| address.replace(":4000", ":4500"));
+        Client { gateways: gateways.collect(), ..self.clone() }
+    }
+
     /// Returns a client that asks for event streams and reads each for so long.
     pub(crate) fn listening(&self, body_time: Duration) -> Client {
         Client { body_time, ..self.with("accept", "text/event-stream") }

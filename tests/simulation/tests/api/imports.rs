@@ -168,6 +168,55 @@ fn an_import_that_loses_power_at_any_moment_can_be_continued() -> Result<(), Str
     })
 }
 
+#[test]
+fn an_import_that_has_lost_its_fence_is_reported_until_the_operator_decides() -> Result<(), String>
+{
+    const KEEP: &str = "DELETE /v1/import?keep_keys=true";
+    let shape = Shape { nodes: 1, coordinators: 1, ..Shape::default() };
+    simulate_on(&shape, 1, None, async |bed| {
+        let admin = &bed.service;
+        let is_reported =
+            |status: &Value| status["findings"].to_string().contains("import_unfenced");
+        for (id, keeps_keys) in [("kept", true), ("repeated", false)] {
+            let import = requests(id);
+            assert!(run(admin, &import[..2]).await);
+            assert!(!insist(admin, KEEP).await, "fenced keys must never be served in part");
+            assert!(!is_reported(&admin.send("GET /v1/status").await.json()));
+
+            // The finding comes from the stored row, so it survives a restart.
+            drop_fence(admin).await;
+            bed.power(0).await;
+            bed.power(1).await;
+            admin
+                .until_json("GET /v1/status", |it| is_reported(it) && it["health"] == "degraded")
+                .await;
+            assert!(!run(admin, &import[2..]).await);
+            assert!(!insist(admin, "DELETE /v1/import").await, "clients may have written");
+
+            let expected = if keeps_keys {
+                assert!(insist(admin, KEEP).await);
+                vec![format!("{id}/0")]
+            } else {
+                clear(bed).await?;
+                assert!(run(admin, &requests("again")).await);
+                all_keys("again")
+            };
+            assert_eq!(served(admin).await, Some(expected));
+            assert!(!is_reported(&admin.send("GET /v1/status").await.json()));
+            clear(bed).await?;
+        }
+        Ok(())
+    })
+}
+
+/// Lifts the fence as a gateway of release 0.3.0 does, which takes it for a restore that has failed.
+async fn drop_fence(admin: &Client) {
+    let id = admin.send("GET /v1/config").await.json()["backups"]["restore"]["id"].take();
+    let end = json!({"id": id, "completed": "0", "users": {}, "issuers": {}});
+    let order = json!({"change": {"end_restore": end}});
+    admin.coordinator().send(&format!("PUT /v1/backups {order}")).await.json();
+}
+
 async fn clear(bed: &Testbed) -> anyhow::Result<()> {
     bed.database().write(vec![Mutation::ClearRange(KeyRange::user_keys())], 10 * SECOND).await?;
     Ok(())

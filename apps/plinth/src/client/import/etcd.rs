@@ -67,12 +67,15 @@ pub(super) fn import_snapshot(args: &ImportArgs, file: InputFile) -> Result<(), 
     Ok(import(args, &mut source.map_err(|error| with_advice(error, NOTHING_IMPORTED))?)?)
 }
 
-/// Deletes the keys of an unfinished import.
+/// Gives up an unfinished import.
 pub(super) fn abandon(args: &ImportArgs) -> Result<(), Refused> {
     let pool = GatewayPool::new(&args.common.ask)?;
-    let step: ImportStep = pool.send("/v1/import", &Sent::Idempotent(Method::DELETE))?.read()?;
+    let path = if args.keep_keys { "/v1/import?keep_keys=true" } else { "/v1/import" };
+    let step: ImportStep = pool.send(path, &Sent::Idempotent(Method::DELETE))?.read()?;
     if args.common.ask.json {
         say(&json!(step));
+    } else if args.keep_keys {
+        say(&"no import is unfinished; the cluster keeps its keys");
     } else {
         say(&"no import is unfinished; the cluster is empty, and serves requests");
     }

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use plinth_api::ErrorCode;
 use plinth_api::import::{
     BeginImport, FinishImport, ImportBatch, ImportStep, SKIP_VERSIONS, SkipVersions,
 };
-use plinth_api::{ErrorCode, Nothing};
 use plinth_service::{Answer, Fails as _, Failure, Json, LED, Query, Routes};
 use plinth_types::Version;
+use serde::Deserialize;
 use utoipa_axum::routes;
 
 use crate::cluster::ImportFence;
@@ -74,17 +75,22 @@ async fn finish(admitted: Admitted, Json(request): Json<FinishImport>) -> Answer
     Ok(Json(ImportStep { version: Box::pin(steps.finish(request.revision)).await? }))
 }
 
+/// How an import is abandoned.
+#[derive(Debug, Default, Deserialize, utoipa::IntoParams)]
+struct AbandonQuery {
+    /// Keep the keys of an import that has lost its fence, and only end the finding `import_unfenced`.
+    #[serde(default)]
+    #[param(required = false)]
+    keep_keys: bool,
+}
+
 /// Deletes the keys and leases of an unfinished import, and serves the empty cluster. Other keys are never deleted: a cluster
 /// that has any is served again, and the request fails with `unsatisfiable`.
-#[utoipa::path(delete, path = "/v1/import", operation_id = "abandon_import", tag = "import", responses((status = 200, body = ImportStep)))]
-async fn abandon(
-    admitted: Admitted,
-    // Refuses `?dry_run`, which other routes take and this one would ignore.
-    _: Query<Nothing>,
-) -> Answer<ImportStep> {
+#[utoipa::path(delete, path = "/v1/import", operation_id = "abandon_import", tag = "import", params(AbandonQuery), responses((status = 200, body = ImportStep)))]
+async fn abandon(admitted: Admitted, Query(query): Query<AbandonQuery>) -> Answer<ImportStep> {
     let scoped = admitted.authenticate(&()).await?;
     let steps = Steps { gateway: admitted.gateway(), importer: import::abandoner(&scoped).await? };
-    Ok(Json(ImportStep { version: Box::pin(steps.abandon()).await? }))
+    Ok(Json(ImportStep { version: Box::pin(steps.abandon(query.keep_keys)).await? }))
 }
 
 /// Orders the changes of the row and of the fence. A request may end after any of them, and be repeated.
@@ -161,10 +167,13 @@ impl Steps<'_> {
         self.lift_if_closed().await
     }
 
-    async fn abandon(&self) -> Result<Version, Failure> {
+    async fn abandon(&self, keeps_keys: bool) -> Result<Version, Failure> {
         self.lift_if_unused().await?;
 
         let position = self.position().await?;
+        if keeps_keys {
+            return self.importer.close_unfenced(&position).await.map(|()| position.version);
+        }
         if position.unfinished().is_some() {
             self.importer.discard(&position).await?;
             self.importer.close_empty(&self.position().await?).await?;

@@ -1,0 +1,39 @@
+//! The row that describes the latest import of etcd. `core::import` writes it, and status reads it too.
+
+use std::time::Duration;
+
+use plinth_client::{ClientError, Database};
+use plinth_types::{Key, Version};
+use serde::{Deserialize, Serialize};
+
+/// The latest import.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ImportRow {
+    /// Empty if no import may write, as while the keys of one are being discarded.
+    pub(crate) id: String,
+    /// No imported key is newer.
+    pub(crate) revision: Version,
+    pub(crate) is_finished: bool,
+    /// The name of the fence behind which the import runs.
+    #[serde(default)]
+    pub(crate) fence: Option<String>,
+    /// True if the fence was closed before any import began behind it.
+    #[serde(default)]
+    pub(crate) is_unused: bool,
+}
+
+impl ImportRow {
+    pub(crate) fn key() -> Key {
+        Key::from_static(b"\xff/etcd/import")
+    }
+
+    /// Returns the row at a recent version, if any import has begun.
+    pub(crate) async fn read(
+        database: &Database,
+        version: Version,
+        within: Duration,
+    ) -> Result<Option<ImportRow>, ClientError> {
+        let stored = database.get_raw(&ImportRow::key(), version, within).await?;
+        Ok(stored.and_then(|value| serde_json::from_slice(value.as_bytes()).ok()))
+    }
+}
