@@ -15,7 +15,8 @@ use crate::access::Gatekeeper;
 use crate::activity::Recorder;
 use crate::cluster::{
     Coordinators, EventCache, ForemanContact, Observer, Readiness, RejoinProbe, ReleaseCache,
-    ResourceRecorder, export_diagnosis, keep_requiring_credentials, report_findings, start_backups,
+    ResourceRecorder, StallClock, export_diagnosis, keep_requiring_credentials, report_findings,
+    start_backups,
 };
 use crate::config::{Config, EtcdPort};
 use crate::core::admission::WriteGate;
@@ -74,6 +75,7 @@ impl Gateway {
             readiness: Readiness::start(context.clone(), database),
             issuers: Box::new(move || tokens.signed_tokens().problems()),
             releases: ReleaseCache::default(),
+            stall: StallClock::default(),
             recorder,
             resources: ResourceRecorder::new(),
             events: EventCache::default(),

@@ -48,6 +48,8 @@ pub(crate) struct Observation {
     pub(crate) unverified: Option<String>,
     /// The report of a coordinator that waits for a manual recovery.
     pub(crate) request_for_operator: Option<String>,
+    /// True if no epoch has been ready for some time, and no coordinator can confirm a leader.
+    pub(crate) is_leaderless: bool,
     /// Problems with identity providers.
     pub(crate) issuers: Vec<String>,
     /// Findings about the backup and the restore in progress.
@@ -97,6 +99,16 @@ impl Observation {
 
     pub(crate) fn has_lost_quorum(&self) -> bool {
         self.census().is_some_and(|census| !census.has_quorum())
+    }
+
+    /// Returns true if a cluster that has run before could lack a leader, although no other finding would say so.
+    pub(super) fn may_be_leaderless(&self) -> bool {
+        self.coordinator.is_some() && !self.has_lost_quorum() && self.newest_epoch() > Epoch::ZERO
+    }
+
+    /// A coordinator that is still starting reports epoch 0, and one that lags reports an old epoch.
+    fn newest_epoch(&self) -> Epoch {
+        self.coordinator.as_ref().map_or(self.epoch, |status| status.epoch.max(self.epoch))
     }
 
     /// Returns true if a voting coordinator is down. The director does not report that.
@@ -189,7 +201,7 @@ impl Observation {
         };
         ClusterStatus {
             health: health.to_owned(),
-            epoch: self.coordinator.as_ref().map_or(self.epoch, |status| status.epoch),
+            epoch: self.newest_epoch(),
             phase: self.phase().to_owned(),
             ready,
             problems: findings.iter().map(ToString::to_string).collect(),
@@ -404,10 +416,13 @@ impl Observation {
         }
         let stalled = self.director.iter().flat_map(|director| &director.stalled);
         let obstacles = stalled.chain(&coordinator.problem).chain(&self.request_for_operator);
-        let obstacles = obstacles.map(String::as_str).collect::<Vec<_>>().join("; ");
-        if !self.is_recovery_routine() && !obstacles.is_empty() {
+        let leaderless =
+            self.is_leaderless.then_some("no majority of the coordinators confirms a leader");
+        let obstacles =
+            obstacles.map(String::as_str).chain(leaderless).collect::<Vec<_>>().join("; ");
+        if self.is_leaderless || !self.is_recovery_routine() && !obstacles.is_empty() {
             let mut action = "start or repair what the recovery waits for".to_owned();
-            if obstacles.contains(RECOVER) {
+            if self.is_leaderless || obstacles.contains(RECOVER) {
                 action += "; if that is impossible, run `plinth recover`";
             }
             let finding = self.finding("recovery_stalled", CRITICAL, obstacles);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures::future::{join, join3};
 use plinth_api::coordinator::Nodes;
 use plinth_api::gateway::ClusterStatus;
-use plinth_api::{Nothing, Target, coordinator, director};
+use plinth_api::{ErrorCode, Nothing, Target, coordinator, director};
 use plinth_backup::Agent;
 use plinth_service::Context;
 use plinth_system_config::Stamp;
@@ -18,6 +18,7 @@ use super::import_fence::ImportFence;
 use super::readiness::Readiness;
 use super::releases::ReleaseCache;
 use super::resource_history::ResourceRecorder;
+use super::stall::StallClock;
 use super::{backups, format_level, node_figures, slow_requests, version_digits};
 use crate::activity::Recorder;
 
@@ -29,6 +30,7 @@ pub(crate) struct Observer {
     pub(crate) issuers: Box<dyn Fn() -> Vec<String> + Send + Sync>,
     pub(crate) backups: Arc<Agent>,
     pub(crate) releases: ReleaseCache,
+    pub(crate) stall: StallClock,
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) resources: ResourceRecorder,
     pub(crate) events: EventCache,
@@ -92,7 +94,7 @@ impl Observer {
         let backups = self.backups.last_status().unwrap_or_default();
         let mut backups = backups::findings(&backups, self.context.runtime().unix_ms());
         backups.extend(self.readiness.topology().and_then(|it| backups::import_finding(&it)));
-        Observation {
+        let mut seen = Observation {
             node: self.context.service().node.clone(),
             epoch: self.context.epoch(),
             coordinator,
@@ -102,6 +104,7 @@ impl Observer {
             surveyed: Vec::new(),
             unverified: None,
             request_for_operator: None,
+            is_leaderless: false,
             issuers: (self.issuers)(),
             backups,
             is_restoring: self
@@ -111,7 +114,14 @@ impl Observer {
             slow_requests: None,
             nodes: None,
             topology: self.readiness.topology(),
+        };
+
+        // A coordinator's status can name a leader that is long gone. Only a request that needs a majority shows the truth.
+        if self.stall.observe(seen.is_epoch_ready()) && seen.may_be_leaderless() {
+            let response = self.coordinators.ask(&coordinator::RECOVERIES).await;
+            seen.is_leaderless = response.is_err_and(|it| it.0.code == ErrorCode::NoQuorum);
         }
+        seen
     }
 
     /// Queries the coordinators, the director and the storages, and tries a read. Every step has a time limit.

@@ -195,8 +195,9 @@ fn an_operator_can_recover_if_a_coordinator_vanishes_while_another_rejoins() {
             let lost_group = interrupt_rejoin(bed, restarted).await?;
             sleep(Duration::from_secs(15)).await;
             for node in [0, 2].repeat(5) {
-                let status = bed.service.at(node).send("GET /v1/status").await.body;
-                ensure!(status.contains(NEEDS_OPERATOR), "node {node}: {status}");
+                let status = bed.service.at(node).send("GET /v1/status").await.json();
+                let is_advised = status["problems"].to_string().contains(NEEDS_OPERATOR);
+                ensure!(is_advised && status["epoch"] != 0, "node {node}: {status}");
                 sleep(Duration::from_millis(300)).await;
             }
 

@@ -47,6 +47,7 @@ fn healthy() -> Observation {
         surveyed: Vec::new(),
         unverified: None,
         request_for_operator: None,
+        is_leaderless: false,
         issuers: Vec::new(),
         slow_requests: None,
         backups: Vec::new(),
@@ -334,6 +335,17 @@ const SITUATIONS: &[Situation] = &[
         "see `plinth recover`; commits are not accepted",
     ),
     (
+        "stale leader",
+        |seen| {
+            // The coordinator still reports its last ready epoch, and its clock for the recovery has just begun again.
+            census(seen).recovering_ms = Some(300);
+            (seen.director, seen.probe, seen.is_leaderless) = (None, None, true);
+        },
+        "recovering",
+        &["critical recovery_stalled"],
+        "no majority of the coordinators confirms a leader; commits are not accepted",
+    ),
+    (
         "coordinator of an older release",
         |seen| {
             lose(seen, &[3]);
@@ -365,9 +377,22 @@ fn each_situation_is_reported_by_its_root_cause() {
         assert_eq!(status.ready, matches!(*health, "ready" | "degraded"), "{name}");
         let first = status.problems.first().map_or("", String::as_str);
         assert!(first.contains(phrase), "{name}: {first}");
-        let may_need_operator = matches!(*name, "stalled recovery" | "config team lost")
-            || found.iter().any(|it| it.contains("no_quorum"));
+        let may_need_operator =
+            matches!(*name, "stalled recovery" | "stale leader" | "config team lost")
+                || found.iter().any(|it| it.contains("no_quorum"));
         assert_eq!(first.contains("plinth recover"), may_need_operator, "{name}");
         assert!(*name != "majority down" || status.phase == "unknown", "{}", status.phase);
     }
+}
+
+#[test]
+fn a_starting_coordinator_does_not_hide_the_epoch() {
+    let mut seen = healthy();
+    seen.coordinator.as_mut().unwrap().epoch = Epoch::ZERO;
+    assert!(seen.may_be_leaderless());
+    assert_eq!(seen.clone().into_status().epoch, Epoch(7));
+
+    // A cluster that has never run has nothing to recover.
+    seen.epoch = Epoch::ZERO;
+    assert!(!seen.may_be_leaderless());
 }
