@@ -51,6 +51,9 @@ pub struct Expected {
     /// The addresses of the leases' holders, from level 17 on.
     #[serde(default)]
     pub holders: BTreeSet<String>,
+    /// The users who own leases, from level 18 on. A lease's id then depends on its owner's salt.
+    #[serde(default)]
+    pub owners: BTreeSet<String>,
 }
 
 /// The archive that a release of this format level has left.
@@ -137,6 +140,11 @@ pub fn make(archive: &Path) -> anyhow::Result<()> {
     cluster.http().put(leased).body("for a day").send()?.error_for_status()?;
     values.insert("leased".to_owned(), Some("for a day".to_owned()));
     add_users_and_issuer(&cluster)?;
+    crate::added::done(
+        &cluster,
+        &["config", "set", "require_credentials=1"],
+        "require_credentials",
+    )?;
     // Now that there are users, the lease and the idempotency key have an owner.
     let owned = cluster.http().put(format!("{}/v1/keys/owned?ttl=24h", cluster.gateway()?));
     owned.header("Idempotency-Key", "golden").body("by a user").send()?.error_for_status()?;
@@ -154,6 +162,7 @@ pub fn make(archive: &Path) -> anyhow::Result<()> {
         fields: fields(&cluster)?,
         changes: changes(&cluster)?,
         holders: holders(&cluster)?,
+        owners: owners(&cluster)?,
     };
     ensure!(!expected.changes.is_empty() && !expected.holders.is_empty());
     cluster.kill_all()?;
@@ -207,6 +216,15 @@ pub fn changes(cluster: &Cluster) -> anyhow::Result<Vec<ClusterEvent>> {
 pub fn holders(cluster: &Cluster) -> anyhow::Result<BTreeSet<String>> {
     let list: LeaseList = get_as_administrator(cluster, "/v1/leases")?;
     Ok(list.leases.into_iter().filter_map(|lease| lease.address).collect())
+}
+
+/// Returns the names of the users who own leases.
+///
+/// # Errors
+/// The leases cannot be listed.
+pub fn owners(cluster: &Cluster) -> anyhow::Result<BTreeSet<String>> {
+    let list: LeaseList = get_as_administrator(cluster, "/v1/leases")?;
+    Ok(list.leases.into_iter().filter_map(|lease| lease.user).collect())
 }
 
 fn get_as_administrator<T: DeserializeOwned>(cluster: &Cluster, path: &str) -> anyhow::Result<T> {

@@ -51,6 +51,12 @@ fn is_complete(cluster: &Cluster, expected: &Expected) -> Outcome {
         ensure!(expected.changes.iter().all(|it| changes.contains(it)), "{changes:#?}");
         ensure!(holders == expected.holders, "{holders:?}");
     }
+    if expected.config.format_level >= 18 {
+        let (config, owners) = (config(cluster)?, golden::owners(cluster)?);
+        ensure!(config.parameters.require_credentials == 1, "{config:#?}");
+        ensure!(config.users.values().all(|user| user.salt.is_some()), "{config:#?}");
+        ensure!(owners.contains("anonymous") && owners == expected.owners, "{owners:?}");
+    }
     Ok(())
 }
 
@@ -107,7 +113,7 @@ fn every_golden_directory_starts_with_its_data_and_configuration() -> Outcome {
     for known in [
         "level-1", "level-3", "level-4", "journal", "level-5", "level-6", "level-7", "level-8",
         "level-9", "level-10", "level-11", "level-12", "level-13", "level-14", "level-15",
-        "level-16", "level-17",
+        "level-16", "level-17", "level-18",
     ] {
         ensure!(archives.contains_key(known), "{known} is missing: {archives:?}");
     }
@@ -155,8 +161,8 @@ fn every_golden_directory_starts_with_its_data_and_configuration() -> Outcome {
 /// A running storage would expire this history at once, so the test reads the store itself.
 #[tokio::test]
 async fn the_history_in_golden_directories_is_readable() -> Outcome {
-    // The directory of level 15 is that of release 0.2.0.
-    for level in [15, FORMAT_LEVEL] {
+    // The directories of levels 15 and 17 are those of releases 0.2.0 and 0.3.0.
+    for level in [15, 17, FORMAT_LEVEL] {
         let directory = tempfile::tempdir()?;
         let (at, _) = golden::unpack(&golden::of_level(level), directory.path())?;
         let path = stores::store(&at, "storage-1", "node-1");
