@@ -18,6 +18,7 @@ from harness import CheckError, require, wait_for
 from .cluster import NODES, Cluster
 from .contents import Contents, verify_values
 from .load import PREFIXES, TRANSACTIONS, Load, differences, transaction
+from .users import User, wait_for_leases
 
 
 @dataclass
@@ -28,6 +29,7 @@ class Backup:
     reader: Path
     ledger: dict[str, str]
     values: dict[str, str]
+    lease: str
 
 
 def level(cluster: Cluster) -> int:
@@ -101,7 +103,7 @@ def upgrade(cluster: Cluster, new: Path, backup: str) -> list[Backup]:
     cluster.wait_until_ready()
     cluster.run("backup", "start", backup)
     wait_for_backup(cluster, 0)
-    contents = Contents(cluster)
+    contents, user, old_level = Contents(cluster), User(cluster), level(cluster)
 
     load = Load(cluster)
     try:
@@ -109,25 +111,30 @@ def upgrade(cluster: Cluster, new: Path, backup: str) -> list[Backup]:
         for executable, name in (new, "new"), (old, "previous"), (new, "new"):
             roll(cluster, load, executable, name)
             contents.verify()
+            user.verify()
             contents.change()
-        early = back_up(cluster, load, contents, old, backup)
+        early = back_up(cluster, load, contents, user, old, backup)
 
         # A node reports the level of its workers some moments after they have started.
         load.start()
         wait_for("the format level can be raised", lambda: cluster.attempt("config", "raise").returncode == 0)
         load.advance()
+        require(level(cluster) > old_level, "the previous release already has the newest format level")
         print(f"the format level is raised to {level(cluster)}")
+        user.verify()
+        user.replace()
         contents.change()
 
         check_refusal(cluster, old)
         load.advance()
         contents.verify()
-        return [early, back_up(cluster, load, contents, new, backup)]
+        user.verify()
+        return [early, back_up(cluster, load, contents, user, new, backup)]
     finally:
         load.ending.set()
 
 
-def back_up(cluster: Cluster, load: Load, contents: Contents, reader: Path, backup: str) -> Backup:
+def back_up(cluster: Cluster, load: Load, contents: Contents, user: User, reader: Path, backup: str) -> Backup:
     """Ends the load, and copies the backup once it has every commit. All nodes restart, so that the copy is whole."""
     load.advance()
     ledger = load.finish()
@@ -138,13 +145,14 @@ def back_up(cluster: Cluster, load: Load, contents: Contents, reader: Path, back
     cluster.crash()
     shutil.copytree(backup.removeprefix("file://"), copy)
     cluster.start_all()
-    return Backup(copy, reader, ledger, dict(contents.values))
+    return Backup(copy, reader, ledger, dict(contents.values), user.lease)
 
 
 def restore(cluster: Cluster, backup: Backup) -> None:
     cluster.start_all()
     compare(cluster, backup.ledger, f"the cluster that {backup.reader} has restored")
     verify_values(cluster, backup.values)
+    wait_for_leases(cluster, [backup.lease])
 
     # The control: the comparison must notice a loss.
     key = PREFIXES[0] + next(iter(backup.ledger))

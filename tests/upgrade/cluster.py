@@ -21,6 +21,7 @@ class Cluster(harness.Cluster):
         super().__init__(executable, directory, len(NODES), gateway_port=4700, command_timeout=TIMEOUT_SECONDS)
         self.foremen: dict[int, subprocess.Popen[bytes]] = {}
         self.init(*flags)
+        self.admin_token = (directory / "admin-token").read_text().strip()
 
     def start(self, node: int) -> None:
         data = self.directory / self.names[node]
@@ -48,19 +49,20 @@ class Cluster(harness.Cluster):
             # The writers retry for as long as there are foremen.
             self.foremen.clear()
 
-    def request(self, node: int, path: str, body: object = None) -> dict[str, Any]:
-        """Sends a GET, or a POST with a body. Returns the response or the problem, which has a `code`."""
+    def request(self, node: int, path: str, body: object = None, token: str | None = None) -> dict[str, Any]:
+        """Sends a GET, or a POST with a body, by default as the administrator. A problem has a `code`."""
         method, text = ("POST", json.dumps(body)) if body else ("GET", None)
         headers = {"Accept": "application/json", "Content-Type": "application/json"}
+        headers["Authorization"] = f"Bearer {token or self.admin_token}"
         try:
             return dict(harness.request(self.gateway_port + node, method, path, text, headers, timeout=20).json())
         except (OSError, http.client.HTTPException):
             return {"code": "no_response", "retryable": True}
 
-    def insist(self, node: int, path: str, body: object = None) -> dict[str, Any]:
+    def insist(self, node: int, path: str, body: object = None, token: str | None = None) -> dict[str, Any]:
         """Retries a request until it succeeds."""
         deadline = time.monotonic() + TIMEOUT_SECONDS
-        while "code" in (response := self.request(node, path, body)):
+        while "code" in (response := self.request(node, path, body, token)):
             harness.require(response.get("retryable") and time.monotonic() < deadline, f"{path} failed: {response}")
             time.sleep(0.1)
         return response
