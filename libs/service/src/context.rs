@@ -47,6 +47,7 @@ struct Inner {
     line: watch::Sender<MonitorLine>,
     version: AtomicU64,
     checks: Mutex<BTreeMap<&'static str, Result<(), String>>>,
+    liveness: Mutex<Result<(), String>>,
     trial: OnceLock<Trial>,
     before_metrics: Mutex<Vec<Trial>>,
     trace_ui: OnceLock<String>,
@@ -92,6 +93,7 @@ impl Context {
             line: watch::Sender::new(line),
             version: AtomicU64::new(0),
             checks: Mutex::default(),
+            liveness: Mutex::new(Ok(())),
             trial: OnceLock::new(),
             before_metrics: Mutex::default(),
             trace_ui: OnceLock::new(),
@@ -196,6 +198,19 @@ impl Context {
     /// when every check holds.
     pub fn set_check(&self, name: &'static str, result: Result<(), String>) {
         self.0.checks.lock().unwrap_or_else(PoisonError::into_inner).insert(name, result);
+    }
+
+    /// Sets the result of `/livez`. A supervisor kills what fails it, so an error must be one that only a restart cures.
+    pub fn set_liveness(&self, result: Result<(), String>) {
+        *self.0.liveness.lock().unwrap_or_else(PoisonError::into_inner) = result;
+    }
+
+    /// Returns the result of `/livez`.
+    ///
+    /// # Errors
+    /// The reason why a restart is needed.
+    pub fn liveness(&self) -> Result<(), String> {
+        self.0.liveness.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     pub(crate) fn remove_check(&self, name: &str) {

@@ -70,7 +70,7 @@ pub(crate) fn shared_routes() -> &'static Routes<Common> {
 
 fn routes() -> Routes<Common> {
     Routes::new()
-        .anyone(routes!(livez))
+        .anyone(routes!(livez).fails(&[ErrorCode::NotReady]))
         .anyone(routes!(readyz).fails(&[ErrorCode::NotReady]))
         .anyone(routes!(readyz_check).fails(&[ErrorCode::NotFound, ErrorCode::NotReady]))
         .anyone(routes!(version))
@@ -103,10 +103,11 @@ impl ReadyQuery {
     }
 }
 
-#[utoipa::path(get, path = "/livez", tag = "process", summary = "Liveness of this process, without contacting other services",
+#[utoipa::path(get, path = "/livez", tag = "process", summary = "Liveness of this process; a gateway also fails it while its node's foreman hangs",
     responses((status = 200, body = Nothing)))]
-async fn livez() -> Json<Nothing> {
-    Json(Nothing {})
+async fn livez(State(context): State<Context>) -> Answer<Nothing> {
+    context.liveness().map_err(|reason| Failure::new(ErrorCode::NotReady, reason))?;
+    Ok(Json(Nothing {}))
 }
 
 #[utoipa::path(get, path = "/readyz", tag = "process", summary = "Readiness of the service, with the checks that fail",

@@ -17,9 +17,9 @@ pub(super) const CHECK_ROUTE: &str = "/v3/health/check";
 pub(super) async fn respond(server: &Server, uri: &Uri) -> Option<(StatusCode, Value)> {
     let health = match uri.path() {
         "/version" => return Some((StatusCode::OK, version(server))),
-        "/livez" => Ok(()),
+        "/livez" => server.gateway.context().liveness(),
         // Liveness probes ask this way. Restarting a gateway that has lost the cluster would not help.
-        "/health" if is_serializable(uri) => Ok(()),
+        "/health" if is_serializable(uri) => server.gateway.context().liveness(),
         // Boxed to keep the future of every call small.
         "/health" | "/readyz" => Box::pin(readiness(server)).await,
         _ => return None,

@@ -15,6 +15,7 @@ mod imports;
 mod inspection;
 mod isolation;
 mod leases;
+mod liveness;
 mod lost_shard;
 mod merges;
 mod ownership;
