@@ -92,10 +92,9 @@ impl Handle {
         self.snapshot.borrow().report.workers.iter().find(|worker| worker.name == name).cloned()
     }
 
-    /// Another process that something else than this foreman has started, and that has announced itself under
-    /// the same name.
+    /// Returns another process that has announced itself under the same name.
     pub(crate) fn other_announced(&self, given: &Announcement) -> Option<Pid> {
-        let known = self.worker(given.name).filter(|worker| worker.announced)?.pid?;
+        let known = self.worker(given.name)?.pid?;
         (known.incarnation != given.pid.incarnation).then_some(known)
     }
 

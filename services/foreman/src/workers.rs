@@ -275,6 +275,12 @@ impl Workers {
             return Err(Refusal::OtherNode { name, node, here: self.node.clone() });
         }
         let entry = self.entries.entry(name).or_insert_with(Entry::new);
+
+        // An announcement can still be on its way when its sender ends.
+        if entry.ended == Some(given.pid.incarnation) {
+            return Err(Refusal::OtherProcess { name });
+        }
+
         let another = match (entry.store, given.store) {
             (Some(known), Some(given)) if known != given => Some((known, given)),
             _ => None,
@@ -282,10 +288,12 @@ impl Workers {
         match &mut entry.life {
             Life::Ours(ours) => {
                 let same = match (&ours.pid, ours.expected, ours.process) {
+                    // A task has no process id to be recognized by, so the first announcement may have been a late one of
+                    // its predecessor. The caller has refused this one if the known process still responds.
+                    (_, None, None) => true,
                     (Some(pid), _, _) => pid.incarnation == given.pid.incarnation,
                     (None, Some(expected), _) => expected == given.pid.incarnation,
                     (None, None, Some(process)) => process.os_pid == given.pid.os_pid,
-                    (None, None, None) => true,
                 };
                 if !same {
                     return Err(Refusal::OtherProcess { name });
@@ -342,6 +350,7 @@ impl Workers {
         if !ours.ending && !ends_epoch {
             entry.restarts.record(now);
         }
+        entry.ended = ours.pid.as_ref().map(|pid| pid.incarnation).or(entry.ended);
         entry.exits = entry.exits.saturating_add(1);
         entry.last_exit = Some(last_words);
         entry.life = Life::Down;

@@ -49,6 +49,8 @@ pub(super) struct Entry {
     pub(super) store: Option<StoreId>,
     /// What the process reads that has announced itself last.
     pub(super) format_level: Option<u32>,
+    /// The last process of ours that has ended after announcing itself.
+    pub(super) ended: Option<Incarnation>,
     pub(super) exits: u32,
     pub(super) last_exit: Option<String>,
     pub(super) short_lives: u32,
@@ -63,6 +65,7 @@ impl Entry {
             life: Life::Down,
             store: None,
             format_level: None,
+            ended: None,
             exits: 0,
             last_exit: None,
             short_lives: 0,

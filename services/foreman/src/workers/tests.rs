@@ -187,6 +187,26 @@ fn another_store_or_process_under_a_name_is_refused() {
 }
 
 #[test]
+fn a_late_announcement_of_an_ended_task_does_not_lock_out_its_successor() {
+    for was_announced in [true, false] {
+        let mut workers = workers();
+        let [old, new] = [1, 2].map(|life| announcement("director-1", life, 10, None));
+        workers.want(at(0), name("director-1"));
+        let number = to_start(&mut workers);
+        if was_announced {
+            workers.announce(at(1), &old).unwrap();
+        }
+        workers.ended(at(2), name("director-1"), number, "its epoch is over".to_owned());
+        to_start(&mut workers);
+
+        // The foreman can recognize only a task that it has heard from before.
+        assert_eq!(workers.announce(at(3), &old).is_err(), was_announced);
+        workers.announce(at(4), &new).unwrap();
+        assert_eq!(workers.list()[0].pid, Some(new.pid));
+    }
+}
+
+#[test]
 fn a_worker_of_another_node_is_refused() {
     let mut workers = workers();
     let mut stray = announcement("storage-1", 1, 1, None);
