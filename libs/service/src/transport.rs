@@ -93,6 +93,13 @@ impl Transport {
         self.identity.uses_links.store(false, Ordering::Relaxed);
     }
 
+    /// Returns a count that grows while bytes arrive on the link to a peer. It tells a slow response from a silent peer. It
+    /// begins again with each new link, and is 0 without one.
+    #[must_use]
+    pub fn arrivals_from(&self, peer: &Target) -> u64 {
+        self.links.arrivals(&peer.address)
+    }
+
     /// Sends a request and gives its answer's head as soon as it is there. The body streams; the
     /// [`TimeLimit`] is for the head alone.
     ///

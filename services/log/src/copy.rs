@@ -21,7 +21,7 @@ use crate::machine::{Copied, Holdings, copies_everything, entry_bytes, merge_by_
 
 /// A copy is written to disk whenever this many bytes have arrived.
 const PAGE_BYTES: u64 = 8 << 20;
-/// How long one request to a source may take.
+/// How long the first attempt at a request may take. A connection that is stuck is replaced after this time.
 const PATIENCE: Duration = Duration::from_secs(1);
 /// How long a source may be silent. It answers nobody while it reads back what it has to merge a copy with.
 const SILENCE: Duration = Duration::from_secs(5);
@@ -167,11 +167,22 @@ async fn ask<Req: Serialize, Resp: DeserializeOwned>(
     request: &Req,
     epoch: Epoch,
 ) -> Result<Resp, Problem> {
-    let (target, deadline) = (Target::from(source), Instant::now() + SILENCE);
+    let target = Target::from(source);
+    let (mut limit, mut deadline) = (PATIENCE, Instant::now() + SILENCE);
     loop {
-        match context.peers().call(&target, endpoint, request, Some(epoch), PATIENCE).await {
+        let arrivals = context.transport().arrivals_from(&target);
+        match context.peers().call(&target, endpoint, request, Some(epoch), limit).await {
             Ok(answer) => return Ok(answer),
-            Err(error) if error.is_late() && Instant::now() < deadline => {}
+            // The response is arriving, but is too large for the limit.
+            Err(error)
+                if error.is_late() && context.transport().arrivals_from(&target) > arrivals =>
+            {
+                (limit, deadline) = (limit * 2, Instant::now() + SILENCE);
+            }
+            // The source may be reading from a slow disk, which another short attempt would only begin again.
+            Err(error) if error.is_late() && Instant::now() < deadline => {
+                limit = deadline.saturating_duration_since(Instant::now()).max(PATIENCE);
+            }
             Err(error) => {
                 let detail = format!("can't copy from {source}: {error}");
                 return Err(Problem::new(ErrorCode::PeerUnavailable, detail));

@@ -62,7 +62,8 @@ pub struct Limits {
     pub pop_pause: Duration,
     /// Bytes that a log is asked for at a time, about.
     pub pull_bytes: u64,
-    /// How long a log may take, beyond what it was asked to wait.
+    /// How long a log may take, beyond what it was asked to wait. A pull or page that takes longer gets more time when it
+    /// is repeated.
     pub peer_timeout: Duration,
     /// Bytes of a page of a copy, about, given or taken. Only pages of the default size bypass the source's caches.
     pub page_bytes: usize,

@@ -96,6 +96,7 @@ mod startup;
 mod statistics;
 pub mod stream;
 pub mod tables;
+mod transfer;
 pub mod value_keys;
 mod versioned_key;
 mod waiters;

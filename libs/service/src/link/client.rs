@@ -206,6 +206,13 @@ impl LinkPool {
         Ok(slot.get_or_try_init(connect).await?.clone().ok())
     }
 
+    /// Returns how often bytes have arrived on the current link to an address.
+    pub(crate) fn arrivals(&self, peer: &str) -> u64 {
+        let slots = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let link = slots.get(peer).and_then(|(_, slot)| slot.get()?.as_ref().ok());
+        link.map_or(0, |link| link.0.heard.load(Ordering::Relaxed))
+    }
+
     fn slot(&self, peer: &str, process: Incarnation) -> Slot {
         let mut slots = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let is_usable = |slot: &Slot| match slot.get() {

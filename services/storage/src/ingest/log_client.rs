@@ -14,6 +14,7 @@ use super::shared_calls::SharedCalls;
 use crate::background::backoff;
 use crate::command::{Command, NextPull, PullPosition, TaskId};
 use crate::env::Env;
+use crate::transfer::TransferLimit;
 
 /// An idle tag's pull waits this many times `pull_wait`.
 const LAZY_WAIT_FACTOR: u32 = 4;
@@ -32,9 +33,10 @@ impl LogRoute {
         context: &Context,
         mut query: PullQuery,
         is_lazy: bool,
+        may_share: bool,
         timeout: Duration,
     ) -> Result<PullAnswer, CallError> {
-        if let Some(shared) = &self.shared {
+        if let Some(shared) = self.shared.as_ref().filter(|_| may_share) {
             if let Some(answer) = shared.pull(ShardPull { query: query.clone(), is_lazy }).await? {
                 return Ok(answer);
             }
@@ -74,7 +76,8 @@ pub(super) async fn pull(
     let mut last_error = None;
     // The number of consecutive logs that have dropped the next mutations.
     let mut dropped = 0;
-    for log in logs.iter().cycle() {
+    let mut time_limits = vec![TransferLimit::default(); logs.len()];
+    for (index, log) in logs.iter().enumerate().cycle() {
         loop {
             while env.fault("storage.stands_still") {
                 sleep(limits.retry_delay).await;
@@ -85,7 +88,11 @@ pub(super) async fn pull(
             let (wait_ms, limit_bytes) =
                 (u64::try_from(wait.as_millis()).unwrap_or(u64::MAX), limits.pull_bytes);
             let query = PullQuery { tag, epoch, after, known_committed, wait_ms, limit_bytes };
-            let call = log.pull(context, query, is_lazy, wait + limits.peer_timeout);
+
+            // A shared pull always has the usual time limit.
+            let may_share = !time_limits[index].is_extended();
+            let pull = |timeout| log.pull(context, query, is_lazy, may_share, timeout);
+            let call = time_limits[index].run(wait + limits.peer_timeout, pull);
             let Some(answer) = unless_woken(call, woken.take()).await else { continue };
             let answer = match answer {
                 Ok(answer) => answer,

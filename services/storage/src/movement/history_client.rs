@@ -24,6 +24,7 @@ use crate::history::archive::backfill::{CopiedPeriod, PeriodWriter};
 use crate::history::archive::{Archive, Retention};
 use crate::retention;
 use crate::shards::Shards;
+use crate::transfer::TransferLimit;
 
 /// The failures in a row after which a member is not asked again. They take longer than a recovery usually does.
 const ATTEMPTS: usize = 8;
@@ -146,21 +147,22 @@ impl HistoryClient {
             }
         };
 
-        let mut sources: VecDeque<_> = self.joining.sources.iter().map(|it| (it, 0)).collect();
+        let mut sources: VecDeque<_> =
+            self.joining.sources.iter().map(|it| (it, 0, TransferLimit::default())).collect();
         while progress.through > Version::ZERO
-            && let Some((source, failures)) = sources.pop_front()
+            && let Some((source, failures, mut time_limit)) = sources.pop_front()
         {
-            match self.copy_period(source, progress).await {
+            match self.copy_period(source, &mut time_limit, progress).await {
                 Ok(None) => continue,
                 Ok(Some(next)) => {
                     env.mark("storage.history_copied");
                     progress = next;
-                    sources.push_front((source, 0));
+                    sources.push_front((source, 0, time_limit));
                     continue;
                 }
                 Err(Failure::Ended) => return Err(Failure::Ended),
                 Err(Failure::Transient(_)) if failures + 1 < ATTEMPTS => {
-                    sources.push_back((source, failures + 1));
+                    sources.push_back((source, failures + 1, time_limit));
                     sleep(backoff(env.limits.retry_delay, failures)).await;
                 }
                 Err(Failure::Transient(detail) | Failure::Refused(detail)) => {
@@ -176,12 +178,13 @@ impl HistoryClient {
     async fn copy_period(
         &self,
         source: &CopySource,
+        time_limit: &mut TransferLimit,
         mut progress: Progress,
     ) -> Result<Option<Progress>, Failure> {
         let (env, tag, rate) = (&self.env, self.tag, self.joining.bytes_per_second);
         let (peers, runtime) = (env.context.peers(), env.context.runtime());
         let target = &Target::from(&source.peer.pid);
-        let time_limit = env.limits.pull_wait + env.limits.peer_timeout;
+        let usual = env.limits.pull_wait + env.limits.peer_timeout;
         let limit_bytes =
             if env.fault("storage.small_pages") { SMALL_PAGE } else { page_bytes(env, rate) };
 
@@ -191,8 +194,9 @@ impl HistoryClient {
         loop {
             let (started, Progress { epoch, through, .. }) = (Instant::now(), progress);
             let request = HistoryRequest { epoch, tag, through, cursor, limit_bytes };
-            let response =
-                peers.call(target, &HISTORY_PAGE, &request, Some(epoch), time_limit).await;
+            let (endpoint, request) = (&HISTORY_PAGE, &request);
+            let call = |limit| peers.call(target, endpoint, request, Some(epoch), limit);
+            let response = time_limit.run(usual, call).await;
             let packed = response.map(|it| it.record.0).map_err(|error| match error.code() {
                 // The member runs an earlier release, or has left the team.
                 Some(ErrorCode::NotFound | ErrorCode::WrongShard) => {

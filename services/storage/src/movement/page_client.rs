@@ -18,6 +18,7 @@ use crate::command::{Command, FetchedPages, NextPage, TaskId};
 use crate::copy::{PageHeader, StoredPage, Want};
 use crate::env::Env;
 use crate::history::summary::Summary;
+use crate::transfer::TransferLimit;
 
 /// Bytes of a page with the fault `storage.small_pages`, so that a simulation's little data makes many pages.
 pub(super) const SMALL_PAGE: u64 = 500;
@@ -57,6 +58,7 @@ struct PageClient<'a> {
     tag: Tag,
     source: &'a CopySource,
     limit_bytes: u64,
+    time_limit: &'a mut TransferLimit,
     /// False once the member is known to run a release without packed pages.
     is_packed: bool,
     /// The maximum time for which pages are gathered.
@@ -114,11 +116,13 @@ impl PageClient<'_> {
         };
         let (peers, runtime) = (env.context.peers(), env.context.runtime());
         let target = &Target::from(&source.peer.pid);
-        let time_limit = env.limits.pull_wait + env.limits.peer_timeout;
+        let usual = env.limits.pull_wait + env.limits.peer_timeout;
 
         let mut packed = None;
         if self.is_packed {
-            match peers.call(target, &PACKED_PAGE, &request, Some(epoch), time_limit).await {
+            let (endpoint, request) = (&PACKED_PAGE, &request);
+            let call = |limit| peers.call(target, endpoint, request, Some(epoch), limit);
+            match self.time_limit.run(usual, call).await {
                 Ok(response) => packed = Some(response.record.0),
                 Err(error) if error.code() == Some(ErrorCode::NotFound) => self.is_packed = false,
                 Err(error) => return Err(error.to_string()),
@@ -127,7 +131,9 @@ impl PageClient<'_> {
         let page = match packed {
             Some(packed) => runtime.unblock(move || StoredPage::unpack(&packed)).await,
             None => {
-                let page = peers.call(target, &PAGE, &request, Some(epoch), time_limit).await;
+                let (endpoint, request) = (&PAGE, &request);
+                let call = |limit| peers.call(target, endpoint, request, Some(epoch), limit);
+                let page = self.time_limit.run(usual, call).await;
                 let page = page.map_err(|error| error.to_string())?;
                 runtime.unblock(move || StoredPage::from_json(page, with_versions)).await
             }
@@ -162,10 +168,20 @@ pub(super) async fn fetch(
     let group_time =
         timeout_ms.map_or(GROUP_TIME, |ms| GROUP_TIME.min(Duration::from_millis(ms) / 4));
     let (mut failures, mut is_continuation) = (0, false);
-    for source in sources.iter().cycle() {
-        let (env, is_packed, failure) = (&*env, true, None);
-        let mut client =
-            PageClient { env, epoch, tag, source, limit_bytes, is_packed, group_time, failure };
+    let mut time_limits = vec![TransferLimit::default(); sources.len()];
+    for (index, source) in sources.iter().enumerate().cycle() {
+        let (env, time_limit, is_packed, failure) = (&*env, &mut time_limits[index], true, None);
+        let mut client = PageClient {
+            env,
+            epoch,
+            tag,
+            source,
+            limit_bytes,
+            time_limit,
+            is_packed,
+            group_time,
+            failure,
+        };
         let mut fetched_ahead = None;
         let detail = loop {
             let started = Instant::now();

@@ -50,6 +50,8 @@ pub(crate) struct Held {
     pub(crate) popped: Version,
     /// Pages end here at the latest, as where there is more than fits into one.
     pub(crate) page_end: Version,
+    /// The time that a response with entries takes to arrive.
+    pub(crate) transfer: Duration,
 }
 
 impl Held {
@@ -97,6 +99,7 @@ impl Log {
             row_fields: false,
             popped: Version::ZERO,
             page_end: Version(u64::MAX),
+            transfer: Duration::ZERO,
         };
         let held = Arc::new(watch::Sender::new(held));
         let (scope, end) = Scope::new();
@@ -185,7 +188,12 @@ async fn pull(State(held): State<Shared>, Query(query): Query<PullQuery>) -> Ans
     if held.broken {
         return Err(Failure::new(ErrorCode::NotReady, "broken by the test"));
     }
-    Ok(Json(held.answer(&query)))
+
+    let answer = held.answer(&query);
+    if !answer.entries.is_empty() && !held.transfer.is_zero() {
+        tokio::time::sleep(held.transfer).await;
+    }
+    Ok(Json(answer))
 }
 
 /// Has each shard send its pull alone. Such a pull does not wait, so this one pauses in its place.

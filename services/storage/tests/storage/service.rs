@@ -56,7 +56,7 @@ pub(crate) async fn start_as(name: &str, disk: &SimulatedDisk, limits: Limits) -
 }
 
 /// Returns the limits for a test with many megabytes in one entry. Unoptimised, the mock log's JSON for such an entry takes
-/// longer than the second after which a storage repeats its pull.
+/// seconds, and would be encoded again for each attempt that the storage's growing time limit cuts short.
 pub(crate) const fn for_large_entries(limits: Limits) -> Limits {
     Limits { peer_timeout: PATIENCE, ..limits }
 }
@@ -480,6 +480,22 @@ async fn what_a_pull_brings_is_applied_only_while_there_is_room() {
     assert_eq!(status.tags[1].version, versions[0]);
     disk.set_full(false);
     storage.status_when(|status| status.tags[1].durable == last).await;
+}
+
+#[tokio::test]
+async fn an_entry_that_takes_longer_than_the_time_limit_arrives() {
+    let first = generation(1, Version::ZERO);
+    let log = Log::start("log-1@node-1", first).await;
+    let brief = Duration::from_millis(50);
+    let limits =
+        Limits { pull_wait: brief, peer_timeout: brief, read_wait: PATIENCE, ..Limits::default() };
+    let storage = start_with(&new_disk(), limits).await;
+    storage.ask(ASSIGN, &assignment(first, &[&log])).await.unwrap();
+
+    log.held.send_modify(|held| held.transfer = 6 * brief);
+    let version = log.push(USER, set("a", "1"));
+    log.commit();
+    assert_eq!(values(&storage.ask(READ, &read(1, version, &["a"])).await.unwrap()), ["1"]);
 }
 
 #[tokio::test]
