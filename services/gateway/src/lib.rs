@@ -74,8 +74,10 @@ async fn run(host: Host, mut config: Config, etcd: Option<EtcdPort>) -> Exit {
     if let Some(responses) = &responses {
         config.coordinators = config.coordinators.with_news(responses.clone());
     }
-    let foreman = (config.foreman.clone().zip(responses))
-        .map(|(foreman, responses)| cluster::ForemanContact::start(&context, foreman, responses));
+    let foreman =
+        config.foreman.clone().zip(responses).map(|(foreman, responses)| {
+            cluster::ForemanContact::start(&context, foreman, responses)
+        });
     let database = Database::new(
         context.runtime(),
         context.scope(),

@@ -33,17 +33,23 @@ impl LogRoute {
         context: &Context,
         mut query: PullQuery,
         is_lazy: bool,
-        may_share: bool,
-        timeout: Duration,
+        usual: Duration,
+        time_limit: &mut TransferLimit,
     ) -> Result<PullAnswer, CallError> {
-        if let Some(shared) = self.shared.as_ref().filter(|_| may_share) {
-            if let Some(answer) = shared.pull(ShardPull { query: query.clone(), is_lazy }).await? {
-                return Ok(answer);
+        // A shared pull always has the usual time limit.
+        let shared = self.shared.as_ref().filter(|_| !time_limit.is_extended());
+        let call = |limit| async move {
+            if let Some(shared) = shared {
+                let part = ShardPull { query: query.clone(), is_lazy };
+                if let Some(answer) = shared.pull(part).await? {
+                    return Ok(answer);
+                }
+                // The waiting is over; this call only fetches the entries or the error.
+                query.wait_ms = 0;
             }
-            // The waiting is over; this call only fetches the entries or the error.
-            query.wait_ms = 0;
-        }
-        context.peers().call(&self.target, &PULL, &query, Some(query.epoch), timeout).await
+            context.peers().call(&self.target, &PULL, &query, Some(query.epoch), limit).await
+        };
+        time_limit.run(usual, call).await
     }
 
     async fn pop(
@@ -71,9 +77,7 @@ pub(super) async fn pull(
     mut from: PullPosition,
 ) {
     let (Env { context, limits, commands, .. }, tag) = (&*env, task.tag);
-    let mut woken = None;
-    let mut failures = 0;
-    let mut last_error = None;
+    let (mut woken, mut failures, mut last_error) = (None, 0, None);
     // The number of consecutive logs that have dropped the next mutations.
     let mut dropped = 0;
     let mut time_limits = vec![TransferLimit::default(); logs.len()];
@@ -88,11 +92,8 @@ pub(super) async fn pull(
             let (wait_ms, limit_bytes) =
                 (u64::try_from(wait.as_millis()).unwrap_or(u64::MAX), limits.pull_bytes);
             let query = PullQuery { tag, epoch, after, known_committed, wait_ms, limit_bytes };
-
-            // A shared pull always has the usual time limit.
-            let may_share = !time_limits[index].is_extended();
-            let pull = |timeout| log.pull(context, query, is_lazy, may_share, timeout);
-            let call = time_limits[index].run(wait + limits.peer_timeout, pull);
+            let usual = wait + limits.peer_timeout;
+            let call = log.pull(context, query, is_lazy, usual, &mut time_limits[index]);
             let Some(answer) = unless_woken(call, woken.take()).await else { continue };
             let answer = match answer {
                 Ok(answer) => answer,

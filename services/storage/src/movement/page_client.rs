@@ -58,7 +58,7 @@ struct PageClient<'a> {
     tag: Tag,
     source: &'a CopySource,
     limit_bytes: u64,
-    time_limit: &'a mut TransferLimit,
+    time_limit: TransferLimit,
     /// False once the member is known to run a release without packed pages.
     is_packed: bool,
     /// The maximum time for which pages are gathered.
@@ -67,7 +67,31 @@ struct PageClient<'a> {
     failure: Option<String>,
 }
 
-impl PageClient<'_> {
+impl<'a> PageClient<'a> {
+    fn new(
+        env: &'a Env,
+        epoch: Epoch,
+        tag: Tag,
+        source: &'a CopySource,
+        limit_bytes: u64,
+        copy_timeout_ms: Option<u64>,
+    ) -> PageClient<'a> {
+        // The director sees no progress while pages are gathered.
+        let group_time =
+            copy_timeout_ms.map_or(GROUP_TIME, |ms| GROUP_TIME.min(Duration::from_millis(ms) / 4));
+        PageClient {
+            env,
+            epoch,
+            tag,
+            source,
+            limit_bytes,
+            time_limit: TransferLimit::default(),
+            is_packed: true,
+            group_time,
+            failure: None,
+        }
+    }
+
     /// Returns at least one page, and those that follow it up to about `limit` bytes.
     async fn get_group(&mut self, want: Want, limit: usize) -> Result<Vec<StoredPage>, String> {
         if let Some(failure) = self.failure.take() {
@@ -162,26 +186,14 @@ pub(super) async fn fetch(
     mut want: Want,
     group_bytes: usize,
 ) {
-    let (Env { limits, commands, .. }, tag) = (&*env, task.tag);
-    let limit_bytes = page_bytes(&env, bytes_per_second);
-    // The director sees no progress while pages are gathered.
-    let group_time =
-        timeout_ms.map_or(GROUP_TIME, |ms| GROUP_TIME.min(Duration::from_millis(ms) / 4));
+    let (env, Env { limits, commands, .. }, tag) = (&*env, &*env, task.tag);
+    let limit_bytes = page_bytes(env, bytes_per_second);
+    let new_client = |source| PageClient::new(env, epoch, tag, source, limit_bytes, timeout_ms);
+    let mut clients = Vec::from_iter(sources.iter().map(new_client));
     let (mut failures, mut is_continuation) = (0, false);
-    let mut time_limits = vec![TransferLimit::default(); sources.len()];
-    for (index, source) in sources.iter().enumerate().cycle() {
-        let (env, time_limit, is_packed, failure) = (&*env, &mut time_limits[index], true, None);
-        let mut client = PageClient {
-            env,
-            epoch,
-            tag,
-            source,
-            limit_bytes,
-            time_limit,
-            is_packed,
-            group_time,
-            failure,
-        };
+    for index in (0..sources.len()).cycle() {
+        let (source, client) = (&sources[index], &mut clients[index]);
+        client.failure = None;
         let mut fetched_ahead = None;
         let detail = loop {
             let started = Instant::now();
