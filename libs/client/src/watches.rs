@@ -8,11 +8,11 @@ use std::time::Duration;
 use plinth_api::storage::{
     RowWatchAnswer, RowWatchRequest, WATCH, WATCH_ROW, WatchAnswer, WatchRequest,
 };
-use plinth_api::{CallError, ErrorCode, Target};
+use plinth_api::{CallError, Target};
 use plinth_types::{Key, Pid, Row, Tag, Version};
 use tokio::time::{Instant, sleep_until};
 
-use crate::attempts::{Attempts, Deadline};
+use crate::attempts::{Attempt, Attempts, Deadline, retry_read};
 use crate::replicas::Preference;
 use crate::{ClientError, Database, Freshness, Read, RowRead, Topology};
 
@@ -144,13 +144,9 @@ impl Database {
                 }
                 Err(error) => {
                     failures += 1;
-                    if let CallError::Problem(problem) = &error
-                        && !problem.retryable
-                        && problem.code != ErrorCode::DeadlineExceeded
-                    {
-                        return Err(ClientError::Refused(problem.clone()));
+                    if let Attempt::Again(why) = retry_read::<()>(error)? {
+                        attempts.failed(why);
                     }
-                    attempts.failed(error.to_string());
                 }
             }
         }
