@@ -9,7 +9,7 @@ use plinth_api::shards::{MEASURE, MeasureRequest, MeasuredShard, Measurement, WR
 use plinth_types::{NodeId, StoreId, Tag};
 use tokio::time::Instant;
 
-use super::teams::{LoadHistory, Loads, Reading, ShardSize, Sizes, View};
+use super::teams::{LoadHistory, Loads, Reading, ShardSize, Sizes, View, can_spread, target_bytes};
 use crate::config::{PROBE_LIMIT, REPLICATION_PERIOD};
 use crate::epoch::context::EpochContext;
 
@@ -44,7 +44,7 @@ impl Meter {
         self.sources.extend(recorded.config.sharding.moves.iter().map(|it| (it.from.clone(), now)));
         self.sources.retain(|_, at| now < *at + COMPACTION);
         self.sizes.compacting = self.sources.keys().cloned().collect();
-        if !recorded.shards.is_split() && !view.can_spread() {
+        if !recorded.shards.is_split() && !can_spread(view) {
             self.sizes.load = LoadHistory::default();
             self.measured_at = None;
             self.counters.clear();
@@ -61,7 +61,7 @@ impl Meter {
         let loads = Loads::latest(view);
         let request = &MeasureRequest {
             epoch: ctx.epoch,
-            piece_bytes: is_measured.then(|| view.target_bytes()),
+            piece_bytes: is_measured.then(|| target_bytes(view)),
             sampled: loads.hot_shards(),
         };
         let responding = storages.iter().filter(|(store, _)| view.statuses.contains_key(store));

@@ -20,9 +20,10 @@ use tokio::time::Instant;
 
 use super::activity::{Activity, probably_slow, silent_majorities, total_backlogs};
 use super::assignments::Acknowledged;
+use super::foremen::Foremen;
 use super::meter::Meter;
-use super::teams::{Advances, Sizes, View};
-use crate::config::{PROBE_LIMIT, STEADY_AFTER};
+use super::teams::{CopyTracker, Sites, Sizes, View};
+use crate::config::{HEAVY_BACKLOG_BYTES, PROBE_LIMIT, STEADY_AFTER};
 use crate::config_commit::CurrentPlan;
 use crate::epoch::context::EpochContext;
 use crate::epoch::plan::Plan;
@@ -32,17 +33,14 @@ use crate::epoch::registry::{Registry, WorkerStatus};
 /// because the remaining copy needs new replicas if they really are lost.
 const SILENT_MAJORITY_FACTOR: u32 = 10;
 
-/// The state of the replicas across observations.
+/// Observes the storages and logs, and keeps what only a series of observations can show.
 #[derive(Default)]
-pub(super) struct ReplicaHistory {
+pub(super) struct Observer {
     /// The time at which each storage of the layout stopped responding or began to crash repeatedly.
     gone: BTreeMap<StoreId, Instant>,
     /// Each storage's latest process, and the time at which it first responded.
     lives: BTreeMap<StoreId, (Incarnation, Instant)>,
-    /// The time at which each newcomer's copy became complete.
-    whole: BTreeMap<StoreId, Instant>,
-    /// The progress of copies, for detecting stalled ones.
-    pub(super) advances: Advances,
+    pub(super) copies: CopyTracker,
     /// [`View::retained`] as of earlier observations. The logs' reports of the current one are newer than the storages'
     /// statuses, and could make a newcomer look behind.
     retained: BTreeMap<(StoreId, Tag), Version>,
@@ -50,18 +48,8 @@ pub(super) struct ReplicaHistory {
     activity: Activity,
     meter: Meter,
     last_look: Option<Instant>,
-    /// Nodes whose foreman failed a request, with the end of their backoff.
-    pub(super) unable: BTreeMap<NodeId, Instant>,
-    /// Damaged logs, which are treated as absent.
-    pub(super) damaged: BTreeSet<Incarnation>,
-    /// Storages whose removal was ordered. The order is repeated, and they are never recruited.
-    pub(super) retired: BTreeSet<StoreId>,
-    /// The time at which a better placement of the logs became possible.
-    pub(super) uneven: Option<Instant>,
-    /// The time at which a worker of the epoch was first seen on a draining node.
-    pub(super) leaving: Option<Instant>,
-    /// The missing replicas of the previous observation.
-    lacking: Vec<String>,
+    /// The problems of the previous observation.
+    problems: Vec<String>,
 }
 
 /// The state of the storages and logs at one moment.
@@ -79,7 +67,7 @@ pub(super) struct Observation {
     busy: BTreeSet<StoreId>,
     check: CheckStatus,
     /// Bytes in the fullest log, if any log responded.
-    pub(super) held: Option<u64>,
+    held: Option<u64>,
     pub(super) unable: BTreeSet<NodeId>,
     unfit: BTreeSet<NodeId>,
     damaged: BTreeSet<Incarnation>,
@@ -90,7 +78,14 @@ impl Observation {
         View {
             recorded: &self.plan.recorded,
             team_changes: &self.plan.team_changes,
-            nodes: &self.nodes,
+            sites: Sites {
+                recorded: &self.plan.recorded,
+                registry: &self.nodes,
+                statuses: &self.statuses,
+                unable: &self.unable,
+                unfit: &self.unfit,
+                damaged: &self.damaged,
+            },
             statuses: &self.statuses,
             gone: &self.gone,
             whole: &self.whole,
@@ -99,17 +94,88 @@ impl Observation {
             retained: &self.retained,
             busy: &self.busy,
             check: &self.check,
-            unable: &self.unable,
-            unfit: &self.unfit,
-            damaged: &self.damaged,
             sizes: &self.sizes,
         }
     }
+
+    /// Returns true if the logs hold little data. A new log must copy that data before the next epoch can begin, so an
+    /// epoch is otherwise not ended for the sake of placement.
+    pub(super) fn has_light_logs(&self) -> bool {
+        self.held.is_some_and(|bytes| bytes < HEAVY_BACKLOG_BYTES)
+    }
 }
 
-impl ReplicaHistory {
-    pub(super) fn new(acknowledged: watch::Receiver<Acknowledged>) -> ReplicaHistory {
-        ReplicaHistory { acknowledged: Some(acknowledged), ..ReplicaHistory::default() }
+impl Observer {
+    pub(super) fn new(acknowledged: watch::Receiver<Acknowledged>) -> Observer {
+        Observer { acknowledged: Some(acknowledged), ..Observer::default() }
+    }
+
+    /// Collects the status of every storage and log.
+    pub(super) async fn observe(
+        &mut self,
+        ctx: &EpochContext,
+        current: &CurrentPlan,
+        foremen: &Foremen,
+    ) -> Observation {
+        let plan = Arc::clone(&current.borrow());
+        let nodes = ctx.nodes();
+        let storages = find_storages(ctx, &plan, &nodes);
+        let acknowledged = self.acknowledged.as_ref().map(|it| it.borrow().clone());
+        let mut statuses = probe_storages(ctx, &storages, &acknowledged.unwrap_or_default()).await;
+        let LogBacklogs { reports, backlogs, retained, held } = probe_logs(ctx, &plan).await;
+        let (named, now) = (plan.storages(), Instant::now());
+
+        // A storage that pops from the logs is alive, even if it is too busy to respond.
+        let popping = self.activity.record(&reports, now);
+        let alive =
+            storages.iter().filter(|(it, _)| statuses.contains_key(it) || popping.contains(it));
+        let alive: BTreeMap<StoreId, Incarnation> =
+            alive.map(|(store, peer)| (*store, peer.pid.incarnation)).collect();
+
+        // If most of a team is silent, the cause is more likely overload than the loss of them all.
+        let is_silent = |store: &StoreId| !statuses.contains_key(store);
+        let is_running = |store: &StoreId| {
+            named.get(store).is_some_and(|it| matches!(nodes.find(it, *store), WorkerStatus::Up(_)))
+        };
+        let mut busy = silent_majorities(&plan.layout().storage_teams, is_silent);
+        let is_cluster_silent = named.keys().filter(|it| is_silent(it)).count() > named.len() / 2;
+        self.discount_silence(&probably_slow(&busy, is_running, is_cluster_silent), now);
+        let max_backlog = plan.parameters().max_log_backlog_bytes;
+        busy.extend(self.activity.progressing(&reports, max_backlog, now));
+
+        // A retired storage is no candidate, even once it is empty.
+        statuses.retain(|store, status| {
+            !foremen.has_retired(*store) || named.contains_key(store) || !status.tags.is_empty()
+        });
+        let mut unable = foremen.unable(now);
+        unable.extend(ctx.health.excluded());
+        unable.extend(ctx.nodes().nodes().filter(|it| it.stopping).map(|it| it.node.clone()));
+
+        let mut observed = Observation {
+            gone: self.note_gone(&named, &alive, now),
+            retained: self.note_retained(&joining_tags(plan.layout()), retained),
+            unfit: self.copies.unfit(now),
+            damaged: foremen.damaged().clone(),
+            check: ctx.check.current().unwrap_or_default(),
+            sizes: self.meter.sizes(),
+            whole: BTreeMap::new(),
+            stalled: BTreeMap::new(),
+            plan,
+            nodes,
+            storages,
+            statuses,
+            backlogs,
+            busy,
+            held,
+            unable,
+        };
+
+        // These facts are derived from the others.
+        observed.whole = self.copies.note_whole(&observed.view(), now);
+        observed.stalled = self.copies.note_progress(&observed.view(), now);
+        self.meter.refresh(ctx, &observed.view(), &observed.storages).await;
+        observed.sizes = self.meter.sizes();
+        observed
     }
 
     /// Records what the logs retain for newcomers, and returns what was known before. An entry stays valid until the
@@ -161,95 +227,12 @@ impl ReplicaHistory {
         silent.map(|(store, since)| (*store, now - *since)).collect()
     }
 
-    /// Returns how long each newcomer's copy has been complete. A missed response does not reset that time.
-    fn note_whole(&mut self, view: &View<'_>, now: Instant) -> BTreeMap<StoreId, Duration> {
-        let joining = joining_tags(&view.recorded.config.layout);
-        self.whole.retain(|store, _| joining.iter().any(|(newcomer, _)| newcomer == store));
-        for &(store, _) in &joining {
-            let has = |tag| view.status(store, tag).is_some_and(|it| it.copying.is_none());
-            if joining.iter().all(|(newcomer, tag)| *newcomer != store || has(*tag)) {
-                self.whole.entry(store).or_insert(now);
-            }
-        }
-        self.whole.iter().map(|(store, since)| (*store, now - *since)).collect()
+    /// Returns the problems that the previous observation had too, so that one slow response is not reported.
+    pub(super) fn lasting(&mut self, problems: Vec<String>) -> Vec<String> {
+        let lasting = problems.iter().filter(|it| self.problems.contains(it)).cloned().collect();
+        self.problems = problems;
+        lasting
     }
-
-    /// Returns the replicas that were missing in the previous observation too, so that one slow response is not reported.
-    pub(super) fn degraded(&mut self, lacking: Vec<String>) -> Vec<String> {
-        let told = lacking.iter().filter(|words| self.lacking.contains(words)).cloned().collect();
-        self.lacking = lacking;
-        told
-    }
-}
-
-/// Collects the status of every storage and log.
-pub(super) async fn look(
-    ctx: &EpochContext,
-    current: &CurrentPlan,
-    history: &mut ReplicaHistory,
-) -> Observation {
-    let plan = Arc::clone(&current.borrow());
-    let nodes = ctx.nodes();
-    let storages = find_storages(ctx, &plan, &nodes);
-    let mut processes: BTreeMap<StoreId, Incarnation> =
-        storages.iter().map(|(store, peer)| (*store, peer.pid.incarnation)).collect();
-    let acknowledged = history.acknowledged.as_ref().map(|it| it.borrow().clone());
-    let statuses = probe_storages(ctx, &storages, &acknowledged.unwrap_or_default()).await;
-    let LogBacklogs { reports, backlogs, retained, held } = probe_logs(ctx, &plan).await;
-    let now = Instant::now();
-    let named = plan.storages();
-    let popping = history.activity.record(&reports, now);
-    processes.retain(|store, _| statuses.contains_key(store) || popping.contains(store));
-    let mut busy =
-        silent_majorities(&plan.layout().storage_teams, |store| !statuses.contains_key(store));
-    let is_running = |store: &StoreId| {
-        named.get(store).is_some_and(|it| matches!(nodes.find(it, *store), WorkerStatus::Up(_)))
-    };
-    let silent = named.keys().filter(|store| !statuses.contains_key(store)).count();
-    history.discount_silence(&probably_slow(&busy, is_running, silent > named.len() / 2), now);
-    busy.extend(history.activity.progressing(
-        &reports,
-        plan.parameters().max_log_backlog_bytes,
-        now,
-    ));
-    let gone = history.note_gone(&named, &processes, now);
-    history.unable.retain(|_, until| *until > now);
-    let retained = history.note_retained(&joining_tags(plan.layout()), retained);
-    let mut unable: BTreeSet<NodeId> = history.unable.keys().cloned().collect();
-    unable.extend(ctx.health.excluded());
-    unable.extend(ctx.nodes().nodes().filter(|it| it.stopping).map(|it| it.node.clone()));
-    let unfit = history.advances.unfit(now);
-    let retired = |store: &StoreId| history.retired.contains(store) && !named.contains_key(store);
-    let recruits = statuses.iter().filter(|(store, status)| {
-        // A retired storage is no candidate, even once it is empty.
-        !(retired(store) && status.tags.is_empty())
-    });
-    let statuses = recruits.map(|(store, status)| (*store, status.clone())).collect();
-    let stalled = BTreeMap::new();
-    let damaged = history.damaged.clone();
-    let mut observed = Observation {
-        plan,
-        nodes,
-        storages,
-        sizes: history.meter.sizes(),
-        statuses,
-        gone,
-        whole: BTreeMap::new(),
-        stalled,
-        backlogs,
-        retained,
-        busy,
-        check: ctx.check.current().unwrap_or_default(),
-        held,
-        unable,
-        unfit,
-        damaged,
-    };
-    observed.whole = history.note_whole(&observed.view(), now);
-    observed.stalled = history.advances.note(&observed.view(), now);
-    history.meter.refresh(ctx, &observed.view(), &observed.storages).await;
-    observed.sizes = history.meter.sizes();
-    observed
 }
 
 /// Returns the status of each storage that responds, each with the assignment that it reflects. `acknowledged` must have
@@ -392,7 +375,7 @@ mod tests {
     fn silence_counts_for_a_tenth_while_most_of_the_team_is_silent() {
         let teams = crate::samples::recorded().config.layout.storage_teams;
         let named = BTreeMap::from([(StoreId(13), service("storage-1@node-3"))]);
-        let (mut history, start) = (ReplicaHistory::default(), Instant::now());
+        let (mut history, start) = (Observer::default(), Instant::now());
         let mut gone = |second, silent: &[u128]| {
             let now = start + Duration::from_secs(second);
             history.discount_silence(
@@ -416,7 +399,7 @@ mod tests {
         let retained = retained_for_newcomers(&layout, &reports);
         assert_eq!(retained, [((store, tag), Version(7))].into());
 
-        let (mut history, joining) = (ReplicaHistory::default(), joining_tags(&layout));
+        let (mut history, joining) = (Observer::default(), joining_tags(&layout));
         assert!(history.note_retained(&joining, retained.clone()).is_empty());
         assert_eq!(history.note_retained(&joining, BTreeMap::new()), retained);
         // The copy is cancelled and begun again.
@@ -427,7 +410,7 @@ mod tests {
     /// Such a storage nearly always responds, but is unusable.
     #[test]
     fn a_storage_that_ends_again_and_again_has_been_gone_since_it_ended_first() {
-        let (store, mut history, began) = (StoreId(1), ReplicaHistory::default(), Instant::now());
+        let (store, mut history, began) = (StoreId(1), Observer::default(), Instant::now());
         let named = BTreeMap::from([(store, service("storage-1@node-1"))]);
         let mut gone = |second: u64, process: Option<u64>| {
             let answering = process.map(|process| (store, Incarnation(process)));

@@ -5,16 +5,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use plinth_system_config::{Feature, MOST_SHARDS, Move, Sharding};
+use plinth_system_config::{Feature, MOST_SHARDS};
 use plinth_types::{Key, NodeId, Tag};
 
+use super::change::{Step, order, order_move};
 use super::load::{Loads, Relief};
-use super::placement::Team;
-use super::{Change, Step, View, service_shard};
+use super::placement::{
+    can_spread, holders, holders_after, is_idle, keeps_spread, node_totals, target_bytes,
+};
+use super::service_shard;
+use super::sizes::ShardSize;
+use super::view::{Team, View};
 use crate::epoch::history::premature_merges;
 
-/// The number of shards that a node should hold. More would balance better, but enlarge every configuration.
-const SHARDS_PER_NODE: u64 = 8;
 /// Boundaries change at most this often, since each change ends the epoch.
 const RESHAPE_INTERVAL: Duration = Duration::from_secs(600);
 /// A hot shard waits only this long after another split.
@@ -31,68 +34,32 @@ const LEAST_EPOCH: Duration = Duration::from_secs(3);
 const TOLERANCE: u64 = 7;
 const FOR_MERGE: &str = "to be merged with its neighbour";
 
-impl View<'_> {
-    /// Returns true if the cluster has more nodes than each key has copies.
-    pub(crate) fn can_spread(&self) -> bool {
-        self.recorded.config.supports(Feature::Shards) && self.hosts().count() > self.copies(Tag(1))
+/// Returns true if the epoch should end so that the next one changes boundaries. Merges whose shards are still moving
+/// together are waited for, so that one recovery serves all. Merges that wait for history are no reason to end it.
+pub(crate) fn should_reshape(view: &View<'_>) -> bool {
+    let sharding = &view.recorded.config.sharding;
+    let is_aligning = sharding.moves.iter().any(|order| order.reason == FOR_MERGE);
+    if !view.recorded.can_reshape() || (is_aligning && sharding.abandoned.is_empty()) {
+        return false;
     }
+    let premature = premature_merges(view.recorded, view.statuses);
+    premature.is_empty() || {
+        let mut due = view.recorded.clone();
+        due.config.sharding.merges.retain(|key| !premature.contains(key));
+        due.can_reshape()
+    }
+}
 
-    /// Returns the size that automatic splits aim at.
-    pub(crate) fn target_bytes(&self) -> u64 {
-        let parameters = &self.recorded.config.parameters;
-        let total: u64 = self.teams().map(|team| self.sizes.bytes(team.tag)).sum();
-        let shards =
-            SHARDS_PER_NODE * self.hosts().count() as u64 / u64::from(parameters.replication);
-        (total / shards.clamp(1, MOST_SHARDS as u64 * 2 / 3)).max(parameters.shard_bytes)
-    }
+/// Returns each boundary with the shards before and after it.
+fn boundaries(view: &View<'_>) -> Vec<(Tag, Key, Tag)> {
+    let shards: Vec<_> = view.recorded.shards.user_shards().collect();
+    shards.windows(2).map(|pair| (pair[0].1, pair[1].0.from.clone(), pair[1].1)).collect()
+}
 
-    /// Returns the step that records an edited copy of the orders.
-    pub(super) fn order(&self, what: String, edit: impl FnOnce(&mut Sharding)) -> Option<Step> {
-        let mut sharding = Box::new(self.recorded.config.sharding.clone());
-        edit(&mut sharding);
-        let change = Change::Orders { sharding, what };
-        self.is_provable(&change).then_some(Step::Change(change))
-    }
-
-    pub(super) fn order_move(
-        &self,
-        tag: Tag,
-        from: &NodeId,
-        to: &NodeId,
-        reason: String,
-    ) -> Option<Step> {
-        let what = format!("shard {tag} is to move from {from} to {to}: {reason}");
-        let order = Move { tag, from: from.clone(), to: to.clone(), reason };
-        self.order(what, |sharding| sharding.moves.push(order))
-    }
-
-    /// Returns true if the epoch should end so that the next one changes boundaries. Merges whose shards are still moving
-    /// together are waited for, so that one recovery serves all. Merges that wait for history are no reason to end it.
-    pub(crate) fn should_reshape(&self) -> bool {
-        let sharding = &self.recorded.config.sharding;
-        let is_aligning = sharding.moves.iter().any(|order| order.reason == FOR_MERGE);
-        if !self.recorded.can_reshape() || (is_aligning && sharding.abandoned.is_empty()) {
-            return false;
-        }
-        let premature = premature_merges(self.recorded, self.statuses);
-        premature.is_empty() || {
-            let mut due = self.recorded.clone();
-            due.config.sharding.merges.retain(|key| !premature.contains(key));
-            due.can_reshape()
-        }
-    }
-
-    /// Returns each boundary with the shards before and after it.
-    fn boundaries(&self) -> Vec<(Tag, Key, Tag)> {
-        let shards: Vec<_> = self.recorded.shards.user_shards().collect();
-        shards.windows(2).map(|pair| (pair[0].1, pair[1].0.from.clone(), pair[1].1)).collect()
-    }
-
-    /// Returns the shards on either side of these boundaries.
-    fn beside(&self, keys: &BTreeSet<Key>) -> BTreeSet<Tag> {
-        let boundaries = self.boundaries().into_iter().filter(|(_, key, _)| keys.contains(key));
-        boundaries.flat_map(|(left, _, right)| [left, right]).collect()
-    }
+/// Returns the shards on either side of these boundaries.
+fn beside(view: &View<'_>, keys: &BTreeSet<Key>) -> BTreeSet<Tag> {
+    let boundaries = boundaries(view).into_iter().filter(|(_, key, _)| keys.contains(key));
+    boundaries.flat_map(|(left, _, right)| [left, right]).collect()
 }
 
 /// Returns the next order, if one is due in an epoch of this age.
@@ -120,7 +87,7 @@ pub(crate) fn next(view: &View<'_>, epoch_age: Duration) -> Option<Step> {
     align(view).or_else(|| {
         let is_measured = |(_, tag)| view.sizes.shards.contains_key(&tag);
         let is_automatic = !view.recorded.config.sharding.paused
-            && !view.should_reshape()
+            && !should_reshape(view)
             && view.recorded.shards.user_shards().all(is_measured);
         is_automatic.then(|| automatic(view, epoch_age))?
     })
@@ -128,12 +95,12 @@ pub(crate) fn next(view: &View<'_>, epoch_age: Duration) -> Option<Step> {
 
 fn automatic(view: &View<'_>, epoch_age: Duration) -> Option<Step> {
     let loads = Loads::sustained(view);
-    let relief = loads.relief(&view.beside(&view.recorded.config.sharding.merges));
+    let relief = loads.relief(&beside(view, &view.recorded.config.sharding.merges));
     let reshape = reshape(view, &loads, epoch_age, relief.is_some());
     let for_size = || balance(view, &loads);
     let for_load = || {
         let Relief { tag, from, to, reason } = relief?;
-        view.order_move(tag, from, to, reason)
+        order_move(view, tag, from, to, reason)
     };
 
     // A full disk stops writes, whereas an overloaded node only slows them.
@@ -151,7 +118,7 @@ fn align(view: &View<'_>) -> Option<Step> {
     let nodes = |tag| -> BTreeSet<&NodeId> {
         recorded.config.layout.team(tag).iter().map(|member| &member.service.node).collect()
     };
-    let mut pending = view.boundaries().into_iter().filter(|(_, key, _)| merges.contains(key));
+    let mut pending = boundaries(view).into_iter().filter(|(_, key, _)| merges.contains(key));
     // In a run of merges each shard follows the first, so a pair waits for those before it.
     let (left, key, right) =
         pending.find(|(left, _, right)| recorded.stores_of(*left) != recorded.stores_of(*right))?;
@@ -167,14 +134,14 @@ fn align(view: &View<'_>) -> Option<Step> {
     };
     match pairs
         .filter(|(_, to)| can_receive(*to))
-        .min_by_key(|(from, to)| view.zone(from) != view.zone(to))
+        .min_by_key(|(from, to)| view.sites.zone(from) != view.sites.zone(to))
     {
-        Some((from, to)) => view.order_move(right, from, to, FOR_MERGE.to_owned()),
+        Some((from, to)) => order_move(view, right, from, to, FOR_MERGE.to_owned()),
         None => {
             let what = format!(
                 "shards {left} and {right} are not merged: they cannot share their storages"
             );
-            view.order(what, |sharding| sharding.merges.retain(|it| *it != key))
+            order(view, what, |sharding| sharding.merges.retain(|it| *it != key))
         }
     }
 }
@@ -193,7 +160,7 @@ fn reshape(
     let (mut splits, is_urgent) = size_splits(view, room);
     let mut reasons = Vec::new();
     if !splits.is_empty() {
-        reasons.push(format!("shards exceed the target size of {} bytes", view.target_bytes()));
+        reasons.push(format!("shards exceed the target size of {} bytes", target_bytes(view)));
     }
 
     // Steady growth ends every epoch before the cooling is over. Being cold for most of the epoch then has to suffice.
@@ -231,7 +198,7 @@ fn reshape(
     }
     let (added, removed, reasons) = (splits.len(), merges.len(), reasons.join("; "));
     let what = format!("shard boundaries to add: {added}, to remove: {removed} ({reasons})");
-    view.order(what, |sharding| {
+    order(view, what, |sharding| {
         sharding.splits.append(&mut splits);
         sharding.merges.append(&mut merges);
     })
@@ -239,11 +206,11 @@ fn reshape(
 
 /// Returns at most `room` cuts of large shards, and whether they are urgent.
 fn size_splits(view: &View<'_>, room: usize) -> (BTreeSet<Key>, bool) {
-    let (recorded, target) = (view.recorded, view.target_bytes());
+    let (recorded, target) = (view.recorded, target_bytes(view));
     let (mut splits, mut is_urgent) = (BTreeSet::new(), false);
-    let can_spread = view.can_spread();
+    let can_spread = can_spread(view);
     for (range, tag) in recorded.shards.user_shards().filter(|_| can_spread) {
-        let is_large = |size: &&super::ShardSize| size.bytes > target + target / 2;
+        let is_large = |size: &&ShardSize| size.bytes > target + target / 2;
         if let Some(size) = view.sizes.shards.get(&tag).filter(is_large)
             && recorded.is_settled(tag)
         {
@@ -261,13 +228,13 @@ fn size_splits(view: &View<'_>, room: usize) -> (BTreeSet<Key>, bool) {
 
 /// Returns the boundaries between small shards that are cold, and have been for `cooling`.
 fn mergeable(view: &View<'_>, loads: &Loads<'_>, cooling: Duration) -> BTreeSet<Key> {
-    let (recorded, history, target) = (view.recorded, &view.sizes.load, view.target_bytes());
+    let (recorded, history, target) = (view.recorded, &view.sizes.load, target_bytes(view));
     let hosts: BTreeSet<&NodeId> = view.hosts().collect();
     let measure = |tag| (view.sizes.bytes(tag), history.latest(tag).unwrap_or(0));
     let is_cold = |tag| history.cold_for(tag) >= cooling && measure(tag).1 < loads.warm();
 
     let (mut merges, mut run) = (BTreeSet::new(), None);
-    for (left, key, right) in view.boundaries() {
+    for (left, key, right) in boundaries(view) {
         let (before, own) = (run.take().unwrap_or_else(|| measure(left)), measure(right));
         let (bytes, load) = (before.0 + own.0, before.1 + own.1);
         let is_free =
@@ -291,17 +258,17 @@ fn mergeable(view: &View<'_>, loads: &Loads<'_>, cooling: Duration) -> BTreeSet<
 
 /// Orders one move, from a nearly full node or from one that holds more than another.
 fn balance(view: &View<'_>, loads: &Loads<'_>) -> Option<Step> {
-    let (recorded, target) = (view.recorded, view.target_bytes());
+    let (recorded, target) = (view.recorded, target_bytes(view));
     let sharding = &recorded.config.sharding;
     // An operator splits ahead of an import, and wants those shards spread while they are still empty.
-    let pinned = view.beside(&sharding.pinned);
+    let pinned = beside(view, &sharding.pinned);
     let weight =
         |tag| view.sizes.bytes(tag).max(if pinned.contains(&tag) { target / 2 } else { 0 });
-    let mut held: Vec<(&NodeId, u64)> = view.loads(weight).into_iter().collect();
+    let mut held: Vec<(&NodeId, u64)> = node_totals(view, weight).into_iter().collect();
     held.sort_by_key(|(node, bytes)| (view.sizes.is_nearly_full(node), *bytes));
     let mean = held.iter().map(|(_, bytes)| bytes).sum::<u64>() / held.len().max(1) as u64;
 
-    let merging = view.beside(&sharding.merges);
+    let merging = beside(view, &sharding.merges);
     let mut movable: BTreeMap<&NodeId, Vec<&Team>> = BTreeMap::new();
     for team in
         view.teams().filter(|it| weight(it.tag) >= target / 16 && !merging.contains(&it.tag))
@@ -314,9 +281,9 @@ fn balance(view: &View<'_>, loads: &Loads<'_>) -> Option<Step> {
                 .for_each(|it| movable.entry(&it.service.node).or_default().push(team));
         }
     }
-    let teams: BTreeSet<_> = view.teams().map(|team| view.holders(team)).collect();
+    let teams: BTreeSet<_> = view.teams().map(|team| holders(view, team)).collect();
     let hosts: BTreeSet<&NodeId> = view.hosts().collect();
-    held.retain(|(node, _)| view.is_idle(node));
+    held.retain(|(node, _)| is_idle(view, node));
     let pairs = held.iter().rev().flat_map(|from| held.iter().map(move |to| (*from, *to)));
     pairs.filter(|(_, (to, _))| hosts.contains(to)).find_map(|((from, more), (to, less))| {
         let is_shedding = view.sizes.is_nearly_full(from) && !view.sizes.compacting.contains(from);
@@ -332,11 +299,11 @@ fn balance(view: &View<'_>, loads: &Loads<'_>) -> Option<Step> {
                 && (is_shedding || loads.allows_move(team.tag, to))
                 && (view.sizes.has_room(to, bytes)
                     || is_shedding && view.sizes.relieves(from, to, bytes))
-                && view.keeps_spread(team, from, to)
+                && keeps_spread(view, team, from, to)
         };
         // The more distinct teams there are, the likelier it is that any three lost disks make up one of them.
         let rank = |team: &&&Team| {
-            let after = view.holders_after(team, from, to);
+            let after = holders_after(view, team, from, to);
             (!teams.contains(&after), weight(team.tag).abs_diff(difference / 2))
         };
         let team = movable.get(from)?.iter().filter(fits).min_by_key(rank)?;
@@ -344,6 +311,6 @@ fn balance(view: &View<'_>, loads: &Loads<'_>) -> Option<Step> {
             true => format!("the disk of {from} is nearly full"),
             false => format!("{from} holds more than {to}"),
         };
-        view.order_move(team.tag, from, to, reason)
+        order_move(view, team.tag, from, to, reason)
     })
 }

@@ -1,5 +1,5 @@
-//! Whether newcomers' copies advance. One that stands still keeps its place, and with it the logs' data
-//! and everybody who waits for a copy of their own: it has to be given up, however well it answers.
+//! Follows the newcomers' copies over time. A stalled copy makes the logs keep its data and delays other copies, so it is
+//! given up even if its storage responds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,7 +8,8 @@ use plinth_api::storage::CopyStatus;
 use plinth_types::{NodeId, StoreId, Tag, Version};
 use tokio::time::Instant;
 
-use super::{Change, View};
+use super::change::Change;
+use super::view::View;
 use crate::config::STALLED_PAUSE;
 
 /// A copy may pause for a second for each so many bytes that it has received, if that is longer than `storage_lost_ms`.
@@ -16,47 +17,48 @@ use crate::config::STALLED_PAUSE;
 const GRACE_BYTES_PER_SECOND: u64 = 10_000_000;
 const MAX_GRACE: Duration = Duration::from_secs(600);
 
-/// What is on disk of a copy; nothing before the newcomer has taken up the epoch. What it has in memory
-/// would advance again after each of its ends.
+/// The part of a copy that is on disk, or `None` until the newcomer has joined the epoch. Progress in memory does not
+/// count, because a storage that keeps crashing would repeat it.
 type Mark = Option<(Version, Option<CopyStatus>)>;
 
-/// What has been seen of copies over time.
+/// The history of the copies in progress.
 #[derive(Default)]
-pub(crate) struct Advances {
-    /// How far they have come, and since when.
+pub(crate) struct CopyTracker {
+    /// Each copy's progress, and the time at which it last changed.
     marks: BTreeMap<(StoreId, Tag), (Mark, Instant)>,
     /// The most bytes that each newcomer has reported. It stops reporting them before it has caught up.
     copied: BTreeMap<StoreId, u64>,
-    /// Nodes where one has stood still, and until when they get none.
+    /// The time at which each newcomer's copy became complete.
+    whole: BTreeMap<StoreId, Instant>,
+    /// Nodes on which a copy has failed, with the end of their backoff.
     unfit: BTreeMap<NodeId, Instant>,
 }
 
-impl Advances {
-    /// Notes how far the newcomers are, and answers for how long they have stood still. However little
-    /// has come, it counts. A newcomer that has everything does not stand still, nor does one that
-    /// nobody is here to give anything.
-    pub(crate) fn note(&mut self, view: &View<'_>, now: Instant) -> BTreeMap<StoreId, Duration> {
+impl CopyTracker {
+    /// Records the copies' progress, and returns how long each newcomer has made none. A copy is not stalled if it is
+    /// current, or if its team has no source.
+    pub(crate) fn note_progress(
+        &mut self,
+        view: &View<'_>,
+        now: Instant,
+    ) -> BTreeMap<StoreId, Duration> {
         let before = std::mem::take(&mut self.marks);
         let mut stalled: BTreeMap<StoreId, Duration> = BTreeMap::new();
         for team in view.teams() {
-            for newcomer in &team.joining {
-                let place = (newcomer.store, team.tag);
-                let (known, since) = before.get(&place).copied().unwrap_or((None, now));
-                let seen = view.status(newcomer.store, team.tag);
+            for store in team.joining.iter().map(|newcomer| newcomer.store) {
+                let (known, since) = before.get(&(store, team.tag)).copied().unwrap_or((None, now));
+                let seen = view.status(store, team.tag);
                 let mark = seen.map(|status| (status.durable, status.copying)).or(known);
-                let is_excused =
-                    view.is_current(newcomer.store, team.tag) || !view.has_source(team);
+                let is_excused = view.is_current(store, team.tag) || !view.has_source(team);
                 let since = if mark == known && !is_excused { since } else { now };
-                self.marks.insert(place, (mark, since));
-                let longest = stalled.entry(newcomer.store).or_default();
-                let copied = self.copied.entry(newcomer.store).or_default();
-                *copied = seen
-                    .and_then(|status| status.copying)
-                    .map_or(0, |copy| copy.bytes)
-                    .max(*copied);
-                if now - since
-                    >= Duration::from_secs(*copied / GRACE_BYTES_PER_SECOND).min(MAX_GRACE)
-                {
+                self.marks.insert((store, team.tag), (mark, since));
+
+                let copied = self.copied.entry(store).or_default();
+                *copied = seen.and_then(|it| it.copying).map_or(0, |it| it.bytes).max(*copied);
+                let grace = Duration::from_secs(*copied / GRACE_BYTES_PER_SECOND).min(MAX_GRACE);
+
+                let longest = stalled.entry(store).or_default();
+                if now - since >= grace {
                     *longest = (*longest).max(now - since);
                 }
             }
@@ -65,18 +67,47 @@ impl Advances {
         stalled
     }
 
-    /// Notes where a copy is given up that has stood still: the same node would be chosen again.
-    pub(crate) fn changes(&mut self, view: &View<'_>, change: &Change, now: Instant) {
+    /// Returns how long each newcomer's copy has been complete. A missed response does not reset that time.
+    pub(crate) fn note_whole(
+        &mut self,
+        view: &View<'_>,
+        now: Instant,
+    ) -> BTreeMap<StoreId, Duration> {
+        let mut is_whole: BTreeMap<StoreId, bool> = BTreeMap::new();
+        for team in &view.recorded.config.layout.storage_teams {
+            for newcomer in &team.joining {
+                let status = view.status(newcomer.store, team.tag);
+                *is_whole.entry(newcomer.store).or_insert(true) &=
+                    status.is_some_and(|it| it.copying.is_none());
+            }
+        }
+
+        self.whole.retain(|store, _| is_whole.contains_key(store));
+        for (store, _) in is_whole.into_iter().filter(|(_, is_whole)| *is_whole) {
+            self.whole.entry(store).or_insert(now);
+        }
+        self.whole.iter().map(|(store, since)| (*store, now - *since)).collect()
+    }
+
+    /// Records a change that is about to be made. The node of a failed copy is avoided, or it would be chosen again.
+    pub(crate) fn note_change(&mut self, view: &View<'_>, change: &Change, now: Instant) {
         if let Change::Cancel { store, service, .. } = change
-            && view.is_stalled(*store)
+            && failure(view, *store).is_some()
         {
-            self.unfit.insert(service.node.clone(), now + view.patience() * STALLED_PAUSE);
+            self.unfit.insert(service.node.clone(), now + view.lost_timeout() * STALLED_PAUSE);
         }
     }
 
-    /// The nodes that get no copy now.
+    /// Returns the nodes that must not receive a copy now.
     pub(crate) fn unfit(&mut self, now: Instant) -> BTreeSet<NodeId> {
         self.unfit.retain(|_, until| *until > now);
         self.unfit.keys().cloned().collect()
     }
+}
+
+/// Returns the reason why a newcomer's copy will not finish, if there is one.
+pub(super) fn failure(view: &View<'_>, store: StoreId) -> Option<String> {
+    let stalled = view.stalled.get(&store).copied().unwrap_or_default();
+    (stalled >= view.lost_timeout())
+        .then(|| format!("its copy has made no progress for {} s", stalled.as_secs()))
 }

@@ -1,151 +1,176 @@
-//! How the transaction system leaves nodes that are being drained. Pure.
+//! Moves everything off the nodes that are being drained.
 //!
-//! Storages move while the epoch lasts ([`super::next`]). The other components are the epoch's until it
-//! ends, so there has to be another one. It is begun only once everything that would be lacking stands by
-//! on other nodes and answers: a recovery takes the workers that run there before any on a node that is
-//! being drained ([`crate::recovery::recruiting`]), and a foreman that can't make a worker costs no
-//! epoch. A copy that is under way would have to be taken up again, so copies come first.
+//! Copies move first, within the epoch, because a recovery would interrupt them. The other services can move only in a
+//! recovery. The epoch ends once a replacement for each of them stands by on another node: a recovery prefers such workers
+//! ([`crate::recovery::recruiting`]), and a foreman that cannot create one then costs no epoch.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use plinth_api::foreman::{NodeReport, WorkerState};
-use plinth_system_config::NodeState;
-use plinth_types::{NodeId, Pid, ServiceKind, ServiceName, ServiceRef};
+use plinth_types::{NodeId, Pid, ServiceKind, ServiceRef, StoreId};
+use tokio::time::Instant;
 
-use super::View;
+use super::change::{Place, Relocation};
+use super::placement::{Need, StorageNeed, best_site, replacing};
+use super::sites::{Sites, free_name};
+use super::view::{Team, View};
+use crate::config::SPREAD_AFTER;
 
-/// What is next for what is on nodes that are being drained.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Leaving {
-    /// A foreman is to make this, which stands by then.
-    Make(ServiceRef),
-    /// These stand by, so that the next epoch needs nobody on such a node.
-    Ready(Vec<(ServiceRef, Pid)>),
+/// Returns the storage that replaces a draining member, in a cluster with one shard.
+pub(super) fn storage_to_move(view: &View<'_>) -> Option<StorageNeed> {
+    let mut leavers = view.members().into_iter().filter(|(store, _)| view.is_draining(*store));
+    leavers.find_map(|(store, service)| {
+        let why = format!("{} is being drained", service.node);
+        Some(StorageNeed { places: movable_places(view, store)?, why })
+    })
 }
 
-impl View<'_> {
-    /// Whether a node may get something new.
-    pub(super) fn is_usable(&self, node: &NodeId) -> bool {
-        self.recorded.config.node_state(node).is_in_use()
-    }
+/// Returns the places of a draining member that one other node can take: all of them, or else one.
+///
+/// The member still serves, so waiting is better than two copies on one node.
+fn movable_places(view: &View<'_>, store: StoreId) -> Option<Vec<Place>> {
+    let has_free_site = |places: &Vec<Place>| {
+        let mut members = places.iter().flat_map(|(tag, _)| view.recorded.config.layout.team(*tag));
+        best_site(view, places).is_some_and(|site| members.all(|it| it.service.node != site))
+    };
 
-    /// Whether a node was removed: nothing on it can be used.
-    pub(super) fn is_removed(&self, node: &NodeId) -> bool {
-        self.recorded.config.node_state(node) == NodeState::Removed
-    }
+    let all = replacing(view, store);
+    let singles = all.clone().into_iter().map(|place| vec![place]);
+    std::iter::once(all).chain(singles).find(has_free_site)
+}
 
-    /// What is next for what is on nodes that are being drained; nothing where nothing but storages is,
-    /// or where no other node can have it. `director` is who serves the epoch.
-    pub(crate) fn leaving(&self, director: &ServiceRef) -> Option<Leaving> {
-        let storages = self.members().into_values().chain(self.joining().into_values());
-        let is_busy = !self.joining().is_empty();
-        if is_busy || storages.into_iter().any(|storage| !self.is_usable(&storage.node)) {
+/// Returns the copy that replaces a team's draining member.
+pub(super) fn copy_to_move<'t>(view: &View<'_>, team: &'t Team) -> Option<Need<'t>> {
+    let member = team.members.iter().find(|it| !view.sites.is_usable(&it.service.node))?;
+    let why = format!("{} is being drained", member.service.node);
+    Some(Need { team, replaces: Some(member), why })
+}
+
+/// Decides when the epoch ends so that its services leave the draining nodes.
+#[derive(Default)]
+pub(crate) struct Drain {
+    /// When the services first could have moved.
+    since: Option<Instant>,
+}
+
+impl Drain {
+    /// Returns the next step. Replacements are created at once, but the epoch ends only after [`SPREAD_AFTER`], so that
+    /// attempts are spaced out if the next epoch is on a draining node again.
+    pub(crate) fn next(
+        &mut self,
+        view: &View<'_>,
+        director: &ServiceRef,
+        now: Instant,
+    ) -> Option<Relocation> {
+        let Some(relocation) = relocation(view, director) else {
+            self.postpone();
             return None;
-        }
-        let mut displaced: BTreeMap<ServiceKind, usize> = BTreeMap::new();
-        for (kind, service) in self.recorded.config.layout.services() {
-            let is_in_epoch = !matches!(kind, ServiceKind::Storage | ServiceKind::Director);
-            if is_in_epoch && !self.is_usable(&service.node) {
-                *displaced.entry(kind).or_default() += 1;
-            }
-        }
-        if displaced.contains_key(&ServiceKind::Log) && !self.has_nodes_for_logs() {
-            return None;
-        }
-        let mut standbys = Vec::new();
-        for (kind, count) in &displaced {
-            let here = self.standing_by(*kind);
-            if here.len() < *count {
-                return self.site_for(*kind).map(Leaving::Make);
-            }
-            standbys.extend(here.into_iter().take(*count));
-        }
-        if !self.is_usable(&director.node) {
-            // Where there is no other one, the next would be on such a node again.
-            let other = self.standing_by(ServiceKind::Director).into_iter().next();
-            standbys.extend(other);
-        }
-        (!standbys.is_empty()).then_some(Leaving::Ready(standbys))
-    }
-
-    /// The workers of a kind that run on nodes in use and that the layout does not name, those on the
-    /// nodes with the fewest of the layout's first.
-    fn standing_by(&self, kind: ServiceKind) -> Vec<(ServiceRef, Pid)> {
-        let (named, crowd) = (self.named_of(kind), self.crowd(kind));
-        let mut found = Vec::new();
-        for report in self.usable_nodes() {
-            for worker in &report.workers {
-                let service = ServiceRef::new(worker.name, report.node.clone());
-                let is_free = worker.name.kind == kind
-                    && !named.contains(&service)
-                    && (worker.store.is_some() || !kind.is_durable())
-                    && worker
-                        .store
-                        .is_none_or(|store| !self.recorded.config.layout.names_store(store));
-                if is_free && let Some(pid) = self.sound(worker) {
-                    found.push((service, pid));
-                }
-            }
-        }
-        found.sort_by_key(|(service, _)| (crowd.get(&service.node).copied(), service.clone()));
-        found
-    }
-
-    /// What a foreman is to make of a kind: where the layout has the fewest of it. One that can't now is
-    /// waited for, rather than two in one zone.
-    fn site_for(&self, kind: ServiceKind) -> Option<ServiceRef> {
-        let crowd = self.crowd(kind);
-        let makes = |report: &&NodeReport| report.kinds.contains(&kind);
-        let least =
-            self.usable_nodes().filter(makes).map(|report| crowd.get(&report.node)).min()?;
-        let sites = self.usable_nodes().filter(makes).filter(|report| {
-            let is_able = report.settled && !self.unable.contains(&report.node);
-            is_able && crowd.get(&report.node) == least
-        });
-        let here = |report: &NodeReport| {
-            let workers = report.workers.iter().filter(|worker| worker.name.kind == kind);
-            workers.count()
         };
-        let best = sites.min_by_key(|report| (here(report), &report.node))?;
-        let named = self.named_of(kind);
-        let mut names = (1..=u32::MAX).map(|number| ServiceName::new(kind, number));
-        names.find_map(|name| {
-            let service = ServiceRef::new(name, best.node.clone());
-            let is_taken = best.workers.iter().any(|worker| worker.name == name);
-            (!is_taken && !named.contains(&service)).then_some(service)
-        })
+        let is_due = now - *self.since.get_or_insert(now) >= SPREAD_AFTER;
+        (is_due || matches!(relocation, Relocation::Make(_))).then_some(relocation)
     }
 
-    /// Whether the next recovery leaves the logs that are on nodes that are being drained: each copy of a
-    /// tag can have a node of its own without them.
-    fn has_nodes_for_logs(&self) -> bool {
-        let can = |report: &&NodeReport| {
-            let mut logs = report.workers.iter().filter(|w| w.name.kind == ServiceKind::Log);
-            report.kinds.contains(&ServiceKind::Log)
-                || logs.any(|log| log.state == WorkerState::Up && log.store.is_some())
-        };
-        let copies = self.recorded.config.parameters.replication;
-        self.usable_nodes().filter(can).count() >= usize::try_from(copies).unwrap_or(usize::MAX)
+    /// Restarts the wait.
+    pub(crate) fn postpone(&mut self) {
+        self.since = None;
+    }
+}
+
+/// Returns the next step for the epoch's services on draining nodes. Returns `None` if there are none, if copies must move
+/// first, or if no other node can take them.
+pub(super) fn relocation(view: &View<'_>, director: &ServiceRef) -> Option<Relocation> {
+    let sites = &view.sites;
+    let has_draining_member = view.members().values().any(|it| !sites.is_usable(&it.node));
+    if has_draining_member || !view.joining().is_empty() {
+        return None;
     }
 
-    fn usable_nodes(&self) -> impl Iterator<Item = &NodeReport> {
-        self.nodes.nodes().filter(|report| self.is_usable(&report.node))
-    }
-
-    fn named_of(&self, kind: ServiceKind) -> BTreeSet<ServiceRef> {
-        let named = self.recorded.config.layout.services();
-        named.filter(|(of, _)| *of == kind).map(|(_, service)| service.clone()).collect()
-    }
-
-    /// How many of a kind the layout names on each node in use, those of its zone included.
-    fn crowd(&self, kind: ServiceKind) -> BTreeMap<NodeId, usize> {
-        let mut zones = BTreeMap::new();
-        for service in self.named_of(kind).iter().filter(|service| self.is_usable(&service.node)) {
-            *zones.entry(self.zone(&service.node)).or_insert(0) += 1;
+    let mut displaced: BTreeMap<ServiceKind, usize> = BTreeMap::new();
+    for (kind, service) in view.recorded.config.layout.services() {
+        let is_in_epoch = !matches!(kind, ServiceKind::Storage | ServiceKind::Director);
+        if is_in_epoch && !sites.is_usable(&service.node) {
+            *displaced.entry(kind).or_default() += 1;
         }
-        let crowd = self
-            .usable_nodes()
-            .map(|report| (report.node.clone(), zones.get(&report.zone).copied().unwrap_or(0)));
-        crowd.collect()
     }
+    if displaced.contains_key(&ServiceKind::Log) && !has_nodes_for_logs(sites) {
+        return None;
+    }
+
+    let mut replacements = Vec::new();
+    for (kind, count) in displaced {
+        let available = standbys(sites, kind);
+        if available.len() < count {
+            return new_worker(sites, kind).map(Relocation::Make);
+        }
+        replacements.extend(available.into_iter().take(count));
+    }
+
+    // Without another director, the next one would be on a draining node again.
+    if !sites.is_usable(&director.node) {
+        replacements.extend(standbys(sites, ServiceKind::Director).into_iter().next());
+    }
+    (!replacements.is_empty()).then_some(Relocation::Ready(replacements))
+}
+
+/// Returns the unused workers of a kind on usable nodes, those in the least crowded zones first.
+fn standbys(sites: &Sites<'_>, kind: ServiceKind) -> Vec<(ServiceRef, Pid)> {
+    let (layout, named) = (&sites.recorded.config.layout, in_layout(sites, kind));
+    let mut found = Vec::new();
+    for report in sites.usable() {
+        for worker in &report.workers {
+            let service = ServiceRef::new(worker.name, report.node.clone());
+            let is_free = worker.name.kind == kind
+                && !named.contains(&service)
+                && (worker.store.is_some() || !kind.is_durable())
+                && worker.store.is_none_or(|store| !layout.names_store(store));
+            if is_free && let Some(pid) = sites.usable_process(worker) {
+                found.push((service, pid));
+            }
+        }
+    }
+
+    let crowd = crowd(sites, kind);
+    found.sort_by_key(|(service, _)| (crowd.get(&service.node).copied(), service.clone()));
+    found
+}
+
+/// Returns the name of a new worker in the least crowded zone. If no foreman there can create it now, waiting is better
+/// than crowding another zone.
+fn new_worker(sites: &Sites<'_>, kind: ServiceKind) -> Option<ServiceRef> {
+    let crowd = crowd(sites, kind);
+    let capable = || sites.usable().filter(|report| report.kinds.contains(&kind));
+    let least = capable().map(|report| crowd.get(&report.node)).min()?;
+
+    let candidates = capable().filter(|report| {
+        report.settled && !sites.unable.contains(&report.node) && crowd.get(&report.node) == least
+    });
+    let workers =
+        |report: &NodeReport| report.workers.iter().filter(|it| it.name.kind == kind).count();
+    let best = candidates.min_by_key(|report| (workers(report), &report.node))?;
+    free_name(best, kind, &in_layout(sites, kind))
+}
+
+/// Returns true if each copy of a tag can have a usable node for its log. Otherwise a recovery keeps the draining logs.
+fn has_nodes_for_logs(sites: &Sites<'_>) -> bool {
+    let can_have_log = |report: &&NodeReport| {
+        let mut logs = report.workers.iter().filter(|it| it.name.kind == ServiceKind::Log);
+        report.kinds.contains(&ServiceKind::Log)
+            || logs.any(|log| log.state == WorkerState::Up && log.store.is_some())
+    };
+    let copies = sites.recorded.config.parameters.replication;
+    sites.usable().filter(can_have_log).count() >= usize::try_from(copies).unwrap_or(usize::MAX)
+}
+
+fn in_layout(sites: &Sites<'_>, kind: ServiceKind) -> BTreeSet<ServiceRef> {
+    let named = sites.recorded.config.layout.services();
+    named.filter(|(of, _)| *of == kind).map(|(_, service)| service.clone()).collect()
+}
+
+/// Returns, for each usable node, the number of the layout's services of a kind that will stay in its zone.
+fn crowd(sites: &Sites<'_>, kind: ServiceKind) -> BTreeMap<NodeId, usize> {
+    let named = in_layout(sites, kind);
+    let staying = named.iter().map(|service| &service.node).filter(|node| sites.is_usable(node));
+    let zones = sites.count_by_zone(staying);
+    let count = |report: &NodeReport| zones.get(&report.zone).copied().unwrap_or(0);
+    sites.usable().map(|report| (report.node.clone(), count(report))).collect()
 }

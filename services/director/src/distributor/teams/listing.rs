@@ -1,14 +1,14 @@
-//! Describes the shards for operators. Pure.
+//! Describes the shards and their missing copies for operators. Pure.
 
 use std::collections::BTreeMap;
 
 use plinth_api::director::DataEstimate;
 use plinth_api::shards::{Shard, ShardMove, ShardNode, Shards};
-use plinth_system_config::JoiningMember;
-use plinth_types::{KeyRange, NodeId, ServiceRef};
+use plinth_types::{KeyRange, NodeId, Tag};
 
-use super::View;
-use super::placement::Team;
+use super::placement::{can_spread, target_bytes, zones_of};
+use super::view::{Newcomer, Team, View};
+use super::{drain, history, repair};
 
 /// Returns the listing. `data` is the size of a single shard that is not measured.
 pub(crate) fn shards(view: &View<'_>, data: Option<DataEstimate>) -> Shards {
@@ -50,7 +50,7 @@ pub(crate) fn shards(view: &View<'_>, data: Option<DataEstimate>) -> Shards {
         shards,
         service_shard: service.into_iter().next(),
         paused: sharding.paused,
-        target_bytes: view.can_spread().then(|| view.target_bytes()),
+        target_bytes: can_spread(view).then(|| target_bytes(view)),
         splits: sharding.splits.clone(),
         merges: sharding.merges.clone(),
     }
@@ -66,7 +66,7 @@ fn nodes(view: &View<'_>, shards: &[Shard]) -> Vec<ShardNode> {
     }
     let node = |(node, (shards, bytes)): (&NodeId, _)| ShardNode {
         node: node.clone(),
-        zone: view.zone(node),
+        zone: view.sites.zone(node),
         shards,
         bytes,
         free_bytes: view.sizes.disks.get(node).map(|disk| disk.free_bytes),
@@ -87,18 +87,15 @@ fn moves(view: &View<'_>, team: &Team, bytes: u64) -> Vec<ShardMove> {
     team.joining.iter().map(|newcomer| copy(view, team, newcomer, bytes)).chain(waiting).collect()
 }
 
-fn copy(
-    view: &View<'_>,
-    team: &Team,
-    newcomer: &JoiningMember<ServiceRef>,
-    bytes: u64,
-) -> ShardMove {
+fn copy(view: &View<'_>, team: &Team, newcomer: &Newcomer, bytes: u64) -> ShardMove {
     let leaver = team.members.iter().find(|member| Some(member.store) == newcomer.replaces);
     let reason = match (view.move_of(team.tag, newcomer), leaver.map(|it| (it.store, &it.service)))
     {
         (Some(order), _) => order.reason.clone(),
         (_, None) => "there are too few copies".to_owned(),
-        (_, Some((_, it))) if !view.is_usable(&it.node) => format!("{} is being drained", it.node),
+        (_, Some((_, it))) if !view.sites.is_usable(&it.node) => {
+            format!("{} is being drained", it.node)
+        }
         (_, Some((store, it))) if !view.is_serving(store) => format!("{it} is gone"),
         (_, Some((_, it))) => format!("{it} shares its zone with another copy"),
     };
@@ -107,7 +104,7 @@ fn copy(
         Some(Some(copy)) if !copy.catching_up => {
             ("copying", (copy.bytes * 100 / bytes.max(1)).min(99))
         }
-        Some(None) if view.awaits_history(team, newcomer) => ("collecting_history", 100),
+        Some(None) if history::is_awaited(view, team, newcomer) => ("collecting_history", 100),
         Some(_) => ("catching_up", 99),
     };
     ShardMove {
@@ -119,8 +116,51 @@ fn copy(
     }
 }
 
+/// Returns a sentence for each missing copy, and for each zone with too many copies or logs of a tag.
+pub(crate) fn degraded(view: &View<'_>) -> Vec<String> {
+    let mut problems = unavailable(view);
+    for team in view.teams() {
+        let tag = team.tag;
+        let (here, wanted) = (view.here(team).count(), view.copies(tag));
+        if here < wanted {
+            let absent = team.members.iter().filter(|it| !view.is_here(it.store, tag));
+            let absent: String = absent.map(|it| format!(" ({} is not)", it.service)).collect();
+            problems.push(format!("{here} of {wanted} copies of tag {tag} are available{absent}"));
+        }
+        problems.extend(lacks_space(view, team));
+
+        // Five members of the config team in three zones keep their majority if any one zone fails.
+        let harmless = if tag == Tag::SYSTEM && team.members.len() >= 5 { 2 } else { 1 };
+        for (zone, count) in zones_of(view, team) {
+            if count > harmless {
+                problems.push(format!("{count} copies of tag {tag} are in zone {zone}"));
+            }
+        }
+
+        let logs = view.recorded.config.layout.logs_of(tag);
+        for (zone, count) in view.sites.count_by_zone(logs.map(|log| &log.service.node)) {
+            if count > 1 {
+                problems.push(format!("{count} logs of tag {tag} are in zone {zone}"));
+            }
+        }
+    }
+    problems
+}
+
+/// Describes the repair or drain of a team, if it waits for free space.
+fn lacks_space(view: &View<'_>, team: &Team) -> Option<String> {
+    let need = repair::missing_copy(view, team)
+        .or_else(|| drain::copy_to_move(view, team))
+        .filter(|_| team.joining.is_empty())?;
+    let (tag, bytes, nodes) = (team.tag, view.sizes.bytes(team.tag), need.candidates(view));
+    (!nodes.is_empty() && nodes.iter().all(|node| !view.sizes.fits(node, bytes))).then(|| {
+        let (why, megabytes) = (&need.why, bytes.div_ceil(1_000_000));
+        format!("new copies of tag {tag} wait for a node with {megabytes} MB of free space above its reserve ({why})")
+    })
+}
+
 /// Returns a sentence for each of several shards that has no usable copy. The gateway's diagnosis recognises it.
-pub(super) fn unavailable(view: &View<'_>) -> Vec<String> {
+fn unavailable(view: &View<'_>) -> Vec<String> {
     let shards = view.recorded.shards.data_shards().filter(|_| view.recorded.shards.is_split());
     let describe = |(KeyRange { from, to }, tag)| {
         let members = view.recorded.config.layout.team(tag);

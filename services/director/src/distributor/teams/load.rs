@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use plinth_types::{Key, NodeId, Tag};
 
-use super::View;
 use super::load_history::STABLE;
-use super::placement::Team;
+use super::placement::{holders, holders_after, is_idle, keeps_spread, node_totals, target_bytes};
+use super::view::{Team, View};
 
 /// A node with less load is never overloaded, however idle the others are.
 const BUSY_LOAD: u64 = 2_000;
@@ -61,7 +61,7 @@ impl<'a> Loads<'a> {
     fn new(view: &'a View<'a>, load: impl Fn(Tag) -> Option<u64>) -> Loads<'a> {
         let tags = view.recorded.shards.user_shards().map(|(_, tag)| tag);
         let shards = tags.filter_map(|tag| Some((tag, load(tag)?))).collect();
-        let nodes = view.loads(|tag| load(tag).unwrap_or(0));
+        let nodes = node_totals(view, |tag| load(tag).unwrap_or(0));
         let mean = nodes.values().sum::<u64>() / nodes.len().max(1) as u64;
         Loads { view, hosts: view.hosts().collect(), shards, nodes, mean }
     }
@@ -109,7 +109,7 @@ impl<'a> Loads<'a> {
         pairs.filter(move |(from, to)| {
             self.of_node(to) < self.mean
                 && self.view.sizes.has_room(to, 0)
-                && self.view.keeps_spread(team, from, to)
+                && keeps_spread(self.view, team, from, to)
         })
     }
 
@@ -135,8 +135,8 @@ impl<'a> Loads<'a> {
                 let difference = self.of_node(from) - self.of_node(to);
                 self.of_shard(team.tag) <= difference - difference / 4
                     && sizes.load.overloaded_for(from) >= wait
-                    && view.is_idle(from)
-                    && view.is_idle(to)
+                    && is_idle(view, from)
+                    && is_idle(view, to)
             });
             moves.extend(helpful.map(|(from, to)| (team, from, to)));
         }
@@ -145,7 +145,7 @@ impl<'a> Loads<'a> {
         }
 
         // Without a bound on bytes, the nodes of a single hot key would give all their other shards away.
-        let (held, target) = (view.loads(|tag| sizes.bytes(tag)), view.target_bytes());
+        let (held, target) = (node_totals(view, |tag| sizes.bytes(tag)), target_bytes(view));
         let limit = held.values().sum::<u64>() / held.len() as u64 + 2 * target;
         moves.retain(|(team, _, to)| {
             let bytes = sizes.bytes(team.tag);
@@ -157,14 +157,14 @@ impl<'a> Loads<'a> {
         // forms no new team, as balancing by size does.
         let &(_, from, to) =
             moves.iter().max_by_key(|(_, from, to)| self.of_node(from) - self.of_node(to))?;
-        let teams: BTreeSet<_> = view.teams().map(|team| view.holders(team)).collect();
+        let teams: BTreeSet<_> = view.teams().map(|team| holders(view, team)).collect();
         let candidates = moves.iter().filter(|it| (it.1, it.2) == (from, to)).map(|it| it.0);
         let team = candidates.min_by_key(|team| {
             let load = self.of_shard(team.tag);
             let cost = sizes.bytes(team.tag).max(target / 16) / load;
             (
                 cost.checked_ilog2(),
-                !teams.contains(&view.holders_after(team, from, to)),
+                !teams.contains(&holders_after(view, team, from, to)),
                 Reverse(load),
             )
         })?;

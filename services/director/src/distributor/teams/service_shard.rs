@@ -7,18 +7,11 @@ use std::collections::BTreeSet;
 
 use plinth_types::{NodeId, Tag};
 
-use super::{Step, View};
+use super::change::{Step, order_move};
+use super::placement::{holders, is_apart_from_config, neighbours};
+use super::view::View;
 
 const REASON: &str = "the service shard belongs with the configuration";
-
-impl View<'_> {
-    /// Returns true if `tag` is the service shard, and `node` has no member of the config team.
-    pub(super) fn is_apart_from_config(&self, tag: Tag, node: &NodeId) -> bool {
-        let mut config_team = self.recorded.config.layout.config_team().iter();
-        self.recorded.shards.service_shard() == Some(tag)
-            && config_team.all(|member| member.service.node != *node)
-    }
-}
 
 /// Orders the move of one copy of the service shard to a node of the config team, if one is apart and can move.
 pub(super) fn follow_config_team(view: &View<'_>) -> Option<Step> {
@@ -29,18 +22,18 @@ pub(super) fn follow_config_team(view: &View<'_>) -> Option<Step> {
         return None;
     }
     let team = view.teams().find(|team| team.tag == tag)?;
-    let holders = view.holders(team);
+    let holders = holders(view, team);
     let hosts: BTreeSet<&NodeId> = view.hosts().collect();
     let config_nodes = recorded.config.layout.config_team().iter().map(|it| &it.service.node);
     let destinations: Vec<&NodeId> = config_nodes
         .filter(|node| !holders.contains(node) && hosts.contains(node))
         .filter(|node| view.sizes.has_room(node, view.sizes.bytes(tag)))
         .collect();
-    let mut sources = holders.iter().filter(|node| view.is_apart_from_config(tag, node));
+    let mut sources = holders.iter().filter(|node| is_apart_from_config(view, tag, node));
     sources.find_map(|from| {
         // A move that crowded a zone would be undone by the repair of that zone.
-        let crowd = |node| view.neighbours(team, node, Some(from));
+        let crowd = |node| neighbours(view, team, node, Some(from));
         let to = destinations.iter().find(|to| crowd(to) <= crowd(from))?;
-        view.order_move(tag, from, to, REASON.to_owned())
+        order_move(view, tag, from, to, REASON.to_owned())
     })
 }

@@ -6,6 +6,8 @@ mod load;
 mod repair;
 mod stale_reports;
 
+use super::listing::degraded;
+use super::zones::better_log;
 use super::*;
 use crate::epoch::registry::Registry;
 use crate::epoch::team_changes::TeamChanges;
@@ -13,9 +15,10 @@ use crate::samples::{node, pid, recorded, service, worker};
 use plinth_api::check::CheckStatus;
 use plinth_api::foreman::{NodeReport, Worker, WorkerState};
 use plinth_api::storage::{CopyStatus, Status, TagStatus};
-use plinth_system_config::Parameters;
-use plinth_types::{ConfigVersion, Epoch, Incarnation, ServiceKind, Version};
-use std::collections::BTreeSet;
+use plinth_system_config::{JoiningMember, NodeEntry, Parameters, Recorded, StorageMember};
+use plinth_types::{ConfigVersion, Epoch, Incarnation, NodeId, ServiceKind, Tag, Version};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 /// A cluster of four nodes, of which the first three have a member each, and what is seen of it.
 struct Scene {
@@ -133,7 +136,14 @@ impl Scene {
         see(&View {
             sizes: &self.sizes,
             recorded: &self.recorded,
-            nodes: &nodes,
+            sites: Sites {
+                recorded: &self.recorded,
+                registry: &nodes,
+                statuses: &self.statuses,
+                unable: &self.unable,
+                unfit: &self.unfit,
+                damaged: &self.damaged,
+            },
             statuses: &self.statuses,
             gone: &self.gone,
             whole: &self.whole,
@@ -143,9 +153,6 @@ impl Scene {
             team_changes: &self.team_changes,
             busy: &self.busy,
             check: &self.check,
-            unable: &self.unable,
-            unfit: &self.unfit,
-            damaged: &self.damaged,
         })
     }
 
@@ -156,7 +163,7 @@ impl Scene {
     /// Takes the next step, which is a change, and answers what it is.
     fn step(&mut self) -> String {
         let Some(Step::Change(change)) = self.next() else { panic!("{:?}", self.next()) };
-        let next = self.look(|view| change.apply(&self.recorded, &view.node_entries()));
+        let next = self.look(|view| change.apply(&self.recorded, &view.sites.entries()));
         next.validate_after(&self.recorded).unwrap();
         self.team_changes.record(&self.recorded, &next);
         self.recorded = next;
@@ -225,11 +232,11 @@ fn a_lost_member_is_replaced_in_all_its_teams_in_two_steps() {
     // The lost one comes back: it has data and no place, so it goes.
     scene.come_back();
     assert_eq!(scene.next(), None);
-    let leftovers = scene.look(|view| view.leftovers());
+    let leftovers = scene.look(cleanup::leftovers);
     assert_eq!(leftovers, [(StoreId(13), service("storage-1@node-3"))]);
     // But nothing goes while a copy is lacking.
     scene.statuses.remove(&StoreId(12));
-    assert_eq!(scene.look(|view| view.leftovers()), []);
+    assert_eq!(scene.look(cleanup::leftovers), []);
 }
 
 /// Every state that a director can leave behind, as its successor finds it: nothing of the newcomer
@@ -286,7 +293,7 @@ fn a_member_that_comes_back_in_time_keeps_its_place() {
     assert_eq!(scene.step(), "storage-1@node-4 no longer joins: the team is complete without it");
     assert_eq!(scene.team(1), (vec![11, 12, 13], vec![]));
     // It has a part of the data: it is not blank, and not taken again.
-    let leftovers = scene.look(|view| view.leftovers());
+    let leftovers = scene.look(cleanup::leftovers);
     assert_eq!(leftovers, [(StoreId(21), service("storage-1@node-4"))]);
 }
 
@@ -419,37 +426,37 @@ fn log(number: u32, store: u128) -> Worker {
 fn logs_that_share_a_zone_are_told_and_a_zone_that_is_back_gets_one_of_its_own() {
     let mut scene = Scene::new();
     scene.reports.retain(|report| report.node.as_str() < "node-4");
-    assert_eq!(scene.look(|view| view.better_log()), None);
+    assert_eq!(scene.look(|view| better_log(&view.sites)), None);
     scene.recorded.config.layout.logs[2].service = service("log-2@node-1");
     assert_eq!(
         scene.look(degraded),
         ["2 logs of tag 0 are in zone node-1", "2 logs of tag 1 are in zone node-1"]
     );
     // The third node does not make logs, then it does, then it has one.
-    assert_eq!(scene.look(|view| view.better_log()), None);
+    assert_eq!(scene.look(|view| better_log(&view.sites)), None);
     scene.reports[2].kinds.push(ServiceKind::Log);
-    let made = Some(LogSite::Make(service("log-1@node-3")));
-    assert_eq!(scene.look(|view| view.better_log()), made);
+    let made = Some(Relocation::Make(service("log-1@node-3")));
+    assert_eq!(scene.look(|view| better_log(&view.sites)), made);
     scene.unable.insert("node-3".parse().unwrap());
-    assert_eq!(scene.look(|view| view.better_log()), None);
+    assert_eq!(scene.look(|view| better_log(&view.sites)), None);
     scene.unable.clear();
     scene.reports[2].settled = false;
-    assert_eq!(scene.look(|view| view.better_log()), None);
+    assert_eq!(scene.look(|view| better_log(&view.sites)), None);
     scene.reports[2].settled = true;
     scene.reports[2].workers.push(Worker { state: WorkerState::Down, ..log(1, 3) });
-    let made = Some(LogSite::Make(service("log-2@node-3")));
+    let made = Some(Relocation::Make(service("log-2@node-3")));
     // A directory of the layout is not recruited twice, whatever its name.
-    assert_eq!(scene.look(|view| view.better_log()), made);
+    assert_eq!(scene.look(|view| better_log(&view.sites)), made);
     scene.reports[2].workers.push(log(3, 33));
-    let standby = LogSite::Standby(service("log-3@node-3"), pid("node", 3));
-    assert_eq!(scene.look(|view| view.better_log()), Some(standby));
+    let standby = Relocation::Ready(vec![(service("log-3@node-3"), pid("node", 3))]);
+    assert_eq!(scene.look(|view| better_log(&view.sites)), Some(standby));
     // A damaged one stands by for ever, and is unusable.
     scene.damaged.insert(pid("node", 3).incarnation);
-    let made = Some(LogSite::Make(service("log-2@node-3")));
-    assert_eq!(scene.look(|view| view.better_log()), made);
+    let made = Some(Relocation::Make(service("log-2@node-3")));
+    assert_eq!(scene.look(|view| better_log(&view.sites)), made);
     // With as many zones as there are, it is as good as it gets.
     scene.reports.truncate(2);
-    assert_eq!(scene.look(|view| view.better_log()), None);
+    assert_eq!(scene.look(|view| better_log(&view.sites)), None);
 }
 
 #[test]
@@ -488,7 +495,7 @@ fn a_member_whose_disk_was_wiped_is_not_given_its_own_name_again() {
     scene.gone.clear();
     assert_eq!(scene.team(1), (vec![11, 12, 34], vec![]));
     assert_eq!(scene.next(), None);
-    assert_eq!(scene.look(|view| view.leftovers()), []);
+    assert_eq!(scene.look(cleanup::leftovers), []);
 }
 
 #[test]

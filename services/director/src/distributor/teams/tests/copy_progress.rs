@@ -6,7 +6,7 @@ use tokio::time::Instant;
 /// A newcomer on the fourth node, in the place of the lost member on the third.
 struct Copy {
     scene: Scene,
-    advances: Advances,
+    tracker: CopyTracker,
     now: Instant,
 }
 
@@ -16,7 +16,7 @@ impl Copy {
         scene.lose();
         scene.made(blank(21));
         scene.step();
-        let mut copy = Copy { scene, advances: Advances::default(), now: Instant::now() };
+        let mut copy = Copy { scene, tracker: CopyTracker::default(), now: Instant::now() };
         copy.see(0, blank(21));
         copy
     }
@@ -29,16 +29,16 @@ impl Copy {
 
     fn look(&mut self, later: u64) {
         self.now += Duration::from_secs(later);
-        let (advances, now) = (&mut self.advances, self.now);
-        self.scene.stalled = self.scene.look(|view| advances.note(view, now));
-        self.scene.unfit = advances.unfit(now);
+        let (tracker, now) = (&mut self.tracker, self.now);
+        self.scene.stalled = self.scene.look(|view| tracker.note_progress(view, now));
+        self.scene.unfit = tracker.unfit(now);
     }
 
     /// Takes the next step, as the director does.
     fn step(&mut self) -> String {
         let Some(Step::Change(change)) = self.scene.next() else { panic!("no change is due") };
-        let (advances, now) = (&mut self.advances, self.now);
-        self.scene.look(|view| advances.changes(view, &change, now));
+        let (tracker, now) = (&mut self.tracker, self.now);
+        self.scene.look(|view| tracker.note_change(view, &change, now));
         self.scene.step()
     }
 

@@ -1,7 +1,7 @@
 //! A node is drained: its copies move, then the epoch leaves it.
 
 use super::*;
-use crate::distributor::teams::Leaving;
+use crate::distributor::teams::drain::relocation;
 use plinth_system_config::NodeState;
 
 impl Scene {
@@ -13,8 +13,8 @@ impl Scene {
         self.recorded = self.recorded.with_node(&node, NodeEntry { standing, ..entry });
     }
 
-    fn leaving(&self, director: &str) -> Option<Leaving> {
-        self.look(|view| view.leaving(&service(director)))
+    fn leaving(&self, director: &str) -> Option<Relocation> {
+        self.look(|view| relocation(view, &service(director)))
     }
 
     /// Every node makes everything, and has a director.
@@ -56,13 +56,13 @@ fn a_copy_moves_off_a_node_that_is_drained_while_it_serves_on() {
     assert_eq!(scene.step(), "storage-1@node-4 has a whole copy");
     assert_eq!(scene.team(0), (vec![11, 12, 21], vec![]));
     // What it had goes as it does of a storage that was lost. Its node gets nothing again.
-    let leftovers = scene.look(|view| view.leftovers());
+    let leftovers = scene.look(cleanup::leftovers);
     assert_eq!(leftovers, [(StoreId(13), service("storage-1@node-3"))]);
     assert_eq!(scene.next(), None);
     assert!(scene.recorded.config.node_state(&"node-3".parse().unwrap()) == NodeState::Draining);
     // Once it is removed, not even its foreman is asked.
     scene.stand("node-3", NodeState::Removed);
-    assert_eq!(scene.look(|view| view.leftovers()), []);
+    assert_eq!(scene.look(cleanup::leftovers), []);
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn the_epoch_leaves_a_node_once_others_stand_by_for_all_that_is_there() {
         team.members[2].service = service("storage-1@node-4");
     }
     // There are a resolver and a log, and one of each is made where there is none.
-    let make = |name| Some(Leaving::Make(service(name)));
+    let make = |name| Some(Relocation::Make(service(name)));
     assert_eq!(scene.leaving("director-1@node-1"), make("resolver-1@node-1"));
     scene.add("node-1", worker("resolver-1", None, Some(pid("node-1", 77))));
     assert_eq!(scene.leaving("director-1@node-1"), make("log-1@node-4"));
@@ -157,10 +157,10 @@ fn the_epoch_leaves_a_node_once_others_stand_by_for_all_that_is_there() {
         (service("resolver-1@node-1"), pid("node-1", 77)),
         (service("log-2@node-4"), pid("node", 2)),
     ];
-    assert_eq!(scene.leaving("director-1@node-1"), Some(Leaving::Ready(standing.clone())));
+    assert_eq!(scene.leaving("director-1@node-1"), Some(Relocation::Ready(standing.clone())));
     // Its director leaves with them.
     standing.push((service("director-1@node-2"), pid("node", 9)));
-    assert_eq!(scene.leaving("director-1@node-3"), Some(Leaving::Ready(standing)));
+    assert_eq!(scene.leaving("director-1@node-3"), Some(Relocation::Ready(standing)));
 }
 
 #[test]
@@ -169,7 +169,7 @@ fn a_director_alone_leaves_only_where_another_one_stands_by() {
     scene.able();
     scene.stand("node-4", NodeState::Draining);
     let other = (service("director-1@node-2"), pid("node", 9));
-    assert_eq!(scene.leaving("director-1@node-4"), Some(Leaving::Ready(vec![other])));
+    assert_eq!(scene.leaving("director-1@node-4"), Some(Relocation::Ready(vec![other])));
     for report in &mut scene.reports {
         report.workers.retain(|worker| worker.name.kind != ServiceKind::Director);
     }
@@ -194,11 +194,11 @@ fn nothing_is_spread_to_a_node_that_is_to_go() {
     let mut scene = Scene::new();
     scene.able();
     scene.recorded.config.layout.logs[2].service = service("log-2@node-1");
-    assert!(scene.look(|view| view.better_log()).is_some());
+    assert!(scene.look(|view| better_log(&view.sites)).is_some());
     for node in ["node-3", "node-4"] {
         scene.stand(node, NodeState::Draining);
     }
-    assert_eq!(scene.look(|view| view.better_log()), None);
+    assert_eq!(scene.look(|view| better_log(&view.sites)), None);
 }
 
 #[test]
@@ -209,4 +209,27 @@ fn tags_move_separately_if_no_node_lacks_them_all() {
         StorageMember { store: StoreId(21), service: service("storage-1@node-4") };
     scene.stand("node-3", NodeState::Draining);
     assert_eq!(scene.next(), Some(Step::Make(service("storage-2@node-4"))));
+}
+
+#[test]
+fn the_epoch_ends_only_after_a_wait_that_a_postponement_restarts() {
+    let mut scene = Scene::new();
+    scene.able();
+    scene.stand("node-4", NodeState::Draining);
+    scene.recorded.config.layout.logs[2].service = service("log-2@node-1");
+    let (mut drain, mut spread, director) =
+        (Drain::default(), LogSpread::default(), service("director-1@node-4"));
+    let start = tokio::time::Instant::now();
+
+    for (waits, is_postponed, is_due) in
+        [(0, false, false), (1, false, true), (2, true, false), (3, false, true)]
+    {
+        if is_postponed {
+            drain.postpone();
+            spread.postpone();
+        }
+        let now = start + crate::config::SPREAD_AFTER * waits;
+        assert_eq!(scene.look(|view| drain.next(view, &director, now)).is_some(), is_due);
+        assert_eq!(scene.look(|view| spread.next(&view.sites, now)).is_some(), is_due);
+    }
 }

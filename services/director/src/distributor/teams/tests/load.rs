@@ -92,7 +92,8 @@ impl Model {
     /// Returns the busiest node's load in percent of the mean.
     fn imbalance(&self) -> u64 {
         self.scene.look(|view| {
-            let loads = view.loads(|tag| view.sizes.load.sustained(tag).unwrap_or(0));
+            let loads =
+                placement::node_totals(view, |tag| view.sizes.load.sustained(tag).unwrap_or(0));
             100 * loads.values().max().unwrap() * loads.len() as u64 / loads.values().sum::<u64>()
         })
     }

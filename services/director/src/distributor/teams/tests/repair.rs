@@ -37,7 +37,7 @@ fn damaged_replicas_are_rebuilt_one_at_a_time_on_their_own_node() {
         let mut scene = checked(found);
         assert!(scene.step().starts_with("storage-1@node-3 is dropped: the replica check"));
         assert_eq!(scene.next(), Some(Step::Make(service("storage-2@node-3"))));
-        assert_eq!(scene.look(|view| view.leftovers()), []);
+        assert_eq!(scene.look(cleanup::leftovers), []);
     }
 }
 
@@ -96,7 +96,7 @@ fn a_replica_with_several_shards_is_rebuilt_in_a_new_directory() {
 
     // The old storage still runs. Without a sweep it never becomes blank, so it is not recruited again.
     assert!(!scene.recorded.config.layout.names_store(StoreId(13)));
-    assert_eq!(scene.look(|view| view.unswept()), []);
+    assert_eq!(scene.look(cleanup::unswept), []);
     assert_eq!(scene.next(), Some(Step::Make(service("storage-2@node-3"))));
 }
 

@@ -71,11 +71,11 @@ fn data_that_is_lacking_in_a_former_team_is_no_reason_to_drop_a_storage() {
 fn the_source_is_not_swept_while_the_only_member_has_no_usable_copy() {
     let mut scene = moved_away();
     scene.assigned(Status { tags: vec![tag_status(0, None)], ..whole(13) });
-    assert_eq!(scene.look(|view| view.unswept()), [(StoreId(11), [Tag::SYSTEM].into())]);
+    assert_eq!(scene.look(cleanup::unswept), [(StoreId(11), [Tag::SYSTEM].into())]);
     assert_eq!(scene.state(), "healthy");
     for status in [copying(12), Status { lacks: [SHARD].into(), ..whole(12) }] {
         scene.assigned(status);
-        assert_eq!(scene.look(|view| view.unswept()), []);
+        assert_eq!(scene.look(cleanup::unswept), []);
         assert_eq!(scene.state(), "unavailable");
         assert!(!scene.look(|view| view.has_whole_copy(SHARD)));
     }

@@ -1,0 +1,98 @@
+//! Finds what is no longer needed: retired tags, copies that have left a storage, and storages that have left the layout.
+//! No data is deleted while its team lacks a copy.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use plinth_system_config::{Feature, NodeState};
+use plinth_types::{ServiceKind, ServiceRef, StoreId, Tag};
+
+use super::change::Change;
+use super::repair;
+use super::view::{Team, View};
+
+/// Removes the retired tags whose members have all begun their children.
+///
+/// A lost member normally stops counting once it has been replaced. If that replacement waits for the parent, the member
+/// is given up instead. Should it return, it reports that it lacks the children, and copies them.
+pub(super) fn forget_parents(view: &View<'_>) -> Option<Change> {
+    let sharding = &view.recorded.config.sharding;
+    let has_ended = |parent: &Tag| {
+        let children =
+            || view.teams().filter(|team| sharding.children(*parent).any(|it| it == team.tag));
+        let gives_up = children().any(|child| blocks_repair(view, *parent, child))
+            && children().all(|child| view.has_source(child));
+
+        let stores = view.recorded.stores_of(*parent);
+        sharding.children(*parent).all(|child| {
+            let heirs = view.recorded.stores_of(child);
+            stores.intersection(&heirs).all(|store| {
+                view.status(*store, child).is_some() || gives_up && view.is_lost(*store)
+            })
+        })
+    };
+
+    let tags: Vec<Tag> = sharding.retired.iter().map(|it| it.tag).filter(has_ended).collect();
+    if tags.is_empty() {
+        return None;
+    }
+    Change::Forget { tags }.if_provable(view)
+}
+
+/// Returns true if a child's repair waits for its parent to be forgotten, because the new copy goes to one of the
+/// parent's members.
+fn blocks_repair(view: &View<'_>, parent: Tag, child: &Team) -> bool {
+    let need = repair::missing_copy(view, child).filter(|_| child.joining.is_empty());
+    let members = view.recorded.config.layout.team(parent);
+    need.and_then(|need| need.destination(view)).is_some_and(|node| {
+        members.iter().any(|it| it.service.node == *node && view.is_serving(it.store))
+    })
+}
+
+fn is_complete(view: &View<'_>, team: &Team) -> bool {
+    view.here(team).count() >= view.copies(team.tag)
+}
+
+/// Returns the storages of the layout that can delete tags which they have left, each with the tags that it must keep.
+pub(crate) fn unswept(view: &View<'_>) -> Vec<(StoreId, BTreeSet<Tag>)> {
+    if !view.recorded.config.supports(Feature::Shards) {
+        return Vec::new();
+    }
+    let mut assigned: BTreeMap<StoreId, BTreeSet<Tag>> = BTreeMap::new();
+    for team in &view.recorded.config.layout.storage_teams {
+        for (store, _) in team.everybody() {
+            assigned.entry(store).or_default().insert(team.tag);
+        }
+    }
+
+    let is_spare =
+        |tag: &Tag| view.teams().find(|it| it.tag == *tag).is_none_or(|it| is_complete(view, it));
+    assigned.retain(|store, tags| {
+        let held = view.statuses.get(store).into_iter().flat_map(|status| &status.tags);
+        let left: Vec<Tag> =
+            held.map(|it| it.tag).filter(|it| *it != Tag::SYSTEM && !tags.contains(it)).collect();
+        !left.is_empty() && left.iter().all(is_spare)
+    });
+    assigned.into_iter().collect()
+}
+
+/// Returns the storages that have data although the layout does not name them. A storage that has announced itself is left
+/// out, because a foreman can only remove those that it has started.
+pub(crate) fn leftovers(view: &View<'_>) -> Vec<(StoreId, ServiceRef)> {
+    if !view.teams().all(|team| is_complete(view, team)) {
+        return Vec::new();
+    }
+
+    let (config, mut leftovers) = (&view.recorded.config, Vec::new());
+    let reports = view.sites.registry.nodes();
+    for report in reports.filter(|report| config.node_state(&report.node) != NodeState::Removed) {
+        for worker in &report.workers {
+            let Some(store) = worker.store else { continue };
+            let has_data = view.statuses.get(&store).is_some_and(|status| !status.tags.is_empty());
+            let is_removable = worker.name.kind == ServiceKind::Storage && !worker.announced;
+            if is_removable && has_data && !config.layout.names_store(store) {
+                leftovers.push((store, ServiceRef::new(worker.name, report.node.clone())));
+            }
+        }
+    }
+    leftovers
+}

@@ -1,0 +1,67 @@
+//! Decides whether a newcomer becomes a member, is given up, or continues its copy.
+
+use plinth_types::{ServiceRef, StoreId};
+
+use super::change::Change;
+use super::view::{Newcomer, Team, View};
+use super::{copy_progress, history, repair, zones};
+
+/// Returns the first change of a newcomer that the config team can confirm.
+pub(super) fn next(view: &View<'_>) -> Option<Change> {
+    let joining = view.joining();
+    let mut changes = joining.iter().flat_map(|(store, service)| outcomes(view, *store, service));
+    changes.find(|change| change.is_provable(view))
+}
+
+/// Returns the changes that are due for a newcomer, the best first.
+fn outcomes(view: &View<'_>, store: StoreId, service: &ServiceRef) -> Vec<Change> {
+    let complete = |beside| Change::Complete { store, service: service.clone(), beside };
+    let reason = reason_to_cancel(view, store, service);
+    let cancel = reason.map(|why| Change::Cancel { store, service: service.clone(), why });
+
+    let awaits_history =
+        || view.places_of(store).any(|(team, newcomer)| history::is_awaited(view, team, newcomer));
+    if !view.is_whole(store) || awaits_history() {
+        return cancel.into_iter().collect();
+    }
+
+    // The members that must confirm the change may only be slow.
+    if view.whole.get(&store).is_none_or(|whole| *whole < view.lost_timeout()) {
+        return vec![complete(false)];
+    }
+
+    // The members that stay cannot confirm that one leaves, but the whole team may confirm an additional member. The
+    // least useful one can leave afterwards.
+    let beside = cancel.is_none().then(|| complete(true));
+    [complete(false)].into_iter().chain(cancel).chain(beside).collect()
+}
+
+fn reason_to_cancel(view: &View<'_>, store: StoreId, service: &ServiceRef) -> Option<String> {
+    if let Some(reason) = view.loss_reason(store) {
+        return Some(format!("it {reason}"));
+    }
+    if let Some(failure) = copy_progress::failure(view, store) {
+        return Some(failure);
+    }
+    if !view.sites.is_usable(&service.node) {
+        return Some(format!("{} is being drained", service.node));
+    }
+
+    if view.places_of(store).any(|(team, newcomer)| view.move_of(team.tag, newcomer).is_some()) {
+        return repair::is_pending(view).then(|| "a missing copy comes first".to_owned());
+    }
+    let is_needed = view.places_of(store).any(|(team, newcomer)| is_needed(view, team, newcomer));
+    (!is_needed).then(|| "the team is complete without it".to_owned())
+}
+
+fn is_needed(view: &View<'_>, team: &Team, newcomer: &Newcomer) -> bool {
+    let Some(member) = newcomer.replaces else {
+        return team.members.len() < view.copies(team.tag);
+    };
+
+    // A new director does not know how long the member has been gone, so it must see that the member is back.
+    !view.is_current(member, team.tag)
+        || view.is_lagging(member)
+        || zones::spreads_better(view, team, member, &newcomer.service.node)
+        || view.is_draining(member)
+}

@@ -1,0 +1,111 @@
+//! Spreads the copies of each team, and the logs, over the zones.
+//!
+//! Two of them share a zone if another zone was down when they were placed. A copy then moves within the epoch, but a log
+//! can move only in a recovery. The epoch ends once a log stands by in the unused zone: a recovery prefers that log
+//! ([`crate::recovery::recruiting`]), and a foreman that cannot create one then costs no epoch.
+
+use std::collections::BTreeSet;
+
+use plinth_api::foreman::NodeReport;
+use plinth_types::{NodeId, ServiceKind, ServiceRef, StoreId};
+use tokio::time::Instant;
+
+use super::change::Relocation;
+use super::placement::{Need, StorageNeed, replacing, zones_of};
+use super::sites::{Sites, free_name};
+use super::view::{Team, View};
+use crate::config::SPREAD_AFTER;
+
+/// Returns true if a team is spread better with a copy on `node` in place of a member.
+pub(super) fn spreads_better(view: &View<'_>, team: &Team, member: StoreId, node: &NodeId) -> bool {
+    let zones = zones_of(view, team);
+    let count = |node: &NodeId| zones.get(&view.sites.zone(node)).copied().unwrap_or(0);
+    let from = team.members.iter().find(|one| one.store == member);
+    from.is_some_and(|from| count(&from.service.node) >= count(node) + 2)
+}
+
+/// Returns the storage that replaces a member in a crowded zone, in a cluster with one shard. One node must be better for
+/// all of the member's teams.
+pub(super) fn storage_to_move(view: &View<'_>) -> Option<StorageNeed> {
+    let has_better_site = |member: StoreId| {
+        let mut sites = view.sites.for_storages();
+        sites.any(|site| view.teams_of(member).all(|team| spreads_better(view, team, member, site)))
+    };
+    let (store, service) = view.members().into_iter().find(|(store, _)| has_better_site(*store))?;
+    let why = format!("{service} shares its zone with another copy");
+    Some(StorageNeed { places: replacing(view, store), why })
+}
+
+/// Returns the copy that replaces a member in a team's most crowded zone, if another zone is better.
+pub(super) fn copy_to_move<'t>(view: &View<'_>, team: &'t Team) -> Option<Need<'t>> {
+    let zones = zones_of(view, team);
+    let count = |node: &NodeId| zones.get(&view.sites.zone(node)).copied().unwrap_or(0);
+    let member = team.members.iter().max_by_key(|member| count(&member.service.node))?;
+    let crowd = count(&member.service.node);
+    if crowd <= 1 || view.hosts().all(|node| count(node) + 2 > crowd) {
+        return None;
+    }
+
+    let why = format!("{} shares its zone with another copy", member.service);
+    Some(Need { team, replaces: Some(member), why })
+}
+
+/// Decides when the epoch ends so that its logs are spread better.
+#[derive(Default)]
+pub(crate) struct LogSpread {
+    /// When a better place for a log first became available.
+    since: Option<Instant>,
+}
+
+impl LogSpread {
+    /// Returns the next step, once a better place has been available for [`SPREAD_AFTER`].
+    pub(crate) fn next(&mut self, sites: &Sites<'_>, now: Instant) -> Option<Relocation> {
+        let Some(relocation) = better_log(sites) else {
+            self.postpone();
+            return None;
+        };
+        (now - *self.since.get_or_insert(now) >= SPREAD_AFTER).then_some(relocation)
+    }
+
+    /// Restarts the wait.
+    pub(crate) fn postpone(&mut self) {
+        self.since = None;
+    }
+}
+
+/// Returns a log with which the next epoch's logs would be spread better. A running one is preferred to a new one.
+pub(super) fn better_log(sites: &Sites<'_>) -> Option<Relocation> {
+    let logs = &sites.recorded.config.layout.logs;
+    let zones = sites.count_by_zone(logs.iter().map(|log| &log.service.node));
+    let crowd = zones.values().copied().max()?;
+    let count = |node: &NodeId| zones.get(&sites.zone(node)).copied().unwrap_or(0);
+
+    let better = sites.usable().filter(|report| report.settled && crowd >= count(&report.node) + 2);
+    let candidates = better.filter_map(|report| Some((&report.node, log_on(sites, report)?)));
+    let best = candidates
+        .min_by_key(|(node, log)| (count(node), matches!(log, Relocation::Make(_)), *node));
+    best.map(|(_, log)| log)
+}
+
+/// Returns an unused log on a node, or else the name of a new one.
+fn log_on(sites: &Sites<'_>, report: &NodeReport) -> Option<Relocation> {
+    if sites.unable.contains(&report.node) {
+        return None;
+    }
+    let layout = &sites.recorded.config.layout;
+    let named: BTreeSet<ServiceRef> = layout.logs.iter().map(|log| log.service.clone()).collect();
+
+    for log in report.workers.iter().filter(|worker| worker.name.kind == ServiceKind::Log) {
+        let service = ServiceRef::new(log.name, report.node.clone());
+        let is_free =
+            !named.contains(&service) && log.store.is_some_and(|it| !layout.names_store(it));
+        if is_free && let Some(pid) = sites.usable_process(log) {
+            return Some(Relocation::Ready(vec![(service, pid)]));
+        }
+    }
+
+    if !report.kinds.contains(&ServiceKind::Log) {
+        return None;
+    }
+    free_name(report, ServiceKind::Log, &named).map(Relocation::Make)
+}
