@@ -4,7 +4,7 @@
 //! a tag has at most one pull in memory. An entry that needs a row from the disk suspends only its own tag.
 //!
 //! Every transaction keeps the rows that it replaces, within a fixed budget. If memory is short, ingestion waits for a flush
-//! before the next transaction. The storage then falls behind, which makes the ratekeeper slow the writers.
+//! before the next transaction. The storage then falls behind. If most of its team do, the ratekeeper slows the writers.
 //!
 //! A transaction that needs a damaged row cannot be applied, since its result would differ from that of the other replicas.
 //! Its tag stops there and is reported as lost, so that the director rebuilds the storage. The other tags continue.

@@ -11,6 +11,8 @@ use plinth_system_config::StorageTeam;
 use plinth_types::{ServiceRef, StoreId, Tag, Version};
 use tokio::time::Instant;
 
+use crate::ratekeeper::backlogs::total_backlogs;
+
 /// How long after its last pop a storage still counts as working through its backlog.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -47,23 +49,6 @@ impl Activity {
         let stores = backlogs.iter().map(|backlog| backlog.store);
         stores.filter(|store| stalled.get(store).is_none_or(|bytes| *bytes <= limit)).collect()
     }
-}
-
-/// Returns the bytes that each storage is behind in all its tags together. Several logs report the same tag, and the
-/// largest of those reports counts.
-pub(super) fn total_backlogs<'a>(
-    reports: impl IntoIterator<Item = &'a MemberBacklog>,
-) -> BTreeMap<StoreId, u64> {
-    let mut by_tag: BTreeMap<(StoreId, Tag), u64> = BTreeMap::new();
-    for report in reports {
-        let most = by_tag.entry((report.store, report.tag)).or_default();
-        *most = report.bytes.max(*most);
-    }
-    let mut totals = BTreeMap::new();
-    for ((store, _), bytes) in by_tag {
-        *totals.entry(store).or_default() += bytes;
-    }
-    totals
 }
 
 /// Returns the silent members of teams in which most are silent. A common cause, such as overload or the director's own

@@ -18,7 +18,7 @@ use plinth_types::{
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::activity::{Activity, probably_slow, silent_majorities, total_backlogs};
+use super::activity::{Activity, probably_slow, silent_majorities};
 use super::assignments::Acknowledged;
 use super::foremen::Foremen;
 use super::meter::Meter;
@@ -28,6 +28,7 @@ use crate::config_commit::CurrentPlan;
 use crate::epoch::context::EpochContext;
 use crate::epoch::plan::Plan;
 use crate::epoch::registry::{Registry, WorkerStatus};
+use crate::ratekeeper::backlogs::{backlogs_by_tag, total_backlogs};
 
 /// Storages that are probably only slow take this many times `storage_lost_ms` to count as lost. The wait is finite
 /// because the remaining copy needs new replicas if they really are lost.
@@ -62,6 +63,7 @@ pub(super) struct Observation {
     gone: BTreeMap<StoreId, Duration>,
     whole: BTreeMap<StoreId, Duration>,
     stalled: BTreeMap<StoreId, Duration>,
+    outrun: BTreeSet<StoreId>,
     backlogs: BTreeMap<StoreId, u64>,
     retained: BTreeMap<(StoreId, Tag), Version>,
     busy: BTreeSet<StoreId>,
@@ -90,6 +92,7 @@ impl Observation {
             gone: &self.gone,
             whole: &self.whole,
             stalled: &self.stalled,
+            outrun: &self.outrun,
             backlogs: &self.backlogs,
             retained: &self.retained,
             busy: &self.busy,
@@ -122,7 +125,8 @@ impl Observer {
         let storages = find_storages(ctx, &plan, &nodes);
         let acknowledged = self.acknowledged.as_ref().map(|it| it.borrow().clone());
         let mut statuses = probe_storages(ctx, &storages, &acknowledged.unwrap_or_default()).await;
-        let LogBacklogs { reports, backlogs, retained, held } = probe_logs(ctx, &plan).await;
+        let LogBacklogs { reports, by_tag, backlogs, retained, held } =
+            probe_logs(ctx, &plan).await;
         let (named, now) = (plan.storages(), Instant::now());
 
         // A storage that pops from the logs is alive, even if it is too busy to respond.
@@ -160,6 +164,7 @@ impl Observer {
             sizes: self.meter.sizes(),
             whole: BTreeMap::new(),
             stalled: BTreeMap::new(),
+            outrun: BTreeSet::new(),
             plan,
             nodes,
             storages,
@@ -173,6 +178,7 @@ impl Observer {
         // These facts are derived from the others.
         observed.whole = self.copies.note_whole(&observed.view(), now);
         observed.stalled = self.copies.note_progress(&observed.view(), now);
+        observed.outrun = self.copies.note_backlogs(&observed.view(), &by_tag);
         self.meter.refresh(ctx, &observed.view(), &observed.storages).await;
         observed.sizes = self.meter.sizes();
         observed
@@ -284,6 +290,8 @@ fn joining_tags(layout: &Layout<ServiceRef>) -> BTreeSet<(StoreId, Tag)> {
 /// The data that the logs keep for storages.
 struct LogBacklogs {
     reports: Vec<log::MemberBacklog>,
+    /// The backlog of each copy in bytes, including those that members are still taking.
+    by_tag: BTreeMap<(StoreId, Tag), u64>,
     /// Each storage's backlog over all its tags, in bytes.
     backlogs: BTreeMap<StoreId, u64>,
     /// See [`View::retained`].
@@ -301,10 +309,12 @@ async fn probe_logs(ctx: &EpochContext, plan: &Plan) -> LogBacklogs {
     let held = statuses.iter().map(|status| log::bytes_of(&status.tags)).max();
     let mut reports: Vec<_> = statuses.into_iter().flat_map(|status| status.backlogs).collect();
     let retained = retained_for_newcomers(plan.layout(), &reports);
+    let by_tag = backlogs_by_tag(&reports);
+
     // A member is not behind because the logs keep another shard for it while it copies.
     let (members, joining) = (plan.members(), joining_tags(plan.layout()));
     reports.retain(|it| !members.contains_key(&it.store) || !joining.contains(&(it.store, it.tag)));
-    LogBacklogs { backlogs: total_backlogs(&reports), reports, retained, held }
+    LogBacklogs { backlogs: total_backlogs(&reports), reports, by_tag, retained, held }
 }
 
 /// Returns the version after which the logs keep each newcomer's tag for it. A newcomer is left out unless every log of

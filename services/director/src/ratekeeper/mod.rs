@@ -4,6 +4,7 @@
 //! A proxy holds its response until it needs a newer report. An idle cluster is therefore polled once a second, and a
 //! busy one as often as its windows require.
 
+pub(crate) mod backlogs;
 mod controller;
 mod disks;
 
@@ -19,11 +20,12 @@ use plinth_api::commit_proxy::{
 };
 use plinth_api::common::{DiskSpace, INFO};
 use plinth_api::director::{RateStatus, ServiceDisk, StorageStanding};
-use plinth_api::{Nothing, storage};
+use plinth_api::{Nothing, log, storage};
 use plinth_system_config::StorageTeam;
 use plinth_types::{ServiceRef, Tag, Version};
 use tokio::time::{Instant, sleep_until};
 
+use self::backlogs::total_backlogs;
 use self::controller::{Controller, Report, StorageLoad, Teams, Verdict};
 use self::disks::DiskLimits;
 use crate::config_commit::CurrentPlan;
@@ -41,6 +43,9 @@ const LEAST_PERIOD: Duration = Duration::from_millis(40);
 const ROUND_PATIENCE: Duration = Duration::from_millis(100);
 /// How long a service may take to respond.
 const CALL_LIMIT: Duration = Duration::from_secs(2);
+/// Commits slow down for a storage once its backlog exceeds `max_log_backlog_bytes` divided by this. That is long before
+/// the distributor drops it, and bounds what a new log must copy in a recovery.
+const BACKLOG_DIVISOR: u64 = 4;
 
 /// The result of a call.
 enum Response {
@@ -49,6 +54,8 @@ enum Response {
     Silent(ServiceRef),
     Down(ServiceRef),
     Disk(ServiceRef, Option<DiskSpace>),
+    /// A log's backlogs. They are empty if it did not respond.
+    Log(ServiceRef, Vec<log::MemberBacklog>),
     Proxy(ServiceRef, Option<RateAnswer>),
 }
 
@@ -63,6 +70,8 @@ struct Ratekeeper {
     asked_disks: BTreeSet<ServiceRef>,
     disks: BTreeMap<ServiceRef, DiskSpace>,
     disks_due: Instant,
+    /// The last report of each log, while any storage trails its team.
+    backlogs: BTreeMap<ServiceRef, Vec<log::MemberBacklog>>,
     room: DiskLimits,
     throttling: BTreeMap<ServiceRef, Throttling>,
     is_needed: bool,
@@ -80,6 +89,7 @@ pub(crate) fn start(ctx: &EpochContext, current: &CurrentPlan) {
         asked_disks: BTreeSet::new(),
         disks: BTreeMap::new(),
         disks_due: Instant::now(),
+        backlogs: BTreeMap::new(),
         room: DiskLimits::default(),
         throttling: BTreeMap::new(),
         is_needed: false,
@@ -102,11 +112,14 @@ impl Ratekeeper {
             if began >= self.disks_due {
                 self.disks_due = began + period;
                 self.ask_disks(&plan);
+                self.ask_logs(&plan);
             }
             while !self.asked.is_subset(&overdue) && self.receive(began + ROUND_PATIENCE).await {}
 
-            let teams = self.teams(&plan);
-            let verdict = self.controller.judge(self.started.elapsed(), &teams);
+            let (teams, backlogged) = (self.teams(&plan), self.backlogged(&plan));
+            self.controller.waits_for_slowest =
+                self.ctx.service.runtime().fault("director.waits_for_slowest_storage");
+            let verdict = self.controller.judge(self.started.elapsed(), &teams, &backlogged);
             self.judge_disks(&plan);
             self.show(&verdict);
             self.tell_proxies(&plan, verdict.progress(), period);
@@ -136,6 +149,7 @@ impl Ratekeeper {
                 self.disks.remove(&service);
                 self.disks.extend(disk.map(|disk| (service, disk)));
             }
+            Response::Log(service, backlogs) => drop(self.backlogs.insert(service, backlogs)),
             Response::Proxy(service, answer) => {
                 self.is_needed |= answer.is_some_and(|answer| answer.needs_progress);
                 self.throttling.remove(&service);
@@ -205,6 +219,32 @@ impl Ratekeeper {
                 Response::Disk(peer.service, info.ok().and_then(|info| info.disk))
             }));
         }
+    }
+
+    /// Asks the logs for the storages' backlogs, unless every storage keeps up.
+    fn ask_logs(&mut self, plan: &Plan) {
+        if !self.controller.has_trailing(self.started.elapsed()) {
+            self.backlogs.clear();
+            return;
+        }
+        for recruit in &plan.recruits.logs {
+            let (ctx, peer) = (self.ctx.clone(), recruit.peer.clone());
+            self.calls.push(Box::pin(async move {
+                let status = ctx.call(&peer, log::STATUS, &Nothing {}, CALL_LIMIT).await;
+                Response::Log(peer.service, status.map(|it| it.backlogs).unwrap_or_default())
+            }));
+        }
+    }
+
+    /// Returns the members for which the logs keep too much. Tags that a member is still copying do not count.
+    fn backlogged(&self, plan: &Plan) -> BTreeSet<ServiceRef> {
+        let is_member = |report: &&log::MemberBacklog| {
+            plan.layout().team(report.tag).iter().any(|member| member.store == report.store)
+        };
+        let totals = total_backlogs(self.backlogs.values().flatten().filter(is_member));
+        let limit = plan.parameters().max_log_backlog_bytes / BACKLOG_DIVISOR;
+        let over = totals.into_iter().filter(|(_, bytes)| *bytes > limit);
+        over.filter_map(|(store, _)| plan.members().remove(&store)).collect()
     }
 
     fn judge_disks(&mut self, plan: &Plan) {
@@ -305,6 +345,11 @@ fn progress(tag: &storage::TagStatus) -> StorageProgress {
 
 /// Returns the storage that commits wait for at a stage, and a sentence about it.
 fn cause(verdict: &Verdict, stage: StorageStage) -> Option<(ServiceRef, String)> {
+    if let Some(service) = &verdict.overdue {
+        let why = format!("{service} is far behind the others, and the logs keep too much for it");
+        return Some((service.clone(), why));
+    }
+
     let (limit, doing) = match stage {
         StorageStage::Apply => (&verdict.applied, "apply commits"),
         StorageStage::Flush => (&verdict.durable, "write commits to disk"),

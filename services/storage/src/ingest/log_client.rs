@@ -89,8 +89,8 @@ pub(super) async fn pull(
             let is_lazy = woken.is_some();
             let wait = limits.pull_wait * if is_lazy { LAZY_WAIT_FACTOR } else { 1 };
             let PullPosition { after, known_committed } = from;
-            let (wait_ms, limit_bytes) =
-                (u64::try_from(wait.as_millis()).unwrap_or(u64::MAX), limits.pull_bytes);
+            let wait_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
+            let limit_bytes = pull_bytes(&env).await;
             let query = PullQuery { tag, epoch, after, known_committed, wait_ms, limit_bytes };
             let usual = wait + limits.peer_timeout;
             let call = log.pull(context, query, is_lazy, usual, &mut time_limits[index]);
@@ -148,6 +148,15 @@ pub(super) async fn pull(
             sleep(backoff(limits.retry_delay, failures / logs.len())).await;
         }
     }
+}
+
+/// Returns the size of the next pull. A deliberate fault limits the storage to 5 kB a second, as if it had little processor time.
+async fn pull_bytes(env: &Env) -> u64 {
+    if !env.fault("storage.slow_pull") {
+        return env.limits.pull_bytes;
+    }
+    sleep(Duration::from_millis(200)).await;
+    1_000
 }
 
 async fn unless_woken<T>(

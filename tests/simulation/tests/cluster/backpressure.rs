@@ -20,6 +20,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// A disk takes 10 kB a second, and a write of a user makes some 200 bytes.
 const SLOW_FLUSH: &str = "storage.slow_flush";
+/// A storage pulls 5 kB a second from the logs.
+const SLOW_PULL: &str = "storage.slow_pull";
 
 fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
@@ -134,6 +136,68 @@ fn slow_storages_slow_writers_down_and_readers_not_at_all() {
         Ok(())
     });
     sim.run().expect("it ends");
+}
+
+/// Returns the commit rate beside one storage that applies slowly, as a share of the rate before.
+fn rate_beside_a_slow_storage(control: Option<&'static str>) -> f64 {
+    let world = world(7);
+    let (mut sim, _cluster, gateways) = start(&world);
+    if let Some(control) = control {
+        world.faults().switch_on(control, When::Always);
+    }
+    let (share, result) = watch::channel(f64::NAN);
+    sim.client("user", async move {
+        let (scope, _guard) = Scope::new();
+        let user = User::new(world.runtime("user"), scope.clone());
+        let gateway = user.gateway(&gateways[0]);
+        gateway.ready(seconds(30)).await?;
+        let committed = Arc::new(AtomicU64::new(0));
+        for writer in 0..10 {
+            let gateway = user.gateway(&gateways[0]);
+            drop(scope.spawn("writer", write(gateway, Arc::clone(&committed), writer)));
+        }
+        let (free, _) = measure(&gateway, &committed, 2).await;
+        let epoch = director(&gateway).await.epoch;
+
+        world.faults().switch_on_at("storage-1@node-2", SLOW_PULL, When::Always);
+        measure(&gateway, &committed, 4).await;
+        let (slowed, rate) = measure(&gateway, &committed, 4).await;
+        share.send_replace(slowed / free);
+        if control.is_some() {
+            return Ok(());
+        }
+        let left_behind = rate.storages.iter().filter(|it| !it.heeded && it.lag_ms > 2_000);
+        let left_behind: Vec<&str> = left_behind.map(|it| it.service.node.as_str()).collect();
+        assert_eq!(left_behind, ["node-2"], "{rate:?}");
+
+        // The logs have kept everything, so the storage catches up in place.
+        world.faults().switch_off_at("storage-1@node-2", SLOW_PULL);
+        let deadline = Instant::now() + seconds(20);
+        loop {
+            let (_, rate) = measure(&gateway, &committed, 1).await;
+            if rate.storages.iter().filter(|it| it.heeded).count() == 3 {
+                break;
+            }
+            assert!(Instant::now() < deadline, "the storage has not caught up: {rate:?}");
+        }
+        let status = director(&gateway).await;
+        assert_eq!((status.epoch, status.copies), (epoch, vec![]));
+        Ok(())
+    });
+    sim.run().expect("it ends");
+    *result.borrow()
+}
+
+#[test]
+fn one_slow_storage_does_not_slow_writers_down() {
+    let share = rate_beside_a_slow_storage(None);
+    assert!(share > 0.8, "{share}");
+}
+
+#[test]
+fn control_waiting_for_the_slowest_storage_slows_writers_down() {
+    let share = rate_beside_a_slow_storage(Some("director.waits_for_slowest_storage"));
+    assert!(share < 0.6, "{share}");
 }
 
 /// A lasting fault of one node.

@@ -1,5 +1,5 @@
-//! Follows the newcomers' copies over time. A stalled copy makes the logs keep its data and delays other copies, so it is
-//! given up even if its storage responds.
+//! Follows the newcomers' copies over time. A copy that is stalled, or slower than the writes, makes the logs keep ever more
+//! data and delays other copies. It is given up even if its storage responds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use plinth_types::{NodeId, StoreId, Tag, Version};
 use tokio::time::Instant;
 
 use super::change::Change;
-use super::view::View;
+use super::view::{BUSY_BACKLOG_FACTOR, View};
 use crate::config::STALLED_PAUSE;
 
 /// A copy may pause for a second for each so many bytes that it has received, if that is longer than `storage_lost_ms`.
@@ -30,6 +30,8 @@ pub(crate) struct CopyTracker {
     copied: BTreeMap<StoreId, u64>,
     /// The time at which each newcomer's copy became complete.
     whole: BTreeMap<StoreId, Instant>,
+    /// The smallest backlog of each copy since it began to follow the logs.
+    least_backlogs: BTreeMap<(StoreId, Tag), u64>,
     /// Nodes on which a copy has failed, with the end of their backoff.
     unfit: BTreeMap<NodeId, Instant>,
 }
@@ -89,6 +91,45 @@ impl CopyTracker {
         self.whole.iter().map(|(store, since)| (*store, now - *since)).collect()
     }
 
+    /// Records the bytes that the logs keep for each copy. Returns the newcomers that have lost as much ground since they
+    /// began to follow the logs as would make the distributor drop a member.
+    pub(crate) fn note_backlogs(
+        &mut self,
+        view: &View<'_>,
+        backlogs: &BTreeMap<(StoreId, Tag), u64>,
+    ) -> BTreeSet<StoreId> {
+        let parameters = &view.recorded.config.parameters;
+        let limit = parameters.max_log_backlog_bytes.saturating_mul(BUSY_BACKLOG_FACTOR);
+        let before = std::mem::take(&mut self.least_backlogs);
+        let mut outrun = BTreeSet::new();
+        for team in view.teams() {
+            for store in team.joining.iter().map(|newcomer| newcomer.store) {
+                // The backlog must grow while the rows are copied, and while the newcomer has not started.
+                let (place, status) = ((store, team.tag), view.status(store, team.tag));
+                let is_following = status.map_or(before.contains_key(&place), |status| {
+                    status.copying.is_none_or(|copy| copy.catching_up)
+                });
+                if !is_following {
+                    continue;
+                }
+                let backlog = backlogs.get(&place).copied();
+                let Some(least) = before.get(&place).copied().into_iter().chain(backlog).min()
+                else {
+                    continue;
+                };
+                self.least_backlogs.insert(place, least);
+
+                // Without a good member, even a slow copy is the team's best hope.
+                let has_good_copy =
+                    team.members.iter().any(|it| view.is_good_copy(it.store, team.tag));
+                if has_good_copy && backlog.is_some_and(|bytes| bytes - least > limit) {
+                    outrun.insert(store);
+                }
+            }
+        }
+        outrun
+    }
+
     /// Records a change that is about to be made. The node of a failed copy is avoided, or it would be chosen again.
     pub(crate) fn note_change(&mut self, view: &View<'_>, change: &Change, now: Instant) {
         if let Change::Cancel { store, service, .. } = change
@@ -107,6 +148,9 @@ impl CopyTracker {
 
 /// Returns the reason why a newcomer's copy will not finish, if there is one.
 pub(super) fn failure(view: &View<'_>, store: StoreId) -> Option<String> {
+    if view.outrun.contains(&store) {
+        return Some("it applies commits more slowly than they arrive".to_owned());
+    }
     let stalled = view.stalled.get(&store).copied().unwrap_or_default();
     (stalled >= view.lost_timeout())
         .then(|| format!("its copy has made no progress for {} s", stalled.as_secs()))

@@ -28,6 +28,7 @@ struct Scene {
     gone: BTreeMap<StoreId, Duration>,
     whole: BTreeMap<StoreId, Duration>,
     stalled: BTreeMap<StoreId, Duration>,
+    outrun: BTreeSet<StoreId>,
     backlogs: BTreeMap<StoreId, u64>,
     team_changes: TeamChanges,
     /// The version after which the logs keep every tag for newcomers, if they have confirmed one.
@@ -103,6 +104,7 @@ impl Scene {
             gone: BTreeMap::new(),
             whole: BTreeMap::new(),
             stalled: BTreeMap::new(),
+            outrun: BTreeSet::new(),
             backlogs: BTreeMap::new(),
             team_changes: TeamChanges::default(),
             retained: Some(Version::ZERO),
@@ -148,6 +150,7 @@ impl Scene {
             gone: &self.gone,
             whole: &self.whole,
             stalled: &self.stalled,
+            outrun: &self.outrun,
             backlogs: &self.backlogs,
             retained: &retained.collect(),
             team_changes: &self.team_changes,

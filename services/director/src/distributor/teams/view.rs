@@ -35,6 +35,8 @@ pub(crate) struct View<'a> {
     pub(crate) whole: &'a BTreeMap<StoreId, Duration>,
     /// How long each newcomer's copy has made no progress.
     pub(crate) stalled: &'a BTreeMap<StoreId, Duration>,
+    /// Newcomers that fall further and further behind the logs.
+    pub(crate) outrun: &'a BTreeSet<StoreId>,
     /// The bytes that the logs keep for each storage of the layout.
     pub(crate) backlogs: &'a BTreeMap<StoreId, u64>,
     /// For each newcomer and tag, a version after which every log keeps the tag for it. Absent until all have confirmed.

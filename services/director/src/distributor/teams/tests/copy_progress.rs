@@ -132,3 +132,28 @@ fn a_large_copy_may_pause_for_longer() {
     copy.look(1);
     assert!(copy.step().ends_with("its copy has made no progress for 250 s"));
 }
+
+#[test]
+fn a_copy_that_the_writes_outrun_is_given_up_unless_no_member_is_good() {
+    let (mut copy, limit) = (Copy::begin(), Parameters::default().max_log_backlog_bytes);
+    let is_outrun = |copy: &mut Copy, status: Status, limits: u64| {
+        copy.see(1, status);
+        let backlogs = BTreeMap::from([((StoreId(21), Tag(1)), limits * limit)]);
+        copy.scene.outrun = copy.scene.look(|view| copy.tracker.note_backlogs(view, &backlogs));
+        !copy.scene.outrun.is_empty()
+    };
+
+    // The backlog grows while the rows are copied. Afterwards it counts from its lowest point.
+    assert!(!is_outrun(&mut copy, keys(1), 0) && !is_outrun(&mut copy, keys(2), 10));
+    for (durable, limits) in [(1, 10), (2, 8), (3, 12)] {
+        assert!(!is_outrun(&mut copy, catching_up(durable), limits));
+    }
+    copy.scene.backlogs = [11, 12].map(|store| (StoreId(store), u64::MAX)).into();
+    assert!(!is_outrun(&mut copy, catching_up(4), 13));
+    copy.scene.backlogs.clear();
+    assert!(is_outrun(&mut copy, catching_up(5), 13));
+
+    assert!(copy.step().ends_with("it applies commits more slowly than they arrive"));
+    copy.see(1, blank(22));
+    assert_eq!(copy.scene.next(), Some(Step::Make(service("storage-2@node-1"))));
+}
