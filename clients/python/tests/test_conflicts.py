@@ -122,12 +122,25 @@ async def test_a_conflict_whose_key_is_not_found_names_the_reads(adb: plinth.Asy
     assert aborted.value.key is None
 
 
+@pytest.fixture
+def advance_clock(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
+    """Returns a function that moves the clock of the client's deadlines forward by some seconds."""
+
+    def advance(seconds: float) -> None:
+        monotonic = time.monotonic
+        monkeypatch.setattr(time, "monotonic", lambda: monotonic() + seconds)
+
+    return advance
+
+
 @pytest.mark.parametrize("reads_late", [False, True])
-def test_a_conflict_after_the_timeout_is_no_outage(filled: plinth.Database, reads_late: bool) -> None:
+def test_a_conflict_after_the_timeout_is_no_outage(
+    filled: plinth.Database, advance_clock: Callable[[float], None], reads_late: bool
+) -> None:
     def lose_slowly(tx: plinth.Transaction) -> None:
         tx.get("k/1")
         filled.put("k/1", "new")
-        time.sleep(1)
+        advance_clock(1)
         if reads_late:
             tx.get("k/2")
         tx.put("result", "")
@@ -137,9 +150,11 @@ def test_a_conflict_after_the_timeout_is_no_outage(filled: plinth.Database, read
     assert (aborted.value.key, aborted.value.outcome) == (b"k/1", "not_committed")
 
 
-def test_a_transaction_does_not_commit_long_after_its_timeout(filled: plinth.Database) -> None:
+def test_a_transaction_does_not_commit_long_after_its_timeout(
+    filled: plinth.Database, advance_clock: Callable[[float], None]
+) -> None:
     with pytest.raises(plinth.UnavailableError, match="exceeded its timeout") as late:
-        filled.with_timeout(0.1).run(lambda tx: (time.sleep(0.3), tx.put("result", "")))
+        filled.with_timeout(0.1).run(lambda tx: (advance_clock(0.3), tx.put("result", "")))
     assert late.value.outcome == "not_committed"
     assert filled.get("result") is None
 
