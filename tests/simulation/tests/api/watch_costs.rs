@@ -171,6 +171,52 @@ fn watches_whose_history_is_gone_do_not_keep_quiet_ones_from_resuming() {
     });
 }
 
+/// Go's client resumes a watch that has had no event at the revision of the response that created it.
+#[test]
+fn a_watch_with_previous_values_that_began_right_after_a_write_resumes() {
+    let mut shape = Shape::default();
+    shape.parameters.history_ms = 1_000;
+    simulate(&shape, Some("storage.short_history"), async |bed| {
+        let client = bed.anonymous.etcd();
+        let put = async |value: &str| {
+            let request = format!("POST /v3/kv/put {}", json!({"key": key(0), "value": value}));
+            number(&client.send(&request).await.json()["header"]["revision"])
+        };
+        let responses_from = async |start| {
+            let request = Watch { keys: 0..1, start, prev_kv: true }.request();
+            let reply = client.listening(SECOND).send(&format!("POST /v3/watch {request}")).await;
+            let parse = |line| serde_json::from_str::<Value>(line).expect("JSON")["result"].take();
+            Vec::from_iter(reply.body.lines().map(parse))
+        };
+
+        // The watch arrives while the empty batch after the update is being synced.
+        (0..3).for_each(|node| slow_down(bed, node, SYNC));
+        put("old0").await;
+        let updated = put("old1").await;
+        let responses = responses_from(0).await;
+        assert_eq!(responses.len(), 1, "{responses:?}");
+        let created = number(&responses[0]["header"]["revision"]);
+
+        for _ in 0..15 {
+            let busy = format!("PUT /v1/keys/busy {}", "v".repeat(1_000));
+            bed.anonymous.send(&busy).await.json();
+            sleep(SECOND).await;
+        }
+        put("new0").await;
+
+        let responses = responses_from(created).await;
+        let [_, delivery] = &responses[..] else { panic!("{responses:?}") };
+        let event = &delivery["events"][0];
+        assert_eq!(event["prev_kv"]["value"], "old1", "{delivery}");
+        assert_eq!(event["kv"]["value"], "new0", "{delivery}");
+
+        // The update's previous value has expired, and its event must not be sent without it.
+        let responses = responses_from(updated).await;
+        assert!(responses.iter().all(|it| it["events"].is_null()), "{responses:?}");
+        assert!(responses.iter().any(|it| number(&it["compact_revision"]) > 0), "{responses:?}");
+    });
+}
+
 fn slow_down(bed: &Testbed, node: usize, sync: Duration) {
     bed.disk(&format!("node-{}", node + 1))
         .set_delays(DiskDelays { sync: sync..=sync, ..DiskDelays::none() });

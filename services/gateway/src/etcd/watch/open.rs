@@ -7,10 +7,11 @@ use plinth_api::storage::ChangeFilter;
 use plinth_etcd::{Status, WatchAction, WatchCreateRequest, WatchRequest};
 use plinth_service::Failure;
 use plinth_types::{KeyRange, Version};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::events::Options;
 use super::machine::NewWatch;
+use crate::core::engine::Scoped;
 use crate::core::watch::{PreviousRows, RangeWatch, WatchGroup};
 use crate::etcd::call::{Call, Effect};
 use crate::etcd::convert::etcd_key_range;
@@ -24,8 +25,10 @@ const NO_FLOOR: &str =
 /// How long a read version stays recent enough for a new watch to rewind its feed to it. A throttled caller's watches
 /// catch up first instead, so that they delay nobody else's events.
 const FRESH: Duration = Duration::from_millis(100);
-/// The time limit for finding out whether history reaches back to the floor. The stream's later requests wait meanwhile.
+/// The time limit for examining the history before a watch is created. The stream's later requests wait meanwhile.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+/// The pause between read versions while waiting for the batch that follows a write.
+const NEXT_BATCH_POLL: Duration = Duration::from_millis(2);
 
 /// A request with everything that the machine needs to respond.
 pub(super) enum Command {
@@ -132,12 +135,22 @@ impl Opener<'_> {
         };
 
         let is_compacted = after.plus(1) < floor;
-        let new = NewWatch { id: request.watch_id, options: Options::of(request), after, latest };
+        let mut new =
+            NewWatch { id: request.watch_id, options: Options::of(request), after, latest };
         let filter = ChangeFilter {
             omits_writes: new.options.omits_puts,
             omits_deletions: new.options.omits_deletes,
         };
         let scoped = patiently(|| self.call.admit(Effect::Read)).await?;
+
+        // The read version's age bounds the time that a burst of such watches spends here.
+        if request.prev_kv && request.start_revision == 0 && self.fresh().is_some() {
+            let quiet = Box::pin(quiet_revision(&scoped, self.group, &range, latest));
+            if let Ok(Ok(quiet)) = timeout(PROBE_TIMEOUT, quiet).await {
+                (new.after, new.latest) = (quiet, quiet);
+            }
+        }
+
         let fresh = self.fresh();
         let (position, fresh, previous) = match () {
             () if is_compacted => (floor.minus(1), None, PreviousRows::None),
@@ -161,6 +174,49 @@ impl Opener<'_> {
             },
         )
     }
+}
+
+/// Returns a revision without an event in `range` that is equivalent to `latest` as the beginning of a watch, if one
+/// follows at once. Otherwise returns `latest`.
+///
+/// Go's client resumes a watch that has had no event *at* the revision of its creation. If that is the revision of a
+/// write, the resumed watch asks for the replaced row, which expires with the history. An event without it would pass
+/// for a creation, so the watch would have to be cancelled as compacted.
+async fn quiet_revision(
+    scoped: &Scoped<'_>,
+    group: &WatchGroup,
+    range: &KeyRange,
+    latest: Version,
+) -> Result<Version, Failure> {
+    if !has_changes(scoped, group, range, latest.minus(1), latest).await? {
+        return Ok(latest);
+    }
+
+    // A commit is always followed by another batch, which is empty if nobody writes.
+    let mut later = scoped.read_version().await?;
+    while later <= latest {
+        sleep(NEXT_BATCH_POLL).await;
+        later = scoped.read_version().await?;
+    }
+
+    // A change in between must be delivered, and the client then resumes after it.
+    let has_changed = has_changes(scoped, group, range, latest, later).await?;
+    Ok(if has_changed { latest } else { later })
+}
+
+/// Returns false if a range has no change after `after` and up to `through`, a read version.
+async fn has_changes(
+    scoped: &Scoped<'_>,
+    group: &WatchGroup,
+    range: &KeyRange,
+    after: Version,
+    through: Version,
+) -> Result<bool, Failure> {
+    let (watches, principal) = (scoped.watches(), scoped.principal());
+    let mut probe =
+        watches.in_group(principal, group, range.clone(), after, None, PreviousRows::None)?;
+    let has_pending = probe.wait_until(Some(through), PROBE_TIMEOUT).await?;
+    Ok(has_pending || probe.version() < through)
 }
 
 /// Returns the oldest revision that can be served, given a watch that starts at the floor. History may have expired since.
