@@ -4,10 +4,14 @@
 //! sends a list of addresses, and Go's client of etcd 3.5.0 sends `#initially=[http://…]`. This port has no use for the
 //! authority, and `h2` accepts a request without one.
 //!
-//! `frames` finds the header blocks among a connection's bytes, and `hpack` rewrites each of them.
+//! `frames` finds the header blocks among a connection's bytes, and `hpack` rewrites each of them. Every request passes
+//! through here, so `in_place` edits the server's own buffer, and a usual request needs no allocation.
 
 mod frames;
 mod hpack;
+mod in_place;
+#[cfg(test)]
+mod properties;
 #[cfg(test)]
 mod tests;
 
@@ -44,13 +48,18 @@ impl AsyncRead for WithoutAuthority {
         let before = buffer.filled().len();
         while self.unread.is_empty() {
             ready!(Pin::new(&mut self.stream).poll_read(task, buffer))?;
-            let received = &buffer.filled()[before..];
-            if received.is_empty() || self.filter.skip(received.len()) {
+            let received = &mut buffer.filled_mut()[before..];
+            if received.is_empty() {
                 return Poll::Ready(Ok(()));
             }
 
-            self.unread = self.filter.process(received).into();
-            buffer.set_filled(before);
+            let (length, overflow) = self.filter.process(received);
+            self.unread = overflow.into();
+            buffer.set_filled(before + length);
+            // An empty read would mean the end of the connection.
+            if length > 0 {
+                return Poll::Ready(Ok(()));
+            }
         }
 
         // An idle connection must not keep the allocation.

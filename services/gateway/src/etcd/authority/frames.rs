@@ -1,6 +1,7 @@
 //! Collects the header blocks in a client's bytes, and passes everything else on as it arrives. No I/O.
 
 use super::hpack::BlockFilter;
+use super::in_place::InPlace;
 
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const HEAD_BYTES: usize = 9;
@@ -8,6 +9,8 @@ const HEAD_BYTES: usize = 9;
 const PAYLOAD_BYTES: usize = 16 << 10;
 /// The most bytes in the frames of one block. It exceeds the port's limit on a request's head, which has a better error.
 const BLOCK_BYTES: usize = 64 << 10;
+/// The most capacity that each buffer keeps for the next block. A gateway may have many idle connections.
+const KEPT_BYTES: usize = 1 << 10;
 
 const HEADERS: u8 = 1;
 const CONTINUATION: u8 = 9;
@@ -65,7 +68,6 @@ impl Default for Position {
 /// A header block whose last frame has not arrived.
 struct PartialBlock {
     first: Head,
-    fields: Vec<u8>,
     /// The size of its frames. This includes their heads, so that empty frames reach the limit too.
     frame_bytes: usize,
 }
@@ -76,69 +78,63 @@ pub(super) struct FrameFilter {
     /// The head of the current frame.
     head: Head,
     block: Option<PartialBlock>,
+    /// The fields of `block` so far.
+    fields: Vec<u8>,
+    /// Empty between blocks. It is a field only so that its allocation is reused.
+    rewritten: Vec<u8>,
     blocks: BlockFilter,
 }
 
 impl FrameFilter {
-    /// Consumes the next `count` bytes and returns true, if they need no change whatever they are.
-    pub(super) fn skip(&mut self, count: usize) -> bool {
-        match &mut self.position {
-            Position::Payload(remaining) if count < *remaining => *remaining -= count,
-            Position::Unfiltered => {}
-            _ => return false,
-        }
-        true
-    }
-
-    /// Consumes the client's next bytes, and returns those for the server.
-    pub(super) fn process(&mut self, mut input: &[u8]) -> Vec<u8> {
-        let mut output = Vec::with_capacity(input.len());
-        while !input.is_empty() {
-            if self.step(&mut input, &mut output).is_none() {
+    /// Replaces the client's next bytes by those for the server. Returns the length of the output in `bytes`, and the
+    /// output that follows it.
+    pub(super) fn process(&mut self, bytes: &mut [u8]) -> (usize, Vec<u8>) {
+        let mut buffer = InPlace::new(bytes);
+        while !buffer.rest().is_empty() {
+            if self.step(&mut buffer).is_none() {
                 // The server cannot decode any later block without this one.
-                output.extend(PROTOCOL_ERROR);
-                (self.position, self.block) = (Position::Unfiltered, None);
+                buffer.write(&PROTOCOL_ERROR);
+                *self = FrameFilter { position: Position::Unfiltered, ..FrameFilter::default() };
             }
         }
-        output
+        buffer.finish()
     }
 
     /// Consumes input up to the next change of position. Returns `None` if a block is malformed or too large.
-    fn step(&mut self, input: &mut &[u8], output: &mut Vec<u8>) -> Option<()> {
+    fn step(&mut self, buffer: &mut InPlace<'_>) -> Option<()> {
         match self.position {
             Position::Preface(seen) => {
-                let bytes = take(input, PREFACE.len() - seen);
-                output.extend_from_slice(bytes);
-                self.position = match seen + bytes.len() {
-                    end if PREFACE[seen..end] != *bytes => Position::Unfiltered,
+                let matches = PREFACE[seen..].iter().zip(buffer.rest()).all(|(a, b)| a == b);
+                self.position = match seen + buffer.pass(PREFACE.len() - seen) {
+                    _ if !matches => Position::Unfiltered,
                     end if end == PREFACE.len() => Position::Head(0),
                     end => Position::Preface(end),
                 };
             }
             Position::Head(seen) => {
-                let bytes = take(input, HEAD_BYTES - seen);
+                let bytes = buffer.take(HEAD_BYTES - seen);
                 let end = seen + bytes.len();
                 self.head.0[seen..end].copy_from_slice(bytes);
                 self.position = Position::Head(end);
                 if end == HEAD_BYTES {
-                    self.begin_frame(output)?;
+                    self.begin_frame(buffer)?;
                 }
             }
             Position::Fragment(remaining) => {
-                let bytes = take(input, remaining);
-                self.block.as_mut()?.fields.extend_from_slice(bytes);
+                let bytes = buffer.take(remaining);
+                self.fields.extend_from_slice(bytes);
                 self.position = Position::Fragment(remaining - bytes.len());
             }
             Position::Payload(remaining) => {
-                let bytes = take(input, remaining);
-                output.extend_from_slice(bytes);
-                self.position = Position::Payload(remaining - bytes.len());
+                self.position = Position::Payload(remaining - buffer.pass(remaining));
             }
-            Position::Unfiltered => output.extend_from_slice(take(input, usize::MAX)),
+            Position::Unfiltered => {
+                buffer.pass(usize::MAX);
+            }
         }
 
         match self.position {
-            Position::Fragment(0) => self.end_fragment(output)?,
+            Position::Fragment(0) => self.end_fragment(buffer)?,
             Position::Payload(0) => {}
             _ => return Some(()),
         }
@@ -146,14 +142,14 @@ impl FrameFilter {
         Some(())
     }
 
-    fn begin_frame(&mut self, output: &mut Vec<u8>) -> Option<()> {
+    fn begin_frame(&mut self, buffer: &mut InPlace<'_>) -> Option<()> {
         let head = self.head;
         match &self.block {
             None if head.kind() == HEADERS => {
-                self.block = Some(PartialBlock { first: head, fields: Vec::new(), frame_bytes: 0 });
+                self.block = Some(PartialBlock { first: head, frame_bytes: 0 });
             }
             None => {
-                output.extend(head.0);
+                buffer.write(&head.0);
                 self.position = Position::Payload(head.length());
                 return Some(());
             }
@@ -168,11 +164,11 @@ impl FrameFilter {
         (block.frame_bytes <= BLOCK_BYTES).then_some(())
     }
 
-    fn end_fragment(&mut self, output: &mut Vec<u8>) -> Option<()> {
+    fn end_fragment(&mut self, buffer: &mut InPlace<'_>) -> Option<()> {
         let head = self.head;
         if head.kind() == HEADERS {
             // The padding and the priority are dropped. The server ignores both.
-            let fields = &mut self.block.as_mut()?.fields;
+            let fields = &mut self.fields;
             let padding = if head.has(PADDED) { usize::from(*fields.first()?) } else { 0 };
             let start =
                 usize::from(head.has(PADDED)) + usize::from(head.has(PRIORITY)) * PRIORITY_BYTES;
@@ -182,33 +178,31 @@ impl FrameFilter {
         }
 
         if head.has(END_HEADERS) {
-            let PartialBlock { first, fields, .. } = self.block.take()?;
-            write_block(first, &self.blocks.rewrite(&fields)?, output);
+            self.blocks.rewrite(&self.fields, &mut self.rewritten)?;
+            write_block(self.block.take()?.first, &self.rewritten, buffer);
+            for used in [&mut self.fields, &mut self.rewritten] {
+                used.clear();
+                used.shrink_to(KEPT_BYTES);
+            }
         }
         Some(())
     }
 }
 
-/// Splits off at most `count` bytes.
-fn take<'a>(input: &mut &'a [u8], count: usize) -> &'a [u8] {
-    let (taken, rest) = input.split_at(count.min(input.len()));
-    *input = rest;
-    taken
-}
-
 /// Writes a block for the stream of `first`, the head of the client's HEADERS frame.
-fn write_block(first: Head, mut fields: &[u8], output: &mut Vec<u8>) {
+fn write_block(first: Head, mut fields: &[u8], buffer: &mut InPlace<'_>) {
     let (mut kind, mut flags) = (HEADERS, if first.has(END_STREAM) { END_STREAM } else { 0 });
     loop {
-        let payload = take(&mut fields, PAYLOAD_BYTES);
+        let (payload, rest) = fields.split_at(fields.len().min(PAYLOAD_BYTES));
+        fields = rest;
         if fields.is_empty() {
             flags |= END_HEADERS;
         }
 
-        output.extend_from_slice(&(payload.len() as u32).to_be_bytes()[1..]);
-        output.extend([kind, flags]);
-        output.extend_from_slice(first.stream());
-        output.extend_from_slice(payload);
+        let (mut head, [_, high, middle, low]) = (first, (payload.len() as u32).to_be_bytes());
+        head.0[..5].copy_from_slice(&[high, middle, low, kind, flags]);
+        buffer.write(&head.0);
+        buffer.write(payload);
         if fields.is_empty() {
             return;
         }

@@ -20,9 +20,8 @@ pub(super) struct BlockFilter {
 }
 
 impl BlockFilter {
-    /// Returns a block without its authority, or `None` if it is malformed.
-    pub(super) fn rewrite(&mut self, mut block: &[u8]) -> Option<Vec<u8>> {
-        let mut output = Vec::with_capacity(block.len());
+    /// Appends a block without its authority to `output`. Returns `None` if it is malformed.
+    pub(super) fn rewrite(&mut self, mut block: &[u8], output: &mut Vec<u8>) -> Option<()> {
         while let Some(&first) = block.first() {
             // The leading bits give the representation, and the others begin an integer.
             let (mask, has_value, is_added) = match first {
@@ -30,7 +29,7 @@ impl BlockFilter {
                 0x40.. => (0x3f, true, true),
                 0x20.. => {
                     let table_size = read_integer(&mut block, 0x1f)?;
-                    write_integer(&mut output, 0x20, 0x1f, table_size);
+                    write_integer(output, 0x20, 0x1f, table_size);
                     continue;
                 }
                 _ => (0x0f, true, false),
@@ -51,11 +50,11 @@ impl BlockFilter {
                 self.authorities = (self.authorities << 1) | u128::from(is_authority);
             }
             if !is_authority {
-                write_integer(&mut output, first & !mask, mask, index);
+                write_integer(output, first & !mask, mask, index);
                 output.extend_from_slice(&strings[..strings.len() - block.len()]);
             }
         }
-        Some(output)
+        Some(())
     }
 
     /// Returns whether one of the client's indexes names an authority, and the server's index.

@@ -80,6 +80,17 @@ async fn a_malformed_or_endless_block_ends_the_connection() {
     }
 }
 
+#[test]
+fn requests_that_arrive_whole_are_filtered_in_their_buffer() {
+    let request = |block: &[u8]| [frame(1, 4, block), frame(0, 1, b"message")].concat();
+    let mut bytes =
+        connection(&[request(b"\x83\x41\x01#"), request(b"\x83\xbe"), request(b"\x83")]);
+
+    let (length, overflow) = FrameFilter::default().process(&mut bytes);
+    assert_eq!(bytes[..length], connection(&[request(b"\x83").repeat(3)]));
+    assert_eq!(overflow.capacity(), 0);
+}
+
 #[tokio::test]
 async fn http1_is_unchanged() {
     let sent = [b"POST / HTTP/1.1\r\n\r\n", &connection(&[frame(1, 4, b"\x41\x01#")])[..]].concat();
