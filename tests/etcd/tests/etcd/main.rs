@@ -12,6 +12,7 @@ mod commands;
 mod concurrency;
 mod differences;
 mod failures;
+mod grpcio;
 mod history;
 mod import;
 mod kv;
