@@ -4,8 +4,13 @@
 //! was started beside the original. Usually, though, the earlier foreman has merely exited, so it is asked first. If it is
 //! alive, the leader prefers the foreman with more directories in the recorded layout, and in a tie the earlier one. The
 //! real node thus keeps its name even if all coordinators have just restarted and heard from the other foreman first.
+//!
+//! A dead foreman's workers keep running, and keep the name for it. A copy would otherwise take their place in the next
+//! recovery, with a log that lacks the latest commits. Only one process can lock a directory, so a second living process
+//! with the same store proves that there is a copy.
 
 pub(crate) mod health;
+mod holders;
 mod reports;
 
 use std::ops::Deref;
@@ -13,6 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures::future::join_all;
 use plinth_api::common::INFO;
 use plinth_api::config_change::ReportedNodes;
 use plinth_api::coordinator::{ProcessRow, REPORT};
@@ -164,20 +170,17 @@ impl Registry {
     /// Decides whether a foreman may use its node's name.
     ///
     /// # Errors
-    /// `duplicate_name`: another running foreman has the name.
+    /// `duplicate_name`: another running foreman has the name, or the workers of a dead one do.
     async fn check_name(
         &self,
         report: &NodeReport,
         forwarded: bool,
     ) -> Result<Registration, Failure> {
         let rival = self.lock().rival(Instant::now(), report).cloned();
-        let Some(rival) = rival else { return Ok(Registration::Accepted) };
-
-        // The call names the rival's incarnation, so it fails if another process now has that address.
-        let (peers, foreman) = (self.env.context.peers(), Target::from(&rival.foreman));
-        if peers.call(&foreman, &INFO, &Nothing {}, None, ALIVE_LIMIT).await.is_err() {
-            return Ok(Registration::Accepted);
-        }
+        let rival = match rival {
+            Some(rival) if self.is_alive(&rival.foreman).await => rival,
+            _ => return self.check_stores(report).await,
+        };
 
         // Both foremen are running, so the leader decides.
         match self.consensus.route(forwarded) {
@@ -189,7 +192,7 @@ impl Registry {
                     );
                     return Ok(Registration::Accepted);
                 }
-                Err(self.refuse(report, &rival))
+                Err(self.refuse(report, "its foreman", &rival.foreman))
             }
             Ok(Route::Remote(leader)) => {
                 let NodeOrders { .. } = self.consensus.forward(&leader, &REPORT, report).await?;
@@ -199,16 +202,39 @@ impl Registry {
         }
     }
 
-    fn refuse(&self, report: &NodeReport, holder: &NodeReport) -> Failure {
-        let (name, foreman) = (&report.node, &holder.foreman);
+    /// Accepts a report unless one of its stores is still served by the worker of another foreman.
+    async fn check_stores(&self, report: &NodeReport) -> Result<Registration, Failure> {
+        let displaced = self.lock().displaced_by(report);
+        let living = join_all(displaced.iter().map(|(_, process)| self.is_alive(process))).await;
+        let Some(((service, process), _)) = displaced.iter().zip(living).find(|(_, lives)| *lives)
+        else {
+            return Ok(Registration::Accepted);
+        };
+
+        // The copy was accepted while its workers were starting. It must not be a rival to the original's next foreman.
+        if self.lock().withdraw(report) {
+            self.changed.notify_waiters();
+        }
+        Err(self.refuse(report, &format!("its {}", service.name), process))
+    }
+
+    /// The call names the incarnation, so it fails if another process now has that address.
+    async fn is_alive(&self, process: &Pid) -> bool {
+        let (peers, target) = (self.env.context.peers(), Target::from(process));
+        peers.call(&target, &INFO, &Nothing {}, None, ALIVE_LIMIT).await.is_ok()
+    }
+
+    /// `role` describes `holder`, the process that has the name.
+    fn refuse(&self, report: &NodeReport, role: &str, holder: &Pid) -> Failure {
+        let name = &report.node;
         if self.lock().refuse(report) {
-            tracing::warn!(node = %name, foreman = %foreman, second = %report.foreman, "a second foreman claims the node's name, and is refused");
+            tracing::warn!(node = %name, %holder, second = %report.foreman, "a second foreman claims the node's name, and is refused");
             self.env.context.runtime().mark("coordinator.refused_second_foreman");
         }
 
         let detail = format!(
-            "the name {name} is taken: its foreman is running as process {} at {}. Stop that one first, or give this node another name and an empty directory; a copy of a data directory can't run beside the original",
-            foreman.os_pid, foreman.address
+            "the name {name} is taken: {role} is running as process {} at {}. Stop that one first, or give this node another name and an empty directory; a copy of a data directory can't run beside the original",
+            holder.os_pid, holder.address
         );
         Failure::new(ErrorCode::DuplicateName, detail)
     }

@@ -10,6 +10,7 @@ use plinth_types::{
 };
 use tokio::time::Instant;
 
+use super::holders::Holders;
 use crate::config::{REPORT_LIFE, REPORT_ROUND};
 
 /// A standby director.
@@ -23,6 +24,7 @@ pub(crate) struct Candidate {
 #[derive(Debug, Default)]
 pub(crate) struct Reports {
     reports: BTreeMap<NodeId, (Instant, NodeReport)>,
+    holders: Holders,
     /// The foreman that was last refused a node's name.
     refused: BTreeMap<NodeId, Incarnation>,
     /// When the first report arrived after a time without any: after a start, a freeze or a partition.
@@ -36,6 +38,7 @@ impl Reports {
         if !self.is_listening(now) {
             self.listening_since = Some(now);
         }
+        self.holders.record(&report);
         let before = self.reports.insert(report.node.clone(), (now, report.clone()));
         before.is_none_or(|(_, before)| {
             NodeReport { resources: report.resources, ..before } != report
@@ -60,6 +63,18 @@ impl Reports {
         nodes.find(|known| {
             known.node == report.node && known.foreman.incarnation != report.foreman.incarnation
         })
+    }
+
+    /// Returns the workers of other foremen whose stores a report claims, however long ago they were reported.
+    pub(super) fn displaced_by(&self, report: &NodeReport) -> Vec<(ServiceRef, Pid)> {
+        self.holders.displaced_by(report)
+    }
+
+    /// Removes an earlier report of the same foreman. Returns true if there was one.
+    pub(super) fn withdraw(&mut self, report: &NodeReport) -> bool {
+        let stored = self.reports.get(&report.node);
+        stored.is_some_and(|(_, it)| it.foreman.incarnation == report.foreman.incarnation)
+            && self.reports.remove(&report.node).is_some()
     }
 
     /// Records that a foreman was refused its node's name. Returns true unless the refusal is a repetition.

@@ -86,6 +86,42 @@ async fn a_second_foreman_has_a_nodes_name_only_once_the_first_has_ended() {
     .await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_workers_of_a_dead_foreman_keep_the_name_from_a_copy_of_their_directory() {
+    within_limit(async {
+        let (world, _director, _told, _) = ready_world().await;
+        let storage =
+            || Played::start(service(ServiceKind::Storage, 7), CLUSTER, |_| Routes::new());
+        let with_storage = |foreman: &Played, storage: Option<&Played>| {
+            let mut report = report(foreman, Some(StoreId(0x77)));
+            report.workers[0].pid = storage.map(Played::pid);
+            report
+        };
+        let (original, orphan) = (foreman(7).await, storage().await);
+        tell(&world, 1, &with_storage(&original, Some(&orphan))).await.unwrap();
+        original.kill().await;
+
+        // Until its storage is up, the copy looks like a foreman that has restarted.
+        let (copy, copied) = (foreman(7).await, storage().await);
+        tell(&world, 1, &with_storage(&copy, None)).await.unwrap();
+        for _ in 0..2 {
+            let refused = tell(&world, 1, &with_storage(&copy, Some(&copied))).await.unwrap_err();
+            assert_eq!(refused.code(), Some(ErrorCode::DuplicateName), "{refused}");
+            assert!(refused.to_string().contains("its storage-1 is running"), "{refused}");
+        }
+
+        // The original's next foreman takes the orphan over, although the copy has yet to exit.
+        let successor = foreman(7).await;
+        tell(&world, 1, &with_storage(&successor, Some(&orphan))).await.unwrap();
+
+        // Once all of the original has ended, the copy cannot be told from a node that has moved.
+        successor.kill().await;
+        orphan.kill().await;
+        tell(&world, 1, &with_storage(&copy, Some(&copied))).await.unwrap();
+    })
+    .await;
+}
+
 /// As where all coordinators were just started, and the second one is heard first.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_node_whose_directories_the_layout_names_has_the_name() {
