@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use plinth_service::Manifest;
 use plinth_store::{DirectoryLock, Disk, StoreError};
-use plinth_types::{ClusterId, ServiceName, StoreId};
+use plinth_types::{ClusterId, NodeId, ServiceName, StoreId};
 use tokio::time::{Instant, sleep};
 
 use crate::coordinators::Heard;
@@ -186,11 +186,15 @@ impl NodeDirectory {
 
     /// The durable workers that have a directory. Where the manifest is damaged there is no store:
     /// the worker itself says so when it is started, and the others go on.
+    ///
+    /// # Errors
+    /// All workers belong to a node other than `node`. None of them would start.
     pub(crate) fn durable_workers(
         &self,
         disk: &dyn Disk,
+        node: &NodeId,
     ) -> Result<Vec<(ServiceName, Option<StoreId>)>, DirectoryError> {
-        let mut found = Vec::new();
+        let (mut found, mut owners) = (Vec::new(), Vec::new());
         for entry in disk.list(&self.path)? {
             let Ok(name) = entry.parse::<ServiceName>() else { continue };
             if !name.kind.is_durable() {
@@ -198,12 +202,20 @@ impl NodeDirectory {
             }
             match Manifest::read(disk, &self.path.join(entry)) {
                 Ok(None) => {}
-                Ok(Some(manifest)) => found.push((name, Some(manifest.store))),
+                Ok(Some(manifest)) => {
+                    found.push((name, Some(manifest.store)));
+                    owners.push(manifest.service.node);
+                }
                 Err(error) => {
                     tracing::error!(worker = %name, %error, "a worker's manifest can't be used");
                     found.push((name, None));
                 }
             }
+        }
+
+        if let Some(owner) = owners.first().filter(|_| !owners.contains(node)) {
+            let (path, found) = (self.path.clone(), owner.to_string());
+            return Err(DirectoryError::ForeignNode { path, found });
         }
         Ok(found)
     }

@@ -120,7 +120,7 @@ impl Driver {
     }
 
     fn take_stock(&mut self, disk: &dyn Disk) -> Result<(), DirectoryError> {
-        let found = self.directory.durable_workers(disk)?;
+        let found = self.directory.durable_workers(disk, self.node())?;
         let lost = self.recall(disk, &found)?;
         for (name, store) in &found {
             if let Some(store) = store {
