@@ -8,7 +8,7 @@ use anyhow::{Context as _, ensure};
 use plinth_api::coordinator::{Members, Recoveries, Status};
 use plinth_system_config::{SystemConfig, decode_stored};
 use plinth_test_processes::cluster::{Cluster, Starting, free_port, reference, up};
-use plinth_test_processes::machines::Machines;
+use plinth_test_processes::machines::{Joining, Machines};
 use plinth_test_processes::{eventually, rounds, signal, stores};
 use plinth_types::ServiceRef;
 use rustix::process::Signal;
@@ -286,12 +286,21 @@ fn a_cold_start_that_is_killed_half_way_goes_on() -> Outcome {
     cluster.stop()
 }
 
-/// Row 4: with the coordinators' disks lost, the first machine alone can't know what is the newest
-/// configuration; with a majority of the config team it goes on, and the last one comes when it comes.
 #[test]
 fn founding_again_waits_for_machines_that_are_slow() -> Outcome {
+    founding_again_waits(Joining::ClusterFile)
+}
+
+#[test]
+fn founding_again_waits_for_machines_that_are_slow_with_join() -> Outcome {
+    founding_again_waits(Joining::List)
+}
+
+/// Row 4: with the coordinators' disks lost, the first machine alone can't know what is the newest
+/// configuration; with a majority of the config team it goes on, and the last one comes when it comes.
+fn founding_again_waits(joining: Joining) -> Outcome {
     let directory = tempfile::tempdir()?;
-    let mut machines = Machines::new(directory.path(), 3)?;
+    let mut machines = Machines::joining_by(joining, directory.path(), 3)?;
     for machine in 1..=3 {
         machines.start(machine)?;
     }

@@ -3,7 +3,7 @@
 
 use std::io::Read as _;
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{Command, ExitStatus, Stdio};
 
 use anyhow::{Context as _, ensure};
 use plinth_api::coordinator::{Nodes, ProcessRow, Processes, Status};
@@ -102,6 +102,15 @@ fn drop_without_ending(cluster: Cluster) {
     std::mem::forget(cluster);
 }
 
+/// Returns a node's exit status and standard error. Unlike `Command::output`, this keeps its standard input open.
+fn run_to_exit(node: &mut Command) -> anyhow::Result<(ExitStatus, String)> {
+    let mut child = node.stderr(Stdio::piped()).spawn()?;
+    let status = eventually("the second one ends", || child.try_wait()?.context("it runs"))?;
+    let mut said = String::new();
+    child.stderr.take().context("no standard error")?.read_to_string(&mut said)?;
+    Ok((status, said))
+}
+
 /// Starts a second node with a running machine's name, and checks that it exits with the reason.
 fn is_turned_away(machines: &Machines, joining: Joining, machine: u32, data: &Path) -> Outcome {
     let (code, reason) = match joining {
@@ -112,11 +121,7 @@ fn is_turned_away(machines: &Machines, joining: Joining, machine: u32, data: &Pa
         }
     };
 
-    let mut child = machines.command(machine, data)?.stderr(Stdio::piped()).spawn()?;
-    let status = eventually("the second one ends", || child.try_wait()?.context("it runs"))?;
-    let mut said = String::new();
-    child.stderr.take().context("no standard error")?.read_to_string(&mut said)?;
-
+    let (status, said) = run_to_exit(&mut machines.command(machine, data)?)?;
     let last_line = said.trim_end().lines().next_back().unwrap_or_default();
     ensure!(status.code() == Some(code) && last_line.contains(&reason), "{status}: {said}");
     Ok(())
@@ -130,14 +135,17 @@ fn copy_while_running(from: &Path, to: &Path) -> Outcome {
     })
 }
 
+fn url_of_key(machines: &Machines) -> anyhow::Result<String> {
+    let Processes { processes } = machines.get_json(1, "/v1/processes")?;
+    let gateway = processes.iter().find(|row| row.service == "gateway-1").context("no gateway")?;
+    Ok(format!("{}/v1/keys/whose", gateway.url))
+}
+
 /// Starts a cluster of one node with a key, and copies its directory. Returns the URL of the key.
 fn start_and_copy(machines: &mut Machines, base: &Path) -> anyhow::Result<String> {
     machines.start(1)?;
     let url = eventually("a write", || {
-        let Processes { processes } = machines.get_json(1, "/v1/processes")?;
-        let gateway =
-            processes.iter().find(|row| row.service == "gateway-1").context("no gateway")?;
-        let url = format!("{}/v1/keys/whose", gateway.url);
+        let url = url_of_key(machines)?;
         client()?.put(&url).body("original").send()?.error_for_status()?;
         Ok(url)
     })?;
@@ -162,6 +170,12 @@ fn a_copy_of_a_single_node_is_refused_at_every_start(joining: Joining) -> Outcom
     for _ in 0..2 {
         is_turned_away(&machines, joining, 1, &base.path().join("copy"))?;
     }
+
+    // A cloned disk does not become a new node by getting another name.
+    let mut renamed = machines.command(2, &base.path().join("copy"))?;
+    let (status, said) = run_to_exit(&mut renamed)?;
+    ensure!(status.code() == Some(2) && said.contains("belongs to node node-1"), "{said}");
+
     ensure!(foreman_of(&machines, "node-1")? == original, "the copy has the name");
     has_original_value(&url)
 }
@@ -177,25 +191,50 @@ fn a_copy_of_a_single_node_is_refused_at_every_start_with_join() -> Outcome {
 }
 
 #[test]
-fn a_copy_with_join_does_not_take_over_what_the_original_has_left_running() -> Outcome {
+fn a_copy_does_not_take_over_from_orphaned_workers_with_a_cluster_file() -> Outcome {
+    a_copy_does_not_take_over_from_orphaned_workers(Joining::ClusterFile)
+}
+
+#[test]
+fn a_copy_does_not_take_over_from_orphaned_workers_with_join() -> Outcome {
+    a_copy_does_not_take_over_from_orphaned_workers(Joining::List)
+}
+
+fn a_copy_does_not_take_over_from_orphaned_workers(joining: Joining) -> Outcome {
     let base = tempfile::tempdir()?;
     let (original, copy) = (base.path().join("node-1"), base.path().join("copy"));
-    let mut machines = Machines::joining_by(Joining::List, base.path(), 1)?;
+    let mut machines = Machines::joining_by(joining, base.path(), 1)?;
     let url = start_and_copy(&mut machines, base.path())?;
-    signal(foreman_of(&machines, "node-1")?, Signal::KILL)?;
+    let later = format!("{url}-later");
+    client()?.put(&later).body("original").send()?.error_for_status()?;
+    let first = foreman_of(&machines, "node-1")?;
+    signal(first, Signal::KILL)?;
 
-    // Nothing else would end the orphaned workers, so kill them whatever the outcome.
-    let outcome =
-        is_turned_away(&machines, Joining::List, 1, &copy).and_then(|()| has_original_value(&url));
+    // The original's next foreman takes the workers over, with the commit that the copy lacks.
+    let outcome = is_turned_away(&machines, joining, 1, &copy).and_then(|()| {
+        machines.start(1)?;
+        eventually("the next foreman reports", || {
+            let now = foreman_of(&machines, "node-1")?;
+            ensure!(now != first && processes_of(&original)?.contains(&now), "{now}");
+            Ok(())
+        })?;
+        has_original_value(&later)?;
+        machines.stop(1)
+    });
+
+    // Nothing else would end orphaned workers, so kill them whatever the outcome.
     for worker in processes_of(&original)? {
-        signal(worker, Signal::KILL)?;
+        drop(signal(worker, Signal::KILL));
     }
     gone(&original)?;
     outcome?;
 
-    // Alone, the copy runs at its own address.
+    // Alone, the copy runs. With `--join` it has an address of its own.
     machines.start_from(1, &copy)?;
-    has_original_value("http://127.0.82.1:4000/v1/keys/whose")
+    has_original_value(&match joining {
+        Joining::ClusterFile => eventually("a gateway", || url_of_key(&machines))?,
+        Joining::List => "http://127.0.82.1:4000/v1/keys/whose".to_owned(),
+    })
 }
 
 /// The process of the foreman that has a node's name.

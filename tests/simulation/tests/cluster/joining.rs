@@ -367,22 +367,24 @@ fn a_founder_that_loses_its_disk_rejoins_the_cluster_that_it_has_grown_into() {
 
 #[test]
 fn a_second_founding_is_stopped_by_nodes_that_are_still_opening_their_stores() {
-    let mut machines = grown_cluster(Joining::ClusterFile, false);
-    machines.crash(1);
-    machines.crash(2);
-    machines.wipe(0);
-    machines.start(0, 0, 1);
-    machines.pass(10_000);
+    for joining in [Joining::ClusterFile, Joining::List] {
+        let mut machines = grown_cluster(joining, false);
+        machines.crash(1);
+        machines.crash(2);
+        machines.wipe(0);
+        machines.start(0, 0, 1);
+        machines.pass(10_000);
 
-    machines.start(1, 1, 1);
-    machines.start(2, 2, 1);
-    let exit = machines.until_exit(0);
-    assert!(exit.status == 2 && exit.reason.contains("founded a second cluster"), "{exit:?}");
+        machines.start(1, 1, 1);
+        machines.start(2, 2, 1);
+        let exit = machines.until_exit(0);
+        assert!(exit.status == 2 && exit.reason.contains("founded a second cluster"), "{exit:?}");
 
-    // The first cluster's data is intact.
-    machines.wipe(0);
-    machines.start(0, 0, 1);
-    commit(&mut machines, 0, "key");
+        // The first cluster's data is intact.
+        machines.wipe(0);
+        machines.start(0, 0, 1);
+        commit(&mut machines, 0, "key");
+    }
 }
 
 #[test]
