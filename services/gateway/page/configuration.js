@@ -1,1 +1,35 @@
-// The configuration view.
+// Shows the cluster's identity and its parameters.
+
+import { remark, table } from './report.js';
+import { errorOf, value, watch } from './state.js';
+import { duration, el, note, number, size, update } from './view.js';
+
+/** Returns a value in a larger unit, if its name has one. */
+function readable(name, amount) {
+  if (name.endsWith('_ms')) return amount >= 1000 ? duration(amount / 1000) : '';
+  if (name.endsWith('_bytes_per_second')) return `${size(amount)}/s`;
+  return name.endsWith('_bytes') ? size(amount) : '';
+}
+
+function drawConfiguration() {
+  const config = value('config');
+  if (!config) {
+    update('parameter-list', errorOf('config') && remark(errorOf('config').message));
+    return;
+  }
+
+  const rows = Object.entries(config.parameters).map(([name, amount]) => [el('code', {}, name), note(readable(name, amount)), number(amount)]);
+  update('parameter-list', table(['Name', '', 'Value'], rows, 'numeric'));
+
+  const { cluster, members = [] } = value('status')?.coordinator ?? {};
+  const facts = [
+    ['Id', cluster && el('code', {}, cluster)],
+    ['Configuration', `${config.config_version}`],
+    ['Format level', `${config.format_level}`],
+    ['Releases', [...new Set(value('status')?.releases?.flatMap((node) => node.releases))].join(', ')],
+    ['Coordinators', members.join(', ')],
+  ];
+  update('cluster-facts', ...facts.flatMap(([name, fact]) => [el('dt', {}, name), el('dd', {}, fact || '–')]));
+}
+
+watch(['configuration'], ['config', 'status'], drawConfiguration);

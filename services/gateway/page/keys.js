@@ -4,6 +4,7 @@ import { latestOnly } from './api.js';
 import { SYSTEM, escaped, unescaped } from './bytes.js';
 import { open, remove } from './editor.js';
 import { listFolder, listKey, search, withTtls } from './listing.js';
+import { onEnter, rememberForm, restoreForm } from './router.js';
 import { $, button, el, failure, note, number, plural, show, size } from './view.js';
 
 const SYSTEM_FOLDER = `${SYSTEM}/system/`;
@@ -21,6 +22,7 @@ const announce = (error) => $('browse').dispatchEvent(new CustomEvent('listed', 
 function openFolder(folder) {
   fields.prefix.value = escaped(folder);
   fields.search.value = '';
+  rememberForm('browser', $('browse'));
   return browse();
 }
 
@@ -107,7 +109,7 @@ function append({ entries, next, searched = 0 }) {
 }
 
 /** Lists what the form asks for, from the beginning. */
-export async function browse() {
+async function browse() {
   $('more').hidden = true;
   report('Listing…');
   const read = async () => {
@@ -131,8 +133,13 @@ export async function browse() {
   }
 }
 
+onEnter('browser', () => {
+  restoreForm('browser', $('browse'));
+  browse();
+});
 $('browse').addEventListener('submit', (event) => {
   event.preventDefault();
+  rememberForm('browser', $('browse'));
   browse();
 });
 fields.system.addEventListener('click', () => openFolder(SYSTEM_FOLDER));

@@ -21,12 +21,16 @@ const row = (lease) => [
   lease.lease && el('code', {}, lease.lease),
 ];
 
-/** Holders come first, then waiters, then other leases. */
-const rank = ({ lock }) => (lock ? Number(!lock.holds) : 2);
+/** Each lock's holder comes before its waiters, and leases without a lock come last. */
+function byLock({ lock: a }, { lock: b }) {
+  if (!a || !b) return Boolean(b) - Boolean(a);
+  const [first, second] = [fromJson(a.name), fromJson(b.name)];
+  return first === second ? b.holds - a.holds : first < second ? -1 : 1;
+}
 
 function drawLeases({ leases, cursor, prefix_has_data: hasData }) {
   const isFiltered = $('leases').querySelector('form').elements.lock.value !== '';
-  const rows = [...leases].sort((a, b) => rank(a) - rank(b)).map(row);
+  const rows = [...leases].sort(byLock).map(row);
 
   return [
     rows.length
@@ -35,12 +39,12 @@ function drawLeases({ leases, cursor, prefix_has_data: hasData }) {
     hasData && warning('Ordinary keys are stored below the name of this lock, so clients of etcd cannot acquire it.'),
     leases.some((lease) => !lease.lease) && tokenHint("The administrator's token shows each lease's user, address and id."),
     leases.some((lease) => lease.lock?.holds) && remark('To free a lock, stop its holder, or run ', el('code', {}, 'plinth lease revoke ID'), '.'),
-    remark(isFiltered ? filterButton('leases', 'lock', '', 'All leases') : null,
-      cursor ? button('Next page', () => loadLeases(`&cursor=${encodeURIComponent(cursor)}`)) : null),
+    (isFiltered || cursor) && remark(isFiltered ? filterButton('leases', 'lock', '', 'All leases') : null,
+      cursor ? button('Next page', () => load(`&cursor=${encodeURIComponent(cursor)}`)) : null),
   ];
 }
 
-export const loadLeases = report('leases', {
+const { load } = report('leases', {
   path: ({ lock }) => (lock.value ? `/v1/leases?lock=${toQuery(unescaped(lock.value))}` : '/v1/leases?limit=100'),
   draw: drawLeases,
 });

@@ -1,1 +1,60 @@
-// The overview.
+// The overview: what needs attention, the main figures, and the beginnings of the lists of nodes and events.
+
+import { needsToken } from './api.js';
+import { allItems, drawItem } from './attention.js';
+import { briefEntry, readHistory, timeline } from './events.js';
+import { knownNodes, nodeTable } from './nodes.js';
+import { remark, tokenHint } from './report.js';
+import { address } from './router.js';
+import { current, define, errorOf, value, watch } from './state.js';
+import { $, el, figure, ms, number, percent, plural, size, update } from './view.js';
+
+/** The rows of each list, which keep the view within one screen. */
+const ROWS = 5;
+
+define('history', () => readHistory(`/v1/events?limit=${ROWS}`), 5);
+
+function drawAttention() {
+  const items = allItems();
+  const isUnchecked = current('top')?.redacted || needsToken(errorOf('leases'));
+  const calm = current('status') && el('div', { className: 'calm' }, el('b', {}, 'Nothing needs attention'),
+    remark(`The cluster reports no problem, and no machine${isUnchecked ? '' : ', key or lock'} stands out.`));
+
+  update('attention-note', items.length ? `${items.length}` : '');
+  update('attention-list', items.length ? el('ul', {}, ...items.map((item, at) => drawItem(item, at === 0 && items.length <= 3 || items.length <= 2))) : calm,
+    isUnchecked && current('status') && tokenHint("Some hot keys and locks are visible only with the administrator's token."));
+}
+
+function drawFigures() {
+  const { rate, data } = current('status')?.director ?? {};
+  const disk = rate?.fullest_disk;
+  const lag = Math.max(0, ...(rate?.storages ?? []).map((storage) => storage.lag_ms));
+  const shards = current('shards')?.shards.length;
+  const { continuous } = current('backup') ?? {};
+  const backup = !current('backup') ? '–' : !continuous ? 'off' : continuous.latest ? ms(continuous.behind_ms) : 'starting';
+
+  update('figures',
+    figure('Data', data ? size(data.bytes) : '–', data ? `about ${plural(data.keys, 'key')}` : 'in one copy', address('space')),
+    figure('Shards', shards ? number(shards) : '–', value('health')?.census && `replication ${value('health').census.replication}`, address('shards')),
+    figure('Fullest disk', disk ? percent(1 - disk.free_bytes / disk.total_bytes) : '–',
+      disk ? `used on ${disk.service.split('@')[1]}` : 'of logs and storages', address('nodes')),
+    figure('Storage lag', rate ? ms(lag) : '–', 'of the slowest storage', address('nodes')),
+    figure('Rate limit', rate?.per_second ? `${number(rate.per_second)}/s` : rate ? 'none' : '–', 'for commits', address('activity')),
+    figure('Backup', backup, continuous?.latest ? 'behind the cluster' : 'continuous', address('backup')));
+}
+
+function drawNodes() {
+  const nodes = knownNodes();
+  $('all-nodes').textContent = nodes.length > ROWS ? `All ${nodes.length} nodes` : 'All nodes';
+  update('overview-nodes', nodeTable(nodes.slice(0, ROWS), ['Processor', 'Waiting', 'Memory', 'Sync'], true));
+}
+
+function drawEvents() {
+  const entries = timeline(value('history') ?? { events: [] }).slice(0, ROWS);
+  update('overview-events', entries.length ? el('ol', { className: 'brief' }, ...entries.map(briefEntry)) : remark('No events are known.'));
+}
+
+watch(['overview'], ['status', 'top', 'leases'], drawAttention);
+watch(['overview'], ['status', 'health', 'shards', 'backup'], drawFigures);
+watch(['overview'], ['status', 'nodes', 'health'], drawNodes);
+watch(['overview'], ['status', 'history', 'recoveries'], drawEvents);

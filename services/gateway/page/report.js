@@ -2,7 +2,8 @@
 
 import { json, latestOnly } from './api.js';
 import { escaped, fromJson } from './bytes.js';
-import { $, button, el, failure, note, show } from './view.js';
+import { onEnter, rememberForm, restoreForm } from './router.js';
+import { $, button, el, failure, note, show, update } from './view.js';
 
 const REFRESH_MS = 5000;
 
@@ -12,41 +13,51 @@ function isOnScreen(element) {
 }
 
 /**
- * Connects the section `id` to the gateway. `path` makes the request from the fields of the section's form, and `draw`
- * returns the content for its response. Returns a function that loads the section, with further query parameters if any.
+ * Connects the section `id` to the gateway, and its form to the address. `path` makes the request from the form's fields,
+ * `read` sends it, and `draw` returns the content for its response. Returns `load`, which takes further query parameters,
+ * and `redraw` for content that depends on more than the response.
  */
-export function report(id, { path, draw, isRefreshed = true }) {
-  const form = $(id).querySelector('form');
+export function report(id, { path, read = json, draw, isRefreshed = true }) {
+  const [form, content] = [$(id).querySelector('form'), `${id}-content`];
   const latest = latestOnly();
   /** The request to repeat, or null while one is in flight. A refresh must not use a half-typed field. */
   let repeated = null;
+  let response = null;
 
-  async function request(makePath) {
+  async function request(makePath, place) {
     repeated = null;
     let url = null;
     try {
       url = makePath();
-      show(`${id}-content`, ...draw(await latest(json(url))).filter(Boolean));
+      response = await latest(read(url));
+      place(content, ...draw(response).filter(Boolean));
+      // Only another token changes a refusal.
+      if (response.refusal) return;
     } catch (error) {
-      show(`${id}-content`, el('p', {}, ...failure(error)));
+      response = null;
+      place(content, el('p', {}, ...failure(error)));
     }
     repeated = url;
   }
 
-  const load = (query = '') => request(() => path(form?.elements) + query);
-  form?.addEventListener('submit', (event) => {
+  const load = (query = '') => request(() => path(form.elements) + query, show);
+  form.addEventListener('submit', (event) => {
     event.preventDefault();
+    rememberForm(id, form);
     load();
   });
-  for (const choice of form?.querySelectorAll('select') ?? []) choice.addEventListener('change', () => load());
+  for (const choice of form.querySelectorAll('select')) choice.addEventListener('change', () => form.requestSubmit());
+  onEnter(id, () => {
+    restoreForm(id, form);
+    load();
+  });
 
-  // These requests cost more than the status, so only a visible section repeats them. A redraw would clear a selection.
+  // These requests cost more than the status, so only a visible section repeats them.
   setInterval(() => {
     const url = repeated;
-    const isSelected = !getSelection().isCollapsed && $(id).contains(getSelection().anchorNode);
-    if (isRefreshed && url && isOnScreen($(id)) && !isSelected) request(() => url);
+    if (isRefreshed && url && isOnScreen($(id))) request(() => url, update);
   }, REFRESH_MS);
-  return load;
+  return { load, redraw: () => response && update(content, ...draw(response)) };
 }
 
 /** A table whose first column names each row. On a narrow screen, the other cells carry their column's title. */
@@ -61,7 +72,7 @@ export function table(titles, rows, className = 'stacked') {
 
 export const keyName = (key, isRange = false) => el('code', {}, escaped(fromJson(key)), isRange ? note(key ? '…' : '(all keys)') : null);
 export const remark = (...content) => el('p', { className: 'note' }, ...content);
-export const warning = (...content) => el('p', { className: 'warn' }, ...content);
+export const warning = (...content) => el('p', { className: 'warning' }, ...content);
 export const tokenHint = (text) => remark(text, ' ', button('Enter a token', () => $('token').focus()));
 
 /** A bar for a share between 0 and 1. */

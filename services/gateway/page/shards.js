@@ -1,7 +1,8 @@
 // Draws the shard map: one strip of the key space for each node, and the details of the selected shard.
 
 import { escaped, fromJson } from './bytes.js';
-import { $, el, note, number, plural, show, size, spaced } from './view.js';
+import { errorOf, value, watch } from './state.js';
+import { $, el, note, number, plural, show, size, spaced, update } from './view.js';
 
 /** The least widths, in pixels, of a label on the axis and of a block that is followed by a gap. */
 const LABEL_PX = 90;
@@ -91,21 +92,22 @@ function drawMap() {
 const axisRow = (labels) => el('div', { className: 'shard-row' }, note('first key'), el('div', { id: 'shard-axis', className: 'shard-axis' }, ...labels));
 
 /** Draws the last response of `/v1/shards`, and the error of the latest request if it failed. */
-export function drawShards({ value, error }) {
-  listing = value;
-  $('shards-note').textContent = error ?? `${plural(listing.shards.length, 'shard')}${listing.paused ? ' · balancing is paused' : ''}`;
+function drawShards() {
+  listing = value('shards');
+  update('shards-note', errorOf('shards')?.message ?? (listing && `${plural(listing.shards.length, 'shard')}${listing.paused ? ' · balancing is paused' : ''}`));
   if (!listing) return;
   drawMap();
   show('shard-moves', ...listing.shards.flatMap((shard) => shard.moves.map((move) => el('li', {},
     el('progress', { max: 100, value: move.percent }),
     ` Shard ${shard.shard}${move.from ? ` from ${move.from}` : ''} to ${move.to}: ${spaced(move.state)}, ${move.percent} % `,
     note(`(${move.reason})`)))));
-  show('shard-list', ...listing.shards.concat(listing.service_shard ?? []).map((shard) => el('tr', {}, ...[
+  update('shard-list', ...listing.shards.concat(listing.service_shard ?? []).map((shard) => el('tr', {}, ...[
     `${shard.shard}`, shard === listing.service_shard ? '(service)' : el('code', {}, keyText(shard.from)), size(shard.bytes), rate(shard.reads_per_second),
     rate(shard.writes_per_second), shard.nodes.join(', '), shard.state,
   ].map((cell) => el('td', {}, cell)))));
 }
 
+watch(['nodes'], ['shards'], drawShards);
 $('previous-shard').addEventListener('click', () => select(selectedIndex() - 1));
 $('next-shard').addEventListener('click', () => select(selectedIndex() + 1));
 addEventListener('resize', drawMap);

@@ -2,6 +2,7 @@
 
 import { json, latestOnly } from './api.js';
 import { escaped, fromJson, toJson, unescaped } from './bytes.js';
+import { onEnter } from './router.js';
 import { $, button, el, failure, number, show } from './view.js';
 
 const latest = latestOnly();
@@ -25,7 +26,7 @@ async function removeUser(name) {
   }
 }
 
-export async function drawUsers() {
+async function drawUsers() {
   try {
     const { users } = await latest(json('/v1/users'));
     $('users-note').textContent = users.length ? '' : 'None: anyone who reaches a gateway may read and write all keys. Once a user exists, requests need a token.';
@@ -40,6 +41,7 @@ export async function drawUsers() {
   }
 }
 
+onEnter('users', drawUsers);
 $('add-user').addEventListener('submit', async (event) => {
   event.preventDefault();
   const { name, prefix, read, write, watch } = event.target.elements;

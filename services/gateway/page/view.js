@@ -16,7 +16,7 @@ export function el(name, properties = {}, ...children) {
   return element;
 }
 
-const identity = (control) => control.href ?? control.ariaLabel ?? control.textContent;
+const identity = (control) => control.dataset.id ?? control.href ?? control.ariaLabel ?? control.textContent;
 
 /** Replaces an element's content. A link or button keeps the keyboard focus, and a long list its scroll position. */
 export function show(id, ...children) {
@@ -24,10 +24,28 @@ export function show(id, ...children) {
   const scrolled = $(id).querySelector('.long')?.scrollTop;
   $(id).replaceChildren(...children);
   if (scrolled) $(id).querySelector('.long')?.scrollTo(0, scrolled);
-  if (focused) [...$(id).querySelectorAll('a, button')].find((control) => identity(control) === focused)?.focus({ preventScroll: true });
+  if (focused) [...$(id).querySelectorAll('a, button, summary')].find((control) => identity(control) === focused)?.focus({ preventScroll: true });
 }
 
-export const note = (content) => el('span', { className: 'soft' }, content);
+/**
+ * Shows the result of a periodic refresh, and skips children that are false. The element stays as it is if nothing has
+ * changed, or while the reader clicks on it or has selected some of its text.
+ */
+export function update(id, ...children) {
+  const [old, fresh] = [$(id), $(id).cloneNode()];
+  fresh.append(...children.filter(Boolean));
+  const isSelected = !getSelection().isCollapsed && old.contains(getSelection().anchorNode);
+  if (!fresh.isEqualNode(old) && !isSelected && !old.matches(':active')) show(id, ...fresh.childNodes);
+}
+
+export const note = (...content) => el('span', { className: 'soft' }, ...content);
+
+/** Renders the parts of a sentence between backticks as code. */
+export const withCode = (sentence) => sentence.split('`').map((part, at) => (at % 2 ? el('code', {}, part) : part));
+
+/** A card with one figure. It is a link if there is an address. */
+export const figure = (title, content, detail, href) => el(href ? 'a' : 'div', { className: 'card figure', ...(href && { href, 'data-id': title }) },
+  el('span', {}, title), el('b', {}, content), note(detail ?? ''));
 
 /** A button that does not submit its form. `label` is its name for a screen reader, if the text is not enough. */
 export const button = (content, onclick, label) => el('button', { type: 'button', onclick, ...(label && { 'aria-label': label }) }, content);
@@ -36,6 +54,9 @@ export const button = (content, onclick, label) => el('button', { type: 'button'
 export const failure = (error) => (needsToken(error) ? [error.message, ' ', button('Enter a token', () => $('token').focus())] : [error.message]);
 
 export const number = (count) => count.toLocaleString('en');
+/** A rate with about three digits. */
+export const rate = (count) => count.toLocaleString('en', { maximumFractionDigits: count < 10 ? 2 : count < 100 ? 1 : 0 });
+export const percent = (share) => `${Math.round(100 * share)}%`;
 export const ms = (count) => (count < 1000 ? `${Math.round(count)} ms` : `${(count / 1000).toFixed(1)} s`);
 export const utc = (unix) => `${new Date(unix).toISOString().slice(0, 19).replace('T', ' ')} UTC`;
 
@@ -51,7 +72,7 @@ export function ago(unix) {
 }
 
 export const spaced = (name) => name.replaceAll('_', ' ');
-export const plural = (count, noun) => `${count} ${noun}${count === 1 ? '' : 's'}`;
+export const plural = (count, noun) => `${number(count)} ${noun}${count === 1 ? '' : 's'}`;
 
 export function size(bytes) {
   if (bytes === null) return '–';

@@ -1,401 +1,224 @@
-"""Uses the cluster's page in a real browser, by keyboard alone.
+"""Uses the console in a real browser, mostly by keyboard.
 
-usage: page.py URL TOKEN DIRECTORY, of the administrator and for pictures
+usage: page.py URL TOKEN DIRECTORY, with the administrator's token and a directory for pictures
 
-Whatever a user sees or does there is checked by what the page shows, as a user would. The API stands in for a
-colleague who changes keys meanwhile, and shows which bytes the page has stored.
+Each check looks at what the page shows, as a user would. A hot key and a stuck lock are planted in the cluster. Faults
+of machines would need root and minutes, so they are put into the gateway's responses.
 """
 
 import json
 import re
 import sys
-import urllib.request
-from base64 import b64decode, b64encode
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 
-from selenium import webdriver
-from selenium.common.exceptions import StaleElementReferenceException, TimeoutException
-from selenium.webdriver.common.action_chains import ActionChains
+from browser import MARKUP, PATIENCE_S, Api, Page, browser
+from page_keys import check_keys
 from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
-from selenium.webdriver.remote.webelement import WebElement
-from selenium.webdriver.support.expected_conditions import alert_is_present
-from selenium.webdriver.support.ui import WebDriverWait
 
-PATIENCE_S = 30
-POLL_S = 0.02
-# Text that would be an element if it were taken for markup.
-MARKUP = "<img src=x onerror=alert(1)>"
-
-
-def browser() -> webdriver.Chrome:
-    options = webdriver.ChromeOptions()
-    for argument in [
-        "--headless=new",
-        "--no-sandbox",
-        "--disable-dev-shm-usage",
-        "--disable-background-networking",
-        "--disable-component-update",
-        "--window-size=1400,1000",
-    ]:
-        options.add_argument(argument)
-    return webdriver.Chrome(options=options, service=webdriver.ChromeService("/usr/bin/chromedriver"))
+# Each view, with an element and a text that it shows once it has loaded.
+VIEWS = {
+    "overview": ("load-note", "3 gateways"),
+    "nodes": ("shard-details", "from the start"),
+    "keys": ("folders", "All keys"),
+    "activity": ("hot-content", "per second"),
+    "events": ("timeline-content", "cold start"),
+    "configuration": ("parameter-list", "history_bytes"),
+}
+LOCK = f"jobs/{MARKUP}"
 
 
-def encoded(data: bytes) -> dict[str, str]:
-    return {"b64": b64encode(data).decode()}
-
-
-class Api:
-    def __init__(self, url: str, token: str) -> None:
-        self.url, self.headers = url, {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
-        self.opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-
-    def post(self, path: str, **body: object) -> Any:
-        request = urllib.request.Request(self.url + path, json.dumps(body).encode(), self.headers)
-        with self.opener.open(request, timeout=PATIENCE_S) as response:
-            return json.load(response)
-
-    def put(self, items: dict[bytes, bytes], **lease: str) -> str:
-        """Returns the version of the commit."""
-        mutations = [{"set": {"key": encoded(key), "value": encoded(value), **lease}} for key, value in items.items()]
-        return str(self.post("/v1/transactions", mutations=mutations)["version"])
-
-    def item(self, key: bytes) -> Any:
-        return self.post("/v1/transactions", reads=[{"key": encoded(key)}])["reads"][0]
-
-    def get(self, key: bytes) -> bytes | None:
-        value = self.item(key).get("value")
-        return None if value is None else value.encode() if isinstance(value, str) else b64decode(value["b64"])
-
-
-class Page:
-    def __init__(self, driver: webdriver.Chrome, url: str, pictures: Path) -> None:
-        self.driver, self.url, self.pictures = driver, url, pictures
-        driver.get(url)
-
-    def until(self, what: str, holds: Callable[[], bool]) -> None:
-        wait = WebDriverWait(self.driver, PATIENCE_S, POLL_S, [StaleElementReferenceException])
-        try:
-            wait.until(lambda _: holds(), what)
-        except TimeoutException:
-            shown = self.driver.find_element(By.TAG_NAME, "body").text
-            print(shown[:2000], self.driver.get_log("browser"), file=sys.stderr)
-            raise
-
-    def text(self, element: str) -> str:
-        return self.driver.find_element(By.ID, element).text
-
-    def tab_to(self, name: str, form: str) -> WebElement:
-        """Presses Tab until a field or button has the focus, and sees that the focus shows."""
-        # One script reads the focus, because a refresh of the page may replace the focused link between two calls.
-        focus = "const it = document.activeElement; return `${it.closest('form')?.id} ${it.name || it.textContent}`"
-        for _ in range(200):
-            if self.driver.execute_script(focus) == f"{form} {name}":
-                element = self.driver.switch_to.active_element
-                outline = element.value_of_css_property("outline-style")
-                assert outline != "none", f"nothing shows that {name} of {form} has the focus"
-                return element
-            # WebDriver refuses to send keys to some elements that take the focus, so press the key in the window.
-            ActionChains(self.driver).send_keys(Keys.TAB).perform()
-        raise AssertionError(f"Tab does not reach {name} of {form}")
-
-    def shows(self, element: str, text: str) -> None:
-        self.until(f"{element} shows {text!r}", lambda: text in self.text(element))
-
-    def shows_line(self, element: str, pattern: str) -> None:
-        line = re.compile(f"^{pattern}$", re.MULTILINE)
-        self.until(f"{element} has the line {pattern!r}", lambda: bool(line.search(self.text(element))))
-
-    @contextmanager
-    def rewriting(self, expression: str) -> Iterator[None]:
-        """Reloads the page with each response replaced by a JavaScript expression of its `path` and JSON `body`.
-
-        The expression yields another body, or a whole `Response`.
-        """
-        source = f"""{{
-            const real = window.fetch;
-            window.fetch = async (path, options) => {{
-              const response = await real(path, options);
-              if (!response.ok) return response;
-              const body = await response.json();
-              const result = {expression};
-              return result instanceof Response ? result : Response.json(result);
-            }};
-        }}"""
-        script = self.driver.execute_cdp_cmd("Page.addScriptToEvaluateOnNewDocument", {"source": source})
-        self.driver.get(self.url)
-        yield
-        self.driver.execute_cdp_cmd("Page.removeScriptToEvaluateOnNewDocument", script)
-        self.driver.get(self.url)
-
-    def find(self, selector: str) -> WebElement:
-        return self.driver.find_element(By.CSS_SELECTOR, selector)
-
-    def press(self, name: str) -> None:
-        """Presses Enter on the button with this label or text, once there is one."""
-        path = f"//button[@aria-label='{name}' or .='{name}']"
-        self.until(f"there is a button {name}", lambda: bool(self.driver.find_elements(By.XPATH, path)))
-        self.driver.find_element(By.XPATH, path).send_keys(Keys.ENTER)
-
-    def confirm(self, *, accept: bool) -> str:
-        """Responds to the page's question, and returns it."""
-        alert = WebDriverWait(self.driver, PATIENCE_S, POLL_S).until(alert_is_present())
-        question = str(alert.text)
-        (alert.accept if accept else alert.dismiss)()
-        return question
-
-    def browse(self, prefix: str, search: str = "") -> None:
-        self.driver.execute_script(
-            "const { prefix, search } = document.forms.browse; [prefix.value, search.value] = arguments", prefix, search
-        )
-        self.press("List")
-        self.until("the listing is complete", lambda: self.text("browse-note") != "Listing…")
-
-    def names(self) -> list[str]:
-        script = "return [...document.querySelectorAll('#key-list th')].map((cell) => cell.textContent)"
-        return list(self.driver.execute_script(script))
-
-    def edit(self, key: str, appended: str) -> None:
-        """Opens a key and types at the end of its value."""
-        self.press(f"Edit {key}")
-        self.until(f"{key} is open", lambda: self.find("#write [name=key]").get_property("value") == key)
-        self.driver.switch_to.active_element.send_keys(appended)
-
-    def fits(self, width: int) -> None:
-        """Resizes the window, and checks that nothing sticks out of the page or out of a card."""
-        metrics = {"width": width, "height": 1000, "deviceScaleFactor": 1, "mobile": width < 1000}
-        self.driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", metrics)
-        wide = self.driver.execute_script("return document.documentElement.scrollWidth")
-        assert wide <= width, f"at {width} pixels the page is {wide} wide"
-        overflowing = self.driver.execute_script("""
-            return [...document.querySelectorAll('.figure, .node, .finding')]
-              .filter((card) => card.scrollWidth > card.clientWidth).map((card) => card.textContent)
-        """)
-        assert not overflowing, f"at {width} pixels text sticks out of {overflowing}"
-
-    def picture(self, name: str) -> None:
-        assert self.driver.save_screenshot(str(self.pictures / f"{name}.png"))
-
-
-def look(page: Page) -> None:
+def every_view_fits(page: Page) -> None:
     """At the widths of a telephone and of a desk, light and dark."""
-    page.until("the cluster is ready", lambda: page.text("health") == "ready")
-    page.until("three nodes are up", lambda: page.text("node-list").count("up") >= 3)
-    page.until("a recovery is linked to its trace", lambda: "trace" in page.text("recovery-list"))
-    page.until("the phases have a legend", lambda: "system transaction" in page.text("phase-legend"))
-    page.until("all gateways are charted", lambda: "3 gateways" in page.text("load-note"))
-    page.until("spare services are marked", lambda: "standby" in page.text("node-list"))
-    page.shows("shard-details", "from the start")
-    for width in [400, 1400]:
-        for scheme in ["light", "dark"]:
+    page.shows("health", "ready")
+    for view, (element, text) in VIEWS.items():
+        page.open(view)
+        page.shows(element, text)
+        assert page.driver.title.startswith(view.title()), page.driver.title
+        for width, scheme in [(400, "dark"), (1400, "light")]:
             media = {"features": [{"name": "prefers-color-scheme", "value": scheme}]}
             page.driver.execute_cdp_cmd("Emulation.setEmulatedMedia", media)
             page.fits(width)
-            strip = page.driver.execute_script("return document.querySelector('.shard-strip').clientWidth")
-            assert strip > 0.6 * width, f"at {width} pixels the shard map is {strip} wide"
-            page.picture(f"{width}-{scheme}")
+            page.picture(f"{view}-{width}-{scheme}")
 
 
-def keys(page: Page) -> None:
-    page.tab_to("key", "write").send_keys("page/one")
-    page.tab_to("value", "write").send_keys(MARKUP)
-    page.tab_to("write", "write").send_keys(Keys.ENTER)
-    page.until("it is written", lambda: "Written" in page.text("write-note"))
-    page.shows("folders", "page/")
-    # The same name again is not a new key, and the page shows the value that a write would replace.
-    page.find("#write [name=key]").send_keys("page/one", Keys.ENTER)
-    page.shows("write-note", f"the key exists. Its value is now:\n{MARKUP}")
-    assert not page.driver.find_elements(By.CSS_SELECTOR, "#keys img"), "a value is taken for markup"
+def views_have_addresses(page: Page) -> None:
+    for address, title in [("#/nodes", "Nodes"), ("#slow", "Activity"), ("#/no/such?view", "Overview")]:
+        page.driver.get(f"{page.url}/{address}")
+        page.shows("title", title)
+    page.driver.back()
+    page.shows("title", "Activity")
+    page.driver.refresh()
+    page.shows("title", "Activity")
 
 
-def edits_keep_every_byte(page: Page, api: Api) -> None:
-    # The key, its name on the page, its value, and the bytes that typing a line break and "z" must add.
-    cases = [
-        (b".", ".", b"one\r\ntwo", b"\r\nz"),
-        (b"..", "..", b"mixed\r\nline\nends\r", b"\nz"),
-        (b"line\nbreak", r"line\x0abreak", "\ufeffmarked é \\x41".encode(), b"\nz"),
-        (b"%41?#+ \\\xfe", r"%41?#+ \\\xfe", bytes(range(256)), b"\nz"),
-        (MARKUP.encode(), MARKUP, b"long " * 1000, b"\nz"),
-    ]
-    api.put({key: value for key, _, value, _ in cases})
-    page.browse("")
-    for key, name, value, added in cases:
-        page.edit(name, "\nz")
-        page.press("Write")
-        page.shows("write-note", "Written")
-        assert api.get(key) == value + added, key
-    assert not page.driver.find_elements(By.CSS_SELECTOR, "#keys img"), "a key is taken for markup"
+def nodes_have_figures_and_history(page: Page) -> None:
+    page.open("nodes")
+    for node in ["node-1", "node-2", "node-3"]:
+        figures = r"\d+% of [\d.]+\s+\d+%\s+[\d.]+ MB of .*\s+\d+% .* free\s+[\d.]+ m?s [\d.]+ m?s.*"
+        page.shows_line("node-table", rf"{node} \w+ {figures}")
+    page.shows("node-list", "standby")
+    page.until("each node has a line", lambda: len(page.driver.find_elements(By.CSS_SELECTOR, "#node-charts g")) == 12)
+
+    script = "return [...document.querySelectorAll('#node-charts .line')].every((line) => line.getAttribute('d'))"
+    page.until("each line has points", lambda: bool(page.driver.execute_script(script)))
+    page.shows("node-charts", "60 min ago")
+    page.press("5 min")
+    page.shows("node-charts", "5 min ago")
+    page.press("1 hour")
 
 
-def changes_are_conditional(page: Page, api: Api) -> None:
-    lease = api.post("/v1/leases", ttl="10m")["lease"]
-    version = api.put({b"app/session": b"first", b"app/sibling": b""}, lease=lease)
-    page.browse("app/")
-    assert re.search(f"session 5 B {version} 10m", page.text("key-list")), page.text("key-list")
-
-    page.edit("app/session", "!")
-    api.put({b"app/session": b"from a colleague", b"app/sibling": b"changed"}, lease=lease)
-    page.press("Write")
-    page.shows("write-note", "has changed since you opened it. Its value is now:\nfrom a colleague")
-    assert api.get(b"app/session") == b"from a colleague"
-    page.press("Replace that value")
-    page.shows("write-note", "Written")
-    assert api.get(b"app/session") == b"first!"
-    assert api.item(b"app/session")["lease_hash"] == api.item(b"app/sibling")["lease_hash"], "the lease is lost"
-
-    page.press("Remove app/sibling")
-    page.confirm(accept=True)
-    page.shows("browse-note", "Not removed")
-    assert api.get(b"app/sibling") == b"changed"
-    page.shows("key-list", "sibling 7 B")
-    page.press("Remove app/sibling")
-    page.confirm(accept=True)
-    page.until("the key is removed", lambda: page.names() == ["session"])
-    assert api.get(b"app/sibling") is None
+def link_keeps_the_focus(page: Page) -> None:
+    """The table of nodes is redrawn as its figures change, also while a keyboard user is on one of its links."""
+    run = page.driver.execute_script
+    run("window.link = document.querySelector('#node-table a'); link.focus()")
+    page.until("the table is redrawn", lambda: not run("return link.isConnected"))
+    assert run("return document.activeElement.href === link.href"), "a refresh has moved the focus"
 
 
-def folders_are_skipped_and_searched(page: Page, api: Api) -> None:
-    leaves = [f"key-{number:02}" for number in range(60)]
-    api.put({f"tree/{name}".encode(): b"" for name in ["big0", *leaves, *(f"big/{it}" for it in range(1000))]})
-    page.driver.execute_script("performance.clearResourceTimings()")
-    page.browse("tree/")
-    urls = page.driver.execute_script("return performance.getEntriesByType('resource').map((it) => it.name)")
-    listings = [url for url in urls if "from=tree/" in url]
-    assert 1 <= len(listings) <= 3 and all("keys_only=true" in url for url in listings), listings
-    page.press("More")
-    page.until("every name is listed once", lambda: page.names() == ["big/", "big0", *leaves])
-    page.press("big/")
-    page.until("the folder is open", lambda: page.names()[:3] == ["0", "1", "10"])
-    page.browse("tree/", "G/999")
-    assert page.names() == ["big/999"]
+def overview_fits_one_screen(page: Page) -> None:
+    page.fits(1400)
+    height = page.driver.execute_script("return document.documentElement.scrollHeight")
+    assert height <= 900, f"the overview is {height} pixels high"
 
 
-def folders_come_first(page: Page, api: Api) -> None:
-    """Tuples sort before all text, and here they fill more than a page."""
-    tuples = [b"\x02row\x00\x15" + bytes([number]) for number in range(ord("a"), ord("z") + 1)]
-    tuples += [b"\x16\x01" + bytes([number]) for number in range(0x80, 0xA8)]
-    names = ["".join(chr(byte) if 0x20 <= byte < 0x7F else f"\\x{byte:02x}" for byte in key) for key in tuples]
-    # The integer 47 is encoded with a slash, which makes a folder.
-    api.put({b"mixed/" + name: b"" for name in [*tuples, b"\x16\x02/", b"", b"b/1", b"z/1"]})
-    api.put({b"mixed/a": b"", b"mixed/" + tuples[0]: b""}, lease=api.post("/v1/leases", ttl="10m")["lease"])
-    page.browse("mixed/")
-    assert page.names() == ["b/", "z/", "mixed/", "a", *names[:46]], page.names()
-    assert page.text("key-list").count("10m") == 2, page.text("key-list")
-    page.press("More")
-    page.shows("browse-note", "Added 1 folder above the keys.")
-    assert page.names() == ["b/", "z/", r"\x16\x02/", "mixed/", "a", *names], page.names()
-    assert not page.find("#more").is_displayed()
+def bad_machines_are_found(page: Page) -> None:
+    """Gives node-2 a slow disk, and starves node-3."""
+    cause = "node-3 is short of processor time"
+    finding = {"kind": "cpu_starved", "severity": "warning", "nodes": ["node-3"], "cause": cause, "action": "add some"}
+    status = f"""{{ ...body, findings: [{json.dumps(finding)}], nodes: body.nodes.map((it) => ({{
+        ...it,
+        resources: {{ ...it.resources, cpu_wait_percent: it.node === 'node-3' ? 93 : 0 }},
+        logs: it.logs.map((log) => ({{ ...log, lag_ms: 0, sync_ms: it.node === 'node-2' ? 140 : 1 }})),
+    }})) }}"""
+
+    with page.rewriting(f"path === '/v1/status' ? {status} : body"):
+        for text, node, figure in [("node-2 has a slow disk", "node-2", "140 ms"), (cause, "node-3", "93%")]:
+            page.open("overview")
+            page.shows("attention", text)
+            overview_fits_one_screen(page)
+            page.follow("attention", text)
+            page.shows("node-problems", "Action: ")
+            assert page.find("#node-table .selected th").text == node
+            assert figure in [cell.text for cell in page.driver.find_elements(By.CSS_SELECTOR, ".selected .high")]
+        assert page.find("#node-table tbody tr:last-child th").text == "node-1", "the healthy node is not last"
 
 
-def questions_are_answered(page: Page, api: Api) -> None:
-    """Plants a hot key, a large folder and a held lock, all named with markup. Needs the administrator's token."""
-    api.put({f"bulk/{MARKUP}/{number}".encode(): b"x" * 50_000 for number in range(20)})
-    page.press("Measure")
-    page.press("Show space for bulk/")
-    page.shows_line("space-content", rf"bulk/{re.escape(MARKUP)}/\s+1.0 MB 20")
+def plant_stuck_lock(api: Api) -> str:
+    """Returns the holder's lease."""
+    holder, waiter = (api.post("/v1/leases", ttl="10m")["lease"] for _ in range(2))
+    api.put({LOCK.encode(): b"", f"{LOCK}/plinth-lock-1".encode(): b"web-1 pid 42"}, lease=holder)
+    api.put({f"{LOCK}/plinth-lock-0".encode(): b"web-2 pid 43"}, lease=waiter)
+    return str(holder)
 
-    for _ in range(100):
-        api.put({f"busy/{MARKUP}".encode(): b""})
-    page.find("#hot [name=prefix]").send_keys("busy/", Keys.ENTER)
-    page.shows("hot-content", f"busy/{MARKUP}")
 
-    lease = api.post("/v1/leases", ttl="10m")["lease"]
-    api.put({f"jobs/{MARKUP}".encode(): b"", f"jobs/{MARKUP}/plinth-lock-1".encode(): b"web-1 pid 42"}, lease=lease)
-    page.find("#leases [name=lock]").send_keys(f"jobs/{MARKUP}", Keys.ENTER)
-    for text in [f"holds the lock jobs/{MARKUP}", "web-1 pid 42", "(administrator)", "10 min", lease]:
-        page.shows("leases-content", text)
+def stuck_lock_is_found(page: Page, holder: str) -> None:
+    page.open("overview")
+    page.follow("attention", f"{LOCK} is held by web-1 pid 42, and has 1 waiter")
+    page.shows("leases-content", holder)
+    lines = page.text("leases-content").splitlines()
+    assert lines[1].startswith(f"holds the lock {LOCK} web-1 pid 42") and "(administrator)" in lines[1], lines
+    assert lines[2].startswith(f"waits for the lock {LOCK} web-2 pid 43"), lines
 
-    page.find("#events select").send_keys("config")
-    page.shows_line("events-content", r".*Ann\+ops@example.com.* by .*")
+
+def hot_key_is_found(page: Page, api: Api) -> None:
+    key = f"busy/{MARKUP}"
+
+    def is_listed() -> bool:
+        api.post("/v1/transactions", reads=[{"key": key}] * 100)
+        return key in page.text("attention")
+
+    page.open("overview")
+    page.until("the hot key needs attention", is_listed)
+    page.follow("attention", key)
+    page.shows("hot-content", f"{key}hot")
+    page.press("Show hot for busy/")
+    page.shows("hot-content", "These keys are in no further folder.")
     assert not page.driver.find_elements(By.CSS_SELECTOR, "main img"), "a key is taken for markup"
-    for width in [400, 1400]:
-        page.fits(width)
 
 
-def trace_is_apart_from_the_cause(page: Page) -> None:
+def timeline_needs_no_token(page: Page) -> None:
     """The trace is a link if the gateway knows a trace UI, and otherwise an id."""
+    page.open("events")
     for settings, trace in [("{}", "trace [0-9a-f]{32}"), ("{ traces: '/jaeger' }", "trace")]:
         with page.rewriting(f"path === '/page/settings.json' ? {settings} : body"):
-            page.shows_line("recovery-list", trace)
+            page.shows_line("timeline-content", trace)
+            page.shows("timeline-content", "The administrator's token adds")
+
+
+def timeline_is_complete_with_a_token(page: Page) -> None:
+    page.open("events")
+    page.shows("timeline-content", "cold start")
+    assert page.find("#timeline .phases").is_displayed(), "the recovery lacks its phases"
+    page.find("#timeline select").send_keys("config")
+    page.until("only changes are listed", lambda: "cold start" not in page.text("timeline-content"))
+    page.shows_line("timeline-content", r".*Ann\+ops@example.com.*\nconfiguration \d+ · by .*")
+
+
+def timeline_is_readable_during_an_outage(page: Page) -> None:
+    finding = {"kind": "no_quorum", "severity": "critical", "nodes": [], "cause": "two nodes are down"}
+    status = json.dumps({"health": "unavailable", "ready": False, "findings": [finding]})
+    needs_quorum = r"/^\/v1\/(recoveries|config|events(?!.*cached))/.test(path)"
+    refusal = "Response.json({ code: 'no_quorum', detail: 'no majority' }, { status: 503 })"
+
+    page.open("events")
+    with page.rewriting(f"{needs_quorum} ? {refusal} : path === '/v1/status' ? {{ ...body, ...{status} }} : body"):
+        for text in ["cannot be read now", "two nodes are down", "cold start"]:
+            page.shows("timeline-content", text)
 
 
 def long_texts_wrap(page: Page, api: Api) -> None:
     """Each text is one word that is wider than the window. Only the keys are real; the rest is put into responses."""
     word = "w" * 120
     api.put({f"{word}/{word}".encode(): b"", f"{word}/{word}/1".encode(): b""})
-    recovery = {"epoch": 1, "duration_ms": 1, "started_unix_ms": 0, "phases": [], "cause": word}
     location = {"url": f"s3://bucket/{word}"}
     stages = [{"ms": 900, "description": word}]
     slow = {"key": word, "user": word, "outcome": "ok", "duration_ms": 900, "age_ms": 0, "stages": stages}
+    finding = {"severity": "warning", "nodes": [f"{word}1"], "cause": word, "effect": word, "action": f"`{word}`"}
     replaced = {
-        "/v1/slow_requests?limit=10": {"requests": [{"operation": "put", "gateway": word, **slow}]},
-        "/v1/status": {"findings": [{"severity": "warning", "cause": word, "effect": word, "action": f"`{word}`"}]},
-        "/v1/recoveries": {
-            "recoveries": [{**recovery, "changes": [{"config_version": 1, "unix_ms": 0, "what": word}]}]
-        },
+        "/v1/slow_requests": {"requests": [{"operation": "put", "gateway": word, **slow}]},
+        "/v1/status": {"findings": [finding] * 20},
+        "/v1/events": {"events": [{"kind": "config", "unix_ms": 0, "config_version": 1, "message": word}]},
         "/v1/backup": {
             "continuous": {"settings": {"location": location}, "uploaded_bytes": 0, "snapshot_rows": None},
             "create": {"state": "done", "problems": [], "rows": 1, **location},
         },
         "/v1/users": {"users": [{"name": word, "grants": [{"permission": "read", "prefix": word}]}]},
     }
+    elements = {
+        "overview": ["attention", "overview-nodes", "overview-events"],
+        "nodes": ["node-problems", "node-table", "node-charts", "node-list", "shards"],
+        "keys": ["key-list", "space"],
+        "activity": ["slow"],
+        "events": ["timeline"],
+        "configuration": ["backup", "users", "cluster"],
+    }
+
     renamed = f"JSON.parse(JSON.stringify(body).replaceAll('node-', '{word}'))"
-    with page.rewriting(f"{{ ...{renamed}, ...{json.dumps(replaced)}[path] }}"):
-        page.browse(f"{word}/")
-        for element in ["problems", "nodes", "shards", "recoveries", "backup", "changes", "key-list", "users"]:
-            page.shows(element, word)
-        page.shows("source", word)
-        page.shows("slow", f"put {word}")
-        for width in [400, 700, 1400]:
-            page.fits(width)
-
-
-def link_keeps_the_focus(page: Page) -> None:
-    """The list of recoveries is redrawn every two seconds, also while a keyboard user is on one of its links."""
-    run = page.driver.execute_script
-    run("window.link = document.querySelector('#recovery-list a'); link.focus()")
-    page.until("the list is redrawn", lambda: not run("return link.isConnected"))
-    assert run("return document.activeElement.href === link.href"), "a refresh has moved the focus"
-
-
-def late_listing_is_ignored(page: Page) -> None:
-    """The response to an earlier listing arrives after the response to the next one."""
-    run = page.driver.execute_script
-    run("""
-        const real = window.fetch;
-        window.fetch = async (path, options) => {
-          if (!path.includes('from=late')) return real(path, options);
-          window.fetch = real;
-          await new Promise((resolve) => { window.release = resolve; });
-          // The timer fires once the page has handled the response.
-          const json = async () => { setTimeout(() => { window.handled = true; }); return { keys: [] }; };
-          return { ok: true, json };
-        };
-    """)
-    prefix = page.tab_to("prefix", "browse")
-    prefix.clear()
-    prefix.send_keys("late", Keys.ENTER)
-    run("document.getElementById('key-list').replaceChildren()")
-    prefix.send_keys(Keys.BACKSPACE * len("late"), Keys.ENTER)
-    page.until("the second listing is shown", lambda: "page/" in page.text("key-list"))
-    run("release()")
-    page.until("the first response is handled", lambda: run("return window.handled"))
-    assert "page/" in page.text("key-list"), "an earlier listing has replaced the latest one"
+    with page.rewriting(f"{{ ...{renamed}, ...{json.dumps(replaced)}[path.split('?')[0]] }}"):
+        for view, names in elements.items():
+            page.open(view)
+            if view == "keys":
+                page.browse(f"{word}/")
+                page.find("#space input").send_keys(f"{word}/", Keys.ENTER)
+            for element in names:
+                page.shows(element, word)
+            for width in [400, 700, 1400]:
+                page.fits(width)
 
 
 def users(page: Page, token: str) -> None:
     name = "Ann+ops@example.com"
+    page.open("configuration")
     page.tab_to("token", "access").send_keys(token, Keys.ENTER)
     page.until("the users are shown", lambda: "None" in page.text("users-note"))
-    page.driver.execute_script("document.activeElement.blur(); window.scrollTo(0, 0)")
+    page.open("keys")
     page.tab_to("system", "browse").send_keys(Keys.SPACE)
     page.press("parameters/")
     page.press(r"View \xff/system/parameters/logs")
     page.shows("write-title", "read-only")
+
+    page.open("configuration")
     page.tab_to("name", "add-user").send_keys(name)
     page.tab_to("Add", "add-user").send_keys(Keys.ENTER)
     page.until("a token is told", lambda: "plinth-" in page.text("new-token"))
@@ -422,15 +245,17 @@ def missing_token_is_asked_for(page: Page, api: Api, token: str) -> None:
         return "has users" in page.text("browse-note")
 
     page.driver.execute_script("sessionStorage.clear()")
-    page.driver.get(page.url)
+    page.open("configuration")
+    page.driver.refresh()
     # An open cluster needs a token only for its users.
     page.press("Enter a token")
     assert has_focus() and not page.text("token-prompt")
 
+    page.open("keys")
     user_token = api.post("/v1/users", name="reader", grants=[{"permission": "read"}])["token"]
     page.until("the gateway knows that there are users", is_refused)
     assert not has_focus(), "the prompt has taken the focus from a button"
-    page.driver.get(page.url)
+    page.driver.refresh()
     page.shows("token-prompt", "This cluster needs a token")
     assert page.find("#token").location["y"] < 400, "the token field is not on the first screen"
     page.picture("token")
@@ -459,21 +284,28 @@ def docs_open_with_keys(api: Api) -> None:
 
 def main() -> None:
     url, token, pictures = sys.argv[1:]
+    api = Api(url, token)
+    # A lock needs attention only after a while, which the other checks fill.
+    holder = plant_stuck_lock(api)
+
     with browser() as driver:
         page = Page(driver, url, Path(pictures))
-        look(page)
+        every_view_fits(page)
+        views_have_addresses(page)
+        timeline_needs_no_token(page)
+        check_keys(page, api)
+        nodes_have_figures_and_history(page)
         link_keeps_the_focus(page)
-        keys(page)
-        late_listing_is_ignored(page)
-        api = Api(url, token)
-        edits_keep_every_byte(page, api)
-        changes_are_conditional(page, api)
-        folders_are_skipped_and_searched(page, api)
-        folders_come_first(page, api)
+        bad_machines_are_found(page)
+
+        # This enters the administrator's token.
         users(page, token)
-        questions_are_answered(page, api)
-        trace_is_apart_from_the_cause(page)
+        stuck_lock_is_found(page, holder)
+        hot_key_is_found(page, api)
+        timeline_is_complete_with_a_token(page)
+        timeline_is_readable_during_an_outage(page)
         long_texts_wrap(page, api)
+
         errors = [entry for entry in driver.get_log("browser") if entry["level"] == "SEVERE"]
         # Before there is a token, the page finds out that users and events are the administrator's.
         # The conflicts above are refused on purpose.

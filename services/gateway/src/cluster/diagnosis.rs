@@ -1,6 +1,6 @@
 //! Turns what the coordinators and the director report into findings, root cause first. No I/O.
 //!
-//! `/v1/status`, `plinth status`, the status page, metrics and alerts all show these findings. A symptom is left out if an
+//! `/v1/status`, `plinth status`, the console, metrics and alerts all show these findings. A symptom is left out if an
 //! earlier finding explains it: a node that is down also has missing copies, but only the node is reported.
 
 use std::sync::Arc;
