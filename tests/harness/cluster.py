@@ -4,13 +4,13 @@ import contextlib
 import os
 import select
 import subprocess
-from collections.abc import Collection, Iterator
-from dataclasses import dataclass
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from .checks import require, wait_for
-from .network import request
+from .network import LOOPBACK, request
 from .processes import Command, Process
 
 COORDINATOR_PORT = 4400
@@ -30,6 +30,11 @@ class Cluster:
     gateway_port: int = 4000
     etcd_port: int | None = None
     command_timeout: float | None = None  # seconds, for each command that runs to its end
+    # Each node's address, for `init`, `node_command` and `wait_until_ready`. Without them all nodes are on loopback.
+    hosts: Sequence[str] = field(default=(), kw_only=True)
+
+    def host(self, node: int) -> str:
+        return self.hosts[node] if self.hosts else LOOPBACK
 
     @property
     def names(self) -> list[str]:
@@ -64,8 +69,8 @@ class Cluster:
 
     def init(self, *flags: str) -> None:
         """Creates the cluster's files, with a coordinator on each node, and starts no node."""
-        ports = enumerate(self.names, COORDINATOR_PORT)
-        members = ",".join(f"coordinator-1@{name}=http://127.0.0.1:{port}" for port, name in ports)
+        urls = (f"http://{self.host(node)}:{COORDINATOR_PORT + node}" for node in range(self.nodes))
+        members = ",".join(f"coordinator-1@{name}={url}" for name, url in zip(self.names, urls, strict=True))
         layout = [f"--nodes={','.join(self.names)}", f"--coordinators={members}"]
         self._call([self.executable, "init", f"--dir={self.directory}", *layout, *flags])
 
@@ -75,9 +80,9 @@ class Cluster:
             "node",
             f"--node={self.names[node]}",
             f"--data-dir={data}",
-            f"--bind=127.0.0.1:{FOREMAN_PORT + node}",
-            f"--gateway-bind=127.0.0.1:{self.gateway_port + node}",
-            *([f"--etcd-bind=127.0.0.1:{self.etcd_port + node}"] if self.etcd_port else []),
+            f"--bind={self.host(node)}:{FOREMAN_PORT + node}",
+            f"--gateway-bind={self.host(node)}:{self.gateway_port + node}",
+            *([f"--etcd-bind={self.host(node)}:{self.etcd_port + node}"] if self.etcd_port else []),
             f"--cluster-file={self.directory}/cluster.json",
             f"--secret-file={self.directory}/secret",
             f"--admin-token-file={self.directory}/admin-token",
@@ -87,7 +92,8 @@ class Cluster:
         """Waits until the gateway of every node reports that the cluster is ready."""
 
         def is_ready(node: int) -> bool:
-            response = request(self.gateway_port + node, "GET", "/v1/status", headers={"Accept": "application/json"})
+            headers = {"Accept": "application/json"}
+            response = request(self.gateway_port + node, "GET", "/v1/status", headers=headers, host=self.host(node))
             return response.json().get("health") == "ready" and response.status == 200
 
         wait_for("every node is ready", lambda: all(map(is_ready, range(self.nodes))), seconds, ignoring=(OSError,))

@@ -105,6 +105,10 @@ def is_leader(status_response: bytes) -> bool:
     return integer(status_response, 1, 2) == integer(status_response, 4)
 
 
+def raft_term(status_response: bytes) -> int:
+    return integer(status_response, 6)
+
+
 class KeyValue:
     def __init__(self, message: bytes) -> None:
         fields = decode(message)

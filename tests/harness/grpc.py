@@ -20,6 +20,7 @@ UNKNOWN, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE = 2, 4, 13, 14
 DATA, HEADERS, RST_STREAM, SETTINGS, PING, GOAWAY, WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
 END_STREAM, ACK, END_HEADERS = 1, 1, 4
 INITIAL_WINDOW_SIZE = 4
+CANCEL = 8
 FRAME_HEAD = struct.Struct(">IBI")
 FRAME_BYTES = 16_384
 DEFAULT_WINDOW = 65_535
@@ -57,6 +58,7 @@ class Endpoint:
     host: str = "127.0.0.1"
     tls: ssl.SSLContext | None = None
     token: str | None = None  # sent with every call, as etcd's clients do
+    deadline_ms: int | None = None  # of each unary call; the server is told
 
 
 class Connection(asyncio.Protocol):
@@ -107,8 +109,15 @@ class Connection(asyncio.Protocol):
             if not outcome.done():
                 outcome.set_result(message)
 
-        self.send(self.open(method, receive, is_unary=True), request, is_last=True)
-        timer = self._loop.call_later(TIMEOUT_SECONDS, lambda: receive(CallError(DEADLINE_EXCEEDED, method)))
+        def expire() -> None:
+            if self._streams.pop(stream_id, None):
+                self._send_frame(RST_STREAM, 0, stream_id, CANCEL.to_bytes(4))
+            receive(CallError(DEADLINE_EXCEEDED, method))
+
+        stream_id = self.open(method, receive, is_unary=True)
+        self.send(stream_id, request, is_last=True)
+        deadline_ms = self._endpoint.deadline_ms
+        timer = self._loop.call_later(deadline_ms / 1000 if deadline_ms else TIMEOUT_SECONDS, expire)
         response = await outcome
         timer.cancel()
 
@@ -126,6 +135,8 @@ class Connection(asyncio.Protocol):
         headers = {":path": method, ":authority": "localhost", "content-type": "application/grpc", "te": "trailers"}
         if self._endpoint.token:
             headers["token"] = self._endpoint.token
+        if is_unary and self._endpoint.deadline_ms:
+            headers["grpc-timeout"] = f"{self._endpoint.deadline_ms}m"
 
         start = POST_OVER_HTTPS if self._endpoint.tls else POST_OVER_HTTP
         block = b"".join(itertools.starmap(self._encoder.encode, headers.items()))

@@ -1,4 +1,4 @@
-"""Ports and HTTP requests on loopback. Requests ignore proxy settings, and are never retried."""
+"""Ports and HTTP requests, by default on loopback. Requests ignore proxy settings, and are never retried."""
 
 import contextlib
 import json
@@ -7,6 +7,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from http.client import HTTPConnection
 from typing import Any, Self
+
+LOOPBACK = "127.0.0.1"
 
 
 class StatusError(OSError):
@@ -38,9 +40,9 @@ def free_port() -> int:
         return int(probe.getsockname()[1])
 
 
-def connect(port: int, timeout: float | None) -> HTTPConnection:
+def connect(port: int, timeout: float | None, host: str = LOOPBACK) -> HTTPConnection:
     """Returns a connection, which its first request opens."""
-    return HTTPConnection("127.0.0.1", port, timeout=timeout)
+    return HTTPConnection(host, port, timeout=timeout)
 
 
 def exchange(
@@ -59,9 +61,10 @@ def request(
     body: str | bytes | None = None,
     headers: Mapping[str, str] = {},
     timeout: float = 10,
+    host: str = LOOPBACK,
 ) -> Response:
     """Makes one exchange on a new connection."""
-    with contextlib.closing(connect(port, timeout)) as connection:
+    with contextlib.closing(connect(port, timeout, host)) as connection:
         return exchange(connection, method, path, body, headers)
 
 

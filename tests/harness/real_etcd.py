@@ -2,12 +2,12 @@
 
 import contextlib
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from .checks import require, wait_for
-from .network import request
+from .network import LOOPBACK, request
 from .processes import Command, running
 
 PORT = 12379
@@ -21,6 +21,10 @@ class RealEtcd:
     # This member's number, from 0, and the number of members.
     index: int = 0
     size: int = 1
+    hosts: Sequence[str] = ()  # each member's address, unless all are on loopback
+
+    def host(self, index: int) -> str:
+        return self.hosts[index] if self.hosts else LOOPBACK
 
     @property
     def port(self) -> int:
@@ -28,7 +32,7 @@ class RealEtcd:
 
     @property
     def url(self) -> str:
-        return f"http://127.0.0.1:{self.port}"
+        return f"http://{self.host(self.index)}:{self.port}"
 
     def ctl(self, *arguments: str | Path, program: str = "etcdctl", seconds: float = 3600) -> str:
         """Runs a command that must succeed, and returns its output."""
@@ -44,7 +48,7 @@ class RealEtcd:
 
     def command(self, *flags: str) -> Command:
         """Returns the command that runs this member."""
-        peers = [f"http://127.0.0.1:{PEER_PORT + index}" for index in range(self.size)]
+        peers = [f"http://{self.host(index)}:{PEER_PORT + index}" for index in range(self.size)]
         return [
             self.executable,
             f"--name=member-{self.index}",
@@ -63,7 +67,8 @@ class RealEtcd:
 
         def is_healthy() -> bool:
             require(process.poll() is None, f"etcd has exited with status {process.returncode}")
-            return bool(request(self.port, "GET", "/health").require_success().json()["health"] == "true")
+            response = request(self.port, "GET", "/health", host=self.host(self.index))
+            return bool(response.require_success().json()["health"] == "true")
 
         with running(self.command(*flags), self.directory.with_suffix(".log")) as process:
             wait_for("etcd starts", is_healthy, seconds, interval=0.3, ignoring=(OSError,))
