@@ -1,0 +1,125 @@
+"""Loads that exceed the cluster's capacity. They run in another process, so that they do not delay the ledger."""
+
+import asyncio
+import contextlib
+import gc
+import itertools
+import math
+import random
+import time
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from typing import TypeVar
+
+from harness import CheckError, etcd, require
+from harness.etcd_client import Channel
+from harness.grpc import Endpoint
+
+from .figures import DEADLINE_SECONDS
+
+T = TypeVar("T")
+
+CONNECTIONS_PER_NODE = 16
+CAPACITY_CLIENTS = 128
+CAPACITY_SECONDS = 4
+OVERLOAD_FACTOR = 3
+GREEDY_CLIENTS = 32
+# This bounds the memory of the nodes' disks.
+MAX_GREEDY_PUTS = 300
+
+
+def run(burst: Callable[..., Coroutine[None, None, T]], *arguments: object) -> T:
+    """The entry point in the other process."""
+    # The collector's pauses would distort the load.
+    gc.disable()
+    return asyncio.run(burst(*arguments))
+
+
+class Burst:
+    """Sends calls over several connections in turn, and records when each one has succeeded."""
+
+    def __init__(self, endpoints: Sequence[Endpoint], method: str, messages: Iterator[bytes]) -> None:
+        self.successes: list[float] = []
+        self._channels = [Channel(endpoint) for endpoint in endpoints]
+        self._turns = itertools.cycle(self._channels)
+        self._method, self._messages = method, messages
+        self._end = 0.0
+
+    @contextlib.asynccontextmanager
+    async def lasting(self, seconds: float) -> AsyncIterator[asyncio.TaskGroup]:
+        """Connects, and runs a block and its tasks for this long. Then the clients disappear."""
+        await asyncio.gather(*(channel.connection() for channel in self._channels))
+        self._end = time.monotonic() + seconds
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(seconds), asyncio.TaskGroup() as tasks:
+                    yield tasks
+                    await asyncio.Event().wait()
+        finally:
+            for channel in self._channels:
+                channel.close()
+
+    async def call(self) -> bool:
+        try:
+            connection = await next(self._turns).connection()
+            await connection.call(self._method, next(self._messages))
+        except (OSError, CheckError):
+            return False
+        self.successes.append(time.monotonic())
+        return True
+
+    async def closed_loop(self, clients: int, seconds: float, limit: float = math.inf) -> None:
+        async def client() -> None:
+            while len(self.successes) < limit:
+                if not await self.call():
+                    await asyncio.sleep(0.05)
+
+        async with self.lasting(seconds) as tasks:
+            for _ in range(clients):
+                tasks.create_task(client())
+
+    def recent_rate(self, seconds: float) -> float:
+        """Returns the successes per second in the last part of the burst."""
+        return sum(at > self._end - seconds for at in self.successes) / seconds
+
+
+def small_txns(endpoints: Sequence[Endpoint]) -> Burst:
+    def txn(number: int) -> bytes:
+        return etcd.txn(puts=[etcd.put(b"burst/%d/%d" % (number, key), random.randbytes(200)) for key in range(10)])
+
+    return Burst([*endpoints] * CONNECTIONS_PER_NODE, etcd.TXN, itertools.cycle([txn(it) for it in range(5000)]))
+
+
+async def capacity(endpoints: Sequence[Endpoint]) -> float:
+    """Returns the Txns per second that the cluster completes for clients who wait."""
+    burst = small_txns(endpoints)
+    await burst.closed_loop(CAPACITY_CLIENTS, CAPACITY_SECONDS)
+    rate = burst.recent_rate(CAPACITY_SECONDS - 1)
+    require(rate, "no Txn has succeeded without overload")
+    return rate
+
+
+async def overload(endpoints: Sequence[Endpoint], capacity: float, seconds: float) -> float:
+    """Returns the Txns per second that complete in time in the second half. In the first, the queues still fill."""
+    burst, rate = small_txns(endpoints), OVERLOAD_FACTOR * capacity
+    sent, longest_delay = 0, 0.0
+    async with burst.lasting(seconds) as tasks:
+        began = time.monotonic()
+        while True:
+            for _ in range(int((time.monotonic() - began) * rate) - sent):
+                tasks.create_task(burst.call())
+                sent += 1
+            asleep = time.monotonic()
+            await asyncio.sleep(0.01)
+            longest_delay = max(longest_delay, time.monotonic() - asleep)
+
+    require(longest_delay < DEADLINE_SECONDS / 5, f"this machine cannot generate {rate:.0f} Txns a second")
+    return burst.recent_rate(seconds / 2)
+
+
+async def greedy_puts(endpoint: Endpoint, seconds: float) -> float:
+    """Returns the puts per second that have succeeded."""
+    value = random.randbytes(1_000_000)
+    puts = (etcd.put(b"burst/%d" % (number % 50), value) for number in itertools.count())
+    burst = Burst([endpoint] * 4, etcd.PUT, puts)
+    await burst.closed_loop(GREEDY_CLIENTS, seconds, MAX_GREEDY_PUTS)
+    return burst.recent_rate(seconds)

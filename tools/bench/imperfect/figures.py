@@ -1,0 +1,58 @@
+"""The result of one row on one system, and the targets that it is compared with."""
+
+import itertools
+import math
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+DEADLINE_SECONDS = 5
+# A shorter time without a successful put does not count as one more pause.
+PAUSE_SECONDS = 0.5
+
+
+@dataclass
+class Figures:
+    """Times are in seconds. A failed request counts with its deadline."""
+
+    pause: float
+    pauses: int
+    put_p50: float
+    put_p99: float
+    get_p99: float
+    renewal_gap: float
+    requests: int
+    failed: int
+    recoveries: int = 0  # elections, for etcd
+    goodput: float | None = None  # the share of the capacity that completes in time under overload
+    violations: list[str] = field(default_factory=list)  # of the ledger
+    notes: list[str] = field(default_factory=list)
+
+
+@dataclass(frozen=True)
+class Targets:
+    pause: float = math.inf
+    pauses: float = math.inf
+    recoveries: float = math.inf
+    renewal_gap: float = math.inf
+    goodput: float = 0
+
+    def missed_by(self, figures: Figures) -> list[str]:
+        checks = {
+            f"pause above {self.pause:g} s": figures.pause > self.pause,
+            f"pauses above {self.pauses:g}": figures.pauses > self.pauses,
+            f"recoveries above {self.recoveries:g}": figures.recoveries > self.recoveries,
+            f"renewal gap above {self.renewal_gap:g} s": figures.renewal_gap > self.renewal_gap,
+            f"goodput below {self.goodput:.0%}": (figures.goodput or 0) < self.goodput,
+        }
+        return [target for target, is_missed in checks.items() if is_missed]
+
+
+def percentile(latencies: Iterable[float], share: float) -> float:
+    ordered = sorted(latencies) or [DEADLINE_SECONDS]
+    return ordered[int(len(ordered) * share)]
+
+
+def gaps(successes: Iterable[float], began: float, ended: float, stopped: float) -> list[float]:
+    """Returns the times without a success that begin during a fault. The last one lasts at most until `stopped`."""
+    moments = [began, *sorted(at for at in successes if at > began), stopped]
+    return [later - earlier for earlier, later in itertools.pairwise(moments) if earlier < ended]

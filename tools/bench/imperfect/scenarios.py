@@ -1,0 +1,158 @@
+"""The faults, the nodes that they afflict, and Plinth's targets."""
+
+import asyncio
+import dataclasses
+import itertools
+import multiprocessing
+from collections.abc import Awaitable, Callable, Coroutine
+from concurrent.futures import ProcessPoolExecutor
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+from . import bursts
+from .figures import Targets
+from .machines import NODES, Machines, sent_by, sent_to
+from .systems import ENDPOINTS, System
+
+T = TypeVar("T")
+
+# The nodes of Raft's leader and of Plinth's director, and the remaining one.
+ROLES = "leader", "director", "third"
+# Each node's share of a processor beside a burst. One Python process can overload nodes this small.
+SMALL_NODE = 0.2
+
+
+@dataclass
+class Stage:
+    """What a scenario acts on, and what it finds beyond the ledger's figures."""
+
+    machines: Machines
+    system: System
+    victims: list[int]
+    entry: int  # the ledger's node, which is no victim
+    seconds: float
+    capacity: float = 0
+    goodput: float | None = None
+    notes: list[str] = field(default_factory=list)
+    _pool: ProcessPoolExecutor | None = None
+
+    async def in_other_process(self, burst: Callable[..., Coroutine[None, None, T]], *arguments: object) -> T:
+        self._pool = self._pool or ProcessPoolExecutor(1, multiprocessing.get_context("spawn"))
+        return await asyncio.wrap_future(self._pool.submit(bursts.run, burst, *arguments))
+
+    async def drop_packets(self, *matches: str) -> None:
+        await asyncio.to_thread(self.machines.drop_packets, *matches)
+
+
+Action = Callable[[Stage], Awaitable[None]]
+
+
+async def nothing(_: Stage) -> None:
+    pass
+
+
+async def kill(stage: Stage) -> None:
+    stage.machines.kill(stage.victims[0])
+
+
+async def freeze(stage: Stage) -> None:
+    stage.machines.freeze(stage.victims[0])
+
+
+async def deafen(stage: Stage) -> None:
+    await stage.drop_packets(sent_to(stage.victims[0]))
+
+
+async def cut(stage: Stage) -> None:
+    await stage.drop_packets(*(f"{sent_by(a)} {sent_to(b)}" for a, b in itertools.permutations(stage.victims)))
+
+
+async def starve(stage: Stage) -> None:
+    stage.machines.limit_processor(stage.victims[0], 0.03)
+
+
+async def drop_large_packets(stage: Stage) -> None:
+    await stage.drop_packets(f"{sent_to(stage.victims[0])} meta length > 1400")
+
+
+async def flap(stage: Stage) -> None:
+    # The node is up for long enough to be given its roles again.
+    (node,) = stage.victims
+    for cycle in range(max(1, round(stage.seconds / 9))):
+        if cycle:
+            await asyncio.sleep(8)
+        stage.machines.kill(node)
+        await asyncio.sleep(1)
+        stage.machines.start(node, stage.system.command(node))
+
+
+async def flap_link(stage: Stage) -> None:
+    (node,) = stage.victims
+    for cycle in range(max(1, round(stage.seconds / 5))):
+        if cycle:
+            await asyncio.sleep(3)
+        await stage.drop_packets(sent_by(node), sent_to(node))
+        await asyncio.sleep(2)
+        await stage.drop_packets()
+
+
+async def shrink_nodes(stage: Stage) -> None:
+    for node in NODES:
+        stage.machines.limit_processor(node, SMALL_NODE, period_ms=20)
+
+
+async def measure_capacity(stage: Stage) -> None:
+    await shrink_nodes(stage)
+    stage.capacity = await stage.in_other_process(bursts.capacity, ENDPOINTS)
+
+
+async def overload(stage: Stage) -> None:
+    rate = await stage.in_other_process(bursts.overload, ENDPOINTS, stage.capacity, stage.seconds)
+    stage.goodput = rate / stage.capacity
+    stage.notes.append(f"capacity {stage.capacity:.0f} Txns/s")
+
+
+async def put_greedily(stage: Stage) -> None:
+    rate = await stage.in_other_process(bursts.greedy_puts, ENDPOINTS[stage.entry], stage.seconds)
+    stage.notes.append(f"{rate:.1f} large puts/s")
+
+
+@dataclass(frozen=True)
+class Scenario:
+    fault: Action  # The measurement lasts `seconds`, or until this returns if that is later.
+    seconds: float
+    targets: Targets
+    victims: tuple[str, ...] = ()  # by their roles
+    prepare: Action = nothing
+    puts_per_second: int = 50
+    value_bytes: int = 100
+
+
+def on_each(name: str, scenario: Scenario, victims: int = 1) -> dict[str, Scenario]:
+    """Returns a row for each choice of victims."""
+    choices = itertools.combinations(ROLES, victims)
+    return {"-".join([name, *roles]): dataclasses.replace(scenario, victims=roles) for roles in choices}
+
+
+SILENCE = Targets(pause=0.8)
+ONE_PAUSE = Targets(pause=1.5, pauses=1)
+FLAPPING = Targets(recoveries=3)
+BUSY = Targets(recoveries=0, renewal_gap=2)
+
+# Plinth first reconsiders a bad node after 5 s, so a fault lasts long enough for a second recovery to show.
+SCENARIOS = {
+    "healthy": Scenario(nothing, 4, Targets(recoveries=0)),
+    **on_each("kill", Scenario(kill, 8, Targets(pause=0.3))),
+    **on_each("freeze", Scenario(freeze, 8, SILENCE)),
+    **on_each("deaf", Scenario(deafen, 8, SILENCE)),
+    **on_each("cut", Scenario(cut, 8, SILENCE), victims=2),
+    **on_each("starved", Scenario(starve, 15, ONE_PAUSE)),
+    **on_each("mtu", Scenario(drop_large_packets, 15, ONE_PAUSE, value_bytes=2000)),
+    **on_each("flap", Scenario(flap, 60, FLAPPING)),
+    **on_each("link-flaps", Scenario(flap_link, 60, FLAPPING)),
+    # A queue that never refuses anything completes its requests in time for the first 7.5 s.
+    "overload": Scenario(
+        overload, 16, dataclasses.replace(BUSY, goodput=0.7), prepare=measure_capacity, puts_per_second=10
+    ),
+    "greedy-puts": Scenario(put_greedily, 10, BUSY, prepare=shrink_nodes, puts_per_second=10),
+}
