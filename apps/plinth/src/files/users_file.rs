@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, anyhow};
 use plinth_api::users::SetToken;
 use plinth_node::cluster_file::token_hash;
-use plinth_system_config::{Grant, Permission, User, check_users};
+use plinth_system_config::{Grant, Permission, User, UserError, check_users};
 use plinth_types::{Key, UserName};
 use serde::Deserialize;
 
@@ -20,8 +20,8 @@ pub(crate) struct Declaration {
     write: Vec<Key>,
     watch: Vec<Key>,
     administer: bool,
-    pub(crate) requests_per_second: u32,
-    pub(crate) storage_bytes: u64,
+    requests_per_second: u32,
+    storage_bytes: u64,
     token_file: Option<PathBuf>,
     /// The contents of `token_file`.
     #[serde(skip)]
@@ -29,7 +29,7 @@ pub(crate) struct Declaration {
 }
 
 impl Declaration {
-    pub(crate) fn grants(&self) -> BTreeSet<Grant> {
+    fn grants(&self) -> BTreeSet<Grant> {
         let administered = Vec::from_iter(self.administer.then(Key::default));
         let mut grants = BTreeSet::new();
         for (permission, prefixes) in [
@@ -43,7 +43,7 @@ impl Declaration {
         grants
     }
 
-    fn user(&self) -> User {
+    pub(crate) fn user(&self) -> User {
         User {
             tokens: self.token.iter().map(|it| token_hash(it.token.as_bytes())).collect(),
             grants: self.grants(),
@@ -75,15 +75,20 @@ pub(crate) fn read(file: &Path) -> Result<Declarations, String> {
     Ok(declarations)
 }
 
+/// Returns the declared users, unless a cluster would refuse one of them.
+pub(crate) fn users(declarations: &Declarations) -> Result<BTreeMap<UserName, User>, UserError> {
+    let users = declarations.iter().map(|(name, it)| (name.clone(), it.user())).collect();
+    check_users(&users)?;
+    Ok(users)
+}
+
 /// Returns the users with which `--users-file` founds a cluster, or none without the flag.
 pub(crate) fn founding_users(file: Option<&Path>) -> anyhow::Result<BTreeMap<UserName, User>> {
     let Some(file) = file else { return Ok(BTreeMap::new()) };
     let flag = || format!("--users-file {}", file.display());
 
     let declarations = read(file).map_err(|why| anyhow!(why)).with_context(flag)?;
-    let users = declarations.into_iter().map(|(name, it)| (name, it.user())).collect();
-    check_users(&users).with_context(flag)?;
-    Ok(users)
+    users(&declarations).with_context(flag)
 }
 
 /// Refuses `--users-file` for an existing cluster that began without users. Ignoring it would leave that cluster open.

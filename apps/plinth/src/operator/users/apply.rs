@@ -1,33 +1,39 @@
 //! `plinth users apply`: makes the cluster's users match a file. A run that fails halfway can simply be repeated.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod plan;
+
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use plinth_api::users::{ListedUser, NewUser};
-use plinth_system_config::{Amendment, User};
-use plinth_types::UserName;
+use plinth_api::users::NewUser;
+use plinth_node::cluster_file::token_hash;
+use plinth_system_config::User;
 use reqwest::Method;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::json;
 use tokio::time::Instant;
 
+use self::plan::{Action, Step, Users, plan};
 use crate::cli::AskArgs;
 use crate::connection::request::{Refused, Sent, exchange, insist};
+use crate::connection::token;
 use crate::files::users_file::{self, Declarations};
 use crate::operator::change::{CHANGE, send};
 use crate::output::{FAILURE, USAGE, say};
+use crate::signals::on_interrupt;
 
 /// How long changes are retried, for example during a recovery.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+const REPEAT: &str = "repeat the command to finish";
 
 /// The users in `/v1/config`, which comes from the coordinators. A gateway's own list may lag.
 #[derive(Deserialize)]
 struct Configuration {
     #[serde(default)]
-    users: BTreeMap<UserName, User>,
+    users: Users,
     /// True if the caller may not see the users.
     #[serde(default)]
     redacted: bool,
@@ -36,77 +42,79 @@ struct Configuration {
 pub(super) fn apply(args: &AskArgs, file: &Path, prune: bool) -> Result<(), Refused> {
     let invalid = |why: &str| Refused::new(USAGE, format!("{}: {why}", file.display()));
     let declarations = users_file::read(file).map_err(|why| invalid(&why))?;
-    if prune && declarations.is_empty() {
+    let declared = users_file::users(&declarations).map_err(|error| invalid(&error.to_string()))?;
+    if prune && declared.is_empty() {
         return Err(invalid("it has no user, so --prune would open the cluster to everyone"));
     }
+    let caller = token::named(args).map_err(|why| Refused::new(USAGE, why))?;
+    let caller = caller.map(|token| token_hash(token.as_bytes()));
+    on_interrupt(|| format!("interrupted; {REPEAT}"));
 
     let deadline = Instant::now() + TIMEOUT;
     let mut removed = BTreeSet::new();
+    let mut refused: Option<(Step, Refused)> = None;
     loop {
-        let Configuration { users, redacted } =
-            insist(args, "/v1/config", &Sent::Nothing)?.read()?;
-        if redacted {
-            let message = "only the administrator may change users; use --admin-token-file FILE";
-            return Err(Refused::new(FAILURE, message.to_owned()));
-        }
-        removed.extend(users.keys().filter(|it| prune && !declarations.contains_key(*it)).cloned());
+        let steps = plan(&current_users(args)?, &declared, prune, caller)
+            .map_err(|why| Refused::new(FAILURE, format!("{}: {why}", file.display())))?;
+        let removals = steps.iter().filter(|(_, action)| *action == Action::Remove);
+        removed.extend(removals.map(|(name, _)| name.clone()));
 
-        match converge(args, &users, &declarations, &removed) {
-            Ok(()) => break,
-            Err(error) if (error.may_pass() || error.is_unknown()) && Instant::now() < deadline => {
+        // A late request, such as that of a killed run, may have taken the step first. Otherwise its refusal stands.
+        if let Some((_, error)) = refused.take().filter(|(step, _)| steps.contains(step)) {
+            return Err(unfinished(error));
+        }
+
+        let failure = steps.into_iter().find_map(|step| {
+            let error = execute(args, &step, &declarations).err()?;
+            Some((step, error))
+        });
+        match failure {
+            None => break,
+            Some((_, error)) if Instant::now() >= deadline => return Err(unfinished(error)),
+            Some((_, error)) if error.may_pass() || error.is_unknown() => {
                 std::thread::park_timeout(RETRY_INTERVAL);
             }
-            Err(error) => return Err(error),
+            Some(failure) => refused = Some(failure),
         }
     }
 
     if args.json {
-        say(&json!({"applied": Vec::from_iter(declarations.keys()), "removed": removed}));
+        say(&json!({"applied": Vec::from_iter(declared.keys()), "removed": removed}));
     } else {
-        declarations.keys().for_each(|name| say(&format_args!("applied {name}")));
+        declared.keys().for_each(|name| say(&format_args!("applied {name}")));
         removed.iter().for_each(|name| say(&format_args!("removed {name}")));
     }
     Ok(())
 }
 
-/// Sends the changes. The cluster ignores those that change nothing.
-fn converge(
-    args: &AskArgs,
-    current: &BTreeMap<UserName, User>,
-    declarations: &Declarations,
-    removed: &BTreeSet<UserName>,
-) -> Result<(), Refused> {
-    for (name, declaration) in declarations {
-        let grants = declaration.grants();
-        let requests_per_second = Some(declaration.requests_per_second);
-        let storage_bytes = Some(declaration.storage_bytes);
+fn current_users(args: &AskArgs) -> Result<Users, Refused> {
+    let Configuration { users, redacted } = insist(args, "/v1/config", &Sent::Nothing)?.read()?;
+    if redacted {
+        let message = "only the administrator may change users; use --admin-token-file FILE";
+        return Err(Refused::new(FAILURE, message.to_owned()));
+    }
+    Ok(users)
+}
 
-        if let Some(user) = current.get(name) {
-            let revoke = &user.grants - &grants;
-            let amendment = Amendment { grant: grants, revoke, requests_per_second, storage_bytes };
-            send::<ListedUser>(args, Method::PATCH, &format!("/v1/users/{name}"), &amendment)?;
-        } else {
-            let user = NewUser {
-                name: name.clone(),
-                grants,
-                expires_unix_ms: None,
-                requests_per_second: requests_per_second.filter(|rate| *rate > 0),
-                storage_bytes: storage_bytes.filter(|bytes| *bytes > 0),
-            };
-            send::<IgnoredAny>(args, Method::POST, "/v1/users", &user)?;
+fn unfinished(error: Refused) -> Refused {
+    let message = format!("{error}\nhint: the file may be partly applied; {REPEAT}");
+    error.reworded(message)
+}
+
+fn execute(args: &AskArgs, (name, action): &Step, all: &Declarations) -> Result<(), Refused> {
+    let (path, token_path) = (format!("/v1/users/{name}"), format!("/v1/users/{name}/token"));
+    let response = match action {
+        Action::Add => {
+            let User { grants, requests_per_second, storage_bytes, .. } = all[name].user();
+            let (name, expires_unix_ms) = (name.clone(), None);
+            let user =
+                NewUser { name, grants, expires_unix_ms, requests_per_second, storage_bytes };
+            send::<IgnoredAny>(args, Method::POST, "/v1/users", &user)
         }
-    }
-
-    // Remove only after adding, because a cluster without users is open to everyone.
-    for name in removed.iter().filter(|name| current.contains_key(*name)) {
-        exchange(args, &format!("/v1/users/{name}"), &Sent::Delete, CHANGE)?;
-    }
-
-    // Tokens come last, so that a renamed user can keep its own.
-    for (name, declaration) in declarations {
-        if let Some(token) = &declaration.token {
-            send::<ListedUser>(args, Method::PUT, &format!("/v1/users/{name}/token"), token)?;
-        }
-    }
-    Ok(())
+        Action::SetToken => send(args, Method::PUT, &token_path, &all[name].token),
+        Action::ReleaseTokens => send(args, Method::POST, &token_path, &json!({})),
+        Action::Amend(amendment) => send(args, Method::PATCH, &path, amendment),
+        Action::Remove => exchange(args, &path, &Sent::Delete, CHANGE)?.read(),
+    };
+    response.map(drop)
 }
