@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use plinth_api::ErrorCode;
 use plinth_api::coordinator::{
     CARRY_OUT, CarryOut, Loss, NODES, Nodes, RECOVERY_PLAN, RecoveryPlan,
 };
@@ -25,8 +26,19 @@ const CARRYING_OUT: Duration = Duration::from_secs(60);
 pub(crate) fn recover(args: &RecoverArgs) -> ExitCode {
     match try_to_recover(args) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => failed(failure),
+        Err(failure) => failed(with_hint(args, failure)),
     }
+}
+
+/// The coordinators finish a plan even if the command dies. Whoever repeats it has not been told what comes next.
+fn with_hint(args: &RecoverArgs, failure: Refused) -> Refused {
+    let Some(id) = args.plan.as_ref().filter(|_| failure.is(ErrorCode::NotFound)) else {
+        return failure;
+    };
+    let message = format!(
+        "{failure}\nhint: an earlier run may have applied plan {id}; if so, follow the recovery with `plinth status`, and then restore the keys that the plan lists as losses"
+    );
+    failure.reworded(message)
 }
 
 /// Refuses a name in `--without` that the cluster never had. The coordinators would ignore it.

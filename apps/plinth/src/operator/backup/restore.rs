@@ -15,9 +15,13 @@ use crate::client::escapes::unescape;
 use crate::connection::bucket::describe;
 use crate::connection::request::{Refused, Sent};
 use crate::output::{FAILURE, USAGE, note};
+use crate::signals::on_interrupt;
 
 const OLDER_GATEWAY: &str = "this gateway runs an earlier release, whose --overwrite deletes the target first and \
     does not restore keys with a TTL; finish the upgrade first to avoid this";
+
+const INTERRUPTED: &str = "interrupted; a restore that has begun continues in the cluster: see `plinth backup status`, or end it \
+    with `plinth restore --cancel`";
 
 pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
     exit(restore_prefix(args))
@@ -50,6 +54,10 @@ fn restore_prefix(args: &RestoreArgs) -> Result<(), Refused> {
         return cancel(ask, path, select);
     }
     let request = request(args)?;
+    if !args.dry_run {
+        on_interrupt(|| INTERRUPTED.to_owned());
+    }
+
     let response: Value = send(ask, path, &Sent::Post(&json!(request)))?.read()?;
     let is_older = response.get("is_counting").is_none();
     let mut planned: PlannedRestore =
