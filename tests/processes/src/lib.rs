@@ -3,6 +3,7 @@
 
 pub mod added;
 pub mod golden;
+pub mod kills;
 pub mod machines;
 pub mod otlp;
 pub mod s3;

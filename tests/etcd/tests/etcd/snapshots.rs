@@ -1,12 +1,12 @@
 //! Snapshots take a cluster to a real etcd, and back.
 
-use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::process::Command;
 
 use anyhow::ensure;
 use etcd_client::{GetOptions, Txn, TxnOp, WatchOptions};
 use plinth_test_etcd::{Etcd, Plinth, etcdctl};
-use plinth_test_processes::eventually;
+use plinth_test_processes::kills::{Ending, Killer};
+use plinth_test_processes::{eventually, rounds};
 use serde_json::Value;
 use tonic::Code;
 
@@ -15,6 +15,9 @@ use crate::cases::{Session, assert_refused, block_on, fields, next};
 use crate::kv::COMPACTED;
 
 type Rows = Vec<(Vec<u8>, Vec<u8>, [i64; 4])>;
+
+/// The write with which an import sends its first keys. It follows a dry run and the beginning.
+const FIRST_BATCH: u32 = 3;
 
 #[test]
 fn every_node_of_a_protected_cluster_gives_snapshots_only_to_administrators() -> Outcome {
@@ -161,49 +164,41 @@ async fn fill_to_the_limits(url: &str) -> Outcome {
     session.put_leased(&format!("k/{}", "b".repeat(9_898)), "", lease).await.map(drop)
 }
 
-/// Kills imports at seeded moments, and leaves the cluster with the last one unfinished.
+/// Kills an import at each of its writes, and leaves the cluster with the last one unfinished.
 fn kill_imports(mut plinth: Plinth, file: &str, saved: &Rows) -> anyhow::Result<Plinth> {
-    let is_fenced = |plinth: &Plinth| {
-        anyhow::Ok(
-            plinth.cluster.status()?.findings.iter().any(|it| it.kind == "import_unfinished"),
-        )
-    };
-    let mut random: u64 = std::env::var("PLINTH_IMPORT_SEED").map_or(Ok(1), |it| it.parse())?;
+    let mut killer = Killer::new(plinth.cluster.gateway()?, plinth.cluster.directory())?;
+    for _ in 0..rounds()?.div_ceil(3) {
+        let mut write = 1;
+        let (status, output) = loop {
+            if let Ending::Exited(status, output) = killer.kill_at(write, &["import", file])? {
+                break (status, output);
+            }
+            let count = served_keys(&plinth)?;
+            assert!([None, Some(0), Some(saved.len())].contains(&count), "{write}: {count:?} keys");
 
-    for round in 0..6 {
-        random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        let moment = Duration::from_millis((random >> 33) % 3_000);
-        let mut import = plinth.cli.command(&["import", file]).stdout(Stdio::null()).spawn()?;
-        std::thread::park_timeout(moment);
-        import.kill()?;
-        import.wait()?;
+            // Otherwise the next run takes the import over.
+            if count.is_some_and(|count| count > 0) || write % 3 == 0 {
+                empty(&plinth)?;
+            }
+            write += 1;
+        };
 
-        // A request of the dead command may still be running, so the state can change between two looks.
-        let what = format!("round {round}, killed after {moment:?}");
-        let count = eventually(&what, || {
-            let response = plinth.cluster.http().get(listing(&plinth)?).send()?.json::<Value>()?;
-            let is_refused = response.to_string().contains("plinth import --abandon");
-            ensure!(response["keys"].is_array() || is_refused && is_fenced(&plinth)?, "{response}");
-            Ok(response["keys"].as_array().map(Vec::len))
+        // The last request of the previous run may have finished the import meanwhile.
+        let was_finished =
+            ["already has keys", "had already finished"].map(|it| output.contains(it));
+        ensure!(status.success() || was_finished.contains(&true), "{output}");
+        assert!(write > FIRST_BATCH + 1, "the import has ended at write {write}: {output}");
+        eventually("all keys", || {
+            ensure!(served_keys(&plinth)? == Some(saved.len()));
+            Ok(())
         })?;
-        assert!([None, Some(0), Some(saved.len())].contains(&count), "{what}: {count:?} keys");
-
-        // Otherwise the next round takes the import over.
-        if count.is_some() || round % 2 == 0 {
-            empty(&plinth)?;
-        }
+        empty(&plinth)?;
     }
 
     // A fenced cluster starts again, and is still fenced.
-    empty(&plinth)?;
-    let mut import = plinth.cli.command(&["import", file]).spawn()?;
-    let fenced = eventually("the fence is up", || {
-        ensure!(is_fenced(&plinth)?, "no finding");
-        Ok(())
-    });
-    import.kill()?;
-    import.wait()?;
-    fenced?;
+    let ending = killer.kill_at(FIRST_BATCH, &["import", file])?;
+    ensure!(matches!(ending, Ending::Killed), "{ending:?}");
+    assert_eq!(served_keys(&plinth)?, None);
 
     let port = plinth.url().rsplit(':').next().unwrap().to_owned();
     plinth = plinth.restart(&["dev", "--nodes", "1", "--etcd-port", &port])?;
@@ -211,8 +206,19 @@ fn kill_imports(mut plinth: Plinth, file: &str, saved: &Rows) -> anyhow::Result<
     Ok(plinth)
 }
 
-fn listing(plinth: &Plinth) -> anyhow::Result<String> {
-    Ok(format!("{}/v1/keys?prefix=&keys_only=true&limit=5000", plinth.cluster.gateway()?))
+/// Returns the number of keys, or `None` if the cluster is fenced and says how to continue.
+fn served_keys(plinth: &Plinth) -> anyhow::Result<Option<usize>> {
+    let url = format!("{}/v1/keys?prefix=&keys_only=true&limit=5000", plinth.cluster.gateway()?);
+
+    // A request of the dead command may still be running, so the state can change between two looks.
+    eventually("keys, or a refusal with its finding", || {
+        let response = plinth.cluster.http().get(&url).send()?.json::<Value>()?;
+        let is_refused = response.to_string().contains("plinth import --abandon");
+        let findings = plinth.cluster.status()?.findings;
+        let is_fenced = findings.iter().any(|it| it.kind == "import_unfinished");
+        ensure!(response["keys"].is_array() || is_refused && is_fenced, "{response}");
+        Ok(response["keys"].as_array().map(Vec::len))
+    })
 }
 
 /// Abandons an unfinished import, or deletes the keys of a finished one.

@@ -29,6 +29,7 @@ mod interactive;
 mod issuers;
 mod join;
 mod keys;
+mod kills;
 mod links;
 mod manual;
 mod members;

@@ -9,7 +9,8 @@ use plinth_api::gateway::{ClusterStatus, Written};
 use plinth_api::storage::Status;
 use plinth_system_config::{BootstrapSource, Parameters, SystemConfig};
 use plinth_test_processes::cluster::{Cluster, Starting, free_port};
-use plinth_test_processes::{eventually, executable, stores};
+use plinth_test_processes::kills::{Ending, Killer};
+use plinth_test_processes::{added, eventually, executable, stores};
 use plinth_types::{ServiceRef, Tag, Version};
 
 use crate::Outcome;
@@ -77,6 +78,40 @@ impl Stuck<'_> {
         })?;
         self.starting.ready()
     }
+
+    /// Kills the command that applies the plan, repeats it as an operator would, and waits until the cluster is ready.
+    fn carry_out_despite_a_kill(self, plan: &RecoveryPlan) -> anyhow::Result<Cluster> {
+        let current_id = || -> anyhow::Result<String> {
+            let now = self.plan()?;
+            ensure!(now.source == plan.source, "{now:#?} after {plan:#?}");
+            Ok(now.id)
+        };
+        let mut killer = Killer::new(&self.gateway, self.directory)?;
+        let id = eventually("the command is killed", || {
+            let id = current_id()?;
+            let ending = killer.kill_at(1, &["recover", "--plan", &id])?;
+            ensure!(matches!(ending, Ending::Killed), "{ending:?}");
+            Ok(id)
+        })?;
+
+        let again = self.recover(&["--plan", &id])?;
+        let said = String::from_utf8_lossy(&again.stderr);
+        let advice = ["plinth status", "/v1/status", "decide again", "retry later", "check before"];
+        ensure!(again.status.success() || advice.iter().any(|it| said.contains(it)), "{again:?}");
+
+        // If the plan had changed, neither run has applied it.
+        if !again.status.success() {
+            eventually("a ready cluster, or an applied plan", || {
+                let url = format!("{}/v1/status", self.gateway);
+                let status: ClusterStatus = self.starting.http().get(url).send()?.json()?;
+                ensure!(
+                    status.ready || self.recover(&["--plan", &current_id()?])?.status.success()
+                );
+                Ok(())
+            })?;
+        }
+        self.starting.ready()
+    }
 }
 
 fn has_risk(plan: &RecoveryPlan, words: &str) -> Outcome {
@@ -137,6 +172,11 @@ fn a_ready_cluster_leaves_nothing_to_decide() -> Outcome {
         ensure!(said.contains("no manual recovery is needed"), "{said}");
     }
     ensure!(cluster.epoch()? == epoch);
+    added::refused(
+        &cluster,
+        &["recover", "--plan", "0"],
+        "an earlier run may have applied plan 0",
+    )?;
     cluster.stop()
 }
 
@@ -163,7 +203,7 @@ fn a_configuration_that_nothing_shows_to_be_the_newest_is_the_operators_to_choos
     let words = stuck.recover(&["--dry-run"])?;
     let words = String::from_utf8(words.stdout)?;
     ensure!(words.contains(&format!("plinth recover --plan {}", plan.id)), "{words}");
-    let cluster = stuck.carry_out(&plan)?;
+    let cluster = stuck.carry_out_despite_a_kill(&plan)?;
     has_its_data(&cluster)?;
     cluster.stop()
 }
@@ -303,7 +343,7 @@ fn a_cluster_without_its_logs_goes_on_from_its_storages_if_the_operator_says_so(
     ensure!(plan.action.contains("from the data on the storages' disks"), "{plan:#?}");
     has_risk(&plan, "on disk up to version")?;
     has_risk(&plan, "log-1@node-1")?;
-    let cluster = stuck.carry_out(&plan)?;
+    let cluster = stuck.carry_out_despite_a_kill(&plan)?;
     has_its_data(&cluster)?;
     let now: SystemConfig<ServiceRef> = cluster.get_json("/v1/config")?;
     ensure!(now.stamp() > config.stamp() && now.layout.logs.len() == config.layout.logs.len());
