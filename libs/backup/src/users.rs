@@ -118,6 +118,7 @@ pub async fn restored_config(store: &Store, restore: &Restore) -> Result<Config,
     for successor in successors(own, &clusters, &writers) {
         restrict(&mut config.users, &successor.users);
         restrict_issuers(&mut config.issuers, &successor.issuers);
+        config.parameters.require_credentials |= successor.parameters.require_credentials;
     }
     Ok(config)
 }

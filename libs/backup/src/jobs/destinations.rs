@@ -39,9 +39,14 @@ pub(super) struct History {
     pub(super) destinations: Vec<Destination>,
 }
 
-/// Identifies the users and issuers of a configuration.
+/// Identifies the users and issuers of a configuration, and whether it is closed without users.
 pub(super) fn fingerprint(config: &Config) -> u64 {
-    let json = serde_json::to_vec(&(&config.users, &config.issuers)).unwrap_or_default();
+    let mut json = serde_json::to_vec(&(&config.users, &config.issuers)).unwrap_or_default();
+
+    // Every other fingerprint must equal that of release 0.3.0, whose gateways share the row during an upgrade.
+    if config.users.is_empty() && !config.is_open() {
+        json.extend_from_slice(b"closed");
+    }
     digest(&SHA256, &json).as_ref().first_chunk().copied().map_or(0, u64::from_be_bytes)
 }
 

@@ -150,4 +150,16 @@ mod tests {
         config.epoch.0 -= 1;
         assert_eq!(count(&config, Cause::Request), 0, "this gateway is out of date");
     }
+
+    #[test]
+    fn required_credentials_are_sent_only_if_nothing_else_closes_the_cluster() {
+        let with_users = sample();
+        let without_users = Config { users: [].into(), ..sample() };
+        for (mut config, expected) in [(with_users, 0), (without_users, 1)] {
+            let mut history = History::default();
+            history.add(&Location::default(), &config);
+            config.parameters.require_credentials = 1;
+            assert_eq!(outdated(&history, &config, Cause::Check).len(), expected);
+        }
+    }
 }

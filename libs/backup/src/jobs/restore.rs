@@ -220,13 +220,17 @@ async fn fence(env: &Env, restore: &Restore) -> Result<(), Error> {
 
 /// Makes the restore's keys available. A restored cluster gets its users in the same change, so it is never open to all.
 async fn end(env: &Env, restore: &Restore) -> Result<(), Error> {
-    let (mut users, mut issuers) = (BTreeMap::new(), BTreeMap::new());
+    let (mut users, mut issuers, mut require_credentials) =
+        (BTreeMap::new(), BTreeMap::new(), false);
     if restore.target.is_none() {
         let store = env.open(&restore.location).await?;
         let original = restored_config(&store, restore).await?;
         History::update(env, |history| history.add_origin(&restore.location, &original)).await?;
         (users, issuers) = (original.users, original.issuers);
+        require_credentials = original.parameters.require_credentials != 0;
     }
-    let completed = env.database.read_version(WITHIN).await?;
-    order(env, BackupChange::EndRestore { id: restore.id.clone(), completed, users, issuers }).await
+
+    let (id, completed) = (restore.id.clone(), env.database.read_version(WITHIN).await?);
+    order(env, BackupChange::EndRestore { id, completed, users, issuers, require_credentials })
+        .await
 }

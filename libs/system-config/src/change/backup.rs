@@ -98,6 +98,9 @@ pub enum BackupChange {
         users: BTreeMap<UserName, User>,
         /// The issuers to add.
         issuers: BTreeMap<String, Issuer>,
+        /// True if the configuration that has these users also has the parameter of this name.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        require_credentials: bool,
     },
 }
 
@@ -199,7 +202,7 @@ impl Recorded {
                 other.map_or(Ok(()), restoring)?;
                 config.backups.restore = Some(*restore);
             }
-            BackupChange::EndRestore { id, completed, users, issuers } => {
+            BackupChange::EndRestore { id, completed, users, issuers, require_credentials } => {
                 let ended = config.backups.restore.take_if(|restore| restore.id == id);
                 if let Some(import) = ended.as_ref().filter(|it| it.is_import())
                     && completed > Version::ZERO
@@ -217,6 +220,12 @@ impl Recorded {
                     // Entries from the founding or from during the restore are newer.
                     config.users = self.merge_restored_users(users)?;
                     config.issuers = issuers.into_iter().chain(config.issuers.clone()).collect();
+
+                    // The founding parameters can be older than the users, all of whom may have been removed since.
+                    if require_credentials {
+                        self.require_for_restore(Feature::RequiredCredentials)?;
+                        config.parameters.require_credentials = 1;
+                    }
                 }
             }
         }
@@ -227,6 +236,11 @@ impl Recorded {
         Ok(Some(next))
     }
 
+    /// Refuses to restore what the format level cannot store, because dropping it would change who has access.
+    fn require_for_restore(&self, feature: Feature) -> Result<(), BackupError> {
+        self.config.require(feature).map_err(|error| BackupError::Invalid(error.to_string()))
+    }
+
     /// Adds this cluster's users to the restored ones. None of them owns anything yet, because the cluster has served no
     /// request, so their salts can still change.
     fn merge_restored_users(
@@ -234,8 +248,7 @@ impl Recorded {
         mut users: BTreeMap<UserName, User>,
     ) -> Result<BTreeMap<UserName, User>, BackupError> {
         if users.values().any(|user| user.salt.is_some()) {
-            let checked = self.config.require(Feature::SaltedUsers);
-            checked.map_err(|error| BackupError::Invalid(error.to_string()))?;
+            self.require_for_restore(Feature::SaltedUsers)?;
         }
 
         for (name, mut user) in self.config.users.clone() {

@@ -63,9 +63,14 @@ impl ImportFence<'_> {
 
     /// Lifts the fence with this name, if it is still up. Reads and watches cannot begin before `completed` any more.
     pub(crate) async fn lift(&self, name: &str, completed: Version) -> Result<(), Failure> {
-        let (users, issuers) = (BTreeMap::new(), BTreeMap::new());
-        self.change(BackupChange::EndRestore { id: name.to_owned(), completed, users, issuers })
-            .await
+        let end = BackupChange::EndRestore {
+            id: name.to_owned(),
+            completed,
+            users: BTreeMap::new(),
+            issuers: BTreeMap::new(),
+            require_credentials: false,
+        };
+        self.change(end).await
     }
 
     async fn change(&self, change: BackupChange) -> Result<(), Failure> {

@@ -106,6 +106,32 @@ fn a_revoked_token_stays_revoked_through_one_off_backups_and_restores() -> Outco
 }
 
 #[test]
+fn a_cluster_that_was_never_open_is_not_restored_open() -> Outcome {
+    let directory = tempfile::tempdir()?;
+    let backup = url(directory.path(), "backup");
+    let first = start(&directory.path().join("first"), 1, &["--one-process"])?;
+    add_user(&first, "ada")?;
+    plinth(&first, &["backup", "create", &backup])?;
+
+    // The backup's parameters stay as they are, but it learns that no user is left.
+    plinth(&first, &["config", "set", "require_credentials=1"])?;
+    plinth(&first, &["users", "remove", "ada"])?;
+    let notices = directory.path().join("backup/users");
+    eventually("the notice", || {
+        let names = run(Command::new("find").arg(&notices).args(["-type", "f"]))?;
+        ensure!(!names.is_empty());
+        Ok(())
+    })?;
+    first.kill_all()?;
+
+    let second = start(&directory.path().join("second"), 1, &["--one-process", "--from", &backup])?;
+    says(&second, &["users"], "there are no users: keys need")?;
+    let read = second.http().get(format!("{}/v1/keys?prefix=", second.gateway()?)).send()?;
+    ensure!(read.status() == 401, "{read:?}");
+    second.stop()
+}
+
+#[test]
 fn the_golden_notice_revokes_a_token_and_damage_to_it_is_named() -> Outcome {
     let directory = tempfile::tempdir()?;
     let path = |name: &str| directory.path().join(name);
