@@ -123,6 +123,7 @@ impl NodeReport {
             zone: self.zone.clone(),
             makes: self.kinds.iter().copied().collect(),
             runs,
+            requires_credentials: self.requires_credentials == Some(true),
         }
     }
 

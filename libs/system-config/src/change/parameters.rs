@@ -25,6 +25,8 @@ pub struct NodeSupply {
     pub makes: BTreeSet<ServiceKind>,
     /// How many workers of each kind run on it.
     pub runs: BTreeMap<ServiceKind, u64>,
+    /// True if the node's gateway runs with `--etcd-client-ca`.
+    pub requires_credentials: bool,
 }
 
 /// What the nodes that report can run, each node once.
@@ -89,6 +91,11 @@ pub enum ChangeError {
         /// How many they can run.
         room: u64,
     },
+    /// The node's gateway would undo the change, after the others had served anonymous callers for a moment.
+    #[error(
+        "require_credentials must stay 1 while {0} runs with --etcd-client-ca; remove that flag from every node first"
+    )]
+    Protected(NodeId),
     /// Releases of before could not read it.
     #[error("the configuration could not be written at format level {level}: {reason}")]
     Unwritable {
@@ -106,6 +113,7 @@ impl ChangeError {
         match self {
             ChangeError::Parameter(error) => Some(error.name()),
             ChangeError::TooFewNodes { name, .. } | ChangeError::NoRoom { name, .. } => Some(name),
+            ChangeError::Protected(_) => Some("require_credentials"),
             ChangeError::Nothing | ChangeError::Unwritable { .. } => None,
         }
     }
@@ -113,7 +121,12 @@ impl ChangeError {
     /// Whether nothing is wrong with the value, and the nodes that report can't satisfy it.
     #[must_use]
     pub const fn is_unsatisfiable(&self) -> bool {
-        matches!(self, ChangeError::TooFewNodes { .. } | ChangeError::NoRoom { .. })
+        matches!(
+            self,
+            ChangeError::TooFewNodes { .. }
+                | ChangeError::NoRoom { .. }
+                | ChangeError::Protected(_)
+        )
     }
 }
 
@@ -196,6 +209,10 @@ impl Recorded {
         let known = before.problems();
         let problems = after.problems().into_iter().filter(|problem| !known.contains(problem));
         errors.extend(problems.map(|problem| as_asked(problem, changes).into()));
+        if after.require_credentials < before.require_credentials {
+            let protected = supply.0.iter().find(|it| it.requires_credentials);
+            errors.extend(protected.map(|it| ChangeError::Protected(it.node.clone())));
+        }
         if errors.is_empty() {
             let supply = self.config.usable(supply);
             let pairs = before.all().into_iter().zip(after.all());

@@ -22,6 +22,7 @@ pub(crate) fn nodes(count: u32) -> Supply {
         zone: Zone::of_node(&node(on)),
         makes: makes.clone(),
         runs: BTreeMap::default(),
+        requires_credentials: false,
     };
     Supply((1..=count).map(supply).collect())
 }
@@ -133,6 +134,7 @@ fn supplies() -> impl Strategy<Value = Supply> {
             zone: Zone::of_node(&node(on)),
             makes: makes.into_iter().collect(),
             runs: runs.into_iter().collect(),
+            requires_credentials: false,
         };
         Supply(all.into_iter().zip(1..).map(node).collect())
     })

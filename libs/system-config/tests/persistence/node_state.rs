@@ -25,6 +25,7 @@ fn nodes(count: u32) -> Supply {
         zone: Zone::of_node(&node(on)),
         makes: BTreeSet::from(MADE),
         runs: BTreeMap::from([(ServiceKind::Director, 1)]),
+        requires_credentials: false,
     };
     Supply((1..=count).map(supply).collect())
 }

@@ -4,7 +4,7 @@ use plinth_system_config::Feature;
 use plinth_test_simulation::Shape;
 use serde_json::{Value, json};
 
-use crate::harness::{Client, simulate_on};
+use crate::harness::simulate_on;
 
 const CHANGES: &str = "GET /v1/events?kind=config";
 const READ: &str = "GET /v1/keys?prefix=";
@@ -15,11 +15,8 @@ fn was_set_later(events: &Value) -> bool {
     events.to_string().contains("require_credentials")
 }
 
-async fn set_parameter(admin: &Client, value: u32) -> u16 {
-    let patch = json!({"parameters": {"require_credentials": value}});
-    let reply = admin.with("if-match", "*").send(&format!("PATCH /v1/config {patch}")).await;
-    assert!(reply.status == 200 || reply.body.contains("plinth config raise"), "{reply:?}");
-    reply.status
+fn set_parameter(value: u32) -> String {
+    format!("PATCH /v1/config {}", json!({"parameters": {"require_credentials": value}}))
 }
 
 fn open_nodes(status: &Value) -> Option<&Value> {
@@ -65,13 +62,17 @@ fn open_gateways_are_reported_until_the_format_level_closes_them() -> Result<(),
         assert_eq!(anonymous.at(2).send(READ).await.status, 401);
         let open = json!(["node-1", "node-2"]);
         admin.until_json("GET /v1/status", |it| open_nodes(it) == Some(&open)).await;
-        assert_ne!(set_parameter(admin, 1).await, 200);
+        let changer = admin.with("if-match", "*");
+        let early = changer.send(&set_parameter(1)).await;
+        assert!(early.body.contains("plinth config raise"), "{early:?}");
 
         let raise = format!("PUT /v1/format_level {}", json!({"level": level}));
-        admin.with("if-match", "*").until(200, &raise).await;
+        changer.until(200, &raise).await;
         anonymous.until(401, READ).await;
         admin.until_json(CHANGES, was_set_later).await;
         assert_eq!(open_nodes(&admin.send("GET /v1/status").await.json()), None);
+        let refusal = changer.send(&set_parameter(0)).await;
+        assert!(refusal.body.contains("while node-3 runs with --etcd-client-ca"), "{refusal:?}");
 
         // The protection outlasts its gateway, until the administrator lifts it.
         let epoch = admin.send("GET /v1/status").await.json()["epoch"].as_u64();
@@ -79,7 +80,7 @@ fn open_gateways_are_reported_until_the_format_level_closes_them() -> Result<(),
         let has_recovered = |it: &Value| it["ready"] == true && it["epoch"].as_u64() > epoch;
         admin.until_json("GET /v1/status", has_recovered).await;
         assert_eq!(anonymous.send(READ).await.status, 401);
-        assert_eq!(set_parameter(admin, 0).await, 200);
+        changer.until(200, &set_parameter(0)).await;
         anonymous.until(200, READ).await;
 
         bed.power_on(2).await;

@@ -212,7 +212,7 @@ fn parameters(ctx: &EpochContext, nodes: &Registry, locked: &Locked) -> Paramete
     let mut parameters = ctx.initial.parameters.sized_for(&supply);
 
     // A protected gateway sets this too, but only after the others have begun to serve anonymous callers.
-    let is_protected = nodes.nodes().any(|report| report.requires_credentials == Some(true));
+    let is_protected = supply.0.iter().any(|node| node.requires_credentials);
     if is_protected && Feature::RequiredCredentials.is_in(ctx.initial.format_level) {
         parameters.require_credentials = 1;
     }
