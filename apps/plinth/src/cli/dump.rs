@@ -87,7 +87,7 @@ pub struct ImportArgs {
     ])]
     pub abandon: bool,
     /// With --abandon, keep the partial keys that `plinth status` reports as being served
-    #[arg(long, requires = "abandon")]
+    #[arg(long, requires = "abandon", conflicts_with_all = ["file", "from_etcd"])]
     pub keep_keys: bool,
     /// A running etcd to import instead of a file
     #[command(flatten)]

@@ -63,6 +63,15 @@ fn only_join_replaces_the_name_and_the_cluster_file() {
     }
 }
 
+/// clap waives a required flag that conflicts with a given argument, as --abandon does with a source.
+#[test]
+fn keys_are_kept_only_by_an_abandoned_import() {
+    let parses =
+        |flags: &str| Cli::try_parse_from(format!("plinth import {flags}").split(' ')).is_ok();
+    assert!(parses("--abandon --keep-keys"));
+    assert!(!parses("--keep-keys") && !parses("snapshot.db --keep-keys"));
+}
+
 /// Covers the commands that need other machines too, which the tests of real processes cannot run.
 #[test]
 fn every_command_in_the_manual_parses() {
