@@ -96,6 +96,13 @@ impl Group {
         self.is_leading() && silent.is_some_and(|ms| Duration::from_millis(ms) > QUORUM_PATIENCE)
     }
 
+    /// Returns true if this coordinator leads, and a majority has responded within [`QUORUM_PATIENCE`].
+    #[must_use]
+    pub(crate) fn leads_majority(&self) -> bool {
+        let silent = self.raft.metrics().borrow().millis_since_quorum_ack;
+        self.is_leading() && silent.is_some_and(|ms| Duration::from_millis(ms) <= QUORUM_PATIENCE)
+    }
+
     /// Returns true if this coordinator is Raft's leader.
     #[must_use]
     pub(crate) fn is_leading(&self) -> bool {

@@ -8,7 +8,7 @@ use plinth_service::Failure;
 use super::status::own_status;
 use super::{Forwarded, Served, Shared, served};
 use crate::config::REPORT_LIFE;
-use crate::consensus::Route;
+use crate::consensus::{Group, Route};
 use crate::registry::health::{HealthInputs, assess};
 
 /// `GET /v1/cluster/health`. It answers whatever is broken.
@@ -41,12 +41,14 @@ pub(super) async fn health(
         }
     };
     let rejoining = group.as_ref().map(|group| group.seats().rejoining()).unwrap_or_default();
+    let has_majority = group.as_ref().is_some_and(Group::leads_majority);
     let recorded = group.and_then(|group| group.state().recorded.clone());
     let nodes = node.registry.nodes();
     let health = assess(&HealthInputs {
         nodes: &nodes,
         voters: &status.members,
         rejoining: &rejoining,
+        has_majority,
         config: recorded.as_ref().map(|recorded| &recorded.config),
         ready,
         recovering: node.consensus.recovering_for(),

@@ -17,6 +17,8 @@ pub(crate) struct HealthInputs<'a> {
     pub(crate) voters: &'a [ServiceRef],
     /// The voters that have lost their disk, and do not count towards a majority until their rejoin is complete.
     pub(crate) rejoining: &'a [ServiceRef],
+    /// True if Raft hears from a majority. The reports may show fewer, because a coordinator outlives a foreman that hangs.
+    pub(crate) has_majority: bool,
     /// The recorded configuration.
     pub(crate) config: Option<&'a SystemConfig<ServiceRef>>,
     /// Whether commits are accepted, and if not, why.
@@ -87,13 +89,14 @@ impl HealthInputs<'_> {
             running.map(|log| &log.service.node).collect::<BTreeSet<_>>().len()
         });
         let can_vote = |voter: &&ServiceRef| is_up(voter, None) && !self.rejoining.contains(voter);
+        let proven_voters = if self.has_majority { self.voters.len() / 2 + 1 } else { 0 };
 
         Census {
             down: down.map(|node| NodeId::clone(node)).collect(),
             nodes: nodes.into_iter().cloned().collect(),
             stopped: stopped.into_iter().cloned().collect(),
             coordinators: count(self.voters.len()),
-            coordinators_up: count(self.voters.iter().filter(can_vote).count()),
+            coordinators_up: count(self.voters.iter().filter(can_vote).count().max(proven_voters)),
             replication: config.parameters.replication,
             write_nodes: count(write_nodes.min().unwrap_or(0)),
             recovering_ms: self.recovering.map(|time| time.as_millis() as u64),
@@ -168,9 +171,15 @@ impl HealthInputs<'_> {
             reasons.push("there is no standby director".to_owned());
         }
 
+        let mut coordinators =
+            self.group("coordinators".to_owned(), majority(self.voters.len()), voters, reasons);
+        if self.has_majority {
+            coordinators.needed = coordinators.needed.min(coordinators.living.values().sum());
+        }
+
         let foremen = self.nodes.iter().map(|report| (report.node.clone(), 1)).collect();
         vec![
-            self.group("coordinators".to_owned(), majority(self.voters.len()), voters, reasons),
+            coordinators,
             self.group(
                 "storages of the configuration".to_owned(),
                 majority(team.len()),

@@ -119,6 +119,7 @@ fn health(change: impl FnOnce(&mut Vec<NodeReport>)) -> ClusterHealth {
         nodes: &nodes,
         voters: &voters,
         rejoining: &[],
+        has_majority: false,
         config: Some(&config()),
         ready: Ok(()),
         recovering: None,
@@ -211,6 +212,25 @@ fn the_census_blames_a_missing_node_and_not_its_services() {
 }
 
 #[test]
+fn coordinators_keep_their_majority_although_their_foremen_are_silent() {
+    let voters: Vec<ServiceRef> = (1..=3).map(|n| service(ServiceKind::Coordinator, n)).collect();
+    for has_majority in [true, false] {
+        let found = assess(&HealthInputs {
+            nodes: &[report(1)],
+            voters: &voters,
+            rejoining: &[],
+            has_majority,
+            config: Some(&config()),
+            ready: Ok(()),
+            recovering: None,
+            is_settled: true,
+        });
+        let is_blamed = found.reasons.contains(&"too few coordinators are running".to_owned());
+        assert_eq!((found.census.unwrap().has_quorum(), is_blamed), (has_majority, !has_majority));
+    }
+}
+
+#[test]
 fn what_is_not_ready_or_not_recorded_promises_nothing() {
     let nodes: Vec<NodeReport> = (1..=3).map(report).collect();
     let config = config();
@@ -220,6 +240,7 @@ fn what_is_not_ready_or_not_recorded_promises_nothing() {
         nodes: &nodes,
         voters: &voters,
         rejoining: &[],
+        has_majority: false,
         config,
         ready: ready(),
         recovering: None,
