@@ -23,7 +23,6 @@ mod probes;
 mod table;
 
 use std::collections::BTreeSet;
-use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -148,22 +147,10 @@ impl Replicas {
         }
     }
 
-    /// Has a replica probed while a watch waits there. Returns once it is silent although another replica responds.
+    /// Has a replica probed while a watch waits there. Returns once it is silent although another replica responds, or has
+    /// left the layout.
     pub(crate) async fn until_silent(&self, replica: &Pid) {
-        struct Waiting<'a>(&'a Table, &'a Pid);
-        impl Drop for Waiting<'_> {
-            fn drop(&mut self) {
-                self.0.update(self.1, |it| it.watches = it.watches.saturating_sub(1));
-            }
-        }
-
-        let desertion = self.table.update(replica, |it| {
-            it.watches += 1;
-            Arc::clone(&it.desertion)
-        });
-        let Some(desertion) = desertion else { return pending().await };
-        let _waiting = Waiting(&self.table, replica);
-        desertion.notified().await;
+        self.table.until_deserted(replica).await;
     }
 
     /// Makes a replica a suspect because it has kept a watch of a shard waiting for a commit.

@@ -95,7 +95,7 @@ impl Prober {
         sleep((expected.unwrap_or_default() * 3).clamp(MIN_LATENESS, PEER)).await;
 
         let is_in_doubt = self.table.update(replica, |it| {
-            it.health.served() == served && (it.watches > 0 || !it.health.is_silent())
+            it.health.served() == served && (it.has_watches() || !it.health.is_silent())
         });
         if is_in_doubt != Some(true) {
             return;

@@ -1,6 +1,7 @@
 //! The health of all replicas that this client has used. It orders a team, budgets hedges, and decides when to probe.
 
 use std::collections::BTreeMap;
+use std::future::pending;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -37,9 +38,7 @@ pub(super) struct Replica {
     pub(super) health: Health,
     /// The shard that probes read. A storage may fail for one shard alone, so a suspect keeps the shard of its failure.
     pub(super) tag: Tag,
-    /// The number of watches that wait there.
-    pub(super) watches: u32,
-    /// Tells those watches to go elsewhere.
+    /// Tells the watches that wait there to go elsewhere. Each of them holds a clone.
     pub(super) desertion: Arc<Notify>,
     pid: Pid,
     wants_probe: bool,
@@ -55,7 +54,6 @@ impl Replica {
         Replica {
             health: Health::default(),
             tag,
-            watches: 0,
             desertion: Arc::default(),
             pid: pid.clone(),
             wants_probe: false,
@@ -72,8 +70,12 @@ impl Replica {
         }
     }
 
-    const fn needs_probe(&self) -> bool {
-        self.wants_probe || self.watches > 0 || self.health.is_suspect()
+    pub(super) fn has_watches(&self) -> bool {
+        Arc::strong_count(&self.desertion) > 1
+    }
+
+    fn needs_probe(&self) -> bool {
+        self.wants_probe || self.has_watches() || self.health.is_suspect()
     }
 
     fn monitor_if_needed(&mut self, prober: &mpsc::UnboundedSender<Pid>) {
@@ -81,6 +83,13 @@ impl Replica {
             // The prober ends only with the client.
             self.is_monitored = prober.send(self.pid.clone()).is_ok();
         }
+    }
+}
+
+impl Drop for Replica {
+    /// The layout may drop a frozen replica before a probe finds it silent, and no probe follows after that.
+    fn drop(&mut self) {
+        self.desertion.notify_waiters();
     }
 }
 
@@ -120,6 +129,14 @@ impl Table {
 
     pub(super) fn retain(&self, is_kept: impl Fn(Incarnation) -> bool) {
         self.lock().replicas.retain(|incarnation, _| is_kept(*incarnation));
+    }
+
+    /// Has a replica probed until the watches there are told to leave. Without a record of the replica, that is never.
+    pub(super) async fn until_deserted(&self, pid: &Pid) {
+        match self.update(pid, |replica| Arc::clone(&replica.desertion)) {
+            Some(desertion) => desertion.notified().await,
+            None => pending().await,
+        }
     }
 
     /// Sorts replicas of a shard, the best first. Equal ones keep their order.
@@ -203,6 +220,8 @@ impl Table {
 
 #[cfg(test)]
 pub(super) mod tests {
+    use futures::FutureExt as _;
+
     use super::*;
 
     pub(in crate::replicas) const TAG: Tag = Tag(1);
@@ -259,6 +278,29 @@ pub(super) mod tests {
             order(&table, &team, Preference::Fastest);
         }
         assert_eq!(Vec::from_iter(std::iter::from_fn(|| to_probe.try_recv().ok())), team);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_replica_is_probed_while_a_watch_waits_there() {
+        let (table, team, mut to_probe) = team_at([1, 2, 3]);
+        let mut watch = Box::pin(table.until_deserted(&team[0]));
+        assert_eq!(watch.as_mut().now_or_never(), None);
+        assert_eq!(to_probe.try_recv().as_ref(), Ok(&team[0]));
+        assert_eq!([(); 3].map(|()| table.begin_probe(&team[0])), [Some(TAG); 3]);
+
+        drop(watch);
+        assert_eq!(table.begin_probe(&team[0]), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn watches_leave_a_replica_that_the_layout_has_dropped() {
+        let (table, team, _to_probe) = team_at([1, 2, 3]);
+        let mut watches = team.each_ref().map(|pid| Box::pin(table.until_deserted(pid)));
+        let mut have_left = || watches.each_mut().map(|it| it.as_mut().now_or_never().is_some());
+        assert_eq!(have_left(), [false; 3]);
+
+        table.retain(|incarnation| incarnation != team[1].incarnation);
+        assert_eq!(have_left(), [false, true, false]);
     }
 
     #[tokio::test(start_paused = true)]
