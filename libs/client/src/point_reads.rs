@@ -11,7 +11,7 @@ use plinth_types::{Key, Row, Tag, Value, Version};
 
 use crate::attempts::{Attempt, Attempts, Deadline};
 use crate::key_reads::{KeyRead, RowsAt};
-use crate::replicas::PEER;
+use crate::replicas::{PEER, Preference, ReadSize};
 use crate::rows::Projection;
 use crate::{ClientError, Database, RowRead, Topology, compat};
 
@@ -169,11 +169,19 @@ impl Database {
         }
         let Some(first) = keys.first() else { return Ok(Attempt::Done((version, Vec::new()))) };
         let tag = tag_of(topology, first, version)?;
+        let (preference, size) = match first.as_bytes().last() {
+            // Nothing else fits into such a request, and one reader may have many: they go to all fast replicas at a time.
+            Some(byte) if keys.len() >= READ_BATCH_KEYS => {
+                (Preference::Spread(usize::from(*byte)), ReadSize::Large)
+            }
+            _ => (Preference::Fastest, ReadSize::Small),
+        };
+
         let (epoch, is_legacy) = (topology.epoch(), !topology.serves_rows());
         let value_limit = projection.value_limit;
         let read = KeyRead { epoch, is_legacy, tag, version, newest, keys, value_limit };
         let ask = |storage: Target| self.shared.key_reads.get(storage, &read, left.min(PEER));
-        Ok(match self.shared.replicas.read(topology, tag, ask).await? {
+        Ok(match self.shared.replicas.read(topology, tag, preference, size, ask).await? {
             Attempt::Done((version, mut rows)) if is_legacy => {
                 if has_version_rows {
                     rows = compat::join_versions(&read.keys, rows);

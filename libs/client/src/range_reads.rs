@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::attempts::{Attempt, Attempts, Deadline};
 use crate::origin::check_origin;
-use crate::replicas::{PEER, Preference, no_storage};
+use crate::replicas::{PEER, Preference, ReadSize, no_storage};
 use crate::rows::Projection;
 use crate::{ClientError, Database, RowOptions, RowPage, Topology, compat};
 
@@ -174,7 +174,8 @@ impl<'a> RangeReader<'a> {
                     self.ask_history(&topology, tag, &request).await?
                 } else {
                     let ask = |storage| self.ask(&topology, storage, &request, left);
-                    database.shared.replicas.read(&topology, tag, ask).await?
+                    let replicas = &database.shared.replicas;
+                    replicas.read(&topology, tag, Preference::Fastest, ReadSize::Large, ask).await?
                 };
                 match attempt {
                     Attempt::Done(part) => {
@@ -198,7 +199,8 @@ impl<'a> RangeReader<'a> {
         check_origin(topology, self.version)?;
         let replicas = &self.database.shared.replicas;
         let ask = |storage| self.ask(topology, storage, request, self.deadline.left());
-        let errors = match replicas.race(topology, tag, Preference::Fastest, ask).await {
+        let race = replicas.race(topology, tag, Preference::Fastest, ReadSize::Large, ask);
+        let errors = match race.await {
             Ok(part) => return Ok(Attempt::Done(part)),
             Err(errors) => errors,
         };

@@ -7,7 +7,7 @@ use plinth_api::storage::{SIZE, SizeRequest};
 use plinth_types::{KeyRange, Version};
 
 use crate::attempts::{Attempts, Deadline};
-use crate::replicas::{PEER, Preference, no_storage};
+use crate::replicas::{PEER, Preference, ReadSize, no_storage};
 use crate::{ClientError, Database};
 
 /// How much the first part of a range has.
@@ -45,7 +45,8 @@ impl Database {
                 peers.call(&storage, &SIZE, &request, Some(epoch), limit).await
             };
 
-            match self.shared.replicas.race(&topology, tag, Preference::Fastest, ask).await {
+            let replicas = &self.shared.replicas;
+            match replicas.race(&topology, tag, Preference::Fastest, ReadSize::Large, ask).await {
                 Ok(size) => {
                     let from = size.next.or(part.to);
                     let rest = from.map(|from| KeyRange { from, to: range.to.clone() });

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 use crate::attempts::{Attempts, Deadline};
 use crate::database::Database;
 use crate::error::ClientError;
-use crate::replicas::{PEER, Preference, no_storage};
+use crate::replicas::{PEER, Preference, ReadSize, no_storage};
 use crate::rows::RowOptions;
 use crate::topology::Topology;
 
@@ -142,10 +142,11 @@ impl Survey<'_> {
             peers.call(&storage, &ESTIMATE_FOLDERS, &request, Some(epoch), limit).await
         };
 
+        let replicas = &database.shared.replicas;
         loop {
             // Each storage has another sample. Preferring the same one keeps the figures steady.
             let race =
-                database.shared.replicas.race(self.topology, tag, Preference::Spread(0), ask);
+                replicas.race(self.topology, tag, Preference::Spread(0), ReadSize::Large, ask);
             let reason = match race.await {
                 Ok(usage) => return Ok(usage),
                 Err(errors) => errors.last().map_or_else(|| no_storage(tag), ToString::to_string),

@@ -12,7 +12,7 @@ use plinth_types::Pid;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::health::{ReadOutcome, SentRead};
-use super::table::Table;
+use super::table::{ReadSize, Table};
 
 /// Returns true if an error shows that a replica is unreachable, behind or overloaded. Other errors concern the request.
 pub(super) fn is_replicas_fault(error: &CallError) -> bool {
@@ -34,8 +34,13 @@ struct ReadInFlight<'a> {
 }
 
 impl<'a> ReadInFlight<'a> {
-    fn begin(table: &'a Table, replica: &'a Pid, next: Option<&Pid>) -> ReadInFlight<'a> {
-        let (read, hedge_delay) = table.begin_read(replica, next);
+    fn begin(
+        table: &'a Table,
+        replica: &'a Pid,
+        next: Option<&Pid>,
+        size: ReadSize,
+    ) -> ReadInFlight<'a> {
+        let (read, hedge_delay) = table.begin_read(replica, next, size);
         let outcome = ReadOutcome::Inconclusive;
         ReadInFlight { table, replica, read, hedge_delay, is_excused: false, outcome }
     }
@@ -60,12 +65,13 @@ impl Drop for ReadInFlight<'_> {
 pub(super) async fn race<T: Send, F: Future<Output = Result<T, CallError>> + Send>(
     table: &Table,
     ranked: &[&Pid],
+    size: ReadSize,
     ask: impl Fn(Target) -> F,
 ) -> Result<T, Vec<CallError>> {
     let Some(first) = ranked.first().copied() else { return Err(Vec::new()) };
 
     // Nearly always the first replica responds in time, and nothing needs to be boxed.
-    let read = ReadInFlight::begin(table, first, ranked.get(1).copied());
+    let read = ReadInFlight::begin(table, first, ranked.get(1).copied(), size);
     let mut call = pin!(ask(Target::from(first)));
     let call = match timeout(read.hedge_delay, call.as_mut()).await {
         Ok(Ok(response)) => {
@@ -107,7 +113,7 @@ pub(super) async fn race<T: Send, F: Future<Output = Result<T, CallError>> + Sen
         if let Some(next) = ranked.get(index).copied()
             && (has_failed || table.grant_hedge(ranked[index - 1], next))
         {
-            reads.push(ReadInFlight::begin(table, next, ranked.get(index + 1).copied()));
+            reads.push(ReadInFlight::begin(table, next, ranked.get(index + 1).copied(), size));
             calls.push(numbered(index, ask(Target::from(next))));
         }
         pause = reads[reads.len() - 1].hedge_delay;
@@ -151,7 +157,7 @@ mod tests {
             let time = times[target.address.parse::<usize>().unwrap()];
             sleep(Duration::from_millis(time)).map(Ok)
         };
-        race(table, &ranked, ask).await.unwrap();
+        race(table, &ranked, ReadSize::Small, ask).await.unwrap();
         began.elapsed().as_millis()
     }
 
@@ -188,6 +194,19 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn a_large_read_is_not_repeated_for_being_slower_than_small_ones() {
+        for (size, expected) in [(ReadSize::Large, 1), (ReadSize::Small, 3)] {
+            let ((table, team, _to_probe), requests) = (team_at([1, 2, 3]), AtomicU32::new(0));
+            let ask = |_: Target| {
+                requests.fetch_add(1, Ordering::Relaxed);
+                sleep(Duration::from_millis(60)).map(Ok)
+            };
+            race(&table, &team.each_ref(), size, ask).await.unwrap();
+            assert_eq!(requests.load(Ordering::Relaxed), expected);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn a_refusal_moves_on_at_once_and_counts_only_if_it_is_the_replicas_own() {
         use ErrorCode::{FutureVersion, TransactionTooOld};
         for (code, refusing, is_suspect) in
@@ -198,7 +217,7 @@ mod tests {
                 let refuses = target.address.parse::<usize>().unwrap() < refusing;
                 ready(if refuses { Err(Problem::new(code, "refused").into()) } else { Ok(()) })
             };
-            let result = race(&table, &team.each_ref(), ask).await;
+            let result = race(&table, &team.each_ref(), ReadSize::Small, ask).await;
 
             assert_eq!(result.err().map(|errors| errors.len()), (refusing == 3).then_some(3));
             assert_eq!(began.elapsed(), Duration::ZERO);

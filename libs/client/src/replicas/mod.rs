@@ -34,8 +34,8 @@ use tokio::time::Instant;
 
 use self::outages::Outages;
 use self::probes::Prober;
-pub(crate) use self::table::Preference;
 use self::table::Table;
+pub(crate) use self::table::{Preference, ReadSize};
 use crate::attempts::Attempt;
 use crate::key_reads::KeyReads;
 use crate::read_versions::ReadVersions;
@@ -122,11 +122,12 @@ impl Replicas {
         topology: &Topology,
         tag: Tag,
         preference: Preference,
+        size: ReadSize,
         ask: impl Fn(Target) -> F,
     ) -> Result<T, Vec<CallError>> {
         let _stage = timeline::enter(Stage::Read);
         let ranked = self.ranked(topology, tag, preference);
-        hedging::race(&self.table, &ranked, ask).await
+        hedging::race(&self.table, &ranked, size, ask).await
     }
 
     /// Makes one attempt at a hedged read of a recent version. That is too old only if every replica says so.
@@ -134,9 +135,11 @@ impl Replicas {
         &self,
         topology: &Topology,
         tag: Tag,
+        preference: Preference,
+        size: ReadSize,
         ask: impl Fn(Target) -> F,
     ) -> Result<Attempt<T>, ClientError> {
-        match self.race(topology, tag, Preference::Fastest, ask).await {
+        match self.race(topology, tag, preference, size, ask).await {
             Ok(response) => Ok(Attempt::Done(response)),
             Err(errors) if errors.is_empty() => Ok(Attempt::Again(no_storage(tag))),
             Err(errors) => {

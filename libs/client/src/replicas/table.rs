@@ -11,9 +11,9 @@ use tokio::time::Instant;
 
 use super::health::{Health, Rank, SentRead, UNMEASURED};
 
-/// A read is hedged once it has taken this many times as long as expected, within the following bounds.
+/// A read is hedged once it has taken this many times as long as expected.
 const HEDGE_FACTOR: u32 = 3;
-const MIN_HEDGE: Duration = Duration::from_millis(10);
+/// The longest delay of a hedge. The shortest depends on the [`ReadSize`].
 const MAX_HEDGE: Duration = Duration::from_millis(500);
 /// It takes this many reads to earn one hedge, so hedging adds at most a tenth to an overloaded cluster's work.
 const READS_PER_HEDGE: u32 = 10;
@@ -32,6 +32,26 @@ pub(crate) enum Preference {
     Fastest,
     /// One of the fast replicas, selected by a number. The same number selects the same replica while their health lasts.
     Spread(usize),
+}
+
+/// The amount of work that a read may be for a storage.
+#[derive(Clone, Copy)]
+pub(crate) enum ReadSize {
+    /// Single keys.
+    Small,
+    /// A range, or as many keys as fit into a request.
+    Large,
+}
+
+impl ReadSize {
+    /// A replica's expected time follows its most frequent reads. If those are small, every large read exceeds it, and they
+    /// earn the budget to repeat all of the large ones at every replica.
+    const fn min_hedge_delay(self) -> Duration {
+        match self {
+            ReadSize::Small => Duration::from_millis(10),
+            ReadSize::Large => Duration::from_millis(100),
+        }
+    }
 }
 
 pub(super) struct Replica {
@@ -164,7 +184,12 @@ impl Table {
     }
 
     /// Counts a read as in flight. Also returns the time after which `next` should be asked as well.
-    pub(super) fn begin_read(&self, pid: &Pid, next: Option<&Pid>) -> (Option<SentRead>, Duration) {
+    pub(super) fn begin_read(
+        &self,
+        pid: &Pid,
+        next: Option<&Pid>,
+        size: ReadSize,
+    ) -> (Option<SentRead>, Duration) {
         let (now, mut observations) = (Instant::now(), self.lock());
         observations.credit = (observations.credit + 1).min(HEDGE_BURST * READS_PER_HEDGE);
         let next =
@@ -175,7 +200,7 @@ impl Table {
 
         // A distant replica is unlikely to overtake a read that is late by less than its distance.
         let delay = health.expected().map_or(UNMEASURED, |expected| expected * HEDGE_FACTOR);
-        let delay = delay.max(next.unwrap_or_default()).clamp(MIN_HEDGE, MAX_HEDGE);
+        let delay = delay.max(next.unwrap_or_default()).clamp(size.min_hedge_delay(), MAX_HEDGE);
         (Some(health.begin_read(now)), delay)
     }
 
