@@ -160,6 +160,7 @@ impl<'a> RangeReader<'a> {
         let RangeReader { database, version, is_past, deadline, .. } = self;
         let work = async move {
             let mut attempts = Attempts::new(&database.shared.followed, deadline);
+            let mut time_limit = PEER;
             loop {
                 let (topology, left) = attempts.next().await?;
                 let mut shards = topology.live.recorded.shards.within(&read.range);
@@ -170,10 +171,12 @@ impl<'a> RangeReader<'a> {
                 let (epoch, part) = (topology.epoch(), RangeRead { range: shard, ..read });
                 let request =
                     RangeRowsRequest { epoch, version, read: part, limit_bytes, content, is_past };
+
+                let limit = left.min(time_limit);
                 let attempt = if is_past {
-                    self.ask_history(&topology, tag, &request).await?
+                    self.ask_history(&topology, tag, &request, limit).await?
                 } else {
-                    let ask = |storage| self.ask(&topology, storage, &request, left);
+                    let ask = |storage| self.ask(&topology, storage, &request, limit);
                     let replicas = &database.shared.replicas;
                     replicas.read(&topology, tag, Preference::Fastest, ReadSize::Large, ask).await?
                 };
@@ -183,6 +186,11 @@ impl<'a> RangeReader<'a> {
                         return Ok((RangeRows { rest, ..part }, !topology.serves_rows()));
                     }
                     Attempt::Again(why) => attempts.failed(why),
+                }
+
+                // On a slow link, a response of megabytes would otherwise be cut off at every attempt.
+                if left - deadline.left() >= time_limit {
+                    time_limit *= 2;
                 }
             }
         };
@@ -195,10 +203,11 @@ impl<'a> RangeReader<'a> {
         topology: &Topology,
         tag: Tag,
         request: &RangeRowsRequest,
+        limit: Duration,
     ) -> Result<Attempt<RangeRows>, ClientError> {
         check_origin(topology, self.version)?;
         let replicas = &self.database.shared.replicas;
-        let ask = |storage| self.ask(topology, storage, request, self.deadline.left());
+        let ask = |storage| self.ask(topology, storage, request, limit);
         let race = replicas.race(topology, tag, Preference::Fastest, ReadSize::Large, ask);
         let errors = match race.await {
             Ok(part) => return Ok(Attempt::Done(part)),
@@ -238,9 +247,9 @@ impl<'a> RangeReader<'a> {
         topology: &Topology,
         storage: Target,
         request: &RangeRowsRequest,
-        left: Duration,
+        limit: Duration,
     ) -> Result<RangeRows, CallError> {
-        let (peers, limit) = (&self.database.shared.peers, left.min(PEER));
+        let peers = &self.database.shared.peers;
         if topology.serves_rows() {
             peers.call(&storage, &READ_RANGE_ROWS, request, Some(request.epoch), limit).await
         } else {

@@ -5,9 +5,10 @@ use std::time::Duration;
 use plinth_api::ErrorCode;
 use plinth_client::{ClientError, Isolation, Read};
 use plinth_runtime::Scope;
-use plinth_types::{Epoch, Key, Mutation, Value, Version};
+use plinth_types::{Epoch, Key, KeyRange, Mutation, Value, Version};
 use tokio::time::{Instant, timeout};
 
+use crate::transactions::remembering;
 use crate::world::{WITHIN, World};
 
 fn set() -> Vec<Mutation> {
@@ -68,6 +69,16 @@ async fn a_silent_replica_costs_little() {
         world.database.get(&Key::from(key), WITHIN).await.unwrap();
     }
     assert!(started.elapsed() < Duration::from_millis(2_500), "{:?}", started.elapsed());
+}
+
+#[tokio::test]
+async fn a_range_that_takes_longer_than_one_attempt_arrives() {
+    let world = remembering().await;
+    let version = world.database.write(set(), WITHIN).await.unwrap().version;
+    world.first.script(|script| script.range_delay = Duration::from_millis(1_600));
+
+    let range = KeyRange::single(&Key::from("k"));
+    assert_eq!(world.database.count_at(&range, version, WITHIN).await.unwrap(), 1);
 }
 
 #[tokio::test]

@@ -73,6 +73,8 @@ pub(crate) struct Script {
     pub(crate) range_reads: usize,
     /// After so many of them, none is answered before this is true.
     pub(crate) hold_ranges: Option<(usize, tokio::sync::watch::Receiver<bool>)>,
+    /// How long each of them takes to arrive.
+    pub(crate) range_delay: Duration,
     /// No version that a batch asks for has arrived.
     pub(crate) batches_are_early: bool,
     /// A whole cluster's data, where there is to be some.
@@ -189,6 +191,10 @@ async fn read(
         });
         if let Some((_, mut hold)) = hold {
             hold.wait_for(|open| *open).await.unwrap();
+        }
+        let delay = played.script(|script| script.range_delay);
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
         }
     }
     if let Some(result) =
