@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use plinth_api::log::{Assignment, Entry, Generation, PULL, PullQuery, STATUS};
-use plinth_api::{Endpoint, ErrorCode, Nothing, Problem, Target};
+use plinth_api::{CallError, Endpoint, ErrorCode, Nothing, Problem, Target};
 use plinth_service::Context;
 use plinth_types::{Epoch, Pid, Tag, Version};
 use serde::Serialize;
@@ -168,25 +168,35 @@ async fn ask<Req: Serialize, Resp: DeserializeOwned>(
     epoch: Epoch,
 ) -> Result<Resp, Problem> {
     let target = Target::from(source);
+    let call = |limit| context.peers().call(&target, endpoint, request, Some(epoch), limit);
+    repeat_while_late(call, || context.transport().arrivals_from(&target)).await.map_err(|error| {
+        Problem::new(ErrorCode::PeerUnavailable, format!("can't copy from {source}: {error}"))
+    })
+}
+
+/// Repeats a call with longer time limits until its peer has been silent for [`SILENCE`]. `arrivals` grows while the peer
+/// sends anything.
+async fn repeat_while_late<T, F: Future<Output = Result<T, CallError>>>(
+    call: impl Fn(Duration) -> F,
+    arrivals: impl Fn() -> u64,
+) -> Result<T, CallError> {
     let (mut limit, mut deadline) = (PATIENCE, Instant::now() + SILENCE);
     loop {
-        let arrivals = context.transport().arrivals_from(&target);
-        match context.peers().call(&target, endpoint, request, Some(epoch), limit).await {
-            Ok(answer) => return Ok(answer),
-            // The response is arriving, but is too large for the limit.
-            Err(error)
-                if error.is_late() && context.transport().arrivals_from(&target) > arrivals =>
-            {
-                (limit, deadline) = (limit * 2, Instant::now() + SILENCE);
-            }
+        let before = arrivals();
+        let error = match call(limit).await {
+            Err(error) if error.is_late() => error,
+            result => return result,
+        };
+
+        // If the source itself has given up, the bytes were its refusal, and a longer limit cannot help.
+        let is_arriving = matches!(error, CallError::Transport(_)) && arrivals() > before;
+        if is_arriving {
+            (limit, deadline) = (limit * 2, Instant::now() + SILENCE);
+        } else if Instant::now() < deadline {
             // The source may be reading from a slow disk, which another short attempt would only begin again.
-            Err(error) if error.is_late() && Instant::now() < deadline => {
-                limit = deadline.saturating_duration_since(Instant::now()).max(PATIENCE);
-            }
-            Err(error) => {
-                let detail = format!("can't copy from {source}: {error}");
-                return Err(Problem::new(ErrorCode::PeerUnavailable, detail));
-            }
+            limit = deadline.saturating_duration_since(Instant::now()).max(PATIENCE);
+        } else {
+            return Err(error);
         }
     }
 }
@@ -195,4 +205,38 @@ fn lacks(source: &Pid, tag: Tag) -> Problem {
     let detail =
         format!("{source} does not hold tag {tag} up to the recovery version: name another source");
     Problem::new(ErrorCode::PeerUnavailable, detail)
+}
+
+#[cfg(test)]
+mod tests {
+    use plinth_api::TransportError;
+    use tokio::time::{sleep, timeout};
+
+    use super::*;
+
+    /// Asks a source whose `response` takes `seconds`. Returns whether the call succeeded, and after how many seconds.
+    async fn outcome(response: Result<(), CallError>, seconds: u64, sends: bool) -> (bool, u64) {
+        let (began, response) = (Instant::now(), &response);
+        let call = |limit: Duration| async move {
+            match timeout(limit, sleep(Duration::from_secs(seconds))).await {
+                Ok(()) => response.clone(),
+                Err(_) => {
+                    Err(TransportError::Timeout { peer: "log".to_owned(), after_ms: 0 }.into())
+                }
+            }
+        };
+        let arrivals = || if sends { began.elapsed().as_secs() } else { 0 };
+        let result = repeat_while_late(call, arrivals).await;
+        (result.is_ok(), began.elapsed().as_secs())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_source_gets_more_time_only_while_its_response_is_arriving() {
+        assert_eq!(outcome(Ok(()), 20, true).await, (true, 1 + 2 + 4 + 8 + 16 + 20));
+        assert_eq!(outcome(Ok(()), 3, false).await, (true, 1 + 3));
+        assert_eq!(outcome(Ok(()), 20, false).await, (false, 5));
+
+        let refusal = Problem::new(ErrorCode::DeadlineExceeded, "too slow");
+        assert_eq!(outcome(Err(refusal.into()), 1, true).await, (false, 5));
+    }
 }
