@@ -31,6 +31,7 @@ mod extract;
 mod failure;
 mod fields;
 mod health;
+mod heartbeat_thread;
 mod host;
 mod json;
 mod known;

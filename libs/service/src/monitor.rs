@@ -1,5 +1,5 @@
-//! The monitor stream: a line every 100 ms while a process lives, the end of the stream the moment
-//! it dies.
+//! The monitor stream: a line every 100 ms while a process makes progress, and the end of the stream the moment
+//! it dies. `heartbeat_thread` keeps the lines of a busy process on time.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 use bytes::{Bytes, BytesMut};
 use futures::StreamExt as _;
-use http::{HeaderValue, Request, header};
+use http::{HeaderValue, Method, Request, header};
 use http_body_util::{BodyDataStream, BodyExt as _, Limited};
 use hyper::body::Incoming;
 use plinth_api::common::{MONITOR_PATH, MonitorLine};
@@ -16,7 +16,7 @@ use plinth_api::{ErrorCode, HEADER_INCARNATION, Problem, Target, TimeLimit, Tran
 use plinth_types::ServiceRef;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::{Context, Failure};
+use crate::{Context, Failure, heartbeat_thread};
 
 /// The time between two lines.
 const PERIOD: Duration = Duration::from_millis(100);
@@ -35,11 +35,19 @@ const LINE_LIMIT: usize = 64 << 10;
     summary = "Streams the process's state every 100 ms",
     responses((status = 200, description = "One JSON object per line; the last one has the exit reason", content_type = "application/x-ndjson", body = MonitorLine))
 )]
-pub(crate) async fn monitor(State(context): State<Context>) -> Result<Response, Failure> {
+pub(crate) async fn monitor(
+    State(context): State<Context>,
+    method: Method,
+) -> Result<Response, Failure> {
     let slot = context.monitors().try_acquire_owned().map_err(|_| {
         Failure::new(ErrorCode::Overloaded, "too many monitor streams are open here")
     })?;
     let (mut lines, runtime) = (context.lines(), context.runtime().clone());
+    // A response to HEAD ends, and its connection may then carry other requests.
+    let is_endless = method == Method::GET;
+    let mut last_turn =
+        is_endless.then(|| heartbeat_thread::move_connection(&context, PERIOD)).flatten();
+
     let stream = async_stream::stream! {
         let _slot = slot;
         loop {
@@ -50,10 +58,16 @@ pub(crate) async fn monitor(State(context): State<Context>) -> Result<Response, 
             if line.exit.is_some() {
                 break;
             }
+            let next_line = async {
+                sleep(runtime.until_tick(PERIOD)).await;
+                if let Some(last_turn) = &mut last_turn {
+                    last_turn.until_recent().await;
+                }
+            };
             tokio::select! {
                 biased;
                 changed = lines.changed() => if changed.is_err() { break },
-                () = sleep(runtime.until_tick(PERIOD)) => {}
+                () = next_line => {}
             }
         }
     };

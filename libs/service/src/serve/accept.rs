@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use plinth_runtime::{Listener, Scope, Stream};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -17,6 +18,7 @@ use super::connection::Protocols;
 use super::port::{Handler, Port};
 use crate::Context;
 use crate::connections::Connections;
+use crate::heartbeat_thread::serve_movable;
 
 /// The pause after an error of accepting, such as too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -55,6 +57,7 @@ impl PortServer {
             protocols: Arc::new(Protocols::new(scope.clone(), settings, handshake, handler)),
             connections: connections.clone(),
             limit: settings.connections,
+            has_threads: context.runtime().is_real(),
             excess: VecDeque::new(),
             warned_at: None,
         };
@@ -87,6 +90,8 @@ struct Acceptor<H> {
     protocols: Arc<Protocols<H>>,
     connections: Connections,
     limit: usize,
+    /// False in a simulation, where no connection can move to the heartbeat thread.
+    has_threads: bool,
     /// The tasks of excess connections, oldest first.
     excess: VecDeque<JoinHandle<Option<()>>>,
     warned_at: Option<Instant>,
@@ -125,10 +130,16 @@ impl<H: Handler> Acceptor<H> {
     fn admit(&self, stream: Stream, from: SocketAddr) {
         let (protocols, connections) = (Arc::clone(&self.protocols), self.connections.clone());
         let slot = connections.slot();
-        drop(self.scope.spawn("connection", async move {
+        let connection: BoxFuture<'static, ()> = Box::pin(async move {
             protocols.serve(stream, from, false, &connections).await;
             drop(slot);
-        }));
+        });
+
+        if self.has_threads {
+            drop(self.scope.spawn("connection", serve_movable(self.scope.clone(), connection)));
+        } else {
+            drop(self.scope.spawn("connection", connection));
+        }
     }
 
     fn admit_excess(&mut self, stream: Stream, from: SocketAddr) {

@@ -8,7 +8,7 @@ use plinth_runtime::Runtime;
 use plinth_service::{Exit, MonitorEnd, watch};
 use plinth_types::{Epoch, Incarnation};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use crate::fixture::{Hosted, PATIENCE, host, within};
@@ -126,4 +126,55 @@ async fn stall_of_the_watcher_is_not_silence_of_the_watched() {
         end = watching => panic!("{end:?}"),
         () = within(stalling) => {}
     }
+}
+
+/// Watches a service whose only thread is blocked for some time. Returns the end of the watch, or `None` if lines
+/// still arrive afterwards.
+async fn watch_blocked(blocked_for: Duration, silence: Duration) -> Option<MonitorEnd> {
+    let (started, context) = oneshot::channel();
+    let (stop, stopped) = oneshot::channel::<()>();
+    let thread = std::thread::spawn(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(async move {
+            let hosted = host().await;
+            assert!(started.send(hosted.context.clone()).is_ok());
+            let _ = stopped.await;
+        });
+    });
+    let (watcher, context) = (host().await, within(context).await.unwrap());
+
+    let target = Target::from(context.pid());
+    let (heard, mut lines) = mpsc::unbounded_channel();
+    let watching = watch(&watcher.context, &target, || silence, |line| heard.send(line).unwrap());
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    let blocking = async {
+        for _ in 0..3 {
+            lines.recv().await;
+        }
+        let block = async move { released.recv_timeout(blocked_for).is_ok() };
+        context.scope().spawn("blocking", block).await.unwrap();
+        while lines.try_recv().is_ok() {}
+        lines.recv().await;
+    };
+    let end = tokio::select! {
+        biased;
+        end = watching => Some(end),
+        () = within(blocking) => None,
+    };
+
+    drop((release, stop));
+    thread.join().unwrap();
+    end
+}
+
+#[tokio::test]
+async fn a_busy_process_is_not_silent() {
+    let end = watch_blocked(Duration::from_millis(900), Duration::from_millis(600)).await;
+    assert_eq!(end, None);
+}
+
+#[tokio::test]
+async fn a_stuck_process_is_silent() {
+    let silence = Duration::from_millis(600);
+    assert_eq!(watch_blocked(PATIENCE, silence).await, Some(MonitorEnd::Silent { after: silence }));
 }
