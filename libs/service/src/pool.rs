@@ -3,17 +3,27 @@
 //! A pool of its own rather than hyper-util's: that one walks a hash map when it closes idle
 //! connections, in an order that differs from run to run, and a simulation would see it on the
 //! network. It also doesn't say whether a request that failed was ever sent.
+//!
+//! A TLS handshake costs more than many requests. If each caller that gives up took its connection with it, a slow
+//! machine would spend its time on handshakes, and so make further callers give up. Handshakes therefore finish without
+//! their callers, and so do the requests of services.
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::Full;
-use hyper::client::conn::http1;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use http::{Request, Response};
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::Incoming;
+use hyper::client::conn::{TrySendError, http1};
 use hyper_util::rt::TokioIo;
 use plinth_runtime::{Runtime, Scope};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::time::{Instant, timeout};
 
 /// Connections that nobody uses are not used again after this time: well before the server closes
@@ -25,9 +35,16 @@ const IDLE_PER_PEER: usize = 64;
 const HANDSHAKE: Duration = Duration::from_secs(5);
 /// Handshakes with one peer at a time.
 const HANDSHAKES: usize = 4;
+/// How long a request may continue without its caller, so that its connection can be kept.
+const LATE_RESPONSE: Duration = Duration::from_secs(5);
+/// The number of such requests at a time, to all peers.
+const LATE_REQUESTS: usize = 64;
 
 /// One connection. A request needs it alone.
 pub(crate) type Connection = http1::SendRequest<Full<Bytes>>;
+
+/// The head of a response or an error, and the connection that carried the request.
+type Exchange = (Result<Response<Incoming>, TrySendError<Request<Full<Bytes>>>>, Connection);
 
 /// The pool of one service. Clones share the connections.
 #[derive(Clone)]
@@ -37,6 +54,8 @@ pub(crate) struct Pool {
     idle: Arc<Mutex<Idle>>,
     /// Something was parked, or a handshake is over.
     news: Arc<Notify>,
+    /// Permits for requests that continue without their callers.
+    late_requests: Arc<Semaphore>,
 }
 
 #[derive(Default)]
@@ -59,9 +78,82 @@ impl Parked {
     }
 }
 
+/// A request that passes to a task of the pool if its caller leaves.
+struct InFlight<'a> {
+    pool: &'a Pool,
+    peer: &'a str,
+    /// `None` once the response has begun.
+    exchange: Option<BoxFuture<'static, Exchange>>,
+}
+
+impl Drop for InFlight<'_> {
+    fn drop(&mut self) {
+        // A process that is exiting may have left its runtime already.
+        if let Some(exchange) = self.exchange.take()
+            && tokio::runtime::Handle::try_current().is_ok()
+        {
+            self.pool.finish_aside(self.peer, exchange);
+        }
+    }
+}
+
 impl Pool {
     pub(crate) fn new(runtime: Runtime, scope: Scope) -> Pool {
-        Pool { runtime, scope, idle: Arc::default(), news: Arc::default() }
+        let late_requests = Arc::new(Semaphore::new(LATE_REQUESTS));
+        Pool { runtime, scope, idle: Arc::default(), news: Arc::default(), late_requests }
+    }
+
+    /// Sends a request, and waits for the head of its response.
+    ///
+    /// Dropping the future closes the connection, which cancels the request at the peer. With `may_continue` and TLS, the
+    /// request continues for a while instead, and its connection serves later ones.
+    pub(crate) async fn send(
+        &self,
+        peer: &str,
+        mut connection: Connection,
+        request: Request<Full<Bytes>>,
+        may_continue: bool,
+    ) -> Exchange {
+        if !may_continue || self.runtime.network().scheme() == "http" {
+            let response = connection.try_send_request(request).await;
+            return (response, connection);
+        }
+
+        let exchange: BoxFuture<'static, Exchange> = Box::pin(async move {
+            let response = connection.try_send_request(request).await;
+            (response, connection)
+        });
+        let mut in_flight = InFlight { pool: self, peer, exchange: Some(exchange) };
+        let result = poll_fn(|task| {
+            in_flight.exchange.as_mut().map_or(Poll::Pending, |it| it.poll_unpin(task))
+        })
+        .await;
+        in_flight.exchange = None;
+        result
+    }
+
+    /// Discards the response to a request whose caller has left, and keeps the connection.
+    fn finish_aside(&self, peer: &str, exchange: BoxFuture<'static, Exchange>) {
+        let Ok(permit) = Arc::clone(&self.late_requests).try_acquire_owned() else { return };
+        let (pool, peer) = (self.clone(), peer.to_owned());
+
+        let finish = async move {
+            let (Ok(mut response), connection) = exchange.await else { return };
+            // An error may come from another process than the intended one, and an upgrade ends HTTP.
+            if !response.status().is_success() {
+                return;
+            }
+            while let Some(frame) = response.body_mut().frame().await {
+                if frame.is_err() {
+                    return;
+                }
+            }
+            pool.park(&peer, connection);
+        };
+        self.spawn("late response", async move {
+            let _ = timeout(LATE_RESPONSE, finish).await;
+            drop(permit);
+        });
     }
 
     /// A connection to `peer` on which a request can be sent now: a kept one, else a new one.

@@ -185,14 +185,18 @@ impl Transport {
         let refused = |detail: String| TransportError::Connect { peer: peer.to_owned(), detail };
         let mut request = request.map(Full::new);
         for _ in 0..SEND_ATTEMPTS {
-            let mut connection = timeout_at(limit.deadline, self.pool.connection(peer))
+            let connection = timeout_at(limit.deadline, self.pool.connection(peer))
                 .await
                 .map_err(|_| refused(format!("no connection within {} ms", limit.as_ms())))?
                 .map_err(refused)?;
-            match timeout_at(limit.deadline, connection.try_send_request(request)).await {
-                Ok(Ok(answer)) => return Ok((answer, connection)),
+
+            // A user's program cancels a request, such as one that waits for a lock, by closing its connection.
+            let is_service = self.identity.from.is_some();
+            let sending = self.pool.send(peer, connection, request, is_service);
+            match timeout_at(limit.deadline, sending).await {
+                Ok((Ok(answer), connection)) => return Ok((answer, connection)),
                 Err(_) => return Err(limit.timeout(peer)),
-                Ok(Err(mut error)) => match error.take_message() {
+                Ok((Err(mut error), _)) => match error.take_message() {
                     // The connection had ended before the request went out.
                     Some(unsent) => request = unsent,
                     None => return Err(broken(peer, detail(error.error()))),

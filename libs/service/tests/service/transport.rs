@@ -6,13 +6,15 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::Request;
 use plinth_api::common::INFO;
-use plinth_api::{ErrorCode, Nothing, Problem, Target, TransportError};
-use plinth_runtime::{Runtime, Scope, ScopeGuard, Stream};
-use plinth_service::{Secrets, Sender};
+use plinth_api::{ErrorCode, Nothing, Problem, Target, TimeLimit, TransportError};
+use plinth_runtime::{Listener, Network, Runtime, Scope, ScopeGuard, Stream};
+use plinth_service::{Secrets, Sender, Transport};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::sync::mpsc;
+use tower::ServiceExt as _;
 
 use crate::fixture::{Asker, PATIENCE, host, host_with, secret, within};
 
@@ -231,4 +233,61 @@ async fn a_command_sends_the_administrators_token_and_no_secret() {
     assert_eq!(answer.body().as_ref(), b"\"Administrator\"");
     let hosted = host().await;
     assert_eq!(command.get(hosted.url("/v1/for/administrator")).await.status(), 200);
+}
+
+/// A network that claims to use TLS.
+struct Encrypted(Arc<dyn Network>);
+
+impl Network for Encrypted {
+    fn scheme(&self) -> &'static str {
+        "https"
+    }
+
+    fn bind<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Listener>> {
+        self.0.bind(address)
+    }
+
+    fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
+        self.0.connect(address)
+    }
+}
+
+/// Gives up on a request, lets its response arrive, and returns true if the connection then carries another request.
+async fn keeps_connection_after_giving_up(sender: &Sender) -> bool {
+    let mut listener = Runtime::real().network().bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}/", listener.local_addr().unwrap());
+    let runtime =
+        Runtime::real().with_network(|plain| Arc::new(Encrypted(plain)) as Arc<dyn Network>);
+    let (scope, _life) = Scope::new();
+    let transport = Transport::new(runtime, scope, sender);
+    let get = |limit| {
+        let request = Request::get(url.as_str()).extension(TimeLimit(limit));
+        transport.clone().oneshot(request.body(Bytes::new()).unwrap())
+    };
+
+    let receive = async {
+        let mut stream = BufReader::new(listener.accept().await.unwrap().0);
+        request_head(&mut stream).await.unwrap();
+        stream
+    };
+    let mut stream = tokio::select! {
+        result = get(PATIENCE) => panic!("{result:?}"),
+        stream = receive => stream,
+    };
+
+    // The write fails if the caller has closed the connection, and so does the read below.
+    let _ = stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n{}").await;
+    // Requests use other connections until the late response has been read. Nobody accepts those.
+    let keep_asking = async { while get(Duration::from_millis(50)).await.is_err() {} };
+    tokio::select! {
+        head = request_head(&mut stream) => head.is_ok(),
+        () = keep_asking => panic!("nobody has responded"),
+    }
+}
+
+#[tokio::test]
+async fn a_service_keeps_its_tls_connection_when_it_gives_up_and_a_user_does_not() {
+    let service = Sender { service: Some("log-1@node-1".parse().unwrap()), ..Sender::default() };
+    assert!(within(keeps_connection_after_giving_up(&service)).await);
+    assert!(!within(keeps_connection_after_giving_up(&Sender::default())).await);
 }
