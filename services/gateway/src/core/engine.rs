@@ -13,6 +13,7 @@ use super::large_keys::LargeKeys;
 use super::memory::{Reservation, ResponseBudget};
 use super::renewals::Renewals;
 use super::watch::Watches;
+use super::write_queue::{PendingWrite, WriteQueue, WriteSlot};
 use crate::access::{Gatekeeper, Principal};
 use crate::activity::{Access, Recorder, Subject};
 use crate::config::Config;
@@ -31,6 +32,7 @@ pub(crate) struct Engine {
     gatekeeper: Arc<Gatekeeper>,
     recorder: Arc<Recorder>,
     responses: ResponseBudget,
+    writes: WriteQueue,
 }
 
 impl Engine {
@@ -58,6 +60,7 @@ impl Engine {
             gatekeeper,
             recorder,
             responses: ResponseBudget::new(config.answer_bytes),
+            writes: WriteQueue::new(config.deadline),
             context,
             database,
         }
@@ -164,6 +167,19 @@ impl<'a> Scoped<'a> {
             transaction.read_system_keys();
         }
         transaction
+    }
+
+    /// Waits until a write of users' keys may begin. Keep the slot until the write has ended. After an error, nothing has
+    /// been written.
+    pub(crate) async fn queue_write(
+        &self,
+        write: PendingWrite,
+    ) -> Result<Option<WriteSlot<'a>>, Failure> {
+        let engine = self.engine;
+        if engine.context.runtime().fault("gateway.admits_all_writes") {
+            return Ok(None);
+        }
+        engine.writes.enter(write).await.map(Some)
     }
 
     /// Reserves memory for a response with up to `bytes` of keys and values.

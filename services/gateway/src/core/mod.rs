@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `engine` | owns the database, and scopes it to an authenticated caller |
 //! | `admission` | holds writes back before a stop |
+//! | `write_queue` | bounds the writes in flight, and refuses the excess under overload |
 //! | `memory` | bounds the memory of responses |
 //! | `point_read`, `reader` | read one key, or rows, pages and counts at a version, within that bound |
 //! | `large_keys`, `counts` | remember sizes between reads |
@@ -26,3 +27,4 @@ pub(crate) mod point_read;
 pub(crate) mod reader;
 pub(crate) mod renewals;
 pub(crate) mod watch;
+pub(crate) mod write_queue;

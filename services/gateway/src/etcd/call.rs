@@ -2,11 +2,12 @@
 
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
 
 use futures::stream::BoxStream;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use plinth_api::ErrorCode;
-use plinth_etcd::{Code, ResponseHeader, Status};
+use plinth_etcd::{Code, Message, ResponseHeader, Status};
 use plinth_service::{Caller, Context, KnownUser, Peer};
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -16,6 +17,7 @@ use crate::access::{Credentials, Principal};
 use crate::core::admission::WritePermit;
 use crate::core::engine::Scoped;
 use crate::core::memory::{Outgoing, Reservation};
+use crate::core::write_queue::PendingWrite;
 
 /// The term in every header. Patroni rejects a member whose term is below one that it has seen, also after a restore.
 pub(super) const RAFT_TERM: u64 = 1;
@@ -43,6 +45,8 @@ struct Inner {
     route: &'static str,
     token: Option<HeaderValue>,
     requires_leader: bool,
+    /// How long the client waits for the call, if it has said so.
+    timeout: Option<Duration>,
     /// The first result of authentication, for the audit log only.
     identity: OnceLock<(Caller, Option<KnownUser>)>,
     reservations: Mutex<Vec<Reservation>>,
@@ -79,6 +83,7 @@ impl Call {
         peer: Arc<Peer>,
         route: &'static str,
         headers: &HeaderMap,
+        timeout: Option<Duration>,
     ) -> Call {
         // JSON clients prefix gRPC's metadata.
         let token = headers.get("token").or_else(|| headers.get(header::AUTHORIZATION));
@@ -91,6 +96,7 @@ impl Call {
             route,
             token: token.filter(|token| !token.is_empty()).cloned(),
             requires_leader: has_leader.is_some_and(|value| value == "true"),
+            timeout,
             identity: OnceLock::new(),
             reservations: Mutex::default(),
             outgoing: OnceLock::new(),
@@ -109,6 +115,16 @@ impl Call {
         self.server().check_format_level()?;
         gateway.gatekeeper().throttle(&principal).await?;
         Ok(Admission { scoped: gateway.engine().scoped(principal), _permit: permit, _write: write })
+    }
+
+    /// Describes a request of this call to the gateway's queue of writes.
+    pub(super) fn pending_write(&self, request: &impl Message) -> PendingWrite {
+        let connection = Some(self.peer().address);
+        PendingWrite { bytes: request.encoded_len(), connection, timeout: self.timeout() }
+    }
+
+    pub(super) fn timeout(&self) -> Option<Duration> {
+        self.0.timeout
     }
 
     /// Checks the credentials afresh, so that a stream notices a revoked token. A token takes precedence over a

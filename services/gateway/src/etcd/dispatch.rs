@@ -72,7 +72,8 @@ impl Dispatcher {
         }
 
         let method = &METHODS[index];
-        let call = Call::new(self.server, peer, method.route, &head.headers);
+        let timeout = client_timeout(&head.headers);
+        let call = Call::new(self.server, peer, method.route, &head.headers, timeout);
         let shell = &call.server().shell;
         let span = shell.span(&head, method.route);
         let result =
@@ -131,8 +132,7 @@ fn admit(
 
 async fn run(method: &Method, call: &Call, head: &Parts, input: Input) -> Result<Output, Error> {
     let permit = admit(method, call, head)?;
-    let deadline =
-        client_timeout(&head.headers).and_then(|limit| Instant::now().checked_add(limit));
+    let deadline = call.timeout().and_then(|limit| Instant::now().checked_add(limit));
 
     let running = (method.run)(call.clone(), input);
     let output = if method.is_long {

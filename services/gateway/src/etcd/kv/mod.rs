@@ -47,6 +47,7 @@ use validate::etcd_may_write;
 
 pub(super) async fn put(call: &Call, request: PutRequest) -> Result<PutResponse, Error> {
     let scoped = call.admit(Effect::Write).await?;
+    let _slot = scoped.queue_write(call.pending_write(&request)).await?;
     let (response, memory) = txn::put(&scoped, &call.server().turns, request).await?;
     call.keep(memory);
     Ok(PutResponse { header: call.complete(response.header), ..response })
@@ -93,6 +94,10 @@ pub(super) async fn txn(
 async fn execute(call: &Call, request: TxnRequest) -> Result<(TxnResponse, Rows), Error> {
     let effect = if etcd_may_write(&request) { Effect::Write } else { Effect::Read };
     let scoped = call.admit(effect).await?;
+    let _slot = match effect {
+        Effect::Write => scoped.queue_write(call.pending_write(&request)).await?,
+        Effect::Read => None,
+    };
 
     let is_forced = call.context().runtime().fault("gateway.txn_in_pieces");
     let delivery = if is_forced { Delivery::InPieces } else { Delivery::Whole };

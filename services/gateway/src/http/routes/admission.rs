@@ -14,9 +14,10 @@ use crate::access::Credentials;
 use crate::activity::RequestLabel;
 use crate::core::admission::WritePermit;
 use crate::core::engine::Scoped;
+use crate::core::write_queue::{PendingWrite, WriteSlot};
 use crate::http::execute::interactive::Interactive;
 use crate::http::parse::IDEMPOTENCY_KEY;
-use crate::http::request::{Precheck, outcome_unknown};
+use crate::http::request::{IdempotencyKey, Plan, Precheck, outcome_unknown};
 use crate::http::state::HttpGateway;
 
 /// An extractor that holds one of the gateway's request permits until the handler returns.
@@ -125,6 +126,24 @@ impl Admitted {
             gatekeeper.throttle(&principal).await.map_err(refuse)?;
         }
         Ok(self.gateway.engine().scoped(principal))
+    }
+
+    /// Waits until a plan may run. One that only reads never waits.
+    pub(super) async fn queue_write<'a>(
+        &self,
+        scoped: &Scoped<'a>,
+        plan: &Plan,
+        key: Option<&IdempotencyKey>,
+    ) -> Result<Option<WriteSlot<'a>>, Failure> {
+        if plan.actions.is_empty() {
+            return Ok(None);
+        }
+
+        let write =
+            PendingWrite { bytes: plan.written_bytes(), connection: self.client, timeout: None };
+        let slot = scoped.queue_write(write).await;
+        // An earlier request with the same key may have committed.
+        slot.map_err(|failure| if key.is_some() { outcome_unknown(failure) } else { failure })
     }
 
     /// As [`Admitted::authenticate`], for a request about an interactive transaction.

@@ -159,6 +159,7 @@ async fn write(
 ) -> Result<Response, Failure> {
     let request = async {
         let scoped = admitted.authenticate(plan).await?;
+        let _slot = admitted.queue_write(&scoped, plan, key).await?;
         respond::written(writes::write(&scoped, plan, key).await)
     };
     admitted.observe(operation, pin!(request)).await

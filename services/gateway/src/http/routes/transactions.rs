@@ -44,6 +44,7 @@ async fn transact(
                 ErrorCode::NotReady if key.is_some() => outcome_unknown(failure),
                 _ => failure,
             })?;
+        let _slot = admitted.queue_write(&scoped, &plan, key.as_ref()).await?;
         let (answer, reservation) = writes::transact(&scoped, &plan, key.as_ref()).await?;
         Ok(respond::until_sent(reservation, respond::json(answer.version, answer)))
     };

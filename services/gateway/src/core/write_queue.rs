@@ -1,0 +1,319 @@
+//! Keeps the excess of writes waiting in the gateway, and refuses it under overload (ADR 39).
+//!
+//! A write that waits here has cost the cluster nothing, delays nobody else's commit, and is dropped for free when its
+//! deadline passes or its client leaves. A refusal here certainly has not committed.
+//!
+//! | module | decides |
+//! |---|---|
+//! | `window` | how much work may be in flight |
+//! | `trend` | whether a queue is overloaded |
+//!
+//! Writes wait in two *lanes*, which get equal shares of the work. A small write takes the quick lane if nothing else from
+//! its connection waits, so a modest client passes a greedy one. Reads, leases and locks do not come here at all.
+
+#[cfg(test)]
+mod tests;
+mod trend;
+mod window;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use plinth_api::ErrorCode;
+use plinth_client::timeline::{self, Stage};
+use plinth_service::Failure;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout};
+
+use self::trend::Trend;
+use self::window::{BASE_WORK, Load, SMALL_WORK, Window};
+
+/// An overloaded lane refuses a write that would wait longer than this, or than a third of its client's timeout.
+const LONGEST_WAIT: Duration = Duration::from_millis(1_500);
+/// An overloaded lane also refuses the writes that it has already taken, if they would wait longer than this.
+const LONGEST_BACKLOG: Duration = Duration::from_millis(2_250);
+/// The delay of a large write's refusal. Receiving one is expensive, so its client must not repeat it at once.
+const LARGE_REFUSAL_PAUSE: Duration = Duration::from_secs(1);
+/// A write that has spent this long in [`Stage::Recovery`] has met one. Every retry passes through that stage briefly.
+const RECOVERY_TIME: Duration = Duration::from_millis(20);
+
+/// The indexes of the lanes.
+const QUICK: usize = 0;
+const BULK: usize = 1;
+
+/// The facts about a write that decide its admission.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PendingWrite {
+    /// The size of its keys and values.
+    pub(crate) bytes: usize,
+    /// The client's end of the connection.
+    pub(crate) connection: Option<SocketAddr>,
+    /// How long the client waits, if it has said so.
+    pub(crate) timeout: Option<Duration>,
+}
+
+pub(crate) struct WriteQueue {
+    scheduler: Mutex<Scheduler>,
+    /// The longest time in a lane.
+    deadline: Duration,
+}
+
+struct Scheduler {
+    window: Window,
+    lanes: [Lane; 2],
+    /// The number of waiting writes of each connection that has any.
+    connections: BTreeMap<Option<SocketAddr>, usize>,
+    /// The quick lane's served work minus the other's, since both have had writes waiting.
+    quick_lead: i64,
+    last_ticket: u64,
+    last_commit: Option<Instant>,
+}
+
+struct Lane {
+    /// By ticket, which is the order of arrival.
+    waiters: BTreeMap<u64, Waiter>,
+    work: u64,
+    trend: Trend,
+}
+
+struct Waiter {
+    work: u64,
+    connection: Option<SocketAddr>,
+    /// Dropping this refuses the write.
+    admit: oneshot::Sender<Load>,
+}
+
+/// The immediate decision about a write.
+enum Arrival {
+    Admitted(Load),
+    Waiting { lane: usize, ticket: u64, admission: oneshot::Receiver<Load> },
+    Refused,
+}
+
+impl WriteQueue {
+    pub(crate) fn new(deadline: Duration) -> WriteQueue {
+        let lane =
+            || Lane { waiters: BTreeMap::new(), work: 0, trend: Trend::new(Instant::now(), 0) };
+        let scheduler = Scheduler {
+            window: Window::new(),
+            lanes: [lane(), lane()],
+            connections: BTreeMap::new(),
+            quick_lead: 0,
+            last_ticket: 0,
+            last_commit: None,
+        };
+        WriteQueue { scheduler: Mutex::new(scheduler), deadline }
+    }
+
+    fn scheduler(&self) -> MutexGuard<'_, Scheduler> {
+        self.scheduler.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits until a write may begin. Run the write in the same timeline, and drop the slot afterwards.
+    ///
+    /// # Errors
+    /// `overloaded`, or `not_ready` if no write has committed throughout the wait.
+    pub(crate) async fn enter(&self, write: PendingWrite) -> Result<WriteSlot<'_>, Failure> {
+        let work = BASE_WORK + write.bytes as u64;
+        let arrival = self.scheduler().arrive(Instant::now(), work, write);
+
+        // The rare cases are boxed, because every write moves this future.
+        let began_with = match arrival {
+            Arrival::Admitted(load) => load,
+            Arrival::Waiting { lane, ticket, admission } => {
+                // A write that begins just before its client gives up would be wasted.
+                let limit = write.timeout.map_or(self.deadline, |it| self.deadline.min(it / 5 * 4));
+                Box::pin(Place { queue: self, lane, ticket, work, admission }.wait(limit)).await?
+            }
+            Arrival::Refused => {
+                if work > SMALL_WORK {
+                    let _stage = timeline::enter(Stage::Throttled);
+                    let pause = LARGE_REFUSAL_PAUSE.min(longest_wait(write));
+                    Box::pin(sleep(pause)).await;
+                }
+                return Err(overloaded());
+            }
+        };
+        Ok(WriteSlot { queue: self, work, began_with, earlier_delay: delays().0 })
+    }
+}
+
+impl Scheduler {
+    fn arrive(&mut self, now: Instant, work: u64, write: PendingWrite) -> Arrival {
+        self.window.forget_overload(now);
+        if self.connections.is_empty() && self.window.has_room(work) {
+            return Arrival::Admitted(self.window.begin(work));
+        }
+
+        let connection = write.connection;
+        let is_modest = work <= SMALL_WORK && !self.connections.contains_key(&connection);
+        let index = if is_modest { QUICK } else { BULK };
+        let lane = &mut self.lanes[index];
+        if lane.waiters.is_empty() {
+            lane.trend = Trend::new(now, self.window.work_in_flight());
+        }
+        lane.trend.flow.arrived += work;
+        if lane.trend.exceeds(lane.work, longest_wait(write)) {
+            return Arrival::Refused;
+        }
+
+        let (admit, admission) = oneshot::channel();
+        self.last_ticket += 1;
+        lane.waiters.insert(self.last_ticket, Waiter { work, connection, admit });
+        lane.work += work;
+        *self.connections.entry(connection).or_default() += 1;
+
+        self.admit_waiters();
+        Arrival::Waiting { lane: index, ticket: self.last_ticket, admission }
+    }
+
+    fn remove(&mut self, lane: usize, ticket: u64) -> Option<Waiter> {
+        let waiter = self.lanes[lane].waiters.remove(&ticket)?;
+        self.lanes[lane].work -= waiter.work;
+
+        if let Some(count) = self.connections.get_mut(&waiter.connection) {
+            *count -= 1;
+            if *count == 0 {
+                self.connections.remove(&waiter.connection);
+            }
+        }
+        Some(waiter)
+    }
+
+    /// Admits waiting writes while the window has room.
+    fn admit_waiters(&mut self) {
+        while let Some((lane, ticket)) = self.next_waiter()
+            && let Some(Waiter { work, admit, .. }) = self.remove(lane, ticket)
+        {
+            self.lanes[lane].trend.flow.served += work;
+            self.quick_lead += if lane == QUICK { work as i64 } else { -(work as i64) };
+
+            // A waiter leaves its lane before it drops the receiver.
+            let sent = admit.send(self.window.begin(work));
+            debug_assert!(sent.is_ok(), "a write has left without giving up its place");
+        }
+    }
+
+    /// Returns the lane and ticket of the next write that may begin.
+    fn next_waiter(&mut self) -> Option<(usize, u64)> {
+        if self.lanes.iter().any(|lane| lane.waiters.is_empty()) {
+            self.quick_lead = 0;
+        }
+
+        let order = if self.quick_lead <= 0 { [QUICK, BULK] } else { [BULK, QUICK] };
+        order.into_iter().find_map(|lane| {
+            let (ticket, waiter) = self.lanes[lane].waiters.first_key_value()?;
+            self.window.has_room(waiter.work).then_some((lane, *ticket))
+        })
+    }
+
+    /// Updates the trends after a commit. A lane that turns out to be overloaded refuses its newest writes.
+    fn committed(&mut self, now: Instant) {
+        self.last_commit = Some(now);
+        for index in [QUICK, BULK] {
+            self.lanes[index].trend.advance(now, self.window.work_in_flight());
+            while let Some(ticket) = self.lanes[index].excess() {
+                drop(self.remove(index, ticket));
+            }
+        }
+    }
+}
+
+impl Lane {
+    /// Returns the ticket of the newest write, if it would wait too long.
+    fn excess(&self) -> Option<u64> {
+        let (ticket, newest) = self.waiters.last_key_value()?;
+        self.trend.exceeds(self.work - newest.work, LONGEST_BACKLOG).then_some(*ticket)
+    }
+}
+
+/// A write's place in a lane, which it gives up when it is dropped.
+struct Place<'a> {
+    queue: &'a WriteQueue,
+    lane: usize,
+    ticket: u64,
+    work: u64,
+    admission: oneshot::Receiver<Load>,
+}
+
+impl Place<'_> {
+    async fn wait(mut self, limit: Duration) -> Result<Load, Failure> {
+        let began = Instant::now();
+        let _stage = timeline::enter(Stage::Throttled);
+        if let Ok(decision) = timeout(limit, &mut self.admission).await {
+            return decision.map_err(|_| overloaded());
+        }
+
+        if self.queue.scheduler().last_commit.is_some_and(|at| at > began) {
+            return Err(overloaded());
+        }
+        let detail = format!(
+            "the earlier writes at this gateway have not committed within {} ms",
+            limit.as_millis()
+        );
+        Err(Failure::new(ErrorCode::NotReady, detail))
+    }
+}
+
+impl Drop for Place<'_> {
+    fn drop(&mut self) {
+        let mut scheduler = self.queue.scheduler();
+        if scheduler.remove(self.lane, self.ticket).is_some() {
+            scheduler.lanes[self.lane].trend.flow.abandoned += self.work;
+        } else if self.admission.try_recv().is_ok() {
+            // The write was admitted just as it gave up.
+            scheduler.window.end(self.work);
+        }
+        scheduler.admit_waiters();
+    }
+}
+
+/// A write's part of the window. Dropping it reports the duration of the write's commit.
+pub(crate) struct WriteSlot<'a> {
+    queue: &'a WriteQueue,
+    work: u64,
+    began_with: Load,
+    /// The part of the first of the [`delays`] that preceded the admission.
+    earlier_delay: Duration,
+}
+
+impl Drop for WriteSlot<'_> {
+    fn drop(&mut self) {
+        let (now, (delay, recovery)) = (Instant::now(), delays());
+        let delay = delay.saturating_sub(self.earlier_delay);
+
+        let mut scheduler = self.queue.scheduler();
+        if recovery >= RECOVERY_TIME {
+            // The lanes have grown because of the recovery, and the delay says nothing about the load.
+            let in_flight = scheduler.window.work_in_flight();
+            for lane in &mut scheduler.lanes {
+                lane.trend = Trend::new(now, in_flight);
+            }
+        } else if !delay.is_zero() {
+            scheduler.window.learn(now, self.work, self.began_with, delay);
+            scheduler.committed(now);
+        }
+
+        scheduler.window.end(self.work);
+        scheduler.admit_waiters();
+    }
+}
+
+/// Returns how long the current request has waited for commits, and for recoveries. Waits for contended keys do not
+/// count, since a smaller window would not shorten them.
+fn delays() -> (Duration, Duration) {
+    let times = timeline::stage_times();
+    let time = |stage: Stage| times[stage as usize].1;
+    (time(Stage::Commit) + time(Stage::Throttled), time(Stage::Recovery))
+}
+
+fn longest_wait(write: PendingWrite) -> Duration {
+    write.timeout.map_or(LONGEST_WAIT, |timeout| LONGEST_WAIT.min(timeout / 3))
+}
+
+fn overloaded() -> Failure {
+    let detail = "writes arrive faster than the cluster commits them; write more slowly";
+    Failure::new(ErrorCode::Overloaded, detail)
+}

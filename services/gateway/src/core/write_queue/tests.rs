@@ -1,0 +1,159 @@
+//! Clients of a model cluster, which commits one write after another and finishes those that were abandoned.
+
+use std::cell::Cell;
+
+use futures::future::join_all;
+use tokio::time::sleep_until;
+
+use super::*;
+
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// The model's time for a write without bytes, so its capacity is 200 a second.
+const COST: Duration = Duration::from_millis(5);
+
+struct Model {
+    queue: WriteQueue,
+    started: Instant,
+    busy_until: Cell<Instant>,
+}
+
+/// One write, with times since the start of the model.
+struct Attempt {
+    began: Duration,
+    ended: Duration,
+    result: Result<(), ErrorCode>,
+}
+
+impl Model {
+    fn new() -> Model {
+        let started = Instant::now();
+        Model { queue: WriteQueue::new(TIMEOUT), started, busy_until: Cell::new(started) }
+    }
+
+    async fn write(&self, port: u16, bytes: usize, limit: Duration) -> Attempt {
+        let connection = Some(SocketAddr::from(([127, 0, 0, 1], port)));
+        let request = async {
+            let write = PendingWrite { bytes, connection, timeout: Some(limit) };
+            let _slot = self.queue.enter(write).await.map_err(|failure| failure.0.code)?;
+
+            let _stage = timeline::enter(Stage::Commit);
+            let cost = COST + Duration::from_nanos(200 * bytes as u64);
+            self.busy_until.set(self.busy_until.get().max(Instant::now()) + cost);
+            sleep_until(self.busy_until.get()).await;
+            Ok::<(), ErrorCode>(())
+        };
+
+        let began = self.started.elapsed();
+        let result = timeline::record(Instant::now(), timeout(limit, request)).await;
+        let result = result.unwrap_or(Err(ErrorCode::DeadlineExceeded));
+        Attempt { began, ended: self.started.elapsed(), result }
+    }
+
+    /// Sends writes on four connections for 20 s, whether or not the earlier ones have returned.
+    async fn open_loop(&self, per_second: u32, limit: Duration) -> Vec<Attempt> {
+        let writes = (0..20 * per_second).map(|number| async move {
+            sleep(Duration::from_secs(1) * number / per_second).await;
+            self.write((number % 4) as u16, 0, limit).await
+        });
+        join_all(writes).await
+    }
+
+    /// Sends one write after another for 20 s, with a pause after each.
+    async fn closed_loop(&self, port: u16, bytes: usize, pause: Duration) -> Vec<Attempt> {
+        let mut attempts = Vec::new();
+        while self.started.elapsed() < Duration::from_secs(20) {
+            attempts.push(self.write(port, bytes, TIMEOUT).await);
+            sleep(pause).await;
+        }
+        attempts
+    }
+
+    async fn modest_client(&self) -> Vec<Attempt> {
+        self.closed_loop(9_999, 0, Duration::from_millis(250)).await
+    }
+}
+
+/// Returns the successes per second from the 10th second to the 20th.
+fn goodput(attempts: &[Attempt]) -> usize {
+    let is_counted = |it: &&Attempt| it.result.is_ok() && (10..20).contains(&it.ended.as_secs());
+    attempts.iter().filter(is_counted).count() / 10
+}
+
+fn failures(attempts: &[Attempt]) -> usize {
+    attempts.iter().filter(|it| it.result.is_err()).count()
+}
+
+fn slowest(attempts: &[Attempt]) -> Duration {
+    attempts.iter().map(|it| it.ended - it.began).max().unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn three_times_the_capacity_keeps_the_goodput_and_lets_a_modest_client_through() {
+    for limit in [TIMEOUT, Duration::from_millis(1_500)] {
+        let model = Model::new();
+        let (flood, modest) = tokio::join!(model.open_loop(600, limit), model.modest_client());
+
+        assert!(goodput(&flood) >= 160, "{} a second with {limit:?}", goodput(&flood));
+        assert_eq!(failures(&modest), 0);
+        assert!(slowest(&modest) < Duration::from_secs(2), "{:?}", slowest(&modest));
+
+        let failed = || flood.iter().filter(|it| it.result.is_err() && it.began.as_secs() >= 10);
+        let is_immediate = |it: &&Attempt| it.ended == it.began;
+        let (immediate, all) = (failed().filter(is_immediate).count(), failed().count());
+        assert!(immediate * 10 >= all * 9, "{immediate} of {all} were refused at once");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn clients_that_wait_for_their_responses_are_not_refused() {
+    let model = Model::new();
+    let clients = (0..512).map(|port| model.closed_loop(port, 0, Duration::ZERO));
+    let attempts: Vec<_> = join_all(clients).await.into_iter().flatten().collect();
+
+    assert_eq!(failures(&attempts), 0);
+    assert!(goodput(&attempts) >= 190, "{} a second", goodput(&attempts));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_backlog_of_a_stall_is_not_refused() {
+    let model = Model::new();
+    let stall = async {
+        sleep(Duration::from_secs(5)).await;
+        model.busy_until.set(Instant::now() + Duration::from_secs(3));
+    };
+    let (attempts, ()) = tokio::join!(model.open_loop(100, TIMEOUT), stall);
+
+    assert_eq!(failures(&attempts), 0);
+    assert!(slowest(&attempts) >= Duration::from_secs(2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_writes_do_not_hold_up_small_ones() {
+    let model = Model::new();
+    let greedy = (0..32).map(|port| model.closed_loop(port, 1 << 20, Duration::from_millis(50)));
+    let (greedy, modest) = tokio::join!(join_all(greedy), model.modest_client());
+
+    assert_eq!(failures(&modest), 0);
+    assert!(slowest(&modest) < Duration::from_millis(1_500), "{:?}", slowest(&modest));
+    assert!(greedy.iter().flatten().filter(|it| it.result.is_ok()).count() >= 20);
+
+    let scheduler = model.queue.scheduler();
+    assert!(scheduler.connections.is_empty() && scheduler.lanes.iter().all(|it| it.work == 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_that_waits_through_an_outage_is_not_ready_and_one_that_leaves_frees_its_place() {
+    let queue = WriteQueue::new(TIMEOUT);
+    let large = PendingWrite { bytes: 4 << 20, connection: None, timeout: None };
+    let first = queue.enter(large).await.unwrap();
+
+    let code = queue.enter(large).await.err().map(|failure| failure.0.code);
+    assert_eq!(code, Some(ErrorCode::NotReady));
+
+    // This one is admitted, but leaves before it learns of that.
+    let mut second = Box::pin(queue.enter(large));
+    assert!(timeout(COST, &mut second).await.is_err());
+    drop(first);
+    drop(second);
+    assert!(timeout(COST, queue.enter(large)).await.unwrap().is_ok());
+}

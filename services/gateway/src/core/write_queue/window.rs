@@ -1,0 +1,177 @@
+//! Decides how much work a gateway may have in flight, from the time that its commits take. No I/O.
+//!
+//! A saturated cluster finishes no more work if it is given more; its queues only grow, and everything in them waits.
+//! The window therefore follows Little's law. If 200 writes were in flight and a commit took twice the target delay, then
+//! 100 writes keep the cluster just as busy. Each commit yields such an estimate, and the window is their moving average.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// The fixed work of a write, in the unit of its bytes.
+pub(super) const BASE_WORK: u64 = 2 << 10;
+/// The largest work of a *small* write.
+pub(super) const SMALL_WORK: u64 = BASE_WORK + (16 << 10);
+
+/// The window of a gateway that has seen no slow commit for [`MEMORY`].
+const INITIAL: f64 = (2 << 20) as f64;
+const LARGEST: f64 = (256 << 20) as f64;
+const MEMORY: Duration = Duration::from_secs(10);
+/// The bounds of the delay that the window aims at. Between them, it is twice the delay without load.
+const SHORTEST_TARGET: Duration = Duration::from_millis(400);
+const LONGEST_TARGET: Duration = Duration::from_millis(1_200);
+/// Added to each estimate, so that the windows of gateways that share a cluster converge to equal sizes.
+const SHARE: f64 = (4 * BASE_WORK) as f64;
+
+/// This many writes may be in flight whatever the window is, but large ones only up to [`GUARANTEED_WORK`].
+const GUARANTEED_WRITES: usize = 16;
+const GUARANTEED_WORK: u64 = 768 << 10;
+/// The delay of commits is not blamed on this much work, in at most [`GUARANTEED_WRITES`] writes.
+const LIGHT_WORK: u64 = 128 << 10;
+
+/// Writes in flight.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Load {
+    writes: usize,
+    work: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct Window {
+    /// The work in flight below which another write may begin.
+    size: f64,
+    in_flight: Load,
+    /// The delay of commits without load, which is long with slow disks or distant nodes.
+    unloaded_delay: Duration,
+    /// When a commit last exceeded the target under load.
+    slow_at: Option<Instant>,
+}
+
+impl Window {
+    pub(super) fn new() -> Window {
+        Window {
+            size: INITIAL,
+            in_flight: Load::default(),
+            unloaded_delay: Duration::ZERO,
+            slow_at: None,
+        }
+    }
+
+    pub(super) fn work_in_flight(&self) -> u64 {
+        self.in_flight.work
+    }
+
+    /// Returns true if a write may begin now.
+    pub(super) fn has_room(&self, work: u64) -> bool {
+        let Load { writes, work: in_flight } = self.in_flight;
+        (in_flight as f64) < self.size
+            || (writes < GUARANTEED_WRITES && (work <= SMALL_WORK || in_flight < GUARANTEED_WORK))
+    }
+
+    /// Counts a write, and returns the load that includes it.
+    pub(super) fn begin(&mut self, work: u64) -> Load {
+        self.in_flight.writes += 1;
+        self.in_flight.work += work;
+        self.in_flight
+    }
+
+    pub(super) fn end(&mut self, work: u64) {
+        self.in_flight.writes -= 1;
+        self.in_flight.work -= work;
+    }
+
+    /// Restores the initial size if the last overload is long past.
+    pub(super) fn forget_overload(&mut self, now: Instant) {
+        if self.slow_at.take_if(|at| now.duration_since(*at) >= MEMORY).is_some() {
+            self.size = self.size.max(INITIAL);
+        }
+    }
+
+    /// Learns from the commit of a write that has not [ended](Window::end) yet. `began_with` is the result of its
+    /// [`Window::begin`].
+    pub(super) fn learn(&mut self, now: Instant, work: u64, began_with: Load, delay: Duration) {
+        // The first write of a batch begins alone, and the last one ends alone. Both have waited for all of it.
+        let load = began_with.work.max(self.in_flight.work);
+        let writes = began_with.writes.max(self.in_flight.writes);
+        let is_light = writes <= GUARANTEED_WRITES && load <= LIGHT_WORK;
+
+        self.unloaded_delay = self.unloaded_delay.min(delay);
+        if is_light {
+            self.unloaded_delay += (delay - self.unloaded_delay) / 8;
+        }
+        let target = (2 * self.unloaded_delay).clamp(SHORTEST_TARGET, LONGEST_TARGET);
+        let estimate = load as f64 * target.div_duration_f64(delay) + SHARE;
+
+        let goal = if delay <= target {
+            estimate.min(2.0 * self.size).min(LARGEST).max(self.size)
+        } else if is_light {
+            return;
+        } else {
+            // The unused part of the window has never been tested.
+            (self.size, self.slow_at) = (self.size.min(load as f64), Some(now));
+            estimate
+        };
+        // The weights of all writes in flight add up to one, so the window moves once in a round trip.
+        self.size += (goal - self.size) * work as f64 / load as f64;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+
+    use super::*;
+
+    /// Keeps the window full for 60 round trips, and returns the number of writes in the last one. `delay` maps that
+    /// number to the duration of their commits.
+    fn settle(window: &mut Window, work: u64, delay: impl Fn(u32) -> Duration) -> u32 {
+        let fill = |window: &mut Window, loads: &mut VecDeque<Load>| {
+            while window.has_room(work) && loads.len() < 4_096 {
+                loads.push_back(window.begin(work));
+            }
+        };
+        let (mut loads, mut writes) = (VecDeque::new(), 0);
+        fill(window, &mut loads);
+
+        for _ in 0..60 {
+            writes = u32::try_from(loads.len()).unwrap();
+            for _ in 0..writes {
+                window.learn(Instant::now(), work, loads.pop_front().unwrap(), delay(writes));
+                window.end(work);
+                fill(window, &mut loads);
+            }
+        }
+
+        for _ in loads {
+            window.end(work);
+        }
+        writes
+    }
+
+    #[test]
+    fn the_window_follows_the_speed_of_the_cluster() {
+        let mut window = Window::new();
+        for per_second in [5_000, 200, 1_000] {
+            let delay = |writes: u32| Duration::from_secs(1) * writes / per_second;
+            let settled = delay(settle(&mut window, BASE_WORK, delay)).as_millis();
+            assert!((300..=600).contains(&settled), "{settled} ms at {per_second} a second");
+        }
+    }
+
+    #[test]
+    fn a_delay_that_does_not_depend_on_the_load_does_not_limit_it() {
+        let writes = settle(&mut Window::new(), BASE_WORK, |_| Duration::from_millis(800));
+        assert_eq!(writes, 4_096);
+    }
+
+    #[test]
+    fn small_writes_pass_a_large_one_that_fills_the_window() {
+        let (mut window, large) = (Window::new(), 1 << 20);
+        assert_eq!(settle(&mut window, large, |writes| Duration::from_secs(1) * writes), 1);
+
+        window.begin(large);
+        assert!(window.has_room(BASE_WORK) && !window.has_room(large));
+        window.forget_overload(Instant::now() + MEMORY);
+        assert!(window.has_room(large));
+    }
+}
