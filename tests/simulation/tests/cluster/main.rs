@@ -13,6 +13,7 @@ mod interruptions;
 mod joining;
 mod machines;
 mod moves;
+mod overload;
 mod replaced;
 mod restarts;
 mod scale;
