@@ -62,13 +62,6 @@ pub(super) struct Admission<'a> {
     _write: Option<WritePermit>,
 }
 
-impl<'a> Admission<'a> {
-    /// Gives the request permit back, for a step that waits in a bounded queue of its own.
-    pub(super) fn release_permit(self) -> (Scoped<'a>, Option<WritePermit>) {
-        (self.scoped, self._write)
-    }
-}
-
 impl<'a> Deref for Admission<'a> {
     type Target = Scoped<'a>;
 
@@ -105,8 +98,17 @@ impl Call {
 
     /// Authenticates the caller, and counts one request against the gateway's and the user's limits.
     pub(super) async fn admit(&self, effect: Effect) -> Result<Admission<'_>, Error> {
+        let permit = self.server().gateway.request_permit().ok_or(Status::TOO_MANY_REQUESTS)?;
+        let (scoped, write) = self.admit_without_permit(effect).await?;
+        Ok(Admission { scoped, _permit: permit, _write: write })
+    }
+
+    /// As [`Call::admit`], for a step that waits in a bounded queue of its own.
+    pub(super) async fn admit_without_permit(
+        &self,
+        effect: Effect,
+    ) -> Result<(Scoped<'_>, Option<WritePermit>), Error> {
         let gateway = &self.server().gateway;
-        let permit = gateway.request_permit().ok_or(Status::TOO_MANY_REQUESTS)?;
         let write = match effect {
             Effect::Read => None,
             Effect::Write => Some(gateway.write_gate().enter().ok_or(Status::STOPPED)?),
@@ -114,7 +116,7 @@ impl Call {
         let principal = self.authenticate().await?;
         self.server().check_format_level()?;
         gateway.gatekeeper().throttle(&principal).await?;
-        Ok(Admission { scoped: gateway.engine().scoped(principal), _permit: permit, _write: write })
+        Ok((gateway.engine().scoped(principal), write))
     }
 
     /// Describes a request of this call to the gateway's queue of writes.

@@ -72,14 +72,13 @@ async fn renew(
     ids: &BTreeSet<i64>,
     delay: Duration,
 ) -> Result<BTreeMap<i64, LeaseKeepAliveResponse>, Error> {
-    let admission = call.admit(Effect::Write).await?;
-    if ids.len() > SHARED_LEASES {
-        return Box::pin(renew_alone(&admission, ids)).await;
-    }
-
-    // After a restart, more streams renew at once than there are permits.
-    let (scoped, _write) = admission.release_permit();
-    let mut responses = renew_with_others(&scoped, ids, delay).await?;
+    // Other clients may hold all permits. After a restart, more streams also renew at once than there are permits.
+    let (scoped, _write) = call.admit_without_permit(Effect::Write).await?;
+    let mut responses = if ids.len() > SHARED_LEASES {
+        BTreeMap::new()
+    } else {
+        renew_with_others(&scoped, ids, delay).await?
+    };
 
     let rest: BTreeSet<i64> =
         ids.iter().copied().filter(|id| !responses.contains_key(id)).collect();
