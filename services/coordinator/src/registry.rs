@@ -7,7 +7,8 @@
 //!
 //! A dead foreman's workers keep running, and keep the name for it. A copy would otherwise take their place in the next
 //! recovery, with a log that lacks the latest commits. Only one process can lock a directory, so a second living process
-//! with the same store proves that there is a copy.
+//! with the same store proves that there is a copy. The leader decides this too, because a coordinator that was cut off may
+//! know only the workers that a moved node has left behind.
 
 pub(crate) mod health;
 mod holders;
@@ -40,7 +41,7 @@ pub(crate) use reports::{Candidate, Reports};
 /// The result of a foreman's report.
 pub(crate) enum Registration {
     Accepted,
-    /// Two foremen claim the name, and there is no leader to choose between them. The report is ignored.
+    /// Two running nodes claim the name, and there is no leader to choose between them. The report is ignored.
     Undecided,
 }
 
@@ -149,8 +150,16 @@ impl Registry {
         report: &NodeReport,
         forwarded: bool,
     ) -> Result<Registration, Failure> {
-        if let Registration::Undecided = self.check_name(report, forwarded).await? {
-            return Ok(Registration::Undecided);
+        match self.check_name(report, forwarded).await {
+            Ok(Registration::Accepted) => {}
+            Ok(Registration::Undecided) => return Ok(Registration::Undecided),
+            Err(failure) => {
+                // A copy is accepted while its workers start. It must not stay a rival to the original's next foreman.
+                if failure.0.code == ErrorCode::DuplicateName && self.lock().withdraw(report) {
+                    self.changed.notify_waiters();
+                }
+                return Err(failure);
+            }
         }
 
         let state = self.consensus.active().map(|group| group.state());
@@ -177,22 +186,23 @@ impl Registry {
         forwarded: bool,
     ) -> Result<Registration, Failure> {
         let rival = self.lock().rival(Instant::now(), report).cloned();
-        let rival = match rival {
-            Some(rival) if self.is_alive(&rival.foreman).await => rival,
-            _ => return self.check_stores(report).await,
+        let Some((role, holder)) = self.living_holder(report, rival.as_ref()).await else {
+            return Ok(Registration::Accepted);
         };
 
-        // Both foremen are running, so the leader decides.
+        // Both nodes are running, so the leader decides.
         match self.consensus.route(forwarded) {
             Ok(Route::Local(group)) => {
-                if stores_in_use(&group.state(), report) > stores_in_use(&group.state(), &rival) {
+                if let Some(rival) = rival.filter(|rival| rival.foreman == holder)
+                    && stores_in_use(&group.state(), report) > stores_in_use(&group.state(), &rival)
+                {
                     tracing::warn!(
                         node = %report.node, foreman = %report.foreman, second = %rival.foreman,
                         "two foremen have the node's name: the recorded layout names the directories of the first"
                     );
                     return Ok(Registration::Accepted);
                 }
-                Err(self.refuse(report, "its foreman", &rival.foreman))
+                Err(self.refuse(report, &role, &holder))
             }
             Ok(Route::Remote(leader)) => {
                 let NodeOrders { .. } = self.consensus.forward(&leader, &REPORT, report).await?;
@@ -202,20 +212,21 @@ impl Registry {
         }
     }
 
-    /// Accepts a report unless one of its stores is still served by the worker of another foreman.
-    async fn check_stores(&self, report: &NodeReport) -> Result<Registration, Failure> {
+    /// Returns a running process that contests a report, with its role: the rival's foreman, or else another foreman's
+    /// worker that has one of the report's stores.
+    async fn living_holder(
+        &self,
+        report: &NodeReport,
+        rival: Option<&NodeReport>,
+    ) -> Option<(String, Pid)> {
+        let mut holders =
+            Vec::from_iter(rival.map(|it| ("foreman".to_owned(), it.foreman.clone())));
         let displaced = self.lock().displaced_by(report);
-        let living = join_all(displaced.iter().map(|(_, process)| self.is_alive(process))).await;
-        let Some(((service, process), _)) = displaced.iter().zip(living).find(|(_, lives)| *lives)
-        else {
-            return Ok(Registration::Accepted);
-        };
+        holders.extend(displaced.into_iter().map(|(service, pid)| (service.name.to_string(), pid)));
 
-        // The copy was accepted while its workers were starting. It must not be a rival to the original's next foreman.
-        if self.lock().withdraw(report) {
-            self.changed.notify_waiters();
-        }
-        Err(self.refuse(report, &format!("its {}", service.name), process))
+        // The old address of a moved node may be silent. Two timeouts in a row would outlast the foreman's request.
+        let living = join_all(holders.iter().map(|(_, process)| self.is_alive(process))).await;
+        holders.into_iter().zip(living).find_map(|(holder, is_alive)| is_alive.then_some(holder))
     }
 
     /// The call names the incarnation, so it fails if another process now has that address.
@@ -233,7 +244,7 @@ impl Registry {
         }
 
         let detail = format!(
-            "the name {name} is taken: {role} is running as process {} at {}. Stop that one first, or give this node another name and an empty directory; a copy of a data directory can't run beside the original",
+            "the name {name} is taken: its {role} is running as process {} at {}. Stop that one first, or give this node another name and an empty directory; a copy of a data directory can't run beside the original",
             holder.os_pid, holder.address
         );
         Failure::new(ErrorCode::DuplicateName, detail)

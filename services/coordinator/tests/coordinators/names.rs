@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use plinth_api::common::INFO;
-use plinth_api::coordinator::{NODES, Nodes, PROCESSES, REPORT};
+use plinth_api::coordinator::{DIRECT_REPORT_PATH, NODES, Nodes, PROCESSES, REPORT};
 use plinth_api::foreman::{NodeOrders, NodeReport, Worker, WorkerState};
 use plinth_api::{CallError, ErrorCode, Nothing, Target};
 use plinth_service::Routes;
@@ -12,6 +12,7 @@ use plinth_types::{NodeId, Pid, ServiceKind, ServiceName, StoreId, Zone};
 use tokio::time::Instant;
 
 use crate::played::Played;
+use crate::rollback::leader_and_follower;
 use crate::scenarios::{ready_world, within_limit};
 use crate::world::{CLUSTER, World, node, service, storage_store};
 
@@ -57,6 +58,23 @@ async fn tell(world: &World, on: usize, report: &NodeReport) -> Result<NodeOrder
     world.client.context.peers().call(&target, &REPORT, report, None, LIMIT).await
 }
 
+/// Reports to one coordinator, which does not pass an accepted report on.
+async fn tell_only(world: &World, on: usize, report: &NodeReport) -> Result<NodeOrders, CallError> {
+    let (peers, target) = (world.client.context.peers(), Target::address(world.address(on)));
+    peers.call_at(&target, &REPORT, DIRECT_REPORT_PATH, report, None, LIMIT).await
+}
+
+async fn storage() -> Played {
+    Played::start(service(ServiceKind::Storage, 7), CLUSTER, |_| Routes::new()).await
+}
+
+/// Returns a report whose storage always has the same store, and is running as this process or still starting.
+fn with_storage(foreman: &Played, storage: Option<&Played>) -> NodeReport {
+    let mut report = report(foreman, Some(StoreId(0x77)));
+    report.workers[0].pid = storage.map(Played::pid);
+    report
+}
+
 /// The foreman that has a node's name, as every coordinator tells.
 async fn holder(world: &World, node: &NodeId) -> Pid {
     let nodes: Nodes = world.ask(1, &NODES, &Nothing {}).await.unwrap();
@@ -90,34 +108,52 @@ async fn a_second_foreman_has_a_nodes_name_only_once_the_first_has_ended() {
 async fn the_workers_of_a_dead_foreman_keep_the_name_from_a_copy_of_their_directory() {
     within_limit(async {
         let (world, _director, _told, _) = ready_world().await;
-        let storage =
-            || Played::start(service(ServiceKind::Storage, 7), CLUSTER, |_| Routes::new());
-        let with_storage = |foreman: &Played, storage: Option<&Played>| {
-            let mut report = report(foreman, Some(StoreId(0x77)));
-            report.workers[0].pid = storage.map(Played::pid);
-            report
+        let tell_all = async |report: NodeReport| {
+            for on in 1..=3 {
+                tell_only(&world, on, &report).await.unwrap();
+            }
         };
         let (original, orphan) = (foreman(7).await, storage().await);
-        tell(&world, 1, &with_storage(&original, Some(&orphan))).await.unwrap();
+        tell_all(with_storage(&original, Some(&orphan))).await;
         original.kill().await;
 
         // Until its storage is up, the copy looks like a foreman that has restarted.
         let (copy, copied) = (foreman(7).await, storage().await);
-        tell(&world, 1, &with_storage(&copy, None)).await.unwrap();
-        for _ in 0..2 {
-            let refused = tell(&world, 1, &with_storage(&copy, Some(&copied))).await.unwrap_err();
+        tell_all(with_storage(&copy, None)).await;
+        for on in [1, 2, 3, 1] {
+            let refused = tell(&world, on, &with_storage(&copy, Some(&copied))).await.unwrap_err();
             assert_eq!(refused.code(), Some(ErrorCode::DuplicateName), "{refused}");
             assert!(refused.to_string().contains("its storage-1 is running"), "{refused}");
         }
 
         // The original's next foreman takes the orphan over, although the copy has yet to exit.
         let successor = foreman(7).await;
-        tell(&world, 1, &with_storage(&successor, Some(&orphan))).await.unwrap();
+        tell_all(with_storage(&successor, Some(&orphan))).await;
 
         // Once all of the original has ended, the copy cannot be told from a node that has moved.
         successor.kill().await;
         orphan.kill().await;
-        tell(&world, 1, &with_storage(&copy, Some(&copied))).await.unwrap();
+        tell_all(with_storage(&copy, Some(&copied))).await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_coordinator_that_has_missed_a_move_does_not_refuse_the_moved_node() {
+    within_limit(async {
+        let (world, _director, _told, _) = ready_world().await;
+        let (leader, follower) = leader_and_follower(&world).await;
+
+        // A partition has left the follower with the old machine, where a storage still runs.
+        let (old, left_behind) = (foreman(7).await, storage().await);
+        tell_only(&world, follower, &with_storage(&old, Some(&left_behind))).await.unwrap();
+        old.kill().await;
+
+        let (moved, in_use) = (foreman(7).await, storage().await);
+        for on in [leader, follower] {
+            tell_only(&world, on, &with_storage(&moved, Some(&in_use))).await.unwrap();
+        }
+        assert_eq!(holder(&world, &node(7)).await, moved.pid());
     })
     .await;
 }

@@ -19,7 +19,7 @@ async fn next_epoch(world: &World, last: Played, epoch: u64) -> Played {
 }
 
 /// The coordinator that leads, and one that does not.
-async fn leader_and_follower(world: &World) -> (usize, usize) {
+pub(crate) async fn leader_and_follower(world: &World) -> (usize, usize) {
     let status = world.until(1, "led", |status| status.leader.is_some()).await;
     let leader = status.leader.unwrap().node;
     let leader = (1..=3).find(|on| leader == crate::world::node(*on)).unwrap();
