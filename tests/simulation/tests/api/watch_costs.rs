@@ -217,6 +217,34 @@ fn a_watch_with_previous_values_that_began_right_after_a_write_resumes() {
     });
 }
 
+#[test]
+fn watches_with_previous_values_share_their_probes_and_miss_no_write_meanwhile() {
+    simulate(&Shape::default(), None, async |bed| {
+        let client = bed.anonymous.etcd();
+        (0..3).for_each(|node| slow_down(bed, node, SYNC));
+        write_all(&client).await;
+        let updated = write_all(&client).await;
+
+        // The watches wait for the batch after the update, and a write arrives during that wait.
+        let watches =
+            Vec::from_iter((0..60).map(|it| Watch { keys: it..it + 1, start: 0, prev_kv: true }));
+        let creates: String = watches.iter().map(Watch::request).collect();
+        let (request, listener) = (format!("POST /v3/watch {creates}"), client.listening(SECOND));
+        let before = requests(bed, "_changes");
+        let (reply, written) = tokio::join!(biased; listener.send(&request), write_all(&client));
+
+        let parse = |line| serde_json::from_str::<Value>(line).expect("JSON")["result"].take();
+        let responses = Vec::from_iter(reply.body.lines().map(parse));
+        for (id, watch) in (0..).zip(&watches) {
+            let own = responses.iter().filter(|it| number(&it["watch_id"]) == id);
+            assert!(own.clone().all(|it| updated <= number(&it["header"]["revision"])));
+            watch.check(own, &[written]);
+        }
+        let cost = requests(bed, "_changes") - before;
+        assert!(cost < 30, "{cost} requests for {} watches", watches.len());
+    });
+}
+
 fn slow_down(bed: &Testbed, node: usize, sync: Duration) {
     bed.disk(&format!("node-{}", node + 1))
         .set_delays(DiskDelays { sync: sync..=sync, ..DiskDelays::none() });

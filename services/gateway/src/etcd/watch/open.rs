@@ -1,7 +1,9 @@
 //! Authorizes the requests of a watch stream, and reads the revisions that they need.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures::future::join_all;
 use plinth_api::ErrorCode;
 use plinth_api::storage::ChangeFilter;
 use plinth_etcd::{Status, WatchAction, WatchCreateRequest, WatchRequest};
@@ -46,7 +48,13 @@ pub(super) async fn prepare(
     group: WatchGroup,
     requests: Vec<Result<WatchRequest, Error>>,
 ) -> Result<Vec<Command>, Error> {
-    let mut opener = Opener { call: &call, group: &group, latest: None, floor: None };
+    let mut opener =
+        Opener { call: &call, group: &group, latest: None, floor: None, quiet: BTreeMap::new() };
+    let ranges = ranges_to_probe(&requests);
+    if !ranges.is_empty() {
+        Box::pin(opener.find_quiet_revisions(ranges)).await?;
+    }
+
     let mut commands = Vec::new();
     for request in requests {
         commands.push(match request?.request {
@@ -65,6 +73,8 @@ struct Opener<'a> {
     /// A read version, and when it arrived.
     latest: Option<(Version, Instant)>,
     floor: Option<Result<Version, &'static str>>,
+    /// The [`quiet_revision`] of each range that was probed in time.
+    quiet: BTreeMap<KeyRange, Version>,
 }
 
 impl Opener<'_> {
@@ -116,12 +126,30 @@ impl Opener<'_> {
         Ok(*self.floor.insert(floor.map_err(|_| NO_FLOOR)))
     }
 
+    /// Probes all ranges at once, so that they share their requests and one time limit.
+    async fn find_quiet_revisions(&mut self, ranges: BTreeSet<KeyRange>) -> Result<(), Error> {
+        let (call, group, latest) = (self.call, self.group, self.latest().await?);
+        let admission = patiently(|| call.admit(Effect::Read)).await?;
+        let scoped: &Scoped<'_> = &admission;
+
+        // After a failed probe, the watch begins at `latest` and meets the cause itself.
+        let probes = ranges.into_iter().map(|range| async move {
+            let quiet = timeout(PROBE_TIMEOUT, quiet_revision(scoped, group, &range, latest)).await;
+            Some((range, quiet.ok()?.ok()?))
+        });
+        self.quiet = join_all(probes).await.into_iter().flatten().collect();
+        Ok(())
+    }
+
     async fn create(&mut self, request: &WatchCreateRequest) -> Result<Command, Error> {
         let latest = self.latest().await?;
         let range = match watched_range(request) {
             Ok(range) => range,
             Err(reason) => return Ok(Command::Refuse(reason.to_owned(), latest)),
         };
+        let quiet = self.quiet.get(&range).filter(|_| needs_quiet_revision(request));
+        let latest = quiet.copied().unwrap_or(latest);
+
         let (after, floor) = match u64::try_from(request.start_revision) {
             Ok(0) => (latest, Version(0)),
             Ok(start) if !may_be_compacted(Version(start), latest) => {
@@ -135,22 +163,12 @@ impl Opener<'_> {
         };
 
         let is_compacted = after.plus(1) < floor;
-        let mut new =
-            NewWatch { id: request.watch_id, options: Options::of(request), after, latest };
+        let new = NewWatch { id: request.watch_id, options: Options::of(request), after, latest };
         let filter = ChangeFilter {
             omits_writes: new.options.omits_puts,
             omits_deletions: new.options.omits_deletes,
         };
         let scoped = patiently(|| self.call.admit(Effect::Read)).await?;
-
-        // The read version's age bounds the time that a burst of such watches spends here.
-        if request.prev_kv && request.start_revision == 0 && self.fresh().is_some() {
-            let quiet = Box::pin(quiet_revision(&scoped, self.group, &range, latest));
-            if let Ok(Ok(quiet)) = timeout(PROBE_TIMEOUT, quiet).await {
-                (new.after, new.latest) = (quiet, quiet);
-            }
-        }
-
         let fresh = self.fresh();
         let (position, fresh, previous) = match () {
             () if is_compacted => (floor.minus(1), None, PreviousRows::None),
@@ -174,6 +192,21 @@ impl Opener<'_> {
             },
         )
     }
+}
+
+fn needs_quiet_revision(request: &WatchCreateRequest) -> bool {
+    request.prev_kv && request.start_revision == 0
+}
+
+/// Returns the ranges of the new watches that need a [`quiet_revision`].
+fn ranges_to_probe(requests: &[Result<WatchRequest, Error>]) -> BTreeSet<KeyRange> {
+    let ranges = requests.iter().flatten().filter_map(|request| match &request.request {
+        Some(WatchAction::Create(create)) if needs_quiet_revision(create) => {
+            watched_range(create).ok()
+        }
+        _ => None,
+    });
+    ranges.collect()
 }
 
 /// Returns a revision without an event in `range` that is equivalent to `latest` as the beginning of a watch, if one
