@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use plinth_api::director::{LAYOUT, LayoutQuery, LiveLayout};
 use plinth_api::layout_updates::{LAYOUT_UPDATE, LayoutUpdateQuery};
 use plinth_api::{CallError, ErrorCode, Nothing, Target, coordinator};
@@ -200,7 +202,7 @@ pub fn follow(scope: &Scope, peers: Peers, coordinators: KnownCoordinators) -> F
                         break;
                     };
                     let asked = Instant::now();
-                    if follow_director(&peers, &director, &sender, &doubt).await {
+                    if follow_director(&peers, coordinator, &director, &sender, &doubt).await {
 pause = PAUSE;
                     } else if asked.elapsed() >= ASK {
                         (silent, patience) = (Some(director), Instant::now() + ASK);
@@ -243,9 +245,24 @@ async fn newer_director(
     known: &watch::Sender<Option<Arc<Topology>>>,
 ) -> Target {
     let known = known.borrow().as_ref().map(|it| (it.epoch(), it.live.accepting_commits));
-    let others: Vec<&Target> = coordinators.iter().filter(|other| *other != slow).collect();
 
-    for other in others.into_iter().cycle() {
+    // Each is asked on its own, because another one may be silent too, or be waiting for a silent leader.
+    let mut polls = FuturesUnordered::new();
+    for other in coordinators {
+        if other != slow {
+            polls.push(ready_director(peers, other, known));
+        }
+    }
+    match polls.next().await {
+        Some(director) => director,
+        None => std::future::pending().await,
+    }
+}
+
+/// Polls a coordinator until it names the director of a ready epoch that is newer than `known`: an epoch, and whether it
+/// accepts commits.
+async fn ready_director(peers: &Peers, other: &Target, known: Option<(Epoch, bool)>) -> Target {
+    loop {
         sleep(HEDGE).await;
         if let Ok(status) = peers.call(other, &coordinator::STATUS, &Nothing {}, None, ASK).await
             && let Some(appointed) = status.director
@@ -255,12 +272,22 @@ async fn newer_director(
             return Target::from(&appointed.pid);
         }
     }
-    std::future::pending().await
+}
+
+/// Polls a coordinator until it names another director than `silent`.
+async fn until_replaced(peers: &Peers, coordinator: &Target, silent: &Target) {
+    loop {
+        sleep(HEDGE).await;
+        if director(peers, coordinator).await.is_some_and(|latest| latest != *silent) {
+            return;
+        }
+    }
 }
 
 /// Follows one director until it is gone or doubted. Says whether it told anything.
 async fn follow_director(
     peers: &Peers,
+    coordinator: &Target,
     director: &Target,
     sender: &watch::Sender<Option<Arc<Topology>>>,
     doubt: &Notify,
@@ -279,6 +306,8 @@ async fn follow_director(
             biased;
             answer = call => answer,
             () = doubt.notified(), if told => return told,
+            // The director may have just frozen, and the coordinators be about to notice.
+            () = until_replaced(peers, coordinator, director), if wait.is_zero() => return told,
         };
         let live = match answer {
             Ok(live) => live,
