@@ -27,6 +27,11 @@ pub const UNRESPONSIVE: &str = "network.unresponsive";
 /// The fault point of a process that can be called, but whose connections to other hosts are refused.
 pub const NO_OUTGOING: &str = "network.no_outgoing";
 
+/// The fault point of a process behind a wrong MTU: a connection from another host hangs at its first large packet.
+pub const DROP_LARGE: &str = "network.drop_large";
+/// The most bytes that pass [`DROP_LARGE`] at once.
+const SMALL_PACKET: usize = 1_400;
+
 /// The network as one process of a host sees it.
 pub(crate) struct SimulatedNetwork {
     host: String,
@@ -153,6 +158,9 @@ struct TracedStream {
     /// What can befall a connection that was accepted.
     faults: Option<Arc<dyn Faults>>,
     is_lost: bool,
+    is_remote: bool,
+    /// True once a packet has been dropped. Nothing after it is delivered.
+    is_stuck: bool,
     /// Where the requests of one that was made are counted.
     traffic: Option<Traffic>,
     trace: Trace,
@@ -174,12 +182,15 @@ impl TracedStream {
         let ends = format!("{} - {}", inner.local_addr()?, inner.peer_addr()?);
         let ports = [inner.local_addr()?.port(), inner.peer_addr()?.port()];
         let processor = processor.filter(|it| ports.iter().all(|port| it.charges_for(*port)));
+        let is_remote = inner.local_addr()?.ip() != inner.peer_addr()?.ip();
         let trace = trace.clone();
         Ok(Box::new(TracedStream {
             inner,
             ends,
             faults,
             is_lost: false,
+            is_remote,
+            is_stuck: false,
             traffic,
             trace,
             processor,
@@ -216,11 +227,21 @@ impl AsyncRead for TracedStream {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if self.is_stuck {
+            return Poll::Pending;
+        }
         if let Some(turn) = &mut self.read_turn {
             ready!(turn.poll_unpin(cx));
         }
         let before = buffer.filled().len();
         let outcome = ready!(Pin::new(&mut self.inner).poll_read(cx, buffer));
+        let is_large = buffer.filled().len() - before > SMALL_PACKET;
+        if is_large && self.is_remote && self.fires(DROP_LARGE) {
+            buffer.set_filled(before);
+            self.is_stuck = true;
+            return Poll::Pending;
+        }
+
         // A busy host returns to a connection only after its queue, and then reads all that has arrived at once.
         let queue = self.processor.as_ref().map(|it| it.charge(1, buffer.filled().len() - before));
         self.read_turn = queue.and_then(wait_for_queue);
