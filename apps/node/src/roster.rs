@@ -243,13 +243,20 @@ async fn serve(world: World, launch: Launch, host: Host) -> Exit {
             // With `--join`, discovery has already waited.
             let cold_start_wait =
                 if cluster.has_virtual_hosts() { Duration::ZERO } else { tuning.cold_start_wait };
+            let first_failure_timeout =
+                Duration::from_millis(cluster.parameters.failure_timeout_ms);
             let mut cluster = cluster.for_coordinator();
             if has_moved {
                 // With the port, which the flag need not say.
                 cluster.move_to(&service, &host.context().pid().address);
             }
-            let config =
-                plinth_coordinator::Config { directory, cluster, foreman, cold_start_wait };
+            let config = plinth_coordinator::Config {
+                directory,
+                cluster,
+                foreman,
+                cold_start_wait,
+                first_failure_timeout,
+            };
             plinth_coordinator::serve(host, config, disk).await
         }
         ServiceKind::Director => {

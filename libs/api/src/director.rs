@@ -4,6 +4,7 @@ use plinth_system_config::{Feature, Recorded, Service, SystemConfig, Unsupported
 use plinth_types::{Epoch, Incarnation, NodeId, Pid, ServiceRef, StoreId, Tag};
 use serde::{Deserialize, Serialize};
 
+use crate::foreman::NodeReport;
 use crate::{Endpoint, Nothing};
 
 /// Begins an epoch. A director process serves only one.
@@ -18,9 +19,12 @@ pub struct Appointment {
     /// The peers that the last exit named as unable to talk to each other.
     #[serde(default)]
     pub suspects: Vec<ServiceRef>,
-    /// The nodes that earlier epochs had trouble with.
+    /// The nodes that earlier epochs had trouble with. The node with the latest fault is last.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub faulty_nodes: Vec<FaultyNode>,
+    /// The last reports of the layout's nodes whose foremen no longer report. Their workers may still be running.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub expired_reports: Vec<NodeReport>,
     /// Milliseconds since the coordinators' group started: recovery is patient in the first 5 s.
     pub group_age_ms: u64,
     /// The address of the appointing coordinator. The director calls it first, because others may be down.
@@ -34,7 +38,7 @@ pub struct Appointment {
     pub author: Option<String>,
 }
 
-/// A node that has slowed down or ended an epoch although its services were running.
+/// A node that has slowed down or ended an epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct FaultyNode {
     /// The node's name.
@@ -45,7 +49,7 @@ pub struct FaultyNode {
     pub excluded: bool,
     /// The number of times that the node has been excluded recently.
     pub exclusions: u32,
-    /// Milliseconds until an excluded node is tested again, or until any other is forgotten.
+    /// Milliseconds until an excluded node may be readmitted, or until any other is forgotten.
     pub remaining_ms: u64,
 }
 

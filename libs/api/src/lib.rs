@@ -28,6 +28,7 @@ pub mod layout_updates;
 pub mod leases;
 pub mod log;
 pub mod members;
+pub mod node_faults;
 pub mod nodes;
 pub mod resolver;
 pub mod resources;

@@ -399,6 +399,9 @@ impl SyncTimes {
 pub struct ProbeRequest {
     /// The processes to call.
     pub peers: Vec<Pid>,
+    /// Ignored text that makes the request as large as a batch of commits.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub padding: String,
 }
 
 /// The result of a probe.

@@ -180,4 +180,6 @@ pub struct Config {
     /// How long the cluster file's only coordinator waits before a cold start. If the cluster has grown and this node has
     /// lost its disk, the reports of the other nodes are the only sign of that.
     pub cold_start_wait: Duration,
+    /// The cluster file's `failure_timeout_ms`, which applies until the first epoch has recorded its parameters.
+    pub first_failure_timeout: Duration,
 }

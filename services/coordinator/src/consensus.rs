@@ -261,11 +261,14 @@ impl Consensus {
 
 /// Writes a new group's first membership to Raft. The founding members try in turn, in case an earlier one has died. All
 /// of them name the same members, so a second attempt changes nothing.
+///
+/// The second member begins, and so becomes the leader. The director and the commit proxy avoid the leader's node, which
+/// leaves them the first node: the one whose gateway most clients try first.
 async fn initialize(group: Group, founding: Arc<Founding>) {
-    let Some(turn) = founding.members.iter().position(|member| member.raft_id == group.raft_id)
-    else {
+    let Some(position) = founding.members.iter().position(|it| it.raft_id == group.raft_id) else {
         return;
     };
+    let turn = position.checked_sub(1).unwrap_or(founding.members.len() - 1);
     let turn = u32::try_from(turn).unwrap_or(u32::MAX);
     tokio::time::sleep(INITIALIZE_TURN.saturating_mul(turn)).await;
     if !matches!(group.raft.is_initialized().await, Ok(false)) {

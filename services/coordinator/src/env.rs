@@ -1,5 +1,7 @@
 //! The surroundings that all parts of a coordinator share, and the way in which any of them ends the process.
 
+use std::time::Duration;
+
 use plinth_api::coordinator::FoundingMember;
 use plinth_api::{ErrorCode, Target};
 use plinth_service::{Author, Context, Failure};
@@ -18,6 +20,8 @@ pub(crate) struct Env {
     pub(crate) cluster: ClusterFile,
     /// The foreman of this node, if it has one.
     pub(crate) foreman: Option<Target>,
+    /// The directors' failure timeout until a configuration is recorded.
+    pub(crate) first_failure_timeout: Duration,
     pub(crate) meters: Meters,
     pub(crate) contacts: Contacts,
     pub(crate) started_at: Instant,
@@ -26,13 +30,19 @@ pub(crate) struct Env {
 }
 
 impl Env {
-    pub(crate) fn new(context: Context, cluster: ClusterFile, foreman: Option<Target>) -> Env {
+    pub(crate) fn new(
+        context: Context,
+        cluster: ClusterFile,
+        foreman: Option<Target>,
+        first_failure_timeout: Duration,
+    ) -> Env {
         Env {
             meters: Meters::new(context.metrics()),
             contacts: Contacts::new(&cluster),
             context,
             cluster,
             foreman,
+            first_failure_timeout,
             started_at: Instant::now(),
             broken: watch::Sender::new(None),
         }

@@ -2,8 +2,12 @@
 //!
 //! A new leader adopts a director that is alive. Each appointment has a new epoch, which is durable in Raft before the
 //! director hears of it (invariant 1). A director that has exited or was presumed dead is never appointed again.
+//!
+//! The nodes' faults ([`faults`]) decide where the next director runs ([`preference`]), and are passed on to it.
 
 mod backoff;
+mod faults;
+mod preference;
 mod restart;
 mod silences;
 
@@ -12,17 +16,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use plinth_api::common::INFO;
 use plinth_api::coordinator::{Appointed, Begun, EpochEnded};
-use plinth_api::director::{APPOINT, Appointment, DISMISS, Dismissal, FaultyNode, STATUS};
+use plinth_api::director::{APPOINT, Appointment, DISMISS, Dismissal, STATUS, Status};
+use plinth_api::foreman::NodeReport;
+use plinth_api::node_faults::is_gone;
 use plinth_api::{ErrorCode, Nothing, Target};
 use plinth_service::{Author, Failure, MonitorEnd};
-use plinth_system_config::{NodeState, Parameters};
 use plinth_telemetry::{record_error, recovery_span};
 use plinth_types::{Epoch, Incarnation, NodeId, Pid, ServiceRef, Version};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{Instrument as _, Span};
 
+use self::faults::FaultTable;
+use self::preference::{Preference, Rank};
 use self::silences::Silences;
 use crate::config::{ASK_LIMIT, LEADER_POLL};
 use crate::consensus::Group;
@@ -34,6 +42,10 @@ use crate::state::{Applied, ClusterState, Command};
 const VOID_CAUSE: &str = "the appointment is void";
 /// Separates the cause of a failed recovery from that of the outage.
 const OUTAGE: &str = " (the outage began with: ";
+/// How long the foreman of a dead director has to respond or refuse. Either takes only a round trip or two.
+const FOREMAN_LIMIT: Duration = Duration::from_millis(250);
+/// How long an appointment waits for the last director's node to start a standby, if the last epoch still commits.
+const HOME_WAIT: Duration = Duration::from_millis(500);
 
 /// The leader's view of the current epoch, for `/v1/status`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -49,8 +61,6 @@ pub(crate) struct EpochView {
 /// A message from a handler to the leader's task.
 #[derive(Debug)]
 pub(crate) enum Event {
-    /// A director reports why it exits.
-    EpochEnded(EpochEnded),
     /// A request for a new epoch.
     Begin {
         /// The epoch to end. The request is ignored if this is no longer the latest.
@@ -58,6 +68,27 @@ pub(crate) enum Event {
         reason: String,
         author: Option<String>,
     },
+}
+
+/// How an epoch has ended.
+struct Ending {
+    cause: String,
+    /// The services that the director has blamed.
+    suspects: Vec<ServiceRef>,
+    /// Set if the director was lost without a report. Its node may then be at fault.
+    loss: Option<Loss>,
+}
+
+#[derive(Clone, Copy)]
+enum Loss {
+    Gone,
+    Silent,
+}
+
+impl Ending {
+    fn new(cause: String, loss: Option<Loss>) -> Ending {
+        Ending { cause, suspects: Vec::new(), loss }
+    }
 }
 
 /// The directors whose epochs this process has seen end. It outlasts a term of leadership.
@@ -70,12 +101,15 @@ pub(crate) struct PastDirectors {
     silences: Silences,
 }
 
-/// Owns the appointment of directors, and the requests that end an epoch.
+/// Owns the appointment of directors, the nodes' faults, and the requests that end an epoch.
 pub(crate) struct Appointer {
     env: Arc<Env>,
     registry: Arc<Registry>,
     view: watch::Sender<EpochView>,
     events: mpsc::Sender<Event>,
+    faults: FaultTable,
+    /// The appointed director's report of its exit. A follower keeps it too, since it may be about to be elected.
+    exit_report: watch::Sender<Option<EpochEnded>>,
     /// The version that new epochs must begin above, at an import's request. It is not replicated, because the importer
     /// checks the result and the recorded layout then keeps later epochs above it.
     requested_floor: watch::Sender<Version>,
@@ -92,6 +126,8 @@ impl Appointer {
             registry,
             view: watch::Sender::new(EpochView::default()),
             events,
+            faults: FaultTable::new(),
+            exit_report: watch::Sender::new(None),
             requested_floor: watch::Sender::new(Version::ZERO),
         }
     }
@@ -109,15 +145,15 @@ impl Appointer {
         self.requested_floor.send_modify(|floor| *floor = above.max(*floor));
     }
 
-    /// Queues a director's report of why it exits.
-    ///
-    /// # Errors
-    /// `overloaded`. The leader notices the exit anyway, but not the reason.
-    pub(crate) fn report_exit(&self, report: EpochEnded) -> Result<(), Failure> {
-        if self.events.try_send(Event::EpochEnded(report)).is_err() {
-            return Err(Failure::new(ErrorCode::Overloaded, "too many concurrent exit reports"));
+    pub(crate) const fn faults(&self) -> &FaultTable {
+        &self.faults
+    }
+
+    /// Keeps a director's report of why it exits, if that director is the appointed one.
+    pub(crate) fn report_exit(&self, state: &ClusterState, report: &EpochEnded) {
+        if state.appointed.as_ref().is_some_and(|appointed| is_report_of(report, appointed)) {
+            self.exit_report.send_replace(Some(report.clone()));
         }
-        Ok(())
     }
 
     /// Requests a new epoch in place of the current one, without waiting for it.
@@ -159,12 +195,14 @@ impl Appointer {
             env: &self.env,
             registry: &self.registry,
             view: &self.view,
+            faults: &self.faults,
+            exit_report: &self.exit_report,
             group,
             past,
             cause: None,
             outage: None,
             suspects: Vec::new(),
-            faulty_nodes: Vec::new(),
+            has_new_exclusion: false,
             is_first: true,
             is_requested: false,
             ended_by_plan: None,
@@ -196,6 +234,8 @@ struct Term<'a> {
     env: &'a Env,
     registry: &'a Registry,
     view: &'a watch::Sender<EpochView>,
+    faults: &'a FaultTable,
+    exit_report: &'a watch::Sender<Option<EpochEnded>>,
     group: &'a Group,
     past: &'a mut PastDirectors,
     /// The reason why the last epoch ended.
@@ -204,8 +244,8 @@ struct Term<'a> {
     outage: Option<String>,
     /// The services that the last director blamed for its exit.
     suspects: Vec<ServiceRef>,
-    /// The last director's list of slow and half-connected nodes, held for the next one.
-    faulty_nodes: Vec<FaultyNode>,
+    /// True if the last epoch's end has excluded another node. The next epoch then avoids the likely cause, and has no backoff.
+    has_new_exclusion: bool,
     /// True until the term's first appointment, which has no backoff.
     is_first: bool,
     /// True if the next epoch was requested, and therefore skips the backoff.
@@ -261,16 +301,81 @@ impl Term<'_> {
     /// Watches the appointed director until its epoch ends, or appoints one if there is none.
     async fn step(&mut self, events: &mut mpsc::Receiver<Event>) -> Result<(), Failure> {
         let state = self.group.read().await?;
-        match state.appointed.as_ref() {
-            Some(appointed) if !self.past.spent.contains(&appointed.pid.incarnation) => {
-                match self.contact_director(&state, appointed).await {
-                    Ok(span) => self.watch_director(appointed, span, events).await,
-                    Err(cause) => self.end_epoch(appointed, cause, Vec::new()),
-                }
-                Ok(())
-            }
-            _ => self.appoint(&state, events).await,
+        let serving = state.appointed.as_ref();
+        let Some(appointed) = serving.filter(|it| !self.past.spent.contains(&it.pid.incarnation))
+        else {
+            return self.appoint(&state, events).await;
+        };
+
+        // A director that has reported its exit to this coordinator before the election need not be asked.
+        let excluded = self.faults.excluded();
+        let ending = match self.reported_ending(appointed) {
+            Some(ending) => Some(ending),
+            None => match self.contact_director(&state, appointed).await {
+                Ok(span) => self.watch_director(appointed, span, events).await,
+                Err(ending) => self.reported_ending(appointed).or(Some(ending)),
+            },
+        };
+        let Some(Ending { cause, suspects, loss }) = ending else { return Ok(()) };
+
+        self.end_epoch(appointed, cause, suspects);
+        if let Some(loss) = loss {
+            self.blame(&appointed.service, loss).await;
         }
+        // A deliberate fault: no epoch learns from the last one.
+        if self.env.context.runtime().fault("coordinator.forgets_faults") {
+            self.faults.clear();
+        }
+        self.has_new_exclusion = self.faults.excluded().iter().any(|it| !excluded.contains(it));
+        Ok(())
+    }
+
+    /// Returns the ending that the appointed director has reported, if it has, and takes over the rest of its report.
+    fn reported_ending(&mut self, appointed: &Appointed) -> Option<Ending> {
+        let report = self.exit_report.borrow().clone().filter(|it| is_report_of(it, appointed))?;
+        self.above = self.above.max(report.later);
+        self.ended_by_plan = report.planned.then_some(report.epoch);
+        self.faults.replace(report.epoch, &report.faulty_nodes);
+
+        let cause = format!("{}: {}", appointed.service, report.reason);
+        Some(Ending { cause, suspects: report.suspects, loss: None })
+    }
+
+    /// Records the fault of a lost director's node, unless only that process has failed.
+    async fn blame(&self, director: &ServiceRef, loss: Loss) {
+        let node = &director.node;
+        match loss {
+            Loss::Silent => {
+                let responding = self.group.responding(self.failure_timeout() / 2);
+                if responding.iter().any(|coordinator| coordinator.node == *node) {
+                    self.faults.warn(node, format!("{director} did not respond"));
+                } else {
+                    self.faults.exclude(node, "it fell silent".to_owned());
+                }
+            }
+            Loss::Gone => {
+                let report = self.registry.nodes().into_iter().find(|it| it.node == *node);
+                let Some(report) = report.filter(|it| !it.stopping) else { return };
+
+                let (peers, foreman) = (self.env.context.peers(), Target::from(&report.foreman));
+                let call =
+                    async { peers.call(&foreman, &INFO, &Nothing {}, None, ASK_LIMIT).await };
+                if matches!(timeout(FOREMAN_LIMIT, call).await, Ok(Err(error)) if is_gone(&error)) {
+                    self.faults.exclude(node, "it went down".to_owned());
+                }
+            }
+        }
+    }
+
+    fn failure_timeout(&self) -> Duration {
+        failure_timeout(self.env, &self.group.state())
+    }
+
+    /// Returns the nodes whose coordinator has not responded to this one within the failure timeout.
+    fn silent_nodes(&self) -> Vec<NodeId> {
+        let responding = self.group.responding(self.failure_timeout());
+        let members = self.group.members().into_iter().map(|member| member.service);
+        members.filter(|it| !responding.contains(it)).map(|it| it.node).collect()
     }
 
     /// Retires a director, and keeps the cause and the suspects for its successor.
@@ -293,6 +398,7 @@ impl Term<'_> {
             self.outage = Some(first.unwrap_or(&appointed.cause).to_owned());
         }
 
+        self.faults.end_epoch(appointed.epoch);
         self.past.spent.insert(appointed.pid.incarnation);
         self.cause = Some(cause);
         self.past.last_ended = Some(appointed.clone());
@@ -304,12 +410,12 @@ impl Term<'_> {
     /// the recovery if this call began one.
     ///
     /// # Errors
-    /// The cause for which the epoch must end.
+    /// The epoch must end.
     async fn contact_director(
         &self,
         state: &ClusterState,
         appointed: &Appointed,
-    ) -> Result<Option<Span>, String> {
+    ) -> Result<Option<Span>, Ending> {
         debug_assert_eq!(
             appointed.epoch, state.epoch,
             "invariant 1: a director hears only of the epoch that Raft has committed"
@@ -319,13 +425,7 @@ impl Term<'_> {
         let peers = self.env.context.peers();
         let target = Target::from(&appointed.pid);
         let who = &appointed.service;
-        let status = match peers.call(&target, &STATUS, &Nothing {}, None, ASK_LIMIT).await {
-            Ok(status) => status,
-            Err(_) if self.is_first && restart::is_restart(self.env, self.registry).await => {
-                return Err(restart::CAUSE.to_owned());
-            }
-            Err(error) => return Err(format!("{who} is gone: {error}")),
-        };
+        let status = self.director_status(appointed).await?;
         self.registry.note_director();
         if status.epoch == appointed.epoch {
             self.env.context.runtime().mark("coordinator.adopted_living_director");
@@ -334,7 +434,7 @@ impl Term<'_> {
         if status.epoch != Epoch::ZERO {
             // This group did not know that the director was in use. Nothing has failed, so the cause stays the same.
             tracing::info!(director = %who, epoch = %status.epoch, "the appointed director is not a standby");
-            return Err(appointed.cause.clone());
+            return Err(Ending::new(appointed.cause.clone(), None));
         }
 
         // The director is still a standby.
@@ -345,7 +445,8 @@ impl Term<'_> {
             director: appointed.pid.incarnation,
             cause: appointed.cause.clone(),
             suspects: self.suspects.clone(),
-            faulty_nodes: self.faulty_nodes.clone(),
+            faulty_nodes: self.faults.hand_over(),
+            expired_reports: self.expired_reports(state),
             group_age_ms: u64::try_from(age).unwrap_or(u64::MAX),
             leader: Some(self.env.context.pid().address.clone()),
             planned: self.ended_by_plan.is_some_and(|ended| ended.0 + 1 == appointed.epoch.0),
@@ -361,37 +462,77 @@ impl Term<'_> {
             Ok(_) => Ok(Some(span)),
             Err(error) => {
                 record_error(&span, &error);
-                Err(format!("{who} did not accept the appointment: {error}"))
+                let cause = format!("{who} did not accept the appointment: {error}");
+                Err(Ending::new(cause, Some(Loss::Gone)))
             }
         }
     }
 
-    /// Watches the director until its epoch ends.
+    /// Asks the appointed director for its status.
+    ///
+    /// # Errors
+    /// It does not respond, so the epoch must end.
+    async fn director_status(&self, appointed: &Appointed) -> Result<Status, Ending> {
+        let (peers, target) = (self.env.context.peers(), Target::from(&appointed.pid));
+        let who = &appointed.service;
+
+        // The full limit allows for a new connection over a slow network. A node that is silent in Raft too does not get it.
+        let silent = async {
+            sleep(self.failure_timeout()).await;
+            if !self.silent_nodes().contains(&who.node) {
+                std::future::pending::<()>().await;
+            }
+        };
+        let call = async { peers.call(&target, &STATUS, &Nothing {}, None, ASK_LIMIT).await };
+        let ending = tokio::select! {
+            biased;
+            status = call => match status {
+                Ok(status) => return Ok(status),
+                Err(error) => {
+                    let loss = if error.is_late() { Loss::Silent } else { Loss::Gone };
+                    Ending::new(format!("{who} is gone: {error}"), Some(loss))
+                }
+            },
+            () = silent => Ending::new(format!("{who} is gone: its node is silent"), Some(Loss::Silent)),
+        };
+
+        if self.is_first && restart::is_restart(self.env, self.registry).await {
+            return Err(Ending::new(restart::CAUSE.to_owned(), None));
+        }
+        Err(ending)
+    }
+
+    /// Returns the last reports of the nodes that have a log or storage of the layout, and no longer report.
+    fn expired_reports(&self, state: &ClusterState) -> Vec<NodeReport> {
+        let Some(recorded) = &state.recorded else { return Vec::new() };
+        let is_needed = |report: &&NodeReport| {
+            let mut stores = report.workers.iter().filter_map(|worker| worker.store);
+            stores.any(|store| recorded.config.layout.names_store(store))
+        };
+        self.registry.reports().expired(Instant::now()).filter(is_needed).cloned().collect()
+    }
+
+    /// Watches the director until its epoch ends. Returns `None` if this coordinator is stopping.
     async fn watch_director(
         &mut self,
         appointed: &Appointed,
         mut span: Option<Span>,
         events: &mut mpsc::Receiver<Event>,
-    ) {
+    ) -> Option<Ending> {
         let epoch = appointed.epoch;
         let director = appointed.pid.incarnation;
 
         // Read the timeout for each line of the monitor stream, so that a changed parameter applies at once.
+        let (env, view) = (self.env, self.view);
         let (known, silences) = (self.group.states.clone(), self.past.silences);
-        let failure_timeout = || {
-            let state = known.borrow();
-            let recorded = state.recorded.as_ref();
-            let now = recorded.map(|recorded| recorded.config.parameters.failure_timeout_ms);
-            let configured = now.unwrap_or_else(|| Parameters::default().failure_timeout_ms);
-            silences.timeout(Duration::from_millis(configured), Instant::now())
-        };
+        let silence = || silences.timeout(failure_timeout(env, &known.borrow()), Instant::now());
 
         // Follow the director's phase.
         self.view.send_replace(EpochView { watched: Some(director), ..EpochView::default() });
         let target = Target::from(&appointed.pid);
 
-        let watching = plinth_service::watch(&self.env.context, &target, failure_timeout, |line| {
-            self.view.send_if_modified(|view| {
+        let watching = plinth_service::watch(&env.context, &target, silence, |line| {
+            view.send_if_modified(|view| {
                 let is_new = view.phase.as_ref() != Some(&line.state);
                 view.phase = Some(line.state);
                 is_new
@@ -401,14 +542,18 @@ impl Term<'_> {
 
         // The epoch ends if the appointment is voided, the director exits or falls silent, or a new epoch is requested.
         let mut states = self.group.states.clone();
-        let (cause, suspects) = loop {
+        let mut reports = self.exit_report.subscribe();
+        let ending = loop {
+            if let Some(ending) = self.reported_ending(appointed) {
+                break ending;
+            }
             let (is_ready, voided) = {
                 let state = states.borrow_and_update();
                 let is_void = state.appointed.as_ref() != Some(appointed);
                 (state.ready_epoch == epoch, is_void.then(|| state.voided.clone()))
             };
             if let Some(why) = voided {
-                break (why.unwrap_or_else(|| VOID_CAUSE.to_owned()), Vec::new());
+                break Ending::new(why.unwrap_or_else(|| VOID_CAUSE.to_owned()), None);
             }
             if is_ready && let Some(span) = span.take() {
                 // Enter the span once more, because its end is the time at which it was last exited.
@@ -417,81 +562,75 @@ impl Term<'_> {
 
             tokio::select! {
                 biased;
-                event = events.recv() => match event {
-                    Some(Event::EpochEnded(EpochEnded { epoch: of, director: who, reason, suspects, faulty_nodes, later, planned }))
-                        if of == epoch && who == director =>
-                    {
-                        self.above = self.above.max(later);
-                        self.faulty_nodes = faulty_nodes;
-                        self.ended_by_plan = planned.then_some(epoch);
-                        break (format!("{}: {reason}", appointed.service), suspects);
-                    }
-                    Some(Event::Begin { superseded, reason, author }) if superseded == epoch => {
+                Ok(()) = reports.changed() => {}
+                event = events.recv() => {
+                    let Event::Begin { superseded, reason, author } = event?;
+                    if superseded == epoch {
                         self.requester = author.map(|author| (Epoch(epoch.0 + 1), author));
                         self.is_requested = true;
                         self.ended_on_request.insert(epoch);
-                        break (reason, Vec::new());
+                        break Ending::new(reason, None);
                     }
-                    Some(Event::Begin { .. } | Event::EpochEnded(_)) => {}
-                    None => return,
-                },
+                }
                 end = &mut watching => {
                     if matches!(end, MonitorEnd::Silent { .. }) {
                         self.past.silences.record(Instant::now());
                     }
-                    break (describe(&appointed.service, end), Vec::new());
+                    break ending_of(&appointed.service, end);
                 }
-                changed = states.changed() => if changed.is_err() { return },
+                changed = states.changed() => changed.ok()?,
             }
         };
 
         if let Some(span) = &span {
-            record_error(span, &cause);
+            record_error(span, &ending.cause);
             span.in_scope(|| tracing::info!(%epoch, "the recovery has failed"));
         }
-        self.end_epoch(appointed, cause, suspects);
+        Some(ending)
     }
 
-    /// Appoints the next director, once a standby is running and the backoff has passed.
-    async fn appoint(
+    /// Waits until a standby is running and the backoff has passed. Returns `None` if this coordinator is stopping.
+    async fn await_candidate(
         &mut self,
         state: &ClusterState,
         events: &mut mpsc::Receiver<Event>,
-    ) -> Result<(), Failure> {
+    ) -> Option<Candidate> {
         let env = self.env;
+        let (failed, delay) = self.backoff(state);
+        let (began, foremen) = (Instant::now(), self.foremen());
 
-        // Back off while epochs keep failing.
-        self.ended_on_request.retain(|epoch| *epoch > state.ready_epoch);
-        let ended_on_request = u64::try_from(self.ended_on_request.len()).unwrap_or(u64::MAX);
-        let failed = state.failed_epochs().saturating_sub(ended_on_request);
-        let delay = if self.is_first {
-            Duration::ZERO
-        } else {
-            backoff::delay(failed, env.context.runtime().random_u64())
-        };
-        if !delay.is_zero() {
-            let delay_ms = delay.as_millis();
-            tracing::warn!(failed, delay_ms, "epochs keep failing: the next appointment waits");
+        // An epoch that was ended by choice commits until the next one locks its logs, so a short wait pauses nobody.
+        let is_by_choice = self.is_requested || self.ended_by_plan == Some(state.epoch);
+        let awaits_home = is_by_choice && state.ready_epoch == state.epoch;
+        if awaits_home && self.is_requested {
+            drop(env.context.scope().spawn("dismissing", self.dismiss(state)));
         }
-        env.meters.show_backoff(delay);
 
-        // Wait for a candidate and for the end of the backoff. A request for a new epoch ends the backoff.
-        let due = Instant::now() + delay;
-        let candidate = loop {
+        loop {
             let next_report = self.registry.changed();
+            // The backoff ends with a request for a new epoch, and when a node returns: its absence may have been the cause.
+            let is_backing_off = !self.is_requested && self.foremen().is_subset(&foremen);
+            let backoff = delay.saturating_sub(began.elapsed());
+            let home_wait = HOME_WAIT.saturating_sub(began.elapsed());
+
             // Use the current state: an operator may have returned a node to service meanwhile.
-            let wait = match self.next_candidate(&self.group.state()) {
-                Ok(candidate) => match due.checked_duration_since(Instant::now()) {
-                    Some(wait) if !wait.is_zero() && !self.is_requested => {
-                        let cause = self.cause.as_deref().unwrap_or("its director has ended");
-                        self.report_problem(Some(format!(
-                            "{failed} epochs in a row have failed: the next one begins in {} ms. The last one ended: {cause}",
-                            delay.as_millis()
-                        )));
-                        wait
+            let current = self.group.state();
+            let wait = match self.next_candidate(&current) {
+                Ok(_) if is_backing_off && !backoff.is_zero() => {
+                    let cause = self.cause.as_deref().unwrap_or("its director has ended");
+                    self.report_problem(Some(format!(
+                        "{failed} epochs in a row have failed: the next one begins in {} ms. The last one ended: {cause}",
+                        delay.as_millis()
+                    )));
+                    backoff
+                }
+                Ok(candidate) => {
+                    let is_early = awaits_home && !home_wait.is_zero();
+                    if !(is_early && self.is_home_better(&current, &candidate)) {
+                        return Some(candidate);
                     }
-                    _ => break candidate,
-                },
+                    home_wait
+                }
                 Err(problem) => {
                     self.report_problem(Some(problem));
                     if self.dismiss(state).await {
@@ -504,14 +643,47 @@ impl Term<'_> {
             // Reports expire without a notification, so the wait has a timeout.
             tokio::select! {
                 biased;
-                event = events.recv() => match event {
-                    Some(Event::Begin { superseded, .. }) if superseded == state.epoch => self.is_requested = true,
-                    Some(Event::Begin { .. } | Event::EpochEnded(_)) => {}
-                    None => return Ok(()),
-                },
+                event = events.recv() => {
+                    let Event::Begin { superseded, .. } = event?;
+                    self.is_requested |= superseded == state.epoch;
+                }
                 _ = timeout(wait, next_report) => {}
             }
+        }
+    }
+
+    /// Returns the number of epochs that have failed in a row, and the resulting delay of the next appointment.
+    fn backoff(&mut self, state: &ClusterState) -> (u64, Duration) {
+        self.ended_on_request.retain(|epoch| *epoch > state.ready_epoch);
+        let ended_on_request = u64::try_from(self.ended_on_request.len()).unwrap_or(u64::MAX);
+        let failed = state.failed_epochs().saturating_sub(ended_on_request);
+
+        let delay = if self.is_first || self.has_new_exclusion {
+            Duration::ZERO
+        } else {
+            backoff::delay(failed, self.env.context.runtime().random_u64())
         };
+        if !delay.is_zero() {
+            let delay_ms = delay.as_millis();
+            tracing::warn!(failed, delay_ms, "epochs keep failing: the next appointment waits");
+        }
+        self.env.meters.show_backoff(delay);
+        (failed, delay)
+    }
+
+    /// Returns the foremen that report.
+    fn foremen(&self) -> BTreeSet<Incarnation> {
+        self.registry.reports().nodes(Instant::now()).map(|it| it.foreman.incarnation).collect()
+    }
+
+    /// Appoints the next director.
+    async fn appoint(
+        &mut self,
+        state: &ClusterState,
+        events: &mut mpsc::Receiver<Event>,
+    ) -> Result<(), Failure> {
+        let env = self.env;
+        let Some(candidate) = self.await_candidate(state, events).await else { return Ok(()) };
         self.report_problem(None);
 
         // Invariant 1: only commit the appointment here. The next step reads it back and sends it to the director.
@@ -583,7 +755,7 @@ impl Term<'_> {
     /// Chooses the standby to appoint, or returns the reason why there is none.
     fn next_candidate(&self, state: &ClusterState) -> Result<Candidate, String> {
         let env = self.env;
-        let now = Instant::now();
+        let (now, preference) = (Instant::now(), self.preference(state));
         let reports = self.registry.reports();
 
         // Invariant 11: every initial node stores the cluster's id before the first epoch, and so vetoes another cold
@@ -602,25 +774,56 @@ impl Term<'_> {
 
         let mut spent = self.past.spent.clone();
         spent.extend(state.appointed.as_ref().map(|appointed| appointed.pid.incarnation));
-        let recorded = state.recorded.as_ref();
-        let is_excluded =
-            |node: &NodeId| self.faulty_nodes.iter().any(|it| it.excluded && it.node == *node);
-        let is_stopping =
-            |node: &NodeId| reports.nodes(now).any(|it| it.stopping && it.node == *node);
-        let node_state = |node: &NodeId| {
-            let state =
-                recorded.map(|recorded| recorded.config.node_state(node)).unwrap_or_default();
-            // Like a draining node, an excluded or stopping one is the last choice.
-            if is_excluded(node) || is_stopping(node) {
-                state.max(NodeState::Draining)
-            } else {
-                state
-            }
-        };
         reports
-            .candidate(now, &spent, &env.context.service().node, node_state)
+            .candidate(now, &spent, |node| rank(&preference, state, node))
             .ok_or_else(|| "no standby director is running; start one".to_owned())
     }
+
+    fn preference(&self, state: &ClusterState) -> Preference {
+        let own = &self.env.context.service().node;
+        let has_successor = self.group.members().len() > 1;
+        let mut silent = self.silent_nodes();
+        // A deliberate fault: every other coordinator's node seems silent.
+        if self.env.context.runtime().fault("coordinator.appoints_locally") {
+            silent = self.group.members().into_iter().map(|it| it.service.node).collect();
+            silent.retain(|node| node != own);
+        }
+
+        let reports = self.registry.reports();
+        let stopping = reports.nodes(Instant::now()).filter(|report| report.stopping);
+        Preference {
+            silent,
+            excluded: self.faults.excluded(),
+            stopping: stopping.map(|report| report.node.clone()).collect(),
+            leader: has_successor.then(|| own.clone()),
+            home: state.recorded.as_ref().map(|it| it.config.layout.director.node.clone()),
+        }
+    }
+
+    /// Returns true if a standby on the last director's node would be preferred to `candidate`.
+    fn is_home_better(&self, state: &ClusterState, candidate: &Candidate) -> bool {
+        let preference = self.preference(state);
+        let Some(home) = &preference.home else { return false };
+
+        let other = rank(&preference, state, &candidate.service.node);
+        let is_better = rank(&preference, state, home).is_some_and(|home| Some(home) < other);
+        is_better && self.registry.reports().has_reported(Instant::now(), home)
+    }
+}
+
+fn rank(preference: &Preference, state: &ClusterState, node: &NodeId) -> Option<Rank> {
+    let recorded = state.recorded.as_ref();
+    preference.rank(node, recorded.map(|it| it.config.node_state(node)).unwrap_or_default())
+}
+
+/// Returns `failure_timeout_ms` as recorded, or before the first epoch as the cluster file sets it.
+fn failure_timeout(env: &Env, state: &ClusterState) -> Duration {
+    let recorded = state.recorded.as_ref().map(|it| it.config.parameters.failure_timeout_ms);
+    recorded.map_or(env.first_failure_timeout, Duration::from_millis)
+}
+
+fn is_report_of(report: &EpochEnded, appointed: &Appointed) -> bool {
+    report.epoch == appointed.epoch && report.director == appointed.pid.incarnation
 }
 
 /// Returns the cause of an epoch whose predecessor did not end during this term.
@@ -641,12 +844,17 @@ fn first_cause(state: &ClusterState) -> String {
     }
 }
 
-fn describe(service: &ServiceRef, end: MonitorEnd) -> String {
+fn ending_of(service: &ServiceRef, end: MonitorEnd) -> Ending {
     match end {
-        MonitorEnd::Exited { reason, .. } => format!("{service} has exited: {reason}"),
-        MonitorEnd::Gone { detail } => format!("{service} is gone: {detail}"),
+        MonitorEnd::Exited { reason, .. } => {
+            Ending::new(format!("{service} has exited: {reason}"), None)
+        }
+        MonitorEnd::Gone { detail } => {
+            Ending::new(format!("{service} is gone: {detail}"), Some(Loss::Gone))
+        }
         MonitorEnd::Silent { after } => {
-            format!("{service} was silent for {} ms", after.as_millis())
+            let cause = format!("{service} was silent for {} ms", after.as_millis());
+            Ending::new(cause, Some(Loss::Silent))
         }
     }
 }

@@ -1,4 +1,5 @@
 //! The coordinators' part in a planned stop: the leader leaves a stopping node, and tells that node when it may stop.
+//! The leader also leaves a node that is excluded, or that runs the commit path.
 //!
 //! The only state is the flag in the foreman's report, so a handover ends with that foreman, and any leader continues it.
 
@@ -7,10 +8,10 @@ use std::time::Duration;
 
 use plinth_api::foreman::NodeReport;
 use plinth_api::handover::{Handover, has_role, nodes_to_vacate};
-use plinth_types::NodeId;
+use plinth_types::{NodeId, ServiceRef};
 use tokio::time::{Instant, sleep};
 
-use crate::config::LEADER_POLL;
+use crate::config::{LEADER_LEASE, LEADER_POLL};
 use crate::consensus::Group;
 use crate::node::Node;
 use crate::raft::{Member, PreVoteRequest};
@@ -19,6 +20,10 @@ use crate::raft::{Member, PreVoteRequest};
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time that a successor has to depose this leader, before another one is asked.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
+/// A misplaced leader moves after this many checks in a row, [`PLACEMENT_PERIOD`] apart. Until then a recovery is likely to
+/// follow, which moves the commit path instead.
+const PLACEMENT_CHECKS: usize = 5;
+const PLACEMENT_PERIOD: Duration = Duration::from_secs(1);
 
 fn vacated(node: &Node, group: &Group) -> Result<BTreeSet<NodeId>, String> {
     let state = group.state();
@@ -85,6 +90,53 @@ pub(crate) async fn transfer_leadership(node: &Node, group: &Group) {
     }
 }
 
+/// Transfers the leadership while this coordinator's node is a bad place for it. That pauses no commit. Never returns.
+pub(crate) async fn place_leadership(node: &Node, group: &Group) {
+    let mut checks: usize = 0;
+    loop {
+        sleep(PLACEMENT_PERIOD).await;
+        let Some(unfit) = unfit_nodes(node, group) else {
+            checks = 0;
+            continue;
+        };
+
+        checks += 1;
+        if checks.is_multiple_of(PLACEMENT_CHECKS)
+            && ask_successor(group, &unfit, checks / PLACEMENT_CHECKS - 1).await
+        {
+            node.env.context.runtime().mark("coordinator.left_unfit_node");
+        }
+    }
+}
+
+/// Returns the nodes that should not lead, if this is one of them and the cluster is calm enough for an election.
+fn unfit_nodes(node: &Node, group: &Group) -> Option<BTreeSet<NodeId>> {
+    let (own, state) = (&node.env.context.service().node, group.state());
+    let director = &state.ready_director()?.service;
+    let config = &state.recorded.as_ref()?.config;
+    let reports = node.registry.nodes();
+    if !config.next_coordinators.is_empty() || reports.iter().any(|it| it.stopping) {
+        return None;
+    }
+
+    // With the director and the sequencer here, this node's loss would cost an election and then a recovery. That matters only
+    // while the cluster could survive the loss, so an election is not risked while another node is missing.
+    let excluded = node.appointer.faults().excluded();
+    let runs = |service: &ServiceRef| {
+        let mut workers = reports.iter().filter(|it| it.node == *own).flat_map(|it| &it.workers);
+        service.node == *own && workers.any(|worker| worker.name == service.name)
+    };
+    let is_whole =
+        excluded.is_empty() && group.responding(LEADER_LEASE).len() == group.members().len();
+    let shares_fate = is_whole && runs(director) && runs(&config.layout.sequencer);
+    if !shares_fate && !excluded.contains(own) {
+        return None;
+    }
+
+    let leaving = config.nodes.keys().filter(|it| !config.node_state(it).is_in_use());
+    Some(excluded.iter().chain(leaving).chain([own]).cloned().collect())
+}
+
 /// Asks a voter that stays and has the whole log to stand for election at once (Ongaro's dissertation, section 3.10).
 /// Each attempt asks the next such voter. Returns true if it stands.
 async fn ask_successor(group: &Group, vacated: &BTreeSet<NodeId>, attempt: usize) -> bool {
@@ -95,9 +147,13 @@ async fn ask_successor(group: &Group, vacated: &BTreeSet<NodeId>, attempt: usize
         !vacated.contains(&voter.service.node)
             && replicated.get(&voter.raft_id) == Some(&data.last_log)
     });
+
+    // The director's node is the last choice.
+    let director = group.state().appointed.as_ref().map(|it| it.service.node.clone());
+    voters.sort_by_key(|voter| director.as_ref() == Some(&voter.service.node));
     let Some(successor) = voters.get(attempt % voters.len().max(1)) else { return false };
 
-    tracing::info!(successor = %successor.service, "this node is stopping; transferring the leadership");
+    tracing::info!(successor = %successor.service, "transferring the leadership");
     let member =
         Member { service: Some(successor.service.clone()), address: successor.address.clone() };
     let request = PreVoteRequest { last_log_id: data.last_log };

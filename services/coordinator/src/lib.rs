@@ -31,10 +31,10 @@
 //! | modules | own |
 //! |---|---|
 //! | `http`, `manual_recovery`, `leader` | the endpoints, an operator's recovery plans, and the leader's task |
-//! | `handover` | nothing: it derives a planned stop's progress from the nodes' reports |
+//! | `handover` | nothing: it derives a planned stop's progress, and when to give up the leadership, from the nodes' reports |
 //! | `node` | nothing: it connects the owners |
 //! | `membership` | `Membership`: changes of Raft's members; `MemberRequests`: an operator's request in flight |
-//! | `founding`; `epochs` | `Founder`: the Raft id, promises and group on disk; `Appointer`: directors, backoff and the requested version floor |
+//! | `founding`; `epochs` | `Founder`: the Raft id, promises and group on disk; `Appointer`: directors, the nodes' faults, backoff and the requested version floor |
 //! | `registry` | `Registry`: the nodes' reports |
 //! | `consensus` | `Consensus`: the running Raft instance |
 //! | `startup`, `env`, `raft` | `Startup`: the bootstrap's decision; the process's settings; openraft's storage, network and timers |
@@ -101,7 +101,7 @@ async fn start(host: Host, config: Config, disk: Arc<dyn Disk>) -> Exit {
     if let Err(fault) = config.cluster.check(context.service()) {
         return Exit::usage(fault);
     }
-    let Config { directory, cluster, foreman, cold_start_wait } = config;
+    let Config { directory, cluster, foreman, cold_start_wait, first_failure_timeout } = config;
     context.set_cluster(cluster.cluster_id);
 
     // Open the store, then announce it to the foreman.
@@ -125,7 +125,8 @@ async fn start(host: Host, config: Config, disk: Arc<dyn Disk>) -> Exit {
 
     context.set_check("bootstrap", Err("not decided".to_owned()));
     let (events, received) = mpsc::channel(EVENTS);
-    let node = Node::new(context.clone(), cluster, foreman, identity, events);
+    let node =
+        Node::new(context.clone(), cluster, foreman, first_failure_timeout, identity, events);
     let routes = http::shared_routes().clone().with_state(Arc::clone(&node));
 
     // Nobody edits the cluster file of `--join`, so all coordinators in it may be gone. The foreman knows the current ones.

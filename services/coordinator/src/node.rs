@@ -1,6 +1,7 @@
 //! Connects the parts of a coordinator.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use plinth_api::Target;
 use plinth_service::Context;
@@ -35,10 +36,11 @@ impl Node {
         context: Context,
         cluster: ClusterFile,
         foreman: Option<Target>,
+        first_failure_timeout: Duration,
         identity: Identity,
         events: mpsc::Sender<Event>,
     ) -> Arc<Node> {
-        let env = Arc::new(Env::new(context.clone(), cluster, foreman));
+        let env = Arc::new(Env::new(context.clone(), cluster, foreman, first_failure_timeout));
         let startup = Arc::new(Startup::new(context));
         let consensus = Arc::new(Consensus::new(env.clone(), startup.clone()));
         let registry = Arc::new(Registry::new(env.clone(), consensus.clone()));

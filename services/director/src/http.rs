@@ -362,6 +362,7 @@ async fn record_members(
 )]
 async fn status(State(handle): State<DirectorHandle>) -> Answer<Status> {
     let mut status = handle.progress.status();
-    status.degraded = [handle.health.descriptions(), status.degraded].concat();
+    let nodes = handle.registry.borrow().clone();
+    status.degraded = [handle.health.descriptions(&nodes), status.degraded].concat();
     Ok(Json(status))
 }

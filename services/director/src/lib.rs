@@ -10,11 +10,11 @@
 //! | step | module |
 //! |---|---|
 //! | No commit succeeds, because each needs C's log. After `failure_timeout_ms` without a heartbeat from that log, the director of epoch 7 ends its epoch. | `recovery::monitoring` |
-//! | It records a fault of C, reports that to the coordinators, and exits. Their leader appoints a standby for epoch 8. | `watchdog`, `epoch::health` |
+//! | Nothing else on C has sent a heartbeat either, so the director excludes C. It reports that to every coordinator and exits. Their leader appoints a standby on A or B for epoch 8, and passes the exclusion on. | `watchdog`, `epoch::health` |
 //! | The new director reads the layout of epoch 7 linearizably. | `recovery::reading_layout` |
 //! | It locks the logs on A and B. They hold every tag, so it does not wait for C. Epoch 7 can acknowledge nothing more. | `recovery::locking` |
 //! | Every acknowledged commit is on every log, so the lower of the two ends is the recovery version. | `recovery::choosing_version` |
-//! | It keeps both logs, and finds a third log, a sequencer, a resolver and a commit proxy on A and B. C's storage keeps its place in the teams. | `recovery::recruiting` |
+//! | It keeps both logs, and finds a third log, a sequencer, a resolver and a commit proxy on A and B. It asks nothing of C, whose storage keeps its place in the teams. | `recovery::recruiting` |
 //! | The kept logs discard what is above the recovery version, and the new log copies what they still hold. | `recovery::replaying` |
 //! | The other services join the epoch, closed to clients. | `recovery::starting_transaction_system` |
 //! | The coordinators record the layout by compare-and-set. Logs and storages keep a copy. | `recovery::recording_layout` |
@@ -23,7 +23,8 @@
 //! | It opens the commit proxy. The pause is over. | `recovery::accepting_commits` |
 //! | The last phase ends when C's storage has caught up, or has been replaced. | `recovery::fully_recovered` |
 //!
-//! When C returns, the director ends epoch 8 by choice, so that epoch 9 has a log on each node again.
+//! `watchdog` now tests C every second. Once C has passed its tests for a while, `distributor` ends epoch 8 by choice, so that
+//! epoch 9 has a log on each node again.
 //!
 //! # Layers
 //!
@@ -37,7 +38,7 @@
 //! | `historian` | stores the gateways' findings in the history of events, and trims the history |
 //! | `distributor` | replaces storages; splits, merges and moves shards |
 //! | `ratekeeper` | reports the storages' progress and free space to the commit proxies |
-//! | `watchdog` | finds slow and half-connected nodes, and tests them until they can return |
+//! | `watchdog` | excludes the nodes that end or slow down epochs, and tests them until they can return |
 //! | `config_commit` | changes the configuration within the epoch, each change durable before the next |
 //! | `epoch` | the owners of the epoch's state, which `EpochContext` connects |
 //!
@@ -76,7 +77,6 @@ mod watchdog;
 
 use plinth_api::coordinator::{EPOCH_ENDED, EpochEnded};
 use plinth_service::{Context, Exit, Host, KnownCoordinators, Serving, announce};
-use tokio::time::timeout;
 
 pub use config::Config;
 
@@ -159,11 +159,10 @@ async fn report_end(ctx: &EpochContext, fatal: &Fatal) {
         later: fatal.later,
         planned: fatal.is_planned,
     };
-    let told = ctx.coordinators.call(EPOCH_ENDED, &words, ctx.epoch, EPOCH_ENDED_LIMIT);
-    match timeout(EPOCH_ENDED_LIMIT, told).await {
-        Ok(Ok(_)) => {}
+
+    // Every coordinator keeps the report. If their leader is the node that has failed, its successor acts on it.
+    if !ctx.coordinators.tell_any(EPOCH_ENDED, &words, ctx.epoch, EPOCH_ENDED_LIMIT).await {
         // The monitor stream ends with the reason too.
-        Ok(Err(error)) => tracing::warn!(%error, "no coordinator heard why the epoch ended"),
-        Err(_) => tracing::warn!("no coordinator heard in time why the epoch ended"),
+        tracing::warn!("no leader has confirmed the end of the epoch");
     }
 }

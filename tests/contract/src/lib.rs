@@ -201,6 +201,7 @@ async fn serve(
                 cluster: cluster_file(&service),
                 foreman: None,
                 cold_start_wait: Duration::ZERO,
+                first_failure_timeout: Duration::from_secs(60),
             };
             plinth_coordinator::serve(host, config, disk).await
         }

@@ -9,7 +9,7 @@ use openraft::metrics::RaftServerMetrics;
 use plinth_api::ErrorCode;
 use plinth_api::coordinator::{Founding, FoundingMember};
 use plinth_service::Failure;
-use plinth_types::GroupId;
+use plinth_types::{GroupId, ServiceRef};
 use tokio::sync::{OnceCell, watch};
 use tokio::time::{Instant, timeout};
 
@@ -78,6 +78,14 @@ impl Group {
         seats
             .map(|Seat { service, raft_id, address }| FoundingMember { service, raft_id, address })
             .collect()
+    }
+
+    /// Returns this coordinator, and the other voters that have responded to it `within` the last moments.
+    #[must_use]
+    pub(crate) fn responding(&self, within: Duration) -> Vec<ServiceRef> {
+        let responds = |id: u64| id == self.raft_id || self.network.has_responded(id, within);
+        let members = self.members().into_iter().filter(|member| responds(member.raft_id));
+        members.map(|member| member.service).collect()
     }
 
     /// Returns the Raft leader's id, unless the leader has been silent for [`QUORUM_PATIENCE`]. A follower without a

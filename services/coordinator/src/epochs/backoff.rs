@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 const FIRST: Duration = Duration::from_secs(1);
-const LONGEST: Duration = Duration::from_secs(30);
+/// The end of most causes, such as a full disk or a busy machine, is not reported to the leader. Only the next attempt shows it.
+const LONGEST: Duration = Duration::from_secs(4);
 
 /// Returns the delay after `failed` consecutive epochs that never became ready. `random` shortens it by up to a quarter,
 /// so that clusters that failed together do not retry together.
@@ -20,9 +21,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_doubles_from_a_second_to_thirty() {
+    fn it_doubles_from_a_second_to_four() {
         let seconds: Vec<u64> = (0..=9).map(|failed| delay(failed, 0).as_secs()).collect();
-        assert_eq!(seconds, [0, 0, 1, 2, 4, 8, 16, 30, 30, 30]);
+        assert_eq!(seconds, [0, 0, 1, 2, 4, 4, 4, 4, 4, 4]);
         assert_eq!(delay(u64::MAX, 0), LONGEST);
     }
 

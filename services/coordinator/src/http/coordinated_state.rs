@@ -5,6 +5,7 @@ use plinth_api::coordinator::{
     COORDINATED_STATE, CoordinatedState, EPOCH_ENDED, EpochEnded, READY, RECORD, ReadyRequest,
     RecordRequest,
 };
+use plinth_api::node_faults::FaultsReport;
 use plinth_api::{ErrorCode, Nothing};
 use plinth_service::{Failure, Json};
 
@@ -123,14 +124,35 @@ pub(super) async fn farewell(
     Forwarded(forwarded): Forwarded,
     Json(request): Json<EpochEnded>,
 ) -> Served<Nothing> {
+    if let Some(group) = node.consensus.active() {
+        node.appointer.report_exit(&group.state(), &request);
+    }
+
+    // The director may be cut off from the leader, so the report is passed on.
     match node.consensus.route(forwarded)? {
-        Route::Local(_) => {
-            node.appointer.report_exit(request)?;
-            Ok(served(node.env.context.service(), Nothing {}))
-        }
+        Route::Local(_) => Ok(served(node.env.context.service(), Nothing {})),
         Route::Remote(leader) => {
             let answer = node.consensus.forward(&leader, &EPOCH_ENDED, &request).await?;
             Ok(served(&leader.service, answer))
         }
     }
+}
+
+/// `PUT /v1/node_faults`.
+#[utoipa::path(
+    put,
+    path = "/v1/node_faults",
+    tag = "holding",
+    summary = "Replaces this coordinator's copy of the nodes' recent faults",
+    request_body = FaultsReport,
+    responses((status = 200, body = Nothing))
+)]
+pub(super) async fn node_faults(
+    State(node): State<Shared>,
+    Json(report): Json<FaultsReport>,
+) -> Json<Nothing> {
+    if node.consensus.active().is_some_and(|group| group.state().epoch == report.epoch) {
+        node.appointer.faults().replace(report.epoch, &report.faulty_nodes);
+    }
+    Json(Nothing {})
 }

@@ -111,7 +111,16 @@ pub(super) async fn status(
     let own = own_status(&node, node.consensus.active().as_ref());
     let Ok(Route::Remote(leader)) = node.consensus.route(forwarded) else { return Json(own) };
     let peers = node.env.context.peers();
-    let told = peers.call(&leader.target, &STATUS, &Nothing {}, None, LEADER_LIMIT).await;
+    let call = async { peers.call(&leader.target, &STATUS, &Nothing {}, None, LEADER_LIMIT).await };
+
+    // Clients find the next director here, and must not wait for a leader that has been replaced.
+    let told = tokio::select! {
+        biased;
+        told = call => told,
+        () = until_leader_changes(&node) => {
+            return Json(own_status(&node, node.consensus.active().as_ref()));
+        }
+    };
     Json(match told {
         Ok(told) if told.epoch >= own.epoch => Status {
             service: own.service,
@@ -123,6 +132,14 @@ pub(super) async fn status(
         // A service that does not answer can't vouch for anything.
         Err(error) => Status { ready: false, problem: Some(error.to_string()), ..own },
     })
+}
+
+async fn until_leader_changes(node: &Node) {
+    let Some(mut metrics) = node.consensus.active().map(|group| group.metrics()) else { return };
+    let leader = metrics.borrow().current_leader;
+
+    // An error means that Raft has stopped, which also ends this coordinator's knowledge of a leader.
+    drop(metrics.wait_for(|it| it.current_leader != leader).await);
 }
 
 async fn recorded(node: &Node, forwarded: bool) -> Result<(ServiceRef, Recorded), Failure> {

@@ -2,6 +2,8 @@
 //! for, and others are refused: at the address of a member that has lost its votes a newcomer may
 //! answer, which must never vote in its name.
 
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use openraft::LogId;
@@ -128,6 +130,8 @@ pub(crate) struct Network {
     progress: ProgressTable,
     /// Whether this member takes part.
     admission: Admission,
+    /// When each member last responded to this one.
+    responses: Arc<Mutex<BTreeMap<u64, Instant>>>,
 }
 
 impl Network {
@@ -140,7 +144,17 @@ impl Network {
         progress: ProgressTable,
         admission: Admission,
     ) -> Network {
-        Network { peers, contacts, group_id, own, progress, admission }
+        Network { peers, contacts, group_id, own, progress, admission, responses: Arc::default() }
+    }
+
+    fn responses(&self) -> MutexGuard<'_, BTreeMap<u64, Instant>> {
+        self.responses.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns true if a member has responded to this one lately. Only a leader calls the others regularly.
+    #[must_use]
+    pub(crate) fn has_responded(&self, member: u64, within: Duration) -> bool {
+        self.responses().get(&member).is_some_and(|at| at.elapsed() <= within)
     }
 
     /// Returns a handle for calls to one member.
@@ -203,6 +217,9 @@ impl Connection {
             let answer =
                 peers.call(&Target::address(address), endpoint, message, None, limit).await;
             self.note(address, several, &answer);
+            if answer.is_ok() {
+                self.network.responses().insert(self.target, Instant::now());
+            }
             left -= 1;
             let is_elsewhere = match &answer {
                 Err(CallError::Transport(TransportError::Connect { .. })) => true,

@@ -1,10 +1,10 @@
 //! The latest report of each node. Reports are kept only in memory and expire, so a restarted coordinator knows no nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use plinth_api::coordinator::ProcessRow;
 use plinth_api::foreman::{NodeReport, Worker, WorkerState};
-use plinth_system_config::NodeState;
 use plinth_types::{
     ClusterId, Incarnation, NodeId, Pid, ServiceKind, ServiceName, ServiceRef, StoreId,
 };
@@ -13,6 +13,9 @@ use tokio::time::Instant;
 use super::holders::Holders;
 use crate::config::{REPORT_LIFE, REPORT_ROUND};
 
+/// How long an expired report is kept, for the addresses of workers that may have outlived their foreman.
+const EXPIRED_KEPT: Duration = Duration::from_secs(7 * 24 * 3_600);
+
 /// A standby director.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Candidate {
@@ -20,7 +23,7 @@ pub(crate) struct Candidate {
     pub(crate) pid: Pid,
 }
 
-/// Node reports, each kept for [`REPORT_LIFE`].
+/// Node reports, each valid for [`REPORT_LIFE`].
 #[derive(Debug, Default)]
 pub(crate) struct Reports {
     reports: BTreeMap<NodeId, (Instant, NodeReport)>,
@@ -40,8 +43,9 @@ impl Reports {
         }
         self.holders.record(&report);
         let before = self.reports.insert(report.node.clone(), (now, report.clone()));
-        before.is_none_or(|(_, before)| {
-            NodeReport { resources: report.resources, ..before } != report
+        before.is_none_or(|(at, before)| {
+            now.saturating_duration_since(at) >= REPORT_LIFE
+                || NodeReport { resources: report.resources, ..before } != report
         })
     }
 
@@ -84,7 +88,15 @@ impl Reports {
     }
 
     fn expire(&mut self, now: Instant) {
-        self.reports.retain(|_, (at, _)| now.saturating_duration_since(*at) < REPORT_LIFE);
+        self.reports.retain(|_, (at, _)| now.saturating_duration_since(*at) < EXPIRED_KEPT);
+    }
+
+    /// Returns the last reports of the nodes that no longer report.
+    pub(crate) fn expired(&self, now: Instant) -> impl Iterator<Item = &NodeReport> {
+        self.reports
+            .values()
+            .filter(move |(at, _)| now.saturating_duration_since(*at) >= REPORT_LIFE)
+            .map(|(_, report)| report)
     }
 
     /// Returns the unexpired reports, ordered by node.
@@ -158,31 +170,20 @@ impl Reports {
             .filter_map(|(node, worker)| Some((node, worker, worker.pid.as_ref()?)))
     }
 
-    /// Chooses a running director that is not `spent`, on the preferred node if possible. A draining node is the last
-    /// choice, and a removed one is never chosen.
+    /// Chooses a running director that is not `spent`, on the node with the least rank. A node without a rank is never chosen.
     #[must_use]
-    pub(crate) fn candidate(
+    pub(crate) fn candidate<R: Ord>(
         &self,
         now: Instant,
         spent: &BTreeSet<Incarnation>,
-        prefer: &NodeId,
-        node_state: impl Fn(&NodeId) -> NodeState,
+        rank: impl Fn(&NodeId) -> Option<R>,
     ) -> Option<Candidate> {
-        let mut found: Vec<Candidate> = self
-            .directors(now)
-            .filter(|(_, _, pid)| !spent.contains(&pid.incarnation))
-            .filter(|(node, ..)| node_state(node) != NodeState::Removed)
-            .map(|(node, worker, pid)| Candidate {
-                service: ServiceRef::new(worker.name, node.clone()),
-                pid: pid.clone(),
-            })
-            .collect();
-
-        found.sort_by_key(|candidate| {
-            let node = &candidate.service.node;
-            (node_state(node), node != prefer, candidate.service.clone())
+        let standbys = self.directors(now).filter(|(_, _, pid)| !spent.contains(&pid.incarnation));
+        let ranked = standbys.filter_map(|(node, worker, pid)| {
+            Some(((rank(node)?, ServiceRef::new(worker.name, node.clone())), pid))
         });
-        found.into_iter().next()
+        let ((_, service), pid) = ranked.min_by(|(one, _), (other, _)| one.cmp(other))?;
+        Some(Candidate { service, pid: pid.clone() })
     }
 
     /// Every living process that a foreman knows, and the foremen, in the order of node and name.
@@ -225,7 +226,6 @@ impl Reports {
 mod tests {
     use super::*;
     use plinth_types::Zone;
-    use std::time::Duration;
 
     fn pid(node: &NodeId, incarnation: u64) -> Pid {
         Pid {
@@ -285,10 +285,6 @@ mod tests {
         assert!(!reports.refuse(&second));
     }
 
-    const fn in_use(_: &NodeId) -> NodeState {
-        NodeState::InUse
-    }
-
     #[test]
     fn a_report_counts_for_three_seconds() {
         let mut reports = Reports::default();
@@ -298,6 +294,11 @@ mod tests {
         assert!(reports.report(start + Duration::from_secs(2), report("a", &[2], None)));
         assert_eq!(reports.nodes(start + Duration::from_millis(4_999)).count(), 1);
         assert_eq!(reports.nodes(start + Duration::from_secs(5)).count(), 0);
+
+        let later = start + Duration::from_secs(9);
+        reports.report(later, report("b", &[], None));
+        assert_eq!(reports.expired(later).count(), 1);
+        assert!(reports.report(later, report("a", &[2], None)), "a node that returns is news");
     }
 
     #[test]
@@ -315,41 +316,25 @@ mod tests {
     }
 
     #[test]
-    fn a_spent_director_is_never_chosen_again() {
+    fn directors_are_chosen_by_rank_and_never_twice() {
         let mut reports = Reports::default();
         let now = Instant::now();
-        reports.report(now, report("a", &[1], None));
-        reports.report(now, report("b", &[2], None));
-        let prefer: NodeId = "b".parse().unwrap();
-        let mut spent = BTreeSet::new();
-        let mut chosen = Vec::new();
-        while let Some(candidate) = reports.candidate(now, &spent, &prefer, in_use) {
-            spent.insert(candidate.pid.incarnation);
-            chosen.push(candidate.pid.incarnation.0);
-        }
-        assert_eq!(chosen, [2, 1]);
-    }
-
-    #[test]
-    fn a_director_on_a_node_that_is_to_go_is_the_last_choice_or_none() {
-        let mut reports = Reports::default();
-        let now = Instant::now();
-        for (node, incarnation) in [("a", 1), ("b", 2), ("c", 3)] {
+        for (node, incarnation) in [("a", 1), ("b", 2), ("c", 3), ("d", 4)] {
             reports.report(now, report(node, &[incarnation], None));
         }
-        let node_state = |node: &NodeId| match node.as_str() {
-            "a" => NodeState::Draining,
-            "b" => NodeState::Removed,
-            _ => NodeState::InUse,
+        let rank = |node: &NodeId| match node.as_str() {
+            "a" => Some(1),
+            "b" => None,
+            _ => Some(0),
         };
-        let prefer: NodeId = "a".parse().unwrap();
+
         let mut spent = BTreeSet::new();
         let mut chosen = Vec::new();
-        while let Some(candidate) = reports.candidate(now, &spent, &prefer, node_state) {
+        while let Some(candidate) = reports.candidate(now, &spent, rank) {
             spent.insert(candidate.pid.incarnation);
             chosen.push(candidate.pid.incarnation.0);
         }
-        assert_eq!(chosen, [3, 1]);
+        assert_eq!(chosen, [3, 4, 1]);
     }
 
     #[test]

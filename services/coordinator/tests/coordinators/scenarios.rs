@@ -261,8 +261,7 @@ async fn a_new_epoch_can_be_asked_for() {
     .await;
 }
 
-/// Epochs that were ended on request have not failed: their number makes nobody wait. The pauses
-/// would be two minutes together, which is more than a test has.
+/// Epochs that were ended on request have not failed: their number makes nobody wait.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn epochs_that_are_asked_for_follow_each_other_at_once() {
     within_limit(async {
@@ -275,6 +274,7 @@ async fn epochs_that_are_asked_for_follow_each_other_at_once() {
             let gone = std::mem::replace(&mut serving, next);
             gone.kill().await;
         }
+        assert_eq!(world.sum_of("plinth_coordinator_delayed_appointments_total").await, 0);
     })
     .await;
 }
@@ -307,6 +307,7 @@ async fn every_director_that_is_not_appointed_again_is_dismissed() {
         // It serves another epoch, so far as it can be seen from here.
         let appointment = Appointment {
             faulty_nodes: vec![],
+            expired_reports: vec![],
             epoch: Epoch(77),
             director: second.pid().incarnation,
             cause: "a test".to_owned(),

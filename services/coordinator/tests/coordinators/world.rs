@@ -147,6 +147,7 @@ impl World {
             cluster,
             foreman: None,
             cold_start_wait: Duration::ZERO,
+            first_failure_timeout: Duration::from_secs(60),
         };
         let (address, disk) = (self.addresses[index].clone(), self.disks[index].clone());
         let lacked_room = self.lacked_room.clone();
@@ -227,6 +228,7 @@ impl World {
             cluster,
             foreman: None,
             cold_start_wait: Duration::ZERO,
+            first_failure_timeout: Duration::from_secs(60),
         };
         let disk = blank_disk();
         disk.put_back(image).unwrap();

@@ -71,6 +71,7 @@ pub(super) struct Observation {
     /// Bytes in the fullest log, if any log responded.
     held: Option<u64>,
     pub(super) unable: BTreeSet<NodeId>,
+    excluded: BTreeSet<NodeId>,
     unfit: BTreeSet<NodeId>,
     damaged: BTreeSet<Incarnation>,
 }
@@ -85,6 +86,7 @@ impl Observation {
                 registry: &self.nodes,
                 statuses: &self.statuses,
                 unable: &self.unable,
+                excluded: &self.excluded,
                 unfit: &self.unfit,
                 damaged: &self.damaged,
             },
@@ -152,7 +154,7 @@ impl Observer {
             !foremen.has_retired(*store) || named.contains_key(store) || !status.tags.is_empty()
         });
         let mut unable = foremen.unable(now);
-        unable.extend(ctx.health.excluded());
+        unable.extend(ctx.health.impaired());
         unable.extend(ctx.nodes().nodes().filter(|it| it.stopping).map(|it| it.node.clone()));
 
         let mut observed = Observation {
@@ -173,6 +175,7 @@ impl Observer {
             busy,
             held,
             unable,
+            excluded: ctx.health.excluded(),
         };
 
         // These facts are derived from the others.

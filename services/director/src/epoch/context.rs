@@ -22,7 +22,7 @@ use crate::epoch::change_queue::ChangeQueue;
 use crate::epoch::check_state::CheckState;
 use crate::epoch::coordinators::Coordinators;
 use crate::epoch::fatal::{Fatal, FirstFailure};
-use crate::epoch::followers::{follow_epoch, follow_nodes};
+use crate::epoch::followers::{follow_epoch, follow_nodes, follow_orphans};
 use crate::epoch::handle::{Accepted, DirectorHandle, FindingsMailbox};
 use crate::epoch::health::NodeHealth;
 use crate::epoch::initial::InitialSettings;
@@ -68,14 +68,19 @@ impl EpochContext {
         let (context, epoch) = (handle.context.clone(), accepted.appointment.epoch);
         context.set_epoch(epoch);
         handle.progress.appointed(epoch);
-        handle.health.inherit(&accepted.appointment.faulty_nodes, accepted.at);
+        handle.health.inherit(&accepted.appointment.faulty_nodes);
+        handle
+            .registry
+            .send_replace(Arc::new(Registry::of_expired(&accepted.appointment.expired_reports)));
 
         let leader = accepted.appointment.leader.as_deref().map(Target::address);
         let coordinators = Arc::new(Coordinators::new(context.clone(), coordinators, leader));
-        let (nodes, registry) = watch::channel(Arc::default());
         let (live, failure) = (handle.live.clone(), FirstFailure::new());
-        let nodes = follow_nodes(Arc::clone(&coordinators), epoch, live.clone(), nodes);
+        let nodes =
+            follow_nodes(Arc::clone(&coordinators), epoch, live.clone(), handle.registry.clone());
         drop(context.scope().spawn("registry", nodes));
+        let orphans = follow_orphans(context.clone(), live.clone(), handle.registry.clone());
+        drop(context.scope().spawn("orphans", orphans));
         let later = follow_epoch(Arc::clone(&coordinators), epoch, live.clone(), failure.clone());
         drop(context.scope().spawn("superseded", later));
 
@@ -92,7 +97,7 @@ impl EpochContext {
             check: handle.check.clone(),
             progress: Arc::clone(&handle.progress),
             findings: Arc::clone(&handle.findings),
-            registry,
+            registry: handle.registry.subscribe(),
             failure,
         }
     }

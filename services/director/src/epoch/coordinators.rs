@@ -4,7 +4,9 @@ use std::future::pending;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use plinth_api::{CallError, Endpoint, ErrorCode, Target};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use plinth_api::{CallError, Endpoint, ErrorCode, Nothing, Target};
 use plinth_service::{Context, KnownCoordinators};
 use plinth_types::Epoch;
 use serde::Serialize;
@@ -94,6 +96,52 @@ impl Coordinators {
             response = self.call_from(first, &endpoint, request, epoch, RECORD_LIMIT) => response,
             response = hedge => response,
         }
+    }
+
+    /// Sends a message to all coordinators at once, and waits for each of them.
+    pub(crate) async fn tell_each<Req: Serialize>(
+        &self,
+        endpoint: Endpoint<Req, Nothing>,
+        message: &Req,
+        epoch: Epoch,
+        limit: Duration,
+    ) {
+        let mut calls = self.call_each(&endpoint, message, epoch, limit);
+        while calls.next().await.is_some() {}
+    }
+
+    /// Sends a message to all coordinators at once, so that a silent one delays nothing. Returns true as soon as one of them
+    /// responds for the group.
+    pub(crate) async fn tell_any<Req: Serialize>(
+        &self,
+        endpoint: Endpoint<Req, Nothing>,
+        message: &Req,
+        epoch: Epoch,
+        limit: Duration,
+    ) -> bool {
+        let mut calls = self.call_each(&endpoint, message, epoch, limit);
+        while let Some(is_ok) = calls.next().await {
+            if is_ok {
+                return true;
+            }
+        }
+        false
+    }
+
+    fn call_each<Req: Serialize>(
+        &self,
+        endpoint: &Endpoint<Req, Nothing>,
+        message: &Req,
+        epoch: Epoch,
+        limit: Duration,
+    ) -> FuturesUnordered<impl Future<Output = bool>> {
+        let (peers, calls) = (self.context.peers(), FuturesUnordered::new());
+        for target in self.known.targets_after(self.leader.clone()) {
+            calls.push(async move {
+                peers.call(&target, endpoint, message, Some(epoch), limit).await.is_ok()
+            });
+        }
+        calls
     }
 
     /// Asks each coordinator once, beginning at the position `first`, until one speaks for the group.

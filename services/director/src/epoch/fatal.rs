@@ -3,8 +3,9 @@
 use std::fmt;
 
 use plinth_api::commit_proxy::Peer;
+use plinth_api::node_faults::is_gone;
 use plinth_api::{CallError, ErrorCode, TransportError};
-use plinth_types::{Epoch, ServiceRef};
+use plinth_types::{Epoch, NodeId, ServiceRef};
 use tokio::sync::watch;
 
 /// Why a director ends. Everything that can go wrong in an epoch comes to this, since nothing is
@@ -16,8 +17,8 @@ pub(crate) struct Fatal {
     pub(crate) reason: String,
     /// The services that did not answer.
     pub(crate) suspects: Vec<ServiceRef>,
-    /// The service that may be running without doing its work.
-    pub(crate) unresponsive: Option<Box<ServiceRef>>,
+    /// The sign, if any, that a node is at fault.
+    pub(crate) evidence: Option<Box<Evidence>>,
     /// Nothing is wrong, but a later epoch or another director has taken over.
     pub(crate) superseded: bool,
     /// A later epoch that somebody has served or was locked at. The coordinators may not know it:
@@ -29,12 +30,29 @@ pub(crate) struct Fatal {
     pub(crate) is_planned: bool,
 }
 
+/// A sign that a node, and not just one process, has ended the epoch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Evidence {
+    /// These nodes are at fault. `reason` is a clause such as `it was silent for 400 ms`.
+    Nodes { nodes: Vec<NodeId>, reason: String },
+    /// A process has died, perhaps together with its node.
+    Died(ServiceRef),
+    /// A process does not respond, but nothing else points to its node.
+    Unresponsive(ServiceRef),
+    /// A component has exited because this peer failed it.
+    FailedPeer(ServiceRef),
+}
+
 impl Fatal {
+    pub(crate) fn with(self, evidence: Evidence) -> Fatal {
+        Fatal { evidence: Some(Box::new(evidence)), ..self }
+    }
+
     pub(crate) fn new(reason: impl Into<String>) -> Fatal {
         Fatal {
             reason: reason.into(),
             suspects: Vec::new(),
-            unresponsive: None,
+            evidence: None,
             superseded: false,
             later: None,
             is_late: false,
@@ -67,7 +85,7 @@ impl Fatal {
     /// be cut off.
     pub(crate) fn exited(service: &ServiceRef, reason: &str, suspects: Vec<ServiceRef>) -> Fatal {
         let mut fatal = Fatal::of(service, format_args!("exited: {reason}"));
-        fatal.unresponsive = suspects.first().cloned().map(Box::new);
+        fatal.evidence = suspects.first().cloned().map(Evidence::FailedPeer).map(Box::new);
         fatal.suspects.extend(suspects);
         fatal
     }
@@ -81,9 +99,14 @@ impl Fatal {
         }
         let fatal =
             Fatal::of(&peer.service, format_args!("failed at {doing}: {}", RedactedError(error)));
-        let is_cut_off = error.is_late() || error.code() == Some(ErrorCode::PeerUnavailable);
-        let unresponsive = is_cut_off.then(|| Box::new(peer.service.clone()));
-        Fatal { is_late: error.is_late(), unresponsive, ..fatal }
+        let fatal = Fatal { is_late: error.is_late(), ..fatal };
+        if error.is_late() || error.code() == Some(ErrorCode::PeerUnavailable) {
+            fatal.with(Evidence::Unresponsive(peer.service.clone()))
+        } else if is_gone(error) {
+            fatal.with(Evidence::Died(peer.service.clone()))
+        } else {
+            fatal
+        }
     }
 }
 

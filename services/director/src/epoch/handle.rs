@@ -15,6 +15,7 @@ use crate::epoch::check_state::CheckState;
 use crate::epoch::health::NodeHealth;
 use crate::epoch::live::Live;
 use crate::epoch::progress::Progress;
+use crate::epoch::registry::Registry;
 
 /// An appointment as it was accepted.
 #[derive(Clone, Debug)]
@@ -38,6 +39,8 @@ pub(crate) struct DirectorHandle {
     pub(crate) live: Live,
     pub(crate) changes: ChangeQueue,
     pub(crate) health: NodeHealth,
+    /// The nodes' reports; empty before the appointment.
+    pub(crate) registry: watch::Sender<Arc<Registry>>,
     pub(crate) check: CheckState,
     pub(crate) findings: FindingsMailbox,
     appointed: watch::Sender<Option<Accepted>>,
@@ -53,7 +56,8 @@ impl DirectorHandle {
             progress: Arc::default(),
             live: Live::new(),
             changes: ChangeQueue::new(),
-            health: NodeHealth::default(),
+            health: NodeHealth::new(),
+            registry: watch::Sender::new(Arc::default()),
             check: CheckState::new(),
             findings: Arc::default(),
             appointed: watch::Sender::new(None),

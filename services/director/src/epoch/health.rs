@@ -1,69 +1,90 @@
-//! The director's knowledge of the nodes' health.
+//! The director's copy of the nodes' faults. It comes with the appointment, and [`crate::watchdog`] returns it to the
+//! coordinators. The rules are in [`plinth_api::node_faults`].
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use plinth_api::director::FaultyNode;
+use plinth_api::node_faults::{NodeFaults, TestResult};
 use plinth_types::{NodeId, ServiceKind};
 use tokio::time::Instant;
 
-use super::faulty_nodes::FaultyNodes;
 use super::registry::Registry;
 
+/// Returns the reason to exclude a node with a slow disk.
+pub(crate) fn slow_disk(ms: u64) -> String {
+    format!("its disk is slow (a sync took {ms} ms)")
+}
+
 /// Owns the faults that this epoch and earlier ones had with nodes. A clone refers to the same faults.
-#[derive(Clone, Default)]
-pub(crate) struct NodeHealth(Arc<Mutex<FaultyNodes>>);
+#[derive(Clone)]
+pub(crate) struct NodeHealth {
+    origin: Instant,
+    faults: Arc<Mutex<NodeFaults>>,
+}
 
 impl NodeHealth {
-    fn lock(&self) -> MutexGuard<'_, FaultyNodes> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn new() -> NodeHealth {
+        NodeHealth { origin: Instant::now(), faults: Arc::default() }
     }
 
-    pub(crate) fn inherit(&self, nodes: &[FaultyNode], at: Instant) {
-        *self.lock() = FaultyNodes::inherit(nodes, at);
+    fn lock(&self) -> MutexGuard<'_, NodeFaults> {
+        self.faults.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn inherit(&self, nodes: &[FaultyNode]) {
+        *self.lock() = NodeFaults::inherit(nodes, self.origin.elapsed());
     }
 
     pub(crate) fn hand_over(&self) -> Vec<FaultyNode> {
-        self.lock().hand_over(Instant::now())
+        self.lock().hand_over(self.origin.elapsed())
     }
 
-    /// Records that a node did not respond, and excludes it if that is not its first fault.
+    /// Records a fault that may not be the node's, and excludes the node if it is not the first.
     pub(crate) fn warn(&self, node: &NodeId, reason: String) {
-        self.lock().warn(node, reason, Instant::now());
+        self.lock().warn(node, reason, self.origin.elapsed());
     }
 
     pub(crate) fn exclude(&self, node: &NodeId, reason: String) {
-        self.lock().exclude(node, reason, Instant::now());
+        tracing::warn!(%node, reason, "the node is excluded");
+        self.lock().exclude(node, reason, self.origin.elapsed());
     }
 
-    /// Records the result of a test.
-    pub(crate) fn tested(&self, node: &NodeId, result: Result<(), String>) {
-        self.lock().tested(node, result, Instant::now());
+    pub(crate) fn forget(&self, node: &NodeId) {
+        self.lock().forget(node);
     }
 
-    /// Returns the excluded nodes that are to be tested now.
-    pub(crate) fn due(&self) -> Vec<NodeId> {
-        self.lock().due(Instant::now())
+    /// Records the result of a test. Returns true if the node is readmitted.
+    pub(crate) fn tested(&self, node: &NodeId, result: TestResult) -> bool {
+        self.lock().tested(node, result, self.origin.elapsed())
     }
 
-    /// Returns the nodes that must get no new role until they have passed a test.
+    /// Returns the nodes on probation, to which no log is moved.
     pub(crate) fn excluded(&self) -> BTreeSet<NodeId> {
-        self.lock().excluded().map(|(node, _)| node.clone()).collect()
+        self.lock().excluded().cloned().collect()
     }
 
-    /// Returns the excluded nodes that the commit path can do without, among those that can run a log and are not stopping.
+    /// Returns the excluded nodes that fail their tests. They get no new storage either.
+    pub(crate) fn impaired(&self) -> BTreeSet<NodeId> {
+        self.lock().impaired().cloned().collect()
+    }
+
+    /// Returns the nodes that a recovery neither uses nor waits for, unless it needs them: the excluded nodes that do not
+    /// report, and as many of the others as the commit path can do without.
     pub(crate) fn avoided(&self, nodes: &Registry) -> BTreeSet<NodeId> {
         let running =
             nodes.nodes().filter(|it| !it.stopping && it.kinds.contains(&ServiceKind::Log));
-        self.lock().avoided(&running.map(|report| &report.node).collect())
+
+        let faults = self.lock();
+        let mut avoided = faults.avoided(&running.map(|report| &report.node).collect());
+        avoided.extend(faults.excluded().filter(|node| nodes.node(node).is_none()).cloned());
+        avoided
     }
 
-    /// Describes each exclusion, for the status.
-    pub(crate) fn descriptions(&self) -> Vec<String> {
-        let nodes = self.lock();
-        let descriptions = nodes.excluded().map(|(node, reason)| {
-            format!("commits avoid {node} until it passes a test, because {reason}")
-        });
-        descriptions.collect()
+    /// Describes the notable exclusions, for the status. A node that does not report has a finding of its own.
+    pub(crate) fn descriptions(&self, nodes: &Registry) -> Vec<String> {
+        let faults = self.lock();
+        let running = faults.describe().into_iter().filter(|(node, _)| nodes.node(node).is_some());
+        running.map(|(_, description)| description).collect()
     }
 }

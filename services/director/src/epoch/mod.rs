@@ -5,7 +5,6 @@ pub(crate) mod check_state;
 pub(crate) mod context;
 pub(crate) mod coordinators;
 pub(crate) mod fatal;
-pub(crate) mod faulty_nodes;
 mod followers;
 pub(crate) mod handle;
 pub(crate) mod health;

@@ -6,12 +6,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use plinth_api::foreman::{NodeReport, Worker, WorkerState};
 use plinth_api::handover::nodes_to_vacate;
 use plinth_system_config::Recorded;
-use plinth_types::{NodeId, Pid, ServiceRef, StoreId, Zone};
+use plinth_types::{NodeId, Pid, ServiceKind, ServiceRef, StoreId, Zone};
 
 /// The nodes that have reported lately, by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Registry {
     nodes: BTreeMap<NodeId, NodeReport>,
+    /// The last reports of the nodes that no longer report.
+    expired: BTreeMap<NodeId, NodeReport>,
+    /// The workers of those nodes that have just responded.
+    orphans: Vec<Orphan>,
+}
+
+/// A log or storage whose foreman no longer reports.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Orphan {
+    pub(super) service: ServiceRef,
+    pub(super) store: StoreId,
+    pub(super) pid: Pid,
 }
 
 /// Where a durable worker is.
@@ -23,14 +35,57 @@ pub(crate) enum WorkerStatus<'a> {
     Coming,
     /// Its foreman says that it does not run, or that its directory is gone.
     Lost(String),
-    /// Its node has not reported lately, which says nothing about the worker: workers outlive their
-    /// foreman.
+    /// Neither its node has reported lately, nor has the worker responded. It may still run: workers outlive their foreman.
     Unknown,
 }
 
 impl Registry {
     pub(crate) fn new(reports: Vec<NodeReport>) -> Registry {
-        Registry { nodes: reports.into_iter().map(|node| (node.node.clone(), node)).collect() }
+        let nodes = reports.into_iter().map(|node| (node.node.clone(), node)).collect();
+        Registry { nodes, ..Registry::default() }
+    }
+
+    /// Returns a registry in which no node reports yet.
+    pub(super) fn of_expired(reports: &[NodeReport]) -> Registry {
+        let expired = reports.iter().map(|node| (node.node.clone(), node.clone())).collect();
+        Registry { expired, ..Registry::default() }
+    }
+
+    /// Returns the registry with the coordinators' current reports. Those of all other nodes have expired.
+    pub(super) fn with_reports(&self, reports: Vec<NodeReport>) -> Registry {
+        let nodes = Registry::new(reports).nodes;
+        let known = self.expired.iter().chain(&self.nodes);
+        let expired = known.filter(|(node, _)| !nodes.contains_key(*node));
+        let expired = expired.map(|(node, report)| (node.clone(), report.clone())).collect();
+        Registry { nodes, expired, orphans: Vec::new() }.adopt(self.orphans.clone())
+    }
+
+    /// Returns the registry with the orphans that have just responded.
+    pub(super) fn with_orphans(&self, orphans: Vec<Orphan>) -> Registry {
+        self.clone().adopt(orphans)
+    }
+
+    /// A foreman that reports again speaks for its workers.
+    fn adopt(mut self, mut orphans: Vec<Orphan>) -> Registry {
+        orphans.retain(|orphan| self.expired.contains_key(&orphan.service.node));
+        self.orphans = orphans;
+        self
+    }
+
+    /// Returns the logs and storages that were running according to the expired reports.
+    pub(super) fn possible_orphans(&self) -> Vec<Orphan> {
+        let mut orphans = Vec::new();
+        for report in self.expired.values() {
+            for worker in &report.workers {
+                if let (ServiceKind::Log | ServiceKind::Storage, Some(store), Some(pid)) =
+                    (worker.name.kind, worker.store, worker.pid.clone())
+                {
+                    let service = ServiceRef::new(worker.name, report.node.clone());
+                    orphans.push(Orphan { service, store, pid });
+                }
+            }
+        }
+        orphans
     }
 
     pub(crate) fn nodes(&self) -> impl Iterator<Item = &NodeReport> {
@@ -68,7 +123,11 @@ impl Registry {
     /// Where the worker with this name *and* this directory is. Another directory under the same
     /// name is another, empty worker.
     pub(crate) fn find(&self, service: &ServiceRef, store: StoreId) -> WorkerStatus<'_> {
-        let Some(node) = self.node(&service.node) else { return WorkerStatus::Unknown };
+        let Some(node) = self.node(&service.node) else {
+            let orphan = self.orphans.iter().find(|it| it.service == *service && it.store == store);
+            return orphan.map_or(WorkerStatus::Unknown, |orphan| WorkerStatus::Up(&orphan.pid));
+        };
+
         match self.worker(service) {
             Some(Worker { store: Some(other), .. }) if *other != store => {
                 WorkerStatus::Lost(format!("another directory, {other}, has its name"))
@@ -101,6 +160,21 @@ mod tests {
             WorkerStatus::Lost(reason) => format!("lost: {reason}"),
             WorkerStatus::Unknown => "unknown".to_owned(),
         }
+    }
+
+    #[test]
+    fn a_worker_of_a_silent_foreman_is_up_only_while_it_responds() {
+        let (log, process) = (service("log-1@node-1"), pid("node-1", 7));
+        let workers = vec![worker("log-1", Some(STORE), Some(process.clone()))];
+        let report = NodeReport { workers, ..node("node-1", "a", &[]) };
+
+        let silent = Registry::new(vec![report.clone()]).with_reports(Vec::new());
+        assert_eq!(silent.find(&log, STORE), WorkerStatus::Unknown);
+
+        let confirmed = silent.with_orphans(silent.possible_orphans()).with_reports(Vec::new());
+        assert_eq!(confirmed.find(&log, STORE), WorkerStatus::Up(&process));
+        assert_eq!(confirmed.find(&log, StoreId(2)), WorkerStatus::Unknown);
+        assert_eq!(confirmed.with_reports(vec![report.clone()]), Registry::new(vec![report]));
     }
 
     #[test]

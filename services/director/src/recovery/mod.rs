@@ -5,6 +5,7 @@ pub(crate) mod accepting_commits;
 pub(crate) mod choosing_version;
 pub(crate) mod fully_recovered;
 mod handover;
+mod heartbeats;
 pub(crate) mod locking;
 pub(crate) mod monitoring;
 pub(crate) mod reading_layout;

@@ -18,10 +18,11 @@ use plinth_service::{MonitorEnd, watch};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
+use super::heartbeats::Heartbeats;
 use crate::config::RECRUIT_SILENCE;
 use crate::config_commit::CurrentPlan;
 use crate::epoch::context::EpochContext;
-use crate::epoch::fatal::Fatal;
+use crate::epoch::fatal::{Evidence, Fatal};
 use crate::epoch::plan::Plan;
 
 /// Runs a phase that comes before `monitoring`, and abandons it if a component ends or falls silent meanwhile.
@@ -50,12 +51,14 @@ async fn first_lost_recruit(ctx: &EpochContext, plan: &Plan, busy: Duration) -> 
     }
 
     let silence = failure_timeout.max(RECRUIT_SILENCE) + busy;
+    let heartbeats = &Heartbeats::new(plan.components().map(|it| &it.service.node));
     let mut watches = Vec::new();
     for component in plan.components() {
         watches.push(Box::pin(async move {
             let target = Target::from(&component.pid);
-            let end = watch(&ctx.service, &target, move || silence, drop).await;
-            failure_of(component, end)
+            let on_line = |_| heartbeats.record(&component.service.node);
+            let end = watch(&ctx.service, &target, move || silence, on_line).await;
+            failure_of(ctx, heartbeats, component, end)
         }));
     }
 
@@ -70,8 +73,10 @@ pub(crate) async fn run(ctx: &EpochContext, current: &CurrentPlan) -> Result<(),
     let components: Vec<Peer> = current.borrow().components().cloned().collect();
     let (heard, mut hearing) = mpsc::channel(components.len().max(1));
     let count = components.len();
+    let heartbeats = Heartbeats::new(components.iter().map(|it| &it.service.node));
     for component in components {
-        let task = watch_one(ctx.clone(), component, current.clone(), heard.clone());
+        let task =
+            watch_one(ctx.clone(), component, current.clone(), heartbeats.clone(), heard.clone());
         drop(ctx.service.scope().spawn("monitoring", task));
     }
     for _ in 0..count {
@@ -85,6 +90,7 @@ async fn watch_one(
     ctx: EpochContext,
     component: Peer,
     current: CurrentPlan,
+    heartbeats: Heartbeats,
     heard: mpsc::Sender<()>,
 ) {
     // A change of the parameters holds from the next line on. The first line gets more time, because it may need a new
@@ -104,6 +110,7 @@ async fn watch_one(
     let mut later = None;
     let target = Target::from(&component.pid);
     let end = watch(&ctx.service, &target, silence, |line| {
+        heartbeats.record(&component.service.node);
         if line.epoch > epoch && later.is_none() {
             later = Some(line.epoch);
             ctx.fail(Fatal::superseded(format_args!(
@@ -120,22 +127,29 @@ async fn watch_one(
             let _ = heard.try_send(());
         }
     });
-    ctx.fail(failure_of(&component, end.await));
+    let end = end.await;
+    ctx.fail(failure_of(&ctx, &heartbeats, &component, end));
     // Keeps the channel open until the failure is noted.
     drop(first);
 }
 
 /// Logs the end of a component, and returns it as the cause for ending the epoch.
-fn failure_of(component: &Peer, end: MonitorEnd) -> Fatal {
+fn failure_of(
+    ctx: &EpochContext,
+    heartbeats: &Heartbeats,
+    component: &Peer,
+    end: MonitorEnd,
+) -> Fatal {
     tracing::warn!(service = %component.service, pid = %component.pid, ?end, "a component has ended");
     match end {
         MonitorEnd::Exited { reason, suspects } => {
             Fatal::exited(&component.service, &reason, suspects)
         }
-        MonitorEnd::Gone { .. } => Fatal::of(&component.service, "died"),
-        MonitorEnd::Silent { after } => Fatal {
-            unresponsive: Some(Box::new(component.service.clone())),
-            ..Fatal::of(&component.service, format_args!("was silent for {} ms", after.as_millis()))
-        },
+        MonitorEnd::Gone { .. } => {
+            Fatal::of(&component.service, "died").with(Evidence::Died(component.service.clone()))
+        }
+        MonitorEnd::Silent { after } => {
+            heartbeats.explain(&ctx.service.service().node, &component.service, after)
+        }
     }
 }

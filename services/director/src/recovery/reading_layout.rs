@@ -13,7 +13,7 @@ use plinth_system_config::{BootstrapSource, Recorded};
 use plinth_types::{ConfigVersion, ServiceKind};
 use tokio::time::{sleep, timeout};
 
-use crate::config::{COORDINATOR_LIMIT, PROBE_LIMIT, RETRY};
+use crate::config::{COORDINATOR_LIMIT, PROBE_LIMIT, RECRUIT_SILENCE, RETRY};
 use crate::epoch::context::EpochContext;
 use crate::epoch::coordinators::is_refusal;
 use crate::epoch::fatal::{Fatal, RedactedError};
@@ -76,6 +76,7 @@ pub(crate) async fn run(ctx: &EpochContext) -> Result<Read, Fatal> {
     if ctx.accepted.appointment.planned {
         // A worker that is slow here is left to the later phases.
         let _ = timeout(PROBE_LIMIT, connect_to_workers(ctx)).await;
+        let _ = timeout(RECRUIT_SILENCE, super::recruiting::start_local_workers(ctx)).await;
     }
     Ok(Read { coordinated, source })
 }

@@ -7,7 +7,7 @@
 //! **no storage's state exceeds RV** (invariant 7).
 //!
 //! A storage that does not answer stops nothing: after [`crate::config::STORAGE_PATIENCE`] the recovery goes on
-//! without it, and it is assigned once the layout is recorded.
+//! without it, and it is assigned once the layout is recorded. A storage on an avoided node is left for then at once.
 
 use std::sync::Arc;
 
@@ -48,7 +48,9 @@ pub(crate) async fn run(
     try_join_all(proxies).await?;
 
     let nodes = ctx.nodes();
-    let storages = plan.storages();
+    let avoided = ctx.health.avoided(&nodes);
+    let mut storages = plan.storages();
+    storages.retain(|_, service| !avoided.contains(&service.node));
     let storages =
         storages.iter().filter_map(|(store, service)| match nodes.find(service, *store) {
             WorkerStatus::Up(pid) => {

@@ -74,8 +74,13 @@ impl Director {
         let director = Director::standing_by(neighbours).await;
         let context = &director.context;
         let epoch = neighbours.appoint(context.service(), context.pid());
+        let expired_reports = {
+            let world = neighbours.world();
+            world.unreported.iter().map(|node| world.report(node)).collect()
+        };
         let appointment = Appointment {
             faulty_nodes: vec![],
+            expired_reports,
             epoch,
             director: context.pid().incarnation,
             cause: "a test".to_owned(),
@@ -575,6 +580,20 @@ async fn a_foreman_that_does_not_answer_holds_no_recovery_up() {
     assert!(begun.elapsed() < Duration::from_secs(8), "{:?}", begun.elapsed());
     let logs = &live.recorded.config.layout.logs;
     assert!(logs.iter().all(|log| log.service.node.as_str() != "node-3"), "{logs:?}");
+}
+
+/// The config team has a majority only with the storage that the hung foreman no longer reports.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_workers_of_a_hung_foreman_still_count_in_a_recovery() {
+    let neighbours = one_epoch().await;
+    neighbours.freeze(&service("foreman-1@node-3"));
+    neighbours.world().unreported = Some("node-3");
+    neighbours.kill(&service("storage-1@node-2"));
+
+    let live = Director::appointed(&neighbours, &[]).await.until_ready().await;
+    let members = live.config.layout.config_team().iter();
+    let are_up: Vec<bool> = members.map(|it| matches!(it.service, Service::Up(_))).collect();
+    assert_eq!(are_up, [true, false, true]);
 }
 
 #[tokio::test]

@@ -95,6 +95,8 @@ pub(crate) struct World {
     pub(crate) epoch_ends: Vec<EpochEnded>,
     /// What these nodes' foremen read, where it is not what this release does.
     pub(crate) reads: BTreeMap<String, Option<u32>>,
+    /// A node whose foreman hangs, so that the coordinators list it no more.
+    pub(crate) unreported: Option<&'static str>,
     next: u64,
 }
 
@@ -306,7 +308,7 @@ impl World {
         }
     }
 
-    fn report(&self, node: &str) -> NodeReport {
+    pub(crate) fn report(&self, node: &str) -> NodeReport {
         let is_worker = |service: &&ServiceRef| {
             service.node.as_str() == node
                 && !matches!(service.kind(), ServiceKind::Coordinator | ServiceKind::Foreman)

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use plinth_test_processes::{Cluster, PATIENCE, has_kind, signal};
+use plinth_test_processes::{Cluster, PATIENCE, signal};
 use reqwest::blocking::{Client, RequestBuilder};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -333,8 +333,7 @@ fn a_killed_process_is_only_latency_and_nothing_is_done_twice() -> Outcome {
         for _ in 0..10 {
             add()?;
         }
-        let victim =
-            cluster.process(|row| has_kind(row, kind) && row.role != "standby").context(kind)?;
+        let victim = cluster.serving(kind).context(kind)?.pid;
         let killer = std::thread::spawn({
             let os_pid = victim.os_pid;
             move || {

@@ -279,7 +279,7 @@ async fn add_slow_log(gateway: &Gateway, peers: &Peers, node: &str) -> turmoil::
     let report = reports.iter().find(|it| it.node.as_str() == node).ok_or("no report")?;
     let (foreman, epoch) = (Target::from(&report.foreman), director(gateway).await.epoch);
     let create = CreateWorker { name: "log-9".parse()?, epoch, wait_ms: 1_000 };
-    let probe = ProbeRequest { peers: Vec::new() };
+    let probe = ProbeRequest { peers: Vec::new(), padding: String::new() };
 
     for _ in 0..30 {
         if let Ok(worker) = peers.call(&foreman, &CREATE, &create, Some(epoch), seconds(10)).await

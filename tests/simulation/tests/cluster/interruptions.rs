@@ -54,12 +54,8 @@ fn recover_until(testbed: &mut Testbed, phase: RecoveryPhase) -> (NodeId, NodeId
     let director_node = |status: Status| status.director.expect("a director").service.node;
     let active = director_node(await_status(testbed, &leader, |status| status.ready));
 
-    // The leader would prefer the standby on its own node.
     testbed.world.faults().switch_on(LINGERS, When::Always);
     kill_director(testbed, &active);
-    if active != leader {
-        kill_director(testbed, &leader);
-    }
 
     let status = await_status(testbed, &leader, move |status| status.phase == phase.as_str());
     testbed.world.faults().switch_off(LINGERS);
@@ -148,15 +144,9 @@ fn pause_after_silent_leader(control: Option<&str>) -> Duration {
         testbed.world.faults().switch_on(control, When::Always);
     }
 
-    // The first leader shares its node with the only log.
-    let first = testbed.leadership(&testbed.nodes()[0]).node;
-    testbed.set_cut_off(&first, true);
-    testbed.pass(Duration::from_secs(2));
-    testbed.set_cut_off(&first, false);
-    testbed.pass(Duration::from_secs(10));
-
+    // The only log is on the first node, which does not lead.
     let (leader, director) = recover_until(&mut testbed, RecoveryPhase::RecordingLayout);
-    assert_ne!(leader, first);
+    assert_ne!(leader, testbed.nodes()[0]);
     assert!(testbed.cluster.power_loss(&mut testbed.sim, &leader, true));
     testbed.time_to_commit(&director)
 }

@@ -42,7 +42,14 @@ pub(crate) async fn node() -> (Host, SimulatedDisk, Arc<Node>) {
     let store = disk.open_journal(Path::new(STORE), TABLES).await.unwrap().store;
     let identity = Identity::open(store, &runtime).await.unwrap();
     let (events, _) = mpsc::channel(1);
-    let node = Node::new(host.context(), cluster, None, identity, events);
+    let node = Node::new(
+        host.context(),
+        cluster,
+        None,
+        std::time::Duration::from_secs(60),
+        identity,
+        events,
+    );
     (host, disk, node)
 }
 

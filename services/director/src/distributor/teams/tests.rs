@@ -36,6 +36,7 @@ struct Scene {
     busy: BTreeSet<StoreId>,
     check: CheckStatus,
     unable: BTreeSet<NodeId>,
+    excluded: BTreeSet<NodeId>,
     unfit: BTreeSet<NodeId>,
     damaged: BTreeSet<Incarnation>,
     sizes: Sizes,
@@ -111,6 +112,7 @@ impl Scene {
             busy: BTreeSet::new(),
             check: CheckStatus::default(),
             unable: BTreeSet::new(),
+            excluded: BTreeSet::new(),
             unfit: BTreeSet::new(),
             damaged: BTreeSet::new(),
         }
@@ -143,6 +145,7 @@ impl Scene {
                 registry: &nodes,
                 statuses: &self.statuses,
                 unable: &self.unable,
+                excluded: &self.excluded,
                 unfit: &self.unfit,
                 damaged: &self.damaged,
             },

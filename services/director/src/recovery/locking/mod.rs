@@ -18,7 +18,7 @@ use plinth_api::log::{LOCK, LockAnswer, LockRequest};
 use plinth_api::{CallError, ErrorCode, Target};
 use plinth_system_config::Recorded;
 use plinth_types::{Incarnation, Pid, ServiceRef, StoreId, Tag, Version};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use self::machine::{LockSet, Miscount, Patience, Verdict};
 use crate::config::{LOCK_LIMIT, PROBE_LIMIT, RETRY};
@@ -125,11 +125,7 @@ struct Attempt {
 
 async fn lock(ctx: &EpochContext, recorded: &Recorded) -> Result<Outcome, Fatal> {
     let appointment = &ctx.accepted.appointment;
-    let mut suspects: BTreeSet<ServiceRef> = appointment.suspects.iter().cloned().collect();
-    for node in ctx.health.excluded() {
-        let logs = recorded.config.layout.logs.iter().map(|log| &log.service);
-        suspects.extend(logs.filter(|log| log.node == node).cloned());
-    }
+    let suspects = suspects(ctx, recorded).await;
     let patience = Patience::new(recorded, Duration::from_millis(appointment.group_age_ms));
     let mut set = LockSet::new(recorded, &suspects, patience);
     set.miscount = miscount(ctx);
@@ -188,6 +184,22 @@ async fn lock(ctx: &EpochContext, recorded: &Recorded) -> Result<Outcome, Fatal>
             () = sleep(wait) => {}
         }
     }
+}
+
+/// Returns the services that get no grace once enough logs are locked.
+async fn suspects(ctx: &EpochContext, recorded: &Recorded) -> BTreeSet<ServiceRef> {
+    let mut suspects: BTreeSet<ServiceRef> =
+        ctx.accepted.appointment.suspects.iter().cloned().collect();
+
+    // Only the reports show how many nodes can be avoided. No log can be locked before they arrive.
+    let mut registry = ctx.registry();
+    let reported = async { registry.wait_for(|it| it.nodes().next().is_some()).await.is_ok() };
+    if timeout(PROBE_LIMIT, reported).await == Ok(true) {
+        let avoided = ctx.health.avoided(&ctx.nodes());
+        let logs = recorded.config.layout.logs.iter().map(|log| &log.service);
+        suspects.extend(logs.filter(|log| avoided.contains(&log.node)).cloned());
+    }
+    suspects
 }
 
 /// What is counted wrongly: nothing, outside of a simulation of these faults.

@@ -6,6 +6,8 @@
 //! another directory under the same name is another, empty worker — and **a leftover of an earlier
 //! epoch is never taken for one of this** (it is assigned anew, by its incarnation). A log gets a seat only
 //! once it is locked, which shows that its disk works.
+//!
+//! The nodes that [`crate::epoch::health`] avoids are not even asked, unless the others cannot fill every seat.
 
 mod placement;
 mod step;
@@ -13,21 +15,24 @@ mod step;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures::future::try_join_all;
+use futures::future::{join_all, try_join_all};
 use futures::{StreamExt as _, stream};
 use plinth_api::commit_proxy::Peer;
 use plinth_api::common::INFO;
 use plinth_api::coordinator::CoordinatedState;
 use plinth_api::foreman::{CREATE, CreateWorker, NodeReport, Worker, WorkerState};
-use plinth_api::{CallError, Nothing, Target, TransportError, log, storage};
+use plinth_api::{CallError, Nothing, Target, log, storage};
 use plinth_system_config::{
     Feature, NodeEntry, NodeState, Parameters, Recorded, ShardMap, StorageMember, StorageTeam,
     Supply, SystemConfig,
 };
-use plinth_types::{Epoch, Incarnation, NodeId, ServiceKind, ServiceRef, StoreId, Tag, Version};
+use plinth_telemetry::untraced;
+use plinth_types::{
+    Epoch, Incarnation, NodeId, ServiceKind, ServiceName, ServiceRef, StoreId, Tag, Version,
+};
 use tokio::time::{Instant, sleep};
 
-use self::placement::{Candidate, Placement, Site, Wanted, place_without};
+use self::placement::{Candidate, Placement, SPREAD_NODES, Site, Wanted, place_without};
 use self::step::{Awaited, Step, lacks_a_log};
 use super::locking::Locked;
 use crate::config::{
@@ -36,7 +41,7 @@ use crate::config::{
 };
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::{Fatal, is_superseded};
-use crate::epoch::faulty_nodes::slow_disk;
+use crate::epoch::health::slow_disk;
 use crate::epoch::plan::{LogRecruit, Plan, Recruits, first_storages, first_teams};
 use crate::epoch::registry::{Registry, WorkerStatus};
 use crate::epoch::standby::{Standby, lock, says};
@@ -55,6 +60,8 @@ struct ProbeResults {
     opening: Option<ServiceRef>,
     /// A log that was started again after it had been locked. The next epoch can have it.
     restarted: Option<ServiceRef>,
+    /// True once a round has failed to fill every seat without the avoided nodes.
+    needs_avoided: bool,
 }
 
 /// Recruits everybody, waiting for as long as somebody is lacking.
@@ -73,6 +80,11 @@ pub(crate) async fn run(
         let sites = sites(ctx, &nodes, locked, &probes);
         let vacated = locked.recorded.as_ref().map(|it| nodes.vacated(it)).unwrap_or_default();
         let placed = place_without(&vacated, wanted, &sites, &candidates);
+        if !probes.needs_avoided && step::needs_avoided(&placed, &sites) {
+            probes.needs_avoided = true;
+            continue;
+        }
+
         let awaited = Awaited {
             log: opening_log(ctx, locked, &probes),
             nodes: coming_nodes(ctx, &nodes, coordinated, locked, &parameters),
@@ -203,6 +215,30 @@ pub(super) async fn start_standbys(
     Ok(false)
 }
 
+/// Starts the stateless workers that a small cluster runs beside its director, if this node lacks them. A planned recovery
+/// does so before it locks the logs, while the last epoch still commits.
+pub(super) async fn start_local_workers(ctx: &EpochContext) {
+    let nodes = ctx.nodes();
+    let Some(own) = nodes.node(&ctx.service.service().node) else { return };
+    if nodes.nodes().count() >= SPREAD_NODES {
+        return;
+    }
+
+    let foreman = &Target::from(&own.foreman);
+    let mut kinds = vec![ServiceKind::Sequencer, ServiceKind::CommitProxy, ServiceKind::Resolver];
+    kinds.retain(|kind| {
+        own.kinds.contains(kind) && own.workers.iter().all(|worker| worker.name.kind != *kind)
+    });
+
+    // Recruiting deals with any failure.
+    let wait_ms = u64::try_from(MAKE_LIMIT.as_millis()).unwrap_or(u64::MAX);
+    let requests = kinds.into_iter().map(|kind| async move {
+        let request = CreateWorker { name: ServiceName::new(kind, 1), epoch: ctx.epoch, wait_ms };
+        drop(create_worker(ctx, foreman, &request).await);
+    });
+    join_all(requests).await;
+}
+
 /// Only a new cluster is sized here. Later the distributor does it, when the reports of the nodes have settled.
 fn parameters(ctx: &EpochContext, nodes: &Registry, locked: &Locked) -> Parameters {
     if let Some(recorded) = &locked.recorded {
@@ -276,7 +312,8 @@ fn coming_nodes(
     let before = locked.recorded.iter().flat_map(|recorded| known_nodes(&recorded.config));
     let unsettled: BTreeSet<&NodeId> =
         coordinators.chain(before).filter(|node| !nodes.is_settled(node)).collect();
-    unsettled.into_iter().cloned().collect()
+    let avoided = ctx.health.avoided(nodes);
+    unsettled.into_iter().filter(|node| !avoided.contains(*node)).cloned().collect()
 }
 
 /// The nodes that the cluster counts on. One that is drained may be switched off.
@@ -320,6 +357,7 @@ fn sites(
             taken: up.map(|worker| worker.name).chain(made.map(|made| made.name)).collect(),
             suspect: suspects.contains(&report.node),
             avoided: avoided.contains(&report.node),
+            has_director: report.node == ctx.service.service().node,
             draining: node_state(&report.node) == NodeState::Draining,
         }
     };
@@ -344,6 +382,11 @@ async fn candidates(
     for (service, worker) in &probes.made {
         running.entry(service.clone()).or_insert_with(|| worker.clone());
     }
+    if !probes.needs_avoided {
+        let avoided = ctx.health.avoided(nodes);
+        running.retain(|service, _| !avoided.contains(&service.node));
+    }
+
     let damaged: BTreeSet<StoreId> = locked.damaged.iter().map(|(_, store, _)| *store).collect();
     let is_named = |store: StoreId| {
         locked.recorded.as_ref().is_some_and(|recorded| recorded.config.layout.names_store(store))
@@ -365,7 +408,7 @@ async fn candidates(
     let requests = running
         .into_iter()
         .filter(|(service, worker)| is_usable(service, worker) && !is_unresponsive(worker))
-        .map(|(service, worker)| probe(ctx, locked, service, worker));
+        .map(|(service, worker)| untraced(probe(ctx, locked, service, worker)));
     let requests: Vec<_> = requests.collect();
     let answers: Vec<Probed> = stream::iter(requests).buffered(PROBES).collect().await;
     let mut candidates = Vec::new();
@@ -404,11 +447,10 @@ async fn probe(ctx: &EpochContext, locked: &Locked, service: ServiceRef, worker:
         Some(log) if log.pid.incarnation == pid.incarnation => (false, log.tags.clone()),
         Some(_) => return Probed::Restarted(service),
         None => {
-            let is_suspect = ctx.accepted.appointment.suspects.contains(&service)
-                || ctx.health.avoided(&ctx.nodes()).contains(&service.node);
+            let is_suspect = ctx.accepted.appointment.suspects.contains(&service);
             let limit = if is_suspect { SUSPECT_PROBE_LIMIT } else { PROBE_LIMIT };
             let target = Target::from(&pid);
-            let peers = ctx.service.peers();
+            let (peers, began) = (ctx.service.peers(), Instant::now());
             match peers.call(&target, &INFO, &Nothing {}, Some(ctx.epoch), limit).await {
                 Ok(info) if info.pid.incarnation == pid.incarnation && info.service == service => {
                     if service.kind() == ServiceKind::Storage
@@ -436,12 +478,11 @@ async fn probe(ctx: &EpochContext, locked: &Locked, service: ServiceRef, worker:
                 Ok(_) => return Probed::Elsewhere,
                 Err(error) => {
                     tracing::info!(%service, %error, "passed over");
-                    return match error {
-                        CallError::Transport(TransportError::Timeout { .. }) => {
-                            Probed::Unresponsive(pid.incarnation)
-                        }
-                        _ => Probed::Elsewhere,
-                    };
+                    // The time may also have passed while connecting, which the error does not show.
+                    if began.elapsed() >= limit {
+                        return Probed::Unresponsive(pid.incarnation);
+                    }
+                    return Probed::Elsewhere;
                 }
             }
         }
@@ -523,7 +564,13 @@ async fn make(
                 let by = format_args!("the foreman of {} knows a later epoch", service.node);
                 return Err(Fatal::superseded_says(&error, by));
             }
-            Err(error) => error.to_string(),
+            Err(error) => {
+                let is_stopping = nodes.node(&service.node).is_some_and(|it| it.stopping);
+                if matches!(error, CallError::Transport(_)) && !is_stopping {
+                    ctx.health.exclude(&service.node, "its foreman did not respond".to_owned());
+                }
+                error.to_string()
+            }
         };
         tracing::warn!(%service, reason = failed, "could not be made");
         let why = format!("{service} could not be started: {failed}");
@@ -539,7 +586,7 @@ async fn create_worker(
     request: &CreateWorker,
 ) -> Result<Worker, CallError> {
     let (peers, epoch) = (ctx.service.peers(), Some(ctx.epoch));
-    peers.call(foreman, &INFO, &Nothing {}, epoch, PROBE_LIMIT).await?;
+    untraced(peers.call(foreman, &INFO, &Nothing {}, epoch, PROBE_LIMIT)).await?;
 
     let limit = MAKE_LIMIT + PROBE_LIMIT;
     let create = async { peers.call(foreman, &CREATE, request, epoch, limit).await };

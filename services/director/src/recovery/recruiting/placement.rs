@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use plinth_types::{NodeId, Pid, ServiceKind, ServiceName, ServiceRef, StoreId, Tag, Zone};
 
 /// The smallest cluster whose stateless workers avoid the nodes of logs.
-const SPREAD_NODES: usize = 6;
+pub(super) const SPREAD_NODES: usize = 6;
 
 /// A worker that runs and answers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,8 +39,10 @@ pub(crate) struct Site {
     pub(crate) taken: BTreeSet<ServiceName>,
     /// Whether a peer that the last exit named as unable to talk was on it.
     pub(crate) suspect: bool,
-    /// Whether it is slow, half-connected or stopping. It gets a seat only if no other node can fill it.
+    /// Whether it is excluded or stopping. It gets a seat only if no other node can fill it.
     pub(crate) avoided: bool,
+    /// Whether the director runs on it.
+    pub(crate) has_director: bool,
     /// Whether it is being drained: it gets something only where nobody else can have it.
     pub(crate) draining: bool,
 }
@@ -132,10 +134,13 @@ pub(crate) fn place_without(
 /// Names a role that has no standby worker, and that no foreman can start.
 fn place(wanted: Wanted, sites: &[Site], candidates: &[Candidate]) -> Result<Placement, String> {
     let mut placement = Placement::default();
-    // Every commit passes through a proxy and all logs, so a node with both limits a large cluster. A small one keeps them
-    // together, and then fewer nodes can cause a recovery.
+    // Every commit passes through a proxy and all logs, so a node with both limits a large cluster. A small one keeps
+    // director, sequencer, proxy and resolver together, so that the loss of only one node takes any of them.
     let has_spare_nodes =
         sites.iter().filter(|site| !site.draining).count() >= (2 * wanted.logs).max(SPREAD_NODES);
+    let director = sites.iter().find(|site| site.has_director && !has_spare_nodes);
+    let mut home = director.map(|site| site.node.clone());
+
     for (kind, count) in [
         (ServiceKind::Log, wanted.logs),
         (ServiceKind::Storage, wanted.storages),
@@ -148,12 +153,18 @@ fn place(wanted: Wanted, sites: &[Site], candidates: &[Candidate]) -> Result<Pla
             let logs = placement.seats.get(&ServiceKind::Log).into_iter().flatten();
             seating.log_nodes = logs.map(|seat| seat.service().node.clone()).collect();
         }
+        seating.home = home.clone().filter(|_| !kind.is_durable());
         for seated in 0..count {
             seating.seat_one().ok_or_else(|| {
                 format!(
                     "{seated} of {count} {kind}s: there is no standby, and no foreman can start one"
                 )
             })?;
+        }
+
+        // If the sequencer could not join the director, the others join the sequencer.
+        if kind == ServiceKind::Sequencer && home.is_some() {
+            home = seating.seats.first().map(|seat| seat.service().node.clone());
         }
         placement.degraded.extend(seating.degraded(count));
         placement.seats.insert(kind, seating.seats);
@@ -174,6 +185,8 @@ struct Seating<'a> {
     by_node: BTreeMap<&'a NodeId, usize>,
     /// Nodes to avoid because they have a log.
     log_nodes: BTreeSet<NodeId>,
+    /// The preferred node for the first seat. Further ones exist to add capacity, and so are spread.
+    home: Option<NodeId>,
 }
 
 /// What makes one seat better than another; the least is the best.
@@ -188,6 +201,7 @@ struct Rank {
     zone: usize,
     /// Whether its node is being drained.
     draining: bool,
+    away_from_home: bool,
     /// For what keeps nothing: whether it would sit with a suspect.
     suspect: bool,
     beside_log: bool,
@@ -233,6 +247,7 @@ impl<'a> Seating<'a> {
             by_zone,
             by_node,
             log_nodes,
+            home: None,
         }
     }
 
@@ -244,6 +259,8 @@ impl<'a> Seating<'a> {
             copies_much: self.keeps_logs && choice != Choice::Kept,
             zone: if durable { self.by_zone.get(&site.zone).copied().unwrap_or(0) } else { 0 },
             draining: site.draining,
+            away_from_home: self.seats.is_empty()
+                && self.home.as_ref().is_some_and(|home| *home != site.node),
             suspect: !durable && site.suspect,
             beside_log: self.log_nodes.contains(&site.node),
             choice,
@@ -329,6 +346,7 @@ mod tests {
             taken: BTreeSet::new(),
             suspect: false,
             avoided: false,
+            has_director: false,
             draining: false,
         }
     }
@@ -377,6 +395,22 @@ mod tests {
         };
         assert_eq!(proxy(5), ["commit-proxy-1@node-1"]);
         assert_eq!(proxy(6), ["make commit-proxy-1@node-4"]);
+    }
+
+    #[test]
+    fn a_small_cluster_keeps_its_stateless_workers_together() {
+        let mut sites = sites();
+        sites[2].has_director = true;
+        let standbys = [candidate("sequencer-1@node-2", &[]), candidate("resolver-1@node-1", &[])];
+        let nodes = |sites: &[Site]| {
+            let placement = place(WANTED, sites, &standbys).unwrap();
+            [ServiceKind::Sequencer, ServiceKind::CommitProxy, ServiceKind::Resolver]
+                .map(|kind| placement.seats[&kind][0].service().node.to_string())
+        };
+        assert_eq!(nodes(&sites), ["node-3"; 3]);
+
+        sites[2].avoided = true;
+        assert_eq!(nodes(&sites), ["node-2"; 3]);
     }
 
     #[test]

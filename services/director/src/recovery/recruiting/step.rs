@@ -2,7 +2,7 @@
 
 use plinth_types::{NodeId, ServiceKind, ServiceRef};
 
-use super::placement::Placement;
+use super::placement::{Placement, Site};
 
 /// The services and nodes that may still come by themselves, and that there is time to wait for.
 #[derive(Debug, Default)]
@@ -37,6 +37,16 @@ pub(super) fn next(placed: Result<Placement, String>, awaited: Awaited) -> Step 
         (Ok(placement), None) => Step::Make(placement),
         (Err(lacking), None) => Step::Stall(lacking),
     }
+}
+
+/// Returns true if there are avoided nodes, and the others cannot fill every seat.
+pub(super) fn needs_avoided(placed: &Result<Placement, String>, sites: &[Site]) -> bool {
+    let mut avoided = sites.iter().filter(|site| site.avoided);
+    avoided.any(|site| {
+        placed.as_ref().map_or(true, |placement| {
+            placement.seats.values().flatten().any(|seat| seat.service().node == site.node)
+        })
+    })
 }
 
 /// Returns true if a log may be among the missing workers.

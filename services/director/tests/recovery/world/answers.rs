@@ -95,7 +95,8 @@ impl World {
     ) -> Answer {
         match (method.as_str(), path) {
             ("GET", "/v1/nodes") => {
-                let nodes = NODES.map(|node| self.report(node)).to_vec();
+                let reporting = NODES.into_iter().filter(|node| self.unreported != Some(*node));
+                let nodes = reporting.map(|node| self.report(node)).collect();
                 Ok(json(&Nodes { nodes, ordered: vec![] }))
             }
             ("GET", "/v1/holding") => Ok(json(&CoordinatedState {

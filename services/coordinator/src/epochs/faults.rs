@@ -1,0 +1,86 @@
+//! This coordinator's copy of the nodes' faults. The rules are in [`plinth_api::node_faults`].
+//!
+//! The director owns the table while its epoch lasts, and sends it to every coordinator. The leader owns it from the end of
+//! one epoch to the next appointment, and adds the fault of a director that could not report its own end.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use plinth_api::director::FaultyNode;
+use plinth_api::node_faults::NodeFaults;
+use plinth_types::{Epoch, NodeId};
+use tokio::time::Instant;
+
+/// Owns the table. It outlasts epochs and terms, but not the process.
+pub(crate) struct FaultTable {
+    origin: Instant,
+    state: Mutex<TableState>,
+}
+
+#[derive(Default)]
+struct TableState {
+    faults: NodeFaults,
+    /// The last epoch that this coordinator has ended. Its director may have been cut off, and would blame the wrong node.
+    ended: Epoch,
+}
+
+impl FaultTable {
+    pub(super) fn new() -> FaultTable {
+        FaultTable { origin: Instant::now(), state: Mutex::default() }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, TableState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes over the table of the director of `epoch`, unless that epoch has ended.
+    pub(crate) fn replace(&self, epoch: Epoch, nodes: &[FaultyNode]) {
+        let mut state = self.lock();
+        if epoch > state.ended {
+            state.faults = NodeFaults::inherit(nodes, self.origin.elapsed());
+        }
+    }
+
+    pub(super) fn end_epoch(&self, epoch: Epoch) {
+        let mut state = self.lock();
+        state.ended = state.ended.max(epoch);
+    }
+
+    pub(super) fn clear(&self) {
+        self.lock().faults = NodeFaults::default();
+    }
+
+    pub(super) fn warn(&self, node: &NodeId, reason: String) {
+        self.lock().faults.warn(node, reason, self.origin.elapsed());
+    }
+
+    pub(super) fn exclude(&self, node: &NodeId, reason: String) {
+        tracing::warn!(%node, reason, "the node is excluded");
+        self.lock().faults.exclude(node, reason, self.origin.elapsed());
+    }
+
+    /// Returns the excluded nodes. The node with the latest fault is last.
+    pub(crate) fn excluded(&self) -> Vec<NodeId> {
+        self.lock().faults.excluded().cloned().collect()
+    }
+
+    pub(super) fn hand_over(&self) -> Vec<FaultyNode> {
+        self.lock().faults.hand_over(self.origin.elapsed())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_late_report_does_not_undo_the_leaders_verdict() {
+        let (table, node) = (FaultTable::new(), "node-1".parse::<NodeId>().unwrap());
+        table.end_epoch(Epoch(7));
+        table.exclude(&node, "it was silent".to_owned());
+
+        table.replace(Epoch(7), &[]);
+        assert_eq!(table.excluded(), [node]);
+        table.replace(Epoch(8), &[]);
+        assert!(table.excluded().is_empty());
+    }
+}

@@ -1,0 +1,95 @@
+//! Supplies the evidence about the nodes' health, and keeps the coordinators informed of it.
+//!
+//! [`blame()`] names the node that has ended an epoch. While an epoch lasts, a task looks for slow disks and tests the excluded
+//! nodes. The rules are in [`plinth_api::node_faults`].
+
+mod blame;
+mod probation;
+mod syncs;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use plinth_api::node_faults::{FaultsReport, REPORT_FAULTS};
+use plinth_system_config::NodeState;
+use tokio::time::sleep;
+
+use self::syncs::Syncs;
+use crate::config::PROBE_LIMIT;
+use crate::config_commit::CurrentPlan;
+use crate::epoch::context::EpochContext;
+use crate::epoch::fatal::Fatal;
+use crate::epoch::health::slow_disk;
+use crate::epoch::plan::Plan;
+
+pub(crate) use self::blame::blame;
+
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// Starts the tasks that run until the epoch ends.
+pub(crate) fn start(ctx: &EpochContext, current: &CurrentPlan) {
+    let scope = ctx.service.scope();
+    drop(scope.spawn("watchdog", patrol(ctx.clone(), current.clone())));
+    drop(scope.spawn("reporting faults", report_faults(ctx.clone())));
+}
+
+async fn patrol(ctx: EpochContext, current: CurrentPlan) {
+    loop {
+        sleep(ctx.service.runtime().until_tick(PERIOD)).await;
+        let plan = Arc::clone(&current.borrow());
+        let syncs = Syncs::of(&ctx, &plan).await;
+        if let Err(fatal) = leave_slow_disk(&ctx, &syncs) {
+            return ctx.fail(fatal);
+        }
+        test_excluded(&ctx, &plan, &syncs).await;
+    }
+}
+
+/// Excludes the node of a slow log. The error is the reason to end the epoch.
+fn leave_slow_disk(ctx: &EpochContext, syncs: &Syncs) -> Result<(), Fatal> {
+    let Some((log, ms)) = syncs.persistently_slow() else { return Ok(()) };
+    // A log that was recruited in spite of its exclusion had no replacement, and the next epoch would have none.
+    if ctx.health.excluded().contains(&log.node) {
+        return Ok(());
+    }
+
+    // The epoch ends only if the next one can do without the node.
+    ctx.health.exclude(&log.node, slow_disk(ms));
+    if !ctx.health.avoided(&ctx.nodes()).contains(&log.node) {
+        return Ok(());
+    }
+    ctx.mark("director.leaves_slow_disk");
+    Err(Fatal::of(log, format_args!("takes {ms} ms or more for each sync")))
+}
+
+async fn test_excluded(ctx: &EpochContext, plan: &Plan, syncs: &Syncs) {
+    let tests = ctx.health.excluded().into_iter().map(|node| async move {
+        if plan.recorded.config.node_state(&node) == NodeState::Removed {
+            return ctx.health.forget(&node);
+        }
+
+        let result = probation::test(ctx, plan, &node, syncs).await;
+        if ctx.health.tested(&node, result) {
+            tracing::info!(%node, "the node is no longer excluded");
+            ctx.mark("director.readmits_node");
+        }
+    });
+    join_all(tests).await;
+}
+
+/// Sends the faults to every coordinator, so that they outlive a director that cannot report its end, and any leader. The
+/// report is repeated for coordinators that have missed it. A cluster without faults sends nothing.
+async fn report_faults(ctx: EpochContext) {
+    let mut was_empty = ctx.accepted.appointment.faulty_nodes.is_empty();
+    loop {
+        let report = FaultsReport { epoch: ctx.epoch, faulty_nodes: ctx.health.hand_over() };
+        let is_empty = report.faulty_nodes.is_empty();
+        if !(is_empty && was_empty) {
+            ctx.coordinators.tell_each(REPORT_FAULTS, &report, ctx.epoch, PROBE_LIMIT).await;
+        }
+
+        was_empty = is_empty;
+        sleep(ctx.service.runtime().until_tick(PERIOD)).await;
+    }
+}

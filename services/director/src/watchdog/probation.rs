@@ -1,0 +1,94 @@
+//! Tests whether an excluded node could serve an epoch, without ending the current one to find out.
+
+use std::time::Duration;
+
+use plinth_api::commit_proxy::Peer;
+use plinth_api::foreman::NodeReport;
+use plinth_api::node_faults::{TestResult, is_gone};
+use plinth_api::{ErrorCode, Nothing, log};
+use plinth_types::{NodeId, ServiceKind, ServiceRef};
+use tokio::time::Instant;
+
+use super::syncs::{SLOW_MS, Syncs};
+use crate::config::{LOCK_LIMIT, PROBE_LIMIT};
+use crate::epoch::context::EpochContext;
+use crate::epoch::health::slow_disk;
+use crate::epoch::plan::Plan;
+use crate::epoch::standby::{Contact, contact, probe_log};
+
+/// A probe may take this many times as long as a request to the epoch's logs: it may open two connections, and it is large.
+const PROBE_ROUND_TRIPS: u32 = 8;
+
+/// Tests a node's foreman, and through its logs its disk, its processor and its connections.
+pub(super) async fn test(
+    ctx: &EpochContext,
+    plan: &Plan,
+    node: &NodeId,
+    syncs: &Syncs,
+) -> TestResult {
+    let nodes = ctx.nodes();
+    let Some(report) = nodes.node(node).filter(|report| report.settled) else {
+        return TestResult::Down;
+    };
+    match contact(ctx, &report.foreman, LOCK_LIMIT).await {
+        Contact::Responds => {}
+        Contact::Gone => return TestResult::Down,
+        Contact::Silent => return TestResult::Failed("it does not respond".to_owned()),
+    }
+
+    // A recovery excludes the node again if the last sync of any of its logs was slow, so each one needs a new sync.
+    for log in running_logs(report) {
+        let result = test_log(ctx, plan, &log, syncs).await;
+        if result != TestResult::Passed {
+            return result;
+        }
+    }
+    TestResult::Passed
+}
+
+fn running_logs(report: &NodeReport) -> Vec<Peer> {
+    let logs = report.workers.iter().filter(|worker| worker.name.kind == ServiceKind::Log);
+    let peers = logs.filter_map(|log| {
+        let service = ServiceRef::new(log.name, report.node.clone());
+        Some(Peer { service, pid: log.pid.clone()? })
+    });
+    peers.collect()
+}
+
+async fn test_log(ctx: &EpochContext, plan: &Plan, log: &Peer, syncs: &Syncs) -> TestResult {
+    let began = Instant::now();
+    let peers = plan.components().map(|peer| peer.pid.clone()).collect();
+    let answer = match probe_log(ctx, log, peers).await {
+        Ok(answer) => answer,
+        Err(error) if is_gone(&error) || error.code() == Some(ErrorCode::NotReady) => {
+            return TestResult::Down;
+        }
+        Err(error) if error.is_late() => return explain_timeout(ctx, log).await,
+        // A log of an earlier release has no probe. One that is damaged or full says so itself, and is not recruited.
+        Err(_) => return TestResult::Passed,
+    };
+
+    let took = began.elapsed().saturating_sub(Duration::from_millis(answer.sync_ms));
+    let failure_timeout = Duration::from_millis(plan.parameters().failure_timeout_ms);
+    if let Some(peer) = answer.unreachable.first() {
+        TestResult::Failed(format!("it cannot connect to {}", peer.node))
+    } else if syncs.is_slow(&log.service.node, answer.sync_ms) {
+        TestResult::Slow(slow_disk(answer.sync_ms))
+    } else if took > failure_timeout + PROBE_ROUND_TRIPS * syncs.round_trip() {
+        TestResult::Slow(format!("it responds slowly (a test took {} ms)", took.as_millis()))
+    } else {
+        TestResult::Passed
+    }
+}
+
+/// Finds out with a small request why a log has not responded to its probe.
+async fn explain_timeout(ctx: &EpochContext, log: &Peer) -> TestResult {
+    match ctx.call(log, log::STATUS, &Nothing {}, PROBE_LIMIT).await {
+        Ok(status) if status.syncs.latest_ms() >= SLOW_MS => {
+            TestResult::Slow(slow_disk(status.syncs.latest_ms()))
+        }
+        Ok(_) => TestResult::Failed("it responds only to small requests".to_owned()),
+        // The foreman has responded, so only this process hangs. Another log can be started beside it.
+        Err(_) => TestResult::Passed,
+    }
+}
