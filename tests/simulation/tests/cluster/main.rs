@@ -14,6 +14,7 @@ mod joining;
 mod machines;
 mod moves;
 mod overload;
+mod pauses;
 mod replaced;
 mod restarts;
 mod scale;
