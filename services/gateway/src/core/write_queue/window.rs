@@ -26,7 +26,7 @@ const SHARE: f64 = (4 * BASE_WORK) as f64;
 /// This many writes may be in flight whatever the window is, but large ones only up to [`GUARANTEED_WORK`].
 const GUARANTEED_WRITES: usize = 16;
 const GUARANTEED_WORK: u64 = 768 << 10;
-/// The delay of commits is not blamed on this much work, in at most [`GUARANTEED_WRITES`] writes.
+/// The delay of a small write is not blamed on this much work, in at most [`GUARANTEED_WRITES`] writes.
 const LIGHT_WORK: u64 = 128 << 10;
 
 /// Writes in flight.
@@ -93,14 +93,21 @@ impl Window {
         // The first write of a batch begins alone, and the last one ends alone. Both have waited for all of it.
         let load = began_with.work.max(self.in_flight.work);
         let writes = began_with.writes.max(self.in_flight.writes);
-        let is_light = writes <= GUARANTEED_WRITES && load <= LIGHT_WORK;
+
+        // A load of large writes is light once it cannot shrink further. Otherwise a gateway that sees only those would
+        // never learn that its cluster is slow without any queue, and would send them one by one.
+        let light_work = if work <= SMALL_WORK { LIGHT_WORK } else { GUARANTEED_WORK + work };
+        let is_light = writes <= GUARANTEED_WRITES && load <= light_work;
 
         self.unloaded_delay = self.unloaded_delay.min(delay);
         if is_light {
             self.unloaded_delay += (delay - self.unloaded_delay) / 8;
         }
         let target = (2 * self.unloaded_delay).clamp(SHORTEST_TARGET, LONGEST_TARGET);
-        let estimate = load as f64 * target.div_duration_f64(delay) + SHARE;
+
+        // The last write that begins may exceed the window, by half of its work on average.
+        let fitting = load as f64 * target.div_duration_f64(delay) - work as f64 / 2.0;
+        let estimate = fitting.max(0.0) + SHARE;
 
         let goal = if delay <= target {
             estimate.min(2.0 * self.size).min(LARGEST).max(self.size)
@@ -162,6 +169,11 @@ mod tests {
     fn a_delay_that_does_not_depend_on_the_load_does_not_limit_it() {
         let writes = settle(&mut Window::new(), BASE_WORK, |_| Duration::from_millis(800));
         assert_eq!(writes, 4_096);
+
+        for work in [100 << 10, 1 << 20] {
+            let writes = settle(&mut Window::new(), work, |_| Duration::from_millis(600));
+            assert!(writes >= 128, "{writes} writes of {work} bytes");
+        }
     }
 
     #[test]
