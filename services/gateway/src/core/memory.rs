@@ -120,10 +120,14 @@ impl ResponseBudget {
         bytes: usize,
         within: Duration,
     ) -> Result<Reservation, Failure> {
-        let mut reservation =
-            Reservation { budget: self.clone(), within, deadline: None, number: 0, bytes: 0 };
+        let mut reservation = self.empty(within);
         reservation.grow_to(bytes).await?;
         Ok(reservation)
+    }
+
+    /// Returns a reservation without memory, whose growth waits for at most `within`.
+    pub(super) fn empty(&self, within: Duration) -> Reservation {
+        Reservation { budget: self.clone(), within, deadline: None, number: 0, bytes: 0 }
     }
 }
 
@@ -143,6 +147,12 @@ pub(crate) struct Reservation {
 impl Reservation {
     pub(crate) fn is_empty(&self) -> bool {
         self.bytes == 0
+    }
+
+    /// Returns true if responses hold more than a quarter of its budget.
+    pub(crate) fn is_scarce(&self) -> bool {
+        let ledger = self.budget.ledger();
+        ledger.used > ledger.limit / 4
     }
 
     /// Returns the size to which it can grow.
@@ -280,7 +290,11 @@ impl Outgoing {
         if reservation.is_empty() {
             return encoded;
         }
+        self.hold(encoded, reservation)
+    }
 
+    /// Records that this response holds memory of the reservation's budget, until the last part of the result is dropped.
+    pub(super) fn hold(self: &Arc<Self>, encoded: Bytes, reservation: Reservation) -> Bytes {
         self.budgets().push(reservation.budget.clone());
         Bytes::from_owner(Unsent { encoded, reservation, outgoing: Arc::clone(self) })
     }

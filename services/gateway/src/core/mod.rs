@@ -6,6 +6,7 @@
 //! | `admission` | holds writes back before a stop |
 //! | `write_queue` | bounds the writes in flight, and refuses the excess under overload |
 //! | `memory` | bounds the memory of responses |
+//! | `shared_messages` | keeps one copy of the bytes that several streams have yet to send |
 //! | `point_read`, `reader` | read one key, or rows, pages and counts at a version, within that bound |
 //! | `large_keys`, `counts` | remember sizes between reads |
 //! | `leases`, `lease_ids` | decide who may use a lease, and revoke it |
@@ -26,5 +27,6 @@ pub(crate) mod memory;
 pub(crate) mod point_read;
 pub(crate) mod reader;
 pub(crate) mod renewals;
+pub(crate) mod shared_messages;
 pub(crate) mod watch;
 pub(crate) mod write_queue;

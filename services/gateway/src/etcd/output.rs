@@ -10,18 +10,21 @@ use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 use http_body::{Frame, SizeHint};
-use plinth_etcd::{Encoding, Message, Status};
+use plinth_etcd::{Encoding, Message, Status, WatchResponse};
+use prost::encoding::message::encoded_len_repeated;
 use serde_json::json;
 
 use super::call::{Call, Responses};
 use super::error::Error;
-use crate::core::memory::{Reservation, UNCOUNTED_BYTES, UNCOUNTED_STREAM_BYTES};
+use crate::core::memory::{Reservation, ResponseBudget, UNCOUNTED_BYTES, UNCOUNTED_STREAM_BYTES};
 
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 /// Carries Plinth's explanation of an error whose text etcd has fixed.
 const DETAIL: HeaderName = HeaderName::from_static("plinth-detail");
 /// The longest wait for the memory of a message that no read has reserved.
 const MEMORY_WAIT: Duration = Duration::from_secs(30);
+/// The number of the field `events` in a [`WatchResponse`].
+const EVENTS_FIELD: u32 = 11;
 
 /// The encoded result of a handler.
 pub(super) enum Output {
@@ -111,16 +114,54 @@ impl Room {
     }
 
     /// Encodes the messages, which hold the memory until the last has been written.
-    pub(super) fn fill(self, call: &Call, messages: &[impl Message]) -> Vec<Bytes> {
+    pub(super) fn fill(self, call: &Call, messages: &[WatchResponse]) -> Vec<Bytes> {
         let parts: Vec<_> = messages.iter().map(|it| self.encoding.encode_streamed(it)).collect();
         let size: usize = parts.iter().map(Vec::len).sum();
         let Some(memory) = self.memory.filter(|_| size > UNCOUNTED_STREAM_BYTES) else {
             return parts.into_iter().map(Bytes::from).collect();
         };
-        let mut all = call.outgoing().attach(parts.concat().into(), memory);
+
+        // Sharing takes a lookup and a further chunk, so it begins only when unsent events pile up.
+        let is_scarce = memory.is_scarce();
+        let own_lengths = parts.iter().zip(messages).map(|(part, message)| {
+            if is_scarce { own_length(self.encoding, message, part.len()) } else { part.len() }
+        });
+        let own_lengths: Vec<usize> = own_lengths.collect();
+
+        // The shared bytes are counted before the reservation shrinks to the rest.
+        let own: Vec<&[u8]> = parts.iter().zip(&own_lengths).map(|(it, end)| &it[..*end]).collect();
+        let own = own.concat();
+        let shared = parts.into_iter().zip(&own_lengths).map(|(part, start)| {
+            (*start < part.len()).then(|| share(call, Bytes::from(part).slice(*start..)))
+        });
+        let shared: Vec<Option<Bytes>> = shared.collect();
+        let mut own = call.outgoing().attach(own.into(), memory);
+
         // Some JSON clients expect one message in each chunk.
-        parts.iter().map(|part| all.split_to(part.len())).collect()
+        let pairs = own_lengths.into_iter().zip(shared);
+        let chunks = pairs.flat_map(|(length, shared)| [Some(own.split_to(length)), shared]);
+        chunks.flatten().filter(|chunk| !chunk.is_empty()).collect()
     }
+}
+
+/// Returns how many bytes at the start of an encoded response of `length` bytes are not shared with other streams.
+fn own_length(encoding: Encoding, response: &WatchResponse, length: usize) -> usize {
+    let shared = match encoding {
+        // The events are the last field. The header and the watch's id precede them, and differ between streams.
+        Encoding::Grpc => encoded_len_repeated(EVENTS_FIELD, &response.events),
+        Encoding::Json => length,
+    };
+    if shared > UNCOUNTED_STREAM_BYTES { length - shared } else { length }
+}
+
+fn share(call: &Call, encoded: Bytes) -> Bytes {
+    call.server().shared_events.attach(call.outgoing(), budget(call, encoded.len()), encoded)
+}
+
+/// Returns the budget for `bytes` of encoded messages that no read has reserved.
+fn budget(call: &Call, bytes: usize) -> &ResponseBudget {
+    let server = call.server();
+    if bytes <= UNCOUNTED_BYTES { &server.small_events } else { &server.events }
 }
 
 /// Returns the bytes to reserve for each byte of a message.
@@ -130,8 +171,8 @@ fn expansion(encoding: Encoding) -> usize {
 
 /// Waits for the memory of messages of `bytes` that no read has reserved.
 async fn reserve(call: &Call, encoding: Encoding, bytes: usize) -> Result<Reservation, Status> {
-    let (server, bytes) = (call.server(), bytes * expansion(encoding));
-    let budget = if bytes <= UNCOUNTED_BYTES { &server.small_events } else { &server.events };
+    let bytes = bytes * expansion(encoding);
+    let budget = budget(call, bytes);
     // A revision cannot be divided, so one that exceeds the budget takes all of it.
     let reserving = budget.take(bytes.min(budget.limit()), MEMORY_WAIT);
     // Boxed to keep the future of every call small. The call may have committed, so the error must not suggest otherwise.
@@ -306,4 +347,31 @@ fn typed(encoding: Encoding, body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     response.headers_mut().insert(header::CONTENT_TYPE, kind);
     response
+}
+
+#[cfg(test)]
+mod tests {
+    use plinth_etcd::{Event, KeyValue};
+
+    use super::*;
+    use crate::etcd::convert::header;
+
+    #[test]
+    fn responses_with_the_same_events_share_all_of_them() {
+        let shared_part = |watch_id: i64, revision: u64, bytes: usize| {
+            let kv = KeyValue { value: vec![b'v'; bytes].into(), ..KeyValue::default() };
+            let response = WatchResponse {
+                header: header(plinth_types::Version(revision)),
+                watch_id,
+                events: vec![Event { kv: Some(kv), ..Event::default() }; 2],
+                ..WatchResponse::default()
+            };
+            let mut encoded = Encoding::Grpc.encode_streamed(&response);
+            encoded.split_off(own_length(Encoding::Grpc, &response, encoded.len()))
+        };
+
+        assert!(shared_part(0, 5, 1_000).len() > 2_000);
+        assert_eq!(shared_part(0, 5, 1_000), shared_part(300, 1 << 40, 1_000));
+        assert!(shared_part(0, 5, 100).is_empty());
+    }
 }

@@ -17,6 +17,7 @@ use super::turns::Turns;
 use crate::cluster::{EtcdMembers, EtcdSurvey};
 use crate::config::{EtcdConfig, EtcdPort};
 use crate::core::memory::ResponseBudget;
+use crate::core::shared_messages::SharedMessages;
 use crate::gateway::Gateway;
 
 /// The pause between two probes of the cluster.
@@ -43,6 +44,8 @@ pub(super) struct Server {
     pub(super) events: ResponseBudget,
     /// The budget for small messages of streams, which must not queue behind large ones.
     pub(super) small_events: ResponseBudget,
+    /// The unsent events that streams share while the memory of either budget is scarce.
+    pub(super) shared_events: SharedMessages,
     /// Held while a snapshot is made and sent, which bounds the memory and disk space of snapshots.
     pub(super) snapshot_turn: Arc<Mutex<()>>,
     pub(super) stopping: CancellationToken,
@@ -68,6 +71,7 @@ impl Server {
             streams: Arc::new(Semaphore::new(config.etcd.streams)),
             events: ResponseBudget::new(config.answer_bytes),
             small_events: ResponseBudget::for_small_messages(config.answer_bytes / 2),
+            shared_events: SharedMessages::default(),
             snapshot_turn: Arc::default(),
             stopping: CancellationToken::new(),
             is_cut_off: watch::Sender::new(false),
