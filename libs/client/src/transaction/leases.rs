@@ -180,6 +180,23 @@ impl Transaction {
         })
     }
 
+    /// Renews a lease without reading it, given the result of its last grant or renewal. The commit conflicts if the lease
+    /// has been renewed or has ended since, and is too old if that result is more than a few seconds old.
+    ///
+    /// The transaction takes the version of `last` as its read version.
+    ///
+    /// # Errors
+    /// [`ClientError::Conflict`] if the transaction has another read version. Otherwise as [`Transaction::set`].
+    pub fn renew_known_lease(&self, id: LeaseId, last: Lease) -> Result<(), ClientError> {
+        self.state(|state| {
+            if *state.read_version.get_or_insert(last.renewed.version) != last.renewed.version {
+                return Err(ClientError::Conflict);
+            }
+            state.has_read([KeyRange::single(&rows::record_key(id))])?;
+            state.renew_lease(id, &last.to_value()).map(drop)
+        })
+    }
+
     /// Sets a key that is removed when a lease ends. Unless this transaction grants the lease, it must have found the
     /// lease with [`Transaction::lease`].
     ///

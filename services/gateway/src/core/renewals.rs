@@ -2,17 +2,24 @@
 //!
 //! A caller gets its response after that commit, which also starts the new TTL. A batch takes only the common case: a
 //! lease that is missing, or whose batch conflicts, is left to its caller, so that it cannot hold up the others.
+//!
+//! A renewal replaces the lease's record, so it normally reads that first. A storage can be busy for seconds, as with the
+//! deletion of 100,000 keys. The gateway then uses the record that it wrote last, and the commit checks that it is unchanged.
+//! Resolvers can check that for five seconds, which covers the short TTLs that such a pause endangers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures::FutureExt as _;
+use futures::future::join_all;
 use plinth_api::ErrorCode;
-use plinth_client::{ClientError, Database, LeaseId, Transaction, Ttl};
+use plinth_client::{ClientError, Database, Lease, LeaseId, Transaction, Ttl};
 use plinth_runtime::Scope;
 use plinth_service::Failure;
-use plinth_types::Version;
+use plinth_types::{VERSIONS_PER_SECOND, Version};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::errors::failed;
 
@@ -20,6 +27,10 @@ use crate::errors::failed;
 pub(crate) const BATCH_LEASES: usize = 512;
 /// How long a batch waits for the previous one. A lost message must not let all the gateway's leases expire.
 const OVERTAKE_AFTER: Duration = Duration::from_millis(100);
+/// How long a batch waits for its read before it renews the known leases without one.
+const SLOW_READ: Duration = Duration::from_millis(200);
+/// A lease is known for at least this many versions after its renewal.
+const KNOWN_VERSIONS: u64 = 5 * VERSIONS_PER_SECOND;
 
 /// A renewal that is committed.
 #[derive(Clone, Copy, Debug)]
@@ -27,6 +38,8 @@ pub(crate) struct Renewal {
     pub(crate) ttl: Ttl,
     pub(crate) version: Version,
 }
+
+type Renewed = BTreeMap<LeaseId, Renewal>;
 
 /// The renewal of each requested lease that is open, or `None` if the batch has conflicted.
 type Outcome = Result<Option<Vec<Option<Renewal>>>, Failure>;
@@ -38,28 +51,65 @@ struct Request {
     response: oneshot::Sender<Outcome>,
 }
 
-pub(crate) struct Renewals(mpsc::Sender<Request>);
+impl Request {
+    fn select(&self, renewed: &Renewed) -> Vec<Option<Renewal>> {
+        self.ids.iter().map(|id| renewed.get(id).copied()).collect()
+    }
+
+    fn respond(self, outcome: Outcome) {
+        // The caller may have left.
+        let _ = self.response.send(outcome);
+    }
+}
+
+pub(crate) struct Renewals {
+    queue: mpsc::Sender<Request>,
+    renewer: Arc<Renewer>,
+}
+
+/// Commits batches.
+struct Renewer {
+    database: Database,
+    within: Duration,
+    known: Mutex<KnownLeases>,
+}
 
 impl Renewals {
     pub(super) fn start(scope: &Scope, database: Database, within: Duration) -> Renewals {
-        let (sender, mut queue) = mpsc::channel(2 * BATCH_LEASES);
-        let tasks = scope.clone();
+        let (queue, mut requests) = mpsc::channel(2 * BATCH_LEASES);
+        let renewer = Arc::new(Renewer { database, within, known: Mutex::default() });
+
+        let (tasks, shared) = (scope.clone(), Arc::clone(&renewer));
         drop(scope.spawn("collecting renewals", async move {
-            while let Some(batch) = collect(&mut queue).await {
-                let task = tasks.spawn("renewing leases", serve(database.clone(), batch, within));
+            while let Some(batch) = collect(&mut requests).await {
+                let renewer = Arc::clone(&shared);
+                let task =
+                    tasks.spawn("renewing leases", async move { renewer.serve(batch).await });
                 let _ = timeout(OVERTAKE_AFTER, task).await;
             }
         }));
-        Renewals(sender)
+        Renewals { queue, renewer }
     }
 
-    /// Renews leases that the caller has authorized, after waiting at most `delay` for others.
-    pub(crate) async fn renew(&self, ids: Vec<LeaseId>, delay: Duration) -> Outcome {
+    /// Renews leases that the caller has authorized. They wait at most `delay` for others, or have a commit of their own if
+    /// that is `None`.
+    pub(crate) async fn renew(&self, ids: Vec<LeaseId>, delay: Option<Duration>) -> Outcome {
         let stopping = || Failure::new(ErrorCode::NotReady, "the gateway is stopping");
         let (response, result) = oneshot::channel();
-        let request = Request { ids, due: Instant::now() + delay, response };
-        self.0.send(request).await.map_err(|_| stopping())?;
+        let request = Request { ids, due: Instant::now() + delay.unwrap_or_default(), response };
+        if delay.is_some() {
+            self.queue.send(request).await.map_err(|_| stopping())?;
+        } else {
+            self.renewer.serve(vec![request]).boxed().await;
+        }
         result.await.map_err(|_| stopping())?
+    }
+
+    /// Remembers a lease that `transaction` has granted, so that its first renewal can do without a read too.
+    pub(crate) fn granted(&self, transaction: &Transaction, id: LeaseId, ttl: Ttl) {
+        if let Some(renewed) = transaction.versionstamp() {
+            self.renewer.known().insert(id, Lease { ttl, renewed });
+        }
     }
 }
 
@@ -82,43 +132,148 @@ async fn collect(queue: &mut mpsc::Receiver<Request>) -> Option<Vec<Request>> {
     Some(batch)
 }
 
-async fn serve(database: Database, mut batch: Vec<Request>, within: Duration) {
-    // A cached version saves a round trip, and the commit checks it.
-    let mut cached = database.begin_cached(within);
-    let result = loop {
-        let is_cached = cached.is_some();
-        let transaction = cached.take().unwrap_or_else(|| database.begin(within));
-        match attempt(&transaction, &mut batch).await {
-            Ok(renewed) if is_cached && renewed.is_empty() => {}
-            Err(ClientError::Conflict | ClientError::TooOld) if is_cached => {}
-            Err(ClientError::Conflict | ClientError::TooOld) => break Ok(None),
-            result => break result.map(Some).map_err(failed),
-        }
-    };
+impl Renewer {
+    fn known(&self) -> MutexGuard<'_, KnownLeases> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 
-    for Request { ids, response, .. } in batch {
-        let outcome = match &result {
-            Ok(Some(renewed)) => Ok(Some(ids.iter().map(|id| renewed.get(id).copied()).collect())),
-            Ok(None) => Ok(None),
-            Err(failure) => Err(failure.clone()),
+    async fn serve(&self, mut batch: Vec<Request>) {
+        let deadline = Instant::now() + self.within;
+        let left = || deadline.saturating_duration_since(Instant::now());
+
+        // A cached version saves a round trip, and the commit checks it.
+        let (mut cached, mut is_patient) = (self.database.begin_cached(self.within), false);
+        let result = loop {
+            let is_cached = cached.is_some();
+            let transaction = cached.take().unwrap_or_else(|| self.database.begin(left()));
+            match self.attempt(&transaction, &mut batch, is_patient).await {
+                Ok(Some(renewed)) if is_cached && renewed.is_empty() => {}
+                Ok(Some(renewed)) => break Ok(Some(renewed)),
+                Ok(None) => match self.renew_known(&mut batch, left()).await {
+                    Ok(()) if batch.is_empty() => return,
+                    Ok(()) => is_patient = true,
+                    Err(error) => break Err(failed(error)),
+                },
+                Err(ClientError::Conflict | ClientError::TooOld) if is_cached => {}
+                Err(ClientError::Conflict | ClientError::TooOld) => break Ok(None),
+                Err(error) => break Err(failed(error)),
+            }
         };
-        // The caller may have left.
-        let _ = response.send(outcome);
+
+        for request in batch {
+            let outcome = match &result {
+                Ok(renewed) => Ok(renewed.as_ref().map(|renewed| request.select(renewed))),
+                Err(failure) => Err(failure.clone()),
+            };
+            request.respond(outcome);
+        }
+    }
+
+    /// Reads and renews the open leases. Unless it `is_patient`, it returns `None` if the read is slow and some of them
+    /// can do without it.
+    async fn attempt(
+        &self,
+        transaction: &Transaction,
+        batch: &mut Vec<Request>,
+        is_patient: bool,
+    ) -> Result<Option<Renewed>, ClientError> {
+        // This waits during a recovery. A holder that has died meanwhile must not get another TTL.
+        transaction.read_version().await?;
+        batch.retain(|request| !request.response.is_closed());
+
+        let ids = ids_of(batch);
+        let may_give_up = !is_patient && self.known().has_any(&ids);
+        let ttls = tokio::select! {
+            biased;
+            ttls = transaction.renew_open_leases(&ids) => ttls?,
+            () = sleep(SLOW_READ), if may_give_up => return Ok(None),
+        };
+        self.commit(transaction, ttls).await.map(Some)
+    }
+
+    /// Renews leases without reading them, and responds to the requests that need no others.
+    async fn renew_known(
+        &self,
+        batch: &mut Vec<Request>,
+        within: Duration,
+    ) -> Result<(), ClientError> {
+        // A transaction has one read version, so only leases that were renewed together can share it.
+        let groups = self.known().by_version(&ids_of(batch));
+        let commits = groups.into_values().map(|leases| async move {
+            let (transaction, mut ttls) = (self.database.begin(within), BTreeMap::new());
+            for (id, last) in leases {
+                transaction.renew_known_lease(id, last)?;
+                ttls.insert(id, last.ttl);
+            }
+            self.commit(&transaction, ttls).await
+        });
+        let commits: Vec<_> = commits.collect();
+
+        let (mut renewed, mut result) = (Renewed::new(), Ok(()));
+        for committed in join_all(commits).await {
+            match committed {
+                Ok(group) => renewed.extend(group),
+                // Only a read can tell what has become of these leases.
+                Err(ClientError::Conflict | ClientError::TooOld) => {}
+                Err(error) => result = Err(error),
+            }
+        }
+
+        for request in batch.extract_if(.., |it| it.ids.iter().all(|id| renewed.contains_key(id))) {
+            let outcome = Ok(Some(request.select(&renewed)));
+            request.respond(outcome);
+        }
+        result
+    }
+
+    /// Commits a transaction that renews these leases, and remembers the result.
+    async fn commit(
+        &self,
+        transaction: &Transaction,
+        ttls: BTreeMap<LeaseId, Ttl>,
+    ) -> Result<Renewed, ClientError> {
+        transaction.commit().await?;
+
+        let (renewed, mut known) = (transaction.versionstamp().unwrap_or_default(), self.known());
+        for (&id, &ttl) in &ttls {
+            known.insert(id, Lease { ttl, renewed });
+        }
+        let version = renewed.version;
+        Ok(ttls.into_iter().map(|(id, ttl)| (id, Renewal { ttl, version })).collect())
     }
 }
 
-async fn attempt(
-    transaction: &Transaction,
-    batch: &mut Vec<Request>,
-) -> Result<BTreeMap<LeaseId, Renewal>, ClientError> {
-    // This waits during a recovery. A holder that has died meanwhile must not get another TTL.
-    transaction.read_version().await?;
-    batch.retain(|request| !request.response.is_closed());
+fn ids_of(batch: &[Request]) -> BTreeSet<LeaseId> {
+    batch.iter().flat_map(|it| it.ids.iter().copied()).collect()
+}
 
-    let ids: BTreeSet<LeaseId> = batch.iter().flat_map(|it| it.ids.iter().copied()).collect();
-    let ttls = transaction.renew_open_leases(&ids).await?;
-    transaction.commit().await?;
+/// The leases that this gateway has granted or renewed lately. An entry may be outdated, which the next commit detects.
+#[derive(Default)]
+struct KnownLeases {
+    leases: BTreeMap<LeaseId, Lease>,
+    pruned_at: Version,
+}
 
-    let version = transaction.versionstamp().unwrap_or_default().version;
-    Ok(ttls.into_iter().map(|(id, ttl)| (id, Renewal { ttl, version })).collect())
+impl KnownLeases {
+    fn insert(&mut self, id: LeaseId, lease: Lease) {
+        let version = lease.renewed.version;
+        if version > self.pruned_at.plus(KNOWN_VERSIONS) {
+            self.leases.retain(|_, it| it.renewed.version.plus(KNOWN_VERSIONS) > version);
+            self.pruned_at = version;
+        }
+        self.leases.insert(id, lease);
+    }
+
+    fn has_any(&self, ids: &BTreeSet<LeaseId>) -> bool {
+        ids.iter().any(|id| self.leases.contains_key(id))
+    }
+
+    /// Groups the known leases among `ids` by the version of their last renewal.
+    fn by_version(&self, ids: &BTreeSet<LeaseId>) -> BTreeMap<Version, Vec<(LeaseId, Lease)>> {
+        let mut groups = BTreeMap::<Version, Vec<_>>::new();
+        for (&id, &lease) in ids.iter().filter_map(|id| self.leases.get_key_value(id)) {
+            groups.entry(lease.renewed.version).or_default().push((id, lease));
+        }
+        groups
+    }
 }

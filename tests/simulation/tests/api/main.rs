@@ -6,6 +6,7 @@ mod activity;
 mod allocations;
 mod backup_writer;
 mod busy_leases;
+mod busy_storages;
 mod client_rows;
 mod credentials;
 mod events;

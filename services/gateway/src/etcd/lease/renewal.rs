@@ -9,7 +9,7 @@ use plinth_client::ENDED_LEASE_WAIT;
 use plinth_etcd::{LeaseKeepAliveRequest, LeaseKeepAliveResponse, Status};
 use tokio::time::{Instant, sleep};
 
-use super::requests::{renew_alone, renew_with_others};
+use super::requests::{renew_alone, renew_open};
 use crate::core::renewals::BATCH_LEASES;
 use crate::etcd::call::{Call, Effect, Requests, Responses};
 use crate::etcd::error::Error;
@@ -74,16 +74,18 @@ async fn renew(
 ) -> Result<BTreeMap<i64, LeaseKeepAliveResponse>, Error> {
     // Other clients may hold all permits. After a restart, more streams also renew at once than there are permits.
     let (scoped, _write) = call.admit_without_permit(Effect::Write).await?;
+    let permit = || call.server().gateway.request_permit().ok_or(Status::TOO_MANY_REQUESTS);
     let mut responses = if ids.len() > SHARED_LEASES {
-        BTreeMap::new()
+        let _permit = permit()?;
+        renew_open(&scoped, ids, None).await?
     } else {
-        renew_with_others(&scoped, ids, delay).await?
+        renew_open(&scoped, ids, Some(delay)).await?
     };
 
     let rest: BTreeSet<i64> =
         ids.iter().copied().filter(|id| !responses.contains_key(id)).collect();
     if !rest.is_empty() {
-        let _permit = call.server().gateway.request_permit().ok_or(Status::TOO_MANY_REQUESTS)?;
+        let _permit = permit()?;
         responses.extend(Box::pin(renew_alone(&scoped, &rest)).await?);
     }
     Ok(responses)

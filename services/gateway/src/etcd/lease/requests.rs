@@ -58,8 +58,10 @@ pub(crate) async fn grant(
         transaction.set_lease_origin(stored, client)?;
         Ok::<_, ClientError>(Some(transaction))
     });
-    let version = version_of(&granted.await?.ok_or(Status::LEASE_EXISTS)?);
+    let transaction = granted.await?.ok_or(Status::LEASE_EXISTS)?;
+    let version = version_of(&transaction);
     scoped.expiry().granted();
+    scoped.renewals().granted(&transaction, stored, ttl);
     Ok(LeaseGrantResponse { header: header(version), id, ttl: seconds, error: String::new() })
 }
 
@@ -84,11 +86,12 @@ pub(crate) async fn revoke(
     Ok(LeaseRevokeResponse { header: header(version) })
 }
 
-/// Renews leases in a commit that is shared with other callers. Those without a response need [`renew_alone`].
-pub(super) async fn renew_with_others(
+/// Renews the caller's open leases, in a commit that is shared with other callers if there is a `delay`. Those without a
+/// response need [`renew_alone`].
+pub(super) async fn renew_open(
     scoped: &Scoped<'_>,
     ids: &BTreeSet<i64>,
-    delay: Duration,
+    delay: Option<Duration>,
 ) -> Result<BTreeMap<i64, LeaseKeepAliveResponse>, Error> {
     scoped.principal().may_somewhere(Permission::Write)?;
 

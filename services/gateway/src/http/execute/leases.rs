@@ -9,10 +9,12 @@ use plinth_client::Transaction;
 use plinth_service::Failure;
 use plinth_system_config::{Feature, Permission};
 use plinth_types::{Key, KeyRange};
+use tokio::time::Instant;
 
 use super::idempotency::{before_lookup, look_up};
 use crate::core::engine::Scoped;
 use crate::core::leases::{authorize_lease, claim, ended, new_lease};
+use crate::core::renewals::Renewal;
 use crate::errors::{BodyError, failed};
 use crate::http::request::{IdempotencyKey, outcome_unknown};
 
@@ -49,6 +51,9 @@ pub(crate) async fn grant_lease(
     let (transaction, earlier) =
         if key.is_some() { granted.map_err(outcome_unknown)? } else { granted? };
     scoped.expiry().granted();
+    if earlier.is_none() {
+        scoped.renewals().granted(&transaction, lease, ttl);
+    }
     Ok(LeaseAnswer {
         lease,
         ttl,
@@ -59,7 +64,16 @@ pub(crate) async fn grant_lease(
 pub(crate) async fn renew_lease(scoped: &Scoped<'_>, id: LeaseId) -> Result<LeaseAnswer, Failure> {
     authorize_lease(scoped, Permission::Write, id)?;
     require_lease_level(scoped)?;
-    let renewed = scoped.database().run(scoped.deadline(), async |transaction: Transaction| {
+
+    let began = Instant::now();
+    let renewals = scoped.renewals().renew(vec![id], None).await?;
+    if let Some(Renewal { ttl, version }) = renewals.and_then(|mut it| it.pop()).flatten() {
+        return Ok(LeaseAnswer { lease: id, ttl, version });
+    }
+
+    // The renewal has conflicted, or the lease is ending.
+    let left = scoped.deadline().saturating_sub(began.elapsed());
+    let renewed = scoped.database().run(left, async |transaction: Transaction| {
         let ttl = transaction.renew_lease(id).await?.ok_or_else(|| ended(id))?;
         Ok::<_, BodyError>((transaction, ttl))
     });
