@@ -5,8 +5,11 @@
 nameOverride: ""
 fullnameOverride: ""
 
-# 1, or 3 and more. Change it with `helm upgrade`, never with `kubectl scale`.
+# 1, or 3 and more. Change it with `helm upgrade`, which moves the data first.
 replicas: 3
+
+# How long a pod that is told to stop keeps running while the cluster needs it, because another one is down.
+stopWaitSeconds: 3600
 
 image:
   repository: plinth
@@ -82,6 +85,8 @@ restore:
 
 # An OTLP receiver for traces, such as http://collector:4318.
 otlpEndpoint: ""
+# Jaeger's UI as a browser reaches it, for the links to traces.
+traceUi: ""
 
 disruptionBudget:
   enabled: true
@@ -101,6 +106,7 @@ serviceMonitor:
   # A Secret with Prometheus' client certificate, in `tls.crt` and `tls.key`. Required with `tls.existingSecret`.
   tlsSecret: ""
 
+# Used only for a name in cert-manager's certificate.
 clusterDomain: cluster.local
 serviceAccountName: ""
 priorityClassName: ""

@@ -2,6 +2,7 @@
 nameOverride: keys
 fullnameOverride: shop-keys
 replicas: 5
+stopWaitSeconds: 2592000
 image: {repository: registry.example.com/plinth, tag: "1", pullPolicy: Always, pullSecrets: [{name: registry}]}
 resources: {requests: {cpu: 2}, limits: {memory: 8Gi}}
 volume: {size: 1Ti, storageClass: fast}
@@ -20,6 +21,7 @@ bucket: {endpoint: "https://{bucket}.s3.example.com", region: north, credentials
 backup: {url: s3://bucket/new, retention: 30d}
 restore: {url: s3://bucket/old, at: 2026-12-25 09:30Z, timeline: "0123"}
 otlpEndpoint: http://collector:4318
+traceUi: https://jaeger.example.com
 disruptionBudget: {enabled: false}
 networkPolicy: {enabled: true, clients: [{podSelector: {matchLabels: {app: billing}}}], monitors: [{namespaceSelector: {}}]}
 serviceMonitor: {enabled: true, interval: 1m, labels: {release: prometheus}, tlsSecret: own-client}

@@ -4,10 +4,11 @@ import json
 import os
 import re
 import subprocess
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from harness import require
+from harness import CheckError, require
 from ruamel.yaml import YAML
 
 from . import api_server
@@ -19,6 +20,8 @@ CHART = ROOT / "charts/plinth"
 MANUAL = ROOT / "docs/operate/kubernetes.md"
 PROGRAMS = ROOT / "target/tools/bin"
 HELM = PROGRAMS / "helm"
+# The beginning of the line that a node logs while `--stop-wait` delays its stop.
+WAITS_TO_STOP = "waiting to stop:"
 PARSER = YAML(typ="safe")
 
 
@@ -27,6 +30,15 @@ def run(*command: str | Path, stdin: str = "") -> str:
     result = subprocess.run(command, input=stdin, capture_output=True, text=True)
     require(result.returncode == 0, f"`{' '.join(map(str, command))}` failed: {result.stderr}{result.stdout}")
     return result.stdout
+
+
+def refusal(action: Callable[[], object]) -> str:
+    """Returns the error of an action that must fail."""
+    try:
+        action()
+    except CheckError as error:
+        return str(error)
+    raise CheckError("a command has succeeded that should have been refused")
 
 
 def render(values: Values, *flags: str, chart: Path = CHART) -> list[Any]:

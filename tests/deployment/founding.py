@@ -57,7 +57,7 @@ def mount(workload: Any, objects: list[Any], root: Path) -> list[str]:
         path.write_bytes(base64.b64decode(data) if source[0] == "Secret" else data.encode())
 
     [container] = pod["containers"]
-    moves = {"/secrets/": f"{root}/secrets/", "=/data": f"={root}/data", "0.0.0.0": HOST}
+    moves = {"/secrets/": f"{root}/secrets/", "=/data": f"={root}/data"}
     arguments: list[str] = container["args"]
     for old, new in moves.items():
         arguments = [argument.replace(old, new) for argument in arguments]

@@ -23,11 +23,13 @@ from .chart import (
     find,
     hooks_of,
     projected_files,
+    refusal,
     render,
     render_release,
     run,
 )
 from .founding import check_founding
+from .upgrades import check_upgrades
 
 ALL_OPTIONS: Values = PARSER.load(Path(__file__).with_name("all-options.yaml"))
 # The choices that exclude those of ALL_OPTIONS.
@@ -123,6 +125,8 @@ def check_all_options() -> None:
     admitted = admitted_ports(find(objects, "NetworkPolicy")["spec"]["ingress"])
     require(admitted == documented_ports(), "the NetworkPolicy and the manual have different ports")
 
+    require(ALL_OPTIONS["clusterDomain"] not in json.dumps(find(objects, "ConfigMap")), "a wrong domain stops the pods")
+
     resized = render(ALL_OPTIONS | {"replicas": 1, "users": {}, "parameters": {}, "backup": {}})
     before, after = (find(it, "StatefulSet")["spec"]["template"] for it in (objects, resized))
     require(before == after, "a change of replicas, users, parameters or backup would restart the pods")
@@ -157,17 +161,8 @@ def check_applicable() -> None:
 
 
 def check_hooks() -> None:
-    """Helm itself gets the hooks that run before a change, and keeps the generated tokens."""
+    """Hooks take their values, and have defaults without them."""
     installed = render_release(ALL_OPTIONS)
-    existing = [it for it in installed if not hooks_of(it)]
-
-    for replicas, expected in ((5, {"pre-rollback"}), (3, {"pre-rollback", "pre-upgrade"})):
-        upgraded = render_release(ALL_OPTIONS | {"replicas": replicas}, existing)
-        jobs = [it for it in upgraded if it["kind"] == "Job" and hooks_of(it)]
-        require(expected in map(hooks_of, jobs), f"an upgrade to {replicas} replicas lacks the hook {expected}")
-        require(len(set(names(jobs))) == 1, "a hook would not delete the Job of an abandoned upgrade")
-        require(all(it in upgraded for it in existing if it["kind"] == "Secret"), "an upgrade changes a Secret")
-
     wanted = ALL_OPTIONS["hooks"]
     for it in (it for it in installed if it["kind"] in ("Job", "Pod")):
         pod = it["spec"].get("template", it)
@@ -178,8 +173,10 @@ def check_hooks() -> None:
         require(all(each["resources"] == wanted["resources"] for each in containers), "hooks.resources is ignored")
 
     # With --reuse-values, an existing release has none of the newer values.
-    reused = render_release({"hooks": None, "nameOverride": None, "fullnameOverride": None})
-    require(find(reused, "Job") == find(render_release({}), "Job"), "an existing release gets other hooks")
+    reused = render_release(dict.fromkeys(["hooks", "nameOverride", "fullnameOverride", "stopWaitSeconds", "traceUi"]))
+    fresh = render_release({})
+    for kind in ("Job", "StatefulSet"):
+        require(find(reused, kind) == find(fresh, kind), f"an existing release gets another {kind}")
 
 
 def check_names() -> None:
@@ -247,12 +244,8 @@ def check_monitoring(values: Values) -> None:
 
 
 def check_refused(values: Values, expected: str) -> None:
-    try:
-        render(values)
-    except CheckError as error:
-        require(expected in str(error), f"expected {expected!r} in the refusal of {values}: {error}")
-    else:
-        raise CheckError(f"the chart accepts {values}")
+    error = refusal(lambda: render(values))
+    require(expected in error, f"expected {expected!r} in the refusal of {values}: {error}")
 
 
 def main(plinth: str) -> None:
@@ -266,6 +259,7 @@ def main(plinth: str) -> None:
     check_all_options()
     check_applicable()
     check_hooks()
+    check_upgrades()
     check_names()
     check_monitoring(MONITORED)
     check_monitoring(MONITORED | {"tls": ALL_OPTIONS["tls"]})

@@ -68,15 +68,20 @@ labels: {{- merge (dict) (slice . 2 | first | default dict) (include "plinth.obj
 http{{ if include "plinth.tlsSecret" . }}s{{ end }}
 {{- end }}
 
-{{/* `users` in the format of `plinth users apply`. Takes the root context, and the users that have a file token-NAME. */}}
+{{/* The name of the file with a user's token, which changes with its source. Takes the user's name and settings. */}}
+{{- define "plinth.tokenFile" -}}
+token-{{ first . }}{{ with (last .).existingSecret }}.{{ . }}{{ end }}
+{{- end }}
+
+{{/* `users` in the format of `plinth users apply`. Takes the root context, and true to include tokens from an existingSecret. */}}
 {{- define "plinth.usersFile" -}}
 {{- $users := dict }}
 {{- range $name, $user := (first .).Values.users }}
 {{- $entry := pick $user "read" "write" "watch" "administer" }}
 {{- $_ := set $entry "requests_per_second" (int64 $user.requestsPerSecond) }}
 {{- $_ := set $entry "storage_bytes" (int64 $user.storageBytes) }}
-{{- if hasKey (last $) $name }}
-{{- $_ := set $entry "token_file" (print "token-" $name) }}
+{{- if and (ne $name "anonymous") (or (last $) (not $user.existingSecret)) }}
+{{- $_ := set $entry "token_file" (include "plinth.tokenFile" (list $name $user)) }}
 {{- end }}
 {{- $_ := set $users $name $entry }}
 {{- end }}

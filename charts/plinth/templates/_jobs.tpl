@@ -7,12 +7,13 @@ whose output may be applied all at once. Only a real lookup returns a list, and 
 {{- end }}
 
 {{/*
-A Job's name that changes with its work, because Kubernetes neither updates nor repeats a Job.
+A Job's name that changes with its work, because Kubernetes neither updates nor repeats a Job. A token may have changed
+with any revision.
 Takes the root context, the suffix of the name, and the Job's spec.
 */}}
 {{- define "plinth.hashedName" -}}
 {{- $root := first . }}
-{{- $hash := print (last .) (toJson $root.Values.users) | sha256sum | trunc 8 }}
+{{- $hash := print (last .) (toJson $root.Values.users) $root.Release.Revision | sha256sum | trunc 8 }}
 {{- include "plinth.name" $root | trunc 44 | trimSuffix "-" }}{{ index . 1 }}-{{ $hash }}
 {{- end }}
 
@@ -63,8 +64,13 @@ spec:
       {{- include "plinth.clientSecrets" . | nindent 6 }}
       - configMap: {name: {{ $name }}, items: [{key: users.json, path: users.json}]}
       {{- range $user, $settings := omit .Values.users "anonymous" }}
+      {{- with $settings.existingSecret }}
       - secret:
-          name: {{ $settings.existingSecret | default (print $name "-user-" $user) | quote }}
-          items: [{key: token, path: token-{{ $user }}}]
+          name: {{ quote . }}
+          items: [{key: token, path: {{ include "plinth.tokenFile" (list $user $settings) | quote }}}]
+          optional: true
       {{- end }}
+      {{- end }}
+      # This comes last, so that after a rollback its files replace those of Secrets that are no longer in use.
+      - secret: {name: {{ $name }}-token-copies, optional: true}
 {{- end }}

@@ -4,10 +4,18 @@ An upgrade that keeps the number of pods skips this hook, because it may be the 
 Both hooks have one name, so that each deletes a Job that an abandoned upgrade has left with another list of nodes.
 Only Helm can run this one before a change, so `helm template` leaves it out.
 */}}
-{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "plinth.name" .) }}
-{{- $current := dig "spec" "replicas" 0 $running | int }}
-{{- $isScaling := and (gt $current 0) (ne $current (int .Values.replicas)) }}
-{{- if and (ge $current 3) (lt (int .Values.replicas) 3) }}
+{{- $cluster := include "plinth.name" . }}
+{{- $wanted := int .Values.replicas }}
+{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace $cluster }}
+
+{{- /* `kubectl scale` changes the number of pods, but not the list of nodes. */}}
+{{- $listed := dig "data" "join" "" (lookup "v1" "ConfigMap" .Release.Namespace $cluster) | splitList "," | compact | len }}
+{{- $current := max $listed (dig "spec" "replicas" 0 $running) | int }}
+{{- $isScaling := and (gt $current 0) (ne $current $wanted) }}
+{{- if and $isScaling (not (dig "status" "readyReplicas" 0 $running)) }}
+{{- fail (printf "replicas cannot change while no pod of %s is ready. Bring the cluster back with %d replicas first, or if it has never started, uninstall it and install it again" $cluster $current) }}
+{{- end }}
+{{- if and (ge $current 3) (lt $wanted 3) }}
 {{- fail "a cluster of three or more nodes cannot shrink below three replicas" }}
 {{- end }}
 
@@ -17,7 +25,7 @@ Only Helm can run this one before a change, so `helm template` leaves it out.
 {{- end }}
 
 {{- if include "plinth.runsHooks" . }}
-{{- $name := print (include "plinth.name" .) "-configure" -}}
+{{- $name := print $cluster "-configure" -}}
 apiVersion: batch/v1
 kind: Job
 metadata: {{- include "plinth.hookMetadata" (list . $name (ternary "pre-rollback,pre-upgrade" "pre-rollback" $isScaling)) | nindent 2 }}
