@@ -9,7 +9,6 @@ import contextlib
 import signal
 import sys
 import tempfile
-import time
 from pathlib import Path
 
 from harness import CheckError
@@ -20,9 +19,7 @@ from .trials import ChartTrials, Trials
 
 
 def run_trials(deployment: Processes | Release, names: list[str]) -> None:
-    began = time.monotonic()
     with deployment.running():
-        print(f"started in {time.monotonic() - began:.0f} s")
         try:
             trials = ChartTrials(deployment) if isinstance(deployment, Release) else Trials(deployment, False)
             trials.run(names)
@@ -35,7 +32,7 @@ def run_trials(deployment: Processes | Release, names: list[str]) -> None:
 def main() -> int:
     parser = argparse.ArgumentParser("deployment", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("plinth", type=Path, help="the executable")
-    parser.add_argument("trials", nargs="*", help=f"{', '.join(ChartTrials.NAMES)}; by default all")
+    parser.add_argument("trials", nargs="*", help=f"{', '.join(ChartTrials.NAMES)}; by default all but ipv6")
     parser.add_argument("--image", help="the executable's image, as REPOSITORY:TAG")
     parser.add_argument("--logs", type=Path, help="a directory in which to keep the nodes' logs")
     arguments = parser.parse_args()
@@ -43,6 +40,8 @@ def main() -> int:
     known = ChartTrials.NAMES if arguments.image else Trials.NAMES
     if not set(arguments.trials) <= set(known):
         parser.error(f"the trials are {', '.join(known)}")
+    names = [name for name in known if name in arguments.trials] or [name for name in known if name != "ipv6"]
+
     # Stop the servers on SIGTERM, as on Ctrl-C.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
 
@@ -53,7 +52,7 @@ def main() -> int:
         plinth, image = arguments.plinth.resolve(), arguments.image
         deployment = Release(plinth, image, directory, logs) if image else Processes(plinth, directory, logs)
         try:
-            run_trials(deployment, arguments.trials or list(known))
+            run_trials(deployment, names)
             print("PASS")
         except* (CheckError, OSError) as errors:
             print(f"FAIL: {errors.exceptions[0]}")

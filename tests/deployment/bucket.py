@@ -1,6 +1,7 @@
 """The S3 server of tools/s3-server, on the node of tools/kubernetes."""
 
 import contextlib
+import os
 from pathlib import Path
 
 from harness import running
@@ -8,7 +9,7 @@ from harness.processes import Process
 
 from .chart import PROGRAMS
 
-HOST, PORT = "10.244.0.1", 9000
+HOST, PORT = "[fd00:10:244::1]" if os.environ.get("KUBE_IPV6") else "10.244.0.1", 9000
 ENDPOINT = f"http://{HOST}:{PORT}"
 NAME = "backups"
 ACCESS_KEY, SECRET_KEY = "tester", "tester-secret"
@@ -23,5 +24,5 @@ def serving(directory: Path, log: Path) -> contextlib.AbstractContextManager[Pro
         env |= {"MINIO_ROOT_USER": ACCESS_KEY, "MINIO_ROOT_PASSWORD": SECRET_KEY, "HOME": str(directory.parent)}
         return running([PROGRAMS / "minio", "server", "--quiet", f"--address={HOST}:{PORT}", directory], log, env=env)
 
-    flags = f"--host={HOST}", f"--port={PORT}", f"--access-key={ACCESS_KEY}", f"--secret-key={SECRET_KEY}"
-    return running([PROGRAMS / "s3s-fs", *flags, directory], log)
+    flags = f"--port={PORT}", f"--access-key={ACCESS_KEY}", f"--secret-key={SECRET_KEY}"
+    return running([PROGRAMS / "s3s-fs", f"--host={HOST.strip('[]')}", *flags, directory], log)

@@ -12,6 +12,8 @@ from harness.grpc import Endpoint
 from harness.network import listening_sockets
 from harness.processes import Process, socket_inodes
 
+from .chart import WAITS_TO_STOP
+
 # Each node has its own address, and so uses the default ports.
 HOSTS = ["127.0.65.1", "127.0.65.2", "127.0.65.3"]
 # Kubernetes' default.
@@ -58,6 +60,24 @@ class Processes:
             self._start(node)
             self._await_probe(node)
 
+    @contextlib.contextmanager
+    def restarting_without_first(self) -> Iterator[None]:
+        last = self.replicas - 1
+        log = self._logs / f"{self._cluster.names[last]}.log"
+        self._stop(0)
+        earlier = log.read_text().count(WAITS_TO_STOP)
+        self._nodes[last].terminate()
+        wait_for("the last node waits to stop", lambda: log.read_text().count(WAITS_TO_STOP) > earlier)
+
+        yield
+        require(self._nodes[last].poll() is None, "the last node has stopped while the first was down")
+
+        self._start(0)
+        wait_for("the last node stops", lambda: self._nodes[last].poll() is not None)
+        self._stop(last)
+        self._start(last)
+        self._await_probe(last)
+
     def replace_volume(self, node: int) -> None:
         self._stop(node)
         shutil.rmtree(self._volume(node))
@@ -86,6 +106,7 @@ class Processes:
             f"--secret-file={cluster.directory}/secret",
             f"--admin-token-file={cluster.directory}/admin-token",
             "--memory=1GiB",
+            "--stop-wait=600",
         ]
         process = running(command, self._logs / f"{cluster.names[node]}.log", GRACE_SECONDS, env=cluster.environment)
         self._nodes[node] = self._lifetimes[node].enter_context(process)

@@ -4,6 +4,7 @@ import base64
 import contextlib
 import json
 import secrets
+import shutil
 import ssl
 import subprocess
 import threading
@@ -11,12 +12,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from harness import require, wait_for
+from harness import CheckError, require, wait_for
 from harness.grpc import Endpoint
 from harness.network import listening_sockets
 
-from . import bucket
-from .chart import CHART, HELM, PROGRAMS, run
+from . import anonymous, bucket
+from .chart import CHART, HELM, PROGRAMS, WAITS_TO_STOP, refusal, run
 
 NAME = "plinth"
 HOST = f"{NAME}.default.svc"
@@ -31,8 +32,11 @@ class Release:
         self.backup_url = ""
         self._executable, self._image = executable, image
         self._directory, self._logs = directory, logs
-        self._token = f"plinth-{secrets.token_hex()}"
+        self._token = new_token()
         self._installed_values: dict[str, Any] = {}
+        # The objects that `kubectl apply` was last given, if Helm has not installed the cluster.
+        self._manifests = ""
+        self._upgrade_flags: list[str] = []
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
@@ -45,7 +49,6 @@ class Release:
 
         with bucket.serving(self._directory / "s3", self._logs / "s3.log"), keeping_logs(self._logs):
             try:
-                self.install()
                 yield
             except Exception:
                 print(kubectl("get", "pods", "--output=wide"))
@@ -62,27 +65,65 @@ class Release:
 
     def install(self, **values: Any) -> None:
         """Installs and tests the chart. Later upgrades keep `values`, except for `replicas`."""
-        self.backup_url = self.backup_url or f"s3://{bucket.NAME}/{secrets.token_hex(4)}"
-        self.replicas = values.pop("replicas", 3)
-        self._installed_values = values
-
-        run(HELM, "install", NAME, CHART, "--values=-", *WAIT, stdin=self._values({}))
+        self._begin(values)
+        with self.requiring_closed():
+            run(HELM, "install", NAME, CHART, "--values=-", *WAIT, stdin=json.dumps(self._values({})))
         run(HELM, "test", NAME)
+
+    def fail_to_install(self, **values: Any) -> None:
+        """Installs the chart with an image that does not exist. Later upgrades have the right one."""
+        self._begin(values)
+        flags = "--values=-", "--set=image.tag=missing", "--wait", "--timeout=15s"
+        refusal(lambda: run(HELM, "install", NAME, CHART, *flags, stdin=json.dumps(self._values({}))))
+
+    def apply_manifests(self, users: dict[str, Any]) -> None:
+        """Installs or upgrades with `helm template | kubectl apply`, and waits for the Job that applies the values."""
+        if not self._manifests:
+            create_secret("own", {"secret": secrets.token_hex(), "admin-token": secrets.token_hex()})
+            self._begin({"existingSecret": "own"})
+
+        self._manifests = run(HELM, "template", NAME, CHART, "--values=-", stdin=json.dumps(self._values(users)))
+        objects = kubectl("apply", "--filename=-", "--output=name", stdin=self._manifests).split()
+        [job] = (name for name in objects if "-configure-" in name)
+        kubectl("wait", "--for=condition=Complete", job, f"--timeout={TIMEOUT_SECONDS}s")
+        self._await_pods()
+
+    def apply_as_subchart(self, token: str) -> None:
+        """Installs or upgrades a parent chart, whose application needs `token` to become ready."""
+        parent = self._directory / "parent"
+        if not parent.exists():
+            shutil.copytree(Path(__file__).with_name("parent"), parent)
+            shutil.copytree(CHART, parent / "charts/plinth")
+            self._begin({})
+
+        values = {"token": token, "plinth": self._values({"shop": {"write": ["carts/"], "existingSecret": "shop"}})}
+        run(HELM, "upgrade", "--install", NAME, parent, "--values=-", *WAIT, stdin=json.dumps(values))
 
     def upgrade(self, replicas: int | None = None, users: dict[str, Any] | None = None) -> None:
         self.replicas = replicas or self.replicas
-        run(HELM, "upgrade", NAME, CHART, "--values=-", *WAIT, stdin=self._values(users or {}))
+        values = json.dumps(self._values(users or {}))
+        run(HELM, "upgrade", NAME, CHART, "--values=-", *WAIT, *self._upgrade_flags, stdin=values)
 
     def roll_back(self) -> None:
-        run(HELM, "rollback", NAME, *WAIT)
+        run(HELM, "rollback", NAME, *WAIT, *self._upgrade_flags)
         self.replicas = get("statefulset", NAME)["spec"]["replicas"]
 
     def uninstall(self, keep_volumes: bool) -> None:
-        run(HELM, "uninstall", NAME, "--cascade=foreground", *WAIT)
+        """Removes the cluster, if there is one."""
+        if self._manifests:
+            flags = "--filename=-", "--ignore-not-found", "--cascade=foreground"
+            kubectl("delete", *flags, *WAIT, stdin=self._manifests)
+            self._manifests = ""
+        else:
+            run(HELM, "uninstall", NAME, "--ignore-not-found", "--cascade=foreground", *WAIT)
+
         if not keep_volumes:
-            kubectl("delete", "persistentvolumeclaims", NODES, *WAIT)
+            kubectl("delete", "pvc,secret,job", f"--selector=app.kubernetes.io/instance={NAME}", *WAIT)
             # The next cluster gets a prefix of its own.
             self.backup_url = ""
+
+    def requiring_closed(self) -> contextlib.AbstractContextManager[None]:
+        return anonymous.requiring_closed(self._directory / "tls/ca.pem", self.replicas)
 
     def save_snapshot(self) -> Path:
         token = base64.b64decode(get("secret", NAME)["data"]["admin-token"]).decode().strip()
@@ -99,6 +140,31 @@ class Release:
     def restart_in_turn(self) -> None:
         kubectl("rollout", "restart", "statefulset", NAME)
         kubectl("rollout", "status", "statefulset", NAME, f"--timeout={TIMEOUT_SECONDS}s")
+        self._await_pods()
+
+    @contextlib.contextmanager
+    def restarting_without_first(self) -> Iterator[None]:
+        # The first pod's successor cannot be scheduled.
+        kubectl("cordon", "node")
+        kubectl("delete", f"pod/{NAME}-0", *WAIT)
+        before = self.container_ids(self.replicas)
+        kubectl("rollout", "restart", "statefulset", NAME)
+        await_waiting_pod(self.replicas - 1)
+
+        yield
+        require(self.container_ids(self.replicas) == before, "a pod has stopped while the first was down")
+
+        kubectl("uncordon", "node")
+        kubectl("rollout", "status", "statefulset", NAME, f"--timeout={TIMEOUT_SECONDS}s")
+        self._await_pods()
+
+    def scale_with_kubectl(self, replicas: int) -> None:
+        kubectl("scale", "statefulset", NAME, f"--replicas={replicas}")
+        # The field now belongs to kubectl.
+        self._upgrade_flags = ["--force-conflicts"]
+
+    def lose_all_volumes(self) -> None:
+        kubectl("delete", "persistentvolumeclaims,pods", NODES, *WAIT)
         self._await_pods()
 
     def replace_volume(self, node: int) -> None:
@@ -120,6 +186,11 @@ class Release:
     def generated_token(self, user: str) -> str:
         return base64.b64decode(get("secret", f"{NAME}-user-{user}")["data"]["token"]).decode()
 
+    def _begin(self, values: dict[str, Any]) -> None:
+        self.backup_url = self.backup_url or f"s3://{bucket.NAME}/{secrets.token_hex(4)}"
+        self.replicas = values.pop("replicas", 3)
+        self._installed_values, self._upgrade_flags = values, []
+
     def _await_pods(self) -> None:
         def are_ready() -> bool:
             current = containers()
@@ -128,9 +199,9 @@ class Release:
 
         wait_for("all pods are ready", are_ready, TIMEOUT_SECONDS, interval=1)
 
-    def _values(self, users: dict[str, Any]) -> str:
+    def _values(self, users: dict[str, Any]) -> dict[str, Any]:
         repository, tag = self._image.rsplit(":", 1)
-        values = {
+        values: dict[str, Any] = {
             "replicas": self.replicas,
             "image": {"repository": repository, "tag": tag, "pullPolicy": "Never"},
             "tls": {"existingSecret": "tls"},
@@ -140,7 +211,7 @@ class Release:
             "backup": {"url": self.backup_url},
             "networkPolicy": {"enabled": True},
         }
-        return json.dumps(values | self._installed_values)
+        return values | self._installed_values
 
     def _create_secrets(self) -> None:
         # Only the certificates of this imaginary cluster are used.
@@ -165,6 +236,16 @@ def get(*arguments: str) -> Any:
 def containers() -> list[Any]:
     """Returns the status of each node's container, in the order of the pods' names."""
     return [status for pod in get("pods", NODES)["items"] for status in pod["status"].get("containerStatuses", [])]
+
+
+def await_waiting_pod(node: int) -> None:
+    """Waits until a pod logs that the cluster cannot spare it."""
+    pod = f"{NAME}-{node}"
+    wait_for(f"{pod} waits to stop", lambda: WAITS_TO_STOP in kubectl("logs", pod), interval=1, ignoring=(CheckError,))
+
+
+def new_token() -> str:
+    return f"plinth-{secrets.token_hex()}"
 
 
 def create_secret(name: str, data: dict[str, str]) -> None:

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import os
+import re
 import time
 from collections.abc import Callable
 from dataclasses import replace
@@ -13,14 +14,16 @@ from harness import CheckError, etcd, require, wait_for
 from harness.etcd_client import Channel
 from harness.grpc import CallError, Endpoint
 
-from .chart import documented_ports
+from .chart import documented_ports, refusal
 from .load import LEDGER_PREFIX, Ledger, Load
-from .release import NAME, Release
+from .release import NAME, NODES, WAIT, Release, await_waiting_pod, create_secret, get, kubectl, new_token
 
 MAX_PAUSE_SECONDS = 1.0
 TTL_SECONDS = 10
 # For a trial that stops every node, or runs on a machine whose speed is unknown.
 LONG_TTL_SECONDS = 300
+# The load takes longer for this many writes than a node takes to stop.
+WRITES_WHILE_WAITING = 300
 # gRPC's status codes.
 OK, INVALID_ARGUMENT, PERMISSION_DENIED, UNAUTHENTICATED = 0, 3, 7, 16
 
@@ -37,6 +40,9 @@ class Deployment(Protocol):
 
     def restart_in_turn(self) -> None: ...
 
+    def restarting_without_first(self) -> contextlib.AbstractContextManager[None]:
+        """Keeps the first node down during a block, in which a restart of the last must wait. Then completes both."""
+
     def replace_volume(self, node: int) -> None: ...
 
     def listening_ports(self) -> set[int]: ...
@@ -45,15 +51,15 @@ class Deployment(Protocol):
 class Trials:
     """The trials for any deployment. They share a ledger, so each also checks the writes of the earlier ones."""
 
-    NAMES: tuple[str, ...] = ("restart", "volumes", "ports")
+    NAMES: tuple[str, ...] = ("restart", "weakened", "volumes", "ports")
 
     def __init__(self, deployment: Deployment, checks_speed: bool) -> None:
         self._deployment, self._checks_speed = deployment, checks_speed
         self._restart_pause = 0.0
         self._ledger = Ledger()
-        asyncio.run(self._ledger.fill(deployment.endpoints()))
 
     def run(self, names: list[str]) -> None:
+        self._prepare(names[0])
         for name in names:
             self._run_one(name)
 
@@ -62,6 +68,9 @@ class Trials:
             require(
                 self._restart_pause <= MAX_PAUSE_SECONDS, f"a restart paused commits for {self._restart_pause:.2f} s"
             )
+
+    def _prepare(self, first_trial: str) -> None:
+        asyncio.run(self._ledger.fill(self._deployment.endpoints()))
 
     def _run_one(self, name: str) -> None:
         began = time.monotonic()
@@ -75,6 +84,15 @@ class Trials:
     def restart(self) -> None:
         load = self._under_load(self._deployment.restart_in_turn)
         self._restart_pause = max(self._restart_pause, load.longest_pause)
+
+    def weakened(self) -> None:
+        """A rolling restart waits while the first node is down, and commits continue."""
+
+        def restart() -> None:
+            with self._deployment.restarting_without_first():
+                self._await_writes()
+
+        self._under_load(restart)
 
     def volumes(self) -> None:
         def replace_all() -> None:
@@ -100,10 +118,16 @@ class Trials:
         )
         return load
 
+    def _await_writes(self) -> None:
+        goal = len(self._ledger) + WRITES_WHILE_WAITING
+        wait_for("commits continue", lambda: len(self._ledger) >= goal)
+
     def _await_health(self) -> None:
         def is_healthy() -> bool:
             status = json.loads(self._deployment.plinth("status", "--json"))
-            return status["health"] == "ready" and not status.get("findings")
+            # A shortage of processors describes the machine of the trials.
+            findings = [it for it in status.get("findings", []) if it["kind"] != "cpu_starved"]
+            return status["health"] == "ready" and not findings
 
         wait_for("the cluster is ready, without findings", is_healthy, interval=1, ignoring=(CheckError,))
 
@@ -111,31 +135,73 @@ class Trials:
 class ChartTrials(Trials):
     """Adds the trials that need Kubernetes."""
 
-    NAMES = (*Trials.NAMES, "users", "pods", "scale", "reinstall", "backup", "move", "single")
+    # These begin with their own installation. After the last two, no trial can upgrade the release.
+    INSTALLING = ("single", "repair", "manifests", "subchart")
+    NAMES = (
+        *Trials.NAMES,
+        *("ipv6", "users", "tokens", "pods", "scale", "shrink", "reinstall", "lost", "backup", "move"),
+        *INSTALLING,
+    )
 
     def __init__(self, release: Release) -> None:
         super().__init__(release, checks_speed=True)
         self._release = release
 
+    def _prepare(self, first_trial: str) -> None:
+        if first_trial not in self.INSTALLING:
+            self._release.install()
+            super()._prepare(first_trial)
+
+    def ipv6(self) -> None:
+        """Needs a Kubernetes that has only IPv6."""
+        addresses = [it["ip"] for pod in get("pods", NODES)["items"] for it in pod["status"]["podIPs"]]
+        require(all(":" in address for address in addresses), f"the pods have the addresses {addresses}")
+        self._under_load(lambda: self._release.replace_volume(0))
+
     def users(self) -> None:
         release = self._release
-
-        def expect(token: str | None, key: bytes, code: int) -> None:
-            endpoint = replace(release.endpoints()[0], token=token)
-            wait_for(f"reading {key!r} gets status {code}", lambda: asyncio.run(read_status(endpoint, key)) == code, 10)
-
-        expect(None, b"a", INVALID_ARGUMENT)
+        self._expect(None, INVALID_ARGUMENT)
         release.upgrade(users={"guest": {"read": ["a"]}})
         token = release.generated_token("guest")
-        expect(token, b"a", OK)
-        expect(token, LEDGER_PREFIX, PERMISSION_DENIED)
+        self._expect(token, OK)
+        self._expect(token, PERMISSION_DENIED, LEDGER_PREFIX)
 
         release.upgrade(users={"guest": {"read": ["b"]}})
-        expect(token, b"b", OK)
-        expect(token, b"a", PERMISSION_DENIED)
+        self._expect(token, OK, b"b")
+        self._expect(token, PERMISSION_DENIED)
 
         release.upgrade()
-        expect(token, b"b", UNAUTHENTICATED)
+        self._expect(token, UNAUTHENTICATED, b"b")
+
+    def tokens(self) -> None:
+        """A rollback restores grants, but no token that was replaced in any of three ways, or removed."""
+        release = self._release
+        own = {name: new_token() for name in ("first", "second", "third")}
+        for name, token in own.items():
+            create_secret(name, {"token": token})
+
+        reader: dict[str, object] = {"read": ["a"]}
+        users = dict.fromkeys(["edited", "supplied", "removed"], reader)
+        release.upgrade(users=users | {"moved": reader | {"existingSecret": "first"}})
+        old = [own["first"], *map(release.generated_token, users)]
+        for token in old:
+            self._expect(token, OK)
+
+        edited = new_token()
+        patch = json.dumps({"stringData": {"token": edited}})
+        kubectl("patch", "secret", f"{NAME}-user-edited", f"--patch={patch}")
+        release.upgrade(
+            users={"edited": {}, "moved": {"existingSecret": "second"}, "supplied": {"existingSecret": "third"}}
+        )
+        for token in (edited, own["second"], own["third"]):
+            self._expect(token, PERMISSION_DENIED)
+
+        release.roll_back()
+        require(release.generated_token("edited") == edited, "the rollback has undone the edit of a Secret")
+        for token in (own["second"], *map(release.generated_token, users)):
+            self._expect(token, OK)
+        for token in old:
+            self._expect(token, UNAUTHENTICATED)
 
     def pods(self) -> None:
         self._under_load(self._release.delete_pods, is_outage=True)
@@ -154,12 +220,43 @@ class ChartTrials(Trials):
 
         self._under_load(resize)
 
+    def shrink(self) -> None:
+        """`kubectl scale` takes two of the three pods that have everything. One stays until Helm has drained it."""
+        release = self._release
+
+        def resize() -> None:
+            self._resize(5)
+            self._occupy_last_nodes()
+            release.scale_with_kubectl(3)
+            await_waiting_pod(4)
+            self._await_writes()
+
+            release.upgrade(replicas=3)
+            self._require_nodes(previous_replicas=5)
+            kubectl("delete", "persistentvolumeclaims", f"data-{NAME}-3", f"data-{NAME}-4", *WAIT)
+
+        self._under_load(resize)
+
     def reinstall(self) -> None:
         def install_again() -> None:
             self._release.uninstall(keep_volumes=True)
             self._release.install()
 
         self._under_load(install_again, is_outage=True)
+
+    def lost(self) -> None:
+        """After the loss of all volumes no hook runs, but the new cluster is closed, and generated tokens work."""
+        release = self._release
+        release.upgrade(users={"guest": {"read": ["a"]}})
+        self._ledger = Ledger()
+        with release.requiring_closed():
+            release.lose_all_volumes()
+        self._expect(release.generated_token("guest"), OK)
+        self._expect(release.endpoints()[0].token, UNAUTHENTICATED)
+
+        release.upgrade()
+        self._expect(release.endpoints()[0].token, OK)
+        asyncio.run(self._ledger.fill(release.endpoints()))
 
     def backup(self) -> None:
         release = self._release
@@ -188,9 +285,8 @@ class ChartTrials(Trials):
 
     def single(self) -> None:
         """A new cluster of one node grows to three, which then survive the loss of the first volume."""
-        self._release.uninstall(keep_volumes=False)
+        self._discard_cluster()
         self._release.install(replicas=1)
-        self._ledger = Ledger()
         self._await_health()
 
         def grow() -> None:
@@ -198,6 +294,51 @@ class ChartTrials(Trials):
             self._release.replace_volume(0)
 
         self._under_load(grow)
+
+    def repair(self) -> None:
+        """An upgrade of an install with a wrong image names a remedy that works. A wrong domain does no harm."""
+        release = self._discard_cluster()
+        release.fail_to_install(clusterDomain="wrong.example")
+
+        error = refusal(release.upgrade)
+        remedies = re.findall(r"run `kubectl (.*?)`", error)
+        require(remedies, f"the upgrade names no remedy: {error}")
+        kubectl(*remedies[0].split())
+        with release.requiring_closed():
+            release.upgrade()
+
+    def manifests(self) -> None:
+        """`helm template | kubectl apply` installs the chart, and applies changed values without a restart."""
+        release = self._discard_cluster()
+        with release.requiring_closed():
+            release.apply_manifests({})
+        before = release.container_ids(release.replicas)
+
+        token = new_token()
+        create_secret("guest", {"token": token})
+        release.apply_manifests({"guest": {"read": ["a"], "existingSecret": "guest"}})
+        self._expect(token, OK)
+        require(release.container_ids(release.replicas) == before, "a new user has restarted a pod")
+        require(release.backup_url in release.plinth("backup", "status"), "the backup has not started")
+
+    def subchart(self) -> None:
+        """`--wait` ends although the parent's application needs its token before any hook runs, also a new token."""
+        release = self._discard_cluster()
+        first = new_token()
+        with release.requiring_closed():
+            release.apply_as_subchart(first)
+
+        release.apply_as_subchart(new_token())
+        self._expect(first, UNAUTHENTICATED)
+
+    def _discard_cluster(self) -> Release:
+        self._release.uninstall(keep_volumes=False)
+        self._release.replicas, self._ledger = 3, Ledger()
+        return self._release
+
+    def _expect(self, token: str | None, code: int, key: bytes = b"a") -> None:
+        endpoint = replace(self._release.endpoints()[0], token=token)
+        wait_for(f"reading {key!r} gets status {code}", lambda: asyncio.run(read_status(endpoint, key)) == code, 10)
 
     def _resize(self, replicas: int) -> None:
         previous = self._release.replicas
