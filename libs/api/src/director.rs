@@ -36,6 +36,9 @@ pub struct Appointment {
     /// The caller that has requested this epoch, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub author: Option<String>,
+    /// The root span of the recovery's trace, as a W3C `traceparent`. Without it, the phases join the request's span.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub traceparent: Option<String>,
 }
 
 /// A node that has slowed down or ended an epoch.

@@ -11,7 +11,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::future::RouteFuture;
 use axum::routing::{MethodRouter, Router, any};
-use http::{HeaderMap, HeaderName, HeaderValue, Method, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use http_body::Body as _;
 use http_body_util::{BodyExt as _, Limited};
 use plinth_api::{
@@ -208,6 +208,14 @@ impl Shell {
             response = with_problem(context, response, &id, &span).await;
         }
         self.add_headers(&mut response, id, &span);
+
+        // Services retry a peer that is not ready, so only the caller's span can tell whether that was an error.
+        let is_retried =
+            caller == Some(Caller::Service) && response.status() == StatusCode::SERVICE_UNAVAILABLE;
+        if !span.is_none() && !is_retried {
+            plinth_telemetry::record_status(&span, response.status(), false);
+        }
+
         if response.extensions().get::<LongPoll>().is_some() {
             self.metrics.count_untimed(&method, name, response.status());
             return response;
@@ -263,7 +271,6 @@ impl Shell {
     }
 
     fn add_headers(&self, response: &mut Response, id: RequestId, span: &Span) {
-        let status = response.status();
         let headers = response.headers_mut();
         headers.insert(const { HeaderName::from_static(HEADER_REQUEST_ID) }, id.0);
         // The answer may be different in a moment.
@@ -288,7 +295,6 @@ impl Shell {
                 headers.insert(HEADER_TRACE, link);
             }
         }
-        plinth_telemetry::record_status(span, status, false);
     }
 }
 

@@ -20,6 +20,7 @@ pub(crate) const SERVICE: &str = "plinth.service";
 const STATUS_CODE: &str = "http.response.status_code";
 const EPOCH: &str = "plinth.epoch";
 const VERSION: &str = "plinth.version";
+const FAILURE: &str = "plinth.failure";
 
 /// A request that a service is about to send.
 #[derive(Clone, Copy, Debug)]
@@ -57,6 +58,16 @@ struct Untraced;
 /// are expected, so they would bury the steps that a reader looks for. Log events still attach to the current span.
 pub fn untraced<F: Future>(work: F) -> impl Future<Output = F::Output> {
     work.with_context(Context::new().with_value(Untraced))
+}
+
+/// Marks the context of the work in [`tolerate_failures`].
+#[derive(Debug)]
+struct Tolerant;
+
+/// Traces the calls that `work` makes, but records a failed one in the attribute `plinth.failure`, and not as an error. Use
+/// it for work that retries a call or does without it, and that marks its own span if it gives up. Call it inside that span.
+pub fn tolerate_failures<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    work.with_context(Context::current().with_value(Tolerant))
 }
 
 /// The span of an outgoing request. [`crate::inject_from`] puts it into the request's headers.
@@ -154,7 +165,7 @@ pub fn deferred_span(name: &str, service: &str) -> Span {
 pub fn record_status(span: &Span, status: StatusCode, client: bool) {
     span.set_attribute(STATUS_CODE, i64::from(status.as_u16()));
     if status.is_server_error() || (client && status.is_client_error()) {
-        span.set_status(Status::error(""));
+        record_error(span, &status);
     }
 }
 
@@ -168,9 +179,13 @@ pub fn record_version(span: &Span, version: u64) {
     span.set_attribute(VERSION, signed(version));
 }
 
-/// Marks the span as failed, with the reason.
+/// Marks the span as failed, with the reason, unless the caller [tolerates failures](tolerate_failures).
 pub fn record_error(span: &Span, error: &dyn Display) {
-    span.set_status(Status::error(error.to_string()));
+    if Context::map_current(|context| context.get::<Tolerant>().is_some()) {
+        span.set_attribute(FAILURE, error.to_string());
+    } else {
+        span.set_status(Status::error(error.to_string()));
+    }
 }
 
 /// OpenTelemetry's integers are signed; numbers above `i64::MAX` are not reached in practice.

@@ -20,7 +20,7 @@ use plinth_telemetry::{
     begin_system_trace, build, client_span, config_change_span, current_trace_id,
     current_traceparent, init, inject, inject_from, is_system_trace, record_epoch, record_error,
     record_status, recovery_span, server_span, set_parent, set_parent_from_traceparent, step_span,
-    trace_id, traceparent, untraced,
+    tolerate_failures, trace_id, traceparent, untraced,
 };
 use prost::Message;
 use tokio::sync::watch;
@@ -206,6 +206,28 @@ async fn an_untraced_call_has_no_span_and_its_event_is_kept() {
     let spans = receiver.wait_for(2).await;
     assert_eq!(spans.len(), 2);
     assert_eq!(named(&spans, "recovery").span.events[0].name, "passed over");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_tolerated_failure_is_traced_and_is_no_error() {
+    let mut receiver = Receiver::start();
+    let (_guard, _telemetry) = start(options(Some(&receiver.url)));
+    let call = async {
+        tokio::task::yield_now().await;
+        record_error(&step_span("call", "director-1@node-1"), &"refused");
+    };
+    let phase = async {
+        tolerate_failures(call).await;
+        record_error(&tracing::Span::current(), &"given up");
+    };
+    phase.instrument(recovery_span("director-1@node-1", 7)).await;
+
+    let spans = receiver.wait_for(2).await;
+    let (root, call) = (&named(&spans, "recovery").span, &named(&spans, "call").span);
+    assert_eq!(call.parent_span_id, root.span_id);
+    assert!(call.attributes.iter().any(|it| it.key == "plinth.failure"));
+    assert_ne!(call.status.as_ref().map(|status| status.code), Some(2));
+    assert_eq!(root.status.as_ref().unwrap().message, "given up");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -23,11 +23,11 @@ use plinth_api::foreman::NodeReport;
 use plinth_api::node_faults::is_gone;
 use plinth_api::{ErrorCode, Nothing, Target};
 use plinth_service::{Author, Failure, MonitorEnd};
-use plinth_telemetry::{record_error, recovery_span};
+use plinth_telemetry::{record_error, recovery_span, traceparent};
 use plinth_types::{Epoch, Incarnation, NodeId, Pid, ServiceRef, Version};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
-use tracing::{Instrument as _, Span};
+use tracing::Span;
 
 use self::faults::FaultTable;
 use self::preference::{Preference, Rank};
@@ -455,10 +455,9 @@ impl Term<'_> {
                 .clone()
                 .filter(|(epoch, _)| *epoch == appointed.epoch)
                 .map(|(_, name)| name),
+            traceparent: traceparent(&span),
         };
-        let epoch = Some(state.epoch);
-        let call = async { peers.call(&target, &APPOINT, &appointment, epoch, ASK_LIMIT).await };
-        match call.instrument(span.clone()).await {
+        match peers.call(&target, &APPOINT, &appointment, Some(state.epoch), ASK_LIMIT).await {
             Ok(_) => Ok(Some(span)),
             Err(error) => {
                 record_error(&span, &error);

@@ -19,6 +19,7 @@ use plinth_api::{ErrorCode, Nothing};
 use plinth_service::{
     Answer, ChangeRequest, FENCED, Fails as _, Failure, Json, Query, Routes, SharedRoutes, changed,
 };
+use plinth_telemetry::current_traceparent;
 use plinth_types::{Epoch, Incarnation};
 use serde_json::value::RawValue;
 use tokio::time::{Instant, timeout};
@@ -117,10 +118,11 @@ async fn appoint(
         return Err(Failure::new(ErrorCode::InvalidRequest, "epoch: the first epoch is 1"));
     }
     let asked = appointment.epoch;
+    // A coordinator of release 0.3.0 traces this request instead of naming its span.
+    let traceparent = appointment.traceparent.clone().or_else(current_traceparent);
     let accepted = Accepted {
         appointment,
-        traceparent: plinth_telemetry::current_traceparent(),
-        trace_id: plinth_telemetry::current_trace_id(),
+        traceparent,
         at: Instant::now(),
         unix_ms: handle.context.runtime().unix_ms(),
     };

@@ -94,7 +94,7 @@ impl Trace {
 
     /// Checks that each step from one service to another is a client's span above a server's. A
     /// storage applies what it has pulled from a log, later than the commit is answered: nobody
-    /// calls, so nobody serves.
+    /// calls, so nobody serves. The director's phases are directly below the coordinator's `recovery`.
     ///
     /// # Errors
     /// The span that no call leads to.
@@ -106,6 +106,9 @@ impl Trace {
             }
             match span.kind {
                 SpanKind::Consumer => ensure!(span.name == "apply", "{span:?}"),
+                SpanKind::Internal if parent.name == "recovery" => {
+                    ensure!(span.is_at("director"), "{span:?}");
+                }
                 SpanKind::Server => ensure!(
                     parent.kind == SpanKind::Client && parent.name == span.name,
                     "{span:?} below {parent:?}"

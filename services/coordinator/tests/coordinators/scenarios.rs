@@ -316,6 +316,7 @@ async fn every_director_that_is_not_appointed_again_is_dismissed() {
             planned: false,
             author: None,
             leader: None,
+            traceparent: None,
         };
         let (peers, target) = (second.context.peers(), Target::from(&second.pid()));
         peers.call(&target, &APPOINT, &appointment, None, Duration::from_secs(5)).await.unwrap();

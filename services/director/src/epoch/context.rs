@@ -9,7 +9,9 @@ use plinth_api::commit_proxy::Peer;
 use plinth_api::{CallError, Endpoint, ErrorCode, Target};
 use plinth_service::{Context, KnownCoordinators};
 use plinth_system_config::RecoveryPhase;
-use plinth_telemetry::{record_epoch, record_error, set_parent_from_traceparent, step_span};
+use plinth_telemetry::{
+    record_epoch, record_error, set_parent_from_traceparent, step_span, tolerate_failures,
+};
 use plinth_types::{Epoch, ServiceKind};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -146,7 +148,8 @@ impl EpochContext {
             if self.service.runtime().fault("director.lingers") {
                 sleep(LINGER).await;
             }
-            work.await
+            // A recovery expects to meet dead peers. If it cannot do without one, the phase fails and names it.
+            tolerate_failures(work).await
         };
         let work = async {
             tokio::select! {

@@ -21,11 +21,17 @@ use crate::epoch::registry::Registry;
 #[derive(Clone, Debug)]
 pub(crate) struct Accepted {
     pub(crate) appointment: Appointment,
-    /// The appointment request's trace, which the recovery goes on in.
+    /// The parent of the phases' spans, if the recovery is traced.
     pub(crate) traceparent: Option<String>,
-    pub(crate) trace_id: Option<String>,
     pub(crate) at: Instant,
     pub(crate) unix_ms: u64,
+}
+
+impl Accepted {
+    /// Returns the id of the recovery's trace, which is the second field of a `traceparent`.
+    pub(crate) fn trace_id(&self) -> Option<String> {
+        self.traceparent.as_ref()?.split('-').nth(1).map(str::to_owned)
+    }
 }
 
 /// Carries the gateways' reports to the historian, once it has loaded the history.

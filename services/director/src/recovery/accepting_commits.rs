@@ -43,7 +43,7 @@ fn recovery(ctx: &EpochContext, plan: &Plan) -> Recovery {
         reused: plan.recruits.reused.clone(),
         made: plan.recruits.made.clone(),
         phases: ctx.progress.status().phases,
-        trace_id: ctx.accepted.trace_id.clone(),
+        trace_id: ctx.accepted.trace_id(),
         changes: Vec::new(),
     }
 }

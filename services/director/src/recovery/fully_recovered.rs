@@ -11,6 +11,7 @@ use std::sync::Arc;
 use plinth_api::Nothing;
 use plinth_api::commit_proxy::Peer;
 use plinth_api::storage::{STATUS, Status};
+use plinth_telemetry::untraced;
 use plinth_types::{Epoch, ServiceRef, StoreId, Tag, Version};
 use tokio::time::sleep;
 
@@ -30,7 +31,7 @@ pub(crate) async fn run(ctx: &EpochContext, current: &CurrentPlan) -> Result<(),
         let plan = Arc::clone(&current.borrow());
         let left = plan.members().into_iter().find(|(store, _)| !done.contains(store));
         let Some((store, service)) = left else { return Ok(()) };
-        if has_caught_up(ctx, &plan, store, &service).await {
+        if untraced(has_caught_up(ctx, &plan, store, &service)).await {
             done.insert(store);
         } else {
             ctx.stalled(Some(format!("{service} has not caught up past the recovery version")));

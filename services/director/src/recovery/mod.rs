@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_system_config::{Layout, RecoveryPhase as Phase};
+use plinth_telemetry::untraced;
 use tokio::sync::watch;
 
 use crate::config_commit::{Account, events};
@@ -92,7 +93,7 @@ async fn frame(
     // A configuration that a log kept may be newer than the coordinators'.
     let kept = locked.recorded.as_ref().map(|recorded| recorded.config.config_version);
     let premature_merges = match &locked.recorded {
-        Some(previous) => history::probe_merges(ctx, previous).await,
+        Some(previous) => untraced(history::probe_merges(ctx, previous)).await,
         None => BTreeSet::new(),
     };
     Frame {

@@ -15,6 +15,7 @@ use futures::future::select_all;
 use plinth_api::commit_proxy::Peer;
 use plinth_api::{Target, log};
 use plinth_service::{MonitorEnd, watch};
+use plinth_telemetry::untraced;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
@@ -38,7 +39,7 @@ pub(crate) async fn guard<T>(
     tokio::select! {
         biased;
         result = phase => result,
-        fatal = first_lost_recruit(ctx, plan, busy) => Err(fatal),
+        fatal = untraced(first_lost_recruit(ctx, plan, busy)) => Err(fatal),
     }
 }
 

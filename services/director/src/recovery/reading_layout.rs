@@ -10,6 +10,7 @@ use plinth_api::common::INFO;
 use plinth_api::coordinator::{COORDINATED_STATE, CoordinatedState, STATUS};
 use plinth_api::{CallError, ErrorCode, Nothing, Target};
 use plinth_system_config::{BootstrapSource, Recorded};
+use plinth_telemetry::untraced;
 use plinth_types::{ConfigVersion, ServiceKind};
 use tokio::time::{sleep, timeout};
 
@@ -71,11 +72,11 @@ pub(crate) async fn run(ctx: &EpochContext) -> Result<Read, Fatal> {
     if ctx.service.cluster().is_none() {
         ctx.service.set_cluster(coordinated.cluster);
     }
-    let source = source(ctx, &coordinated).await;
+    let source = untraced(source(ctx, &coordinated)).await;
 
     if ctx.accepted.appointment.planned {
         // A worker that is slow here is left to the later phases.
-        let _ = timeout(PROBE_LIMIT, connect_to_workers(ctx)).await;
+        let _ = timeout(PROBE_LIMIT, untraced(connect_to_workers(ctx))).await;
         let _ = timeout(RECRUIT_SILENCE, super::recruiting::start_local_workers(ctx)).await;
     }
     Ok(Read { coordinated, source })

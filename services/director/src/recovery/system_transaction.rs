@@ -17,6 +17,7 @@ use plinth_api::commit_proxy::Peer;
 use plinth_api::events::ClusterEvent;
 use plinth_api::{Nothing, commit_proxy, log, resolver, sequencer};
 use plinth_system_config::{LastRecovery, Layout, StorageMember};
+use plinth_telemetry::untraced;
 use plinth_types::{Epoch, ServiceRef};
 use tokio::time::{Instant, sleep};
 
@@ -44,7 +45,7 @@ pub(crate) async fn run(
     if ctx.service.runtime().fault("director.skip_system_transaction") {
         return Ok(None);
     }
-    check_components(ctx, plan).await?;
+    untraced(check_components(ctx, plan)).await?;
     await_storages(ctx, plan, read).await;
     let timeout = Duration::from_millis(plan.parameters().system_transaction_timeout_ms);
     let deadline = Instant::now() + timeout;

@@ -89,6 +89,7 @@ impl Director {
             planned: false,
             author: None,
             leader: None,
+            traceparent: None,
         };
         let target = Target::from(context.pid());
         director.peers.call(&target, &APPOINT, &appointment, None, LIMIT).await.unwrap();

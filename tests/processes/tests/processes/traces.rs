@@ -104,6 +104,21 @@ fn check_commit(trace: &Trace, above: &Span, epoch: u64, is_system: bool) -> Out
     Ok(())
 }
 
+/// Checks that a successful recovery opens with exactly its phases, and has no errors and no probes.
+fn check_phases(trace: &Trace, root: &Span) -> Outcome {
+    let children = trace.spans().filter(|span| span.parent.as_ref() == Some(&root.id));
+    let names: BTreeSet<&str> = children.map(|span| span.name.as_str()).collect();
+    let phases: BTreeSet<&str> = RecoveryPhase::ALL.iter().map(|phase| phase.as_str()).collect();
+    ensure!(names == phases, "the root's children are {names:?}");
+
+    let failed: Vec<&Span> = trace.spans().filter(|span| span.error.is_some()).collect();
+    ensure!(failed.is_empty(), "{failed:#?}");
+    for probe in ["GET /v1/info", "GET /v1/status", "GET /v1/monitor"] {
+        ensure!(trace.named(probe).next().is_none(), "{probe} is traced");
+    }
+    Ok(())
+}
+
 #[test]
 fn the_recovery_of_the_first_epoch_is_one_trace_through_every_service() -> Outcome {
     let receiver = Receiver::start()?;
@@ -129,8 +144,8 @@ fn the_recovery_of_the_first_epoch_is_one_trace_through_every_service() -> Outco
         for phase in RecoveryPhase::ALL {
             let span = trace.the(phase.as_str())?;
             ensure!(span.instance == reference(active), "{span:?}");
-            ensure!(trace.is_below(span, &root) && span.error.is_none(), "{span:?}");
         }
+        check_phases(&trace, &root)?;
         check_commit(&trace, trace.the("system_transaction")?, epoch, true)?;
         let recording = trace.the("recording_layout")?;
         let mut below = trace.below(recording).filter(|span| span.name == "PUT /v1/holding");
@@ -142,6 +157,30 @@ fn the_recovery_of_the_first_epoch_is_one_trace_through_every_service() -> Outco
         ensure!(pids.len() >= 11, "only {} processes: {:?}", pids.len(), instances(trace.spans()));
         Ok(())
     })?;
+    cluster.stop()
+}
+
+#[test]
+fn a_recovery_after_a_killed_process_shows_no_errors() -> Outcome {
+    let receiver = Receiver::start()?;
+    let directory = tempfile::tempdir()?;
+    let cluster = Cluster::start_with(directory.path(), &["--otlp", receiver.url()])?;
+
+    // A recovery probes the dead proxy, and tries to lock the dead log.
+    for kind in ["commit-proxy", "log"] {
+        let before = cluster.epoch()?;
+        cluster.kill(cluster.serving(kind)?.pid.os_pid)?;
+        let epoch = cluster.ready_above(before)?;
+
+        eventually("the trace of the recovery", || {
+            let (root, trace) = receiver.recovery(epoch)?;
+            is_whole(&trace, &root, None)?;
+            trace.check_calls()?;
+            check_phases(&trace, &root)?;
+            ensure!(trace.below(trace.the("locking")?).any(|span| span.is_at("log")), "no lock");
+            check_commit(&trace, trace.the("system_transaction")?, epoch, true)
+        })?;
+    }
     cluster.stop()
 }
 

@@ -603,7 +603,7 @@ async fn create_worker(
     tokio::select! {
         biased;
         created = create => created,
-        error = lost => Err(error),
+        error = untraced(lost) => Err(error),
     }
 }
 
