@@ -204,15 +204,17 @@ impl NodeFaults {
 
     /// Describes the exclusions that an operator should know of. A node that has merely been restarted once is not among them.
     #[must_use]
-    pub fn describe(&self) -> Vec<(&NodeId, String)> {
+    pub fn describe(&self, avoided: &BTreeSet<NodeId>) -> Vec<(&NodeId, String)> {
         let excluded = self.0.iter().filter(|entry| entry.is_excluded);
         let notable = excluded.filter(|entry| entry.is_impaired || entry.exclusions > 1);
         let descriptions = notable.map(|entry| {
             let Entry { node, reason, exclusions, .. } = entry;
             let seconds = entry.probation().as_secs();
-            let mut text = format!(
-                "commits avoid {node} until it has passed its tests for {seconds} s, because {reason}"
-            );
+            let mut text = if avoided.contains(node) {
+                format!("commits avoid {node} until it has passed its tests for {seconds} s, because {reason}")
+            } else {
+                format!("too few healthy nodes remain for commits to avoid {node}, although {reason}")
+            };
             if *exclusions > 1 {
                 text += &format!("; it has failed {exclusions} times in a row");
             }
@@ -263,7 +265,7 @@ mod tests {
 
             faults = NodeFaults::inherit(&faults.hand_over(now), Duration::ZERO);
             now = Duration::ZERO;
-            assert_eq!(faults.describe().len(), usize::from(seconds > 2));
+            assert_eq!(faults.describe(&BTreeSet::new()).len(), usize::from(seconds > 2));
             assert_eq!(pass_tests(&mut faults, &mut now), seconds);
         }
         assert_eq!(faults.hand_over(now + 660 * SECOND), []);

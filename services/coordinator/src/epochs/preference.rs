@@ -21,9 +21,11 @@ pub(super) struct Preference {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Rank {
     is_silent: bool,
+    /// A director there would end its epoch at once, to hand over.
+    is_stopping: bool,
     /// The position among the excluded nodes.
     fault: Option<usize>,
-    is_leaving: bool,
+    is_draining: bool,
     /// With the director on the leader's node, that node's loss would cost an election and then a recovery.
     is_leader: bool,
     is_away: bool,
@@ -35,8 +37,9 @@ impl Preference {
     pub(super) fn rank(&self, node: &NodeId, state: NodeState) -> Option<Rank> {
         (state != NodeState::Removed).then(|| Rank {
             is_silent: self.silent.contains(node),
+            is_stopping: self.stopping.contains(node),
             fault: self.excluded.iter().position(|it| it == node),
-            is_leaving: state == NodeState::Draining || self.stopping.contains(node),
+            is_draining: state == NodeState::Draining,
             is_leader: self.leader.as_ref() == Some(node),
             is_away: self.home.as_ref() != Some(node),
         })
@@ -60,7 +63,7 @@ mod tests {
             leader: Some(node("leader")),
             home: Some(node("home")),
         };
-        let order = ["home", "other", "leader", "stopping", "old-fault", "new-fault", "silent"];
+        let order = ["home", "other", "leader", "old-fault", "new-fault", "stopping", "silent"];
         let ranks = order.map(|name| preference.rank(&node(name), NodeState::InUse).unwrap());
         assert!(ranks.is_sorted_by(|better, worse| better < worse), "{ranks:?}");
 

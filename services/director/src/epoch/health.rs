@@ -50,6 +50,18 @@ impl NodeHealth {
         self.lock().exclude(node, reason, self.origin.elapsed());
     }
 
+    /// Excludes a node for a lasting condition, unless it is excluded already. Returns true if it was not.
+    ///
+    /// The latest faults decide which nodes are avoided. If a condition counted each time that it is seen, two slow nodes would
+    /// keep changing places.
+    pub(crate) fn exclude_once(&self, node: &NodeId, reason: String) -> bool {
+        let is_new = !self.excluded().contains(node);
+        if is_new {
+            self.exclude(node, reason);
+        }
+        is_new
+    }
+
     pub(crate) fn forget(&self, node: &NodeId) {
         self.lock().forget(node);
     }
@@ -83,8 +95,9 @@ impl NodeHealth {
 
     /// Describes the notable exclusions, for the status. A node that does not report has a finding of its own.
     pub(crate) fn descriptions(&self, nodes: &Registry) -> Vec<String> {
+        let avoided = self.avoided(nodes);
         let faults = self.lock();
-        let running = faults.describe().into_iter().filter(|(node, _)| nodes.node(node).is_some());
+        let running = faults.describe(&avoided).into_iter().filter(|it| nodes.node(it.0).is_some());
         running.map(|(_, description)| description).collect()
     }
 }

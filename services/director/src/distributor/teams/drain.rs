@@ -112,11 +112,12 @@ pub(super) fn relocation(view: &View<'_>, director: &ServiceRef) -> Option<Reloc
     (!replacements.is_empty()).then_some(Relocation::Ready(replacements))
 }
 
-/// Returns the unused workers of a kind on usable nodes, those in the least crowded zones first.
+/// Returns the unused workers of a kind on usable nodes, those in the least crowded zones first. Workers on excluded nodes do
+/// not count: a recovery would prefer the draining node to them, and the epoch would end again and again.
 fn standbys(sites: &Sites<'_>, kind: ServiceKind) -> Vec<(ServiceRef, Pid)> {
     let (layout, named) = (&sites.recorded.config.layout, in_layout(sites, kind));
     let mut found = Vec::new();
-    for report in sites.usable() {
+    for report in sites.usable().filter(|report| !sites.excluded.contains(&report.node)) {
         for worker in &report.workers {
             let service = ServiceRef::new(worker.name, report.node.clone());
             let is_free = worker.name.kind == kind
@@ -142,7 +143,9 @@ fn new_worker(sites: &Sites<'_>, kind: ServiceKind) -> Option<ServiceRef> {
     let least = capable().map(|report| crowd.get(&report.node)).min()?;
 
     let candidates = capable().filter(|report| {
-        report.settled && !sites.unable.contains(&report.node) && crowd.get(&report.node) == least
+        let is_able =
+            !sites.unable.contains(&report.node) && !sites.excluded.contains(&report.node);
+        report.settled && is_able && crowd.get(&report.node) == least
     });
     let workers =
         |report: &NodeReport| report.workers.iter().filter(|it| it.name.kind == kind).count();

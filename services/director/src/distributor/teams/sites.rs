@@ -18,7 +18,7 @@ pub(crate) struct Sites<'a> {
     pub(crate) statuses: &'a BTreeMap<StoreId, Status>,
     /// Nodes whose foremen must not be asked for a worker now.
     pub(crate) unable: &'a BTreeSet<NodeId>,
-    /// Nodes on probation, to which no log is moved.
+    /// Nodes on probation, to which no service of an epoch is moved.
     pub(crate) excluded: &'a BTreeSet<NodeId>,
     /// Nodes on which a copy has recently been given up.
     pub(crate) unfit: &'a BTreeSet<NodeId>,

@@ -76,7 +76,13 @@ pub(crate) async fn run(
         let nodes = registry.borrow_and_update().clone();
         let parameters = parameters(ctx, &nodes, locked);
         let wanted = wanted(ctx, &parameters, locked);
+        let avoided = ctx.health.avoided(&nodes);
         let candidates = candidates(ctx, &nodes, locked, wanted, &mut probes).await;
+        if ctx.health.avoided(&nodes) != avoided {
+            // A probe has excluded a node. Another one may be needed in its place, and was not asked.
+            continue;
+        }
+
         let sites = sites(ctx, &nodes, locked, &probes);
         let vacated = locked.recorded.as_ref().map(|it| nodes.vacated(it)).unwrap_or_default();
         let placed = place_without(&vacated, wanted, &sites, &candidates);
@@ -180,7 +186,8 @@ pub(super) async fn start_standbys(
     let recorded = Some(plan.recorded.clone());
     let unlocked = Locked { recorded, logs: Vec::new(), damaged: Vec::new(), given_up: None };
     let wanted = wanted(ctx, plan.parameters(), &unlocked);
-    let mut probes = ProbeResults::default();
+    // Commits continue meanwhile, so there is time to ask every node.
+    let mut probes = ProbeResults { needs_avoided: true, ..ProbeResults::default() };
 
     let deadline = Instant::now() + OPENING_PATIENCE;
     while Instant::now() < deadline {
@@ -462,7 +469,9 @@ async fn probe(ctx: &EpochContext, locked: &Locked, service: ServiceRef, worker:
                     match says(ctx, &service, &target, limit).await {
                         Standby::Ready => {}
                         // It remains a candidate, in case there is no other.
-                        Standby::Slow(ms) => ctx.health.exclude(&service.node, slow_disk(ms)),
+                        Standby::Slow(ms) => {
+                            ctx.health.exclude_once(&service.node, slow_disk(ms));
+                        }
                         Standby::Opening => return Probed::Opening(service),
                         Standby::Damaged => {
                             tracing::warn!(%service, "passed over, for it is damaged");

@@ -106,8 +106,8 @@ impl Placement {
     }
 }
 
-/// Places everything, if possible without the `vacated` nodes. They are used after all if the logs would otherwise end up
-/// on one node, as when another node fails during a handover.
+/// Places everything, if possible without the `vacated` and the avoided nodes. They are used after all, in that order, if the
+/// logs would otherwise end up on one node, as when another node fails during a handover.
 ///
 /// # Errors
 /// As [`place`].
@@ -117,15 +117,26 @@ pub(crate) fn place_without(
     sites: &[Site],
     candidates: &[Candidate],
 ) -> Result<Placement, String> {
-    let mut preferred = sites.to_vec();
-    for site in &mut preferred {
-        site.avoided |= vacated.contains(&site.node);
-    }
-    let placement = place(wanted, &preferred, candidates)?;
+    let place_avoiding = |is_avoided: &dyn Fn(&Site) -> bool| {
+        let sites = sites.iter().map(|site| Site { avoided: is_avoided(site), ..site.clone() });
+        place(wanted, &sites.collect::<Vec<_>>(), candidates)
+    };
+    let is_spread = |placement: &Placement| {
+        let logs = placement.seats.get(&ServiceKind::Log).into_iter().flatten();
+        let nodes: BTreeSet<&NodeId> = logs.map(|seat| &seat.service().node).collect();
+        nodes.len() >= wanted.logs.min(2)
+    };
 
-    let logs = placement.seats.get(&ServiceKind::Log).into_iter().flatten();
-    let nodes: BTreeSet<&NodeId> = logs.map(|seat| &seat.service().node).collect();
-    if nodes.len() < wanted.logs.min(2) { place(wanted, sites, candidates) } else { Ok(placement) }
+    let preferred = place_avoiding(&|site| site.avoided || vacated.contains(&site.node))?;
+    if is_spread(&preferred) {
+        return Ok(preferred);
+    }
+    let with_vacated = place(wanted, sites, candidates)?;
+    if is_spread(&with_vacated) {
+        return Ok(with_vacated);
+    }
+    let with_all = place_avoiding(&|_| false)?;
+    Ok(if is_spread(&with_all) { with_all } else { with_vacated })
 }
 
 /// Places everything that the epoch wants.
@@ -435,6 +446,16 @@ mod tests {
 
         sites[2].makes.clear();
         assert!(keeps_log(&sites, &candidates[..2]));
+    }
+
+    #[test]
+    fn an_avoided_node_keeps_its_log_if_only_one_other_node_can_have_any() {
+        let (mut sites, (_, candidates)) = (sites(), draining());
+        sites[0].avoided = true;
+        sites[2].makes.clear();
+
+        let placement = place_without(&BTreeSet::new(), WANTED, &sites, &candidates[..2]).unwrap();
+        assert!(names(&placement, ServiceKind::Log).contains(&"log-1@node-1".to_owned()));
     }
 
     #[test]

@@ -158,6 +158,10 @@ fn the_epoch_leaves_a_node_once_others_stand_by_for_all_that_is_there() {
         (service("log-2@node-4"), pid("node", 2)),
     ];
     assert_eq!(scene.leaving("director-1@node-1"), Some(Relocation::Ready(standing.clone())));
+    // A recovery would avoid a replacement on probation.
+    scene.excluded.insert("node-4".parse().unwrap());
+    assert_eq!(scene.leaving("director-1@node-1"), None);
+    scene.excluded.clear();
     // Its director leaves with them.
     standing.push((service("director-1@node-2"), pid("node", 9)));
     assert_eq!(scene.leaving("director-1@node-3"), Some(Relocation::Ready(standing)));
