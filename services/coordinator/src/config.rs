@@ -20,6 +20,8 @@ pub(crate) const RAFT_CALL_LIMIT: Duration = Duration::from_millis(1_000);
 pub(crate) const RAFT_TRANSFER_LIMIT: Duration = Duration::from_millis(2_000);
 /// A leader that a quorum has not acknowledged for so long answers `no_quorum` at once.
 pub(crate) const QUORUM_PATIENCE: Duration = Duration::from_millis(1_000);
+/// The time that a successor has to depose a leader that has asked it to.
+pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a write may take before its fate is unknown.
 pub(crate) const WRITE_LIMIT: Duration = Duration::from_millis(2_000);
 /// How long the confirmation of a linearizable read may take.

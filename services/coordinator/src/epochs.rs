@@ -32,7 +32,7 @@ use tracing::Span;
 use self::faults::FaultTable;
 use self::preference::{Preference, Rank};
 use self::silences::Silences;
-use crate::config::{ASK_LIMIT, LEADER_POLL};
+use crate::config::{ASK_LIMIT, LEADER_POLL, TRANSFER_TIMEOUT};
 use crate::consensus::Group;
 use crate::env::Env;
 use crate::registry::{Candidate, Registry};
@@ -222,8 +222,9 @@ impl Appointer {
         }
     }
 
-    /// Clears the view, since a follower watches no director.
+    /// Clears the view and the verdicts, since a follower watches no director.
     pub(crate) fn step_down(&self) {
+        self.faults.reset();
         self.env.meters.show_backoff(Duration::ZERO);
         self.view.send_replace(EpochView::default());
     }
@@ -327,7 +328,41 @@ impl Term<'_> {
             self.faults.clear();
         }
         self.has_new_exclusion = self.faults.excluded().iter().any(|it| !excluded.contains(it));
+
+        // Only a report lets another coordinator continue from here.
+        let report = self.exit_report.borrow().clone();
+        if report.is_some_and(|it| is_report_of(&it, appointed) && !it.planned)
+            && !self.is_requested
+        {
+            self.leave_if_excluded(&state).await;
+        }
         Ok(())
+    }
+
+    /// Transfers the leadership before a recovery, if this node is excluded. A recovery writes to Raft three times, so a leader
+    /// with a slow disk would delay it, and one that loses large packets would stop it. A transfer takes a few round trips.
+    async fn leave_if_excluded(&self, state: &ClusterState) {
+        let mut unfit: BTreeSet<NodeId> = self.faults.excluded().into_iter().collect();
+        let members = self.group.members().len();
+        let silent = self.silent_nodes();
+
+        // The successor gains nothing if it needs this coordinator for its majority.
+        let has_majority_without_this = 2 * members.saturating_sub(silent.len() + 1) > members;
+        let recorded = state.recorded.as_ref();
+        let is_settled = recorded.is_some_and(|it| it.config.next_coordinators.is_empty());
+        if !(unfit.contains(&self.env.context.service().node)
+            && has_majority_without_this
+            && is_settled)
+        {
+            return;
+        }
+
+        unfit.extend(silent);
+        if self.group.ask_successor(&unfit, 0).await {
+            self.env.context.runtime().mark("coordinator.left_excluded_node");
+            // The end of the term cancels this wait.
+            sleep(TRANSFER_TIMEOUT).await;
+        }
     }
 
     /// Returns the ending that the appointed director has reported, if it has, and takes over the rest of its report.

@@ -11,15 +11,12 @@ use plinth_api::handover::{Handover, has_role, nodes_to_vacate};
 use plinth_types::{NodeId, ServiceRef};
 use tokio::time::{Instant, sleep};
 
-use crate::config::{LEADER_LEASE, LEADER_POLL};
+use crate::config::{LEADER_LEASE, LEADER_POLL, TRANSFER_TIMEOUT};
 use crate::consensus::Group;
 use crate::node::Node;
-use crate::raft::{Member, PreVoteRequest};
 
 /// A cluster that has been recovering for this long is not waited for.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// The time that a successor has to depose this leader, before another one is asked.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// A misplaced leader moves after this many checks in a row, [`PLACEMENT_PERIOD`] apart. Until then a recovery is likely to
 /// follow, which moves the commit path instead.
 const PLACEMENT_CHECKS: usize = 5;
@@ -81,7 +78,7 @@ pub(crate) async fn transfer_leadership(node: &Node, group: &Group) {
         sleep(LEADER_POLL).await;
         let vacated = vacated(node, group).unwrap_or_default();
         if vacated.contains(own) && group.state().ready_director().is_some() {
-            if ask_successor(group, &vacated, attempts).await {
+            if group.ask_successor(&vacated, attempts).await {
                 node.env.context.runtime().mark("coordinator.transferred_leadership");
                 sleep(TRANSFER_TIMEOUT).await;
             }
@@ -102,7 +99,7 @@ pub(crate) async fn place_leadership(node: &Node, group: &Group) {
 
         checks += 1;
         if checks.is_multiple_of(PLACEMENT_CHECKS)
-            && ask_successor(group, &unfit, checks / PLACEMENT_CHECKS - 1).await
+            && group.ask_successor(&unfit, checks / PLACEMENT_CHECKS - 1).await
         {
             node.env.context.runtime().mark("coordinator.left_unfit_node");
         }
@@ -112,7 +109,6 @@ pub(crate) async fn place_leadership(node: &Node, group: &Group) {
 /// Returns the nodes that should not lead, if this is one of them and the cluster is calm enough for an election.
 fn unfit_nodes(node: &Node, group: &Group) -> Option<BTreeSet<NodeId>> {
     let (own, state) = (&node.env.context.service().node, group.state());
-    let director = &state.ready_director()?.service;
     let config = &state.recorded.as_ref()?.config;
     let reports = node.registry.nodes();
     if !config.next_coordinators.is_empty() || reports.iter().any(|it| it.stopping) {
@@ -128,34 +124,14 @@ fn unfit_nodes(node: &Node, group: &Group) -> Option<BTreeSet<NodeId>> {
     };
     let is_whole =
         excluded.is_empty() && group.responding(LEADER_LEASE).len() == group.members().len();
-    let shares_fate = is_whole && runs(director) && runs(&config.layout.sequencer);
+    let runs_director = state.ready_director().is_some_and(|it| runs(&it.service));
+    let shares_fate = is_whole && runs_director && runs(&config.layout.sequencer);
+
+    // An excluded leader leaves even during a recovery, which it may be holding up.
     if !shares_fate && !excluded.contains(own) {
         return None;
     }
 
     let leaving = config.nodes.keys().filter(|it| !config.node_state(it).is_in_use());
     Some(excluded.iter().chain(leaving).chain([own]).cloned().collect())
-}
-
-/// Asks a voter that stays and has the whole log to stand for election at once (Ongaro's dissertation, section 3.10).
-/// Each attempt asks the next such voter. Returns true if it stands.
-async fn ask_successor(group: &Group, vacated: &BTreeSet<NodeId>, attempt: usize) -> bool {
-    let data = group.raft.data_metrics().borrow().clone();
-    let replicated = data.replication.unwrap_or_default();
-    let mut voters = group.members();
-    voters.retain(|voter| {
-        !vacated.contains(&voter.service.node)
-            && replicated.get(&voter.raft_id) == Some(&data.last_log)
-    });
-
-    // The director's node is the last choice.
-    let director = group.state().appointed.as_ref().map(|it| it.service.node.clone());
-    voters.sort_by_key(|voter| director.as_ref() == Some(&voter.service.node));
-    let Some(successor) = voters.get(attempt % voters.len().max(1)) else { return false };
-
-    tracing::info!(successor = %successor.service, "transferring the leadership");
-    let member =
-        Member { service: Some(successor.service.clone()), address: successor.address.clone() };
-    let request = PreVoteRequest { last_log_id: data.last_log };
-    group.network.connect(successor.raft_id, &member).transfer(request).await
 }

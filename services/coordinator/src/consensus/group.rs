@@ -1,5 +1,6 @@
 //! A handle to one run of Raft: its leader and members, and reads and writes of the replicated state.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,13 +10,13 @@ use openraft::metrics::RaftServerMetrics;
 use plinth_api::ErrorCode;
 use plinth_api::coordinator::{Founding, FoundingMember};
 use plinth_service::Failure;
-use plinth_types::{GroupId, ServiceRef};
+use plinth_types::{GroupId, NodeId, ServiceRef};
 use tokio::sync::{OnceCell, watch};
 use tokio::time::{Instant, timeout};
 
 use super::seats::{Seat, Seats};
 use crate::config::{QUORUM_PATIENCE, READ_LIMIT, WRITE_LIMIT};
-use crate::raft::{Admission, LeaderContact, Member, Network, ProgressTable, Raft};
+use crate::raft::{Admission, LeaderContact, Member, Network, PreVoteRequest, ProgressTable, Raft};
 use crate::state::{Applied, ClusterState, Command, Refusal};
 
 /// The group in which this coordinator runs Raft. A clone refers to the same run.
@@ -121,6 +122,29 @@ impl Group {
         is_running
             && metrics.state == ServerState::Leader
             && metrics.current_leader == Some(self.raft_id)
+    }
+
+    /// Asks a voter that has the whole log and is not on an `unfit` node to stand for election at once (Ongaro's dissertation,
+    /// section 3.10). Each attempt asks the next such voter. Returns true if it stands.
+    pub(crate) async fn ask_successor(&self, unfit: &BTreeSet<NodeId>, attempt: usize) -> bool {
+        let data = self.raft.data_metrics().borrow().clone();
+        let replicated = data.replication.unwrap_or_default();
+        let mut voters = self.members();
+        voters.retain(|voter| {
+            !unfit.contains(&voter.service.node)
+                && replicated.get(&voter.raft_id) == Some(&data.last_log)
+        });
+
+        // The director's node is the last choice.
+        let director = self.state().appointed.as_ref().map(|it| it.service.node.clone());
+        voters.sort_by_key(|voter| director.as_ref() == Some(&voter.service.node));
+        let Some(successor) = voters.get(attempt % voters.len().max(1)) else { return false };
+
+        tracing::info!(successor = %successor.service, "transferring the leadership");
+        let member =
+            Member { service: Some(successor.service.clone()), address: successor.address.clone() };
+        let request = PreVoteRequest { last_log_id: data.last_log };
+        self.network.connect(successor.raft_id, &member).transfer(request).await
     }
 
     /// Reads the state linearizably. Only the leader can.

@@ -4,11 +4,16 @@
 //! one epoch to the next appointment, and adds the fault of a director that could not report its own end.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use plinth_api::director::FaultyNode;
 use plinth_api::node_faults::NodeFaults;
 use plinth_types::{Epoch, NodeId};
 use tokio::time::Instant;
+
+/// A copy is dropped after this time without an update. Only a director readmits nodes, and it reports nothing once its table
+/// is empty, so a coordinator that has missed the last reports would otherwise keep an exclusion for ever.
+const LIFE: Duration = Duration::from_secs(30);
 
 /// Owns the table. It outlasts epochs and terms, but not the process.
 pub(crate) struct FaultTable {
@@ -19,6 +24,8 @@ pub(crate) struct FaultTable {
 #[derive(Default)]
 struct TableState {
     faults: NodeFaults,
+    /// The time of the last update, since the origin.
+    updated: Duration,
     /// The last epoch that this coordinator has ended. Its director may have been cut off, and would blame the wrong node.
     ended: Epoch,
 }
@@ -29,14 +36,25 @@ impl FaultTable {
     }
 
     fn lock(&self) -> MutexGuard<'_, TableState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.origin.elapsed() > state.updated + LIFE {
+            state.faults = NodeFaults::default();
+        }
+        state
+    }
+
+    fn update(&self, change: impl FnOnce(&mut NodeFaults, Duration)) {
+        let (mut state, now) = (self.lock(), self.origin.elapsed());
+        change(&mut state.faults, now);
+        state.updated = now;
     }
 
     /// Takes over the table of the director of `epoch`, unless that epoch has ended.
     pub(crate) fn replace(&self, epoch: Epoch, nodes: &[FaultyNode]) {
         let mut state = self.lock();
         if epoch > state.ended {
-            state.faults = NodeFaults::inherit(nodes, self.origin.elapsed());
+            state.updated = self.origin.elapsed();
+            state.faults = NodeFaults::inherit(nodes, state.updated);
         }
     }
 
@@ -45,17 +63,23 @@ impl FaultTable {
         state.ended = state.ended.max(epoch);
     }
 
+    /// Drops the verdicts of a deposed leader, which may have been the one that was cut off. The director's next report
+    /// replaces them.
+    pub(super) fn reset(&self) {
+        *self.lock() = TableState::default();
+    }
+
     pub(super) fn clear(&self) {
         self.lock().faults = NodeFaults::default();
     }
 
     pub(super) fn warn(&self, node: &NodeId, reason: String) {
-        self.lock().faults.warn(node, reason, self.origin.elapsed());
+        self.update(|faults, now| faults.warn(node, reason, now));
     }
 
     pub(super) fn exclude(&self, node: &NodeId, reason: String) {
         tracing::warn!(%node, reason, "the node is excluded");
-        self.lock().faults.exclude(node, reason, self.origin.elapsed());
+        self.update(|faults, now| faults.exclude(node, reason, now));
     }
 
     /// Returns the excluded nodes. The node with the latest fault is last.
@@ -81,6 +105,19 @@ mod tests {
         table.replace(Epoch(7), &[]);
         assert_eq!(table.excluded(), [node]);
         table.replace(Epoch(8), &[]);
+        assert!(table.excluded().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_exclusion_lasts_only_while_a_director_repeats_it() {
+        let (table, node) = (FaultTable::new(), "node-1".parse::<NodeId>().unwrap());
+        table.exclude(&node, "it was silent".to_owned());
+        tokio::time::sleep(LIFE / 2).await;
+        table.replace(Epoch(8), &table.hand_over());
+
+        tokio::time::sleep(LIFE * 3 / 4).await;
+        assert_eq!(table.excluded(), [node]);
+        tokio::time::sleep(LIFE / 2).await;
         assert!(table.excluded().is_empty());
     }
 }

@@ -11,13 +11,15 @@ use plinth_service::{Context, KnownCoordinators};
 use plinth_types::Epoch;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::config::{COORDINATOR_LIMIT, RECORD_LIMIT, RETRY};
 
 /// The time for which calls prefer the appointing leader. If it is later removed from the group, it keeps responding
 /// with a list of nodes that no foreman updates.
 const LEADER_PREFERENCE: Duration = Duration::from_secs(3);
+/// The least time that a message has to reach the other coordinators, once one of them has confirmed it.
+const STRAGGLER_WAIT: Duration = Duration::from_millis(20);
 
 /// The coordinators. Any of them answers for the group, or says that it can't.
 pub(crate) struct Coordinators {
@@ -110,8 +112,8 @@ impl Coordinators {
         while calls.next().await.is_some() {}
     }
 
-    /// Sends a message to all coordinators at once, so that a silent one delays nothing. Returns true as soon as one of them
-    /// responds for the group.
+    /// Sends a message to all coordinators at once, so that a silent one delays nothing. Returns true shortly after one of
+    /// them has responded for the group.
     pub(crate) async fn tell_any<Req: Serialize>(
         &self,
         endpoint: Endpoint<Req, Nothing>,
@@ -119,9 +121,13 @@ impl Coordinators {
         epoch: Epoch,
         limit: Duration,
     ) -> bool {
+        let began = Instant::now();
         let mut calls = self.call_each(&endpoint, message, epoch, limit);
         while let Some(is_ok) = calls.next().await {
             if is_ok {
+                // Dropping the other calls would cancel those that are still connecting.
+                let rest = async { while calls.next().await.is_some() {} };
+                let _ = timeout(began.elapsed().max(STRAGGLER_WAIT), rest).await;
                 return true;
             }
         }
