@@ -266,6 +266,15 @@ pub struct Health {
     pub missing: Vec<ServiceName>,
 }
 
+/// A request that the foreman returns unchanged, to show that large packets pass in both directions.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Echo {
+    /// Any text.
+    pub padding: String,
+}
+
+/// `POST /v1/echo`. Releases before 0.4 lack it.
+pub const ECHO: Endpoint<Echo, Echo> = Endpoint::post("/v1/echo");
 /// `GET /v1/workers`.
 pub const WORKERS: Endpoint<WorkersQuery, Workers> = Endpoint::get("/v1/workers");
 /// `POST /v1/workers`.

@@ -27,7 +27,7 @@ pub const UNRESPONSIVE: &str = "network.unresponsive";
 /// The fault point of a process that can be called, but whose connections to other hosts are refused.
 pub const NO_OUTGOING: &str = "network.no_outgoing";
 
-/// The fault point of a process behind a wrong MTU: a connection from another host hangs at its first large packet.
+/// The fault point of a process behind a wrong MTU: a connection with another host hangs at the first large packet that arrives.
 pub const DROP_LARGE: &str = "network.drop_large";
 /// The most bytes that pass [`DROP_LARGE`] at once.
 const SMALL_PACKET: usize = 1_400;
@@ -106,7 +106,7 @@ impl Network for SimulatedNetwork {
             self.trace.record(&self.host, "connect", &[address.as_bytes(), outcome]);
             TracedStream::boxed(
                 stream?,
-                None,
+                (Arc::clone(&self.faults), Side::Made),
                 self.traffic.clone(),
                 self.processor.clone(),
                 &self.trace,
@@ -137,7 +137,7 @@ impl Accept for SimulatedListener {
         async move {
             let (stream, from) = self.inner.accept().await?;
             self.trace.record(&self.host, "accept", &[from.to_string().as_bytes()]);
-            let faults = Some(Arc::clone(&self.faults));
+            let faults = (Arc::clone(&self.faults), Side::Accepted);
             Ok((
                 TracedStream::boxed(stream, faults, None, self.processor.clone(), &self.trace)?,
                 from,
@@ -151,12 +151,19 @@ impl Accept for SimulatedListener {
     }
 }
 
+/// How a process came by its end of a connection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Side {
+    Made,
+    Accepted,
+}
+
 /// A connection whose bytes are traced, as they are handed to the network and as they are taken from it.
 struct TracedStream {
     inner: TcpStream,
     ends: String,
-    /// What can befall a connection that was accepted.
-    faults: Option<Arc<dyn Faults>>,
+    faults: Arc<dyn Faults>,
+    side: Side,
     is_lost: bool,
     is_remote: bool,
     /// True once a packet has been dropped. Nothing after it is delivered.
@@ -174,7 +181,7 @@ struct TracedStream {
 impl TracedStream {
     fn boxed(
         inner: TcpStream,
-        faults: Option<Arc<dyn Faults>>,
+        (faults, side): (Arc<dyn Faults>, Side),
         traffic: Option<Traffic>,
         processor: Option<Processor>,
         trace: &Trace,
@@ -188,6 +195,7 @@ impl TracedStream {
             inner,
             ends,
             faults,
+            side,
             is_lost: false,
             is_remote,
             is_stuck: false,
@@ -211,8 +219,9 @@ impl TracedStream {
         Poll::Ready(())
     }
 
+    /// Checks a fault point that affects only accepted connections.
     fn fires(&self, point: &'static str) -> bool {
-        self.faults.as_ref().is_some_and(|faults| faults.fires(point))
+        self.side == Side::Accepted && self.faults.fires(point)
     }
 }
 
@@ -236,7 +245,7 @@ impl AsyncRead for TracedStream {
         let before = buffer.filled().len();
         let outcome = ready!(Pin::new(&mut self.inner).poll_read(cx, buffer));
         let is_large = buffer.filled().len() - before > SMALL_PACKET;
-        if is_large && self.is_remote && self.fires(DROP_LARGE) {
+        if is_large && self.is_remote && self.faults.fires(DROP_LARGE) {
             buffer.set_filled(before);
             self.is_stuck = true;
             return Poll::Pending;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::extract::State;
 use plinth_api::foreman::{
-    AnnounceResponse, Announcement, CreateWorker, Deleted, Health, HealthQuery, RetireWorker,
+    AnnounceResponse, Announcement, CreateWorker, Deleted, Echo, Health, HealthQuery, RetireWorker,
     Worker, WorkerState, Workers, WorkersQuery,
 };
 use plinth_api::{ErrorCode, Nothing, Problem};
@@ -40,6 +40,7 @@ fn routes_of() -> Routes<Handle> {
         )
         .service(routes!(retire).fails(WORKER).fails(&[ErrorCode::NotFound, ErrorCode::StaleEpoch]))
         .service(routes!(announce).fails(WORKER))
+        .service(routes!(echo))
 }
 
 pub(crate) fn routes(handle: Handle) -> Routes {
@@ -50,6 +51,13 @@ pub(crate) fn routes(handle: Handle) -> Routes {
 #[must_use]
 pub fn openapi() -> utoipa::openapi::OpenApi {
     shared_routes().openapi()
+}
+
+/// Returns the request, so that the caller can test the network with large packets.
+#[utoipa::path(post, path = "/v1/echo", tag = "foreman", request_body = Echo,
+    responses((status = 200, body = Echo)))]
+async fn echo(Json(request): Json<Echo>) -> Json<Echo> {
+    Json(request)
 }
 
 /// Lists the node's workers.

@@ -39,8 +39,8 @@ pub(crate) enum Evidence {
     Died(ServiceRef),
     /// A process does not respond, but nothing else points to its node.
     Unresponsive(ServiceRef),
-    /// A component has exited because this peer failed it.
-    FailedPeer(ServiceRef),
+    /// The component `caller` has exited because `peer` failed it.
+    FailedPeer { caller: ServiceRef, peer: ServiceRef },
 }
 
 impl Fatal {
@@ -85,7 +85,9 @@ impl Fatal {
     /// be cut off.
     pub(crate) fn exited(service: &ServiceRef, reason: &str, suspects: Vec<ServiceRef>) -> Fatal {
         let mut fatal = Fatal::of(service, format_args!("exited: {reason}"));
-        fatal.evidence = suspects.first().cloned().map(Evidence::FailedPeer).map(Box::new);
+        if let Some(peer) = suspects.first().cloned() {
+            fatal = fatal.with(Evidence::FailedPeer { caller: service.clone(), peer });
+        }
         fatal.suspects.extend(suspects);
         fatal
     }

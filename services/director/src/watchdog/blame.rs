@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use futures::future::join;
 use plinth_api::commit_proxy::Peer;
 use plinth_api::common::INFO;
 use plinth_api::{Nothing, log};
 use plinth_types::{NodeId, ServiceKind, ServiceRef};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
+use super::syncs::SLOW_MS;
 use crate::config::{PROBE_LIMIT, SUSPECT_PROBE_LIMIT};
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::{Evidence, Fatal};
@@ -25,7 +27,7 @@ pub(crate) async fn blame(ctx: &EpochContext, fatal: &Fatal) {
         }
         Some(Evidence::Died(service)) => exclude_if_down(ctx, &service.node).await,
         Some(Evidence::Unresponsive(service)) => warn(ctx, service),
-        Some(Evidence::FailedPeer(service)) => blame_peer(ctx, service).await,
+        Some(Evidence::FailedPeer { caller, peer }) => blame_peer(ctx, caller, peer).await,
     }
 }
 
@@ -43,28 +45,63 @@ async fn exclude_if_down(ctx: &EpochContext, node: &NodeId) {
     }
 }
 
-/// Finds out why a service has failed the commit proxy.
-async fn blame_peer(ctx: &EpochContext, service: &ServiceRef) {
+/// The state of a service that has failed the commit proxy.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PeerState {
+    /// The process no longer exists.
+    Gone,
+    /// The service has a reason of its own to refuse commits, such as a later epoch or a full disk.
+    Refusing,
+    SlowDisk,
+    /// The service is silent, or shows no reason for the failure.
+    Unexplained,
+}
+
+/// Finds out why `service` has failed the commit proxy `caller`.
+async fn blame_peer(ctx: &EpochContext, caller: &ServiceRef, service: &ServiceRef) {
     let Some(pid) = ctx.live.directory().pid_of(service).cloned() else { return };
     let peer = Peer { service: service.clone(), pid };
+    let asked = timeout(SUSPECT_PROBE_LIMIT, peer_state(ctx, &peer));
+    let (state, is_caller_slow) = join(asked, is_own_node_and_slow(ctx, &caller.node)).await;
 
-    let is_log = service.kind() == ServiceKind::Log;
-    let is_serving = async {
-        if is_log {
-            let status = ctx.call(&peer, log::STATUS, &Nothing {}, PROBE_LIMIT).await;
-            status.map(|it| it.locked == ctx.epoch && it.open && !it.disk_full)
-        } else {
-            ctx.call(&peer, INFO, &Nothing {}, PROBE_LIMIT).await.map(|it| it.epoch == ctx.epoch)
+    match state.unwrap_or(PeerState::Unexplained) {
+        PeerState::Gone => exclude_if_down(ctx, &service.node).await,
+        PeerState::Refusing => {}
+        // A starved proxy misses its deadlines with healthy peers too.
+        PeerState::Unexplained if is_caller_slow => {
+            ctx.health.exclude(&caller.node, "it responds slowly".to_owned());
         }
-    };
-
-    match timeout(SUSPECT_PROBE_LIMIT, is_serving).await {
-        Ok(Err(_)) => exclude_if_down(ctx, &service.node).await,
-        Ok(Ok(false)) => {}
+        PeerState::Unexplained if service.kind() != ServiceKind::Log => warn(ctx, service),
         // The log's disk hangs, or its network loses packets. The tests will tell which.
-        Ok(Ok(true)) | Err(_) if is_log => {
+        PeerState::SlowDisk | PeerState::Unexplained => {
             ctx.health.exclude(&service.node, format!("{service} did not acknowledge a commit"));
         }
-        Ok(Ok(true)) | Err(_) => warn(ctx, service),
     }
+}
+
+async fn peer_state(ctx: &EpochContext, peer: &Peer) -> PeerState {
+    if peer.service.kind() != ServiceKind::Log {
+        return match ctx.call(peer, INFO, &Nothing {}, PROBE_LIMIT).await {
+            Ok(info) if info.epoch == ctx.epoch => PeerState::Unexplained,
+            Ok(_) => PeerState::Refusing,
+            Err(_) => PeerState::Gone,
+        };
+    }
+
+    match ctx.call(peer, log::STATUS, &Nothing {}, PROBE_LIMIT).await {
+        Ok(it) if it.locked != ctx.epoch || !it.open || it.disk_full => PeerState::Refusing,
+        Ok(it) if it.syncs.latest_ms() >= SLOW_MS => PeerState::SlowDisk,
+        Ok(_) => PeerState::Unexplained,
+        Err(_) => PeerState::Gone,
+    }
+}
+
+/// Returns true if `node` is the director's own, and is slow to respond even to itself. No network is involved then.
+async fn is_own_node_and_slow(ctx: &EpochContext, node: &NodeId) -> bool {
+    let (nodes, began) = (ctx.nodes(), Instant::now());
+    let own = nodes.node(node).filter(|_| *node == ctx.service.service().node);
+    let Some(report) = own else { return false };
+
+    contact(ctx, &report.foreman, SUSPECT_PROBE_LIMIT).await;
+    began.elapsed() >= SUSPECT_PROBE_LIMIT
 }

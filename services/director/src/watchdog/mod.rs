@@ -1,9 +1,10 @@
 //! Supplies the evidence about the nodes' health, and keeps the coordinators informed of it.
 //!
-//! [`blame()`] names the node that has ended an epoch. While an epoch lasts, a task looks for slow disks and tests the excluded
-//! nodes. The rules are in [`plinth_api::node_faults`].
+//! [`blame()`] names the node that has ended an epoch. While an epoch lasts, tasks look for slow disks and lost packets, and
+//! test the excluded nodes. The rules are in [`plinth_api::node_faults`].
 
 mod blame;
+mod packets;
 mod probation;
 mod syncs;
 
@@ -11,8 +12,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use plinth_api::handover::has_role;
 use plinth_api::node_faults::{FaultsReport, REPORT_FAULTS};
 use plinth_system_config::NodeState;
+use plinth_types::NodeId;
 use tokio::time::sleep;
 
 use self::syncs::Syncs;
@@ -26,11 +29,13 @@ use crate::epoch::plan::Plan;
 pub(crate) use self::blame::blame;
 
 const PERIOD: Duration = Duration::from_secs(1);
+const PACKETS_PERIOD: Duration = Duration::from_millis(500);
 
 /// Starts the tasks that run until the epoch ends.
 pub(crate) fn start(ctx: &EpochContext, current: &CurrentPlan) {
     let scope = ctx.service.scope();
     drop(scope.spawn("watchdog", patrol(ctx.clone(), current.clone())));
+    drop(scope.spawn("testing packets", watch_packets(ctx.clone(), current.clone())));
     drop(scope.spawn("reporting faults", report_faults(ctx.clone())));
 }
 
@@ -39,28 +44,37 @@ async fn patrol(ctx: EpochContext, current: CurrentPlan) {
         sleep(ctx.service.runtime().until_tick(PERIOD)).await;
         let plan = Arc::clone(&current.borrow());
         let syncs = Syncs::of(&ctx, &plan).await;
-        if let Err(fatal) = leave_slow_disk(&ctx, &syncs) {
-            return ctx.fail(fatal);
+        if let Some((log, ms)) = syncs.persistently_slow()
+            && should_leave(&ctx, &plan, &log.node, slow_disk(ms))
+        {
+            ctx.mark("director.leaves_slow_disk");
+            return ctx.fail(Fatal::of(log, format_args!("takes {ms} ms or more for each sync")));
         }
         test_excluded(&ctx, &plan, &syncs).await;
     }
 }
 
-/// Excludes the node of a slow log. The error is the reason to end the epoch.
-fn leave_slow_disk(ctx: &EpochContext, syncs: &Syncs) -> Result<(), Fatal> {
-    let Some((log, ms)) = syncs.persistently_slow() else { return Ok(()) };
-    // A log that was recruited in spite of its exclusion had no replacement, and the next epoch would have none.
-    if ctx.health.excluded().contains(&log.node) {
-        return Ok(());
+async fn watch_packets(ctx: EpochContext, current: CurrentPlan) {
+    let mut turn = 0;
+    loop {
+        sleep(ctx.service.runtime().until_tick(PACKETS_PERIOD)).await;
+        let plan = Arc::clone(&current.borrow());
+        if let Some(node) = packets::find_narrow_node(&ctx, &plan, turn).await
+            && should_leave(&ctx, &plan, &node, packets::REASON.to_owned())
+        {
+            ctx.mark("director.leaves_narrow_node");
+            return ctx.fail(Fatal::new(format!("{node} loses large packets")));
+        }
+        turn += 1;
     }
+}
 
-    // The epoch ends only if the next one can do without the node.
-    ctx.health.exclude(&log.node, slow_disk(ms));
-    if !ctx.health.avoided(&ctx.nodes()).contains(&log.node) {
-        return Ok(());
-    }
-    ctx.mark("director.leaves_slow_disk");
-    Err(Fatal::of(log, format_args!("takes {ms} ms or more for each sync")))
+/// Excludes an impaired node. Returns true if the epoch should end, because it uses the node and the next one would not.
+fn should_leave(ctx: &EpochContext, plan: &Plan, node: &NodeId, reason: String) -> bool {
+    // A node that was recruited in spite of its exclusion had no replacement, and the next epoch would have none.
+    ctx.health.exclude_once(node, reason)
+        && has_role(plan.layout(), node)
+        && ctx.health.avoided(&ctx.nodes()).contains(node)
 }
 
 async fn test_excluded(ctx: &EpochContext, plan: &Plan, syncs: &Syncs) {

@@ -5,21 +5,24 @@ use std::time::Duration;
 use plinth_api::commit_proxy::Peer;
 use plinth_api::foreman::NodeReport;
 use plinth_api::node_faults::{TestResult, is_gone};
+use plinth_api::resources::NodeResources;
 use plinth_api::{ErrorCode, Nothing, log};
 use plinth_types::{NodeId, ServiceKind, ServiceRef};
 use tokio::time::Instant;
 
+use super::packets::{self, Path};
 use super::syncs::{SLOW_MS, Syncs};
 use crate::config::{LOCK_LIMIT, PROBE_LIMIT};
 use crate::epoch::context::EpochContext;
 use crate::epoch::health::slow_disk;
 use crate::epoch::plan::Plan;
+use crate::epoch::registry::Registry;
 use crate::epoch::standby::{Contact, contact, probe_log};
 
 /// A probe may take this many times as long as a request to the epoch's logs: it may open two connections, and it is large.
 const PROBE_ROUND_TRIPS: u32 = 8;
 
-/// Tests a node's foreman, and through its logs its disk, its processor and its connections.
+/// Tests a node's foreman, network and processor, and through its logs its disk and its connections.
 pub(super) async fn test(
     ctx: &EpochContext,
     plan: &Plan,
@@ -35,6 +38,12 @@ pub(super) async fn test(
         Contact::Gone => return TestResult::Down,
         Contact::Silent => return TestResult::Failed("it does not respond".to_owned()),
     }
+    if packets::test(ctx, &report.foreman).await == Path::Narrow {
+        return TestResult::Failed(packets::REASON.to_owned());
+    }
+    if let Some(percent) = starvation(&nodes, node) {
+        return TestResult::Slow(format!("it waits for a processor {percent}% of the time"));
+    }
 
     // A recovery excludes the node again if the last sync of any of its logs was slow, so each one needs a new sync.
     for log in running_logs(report) {
@@ -44,6 +53,15 @@ pub(super) async fn test(
         }
     }
     TestResult::Passed
+}
+
+/// Returns how much a node waits for a processor, if that is far more than any other node does. Such a node may well pass a
+/// single request, and still fail under the load of commits.
+fn starvation(nodes: &Registry, node: &NodeId) -> Option<u32> {
+    let wait = |report: &NodeReport| report.resources.map(|it| it.cpu_wait_percent);
+    let own = wait(nodes.node(node)?)?;
+    let others = nodes.nodes().filter(|report| report.node != *node).filter_map(wait).max()?;
+    (own >= NodeResources::STARVED_PERCENT.max(2 * others)).then_some(own)
 }
 
 fn running_logs(report: &NodeReport) -> Vec<Peer> {
@@ -87,8 +105,26 @@ async fn explain_timeout(ctx: &EpochContext, log: &Peer) -> TestResult {
         Ok(status) if status.syncs.latest_ms() >= SLOW_MS => {
             TestResult::Slow(slow_disk(status.syncs.latest_ms()))
         }
-        Ok(_) => TestResult::Failed("it responds only to small requests".to_owned()),
+        Ok(_) => TestResult::Failed(packets::REASON.to_owned()),
         // The foreman has responded, so only this process hangs. Another log can be started beside it.
         Err(_) => TestResult::Passed,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::samples::node;
+
+    #[test]
+    fn a_node_is_starved_only_if_the_others_are_not() {
+        let first_of = |waits: [u32; 2]| {
+            let reports = ["node-1", "node-2"].into_iter().zip(waits).map(|(name, wait)| {
+                let resources = NodeResources { cpu_wait_percent: wait, ..Default::default() };
+                NodeReport { resources: Some(resources), ..node(name, name, &[]) }
+            });
+            starvation(&Registry::new(reports.collect()), &"node-1".parse().unwrap())
+        };
+        assert_eq!([[90, 10], [90, 60], [40, 0]].map(first_of), [Some(90), None, None]);
     }
 }
