@@ -67,6 +67,11 @@ pub(super) async fn find_narrow_node(
     plan: &Plan,
     turn: usize,
 ) -> Option<NodeId> {
+    // A deliberate fault: only failed commits reveal such a node.
+    if ctx.service.runtime().fault("director.sends_no_echoes") {
+        return None;
+    }
+
     let foremen = foremen(ctx, plan);
     let has_proxy = |node: &NodeId| plan.layout().commit_proxies.iter().any(|it| it.node == *node);
     let in_turn = foremen.keys().nth(turn % foremen.len().max(1))?;

@@ -1,8 +1,7 @@
 //! Bounds the pause in commits when one node fails, for each role of that node and each kind of fault.
 //!
-//! Every trial has a new cluster, and a writer that uses the gateway of a healthy node. The control
-//! `coordinator.forgets_faults` withholds the nodes' faults from each new director. Where that costs too little to exceed a
-//! bound, because a dead node refuses at once or distance dominates, the control is a director that lingers in each phase.
+//! Every trial has a new cluster, and a writer that uses the gateway of a healthy node. Each bound has a control in which the
+//! director lingers in every phase. Further controls withhold the nodes' faults from each new director.
 
 use std::cell::RefCell;
 use std::fmt::Write as _;
@@ -23,16 +22,23 @@ use crate::testbed::Testbed;
 const LAYOUT: Endpoint<Nothing, LiveLayout> = Endpoint::get("/v1/layout");
 const FORGETS: &str = "coordinator.forgets_faults";
 const LINGERS: &str = "director.lingers";
+const NO_ECHOES: &str = "director.sends_no_echoes";
 
 const NEAR: Duration = ms(2);
 const FAR: Duration = ms(70);
 /// The round trips that detection, appointment, recovery and the client's retry may take together.
 const ROUND_TRIPS: u32 = 45;
-/// The longest time until the coordinators notice the loss of their leader. While every commit waits for every log, and the
-/// leader's node has one, that node's loss costs an election and then a recovery.
+
+/// The target for the pause after a node is killed.
+const RECOVERY: Duration = ms(300);
+/// What the target allows in addition, to notice a silent node.
+const SILENCE: Duration = ms(500);
+/// The longest time until the coordinators notice the loss of their leader.
 const ELECTION: Duration = ms(600);
 /// TCP stops sending after this time without an acknowledgement. Until then, a deaf node's heartbeats arrive.
 const RETRANSMISSION: Duration = ms(200);
+/// The default of `peer_timeout_ms`, and the director's question to the peer.
+const PEER_TIMEOUT: Duration = ms(1_100);
 
 const fn ms(count: u64) -> Duration {
     Duration::from_millis(count)
@@ -59,21 +65,29 @@ enum Fault {
     Deaf,
     /// The node cannot reach the director's node. The director's node cannot reach the leader's.
     Cut,
+    /// The node cannot reach that of a log, while the director reaches both.
+    CutFromLog,
 }
 
 const SILENT: [Fault; 3] = [Fault::Frozen, Fault::Deaf, Fault::Cut];
 const ALL: [Fault; 4] = [Fault::Killed, Fault::Frozen, Fault::Deaf, Fault::Cut];
 const SMALL: [Role; 3] = [Role::Log, Role::Director, Role::Leader];
+const PROXY_FAULTS: [Fault; 5] =
+    [Fault::Killed, Fault::Frozen, Fault::Deaf, Fault::Cut, Fault::CutFromLog];
 
+/// Returns the longest acceptable pause. The first two cases are the targets, and the others miss them.
 fn bound(role: Role, fault: Fault, round_trip: Duration) -> Duration {
-    let (recovery, silence) = (ms(300), ms(500));
-    let detection = match fault {
-        Fault::Killed => Duration::ZERO,
-        Fault::Frozen | Fault::Cut => silence,
-        Fault::Deaf => silence + RETRANSMISSION,
+    let detection = match (role, fault) {
+        (Role::Director | Role::Proxy | Role::Log, Fault::Killed) => Duration::ZERO,
+        (Role::Director | Role::Proxy | Role::Log, Fault::Frozen) | (_, Fault::Cut) => SILENCE,
+
+        // Every commit waits for the log on the leader's node, so that node's loss costs an election and then a recovery.
+        (Role::Leader, Fault::Killed | Fault::Frozen) => ELECTION,
+        // The heartbeats continue for a while, or for good.
+        (_, Fault::Deaf) => SILENCE + RETRANSMISSION,
+        (_, Fault::CutFromLog) => PEER_TIMEOUT,
     };
-    let election = if role == Role::Leader && fault != Fault::Cut { ELECTION } else { ms(0) };
-    detection.max(election) + recovery + ROUND_TRIPS * (round_trip - NEAR)
+    detection + RECOVERY + ROUND_TRIPS * (round_trip - NEAR)
 }
 
 /// A cluster with a writer, and the node that is to fail.
@@ -82,6 +96,8 @@ struct Trial {
     victim: NodeId,
     /// The other end of a cut.
     peer: NodeId,
+    /// A node with a log, which neither leads nor has the director.
+    log_node: NodeId,
     /// The node whose gateway the writer uses.
     entry: NodeId,
     first_epoch: Epoch,
@@ -104,14 +120,13 @@ impl Trial {
             assert!(stateless.all(|(_, service)| service.node == director), "{layout:?}");
         }
 
+        let mut logs = layout.logs.iter().map(|log| log.service.node.clone());
+        let log_node = logs.find(|node| *node != leader && *node != director).expect("a third");
         let victim = match role {
             Role::Leader => leader.clone(),
             Role::Director => director.clone(),
             Role::Proxy => layout.commit_proxies[0].node.clone(),
-            Role::Log => {
-                let mut logs = layout.logs.iter().map(|log| &log.service.node);
-                logs.find(|node| **node != leader && **node != director).expect("a third").clone()
-            }
+            Role::Log => log_node.clone(),
         };
         let peer = if victim == director { leader } else { director };
         let entry = testbed.other_than(&victim).into_iter().find(|node| *node != peer);
@@ -123,7 +138,7 @@ impl Trial {
         let commits = start_writer(&mut testbed, &entry);
         testbed.pass(ms(500) + 10 * round_trip);
         assert!(!commits.borrow().is_empty(), "the writer has not started");
-        Trial { testbed, victim, peer, entry, first_epoch: layout.epoch, commits }
+        Trial { testbed, victim, peer, log_node, entry, first_epoch: layout.epoch, commits }
     }
 
     /// Holds back all packets between the victim and the other nodes, or lets them pass again.
@@ -150,6 +165,7 @@ impl Trial {
                 self.set_frozen(true);
             }
             Fault::Cut => testbed.sim.hold(victim.as_str(), self.peer.as_str()),
+            Fault::CutFromLog => testbed.sim.hold(victim.as_str(), self.log_node.as_str()),
         }
     }
 
@@ -234,7 +250,7 @@ fn check(
             let bound = bound(role, fault, round_trip);
             let mut trial = Trial::start(nodes, round_trip, role, control);
             trial.inject(fault);
-            trial.testbed.pass(bound + ms(1_500));
+            trial.testbed.pass(bound + if control.is_some() { ms(200) } else { ms(1_500) });
 
             if (trial.pauses()[0] <= bound) != control.is_none() {
                 misses.push((role, fault));
@@ -260,7 +276,7 @@ fn pauses_are_short_on_six_nodes_if_one_with_a_log_fails() {
 
 #[test]
 fn pauses_are_short_on_six_nodes_if_that_of_the_proxy_fails() {
-    check(6, NEAR, &[Role::Proxy], &ALL, None);
+    check(6, NEAR, &[Role::Proxy], &PROXY_FAULTS, None);
 }
 
 #[test]
@@ -276,10 +292,19 @@ fn recoveries_that_forget_faults_wait_for_the_silent_node() {
 }
 
 #[test]
-fn slow_recoveries_exceed_the_other_bounds() {
-    check(3, NEAR, &SMALL, &[Fault::Killed], Some(LINGERS));
-    check(6, NEAR, &[Role::Proxy], &[Fault::Killed], Some(LINGERS));
-    check(3, FAR, &[Role::Log], &[Fault::Killed, Fault::Frozen], Some(LINGERS));
+fn slow_recoveries_exceed_the_bounds_on_three_nodes() {
+    check(3, NEAR, &SMALL, &ALL, Some(LINGERS));
+}
+
+#[test]
+fn slow_recoveries_exceed_the_bounds_on_six_nodes() {
+    check(6, NEAR, &SMALL, &ALL, Some(LINGERS));
+    check(6, NEAR, &[Role::Proxy], &PROXY_FAULTS, Some(LINGERS));
+}
+
+#[test]
+fn slow_recoveries_exceed_the_bounds_with_70_ms_between_nodes() {
+    check(3, FAR, &SMALL, &ALL, Some(LINGERS));
 }
 
 /// Lets a node fail for a second or two in every nine, for more than a minute.
@@ -332,41 +357,69 @@ fn cluster_that_forgets_faults_keeps_using_a_flapping_node() {
     assert!(trial.recoveries().len() > 3, "{}", trial.account());
 }
 
-/// Lets a follower's logs and storage drop large packets for 20 s.
-fn drop_large_packets(control: Option<&str>) -> Trial {
-    let mut trial = Trial::start(3, NEAR, Role::Log, control);
-    for kind in [ServiceKind::Log, ServiceKind::Storage] {
+/// Lets every process of a node drop large packets for 12 s, which is time enough for a wrong readmission.
+fn drop_large_packets(nodes: u32, role: Role, control: Option<&str>) -> Trial {
+    let mut trial = Trial::start(nodes, NEAR, role, control);
+    for kind in ServiceKind::ALL {
         for number in 1..10 {
             let service = format!("{kind}-{number}@{}", trial.victim);
             trial.testbed.world.faults().switch_on_at(&service, DROP_LARGE, When::Always);
         }
     }
-    trial.testbed.pass(ms(20_000));
+    trial.testbed.pass(ms(12_000));
     trial
 }
 
-#[test]
-fn node_that_drops_large_packets_pauses_commits_once_and_returns_when_repaired() {
-    let mut trial = drop_large_packets(None);
+fn large_packets_pause_commits_once(nodes: u32, role: Role) {
+    let mut trial = drop_large_packets(nodes, role, None);
     let (pauses, account) = (trial.pauses(), trial.account());
-    assert!(pauses[0] <= ms(1_500) && pauses[1] <= ms(300), "{account}");
+    println!("{account}");
+    assert!(pauses[0] <= ms(1_500) && pauses[1] <= RECOVERY, "{account}");
     assert_eq!(trial.recoveries().len(), 1, "{account}");
     let impairments = trial.impairments();
     assert!(impairments.iter().any(|it| it.contains("only to small requests")), "{impairments:?}");
 
+    // After the repair, the node is readmitted, and gets its log back if it had one.
     trial.testbed.world.faults().switch_off(DROP_LARGE);
+    let recoveries = if role == Role::Proxy { 1 } else { 2 };
     let deadline = trial.testbed.sim.elapsed() + ms(30_000);
-    while trial.recoveries().len() < 2 {
+    while trial.recoveries().len() < recoveries || !trial.impairments().is_empty() {
         assert!(trial.testbed.sim.elapsed() < deadline, "{}", trial.account());
         trial.testbed.pass(ms(1_000));
     }
-    assert_eq!(trial.impairments(), Vec::<String>::new());
 }
 
 #[test]
-fn cluster_that_forgets_faults_recruits_a_node_that_drops_large_packets() {
-    let trial = drop_large_packets(Some(FORGETS));
-    assert!(trial.pauses()[0] > ms(1_500), "{:?}", &trial.pauses()[..1]);
+fn followers_node_that_drops_large_packets_pauses_commits_once() {
+    large_packets_pause_commits_once(3, Role::Log);
+}
+
+#[test]
+fn leaders_node_that_drops_large_packets_pauses_commits_once() {
+    large_packets_pause_commits_once(3, Role::Leader);
+}
+
+#[test]
+fn directors_node_that_drops_large_packets_pauses_commits_once() {
+    large_packets_pause_commits_once(3, Role::Director);
+}
+
+#[test]
+fn proxys_node_that_drops_large_packets_pauses_commits_once() {
+    large_packets_pause_commits_once(6, Role::Proxy);
+}
+
+#[test]
+fn large_packets_stop_commits_without_the_faults_or_the_echoes() {
+    for (nodes, role, control) in [
+        (3, Role::Log, FORGETS),
+        (3, Role::Leader, FORGETS),
+        (3, Role::Director, NO_ECHOES),
+        (6, Role::Proxy, NO_ECHOES),
+    ] {
+        let pause = drop_large_packets(nodes, role, Some(control)).pauses()[0];
+        assert!(pause > ms(1_500), "{role:?}: {pause:?}");
+    }
 }
 
 #[test]
