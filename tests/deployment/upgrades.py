@@ -110,8 +110,13 @@ def check_rollback() -> None:
 def check_earlier_chart() -> None:
     """Secrets that are objects of the release leave it without being deleted. Those of others are left alone."""
     existing = applied(render({"users": {"ada": {}}}))
+    find(existing, "ConfigMap")["data"]["users.json"] = json.dumps({"ada": {"token_file": "tokens/ada"}})
+    upgraded = render_release({"users": {"ada": {}}}, existing)
+    copies = find(upgraded, "Secret", f"{NAME}-token-copies")["data"]
+    require(list(copies) == ["token-ada"], f"an upgrade from 0.3.0 has the token files {list(copies)}")
+
     for name in (NAME, f"{NAME}-user-ada"):
-        kept = find(render_release({"users": {"ada": {}}}, existing), "Secret", name)
+        kept = find(upgraded, "Secret", name)
         require(kept["data"] == find(existing, "Secret", name)["data"], f"an upgrade changes the Secret {name}")
         require(kept["metadata"]["annotations"] == {"helm.sh/resource-policy": "keep"}, f"Helm would delete {name}")
 

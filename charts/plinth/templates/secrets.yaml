@@ -84,12 +84,13 @@ another Secret, so they found a cluster with these copies of the generated token
 
 {{- /*
 A rollback runs the Jobs of an earlier revision, which name the token files of that time. When a token is revoked, its file
-therefore gets a new one, and so does its Secret if the chart has generated that.
+therefore gets a new one, and so does its Secret if the chart has generated that. The chart of 0.3.0 has other files, which
+its Jobs do not take from here.
 */}}
 {{- $applied := dig "data" "users.json" "{}" (lookup "v1" "ConfigMap" $namespace $name) | fromJson }}
 {{- range $user, $entry := omit $applied "anonymous" }}
 {{- $isRevoked := or (hasKey $.Values.users $user) (and $.Values.users $.Values.pruneUsers) }}
-{{- if and $isRevoked (not (has $entry.token_file $files)) }}
+{{- if and $isRevoked (hasPrefix "token-" $entry.token_file) (not (has $entry.token_file $files)) }}
 {{- $token := include "plinth.newToken" $ }}
 {{- $secret := print $name "-user-" $user }}
 {{- $data := (lookup "v1" "Secret" $namespace $secret).data | default dict }}
