@@ -152,9 +152,10 @@ impl Controller {
             .is_some_and(|it| !it.is_down && now - it.reported_at < LONG_PATIENCE)
     }
 
-    /// Returns true if a storage is falling behind or catching up, so that its backlog is of interest.
-    pub(crate) fn has_trailing(&self, now: Duration) -> bool {
-        self.storages.values().any(|storage| storage.is_trailing(now))
+    /// Returns the storages that are falling behind or catching up, whose backlogs are therefore of interest.
+    pub(crate) fn trailing(&self, now: Duration) -> BTreeSet<ServiceRef> {
+        let trailing = self.storages.iter().filter(|(_, storage)| storage.is_trailing(now));
+        trailing.map(|(service, _)| service.clone()).collect()
     }
 
     /// Returns the versions that commits wait for. `backlogged` are the storages for which the logs keep too much.

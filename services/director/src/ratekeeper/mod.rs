@@ -25,7 +25,7 @@ use plinth_system_config::StorageTeam;
 use plinth_types::{ServiceRef, Tag, Version};
 use tokio::time::{Instant, sleep_until};
 
-use self::backlogs::total_backlogs;
+use self::backlogs::{BacklogTrends, total_backlogs};
 use self::controller::{Controller, Report, StorageLoad, Teams, Verdict};
 use self::disks::DiskLimits;
 use crate::config_commit::CurrentPlan;
@@ -43,9 +43,6 @@ const LEAST_PERIOD: Duration = Duration::from_millis(40);
 const ROUND_PATIENCE: Duration = Duration::from_millis(100);
 /// How long a service may take to respond.
 const CALL_LIMIT: Duration = Duration::from_secs(2);
-/// Commits slow down for a storage once its backlog exceeds `max_log_backlog_bytes` divided by this. That is long before
-/// the distributor drops it, and bounds what a new log must copy in a recovery.
-const BACKLOG_DIVISOR: u64 = 4;
 
 /// The result of a call.
 enum Response {
@@ -72,6 +69,7 @@ struct Ratekeeper {
     disks_due: Instant,
     /// The last report of each log, while any storage trails its team.
     backlogs: BTreeMap<ServiceRef, Vec<log::MemberBacklog>>,
+    trends: BacklogTrends,
     room: DiskLimits,
     throttling: BTreeMap<ServiceRef, Throttling>,
     is_needed: bool,
@@ -90,6 +88,7 @@ pub(crate) fn start(ctx: &EpochContext, current: &CurrentPlan) {
         disks: BTreeMap::new(),
         disks_due: Instant::now(),
         backlogs: BTreeMap::new(),
+        trends: BacklogTrends::default(),
         room: DiskLimits::default(),
         throttling: BTreeMap::new(),
         is_needed: false,
@@ -223,7 +222,7 @@ impl Ratekeeper {
 
     /// Asks the logs for the storages' backlogs, unless every storage keeps up.
     fn ask_logs(&mut self, plan: &Plan) {
-        if !self.controller.has_trailing(self.started.elapsed()) {
+        if self.controller.trailing(self.started.elapsed()).is_empty() {
             self.backlogs.clear();
             return;
         }
@@ -237,14 +236,17 @@ impl Ratekeeper {
     }
 
     /// Returns the members for which the logs keep too much. Tags that a member is still copying do not count.
-    fn backlogged(&self, plan: &Plan) -> BTreeSet<ServiceRef> {
+    fn backlogged(&mut self, plan: &Plan) -> BTreeSet<ServiceRef> {
         let is_member = |report: &&log::MemberBacklog| {
             plan.layout().team(report.tag).iter().any(|member| member.store == report.store)
         };
         let totals = total_backlogs(self.backlogs.values().flatten().filter(is_member));
-        let limit = plan.parameters().max_log_backlog_bytes / BACKLOG_DIVISOR;
-        let over = totals.into_iter().filter(|(_, bytes)| *bytes > limit);
-        over.filter_map(|(store, _)| plan.members().remove(&store)).collect()
+
+        let trailing = self.controller.trailing(self.started.elapsed());
+        let members = plan.members().into_iter().filter(|(_, service)| trailing.contains(service));
+        let backlogs: BTreeMap<ServiceRef, u64> =
+            members.filter_map(|(store, service)| Some((service, *totals.get(&store)?))).collect();
+        self.trends.update(backlogs, plan.parameters().max_log_backlog_bytes)
     }
 
     fn judge_disks(&mut self, plan: &Plan) {
