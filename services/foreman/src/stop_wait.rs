@@ -18,7 +18,7 @@ use plinth_types::{NodeId, ServiceKind};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
-use self::turns::{Census, groups_of, is_cluster_stopping};
+use self::turns::{Census, OUTAGE_TIMEOUT, Stayers, groups_of};
 use crate::coordinators::Targets;
 use crate::handle::Message;
 
@@ -28,8 +28,6 @@ const REJOINED: Endpoint<Nothing, Nothing> = Endpoint::get("/rejoined");
 const POLL: Duration = Duration::from_millis(500);
 /// The time limit for each request of a survey.
 const ASK: Duration = Duration::from_secs(2);
-/// A cluster that has been out of service for this long is not waited for, since the restart may be its repair.
-const OUTAGE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The result of one survey.
 enum Verdict {
@@ -69,10 +67,11 @@ pub(crate) fn delay(
 
 async fn await_turn(context: &Context, coordinators: &Targets) {
     let (mut in_service_at, mut logged) = (Instant::now(), String::new());
+    let mut stayers = Stayers::default();
     loop {
         sleep(POLL).await;
         let targets = coordinators.borrow().clone();
-        match survey(context, &targets).await {
+        match survey(context, &targets, &mut stayers).await {
             Verdict::Stop => return,
             Verdict::Wait(reason) => {
                 if reason != logged {
@@ -90,19 +89,24 @@ async fn await_turn(context: &Context, coordinators: &Targets) {
 }
 
 /// Asks the first coordinator that responds. Each forwards to the leader, if there is one.
-async fn survey(context: &Context, coordinators: &[Target]) -> Verdict {
+async fn survey(context: &Context, coordinators: &[Target], stayers: &mut Stayers) -> Verdict {
     for coordinator in coordinators {
-        if let Some(verdict) = survey_through(context, coordinator).await {
+        if let Some(verdict) = survey_through(context, coordinator, stayers).await {
             return verdict;
         }
     }
     Verdict::Outage
 }
 
-async fn survey_through(context: &Context, coordinator: &Target) -> Option<Verdict> {
+async fn survey_through(
+    context: &Context,
+    coordinator: &Target,
+    stayers: &mut Stayers,
+) -> Option<Verdict> {
     let (own, peers) = (&context.service().node, context.peers());
     let reports = peers.call(coordinator, &NODES, &Nothing {}, None, ASK).await.ok()?.nodes;
-    if is_cluster_stopping(own, &reports) {
+    stayers.update(own, &reports, Instant::now());
+    if stayers.is_empty() {
         return Some(Verdict::Stop);
     }
 

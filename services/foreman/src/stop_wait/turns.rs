@@ -3,11 +3,16 @@
 //! A node may stop if the coordinators and each of its teams keep a majority without it. It never waits for what cannot
 //! happen: if all other members of a group are in service, the group is as strong as it will get.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use plinth_api::foreman::{NodeReport, WorkerState};
 use plinth_system_config::Recorded;
 use plinth_types::{NodeId, ServiceRef, StoreId};
+use tokio::time::Instant;
+
+/// A cluster that has been out of service for this long is not waited for, since the restart may be its repair.
+pub(super) const OUTAGE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Services of which a majority should stay in service.
 pub(super) struct Group {
@@ -30,9 +35,27 @@ pub(super) fn groups_of(recorded: &Recorded) -> Vec<Group> {
     coordinators.into_iter().chain(teams).collect()
 }
 
-/// Returns true if every other running node was signalled too, so that the whole cluster is meant to stop.
-pub(super) fn is_cluster_stopping(own: &NodeId, reports: &[NodeReport]) -> bool {
-    reports.iter().all(|it| it.node == *own || it.stopping || it.waits_to_stop)
+/// The other nodes that have not been signalled, each with the time at which its report was last seen.
+#[derive(Default)]
+pub(super) struct Stayers(BTreeMap<NodeId, Instant>);
+
+impl Stayers {
+    /// Records the current reports. A short gap in a node's reports does not make it leave.
+    pub(super) fn update(&mut self, own: &NodeId, reports: &[NodeReport], now: Instant) {
+        for report in reports.iter().filter(|it| it.node != *own) {
+            if report.stopping || report.waits_to_stop {
+                self.0.remove(&report.node);
+            } else {
+                self.0.insert(report.node.clone(), now);
+            }
+        }
+        self.0.retain(|_, seen_at| now < *seen_at + OUTAGE_TIMEOUT);
+    }
+
+    /// Returns true if every other running node was signalled too, so that the whole cluster is meant to stop.
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
 }
 
 /// The groups, and the state of the nodes that have their members.
@@ -130,7 +153,9 @@ mod tests {
 
         let may_stop = |own: &NodeId| {
             let census = Census { groups: &groups, reports: &reports, rejoined: rejoined.clone() };
-            is_cluster_stopping(own, &reports) || census.obstacle(own).is_none()
+            let mut stayers = Stayers::default();
+            stayers.update(own, &reports, Instant::now());
+            stayers.is_empty() || census.obstacle(own).is_none()
         };
         let waiting = reports.iter().filter(|it| it.waits_to_stop).map(|it| &it.node);
         waiting.filter(|node| may_stop(node)).map(|node| &node.as_str()["node-".len()..]).collect()
@@ -153,6 +178,18 @@ mod tests {
         assert_eq!(turns("+ww", &["012"]), "1");
         assert_eq!(turns("+++ww", &["012", "013", "024"]), "34");
         assert_eq!(turns("+++www", &["012", "345"]), "3");
+    }
+
+    #[test]
+    fn a_gap_in_the_reports_is_not_a_stop_of_the_cluster() {
+        let (own, began) = (report(2, 'w').node, Instant::now());
+        let mut stayers = Stayers::default();
+        stayers.update(&own, &[report(1, '+')], began);
+
+        stayers.update(&own, &[], began + OUTAGE_TIMEOUT / 2);
+        assert!(!stayers.is_empty());
+        stayers.update(&own, &[], began + OUTAGE_TIMEOUT);
+        assert!(stayers.is_empty());
     }
 
     #[test]
