@@ -6,8 +6,8 @@ import { redraw, value } from './state.js';
 import { el, note, utc } from './view.js';
 
 const PERIODS = {
-  hour: { ms: 3_600_000, ticks: ['60 min ago', '45', '30', '15', 'now'], name: 'the last hour' },
-  minutes: { ms: 300_000, ticks: ['5 min ago', '4', '3', '2', '1', 'now'], name: 'the last five minutes' },
+  hour: { ms: 3_600_000, ticks: ['−60 min', '−45', '−30', '−15', 'now'], name: 'the last hour' },
+  minutes: { ms: 300_000, ticks: ['−5 min', '−4', '−3', '−2', '−1', 'now'], name: 'the last five minutes' },
 };
 
 let period = PERIODS.hour;
@@ -87,7 +87,7 @@ export function chart({ title, series: whole, intervalMs, format, least, remark 
 
   return el('figure', { className: 'card chart' },
     el('figcaption', {}, el('h3', {}, title), time), legend,
-    el('div', { className: 'y-axis', ariaHidden: 'true' }, ...[top, top / 2, 0].map((tick) => el('span', {}, tick ? format(tick) : '0'))),
+    el('div', { className: 'y-axis', ariaHidden: 'true' }, ...[top, top / 2, 0].map((tick) => el('span', {}, tick ? format(tick).replace('.0 ', ' ') : '0'))),
     el('div', { className: 'plot', onpointermove, onpointerleave },
       svg('svg', { viewBox: '0 0 100 100', preserveAspectRatio: 'none', role: 'img', 'aria-label': label },
         svg('path', { class: 'grid', d: 'M0,0H100M0,50H100M0,100H100' }), ...recoveryMarks(), ...lines),

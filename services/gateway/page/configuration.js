@@ -2,13 +2,13 @@
 
 import { remark, table } from './report.js';
 import { errorOf, value, watch } from './state.js';
-import { duration, el, note, number, size, update } from './view.js';
+import { duration, el, note, number, rate, update } from './view.js';
 
 /** Returns a value in a larger unit, if its name has one. */
 function readable(name, amount) {
   if (name.endsWith('_ms')) return amount >= 1000 ? duration(amount / 1000) : '';
-  if (name.endsWith('_bytes_per_second')) return `${size(amount)}/s`;
-  return name.endsWith('_bytes') ? size(amount) : '';
+  if (!name.includes('_bytes') || amount < 2 ** 20) return '';
+  return `${rate(amount / 2 ** 20)} MiB${name.endsWith('_per_second') ? '/s' : ''}`;
 }
 
 function drawConfiguration() {

@@ -49,8 +49,7 @@ function tag({ kind, finding, ended, planned }) {
   return el('span', { className: `tag ${kind === 'recovery' && !planned ? 'info' : 'plain'}` }, kind);
 }
 
-export const briefEntry = (event) => el('li', {}, tag(event), el('span', { title: event.message }, event.message),
-  note(event.unix_ms === undefined ? 'now' : ago(event.unix_ms)));
+export const briefEntry = (event) => el('li', {}, tag(event), el('span', { title: event.message }, event.message), note(ago(event.unix_ms)));
 
 function entry(event) {
   const isRecovery = event.kind === 'recovery';

@@ -29,13 +29,15 @@ export function knownNodes() {
   return nodes.sort((a, b) => rank(a) - rank(b));
 }
 
+const processors = (millicores) => rate(millicores / 1000);
 const highest = (values) => (values.length ? Math.max(...values) : undefined);
 const timed = (time, limit, detail) => time !== undefined && { text: ms(time), isHigh: time >= limit, detail };
 
 /** Each column returns a node's `text`, and optionally a `detail`, a `share` for a bar, and whether the value `isHigh`. */
 const COLUMNS = {
   Processor: ({ resources: it }) => it && {
-    text: percent(it.cpu_millicores / it.cpu_limit_millicores), detail: `of ${rate(it.cpu_limit_millicores / 1000)}`, share: it.cpu_millicores / it.cpu_limit_millicores,
+    text: percent(it.cpu_millicores / it.cpu_limit_millicores), detail: `${processors(it.cpu_millicores)} of ${processors(it.cpu_limit_millicores)}`,
+    share: it.cpu_millicores / it.cpu_limit_millicores,
   },
   Waiting: ({ resources: it }) => it && {
     text: `${it.cpu_wait_percent}%`, share: it.cpu_wait_percent / 100, isHigh: it.cpu_wait_percent >= LIMITS.waitPercent,
@@ -91,19 +93,19 @@ function drawCharts() {
   const nodes = knownNodes();
   // With more nodes than colours, only those that need attention are told apart.
   const isFaint = (node, at) => (selectedName() ? node.name !== selectedName() : nodes.length > COLOURS && (!node.tone || at >= COLOURS));
-  const of = (title, field, format, least, now) => chart({
+  const of = (title, field, format, least, now, unit = 1) => chart({
     title, intervalMs, format, least,
     series: nodes.map((node, at) => ({
       name: node.name, colour: node.colour, isFaint: isFaint(node, at), now: node.resources && now(node),
-      values: histories.find((it) => it.node === node.name)?.[field] ?? [],
+      values: histories.find((it) => it.node === node.name)?.[field].map((sample) => sample && sample * unit) ?? [],
     })).sort((a, b) => byName(a.name, b.name)),
   });
 
   update('node-charts',
-    of('Processors used', 'cpu_millicores', (millicores) => rate(millicores / 1000), 100, (node) => node.resources.cpu_millicores),
+    of('Processors used', 'cpu_millicores', processors, 100, (node) => node.resources.cpu_millicores),
     of('Waiting for a processor', 'cpu_wait_percent', (share) => `${share}%`, 100, (node) => node.resources.cpu_wait_percent),
     of('Disk sync', 'sync_ms', ms, 10, syncMs),
-    of('Memory', 'memory_mib', (mib) => `${number(Math.round(mib))} MiB`, 100, (node) => node.resources.memory_bytes / 2 ** 20));
+    of('Memory', 'memory_mib', size, 1e8, (node) => node.resources.memory_bytes, 2 ** 20));
 }
 
 /** The services that the current epoch uses. Other sequencers, proxies, resolvers, logs and storages are on standby. */

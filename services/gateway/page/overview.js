@@ -17,11 +17,13 @@ define('history', () => readHistory(`/v1/events?limit=${ROWS}`), 5);
 function drawAttention() {
   const items = allItems();
   const isUnchecked = current('top')?.redacted || needsToken(errorOf('leases'));
+  // A long list is folded, so that all of it is in sight.
+  const opened = items.length <= 2 ? items.length : items.length <= 4 ? 1 : 0;
   const calm = current('status') && el('div', { className: 'calm' }, el('b', {}, 'Nothing needs attention'),
     remark(`The cluster reports no problem, and no machine${isUnchecked ? '' : ', key or lock'} stands out.`));
 
   update('attention-note', items.length ? `${items.length}` : '');
-  update('attention-list', items.length ? el('ul', {}, ...items.map((item, at) => drawItem(item, at === 0 && items.length <= 3 || items.length <= 2))) : calm,
+  update('attention-list', items.length ? el('ul', {}, ...items.map((item, at) => drawItem(item, at < opened))) : calm,
     isUnchecked && current('status') && tokenHint("Some hot keys and locks are visible only with the administrator's token."));
 }
 
@@ -40,7 +42,7 @@ function drawFigures() {
       disk ? `used on ${disk.service.split('@')[1]}` : 'of logs and storages', address('nodes')),
     figure('Storage lag', rate ? ms(lag) : '–', 'of the slowest storage', address('nodes')),
     figure('Rate limit', rate?.per_second ? `${number(rate.per_second)}/s` : rate ? 'none' : '–', 'for commits', address('activity')),
-    figure('Backup', backup, continuous?.latest ? 'behind the cluster' : 'continuous', address('backup')));
+    figure('Backup', backup, continuous?.latest ? 'behind the cluster' : continuous ? 'no snapshot yet' : current('backup') && 'no continuous backup', address('backup')));
 }
 
 function drawNodes() {
@@ -50,11 +52,12 @@ function drawNodes() {
 }
 
 function drawEvents() {
-  const entries = timeline(value('history') ?? { events: [] }).slice(0, ROWS);
+  // The ongoing findings are at the top of this view already.
+  const entries = timeline(value('history') ?? { events: [] }).filter((event) => event.unix_ms !== undefined).slice(0, ROWS);
   update('overview-events', entries.length ? el('ol', { className: 'brief' }, ...entries.map(briefEntry)) : remark('No events are known.'));
 }
 
 watch(['overview'], ['status', 'top', 'leases'], drawAttention);
 watch(['overview'], ['status', 'health', 'shards', 'backup'], drawFigures);
 watch(['overview'], ['status', 'nodes', 'health'], drawNodes);
-watch(['overview'], ['status', 'history', 'recoveries'], drawEvents);
+watch(['overview'], ['history', 'recoveries'], drawEvents);

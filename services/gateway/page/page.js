@@ -16,7 +16,7 @@ import './users.js';
 import { needsToken } from './api.js';
 import { startRouter } from './router.js';
 import { current, errorOf, receivedAt, value, watch } from './state.js';
-import { $, ago, plural, spaced, update } from './view.js';
+import { $, ago, el, plural, spaced, update } from './view.js';
 
 const TONES = { ready: 'good', degraded: 'warn', recovering: 'warn', 'needs a token': 'warn', loading: 'soft' };
 
@@ -44,5 +44,5 @@ function drawHeader() {
 }
 
 watch(null, ['status', 'health'], drawHeader);
-watch(null, ['info'], () => value('info') && update('source', `Served by ${value('info').service}`));
+watch(null, ['info'], () => value('info') && update('source', 'Served by', el('br'), value('info').service));
 startRouter();

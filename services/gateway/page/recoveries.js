@@ -3,8 +3,8 @@
 import { value } from './state.js';
 import { el, ms, spaced } from './view.js';
 
-const COLOURS = 8;
-const LONGEST = 3;
+/** The colours of the longest phases, which the legend names. The others are grey. */
+const COLOURS = ['colour-0', 'colour-2', 'colour-4'];
 
 const isTimed = (phase) => phase.duration_ms !== null && phase.name !== 'fully_recovered';
 
@@ -17,10 +17,9 @@ function trace(id) {
 
 /** Returns a bar that runs from the appointment of the director until commits were accepted, with its longest phases. */
 export function drawPhases(recovery) {
-  const phases = recovery.phases.filter(isTimed).map((phase, at) => ({
-    ...phase, className: `colour-${at % COLOURS}`, text: `${spaced(phase.name)} ${ms(phase.duration_ms)}`,
-  }));
-  const longest = [...phases].sort((a, b) => b.duration_ms - a.duration_ms).slice(0, LONGEST);
+  const phases = recovery.phases.filter(isTimed).map((phase) => ({ ...phase, className: 'minor', text: `${spaced(phase.name)} ${ms(phase.duration_ms)}` }));
+  const longest = [...phases].sort((a, b) => b.duration_ms - a.duration_ms).slice(0, COLOURS.length);
+  longest.forEach((phase, rank) => Object.assign(phase, { className: COLOURS[rank] }));
 
   return el('div', { className: 'recovery-phases' },
     el('div', { className: 'phases', role: 'img', 'aria-label': phases.map((phase) => phase.text).join(', ') },

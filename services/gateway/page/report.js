@@ -76,7 +76,7 @@ export const warning = (...content) => el('p', { className: 'warning' }, ...cont
 export const tokenHint = (text) => remark(text, ' ', button('Enter a token', () => $('token').focus()));
 
 /** A bar for a share between 0 and 1. */
-export const bar = (share) => el('span', { className: 'bar', style: { width: `${Math.min(100, 100 * share || 0)}%` } });
+export const bar = (share) => el('span', { className: 'bar', style: { width: `${Math.min(100, Math.floor(100 * share) || 0)}%` } });
 
 /** A button that fills one field of a section's form, and submits it. */
 export const filterButton = (id, field, text, content) => button(content, () => {

@@ -8,6 +8,8 @@ const DEFAULT_VIEW = 'overview';
 export const route = { view: null, section: null, fields: new URLSearchParams() };
 
 const handlers = [];
+/** The section that a link led to. It stays on the screen while the content above it loads, until the reader acts. */
+let pinned = null;
 
 const viewOf = (id) => $(id)?.closest('.view')?.dataset.view;
 
@@ -54,6 +56,8 @@ function parse(hash) {
 /** Loads the current view again. */
 export const reload = () => handlers.forEach((handler) => handler());
 
+const revealPinned = () => pinned?.scrollIntoView({ block: 'nearest' });
+
 function navigate() {
   const previous = route.view;
   Object.assign(route, parse(location.hash));
@@ -70,14 +74,17 @@ function navigate() {
   // The link that was followed may now be hidden, so the keyboard continues from the new content.
   const section = $(route.section);
   section?.classList.add('target');
-  if (section) section.scrollIntoView({ block: 'nearest' });
-  else scrollTo(0, 0);
+  scrollTo(0, 0);
+  pinned = section;
+  revealPinned();
   if (previous) (section ?? $('title')).focus({ preventScroll: true });
 }
 
 export function startRouter() {
   for (const section of document.querySelectorAll('.view section')) section.tabIndex = -1;
   $('skip').addEventListener('click', () => $('title').focus());
+  new ResizeObserver(revealPinned).observe(document.body);
+  for (const type of ['wheel', 'keydown', 'pointerdown']) addEventListener(type, () => { pinned = null; }, { passive: true });
   addEventListener('hashchange', navigate);
   navigate();
 }

@@ -49,7 +49,8 @@ $('add-user').addEventListener('submit', async (event) => {
     const scope = prefix.value ? { prefix: toJson(unescaped(prefix.value)) } : {};
     const grants = [read, write, watch].filter((box) => box.checked).map((box) => ({ permission: box.name, ...scope }));
     const added = await json('/v1/users', { method: 'POST', body: { name: name.value, grants } });
-    $('new-token').textContent = added.token ? `The token of ${added.user.name}, shown only once: ${added.token}` : `A client without a token may ${added.user.grants.map(mayDo).join(', ') || 'do nothing'}.`;
+    if (added.token) show('new-token', `The token of ${added.user.name}, shown only once:`, el('code', {}, added.token));
+    else show('new-token', `A client without a token may ${added.user.grants.map(mayDo).join(', ') || 'do nothing'}.`);
     event.target.reset();
     drawUsers();
   } catch (error) {

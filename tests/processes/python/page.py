@@ -55,16 +55,16 @@ def views_have_addresses(page: Page) -> None:
 def nodes_have_figures_and_history(page: Page) -> None:
     page.open("nodes")
     for node in ["node-1", "node-2", "node-3"]:
-        figures = r"\d+% of [\d.]+\s+\d+%\s+[\d.]+ MB of .*\s+\d+% .* free\s+[\d.]+ m?s [\d.]+ m?s.*"
+        figures = r"\d+% [\d.]+ of [\d.]+\s+\d+%\s+[\d.]+ MB of .*\s+\d+% .* free\s+[\d.]+ m?s [\d.]+ m?s.*"
         page.shows_line("node-table", rf"{node} \w+ {figures}")
     page.shows("node-list", "standby")
     page.until("each node has a line", lambda: len(page.driver.find_elements(By.CSS_SELECTOR, "#node-charts g")) == 12)
 
     script = "return [...document.querySelectorAll('#node-charts .line')].every((line) => line.getAttribute('d'))"
     page.until("each line has points", lambda: bool(page.driver.execute_script(script)))
-    page.shows("node-charts", "60 min ago")
+    page.shows("node-charts", "\N{MINUS SIGN}60 min")
     page.press("5 min")
-    page.shows("node-charts", "5 min ago")
+    page.shows("node-charts", "\N{MINUS SIGN}5 min")
     page.press("1 hour")
 
 
