@@ -321,7 +321,7 @@ impl Term<'_> {
 
         self.end_epoch(appointed, cause, suspects);
         if let Some(loss) = loss {
-            self.blame(&appointed.service, loss).await;
+            self.blame(appointed, loss).await;
         }
         // A deliberate fault: no epoch learns from the last one.
         if self.env.context.runtime().fault("coordinator.forgets_faults") {
@@ -334,14 +334,15 @@ impl Term<'_> {
         if report.is_some_and(|it| is_report_of(&it, appointed) && !it.planned)
             && !self.is_requested
         {
-            self.leave_if_excluded(&state).await;
+            self.leave_if_excluded().await;
         }
         Ok(())
     }
 
     /// Transfers the leadership before a recovery, if this node is excluded. A recovery writes to Raft three times, so a leader
     /// with a slow disk would delay it, and one that loses large packets would stop it. A transfer takes a few round trips.
-    async fn leave_if_excluded(&self, state: &ClusterState) {
+    async fn leave_if_excluded(&self) {
+        let state = self.group.state();
         let mut unfit: BTreeSet<NodeId> = self.faults.excluded().into_iter().collect();
         let members = self.group.members().len();
         let silent = self.silent_nodes();
@@ -377,8 +378,8 @@ impl Term<'_> {
     }
 
     /// Records the fault of a lost director's node, unless only that process has failed.
-    async fn blame(&self, director: &ServiceRef, loss: Loss) {
-        let node = &director.node;
+    async fn blame(&self, appointed: &Appointed, loss: Loss) {
+        let (director, node) = (&appointed.service, &appointed.service.node);
         match loss {
             Loss::Silent => {
                 let responding = self.group.responding(self.failure_timeout() / 2);
@@ -392,14 +393,26 @@ impl Term<'_> {
                 let report = self.registry.nodes().into_iter().find(|it| it.node == *node);
                 let Some(report) = report.filter(|it| !it.stopping) else { return };
 
-                let (peers, foreman) = (self.env.context.peers(), Target::from(&report.foreman));
-                let call =
-                    async { peers.call(&foreman, &INFO, &Nothing {}, None, ASK_LIMIT).await };
-                if matches!(timeout(FOREMAN_LIMIT, call).await, Ok(Err(error)) if is_gone(&error)) {
+                // A machine that is up refuses connections to a dead process at once, however busy its foreman is.
+                let mut foreman = std::pin::pin!(self.is_running(&report.foreman));
+                let is_down = tokio::select! {
+                    biased;
+                    foreman = &mut foreman => foreman != Some(true),
+                    Some(_) = self.is_running(&appointed.pid) => foreman.await == Some(false),
+                };
+                if is_down {
                     self.faults.exclude(node, "it went down".to_owned());
                 }
             }
         }
+    }
+
+    /// Returns whether a process exists, or `None` if its machine is silent.
+    async fn is_running(&self, process: &Pid) -> Option<bool> {
+        let (peers, target) = (self.env.context.peers(), Target::from(process));
+        let call = async { peers.call(&target, &INFO, &Nothing {}, None, ASK_LIMIT).await };
+        let result = timeout(FOREMAN_LIMIT, call).await.ok()?;
+        Some(!result.is_err_and(|error| is_gone(&error)))
     }
 
     fn failure_timeout(&self) -> Duration {

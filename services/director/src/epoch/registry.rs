@@ -115,7 +115,7 @@ impl Registry {
         self.node(&service.node)?.workers.iter().find(|worker| worker.name == service.name)
     }
 
-    /// The process that has this name, whatever its directory: for a deliberate fault.
+    /// The process that has this name, whatever its directory.
     pub(crate) fn named(&self, service: &ServiceRef) -> Option<&Pid> {
         self.worker(service)?.pid.as_ref()
     }

@@ -1,5 +1,6 @@
 //! Decides which node is at fault when an epoch ends. Commits wait meanwhile, so only quick questions are asked.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use futures::future::join;
@@ -25,7 +26,7 @@ pub(crate) async fn blame(ctx: &EpochContext, fatal: &Fatal) {
         Some(Evidence::Nodes { nodes, reason }) => {
             nodes.iter().for_each(|node| ctx.health.exclude(node, reason.clone()));
         }
-        Some(Evidence::Died(service)) => exclude_if_down(ctx, &service.node).await,
+        Some(Evidence::Died(service)) => exclude_if_down(ctx, service).await,
         Some(Evidence::Unresponsive(service)) => warn(ctx, service),
         Some(Evidence::FailedPeer { caller, peer }) => blame_peer(ctx, caller, peer).await,
     }
@@ -35,13 +36,24 @@ fn warn(ctx: &EpochContext, service: &ServiceRef) {
     ctx.health.warn(&service.node, format!("{service} did not respond"));
 }
 
-/// Excludes a node if its foreman has died too. A single process is simply restarted, and a planned stop is no fault.
-async fn exclude_if_down(ctx: &EpochContext, node: &NodeId) {
+/// Excludes a dead service's node if the foreman has died too, or the machine has vanished. A single process is simply
+/// restarted, and a planned stop is no fault.
+async fn exclude_if_down(ctx: &EpochContext, service: &ServiceRef) {
     let nodes = ctx.nodes();
-    if let Some(report) = nodes.node(node).filter(|report| !report.stopping)
-        && contact(ctx, &report.foreman, FOREMAN_LIMIT).await == Contact::Gone
-    {
-        ctx.health.exclude(node, "it went down".to_owned());
+    let Some(report) = nodes.node(&service.node).filter(|report| !report.stopping) else { return };
+    let process = nodes.named(service).unwrap_or(&report.foreman);
+
+    // A machine that is up refuses connections to a dead process at once, however busy its foreman is.
+    let machine_is_up =
+        async { (contact(ctx, process, FOREMAN_LIMIT).await != Contact::Silent).then_some(()) };
+    let mut foreman = pin!(contact(ctx, &report.foreman, FOREMAN_LIMIT));
+    let is_down = tokio::select! {
+        biased;
+        foreman = &mut foreman => foreman != Contact::Responds,
+        Some(()) = machine_is_up => foreman.await == Contact::Gone,
+    };
+    if is_down {
+        ctx.health.exclude(&service.node, "it went down".to_owned());
     }
 }
 
@@ -65,7 +77,7 @@ async fn blame_peer(ctx: &EpochContext, caller: &ServiceRef, service: &ServiceRe
     let (state, is_caller_slow) = join(asked, is_own_node_and_slow(ctx, &caller.node)).await;
 
     match state.unwrap_or(PeerState::Unexplained) {
-        PeerState::Gone => exclude_if_down(ctx, &service.node).await,
+        PeerState::Gone => exclude_if_down(ctx, service).await,
         PeerState::Refusing => {}
         // A starved proxy misses its deadlines with healthy peers too.
         PeerState::Unexplained if is_caller_slow => {
