@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::packets::{self, Path};
 use super::syncs::{SLOW_MS, Syncs};
-use crate::config::{LOCK_LIMIT, PROBE_LIMIT};
+use crate::config::PROBE_LIMIT;
 use crate::epoch::context::EpochContext;
 use crate::epoch::health::slow_disk;
 use crate::epoch::plan::Plan;
@@ -33,7 +33,7 @@ pub(super) async fn test(
     let Some(report) = nodes.node(node).filter(|report| report.settled) else {
         return TestResult::Down;
     };
-    match contact(ctx, &report.foreman, LOCK_LIMIT).await {
+    match contact(ctx, &report.foreman, time_limit(plan, syncs)).await {
         Contact::Responds => {}
         Contact::Gone => return TestResult::Down,
         Contact::Silent => return TestResult::Failed("it does not respond".to_owned()),
@@ -53,6 +53,12 @@ pub(super) async fn test(
         }
     }
     TestResult::Passed
+}
+
+/// Returns the time that a test may take. A longer silence would have ended an epoch that used the node.
+fn time_limit(plan: &Plan, syncs: &Syncs) -> Duration {
+    let failure_timeout = Duration::from_millis(plan.parameters().failure_timeout_ms);
+    failure_timeout + PROBE_ROUND_TRIPS * syncs.round_trip()
 }
 
 /// Returns how much a node waits for a processor, if that is far more than any other node does. Such a node may well pass a
@@ -87,12 +93,11 @@ async fn test_log(ctx: &EpochContext, plan: &Plan, log: &Peer, syncs: &Syncs) ->
     };
 
     let took = began.elapsed().saturating_sub(Duration::from_millis(answer.sync_ms));
-    let failure_timeout = Duration::from_millis(plan.parameters().failure_timeout_ms);
     if let Some(peer) = answer.unreachable.first() {
         TestResult::Failed(format!("it cannot connect to {}", peer.node))
     } else if syncs.is_slow(&log.service.node, answer.sync_ms) {
         TestResult::Slow(slow_disk(answer.sync_ms))
-    } else if took > failure_timeout + PROBE_ROUND_TRIPS * syncs.round_trip() {
+    } else if took > time_limit(plan, syncs) {
         TestResult::Slow(format!("it responds slowly (a test took {} ms)", took.as_millis()))
     } else {
         TestResult::Passed
