@@ -161,7 +161,10 @@ fn assign_tags(logs: &[LogRecruit], tags: &[Tag], copies: usize, evens_out: bool
 fn copy_sources(
     missing: impl Iterator<Item = Tag>,
     survivors: &[LockedLog],
+    recruits: &[LogRecruit],
 ) -> Result<Vec<log::CopySource>, PlanError> {
+    // A log that the new epoch does without may be slow, or unreachable from the others.
+    let is_kept = |log: &LockedLog| recruits.iter().any(|it| it.store == log.answer.store);
     let mut left: BTreeSet<Tag> = missing.collect();
     let mut sources = Vec::new();
     while let Some(first) = left.first().copied() {
@@ -169,7 +172,7 @@ fn copy_sources(
         let source = survivors
             .iter()
             .filter(|log| log.tags.contains(&first))
-            .max_by_key(|log| (shares(log), std::cmp::Reverse(log.answer.store)))
+            .max_by_key(|log| (is_kept(log), shares(log), std::cmp::Reverse(log.answer.store)))
             .ok_or(PlanError::NoSource(first))?;
         let tags: Vec<Tag> = left.iter().copied().filter(|tag| source.tags.contains(tag)).collect();
         left.retain(|tag| !tags.contains(tag));
@@ -295,10 +298,8 @@ impl Plan {
                 let needed: BTreeSet<&Tag> =
                     before.flat_map(|old| &old.tags).chain(&tags).collect();
                 let is_missing = |tag: &Tag| !log.holds.contains(tag) && !new_tags.contains(tag);
-                copies.insert(
-                    log.store,
-                    copy_sources(needed.into_iter().copied().filter(is_missing), survivors)?,
-                );
+                let missing = needed.into_iter().copied().filter(is_missing);
+                copies.insert(log.store, copy_sources(missing, survivors, &recruits.logs)?);
             }
             entry.tags = tags;
         }

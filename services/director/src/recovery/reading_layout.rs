@@ -77,7 +77,8 @@ pub(crate) async fn run(ctx: &EpochContext) -> Result<Read, Fatal> {
     if ctx.accepted.appointment.planned {
         // A worker that is slow here is left to the later phases.
         let _ = timeout(PROBE_LIMIT, untraced(connect_to_workers(ctx))).await;
-        let _ = timeout(RECRUIT_SILENCE, super::recruiting::start_local_workers(ctx)).await;
+        let starting = super::recruiting::start_local_workers(ctx, coordinated.recorded.as_ref());
+        let _ = timeout(RECRUIT_SILENCE, starting).await;
     }
     Ok(Read { coordinated, source })
 }

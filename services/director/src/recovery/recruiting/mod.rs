@@ -224,7 +224,7 @@ pub(super) async fn start_standbys(
 
 /// Starts the stateless workers that a small cluster runs beside its director, if this node lacks them. A planned recovery
 /// does so before it locks the logs, while the last epoch still commits.
-pub(super) async fn start_local_workers(ctx: &EpochContext) {
+pub(super) async fn start_local_workers(ctx: &EpochContext, previous: Option<&Recorded>) {
     let nodes = ctx.nodes();
     let Some(own) = nodes.node(&ctx.service.service().node) else { return };
     if nodes.nodes().count() >= SPREAD_NODES {
@@ -232,15 +232,24 @@ pub(super) async fn start_local_workers(ctx: &EpochContext) {
     }
 
     let foreman = &Target::from(&own.foreman);
-    let mut kinds = vec![ServiceKind::Sequencer, ServiceKind::CommitProxy, ServiceKind::Resolver];
-    kinds.retain(|kind| {
-        own.kinds.contains(kind) && own.workers.iter().all(|worker| worker.name.kind != *kind)
-    });
+    let mut missing = Vec::new();
+    for kind in [ServiceKind::Sequencer, ServiceKind::CommitProxy, ServiceKind::Resolver] {
+        // The last epoch's proxies exit when its logs are locked.
+        let is_serving = |name: &ServiceName| {
+            let mut proxies = previous.iter().flat_map(|it| &it.config.layout.commit_proxies);
+            proxies.any(|proxy| proxy.name == *name && proxy.node == own.node)
+        };
+        let mut names = own.workers.iter().map(|worker| worker.name);
+        if own.kinds.contains(&kind) && !names.any(|it| it.kind == kind && !is_serving(&it)) {
+            let mut names = (1..=u32::MAX).map(|number| ServiceName::new(kind, number));
+            missing.extend(names.find(|name| !is_serving(name)));
+        }
+    }
 
     // Recruiting deals with any failure.
     let wait_ms = u64::try_from(MAKE_LIMIT.as_millis()).unwrap_or(u64::MAX);
-    let requests = kinds.into_iter().map(|kind| async move {
-        let request = CreateWorker { name: ServiceName::new(kind, 1), epoch: ctx.epoch, wait_ms };
+    let requests = missing.into_iter().map(|name| async move {
+        let request = CreateWorker { name, epoch: ctx.epoch, wait_ms };
         drop(create_worker(ctx, foreman, &request).await);
     });
     join_all(requests).await;
@@ -460,6 +469,13 @@ async fn probe(ctx: &EpochContext, locked: &Locked, service: ServiceRef, worker:
             let (peers, began) = (ctx.service.peers(), Instant::now());
             match peers.call(&target, &INFO, &Nothing {}, Some(ctx.epoch), limit).await {
                 Ok(info) if info.pid.incarnation == pid.incarnation && info.service == service => {
+                    // After a planned end, the last epoch's proxy is still busy, and exits at its next commit.
+                    if ctx.accepted.appointment.planned
+                        && service.kind() == ServiceKind::CommitProxy
+                        && info.epoch != Epoch::ZERO
+                    {
+                        return Probed::Elsewhere;
+                    }
                     if service.kind() == ServiceKind::Storage
                         && locked.recorded.is_some()
                         && !is_empty(ctx, &target, limit).await
