@@ -179,14 +179,8 @@ async fn layout(
     State(handle): State<DirectorHandle>,
     Query(query): Query<LayoutQuery>,
 ) -> Answer<LiveLayout> {
-    let mut live = handle.live.subscribe();
-    let wait = Duration::from_millis(query.wait_ms).min(LAYOUT_WAIT_MAX);
-    let has_changed = |live: &Option<LiveLayout>| {
-        live.as_ref().is_some_and(|live| query.index != Some(live.index))
-    };
-    // Nothing new in time is answered with what there is.
-    let _ = timeout(wait, live.wait_for(has_changed)).await;
-    let current = live.borrow().clone();
+    await_layout(&handle, query.wait_ms, |live| query.index != Some(live.index)).await?;
+    let current = handle.live.subscribe().borrow().clone();
     current.map(Json).ok_or_else(|| no_layout(&handle))
 }
 
@@ -201,12 +195,26 @@ async fn layout_update(
     State(handle): State<DirectorHandle>,
     Query(query): Query<LayoutUpdateQuery>,
 ) -> Answer<Box<RawValue>> {
-    let mut live = handle.live.subscribe();
-    let wait = Duration::from_millis(query.wait_ms).min(LAYOUT_WAIT_MAX);
-    let _ =
-        timeout(wait, live.wait_for(|live| live.as_ref().is_some_and(|it| !query.has(it)))).await;
+    await_layout(&handle, query.wait_ms, |live| !query.has(live)).await?;
     let update = handle.live.update(&query).ok_or_else(|| no_layout(&handle))?;
     update.map(Json).map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))
+}
+
+/// Waits up to `wait_ms` for a layout that is new to the caller. Fails if the director begins to exit meanwhile.
+async fn await_layout(
+    handle: &DirectorHandle,
+    wait_ms: u64,
+    is_new: impl Fn(&LiveLayout) -> bool + Send + Sync,
+) -> Result<(), Failure> {
+    let mut live = handle.live.subscribe();
+    let wait = Duration::from_millis(wait_ms).min(LAYOUT_WAIT_MAX);
+    let changed = async { live.wait_for(|live| live.as_ref().is_some_and(&is_new)).await.is_ok() };
+
+    tokio::select! {
+        biased;
+        _ = timeout(wait, changed) => Ok(()),
+        () = handle.exiting() => Err(Failure::new(ErrorCode::NotReady, "the epoch has ended")),
+    }
 }
 
 /// Stores the beginnings and ends of a gateway's findings in the history of events.

@@ -145,6 +145,8 @@ async fn direct(context: Context, config: Config, handle: DirectorHandle) -> Exi
     watchdog::blame(&ctx, &fatal).await;
     // The coordinators first: the next epoch begins on it.
     report_end(&ctx, &fatal).await;
+    handle.begin_exit();
+
     let is_routine = fatal.is_planned || fatal.superseded;
     if stopping { Exit::clean() } else { Exit { is_routine, ..Exit::failure(fatal.reason) } }
 }

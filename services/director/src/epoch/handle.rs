@@ -53,6 +53,7 @@ pub(crate) struct DirectorHandle {
     /// The highest epoch that it was asked to serve.
     highest: watch::Sender<Epoch>,
     dismissed: watch::Sender<Option<Dismissal>>,
+    is_exiting: watch::Sender<bool>,
 }
 
 impl DirectorHandle {
@@ -69,7 +70,18 @@ impl DirectorHandle {
             appointed: watch::Sender::new(None),
             highest: watch::Sender::new(Epoch::ZERO),
             dismissed: watch::Sender::new(None),
+            is_exiting: watch::Sender::new(false),
         }
+    }
+
+    /// Ends the long polls. Their callers should look for the next director, and they would delay the exit.
+    pub(crate) fn begin_exit(&self) {
+        self.is_exiting.send_replace(true);
+    }
+
+    pub(crate) async fn exiting(&self) {
+        // This handle is a sender, so the channel stays open.
+        let _ = self.is_exiting.subscribe().wait_for(|is_exiting| *is_exiting).await;
     }
 
     /// Accepts the first appointment. Returns the epoch that the director serves: a later
