@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -84,6 +84,8 @@ pub struct Node {
     /// What each of its services sees of the disk.
     views: Arc<Mutex<BTreeMap<ServiceRef, SimulatedDisk>>>,
     on: bool,
+    /// True if the machine starts no foreman.
+    is_idle: Arc<AtomicBool>,
     /// Lost for good, with its disk.
     lost: bool,
 }
@@ -155,6 +157,7 @@ impl Cluster {
             running: Running::default(),
             views: Arc::default(),
             on: false,
+            is_idle: Arc::default(),
             lost: false,
         };
         let zones = ids.iter().zip(shape.zones).map(|(id, zone)| Ok((id.clone(), zone.parse()?)));
@@ -206,7 +209,7 @@ impl Cluster {
             let (file, secrets) = (Arc::clone(&self.file), self.secrets.clone());
             let (id, running, views) =
                 (node.id.clone(), node.running.clone(), Arc::clone(&node.views));
-            let host = id.as_str().to_owned();
+            let (host, is_idle) = (id.as_str().to_owned(), Arc::clone(&node.is_idle));
             let gateway = (service(ServiceKind::Gateway, &id), format!("{id}:{GATEWAY_PORT}"));
             let here = self.waiting.iter().find(|entry| entry.service.node == id);
             let waiting = here.map(|entry| (entry.service.clone(), entry.address()));
@@ -232,7 +235,7 @@ impl Cluster {
                     traces: None,
                     running: running.clone(),
                 };
-                run_node(cluster, id.clone())
+                run_node(cluster, id.clone(), is_idle.load(Ordering::Relaxed))
             });
             node.on = true;
         }
@@ -261,6 +264,13 @@ impl Cluster {
         let random = self.world.random(&format!("power of {}", node.id));
         node.disk.power_loss(&*random);
         true
+    }
+
+    /// Kills every process of a node for good. Unlike after a power loss, the machine refuses new connections at once.
+    pub fn kill_node(&mut self, sim: &mut turmoil::Sim<'_>, node: &NodeId) -> bool {
+        let Ok(found) = self.node(node) else { return false };
+        found.is_idle.store(true, Ordering::Relaxed);
+        self.power_loss(sim, node, false) && self.power_back(sim, node)
     }
 
     /// A node is lost for good, with everything that it had. Nobody hears of it.
@@ -427,7 +437,11 @@ fn worlds(
 }
 
 /// A node while it has power: its foreman, started again whenever it ends.
-async fn run_node(cluster: InProcess, id: NodeId) -> turmoil::Result {
+async fn run_node(cluster: InProcess, id: NodeId, is_idle: bool) -> turmoil::Result {
+    if is_idle {
+        return std::future::pending().await;
+    }
+
     loop {
         let mut foreman = cluster.start_node(&id, Path::new(DATA));
         match foreman.exit().await {

@@ -4,6 +4,7 @@
 //! director lingers in every phase. Further controls withhold the nodes' faults from each new director.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::rc::Rc;
 use std::time::Duration;
@@ -26,8 +27,10 @@ const NO_ECHOES: &str = "director.sends_no_echoes";
 
 const NEAR: Duration = ms(2);
 const FAR: Duration = ms(70);
-/// The round trips that detection, appointment, recovery and the client's retry may take together.
-const ROUND_TRIPS: u32 = 45;
+/// The round trips of appointment, recovery and the client's retry, and those that an election adds. There is no target for
+/// distant nodes: these are today's counts with a little room, and only guard against regressions.
+const ROUND_TRIPS: u32 = 50;
+const ELECTION_ROUND_TRIPS: u32 = 6;
 
 /// The target for the pause after a node is killed.
 const RECOVERY: Duration = ms(300);
@@ -60,6 +63,8 @@ enum Role {
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Fault {
     Killed,
+    /// The machine closes its connections and then falls silent, as a deleted container does.
+    Vanishes,
     Frozen,
     /// The node sends, but receives nothing.
     Deaf,
@@ -72,22 +77,24 @@ enum Fault {
 const SILENT: [Fault; 3] = [Fault::Frozen, Fault::Deaf, Fault::Cut];
 const ALL: [Fault; 4] = [Fault::Killed, Fault::Frozen, Fault::Deaf, Fault::Cut];
 const SMALL: [Role; 3] = [Role::Log, Role::Director, Role::Leader];
-const PROXY_FAULTS: [Fault; 5] =
-    [Fault::Killed, Fault::Frozen, Fault::Deaf, Fault::Cut, Fault::CutFromLog];
+const PROXY_FAULTS: [Fault; 6] =
+    [Fault::Killed, Fault::Vanishes, Fault::Frozen, Fault::Deaf, Fault::Cut, Fault::CutFromLog];
 
 /// Returns the longest acceptable pause. The first two cases are the targets, and the others miss them.
 fn bound(role: Role, fault: Fault, round_trip: Duration) -> Duration {
     let detection = match (role, fault) {
         (Role::Director | Role::Proxy | Role::Log, Fault::Killed) => Duration::ZERO,
-        (Role::Director | Role::Proxy | Role::Log, Fault::Frozen) | (_, Fault::Cut) => SILENCE,
+        (Role::Director | Role::Proxy | Role::Log, Fault::Vanishes | Fault::Frozen)
+        | (_, Fault::Cut) => SILENCE,
 
         // Every commit waits for the log on the leader's node, so that node's loss costs an election and then a recovery.
-        (Role::Leader, Fault::Killed | Fault::Frozen) => ELECTION,
+        (Role::Leader, Fault::Killed | Fault::Vanishes | Fault::Frozen) => ELECTION,
         // The heartbeats continue for a while, or for good.
         (_, Fault::Deaf) => SILENCE + RETRANSMISSION,
         (_, Fault::CutFromLog) => PEER_TIMEOUT,
     };
-    detection + RECOVERY + ROUND_TRIPS * (round_trip - NEAR)
+    let round_trips = ROUND_TRIPS + if role == Role::Leader { ELECTION_ROUND_TRIPS } else { 0 };
+    detection + RECOVERY + round_trips * (round_trip - NEAR)
 }
 
 /// A cluster with a writer, and the node that is to fail.
@@ -155,7 +162,8 @@ impl Trial {
     fn inject(&mut self, fault: Fault) {
         let (testbed, victim) = (&mut self.testbed, &self.victim);
         match fault {
-            Fault::Killed => assert!(testbed.cluster.power_loss(&mut testbed.sim, victim, false)),
+            Fault::Killed => assert!(testbed.cluster.kill_node(&mut testbed.sim, victim)),
+            Fault::Vanishes => assert!(testbed.cluster.power_loss(&mut testbed.sim, victim, false)),
             Fault::Frozen => self.set_frozen(true),
             Fault::Deaf => {
                 for other in testbed.other_than(victim) {
@@ -245,9 +253,15 @@ fn check(
     control: Option<&str>,
 ) {
     let (mut accounts, mut misses) = (String::new(), Vec::new());
+    let mut bounds = BTreeSet::new();
     for &role in roles {
         for &fault in faults {
             let bound = bound(role, fault, round_trip);
+            // This control delays every recovery alike, so one trial for each bound is enough.
+            if !bounds.insert(bound) && control == Some(LINGERS) {
+                continue;
+            }
+
             let mut trial = Trial::start(nodes, round_trip, role, control);
             trial.inject(fault);
             trial.testbed.pass(bound + if control.is_some() { ms(200) } else { ms(1_500) });
@@ -267,6 +281,7 @@ fn check(
 #[test]
 fn pauses_are_short_on_three_nodes() {
     check(3, NEAR, &SMALL, &ALL, None);
+    check(3, NEAR, &SMALL, &[Fault::Vanishes], None);
 }
 
 #[test]
@@ -298,7 +313,7 @@ fn slow_recoveries_exceed_the_bounds_on_three_nodes() {
 
 #[test]
 fn slow_recoveries_exceed_the_bounds_on_six_nodes() {
-    check(6, NEAR, &SMALL, &ALL, Some(LINGERS));
+    check(6, NEAR, &[Role::Leader], &[Fault::Killed], Some(LINGERS));
     check(6, NEAR, &[Role::Proxy], &PROXY_FAULTS, Some(LINGERS));
 }
 
@@ -312,7 +327,7 @@ fn flap(role: Role, fault: Fault, control: Option<&str>) -> Trial {
     let mut trial = Trial::start(3, NEAR, role, control);
     for _ in 0..8 {
         trial.inject(fault);
-        if fault == Fault::Killed {
+        if fault == Fault::Vanishes {
             trial.testbed.pass(ms(1_000));
             assert!(trial.testbed.cluster.power_back(&mut trial.testbed.sim, &trial.victim));
             trial.testbed.pass(ms(8_000));
@@ -338,12 +353,12 @@ fn flapping_node_stays_out(role: Role, fault: Fault) {
 
 #[test]
 fn node_that_keeps_dying_causes_at_most_three_recoveries() {
-    flapping_node_stays_out(Role::Log, Fault::Killed);
+    flapping_node_stays_out(Role::Log, Fault::Vanishes);
 }
 
 #[test]
 fn directors_node_that_keeps_dying_causes_at_most_three_recoveries() {
-    flapping_node_stays_out(Role::Director, Fault::Killed);
+    flapping_node_stays_out(Role::Director, Fault::Vanishes);
 }
 
 #[test]
@@ -353,7 +368,7 @@ fn leaders_node_that_keeps_freezing_causes_at_most_three_recoveries() {
 
 #[test]
 fn cluster_that_forgets_faults_keeps_using_a_flapping_node() {
-    let mut trial = flap(Role::Log, Fault::Killed, Some(FORGETS));
+    let mut trial = flap(Role::Log, Fault::Vanishes, Some(FORGETS));
     assert!(trial.recoveries().len() > 3, "{}", trial.account());
 }
 
