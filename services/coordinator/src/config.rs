@@ -28,6 +28,8 @@ pub(crate) const WRITE_LIMIT: Duration = Duration::from_millis(2_000);
 pub(crate) const READ_LIMIT: Duration = Duration::from_millis(1_000);
 /// How long a forwarded request may take; longer than what it waits for there.
 pub(crate) const FORWARD_LIMIT: Duration = Duration::from_millis(2_500);
+/// How long a query waits for a leader that is silent in Raft too. A gateway waits 700 ms for the response.
+pub(crate) const SILENT_LEADER_WAIT: Duration = Duration::from_millis(500);
 /// How long anybody who is asked at the bootstrap may take to answer.
 pub(crate) const ASK_LIMIT: Duration = Duration::from_millis(1_000);
 /// How long a foreman may take to have its workers announced, before those that are there count; and

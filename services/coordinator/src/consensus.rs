@@ -18,7 +18,9 @@ use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::config::{FORWARD_LIMIT, INITIALIZE_TURN};
+use crate::config::{
+    FORWARD_LIMIT, INITIALIZE_TURN, LEADER_LEASE, LEADER_POLL, SILENT_LEADER_WAIT,
+};
 use crate::env::Env;
 use crate::raft::{
     self, Admission, ElectionTimer, LeaderContact, LogStore, Machine, Member, Network,
@@ -126,6 +128,29 @@ impl Consensus {
     ) -> Result<Resp, Failure> {
         let peers = self.env.context.peers();
         Ok(peers.call(&leader.target, endpoint, request, None, FORWARD_LIMIT).await?)
+    }
+
+    /// Forwards a query that this coordinator could also respond to from its own knowledge. Returns `None` if the leader fails
+    /// it, or is slow and has also fallen silent in Raft. The caller's time limit is shorter than that of
+    /// [`Consensus::forward`].
+    pub(crate) async fn ask_leader<Req: Serialize, Resp: DeserializeOwned>(
+        &self,
+        leader: &Leader,
+        endpoint: &Endpoint<Req, Resp>,
+        request: &Req,
+    ) -> Option<Resp> {
+        let silent = async {
+            tokio::time::sleep(SILENT_LEADER_WAIT).await;
+            while self.active().is_some_and(|group| group.contact.silence() < LEADER_LEASE) {
+                tokio::time::sleep(LEADER_POLL).await;
+            }
+        };
+
+        tokio::select! {
+            biased;
+            response = self.forward(leader, endpoint, request) => response.ok(),
+            () = silent => None,
+        }
     }
 
     /// Starts Raft and its tasks, unless Raft is already running in this group. With [`Trust::Asked`], it neither votes

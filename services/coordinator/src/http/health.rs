@@ -25,7 +25,7 @@ pub(super) async fn health(
 ) -> Served<ClusterHealth> {
     let route = node.consensus.route(forwarded);
     if let Ok(Route::Remote(leader)) = &route
-        && let Ok(health) = node.consensus.forward(leader, &HEALTH, &Nothing {}).await
+        && let Some(health) = node.consensus.ask_leader(leader, &HEALTH, &Nothing {}).await
     {
         return Ok(served(&leader.service, health));
     }

@@ -72,7 +72,7 @@ pub(super) async fn nodes(
     Query(query): Query<NodesQuery>,
 ) -> Json<Nodes> {
     if let Ok(Route::Remote(leader)) = node.consensus.route(forwarded)
-        && let Ok(nodes) = node.consensus.forward(&leader, &CHANGED_NODES, &query).await
+        && let Some(nodes) = node.consensus.ask_leader(&leader, &CHANGED_NODES, &query).await
     {
         return Json(nodes);
     }
@@ -159,7 +159,7 @@ pub(super) async fn processes(
     Forwarded(forwarded): Forwarded,
 ) -> Json<Processes> {
     if let Ok(Route::Remote(leader)) = node.consensus.route(forwarded)
-        && let Ok(processes) = node.consensus.forward(&leader, &PROCESSES, &Nothing {}).await
+        && let Some(processes) = node.consensus.ask_leader(&leader, &PROCESSES, &Nothing {}).await
     {
         return Json(processes);
     }
