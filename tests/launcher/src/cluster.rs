@@ -8,6 +8,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use plinth_api::coordinator::{ProcessRow, Processes, Status};
+use plinth_api::diagnosis::Finding;
 use plinth_api::director::{LiveLayout, Placed};
 use plinth_api::gateway::ClusterStatus;
 use plinth_api::storage::{KeyValue, RangeRead, ReadAnswer, ReadRequest, ShardConfig};
@@ -28,6 +29,27 @@ pub const MONITORED: [&str; 5] = ["sequencer", "commit-proxy", "resolver", "log"
 
 /// Items asked of a range at a time.
 const RANGE_PIECE: u32 = 1_000;
+
+/// Returns the findings except `cpu_starved`, which depends on what else runs on the machine.
+#[must_use]
+pub fn own_findings(status: &ClusterStatus) -> Vec<&Finding> {
+    status.findings.iter().filter(|finding| finding.kind != "cpu_starved").collect()
+}
+
+/// Returns the output of `plinth status` with only the [`own_findings`].
+#[must_use]
+pub fn with_own_findings(output: &str) -> String {
+    let (mut kept, mut lines) = (Vec::new(), output.lines());
+    while let Some(line) = lines.next() {
+        if line.contains("is short of processor time") {
+            // Skip its effect and its action too.
+            lines.nth(1);
+        } else {
+            kept.push(line);
+        }
+    }
+    kept.join("\n")
+}
 
 /// What `plinth up --json` prints when it is ready.
 #[derive(Clone, Debug, Deserialize)]
@@ -167,13 +189,14 @@ impl Cluster {
         self.get_json("/v1/status")
     }
 
-    /// Waits until status is `ready` and has no findings.
+    /// Waits until status is `ready` and has no [`own_findings`].
     ///
     /// # Errors
     /// That does not happen in time.
     pub fn until_healthy(&self) -> anyhow::Result<()> {
         eventually("health", || {
-            let ClusterStatus { health, findings, .. } = self.status()?;
+            let status = self.status()?;
+            let (health, findings) = (&status.health, own_findings(&status));
             ensure!(health == "ready" && findings.is_empty(), "{health}: {findings:#?}");
             Ok(())
         })

@@ -6,6 +6,7 @@ use std::process::Command;
 use anyhow::{Context as _, bail, ensure};
 use plinth_api::coordinator::Processes;
 use plinth_api::gateway::ClusterStatus;
+use plinth_test_processes::cluster::{own_findings, with_own_findings};
 use plinth_test_processes::machines::Machines;
 use plinth_test_processes::{Added, client, eventually, executable, signal, stores};
 use rustix::process::Signal;
@@ -63,12 +64,15 @@ impl Operator<'_> {
         let get = |path: &str| http.get(format!("{}{path}", self.gateway)).send();
         eventually(health, || {
             let status: ClusterStatus = get("/v1/status")?.json()?;
-            let found: Vec<&str> = status.findings.iter().map(|it| it.kind.as_str()).collect();
+            let found: Vec<&str> =
+                own_findings(&status).into_iter().map(|it| it.kind.as_str()).collect();
             ensure!(status.health == health && found == kinds, "{status:#?}");
             let metrics = get("/metrics")?.text()?;
             let mut findings =
                 metrics.lines().filter(|it| it.starts_with("plinth_cluster_finding"));
-            ensure!(findings.any(|line| line.contains(label)), "{metrics}");
+            // On a busy machine, this finding takes the place of the kind `none`.
+            let is_starved = |line: &str| kinds.is_empty() && line.contains("cpu_starved");
+            ensure!(findings.any(|line| line.contains(label) || is_starved(line)), "{metrics}");
             Ok(())
         })
     }
@@ -80,7 +84,7 @@ impl Operator<'_> {
         let mut done: Vec<String> = Vec::new();
         loop {
             let step = eventually("a new step that succeeds, or health", || {
-                let status = self.run("status")?;
+                let status = with_own_findings(&self.run("status")?);
                 let Some(action) = status.lines().find_map(|it| it.strip_prefix("action ")) else {
                     let is_healthy = status.contains("health ready")
                         && status.contains("3 of 3 up; tolerates 1 failure")

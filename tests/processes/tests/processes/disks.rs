@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use plinth_api::coordinator::ProcessRow;
 use plinth_system_config::SystemConfig;
-use plinth_test_processes::cluster::{Cluster, free_port, up};
+use plinth_test_processes::cluster::{Cluster, free_port, own_findings, up};
 use plinth_test_processes::{eventually, signal, stores};
 use plinth_types::ServiceRef;
 use rustix::process::Signal;
@@ -200,7 +200,7 @@ fn a_storage_whose_store_can_not_be_opened_is_replaced() -> Outcome {
     })?;
     eventually("there are three copies again", || {
         let status = cluster.status()?;
-        ensure!(status.ready && status.problems.is_empty(), "{:?}", status.problems);
+        ensure!(status.ready && own_findings(&status).is_empty(), "{:?}", status.problems);
         Ok(())
     })?;
     is_everywhere(&cluster, &keys)?;
@@ -410,7 +410,7 @@ fn a_node_whose_disk_is_full_holds_nobody_up_and_is_used_again() -> Outcome {
     fs::remove_file(&ballast)?;
     eventually("all is well", || {
         let status = cluster.status()?;
-        ensure!(status.ready && status.problems.is_empty(), "{:?}", status.problems);
+        ensure!(status.ready && own_findings(&status).is_empty(), "{:?}", status.problems);
         let config: SystemConfig<ServiceRef> = cluster.get_json("/v1/config")?;
         let logs = &config.layout.logs;
         ensure!(logs.iter().any(|log| log.service.node.as_str() == "node-3"), "{logs:?}");

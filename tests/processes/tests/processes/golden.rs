@@ -19,6 +19,7 @@ use plinth_store::Disk as _;
 use plinth_store_rocksdb::RocksDisk;
 use plinth_system_config::{Envelope, FORMAT_LEVEL, NodeState, Parameters};
 use plinth_test_processes::added::operate;
+use plinth_test_processes::cluster::{own_findings, with_own_findings};
 use plinth_test_processes::golden::{Expected, config};
 use plinth_test_processes::{Cluster, eventually, golden, signal, stores};
 use plinth_types::{KeyRange, LARGE_VALUE_LIMIT, Tag};
@@ -69,10 +70,14 @@ fn is_versioned(cluster: &Cluster, key: &str) -> anyhow::Result<bool> {
 fn advises_to_raise(cluster: &Cluster, level: u32) -> Outcome {
     eventually("the notice about the format level", || {
         let status: ClusterStatus = cluster.get_json("/v1/status")?;
-        ensure!(status.health == "ready" && status.problems.is_empty(), "{:?}", status.problems);
+        ensure!(
+            status.health == "ready" && own_findings(&status).is_empty(),
+            "{:?}",
+            status.problems
+        );
         ensure!(status.notices.len() == usize::from(level < FORMAT_LEVEL), "{:?}", status.notices);
         let (succeeded, text) = operate(cluster, &["status"])?;
-        ensure!(succeeded && !text.contains("problem"), "{text}");
+        ensure!(succeeded && !with_own_findings(&text).contains("problem"), "{text}");
         let command = format!("`plinth config raise {FORMAT_LEVEL}`");
         ensure!(text.contains(&command) == (level < FORMAT_LEVEL), "level {level}: {text}");
         ensure!(text.contains("If-Match can lose updates") == (level < 9), "level {level}: {text}");
