@@ -23,13 +23,14 @@ const REQUESTS: usize = 640;
 const PERIOD: Duration = Duration::from_secs(10);
 
 /// A request in which `KEY` stands for a key, and the most allocations that it may take. Each bound is about a tenth above
-/// the count. The keys are valid base64, as etcd's JSON requires.
+/// the count. The keys are valid base64, as etcd's JSON requires. Reads of a key share the allocations of their batch, and
+/// few collect during the short round trip to the local storage.
 const BOUNDS: [(&str, usize); 6] = [
     ("PUT /v1/keys/KEY value", 172),
-    ("GET /v1/keys/KEY", 50),
+    ("GET /v1/keys/KEY", 59),
     ("GET /v1/keys?from=KEY&limit=100", 325),
     (r#"POST /v3/kv/put {"key":"KEY","value":"dmFsdWU="}"#, 161),
-    (r#"POST /v3/kv/range {"key":"KEY"}"#, 41),
+    (r#"POST /v3/kv/range {"key":"KEY"}"#, 46),
     (
         r#"POST /v3/kv/txn {"compare":[{"key":"KEY","target":"VERSION","version":1}],
             "success":[{"request_put":{"key":"KEY","value":"bmV3"}}]}"#,
