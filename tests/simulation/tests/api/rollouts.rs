@@ -146,7 +146,7 @@ async fn empty_coordinator(bed: &Testbed, node: usize) {
     bed.power(3).await;
 }
 
-/// Writes the key `a`, and cuts the second node's power while the third coordinator rejoins. Then restarts the node
+/// Writes the key `a`, and cuts the third node's power while the first coordinator rejoins. Then restarts the node
 /// `restarted`, if any. Returns the group's id.
 async fn interrupt_rejoin(bed: &Testbed, restarted: Option<usize>) -> anyhow::Result<Value> {
     const POINT: &str = "coordinator.late_promotion";
@@ -154,14 +154,14 @@ async fn interrupt_rejoin(bed: &Testbed, restarted: Option<usize>) -> anyhow::Re
     await_nodes(bed, 3).await?;
     let group = group_id(bed).await;
 
-    // The first node leads. It enters Raft's joint phase just after the second node stops.
+    // The second node leads. It enters Raft's joint phase just after the third node stops.
     bed.world.faults().switch_on(POINT, When::Always);
-    empty_coordinator(bed, 2).await;
+    empty_coordinator(bed, 0).await;
     while bed.world.faults().fired(POINT) == 0 {
         sleep(POLL).await;
     }
     sleep(Duration::from_millis(400)).await;
-    bed.power_off(1).await;
+    bed.power_off(2).await;
     sleep(Duration::from_millis(500)).await;
 
     if let Some(node) = restarted {
@@ -173,10 +173,10 @@ async fn interrupt_rejoin(bed: &Testbed, restarted: Option<usize>) -> anyhow::Re
 
 #[test]
 fn the_cluster_starts_from_storage_if_a_coordinator_is_lost_while_another_rejoins() {
-    for restarted in [None, Some(0), Some(2)] {
+    for restarted in [None, Some(0), Some(1)] {
         let result = simulate(1, None, async move |bed| {
             let lost_group = interrupt_rejoin(bed, restarted).await?;
-            empty_coordinator(bed, 1).await;
+            empty_coordinator(bed, 2).await;
 
             await_nodes(bed, 3).await?;
             ensure!(bed.world.faults().marks().contains_key("coordinator.members.stranded"));
@@ -190,11 +190,11 @@ fn the_cluster_starts_from_storage_if_a_coordinator_is_lost_while_another_rejoin
 
 #[test]
 fn an_operator_can_recover_if_a_coordinator_vanishes_while_another_rejoins() {
-    for restarted in [None, Some(0), Some(2)] {
+    for restarted in [None, Some(0), Some(1)] {
         let result = simulate(1, None, async move |bed| {
             let lost_group = interrupt_rejoin(bed, restarted).await?;
             sleep(Duration::from_secs(15)).await;
-            for node in [0, 2].repeat(5) {
+            for node in [0, 1].repeat(5) {
                 let status = bed.service.at(node).send("GET /v1/status").await.json();
                 let is_advised = status["problems"].to_string().contains(NEEDS_OPERATOR);
                 ensure!(is_advised && status["epoch"] != 0, "node {node}: {status}");
@@ -207,10 +207,10 @@ fn an_operator_can_recover_if_a_coordinator_vanishes_while_another_rejoins() {
             ensure!(new_group != lost_group);
 
             // The missing coordinator must not revive the old group when it returns.
-            bed.power_on(1).await;
+            bed.power_on(2).await;
             sleep(Duration::from_secs(10)).await;
             ensure!(group_id(bed).await == new_group);
-            let returned = bed.anonymous.at(1);
+            let returned = bed.anonymous.at(2);
             ensure!(returned.until(200, "GET /v1/keys/a").await.body == "kept");
             ensure!(returned.until(200, "GET /v1/keys/b").await.body == "new");
             Ok(())
