@@ -247,7 +247,10 @@ fn queued_compares_of_a_value_need_about_one_commit_each() {
             }
             anyhow::Ok(())
         };
-        bounded(bed, [(READS, 200), (COMMITS, 200)], try_join_all((0..12).map(repeat))).await?;
+
+        // Three gateways also probe three storages each: at first, and then every second or two, with up to two reads.
+        let bounds = [(READS, 200 + 3 * 3 * 3 * 2), (COMMITS, 200)];
+        bounded(bed, bounds, try_join_all((0..12).map(repeat))).await?;
         Ok(())
     });
 }
