@@ -127,7 +127,7 @@ controls! {
     }
     old_reads {
         a_storage_that_returns_rows_newer_than_an_old_read:
-            "storage.old_row_unchecked" by ["model: old read"];
+            "storage.old_row_unchecked" by ["model: old read", "model: count"];
         a_storage_whose_large_clears_raise_no_floor:
             "storage.clear_without_floor" by ["model: old read", "model: count"];
     }
