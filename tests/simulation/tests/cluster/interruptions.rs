@@ -121,7 +121,9 @@ fn recovery_that_does_not_watch_its_recruits_stalls() {
 /// these round trips make a new one as slow as shorter ones do in a real cluster.
 #[test]
 fn monitoring_has_time_for_new_connections() {
-    let mut testbed = Testbed::start(1, Duration::from_millis(280));
+    // In a smaller cluster, the stateless services run beside the director.
+    let shape = Shape { nodes: 6, ..Shape::default() };
+    let mut testbed = Testbed::of_shape(1, Duration::from_millis(280), &shape);
     let leader = testbed.leadership(&testbed.nodes()[0]).node;
     for node in testbed.nodes() {
         kill_director(&testbed, &node);
