@@ -142,9 +142,12 @@ fn leader_of_five_hands_over_while_a_coordinator_is_missing() {
     let shape = Shape { nodes: 5, coordinators: 5, ..Shape::default() };
     let mut testbed = Testbed::of_shape(2, ROUND_TRIP, &shape);
     let leader = testbed.leadership(&testbed.nodes()[0]).node;
-    let silent = format!("coordinator-1@{}", testbed.other_than(&leader)[0]);
-    let always = plinth_simulation::When::Always;
-    testbed.world.faults().switch_on_at(&silent, plinth_simulation::UNRESPONSIVE, always);
+
+    // The missing coordinator is not on the director's node. It must not call the others either, or it could be elected.
+    let silent = format!("coordinator-1@{}", testbed.other_than(&leader)[3]);
+    for point in [plinth_simulation::UNRESPONSIVE, plinth_simulation::NO_OUTGOING] {
+        testbed.world.faults().switch_on_at(&silent, point, plinth_simulation::When::Always);
+    }
 
     let latencies = start_writers(&mut testbed);
     check_restart(&mut testbed, &latencies, &leader);
