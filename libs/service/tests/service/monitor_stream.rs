@@ -8,6 +8,7 @@ use plinth_runtime::Runtime;
 use plinth_service::{Exit, MonitorEnd, watch};
 use plinth_types::{Epoch, Incarnation};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -137,11 +138,11 @@ async fn watch_blocked(blocked_for: Duration, silence: Duration) -> Option<Monit
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async move {
             let hosted = host().await;
-            assert!(started.send(hosted.context.clone()).is_ok());
+            assert!(started.send((hosted.context.clone(), Handle::current())).is_ok());
             let _ = stopped.await;
         });
     });
-    let (watcher, context) = (host().await, within(context).await.unwrap());
+    let (watcher, (context, runtime)) = (host().await, within(context).await.unwrap());
 
     let target = Target::from(context.pid());
     let (heard, mut lines) = mpsc::unbounded_channel();
@@ -152,7 +153,7 @@ async fn watch_blocked(blocked_for: Duration, silence: Duration) -> Option<Monit
             lines.recv().await;
         }
         let block = async move { released.recv_timeout(blocked_for).is_ok() };
-        context.scope().spawn("blocking", block).await.unwrap();
+        runtime.spawn(block).await.unwrap();
         while lines.try_recv().is_ok() {}
         lines.recv().await;
     };
