@@ -362,7 +362,9 @@ async fn a_range_is_counted_a_part_at_a_time() {
         last = log.push(USER, set(char::from(key).to_string().as_str(), &value));
     }
     log.commit();
-    storage.ask(READ, &read(1, last, &["z"])).await.unwrap();
+    storage
+        .status_when(|it| it.tags.iter().any(|tag| tag.tag == USER && tag.version >= last))
+        .await;
     let (mut range, mut total, mut parts) = (KeyRange::new("b".into(), "z".into()), 0, 0);
     loop {
         let request = SizeRequest { epoch: Epoch(1), range: range.clone() };
