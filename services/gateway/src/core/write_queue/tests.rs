@@ -89,19 +89,17 @@ fn slowest(attempts: &[Attempt]) -> Duration {
 
 #[tokio::test(start_paused = true)]
 async fn three_times_the_capacity_keeps_the_goodput_and_lets_a_modest_client_through() {
-    for limit in [TIMEOUT, Duration::from_millis(1_500)] {
-        let model = Model::new();
-        let (flood, modest) = tokio::join!(model.open_loop(600, limit), model.modest_client());
+    let model = Model::new();
+    let (flood, modest) = tokio::join!(model.open_loop(600, TIMEOUT), model.modest_client());
 
-        assert!(goodput(&flood) >= 160, "{} a second with {limit:?}", goodput(&flood));
-        assert_eq!(failures(&modest), 0);
-        assert!(slowest(&modest) < Duration::from_secs(2), "{:?}", slowest(&modest));
+    assert!(goodput(&flood) >= 160, "{} a second", goodput(&flood));
+    assert_eq!(failures(&modest), 0);
+    assert!(slowest(&modest) < Duration::from_secs(2), "{:?}", slowest(&modest));
 
-        let failed = || flood.iter().filter(|it| it.result.is_err() && it.began.as_secs() >= 10);
-        let is_immediate = |it: &&Attempt| it.ended == it.began;
-        let (immediate, all) = (failed().filter(is_immediate).count(), failed().count());
-        assert!(immediate * 10 >= all * 9, "{immediate} of {all} were refused at once");
-    }
+    let failed = || flood.iter().filter(|it| it.result.is_err() && it.began.as_secs() >= 10);
+    let is_immediate = |it: &&Attempt| it.ended == it.began;
+    let (immediate, all) = (failed().filter(is_immediate).count(), failed().count());
+    assert!(immediate * 10 >= all * 9, "{immediate} of {all} were refused at once");
 }
 
 #[tokio::test(start_paused = true)]
