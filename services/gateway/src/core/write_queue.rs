@@ -111,7 +111,8 @@ impl WriteQueue {
         self.scheduler.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits until a write may begin. Run the write in the same timeline, and drop the slot afterwards.
+    /// Waits until a write may begin. Run the write in the same timeline, and [finish](WriteSlot::finish) the slot
+    /// afterwards.
     ///
     /// # Errors
     /// `overloaded`, or `not_ready` if no write has committed throughout the wait.
@@ -136,7 +137,8 @@ impl WriteQueue {
                 return Err(overloaded());
             }
         };
-        Ok(WriteSlot { queue: self, work, began_with, earlier_delay: delays().0 })
+        let earlier_delay = delays().0;
+        Ok(WriteSlot { queue: self, work, began_with, earlier_delay, is_finished: false })
     }
 }
 
@@ -270,13 +272,23 @@ impl Drop for Place<'_> {
     }
 }
 
-/// A write's part of the window. Dropping it reports the duration of the write's commit.
+/// A write's part of the window. Dropping it means that the client has abandoned the write.
 pub(crate) struct WriteSlot<'a> {
     queue: &'a WriteQueue,
     work: u64,
     began_with: Load,
     /// The part of the first of the [`delays`] that preceded the admission.
     earlier_delay: Duration,
+    is_finished: bool,
+}
+
+impl WriteSlot<'_> {
+    /// Reports that the write has run to its end, with any result. A request that needed no slot passes `None`.
+    pub(crate) fn finish(slot: Option<Self>) {
+        if let Some(mut slot) = slot {
+            slot.is_finished = true;
+        }
+    }
 }
 
 impl Drop for WriteSlot<'_> {
@@ -291,9 +303,13 @@ impl Drop for WriteSlot<'_> {
             for lane in &mut scheduler.lanes {
                 lane.trend = Trend::new(now, in_flight);
             }
-        } else if !delay.is_zero() {
+        } else if delay.is_zero() {
+            // The write has not reached its commit.
+        } else if self.is_finished {
             scheduler.window.learn(now, self.work, self.began_with, delay);
             scheduler.committed(now);
+        } else {
+            scheduler.window.abandon(now, self.work, self.began_with, delay);
         }
 
         scheduler.window.end(self.work);

@@ -34,12 +34,13 @@ impl Model {
         let connection = Some(SocketAddr::from(([127, 0, 0, 1], port)));
         let request = async {
             let write = PendingWrite { bytes, connection, timeout: Some(limit) };
-            let _slot = self.queue.enter(write).await.map_err(|failure| failure.0.code)?;
+            let slot = self.queue.enter(write).await.map_err(|failure| failure.0.code)?;
 
             let _stage = timeline::enter(Stage::Commit);
             let cost = COST + Duration::from_nanos(200 * bytes as u64);
             self.busy_until.set(self.busy_until.get().max(Instant::now()) + cost);
             sleep_until(self.busy_until.get()).await;
+            WriteSlot::finish(Some(slot));
             Ok::<(), ErrorCode>(())
         };
 
@@ -89,17 +90,19 @@ fn slowest(attempts: &[Attempt]) -> Duration {
 
 #[tokio::test(start_paused = true)]
 async fn three_times_the_capacity_keeps_the_goodput_and_lets_a_modest_client_through() {
-    let model = Model::new();
-    let (flood, modest) = tokio::join!(model.open_loop(600, TIMEOUT), model.modest_client());
+    for limit in [TIMEOUT, Duration::from_millis(1_500)] {
+        let model = Model::new();
+        let (flood, modest) = tokio::join!(model.open_loop(600, limit), model.modest_client());
 
-    assert!(goodput(&flood) >= 160, "{} a second", goodput(&flood));
-    assert_eq!(failures(&modest), 0);
-    assert!(slowest(&modest) < Duration::from_secs(2), "{:?}", slowest(&modest));
+        assert!(goodput(&flood) >= 160, "{} a second with {limit:?}", goodput(&flood));
+        assert_eq!(failures(&modest), 0);
+        assert!(slowest(&modest) < Duration::from_secs(2), "{:?}", slowest(&modest));
 
-    let failed = || flood.iter().filter(|it| it.result.is_err() && it.began.as_secs() >= 10);
-    let is_immediate = |it: &&Attempt| it.ended == it.began;
-    let (immediate, all) = (failed().filter(is_immediate).count(), failed().count());
-    assert!(immediate * 10 >= all * 9, "{immediate} of {all} were refused at once");
+        let failed = || flood.iter().filter(|it| it.result.is_err() && it.began.as_secs() >= 10);
+        let is_immediate = |it: &&Attempt| it.ended == it.began;
+        let (immediate, all) = (failed().filter(is_immediate).count(), failed().count());
+        assert!(immediate * 10 >= all * 9, "{immediate} of {all} were refused at once");
+    }
 }
 
 #[tokio::test(start_paused = true)]

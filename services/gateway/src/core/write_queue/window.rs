@@ -45,6 +45,8 @@ pub(super) struct Window {
     unloaded_delay: Duration,
     /// When a commit last exceeded the target under load.
     slow_at: Option<Instant>,
+    /// The start of the earliest commit that has been abandoned since one last finished.
+    abandoned_since: Option<Instant>,
 }
 
 impl Window {
@@ -54,6 +56,7 @@ impl Window {
             in_flight: Load::default(),
             unloaded_delay: Duration::ZERO,
             slow_at: None,
+            abandoned_since: None,
         }
     }
 
@@ -90,20 +93,14 @@ impl Window {
     /// Learns from the commit of a write that has not [ended](Window::end) yet. `began_with` is the result of its
     /// [`Window::begin`].
     pub(super) fn learn(&mut self, now: Instant, work: u64, began_with: Load, delay: Duration) {
-        // The first write of a batch begins alone, and the last one ends alone. Both have waited for all of it.
-        let load = began_with.work.max(self.in_flight.work);
-        let writes = began_with.writes.max(self.in_flight.writes);
-
-        // A load of large writes is light once it cannot shrink further. Otherwise a gateway that sees only those would
-        // never learn that its cluster is slow without any queue, and would send them one by one.
-        let light_work = if work <= SMALL_WORK { LIGHT_WORK } else { GUARANTEED_WORK + work };
-        let is_light = writes <= GUARANTEED_WRITES && load <= light_work;
+        let (load, is_light) = self.load_beside(work, began_with);
+        self.abandoned_since = None;
 
         self.unloaded_delay = self.unloaded_delay.min(delay);
         if is_light {
             self.unloaded_delay += (delay - self.unloaded_delay) / 8;
         }
-        let target = (2 * self.unloaded_delay).clamp(SHORTEST_TARGET, LONGEST_TARGET);
+        let target = self.target();
 
         // The last write that begins may exceed the window, by half of its work on average.
         let fitting = load as f64 * target.div_duration_f64(delay) - work as f64 / 2.0;
@@ -120,6 +117,37 @@ impl Window {
         };
         // The weights of all writes in flight add up to one, so the window moves once in a round trip.
         self.size += (goal - self.size) * work as f64 / load as f64;
+    }
+
+    /// As [`Window::learn`], for a write whose client gave up after `delay`.
+    ///
+    /// The cluster still commits such a write, so its true delay is unknown, and it never enlarges the window. If writes have
+    /// only been abandoned for longer than the target, the cluster has a backlog that nobody waits for. The window then closes
+    /// until that backlog is gone, as TCP's does after a timeout.
+    pub(super) fn abandon(&mut self, now: Instant, work: u64, began_with: Load, delay: Duration) {
+        let (load, is_light) = self.load_beside(work, began_with);
+        let since = *self.abandoned_since.get_or_insert(now.checked_sub(delay).unwrap_or(now));
+
+        if !is_light && now.duration_since(since) > self.target() {
+            let size = self.size.min(load as f64);
+            (self.size, self.slow_at) = (size * (1.0 - work as f64 / load as f64), Some(now));
+        }
+    }
+
+    fn target(&self) -> Duration {
+        (2 * self.unloaded_delay).clamp(SHORTEST_TARGET, LONGEST_TARGET)
+    }
+
+    /// Returns the work that was in flight with a write, and whether that is too little to have delayed it.
+    fn load_beside(&self, work: u64, began_with: Load) -> (u64, bool) {
+        // The first write of a batch begins alone, and the last one ends alone. Both have waited for all of it.
+        let load = began_with.work.max(self.in_flight.work);
+        let writes = began_with.writes.max(self.in_flight.writes);
+
+        // A load of large writes is light once it cannot shrink further. Otherwise a gateway that sees only those would
+        // never learn that its cluster is slow without any queue, and would send them one by one.
+        let light_work = if work <= SMALL_WORK { LIGHT_WORK } else { GUARANTEED_WORK + work };
+        (load, writes <= GUARANTEED_WRITES && load <= light_work)
     }
 }
 

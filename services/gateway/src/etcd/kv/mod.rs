@@ -41,14 +41,18 @@ use plinth_etcd::{
 use super::call::{Call, Effect};
 use super::error::Error;
 use super::output::Output;
+use crate::core::write_queue::WriteSlot;
 use results::Rows;
 use steps::Delivery;
 use validate::etcd_may_write;
 
 pub(super) async fn put(call: &Call, request: PutRequest) -> Result<PutResponse, Error> {
     let scoped = call.admit(Effect::Write).await?;
-    let _slot = scoped.queue_write(call.pending_write(&request)).await?;
-    let (response, memory) = txn::put(&scoped, &call.server().turns, request).await?;
+    let slot = scoped.queue_write(call.pending_write(&request)).await?;
+    let result = txn::put(&scoped, &call.server().turns, request).await;
+    WriteSlot::finish(slot);
+
+    let (response, memory) = result?;
     call.keep(memory);
     Ok(PutResponse { header: call.complete(response.header), ..response })
 }
@@ -94,14 +98,16 @@ pub(super) async fn txn(
 async fn execute(call: &Call, request: TxnRequest) -> Result<(TxnResponse, Rows), Error> {
     let effect = if etcd_may_write(&request) { Effect::Write } else { Effect::Read };
     let scoped = call.admit(effect).await?;
-    let _slot = match effect {
+    let slot = match effect {
         Effect::Write => scoped.queue_write(call.pending_write(&request)).await?,
         Effect::Read => None,
     };
 
     let is_forced = call.context().runtime().fault("gateway.txn_in_pieces");
     let delivery = if is_forced { Delivery::InPieces } else { Delivery::Whole };
-    txn::execute(&scoped, &call.server().turns, &request, delivery).await
+    let result = txn::execute(&scoped, &call.server().turns, &request, delivery).await;
+    WriteSlot::finish(slot);
+    result
 }
 
 pub(super) async fn compact(

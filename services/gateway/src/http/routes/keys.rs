@@ -13,6 +13,7 @@ use super::admission::Admitted;
 use super::codes::{COMMIT, ONCE, READ};
 use super::document::Listed;
 use super::watches;
+use crate::core::write_queue::WriteSlot;
 use crate::http::execute::leased_keys;
 use crate::http::execute::reads;
 use crate::http::execute::writes;
@@ -159,8 +160,10 @@ async fn write(
 ) -> Result<Response, Failure> {
     let request = async {
         let scoped = admitted.authenticate(plan).await?;
-        let _slot = admitted.queue_write(&scoped, plan, key).await?;
-        respond::written(writes::write(&scoped, plan, key).await)
+        let slot = admitted.queue_write(&scoped, plan, key).await?;
+        let result = writes::write(&scoped, plan, key).await;
+        WriteSlot::finish(slot);
+        respond::written(result)
     };
     admitted.observe(operation, pin!(request)).await
 }

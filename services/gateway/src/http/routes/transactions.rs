@@ -10,6 +10,7 @@ use utoipa_axum::routes;
 
 use super::admission::Admitted;
 use super::codes::{COMMIT, ONCE, READ};
+use crate::core::write_queue::WriteSlot;
 use crate::http::execute::writes;
 use crate::http::parse::{IdempotencyHeader, Parsed, TransactionBody};
 use crate::http::request::{IdempotencyKey, Plan, outcome_unknown};
@@ -44,8 +45,11 @@ async fn transact(
                 ErrorCode::NotReady if key.is_some() => outcome_unknown(failure),
                 _ => failure,
             })?;
-        let _slot = admitted.queue_write(&scoped, &plan, key.as_ref()).await?;
-        let (answer, reservation) = writes::transact(&scoped, &plan, key.as_ref()).await?;
+        let slot = admitted.queue_write(&scoped, &plan, key.as_ref()).await?;
+        let result = writes::transact(&scoped, &plan, key.as_ref()).await;
+        WriteSlot::finish(slot);
+
+        let (answer, reservation) = result?;
         Ok(respond::until_sent(reservation, respond::json(answer.version, answer)))
     };
     admitted.observe("transaction", pin!(request)).await
