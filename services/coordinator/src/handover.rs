@@ -1,5 +1,5 @@
 //! The coordinators' part in a planned stop: the leader leaves a stopping node, and tells that node when it may stop.
-//! The leader also leaves a node that is excluded, or that runs the commit path.
+//! The leader also leaves a node that is excluded or unreachable, or that runs the commit path.
 //!
 //! The only state is the flag in the foreman's report, so a handover ends with that foreman, and any leader continues it.
 
@@ -106,6 +106,13 @@ pub(crate) async fn place_leadership(node: &Node, group: &Group) {
     }
 }
 
+/// Returns true if another node's reports arrive. Raft keeps a leader that can call the others although nobody can call it,
+/// but no recovery succeeds under such a leader.
+pub(crate) fn hears_other_nodes(node: &Node) -> bool {
+    let own = &node.env.context.service().node;
+    node.registry.reports().nodes(Instant::now()).any(|it| it.node != *own)
+}
+
 /// Returns the nodes that should not lead, if this is one of them and the cluster is calm enough for an election.
 fn unfit_nodes(node: &Node, group: &Group) -> Option<BTreeSet<NodeId>> {
     let (own, state) = (&node.env.context.service().node, group.state());
@@ -127,8 +134,8 @@ fn unfit_nodes(node: &Node, group: &Group) -> Option<BTreeSet<NodeId>> {
     let runs_director = state.ready_director().is_some_and(|it| runs(&it.service));
     let shares_fate = is_whole && runs_director && runs(&config.layout.sequencer);
 
-    // An excluded leader leaves even during a recovery, which it may be holding up.
-    if !shares_fate && !excluded.contains(own) {
+    // An excluded or unreachable leader leaves even during a recovery, which it may be holding up.
+    if !shares_fate && !excluded.contains(own) && hears_other_nodes(node) {
         return None;
     }
 

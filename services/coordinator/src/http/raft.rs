@@ -11,6 +11,7 @@ use super::Shared;
 use crate::config::ADMISSION_PATIENCE;
 use crate::consensus::Group;
 use crate::founding::find_duplicate;
+use crate::handover::hears_other_nodes;
 use crate::node::Node;
 use crate::raft::{
     AppendAnswer, AppendMessage, PreVoteAnswer, PreVoteMessage, ProgressAnswer, ProgressMessage,
@@ -100,8 +101,8 @@ pub(super) async fn transfer(
 
     // A shorter log would lose the election. A longer one shows that the request is late: each new leader appends an entry.
     let has_same_log = group.raft.data_metrics().borrow().last_log == request.message.last_log_id;
-    let granted =
-        has_same_log && node.startup.is_decided() && group.raft.trigger().elect().await.is_ok();
+    let is_fit = node.startup.is_decided() && hears_other_nodes(&node);
+    let granted = has_same_log && is_fit && group.raft.trigger().elect().await.is_ok();
     Ok(Json(PreVoteAnswer { granted }))
 }
 

@@ -6,13 +6,17 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use plinth_api::coordinator::{RECOVERIES, Recovery};
+use plinth_api::director::LiveLayout;
+use plinth_api::{Endpoint, Nothing};
 use plinth_runtime::Scope;
+use plinth_simulation::{UNRESPONSIVE, When};
 use plinth_test_simulation::{Fate, Shape, User};
 use plinth_types::{NodeId, ServiceKind, ServiceName, ServiceRef};
 use tokio::time::{Instant, sleep};
 
 use crate::testbed::Testbed;
 
+const LAYOUT: Endpoint<Nothing, LiveLayout> = Endpoint::get("/v1/layout");
 const ROUND_TRIP: Duration = Duration::from_millis(2);
 
 fn foreman(node: &NodeId) -> ServiceRef {
@@ -143,14 +147,31 @@ fn leader_of_five_hands_over_while_a_coordinator_is_missing() {
     let mut testbed = Testbed::of_shape(2, ROUND_TRIP, &shape);
     let leader = testbed.leadership(&testbed.nodes()[0]).node;
 
-    // The missing coordinator is not on the director's node. It must not call the others either, or it could be elected.
+    // The missing coordinator is not on the director's node. It still calls the others, and must not be elected.
     let silent = format!("coordinator-1@{}", testbed.other_than(&leader)[3]);
-    for point in [plinth_simulation::UNRESPONSIVE, plinth_simulation::NO_OUTGOING] {
-        testbed.world.faults().switch_on_at(&silent, point, plinth_simulation::When::Always);
-    }
+    testbed.world.faults().switch_on_at(&silent, UNRESPONSIVE, When::Always);
 
     let latencies = start_writers(&mut testbed);
     check_restart(&mut testbed, &latencies, &leader);
+}
+
+#[test]
+fn leader_that_nobody_can_call_gives_up_the_leadership() {
+    let mut testbed = Testbed::start(2, ROUND_TRIP);
+    let leader = testbed.leadership(&testbed.nodes()[0]).node;
+    let others = testbed.other_than(&leader);
+
+    // Its heartbeats and their responses still arrive, so Raft sees nothing wrong.
+    let deaf = format!("coordinator-1@{leader}");
+    testbed.world.faults().switch_on_at(&deaf, UNRESPONSIVE, When::Always);
+    testbed.pass(Duration::from_secs(12));
+    assert_ne!(testbed.leadership(&others[0]).node, leader);
+
+    // A recovery needs a leader that can be called.
+    let sequencer = testbed.as_user(&others[0], async |gateway| gateway.ask(&LAYOUT).await);
+    let sequencer = sequencer.expect("a layout").recorded.config.layout.sequencer;
+    assert!(testbed.cluster.kill(&sequencer));
+    assert!(testbed.time_to_commit(&others[0]) < Duration::from_secs(3));
 }
 
 #[test]
