@@ -14,7 +14,7 @@ use std::time::Duration;
 use plinth_api::commit_proxy::{COMMIT, CommitRequest, Committed, StampPart, StampPlace};
 use plinth_api::{ErrorCode, Target};
 use plinth_types::{CommitAttempt, Epoch, Key, KeyRange, Mutation, Value, Version, Versionstamp};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, timeout};
 
 use crate::attempts::{Attempt, Attempts, Deadline, retry};
 use crate::timeline::{self, Stage};
@@ -266,7 +266,12 @@ impl Database {
             async { self.shared.peers.call(&target, &COMMIT, request, Some(epoch), left).await };
         let over = async {
             self.shared.followed.superseded(epoch).await;
-            sleep(LAST_WORD).await;
+
+            // Once the next epoch is open, a retry settles the commit sooner than a proxy that waits for a silent log.
+            let mut newest = self.shared.followed.watch();
+            let open =
+                newest.wait_for(|it| it.as_ref().is_some_and(|it| it.live.accepting_commits));
+            drop(timeout(LAST_WORD, open).await);
         };
         let answer = tokio::select! {
             biased;

@@ -40,9 +40,6 @@ const SILENCE: Duration = ms(500);
 const ELECTION: Duration = ms(600);
 /// TCP stops sending after this time without an acknowledgement. Until then, a deaf node's heartbeats arrive.
 const RETRANSMISSION: Duration = ms(200);
-/// A client waits 200 ms for the last epoch's proxy once it has the next layout, and about this much of it outlasts the
-/// recovery. Every silent node costs this, but only after an election does it exceed the other terms.
-const LAST_PROXY_WAIT: Duration = ms(150);
 /// The default of `peer_timeout_ms`, and the director's question to the peer.
 const PEER_TIMEOUT: Duration = ms(1_100);
 
@@ -91,9 +88,7 @@ fn bound(role: Role, fault: Fault, round_trip: Duration) -> Duration {
         | (_, Fault::Cut) => SILENCE,
 
         // Every commit waits for the log on the leader's node, so that node's loss costs an election and then a recovery.
-        (Role::Leader, Fault::Killed | Fault::Vanishes) => ELECTION,
-        (Role::Leader, Fault::Frozen) => ELECTION + LAST_PROXY_WAIT,
-        (Role::Leader, Fault::Deaf) => SILENCE + RETRANSMISSION + LAST_PROXY_WAIT,
+        (Role::Leader, Fault::Killed | Fault::Vanishes | Fault::Frozen) => ELECTION,
         // The heartbeats continue for a while, or for good.
         (_, Fault::Deaf) => SILENCE + RETRANSMISSION,
         (_, Fault::CutFromLog) => PEER_TIMEOUT,
