@@ -52,11 +52,15 @@ function machineItems(figures, findings) {
   const isExplained = resources?.cpu_wait_percent >= LIMITS.waitPercent
     || findings.some((it) => it.nodes?.includes(node) && /\bsync|disk is slow|slow disk/.test(it.cause));
   const memory = resources?.memory_bytes / resources?.memory_limit_bytes;
+  const disk = 1 - resources?.disk?.free_bytes / resources?.disk?.total_bytes;
+  const isDiskReported = findings.some((it) => it.kind === 'disk_full' && it.nodes?.includes(node));
   return [
     syncMs(figures) >= LIMITS.syncMs && !isExplained && item('disk', `${node} has a slow disk: a sync takes ${ms(syncMs(figures))}`,
       'commits that wait for its log are slow', 'check for a failing disk, and for other programs that use it'),
     memory >= LIMITS.memoryShare && item('memory', `${node} uses ${percent(memory)} of its memory`,
       'the system may kill one of its services', 'give the node more memory'),
+    disk >= LIMITS.diskShare && !isDiskReported && item('space', `${node} uses ${percent(disk)} of its disk`,
+      'writes may be refused once the disk is full', 'free some space, or enlarge the disk'),
   ].filter(Boolean);
 }
 
@@ -78,7 +82,7 @@ function hotKeyItems({ keys, total }) {
   }));
 }
 
-function lockItems({ leases }) {
+function lockItems({ leases, cursor }) {
   const locks = Map.groupBy(leases.filter((lease) => lease.lock), (lease) => fromJson(lease.lock.name));
   const items = [...locks].map(([name, queue]) => {
     const holder = queue.find((lease) => lease.lock.holds);
@@ -87,11 +91,13 @@ function lockItems({ leases }) {
     const waited = Math.max(0, ...waiters.map((lease) => lease.age_seconds));
     const seconds = Math.min(waited, holder?.age_seconds ?? Infinity);
     const client = holder?.lock.label ?? holder?.address;
+    // Further waiters may be among the leases that were not read.
+    const count = `${cursor ? 'at least ' : ''}${plural(waiters.length, 'waiter')}`;
     return seconds >= WAIT_SECONDS && {
       id: `lock ${name}`,
       severity: 'info',
       label: 'lock',
-      cause: [el('code', {}, escaped(name)), ` is held${client ? ` by ${client}` : ''}, and has ${plural(waiters.length, 'waiter')}`],
+      cause: [el('code', {}, escaped(name)), ' is held', ...(client ? [' by ', el('bdi', {}, client)] : []), `, and has ${count}`],
       effect: `a client has waited for up to ${duration(waited)}, which is normal only for an election`,
       action: 'if the holder is stuck, stop it, or run `plinth lease revoke ID`',
       link: [address('leases', { lock: escaped(name) }), 'Lock'],

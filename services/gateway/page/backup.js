@@ -1,7 +1,7 @@
 // Shows the continuous backup, and the latest one-off backup, verification and restore.
 
 import { needsToken } from './api.js';
-import { errorOf, value, watch } from './state.js';
+import { current, errorOf, watch } from './state.js';
 import { figure, ms, number, size, update, utc, withCode } from './view.js';
 
 const time = (point) => utc(point.unix_ms);
@@ -10,10 +10,10 @@ const job = (title, it) => it && figure(title, it.state === 'running' && it.perc
   it.error?.message ?? it.problems[0] ?? `${number(it.rows)} rows, ${it.url}`);
 
 function drawBackup() {
-  const { continuous, create, verify, restore, origin } = value('backup') ?? {};
+  const { continuous, create, verify, restore, origin } = current('backup') ?? {};
   const error = errorOf('backup');
   const state = needsToken(error) ? 'needs a token' : error?.message ?? continuous?.settings.location.url;
-  update('backup-note', ...(state ? [state] : value('backup') ? withCode('The continuous backup is off. Start it with `plinth backup start`.') : []));
+  update('backup-note', ...(state ? [state] : current('backup') ? withCode('The continuous backup is off. Start it with `plinth backup start`.') : []));
 
   update('backup-figures',
     continuous && figure('Restorable to', continuous.latest ? `${ms(continuous.behind_ms)} ago` : 'not yet',

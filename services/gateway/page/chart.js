@@ -2,6 +2,7 @@
 //
 // The lines are an SVG that stretches with its card. The labels are HTML, so they keep their size at any width.
 
+import { clusterNow } from './api.js';
 import { redraw, value } from './state.js';
 import { el, note, utc } from './view.js';
 
@@ -46,7 +47,7 @@ function drawLine({ values, colour, isFaint }, x, y, isFilled) {
 }
 
 function recoveryMarks() {
-  const positions = (value('recoveries')?.recoveries ?? []).map((it) => 100 - (100 * (Date.now() - it.started_unix_ms)) / period.ms);
+  const positions = (value('recoveries')?.recoveries ?? []).map((it) => 100 - (100 * (clusterNow() - it.started_unix_ms)) / period.ms);
   return positions.filter((x) => x >= 0).map((x) => svg('path', { class: 'recovery', d: `M${Math.min(x, 100).toFixed(1)},0V100` }));
 }
 
@@ -67,7 +68,7 @@ export function chart({ title, series: whole, intervalMs, format, least, remark 
     const age = share === null ? null : Math.round(((1 - share) * period.ms) / intervalMs);
     cursor.hidden = age === null;
     cursor.style.left = `${x(age)}%`;
-    time.textContent = age === null ? remark ?? '' : utc(Date.now() - age * intervalMs).slice(11);
+    time.textContent = age === null ? remark ?? '' : utc(clusterNow() - age * intervalMs).slice(11);
     legend.replaceChildren(...series.filter((line) => !line.isFaint).map(({ name, colour, values, now }) => {
       // The newest interval may not have a value yet.
       const sample = (age === null ? now ?? values[0] ?? values[1] : values[age]) ?? null;

@@ -1,8 +1,8 @@
 // Shows the cluster's identity and its parameters.
 
-import { remark, table } from './report.js';
-import { errorOf, value, watch } from './state.js';
-import { duration, el, note, number, rate, update } from './view.js';
+import { remark, table, warning } from './report.js';
+import { errorOf, receivedAt, value, watch } from './state.js';
+import { ago, duration, el, note, number, rate, update } from './view.js';
 
 /** Returns a value in a larger unit, if its name has one. */
 function readable(name, amount) {
@@ -19,7 +19,8 @@ function drawConfiguration() {
   }
 
   const rows = Object.entries(config.parameters).map(([name, amount]) => [el('code', {}, name), note(readable(name, amount)), number(amount)]);
-  update('parameter-list', table(['Name', '', 'Value'], rows, 'numeric'));
+  const error = errorOf('config');
+  update('parameter-list', error && warning(`These values are from ${ago(receivedAt('config'))}: ${error.message}`), table(['Name', '', 'Value'], rows, 'numeric'));
 
   const { cluster, members = [] } = value('status')?.coordinator ?? {};
   const facts = [

@@ -3,10 +3,11 @@
 // The stored history is complete, but needs the administrator's token and a cluster that serves reads. In its place the
 // timeline uses the gateway's copy of it, the coordinators' list of recoveries, and the findings of this moment.
 
-import { json, needsToken } from './api.js';
+import { clusterNow, json, needsToken } from './api.js';
 import { toneOf } from './attention.js';
 import { drawPhases } from './recoveries.js';
 import { remark, report, tokenHint, warning } from './report.js';
+import { route } from './router.js';
 import { current, value, watch } from './state.js';
 import { $, ago, button, duration, el, ms, note, utc } from './view.js';
 
@@ -79,15 +80,21 @@ function matches(event) {
   return (!filter.kind || kinds.includes(filter.kind)) && (!filter.until || event.unix_ms < filter.until);
 }
 
+async function showOlder(before) {
+  await events.load(`&before=${encodeURIComponent(before)}`);
+  // The reader may be typing in another view by now.
+  if (route.view === 'events') $('title').focus();
+}
+
 function drawEvents(history) {
-  const days = Map.groupBy(timeline(history).filter(matches), (event) => utc(event.unix_ms ?? Date.now()).slice(0, 10));
+  const days = Map.groupBy(timeline(history).filter(matches), (event) => utc(event.unix_ms ?? clusterNow()).slice(0, 10));
   const lists = [...days].flatMap(([day, events]) => [el('h3', {}, day, note(' UTC')), el('ol', { className: 'timeline' }, ...events.map(entry))]);
 
   return [
     history.refusal && tokenHint("These are the latest recoveries and changes. The administrator's token adds past findings, authors and older events."),
     !history.refusal && !history.isComplete && warning('The stored history cannot be read now. These events are from memory, and may be incomplete.'),
     ...(lists.length ? lists : [remark('There are no such events.')]),
-    history.next && remark(button('Older events', () => events.load(`&before=${encodeURIComponent(history.next)}`).then(() => $('title').focus()))),
+    history.next && remark(button('Older events', () => showOlder(history.next))),
   ];
 }
 

@@ -14,7 +14,7 @@ function subject({ lock, keys, more_keys: hasMore }) {
 
 const row = (lease) => [
   subject(lease),
-  [lease.lock?.label, ' ', note(lease.address ?? '')],
+  [el('bdi', {}, lease.lock?.label), ' ', note(lease.address ?? '')],
   lease.user === '*' ? '(administrator)' : lease.user ?? (lease.lease && 'anonymous'),
   lease.age_seconds === null ? null : duration(lease.age_seconds),
   duration(lease.remaining_seconds),

@@ -1,20 +1,24 @@
 // Compares the nodes' machines, charts their last hour, and lists their services.
 
+import { clusterNow } from './api.js';
 import { LIMITS, clusterItems, drawItem, syncMs, toneOf } from './attention.js';
 import { chart } from './chart.js';
 import { address, route } from './router.js';
-import { current, value, watch } from './state.js';
+import { current, errorOf, receivedAt, value, watch } from './state.js';
 import { $, el, ms, note, number, percent, rate, size, update } from './view.js';
 
 const COLOURS = 8;
+const HOUR_MS = 3_600_000;
 const byName = new Intl.Collator('en', { numeric: true }).compare;
 
 /** Returns what is known about each node. Those with the worst problems come first. */
 export function knownNodes() {
   const index = (rows) => new Map((rows ?? []).map((row) => [row.node, row]));
   const [reports, ordered, figures] = [value('nodes')?.nodes, value('nodes')?.ordered, current('status')?.nodes].map(index);
-  const names = [...new Set([...reports.keys(), ...(value('health')?.census?.nodes ?? [])])].sort(byName);
   const items = clusterItems();
+  // Without a quorum the coordinators list no nodes, but the findings and the gateway's history still name them.
+  const remembered = errorOf('nodes') ? [...items.flatMap((item) => item.nodes), ...index(value('resources')?.nodes).keys()] : [];
+  const names = [...new Set([...reports.keys(), ...(value('health')?.census?.nodes ?? []), ...remembered])].sort(byName);
   const storages = current('status')?.director?.rate?.storages ?? [];
 
   const nodes = names.map((name, at) => {
@@ -90,6 +94,10 @@ function drawMachines() {
 
 function drawCharts() {
   const { interval_ms: intervalMs = 10_000, nodes: histories = [] } = value('resources') ?? {};
+  // The axis ends now, so an old response moves to the left and leaves a gap.
+  const ageMs = Math.min(HOUR_MS, Math.max(0, clusterNow() - (receivedAt('resources') ?? Infinity)));
+  const gap = Array(Math.floor(ageMs / intervalMs)).fill(null);
+
   const nodes = knownNodes();
   // With more nodes than colours, only those that need attention are told apart.
   const isFaint = (node, at) => (selectedName() ? node.name !== selectedName() : nodes.length > COLOURS && (!node.tone || at >= COLOURS));
@@ -97,7 +105,7 @@ function drawCharts() {
     title, intervalMs, format, least,
     series: nodes.map((node, at) => ({
       name: node.name, colour: node.colour, isFaint: isFaint(node, at), now: node.resources && now(node),
-      values: histories.find((it) => it.node === node.name)?.[field].map((sample) => sample && sample * unit) ?? [],
+      values: gap.concat(histories.find((it) => it.node === node.name)?.[field] ?? []).map((sample) => sample && sample * unit),
     })).sort((a, b) => byName(a.name, b.name)),
   });
 
@@ -118,13 +126,14 @@ function servicesInUse() {
 }
 
 function roleOf(worker, service, inUse) {
-  const status = value('status');
+  const status = current('status');
+  const isCoordinator = worker.name.startsWith('coordinator');
+  if (isCoordinator && worker.state === 'up' && status?.findings.some((finding) => finding.kind === 'no_quorum')) return 'no quorum';
+  // The last report may be from before the outage.
+  if (!status || !current('nodes')) return 'unknown';
   if (worker.state !== 'up') return worker.state;
-  if (worker.name.startsWith('coordinator')) {
-    const hasQuorum = !status?.findings.some((finding) => finding.kind === 'no_quorum');
-    return !hasQuorum ? 'no quorum' : service === status?.coordinator?.leader ? 'leader' : 'follower';
-  }
-  if (!status?.ready || !inUse) return 'running';
+  if (isCoordinator) return service === status.coordinator?.leader ? 'leader' : 'follower';
+  if (!status.ready || !inUse) return 'running';
   return worker.name.startsWith('gateway') || inUse.has(service) ? 'serving' : 'standby';
 }
 
@@ -144,8 +153,9 @@ function serviceCard(node, inUse) {
     return el('li', {}, el('span', {}, worker.name, log ? note(` lag ${ms(log.lag_ms)}`) : null), el('span', { className }, role));
   });
 
+  const absence = node.state === 'unknown' ? 'The state of this node cannot be read now.' : 'This node does not report to the coordinators.';
   return el('article', { className: 'card node' }, el('h3', {}, el('span', {}, name), stateTag(node)),
-    el('p', { className: 'note' }, report ? `zone ${report.zone} · version ${releasesOf(name)}` : 'This node does not report to the coordinators.'),
+    el('p', { className: 'note' }, report ? `zone ${report.zone} · version ${releasesOf(name)}` : absence),
     el('ul', {}, ...workers));
 }
 
@@ -155,6 +165,6 @@ function drawServices() {
   update('node-list', ...nodes.map((node) => serviceCard(node, inUse)));
 }
 
-watch(['nodes'], ['status', 'nodes', 'health'], drawMachines);
+watch(['nodes'], ['status', 'nodes', 'health', 'resources'], drawMachines);
 watch(['nodes'], ['status', 'nodes', 'resources', 'recoveries'], drawCharts);
-watch(['nodes'], ['status', 'nodes', 'health', 'config'], drawServices);
+watch(['nodes'], ['status', 'nodes', 'health', 'config', 'resources'], drawServices);

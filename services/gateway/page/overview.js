@@ -16,15 +16,17 @@ define('history', () => readHistory(`/v1/events?limit=${ROWS}`), 5);
 
 function drawAttention() {
   const items = allItems();
-  const isUnchecked = current('top')?.redacted || needsToken(errorOf('leases'));
+  const isHidden = current('top')?.redacted || needsToken(errorOf('top')) || needsToken(errorOf('leases'));
+  // Silence means unknown, so keys and locks are called calm only if all of them were examined.
+  const isChecked = !isHidden && current('top')?.missing.length === 0 && current('leases') && !current('leases').cursor;
   // A long list is folded, so that all of it is in sight.
   const opened = items.length <= 2 ? items.length : items.length <= 4 ? 1 : 0;
   const calm = current('status') && el('div', { className: 'calm' }, el('b', {}, 'Nothing needs attention'),
-    remark(`The cluster reports no problem, and no machine${isUnchecked ? '' : ', key or lock'} stands out.`));
+    remark(`The cluster reports no problem, and no machine${isChecked ? ', key or lock' : ''} stands out.`));
 
   update('attention-note', items.length ? `${items.length}` : '');
   update('attention-list', items.length ? el('ul', {}, ...items.map((item, at) => drawItem(item, at < opened))) : calm,
-    isUnchecked && current('status') && tokenHint("Some hot keys and locks are visible only with the administrator's token."));
+    isHidden && current('status') && tokenHint("Some hot keys and locks are visible only with the administrator's token."));
 }
 
 function drawFigures() {
@@ -41,7 +43,7 @@ function drawFigures() {
     figure('Fullest disk', disk ? percent(1 - disk.free_bytes / disk.total_bytes) : '–',
       disk ? `used on ${disk.service.split('@')[1]}` : 'of logs and storages', address('nodes')),
     figure('Storage lag', rate ? ms(lag) : '–', 'of the slowest storage', address('nodes')),
-    figure('Rate limit', rate?.per_second ? `${number(rate.per_second)}/s` : rate ? 'none' : '–', 'for commits', address('activity')),
+    figure('Rate limit', Number.isFinite(rate?.per_second) ? `${number(rate.per_second)}/s` : rate ? 'none' : '–', 'for commits', address('activity')),
     figure('Backup', backup, continuous?.latest ? 'behind the cluster' : continuous ? 'no snapshot yet' : current('backup') && 'no continuous backup', address('backup')));
 }
 

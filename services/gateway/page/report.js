@@ -28,8 +28,12 @@ export function report(id, { path, read = json, draw, isRefreshed = true }) {
     repeated = null;
     let url = null;
     try {
-      url = makePath();
-      response = await latest(read(url));
+      // A form that is invalid also supersedes the request in flight.
+      const send = async () => {
+        url = makePath();
+        return read(url);
+      };
+      response = await latest(send());
       place(content, ...draw(response).filter(Boolean));
       // Only another token changes a refusal.
       if (response.refusal) return;

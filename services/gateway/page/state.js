@@ -1,11 +1,12 @@
 // Polls the parts of the cluster's state that the current view shows, and keeps the last response of each for an outage.
 
-import { json, needsToken } from './api.js';
+import { clusterNow, json, needsToken } from './api.js';
 import { onEnter, route } from './router.js';
 
 const TICK_MS = 1000;
-/** A gateway that is frozen must not look like a cluster in which nothing changes. */
 const TIMEOUT_MS = 15_000;
+/** A part that failed is requested again after this time, even if it is otherwise read rarely. */
+const RETRY_MS = 5000;
 
 /** Each part by its name: how to read it and how often, and its `value` with the time `at` which it came, or its `error`. */
 const parts = new Map();
@@ -61,17 +62,22 @@ export function redraw(name) {
 async function ask(name, part) {
   const request = Symbol(name);
   Object.assign(part, { request, askedAt: performance.now() });
-  const result = await part.read().then((response) => ({ value: response, at: Date.now(), error: null }), (error) => ({ error }));
+  const result = await part.read().then((response) => ({ value: response, at: clusterNow(), error: null }), (error) => ({ error }));
   // A later request may have another token.
   if (part.request !== request) return;
+  const isAdmittedAgain = name === 'status' && needsToken(part.error) && !result.error;
   Object.assign(part, result, { request: null });
   redraw(name);
+
+  // The gateway's rules have changed, so the other refusals may have ended too.
+  if (isAdmittedAgain) poll(true);
 }
 
 function poll(isForced) {
   for (const name of new Set(visible().flatMap(({ names }) => names))) {
     const part = parts.get(name);
-    const isOld = performance.now() - part.askedAt > part.everyMs - TICK_MS / 2;
+    const everyMs = part.error ? Math.min(part.everyMs, RETRY_MS) : part.everyMs;
+    const isOld = performance.now() - part.askedAt > everyMs - TICK_MS / 2;
     // Only another token changes a refusal. The status is the exception, because it shows when the gateway's rules change.
     const isRefused = needsToken(part.error) && name !== 'status';
     if (isForced || (isOld && !part.request && !isRefused)) ask(name, part);

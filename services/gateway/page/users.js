@@ -12,8 +12,8 @@ const mayDo = ({ permission, prefix }) => (permission === 'administer' ? permiss
 async function removeUser(name) {
   try {
     // The table may be old: others may have removed the remaining users since it was drawn.
-    const { users } = await json('/v1/users');
-    const question = users.every((user) => user.name === name)
+    const { users, require_credentials: staysClosed } = await json('/v1/users');
+    const question = !staysClosed && users.every((user) => user.name === name)
       ? `${name} is the last user. Removing it OPENS THE CLUSTER: anyone who reaches a gateway can then read and write all keys.\n\n`
         + `${name === 'anonymous' ? '' : 'To keep the cluster closed, first add the user anonymous without grants.\n\n'}Remove ${name} and open the cluster?`
       : `Remove ${name}? Its tokens will no longer be valid.`;
@@ -28,8 +28,10 @@ async function removeUser(name) {
 
 async function drawUsers() {
   try {
-    const { users } = await latest(json('/v1/users'));
-    $('users-note').textContent = users.length ? '' : 'None: anyone who reaches a gateway may read and write all keys. Once a user exists, requests need a token.';
+    const { users, require_credentials: isClosed } = await latest(json('/v1/users'));
+    $('users-note').textContent = users.length ? ''
+      : isClosed ? 'None. Requests still need credentials, because require_credentials is set.'
+        : 'None: anyone who reaches a gateway may read and write all keys. Once a user exists, requests need a token.';
     show('user-list', ...users.map((user) => el('tr', {},
       el('th', { scope: 'row' }, user.name),
       el('td', {}, user.grants.map(mayDo).join(', ') || 'nothing'),

@@ -1,8 +1,15 @@
 // Builds elements and formats figures. Data from the cluster is only ever set as text, never as markup.
 
-import { needsToken } from './api.js';
+import { clusterNow, needsToken } from './api.js';
+import { escaped, fromJson } from './bytes.js';
+
+/** The time for which selected text keeps an element from being refreshed. A selection may be left behind for days. */
+const SELECTION_MS = 30_000;
 
 export const $ = (id) => document.getElementById(id);
+
+/** Escapes the characters that change the direction of text, with which a user's words could reorder those around them. */
+const inert = (child) => (typeof child === 'string' ? child.replace(/\p{Bidi_Control}/gu, (control) => escaped(fromJson(control))) : child);
 
 /** An element with properties and children; strings become text. */
 export function el(name, properties = {}, ...children) {
@@ -12,7 +19,7 @@ export function el(name, properties = {}, ...children) {
     else if (key in element) element[key] = value;
     else element.setAttribute(key, value);
   }
-  element.append(...children.filter((child) => child !== null && child !== undefined));
+  element.append(...children.filter((child) => child !== null && child !== undefined).map(inert));
   return element;
 }
 
@@ -22,20 +29,28 @@ const identity = (control) => control.dataset.id ?? control.href ?? control.aria
 export function show(id, ...children) {
   const focused = $(id).contains(document.activeElement) && identity(document.activeElement);
   const scrolled = $(id).querySelector('.long')?.scrollTop;
-  $(id).replaceChildren(...children);
+  $(id).replaceChildren(...children.map(inert));
   if (scrolled) $(id).querySelector('.long')?.scrollTo(0, scrolled);
   if (focused) [...$(id).querySelectorAll('a, button, summary')].find((control) => identity(control) === focused)?.focus({ preventScroll: true });
 }
 
+/** The time since which a selection has held back each element's refresh. */
+const heldSince = new Map();
+
 /**
  * Shows the result of a periodic refresh, and skips children that are false. The element stays as it is if nothing has
- * changed, or while the reader clicks on it or has selected some of its text.
+ * changed, or while the reader clicks on it or has just selected some of its text.
  */
 export function update(id, ...children) {
   const [old, fresh] = [$(id), $(id).cloneNode()];
-  fresh.append(...children.filter(Boolean));
+  fresh.append(...children.filter(Boolean).map(inert));
+
   const isSelected = !getSelection().isCollapsed && old.contains(getSelection().anchorNode);
-  if (!fresh.isEqualNode(old) && !isSelected && !old.matches(':active')) show(id, ...fresh.childNodes);
+  if (!isSelected) heldSince.delete(id);
+  else if (!heldSince.has(id)) heldSince.set(id, performance.now());
+  const isHeld = isSelected && performance.now() - heldSince.get(id) < SELECTION_MS;
+
+  if (!fresh.isEqualNode(old) && !isHeld && !old.matches(':active')) show(id, ...fresh.childNodes);
 }
 
 export const note = (...content) => el('span', { className: 'soft' }, ...content);
@@ -67,7 +82,7 @@ export function duration(seconds) {
 }
 
 export function ago(unix) {
-  const seconds = Math.max(0, (Date.now() - unix) / 1000);
+  const seconds = Math.max(0, (clusterNow() - unix) / 1000);
   return seconds < 172800 ? `${duration(seconds)} ago` : utc(unix);
 }
 

@@ -88,7 +88,7 @@ def bad_machines_are_found(page: Page) -> None:
     finding = {"kind": "cpu_starved", "severity": "warning", "nodes": ["node-3"], "cause": cause, "action": "add some"}
     status = f"""{{ ...body, findings: [{json.dumps(finding)}], nodes: body.nodes.map((it) => ({{
         ...it,
-        resources: {{ ...it.resources, cpu_wait_percent: it.node === 'node-3' ? 93 : 0 }},
+        resources: {{ ...it.resources, disk: undefined, cpu_wait_percent: it.node === 'node-3' ? 93 : 0 }},
         logs: it.logs.map((log) => ({{ ...log, lag_ms: 0, sync_ms: it.node === 'node-2' ? 140 : 1 }})),
     }})) }}"""
 
@@ -165,6 +165,68 @@ def timeline_is_readable_during_an_outage(page: Page) -> None:
     with page.rewriting(f"{needs_quorum} ? {refusal} : path === '/v1/status' ? {{ ...body, ...{status} }} : body"):
         for text in ["cannot be read now", "two nodes are down", "cold start"]:
             page.shows("timeline-content", text)
+
+
+def nodes_are_listed_without_a_quorum(page: Page) -> None:
+    """The tab is opened during the outage, so only the gateway's history names the nodes."""
+    refusal = "Response.json({ code: 'no_quorum', detail: 'no majority' }, { status: 503 })"
+    health = "path === '/v1/cluster/health' ? { healthy: false, reasons: [] } : body"
+
+    page.open("nodes")
+    with page.rewriting(f"path === '/v1/nodes' ? {refusal} : {health}"):
+        page.shows("node-table", "node-3 unknown")
+        page.shows("node-charts", "node-3")
+
+
+def dead_gateway_leaves_nothing_that_looks_current(page: Page) -> None:
+    run = page.driver.execute_script
+    page.open("configuration")
+    page.shows("parameter-list", "history_bytes")
+    page.open("nodes")
+    page.shows("node-list", "serving")
+
+    run("window.realFetch = fetch; window.fetch = () => Promise.reject(new TypeError('Failed to fetch'))")
+    page.shows("health", "status unavailable")
+    page.until("no service has a role", lambda: not re.search("serving|leader", page.text("node-list")))
+    page.open("configuration")
+    page.shows_line("parameter-list", "These values are from .* ago: no connection to the gateway")
+
+    run("window.fetch = realFetch")
+    page.shows("health", "ready")
+    page.until("the warning is gone", lambda: "These values" not in page.text("parameter-list"))
+
+
+def ages_follow_the_clock_of_the_cluster(page: Page) -> None:
+    """The browser's clock is three hours ahead."""
+    now = "Date.now() - 3 * 3600_000"
+    events = f"{{ events: [{{ kind: 'config', unix_ms: {now}, config_version: 1, message: 'a change' }}] }}"
+    headers = f"{{ date: new Date({now}).toUTCString() }}"
+
+    page.open("overview")
+    with page.rewriting(f"Response.json(path.startsWith('/v1/events') ? {events} : body, {{ headers: {headers} }})"):
+        page.shows_line("overview-events", r".*a change\s+\d+ s ago")
+
+
+def overview_shows_limits_and_escapes_labels(page: Page) -> None:
+    """Disks are nearly full, no commit is admitted, and a lock's label would reverse the rest of its line."""
+    status = """{ ...body, director: { ...body.director, rate: { storages: [], per_second: 0 } },
+        nodes: body.nodes.map((it) => ({
+          ...it, resources: { ...it.resources, disk: { free_bytes: 5, total_bytes: 100 } },
+        })) }"""
+    locks = [{"name": "job", "holds": holds, "label": "web\N{RIGHT-TO-LEFT OVERRIDE}"} for holds in [True, False]]
+    leases = json.dumps({"leases": [{"lock": lock, "age_seconds": 60} for lock in locks], "cursor": "more"})
+
+    page.open("overview")
+    with page.rewriting(f"path === '/v1/status' ? {status} : path.startsWith('/v1/leases') ? {leases} : body"):
+        page.shows("attention", "node-1 uses 95% of its disk")
+        page.shows("attention", r"job is held by web\xe2\x80\xae, and has at least 1 waiter")
+        page.shows_line("figures", "0/s")
+
+
+def cluster_without_users_may_be_closed(page: Page) -> None:
+    page.open("configuration")
+    with page.rewriting("path === '/v1/users' ? { users: [], require_credentials: true } : body"):
+        page.shows("users-note", "Requests still need credentials")
 
 
 def long_texts_wrap(page: Page, api: Api) -> None:
@@ -304,6 +366,11 @@ def main() -> None:
         hot_key_is_found(page, api)
         timeline_is_complete_with_a_token(page)
         timeline_is_readable_during_an_outage(page)
+        nodes_are_listed_without_a_quorum(page)
+        dead_gateway_leaves_nothing_that_looks_current(page)
+        ages_follow_the_clock_of_the_cluster(page)
+        overview_shows_limits_and_escapes_labels(page)
+        cluster_without_users_may_be_closed(page)
         long_texts_wrap(page, api)
 
         errors = [entry for entry in driver.get_log("browser") if entry["level"] == "SEVERE"]

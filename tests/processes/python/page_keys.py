@@ -113,7 +113,7 @@ def late_listing_is_ignored(page: Page) -> None:
           await new Promise((resolve) => { window.release = resolve; });
           // The timer fires once the page has handled the response.
           const json = async () => { setTimeout(() => { window.handled = true; }); return { keys: [] }; };
-          return { ok: true, json };
+          return { ok: true, headers: new Headers(), json };
         };
     """)
     prefix = page.tab_to("prefix", "browse")
