@@ -22,7 +22,7 @@ use super::activity::{Activity, probably_slow, silent_majorities};
 use super::assignments::Acknowledged;
 use super::foremen::Foremen;
 use super::meter::Meter;
-use super::teams::{CopyTracker, Sites, Sizes, View};
+use super::teams::{CopyTracker, MoveTracker, Sites, Sizes, View};
 use crate::config::{HEAVY_BACKLOG_BYTES, PROBE_LIMIT, STEADY_AFTER};
 use crate::config_commit::CurrentPlan;
 use crate::epoch::context::EpochContext;
@@ -42,6 +42,7 @@ pub(super) struct Observer {
     /// Each storage's latest process, and the time at which it first responded.
     lives: BTreeMap<StoreId, (Incarnation, Instant)>,
     pub(super) copies: CopyTracker,
+    moves: MoveTracker,
     /// [`View::retained`] as of earlier observations. The logs' reports of the current one are newer than the storages'
     /// statuses, and could make a newcomer look behind.
     retained: BTreeMap<(StoreId, Tag), Version>,
@@ -63,6 +64,7 @@ pub(super) struct Observation {
     gone: BTreeMap<StoreId, Duration>,
     whole: BTreeMap<StoreId, Duration>,
     stalled: BTreeMap<StoreId, Duration>,
+    blocked: BTreeMap<Tag, Duration>,
     outrun: BTreeSet<StoreId>,
     backlogs: BTreeMap<StoreId, u64>,
     retained: BTreeMap<(StoreId, Tag), Version>,
@@ -94,6 +96,7 @@ impl Observation {
             gone: &self.gone,
             whole: &self.whole,
             stalled: &self.stalled,
+            blocked: &self.blocked,
             outrun: &self.outrun,
             backlogs: &self.backlogs,
             retained: &self.retained,
@@ -166,6 +169,7 @@ impl Observer {
             sizes: self.meter.sizes(),
             whole: BTreeMap::new(),
             stalled: BTreeMap::new(),
+            blocked: BTreeMap::new(),
             outrun: BTreeSet::new(),
             plan,
             nodes,
@@ -181,6 +185,7 @@ impl Observer {
         // These facts are derived from the others.
         observed.whole = self.copies.note_whole(&observed.view(), now);
         observed.stalled = self.copies.note_progress(&observed.view(), now);
+        observed.blocked = self.moves.note(&observed.view(), now);
         observed.outrun = self.copies.note_backlogs(&observed.view(), &by_tag);
         self.meter.refresh(ctx, &observed.view(), &observed.storages).await;
         observed.sizes = self.meter.sizes();

@@ -7,7 +7,7 @@
 //! | this one; `listing` | the priority of the decisions; their description for operators |
 //! | `balance`, `load`, `service_shard` | which splits, merges and moves are ordered |
 //! | `newcomers`, `history`, `copy_progress` | when a copy is complete or is given up; [`CopyTracker`] |
-//! | `moves`; `cleanup` | when an ordered move starts; what can be deleted |
+//! | `moves`; `cleanup` | when an ordered move starts or is withdrawn, and [`MoveTracker`]; what can be deleted |
 //! | `repair`, `damage`; `drain`; `zones` | which members must be replaced; [`Drain`]; [`LogSpread`] |
 //! | `placement` | the node and the storage for a copy |
 //! | `change` | the steps, and whether the config team can confirm one |
@@ -71,6 +71,7 @@ pub(crate) use self::drain::Drain;
 pub(crate) use self::history::gives_up_history;
 pub(crate) use self::load::Loads;
 pub(crate) use self::load_history::{LoadHistory, Reading};
+pub(crate) use self::moves::MoveTracker;
 pub(crate) use self::placement::{can_spread, target_bytes};
 pub(crate) use self::sites::Sites;
 pub(crate) use self::sizes::{ShardSize, Sizes};

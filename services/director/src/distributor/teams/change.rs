@@ -17,8 +17,8 @@ pub(crate) enum Change {
     Join { store: StoreId, service: ServiceRef, places: Vec<Place>, why: String },
     /// A newcomer becomes a member. The member that it replaces leaves, unless `beside` is set.
     Complete { store: StoreId, service: ServiceRef, beside: bool },
-    /// A newcomer's copy is given up.
-    Cancel { store: StoreId, service: ServiceRef, why: String },
+    /// A newcomer's copy is given up. The ordered move that it carries out, if any, ends with it unless `is_postponed` is set.
+    Cancel { store: StoreId, service: ServiceRef, why: String, is_postponed: bool },
     /// A member leaves all its teams before it has a replacement.
     Drop { store: StoreId, service: ServiceRef, why: String },
     /// A member leaves one team, which has more copies than it should have.
@@ -101,11 +101,11 @@ impl Change {
 
         let config = &mut next.config;
         for team in &mut config.layout.storage_teams {
-            // A move ends with its copy, or it would begin again at once.
-            if let Change::Cancel { store, .. } = self
+            // A move ends with its own failed copy, or it would begin again at once.
+            if let Change::Cancel { store, service, is_postponed: false, .. } = self
                 && team.joining.iter().any(|newcomer| newcomer.store == *store)
             {
-                config.sharding.moves.retain(|order| order.tag != team.tag);
+                config.sharding.moves.retain(|it| it.tag != team.tag || it.to != service.node);
             }
             self.apply_to(team);
         }

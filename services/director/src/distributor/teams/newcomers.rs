@@ -16,8 +16,7 @@ pub(super) fn next(view: &View<'_>) -> Option<Change> {
 /// Returns the changes that are due for a newcomer, the best first.
 fn outcomes(view: &View<'_>, store: StoreId, service: &ServiceRef) -> Vec<Change> {
     let complete = |beside| Change::Complete { store, service: service.clone(), beside };
-    let reason = reason_to_cancel(view, store, service);
-    let cancel = reason.map(|why| Change::Cancel { store, service: service.clone(), why });
+    let cancel = cancellation(view, store, service);
 
     let awaits_history =
         || view.places_of(store).any(|(team, newcomer)| history::is_awaited(view, team, newcomer));
@@ -36,22 +35,34 @@ fn outcomes(view: &View<'_>, store: StoreId, service: &ServiceRef) -> Vec<Change
     [complete(false)].into_iter().chain(cancel).chain(beside).collect()
 }
 
-fn reason_to_cancel(view: &View<'_>, store: StoreId, service: &ServiceRef) -> Option<String> {
+/// Returns the change that gives up a newcomer's copy, if there is a reason to.
+fn cancellation(view: &View<'_>, store: StoreId, service: &ServiceRef) -> Option<Change> {
+    let cancel = |why: String, is_postponed: bool| Change::Cancel {
+        store,
+        service: service.clone(),
+        why,
+        is_postponed,
+    };
     if let Some(reason) = view.loss_reason(store) {
-        return Some(format!("it {reason}"));
+        return Some(cancel(format!("it {reason}"), false));
     }
     if let Some(failure) = copy_progress::failure(view, store) {
-        return Some(failure);
+        return Some(cancel(failure, false));
     }
     if !view.sites.is_usable(&service.node) {
-        return Some(format!("{} is being drained", service.node));
+        return Some(cancel(format!("{} is being drained", service.node), false));
     }
 
     if view.places_of(store).any(|(team, newcomer)| view.move_of(team.tag, newcomer).is_some()) {
-        return repair::is_pending(view).then(|| "a missing copy comes first".to_owned());
+        // The move resumes after the repairs of other shards. Its own shard's repair may choose the same destination, and
+        // would then be taken for the move and cancelled again and again.
+        let is_intact =
+            view.places_of(store).all(|(team, _)| repair::missing_copy(view, team).is_none());
+        return repair::is_pending(view)
+            .then(|| cancel("a missing copy comes first".to_owned(), is_intact));
     }
     let is_needed = view.places_of(store).any(|(team, newcomer)| is_needed(view, team, newcomer));
-    (!is_needed).then(|| "the team is complete without it".to_owned())
+    (!is_needed).then(|| cancel("the team is complete without it".to_owned(), false))
 }
 
 fn is_needed(view: &View<'_>, team: &Team, newcomer: &Newcomer) -> bool {

@@ -3,6 +3,7 @@ mod copy_progress;
 mod drain;
 mod history;
 mod load;
+mod moves;
 mod repair;
 mod stale_reports;
 
@@ -28,6 +29,7 @@ struct Scene {
     gone: BTreeMap<StoreId, Duration>,
     whole: BTreeMap<StoreId, Duration>,
     stalled: BTreeMap<StoreId, Duration>,
+    blocked: BTreeMap<Tag, Duration>,
     outrun: BTreeSet<StoreId>,
     backlogs: BTreeMap<StoreId, u64>,
     team_changes: TeamChanges,
@@ -105,6 +107,7 @@ impl Scene {
             gone: BTreeMap::new(),
             whole: BTreeMap::new(),
             stalled: BTreeMap::new(),
+            blocked: BTreeMap::new(),
             outrun: BTreeSet::new(),
             backlogs: BTreeMap::new(),
             team_changes: TeamChanges::default(),
@@ -153,6 +156,7 @@ impl Scene {
             gone: &self.gone,
             whole: &self.whole,
             stalled: &self.stalled,
+            blocked: &self.blocked,
             outrun: &self.outrun,
             backlogs: &self.backlogs,
             retained: &retained.collect(),

@@ -35,6 +35,8 @@ pub(crate) struct View<'a> {
     pub(crate) whole: &'a BTreeMap<StoreId, Duration>,
     /// How long each newcomer's copy has made no progress.
     pub(crate) stalled: &'a BTreeMap<StoreId, Duration>,
+    /// How long each shard's ordered move has waited for its destination to become available.
+    pub(crate) blocked: &'a BTreeMap<Tag, Duration>,
     /// Newcomers that fall further and further behind the logs.
     pub(crate) outrun: &'a BTreeSet<StoreId>,
     /// The bytes that the logs keep for each storage of the layout.
