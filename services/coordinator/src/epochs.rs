@@ -253,7 +253,7 @@ struct Term<'a> {
     is_requested: bool,
     /// The last epoch that its director has ended by choice.
     ended_by_plan: Option<Epoch>,
-    /// The caller whose request has ended an epoch, with the epoch that is to replace it.
+    /// The last epoch that a request has ended, with the caller. Every attempt has that author until a later epoch is ready.
     requester: Option<(Epoch, String)>,
     /// The epochs that a request has ended. They do not count as failures.
     ended_on_request: BTreeSet<Epoch>,
@@ -501,7 +501,7 @@ impl Term<'_> {
             author: self
                 .requester
                 .clone()
-                .filter(|(epoch, _)| *epoch == appointed.epoch)
+                .filter(|(ended, _)| state.ready_epoch <= *ended)
                 .map(|(_, name)| name),
             traceparent: traceparent(&span),
         };
@@ -600,6 +600,8 @@ impl Term<'_> {
                 (state.ready_epoch == epoch, is_void.then(|| state.voided.clone()))
             };
             if let Some(why) = voided {
+                // The next recovery follows from a change, which may be another caller's.
+                self.requester = None;
                 break Ending::new(why.unwrap_or_else(|| VOID_CAUSE.to_owned()), None);
             }
             if is_ready && let Some(span) = span.take() {
@@ -613,7 +615,7 @@ impl Term<'_> {
                 event = events.recv() => {
                     let Event::Begin { superseded, reason, author } = event?;
                     if superseded == epoch {
-                        self.requester = author.map(|author| (Epoch(epoch.0 + 1), author));
+                        self.requester = author.map(|author| (epoch, author));
                         self.is_requested = true;
                         self.ended_on_request.insert(epoch);
                         break Ending::new(reason, None);

@@ -37,6 +37,9 @@ use crate::{checker, historian, ratekeeper, watchdog};
 /// and no way back: whatever fails ends the director.
 pub(crate) async fn recover(ctx: &EpochContext) -> Result<Infallible, Fatal> {
     let read = ctx.phase(Phase::ReadingLayout, reading_layout::run(ctx)).await?;
+    if ctx.service.runtime().fault("director.exits_before_locking") {
+        return Err(Fatal::new("a deliberate fault before locking"));
+    }
     let locked = ctx.phase(Phase::Locking, locking::run(ctx, &read.coordinated)).await?;
     // A cluster from a backup must not reuse a version of the original, which its keys still carry.
     let original = ctx.initial.restore.as_ref().map(|restore| restore.version_floor);

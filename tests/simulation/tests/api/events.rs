@@ -253,6 +253,28 @@ fn many_events_of_one_kind_displace_no_others() {
 }
 
 #[test]
+fn a_requested_recovery_keeps_its_author_if_an_attempt_fails() {
+    on_nodes(3, async |bed, ada| {
+        let last_recovery = async || {
+            sleep(Duration::from_secs(10)).await;
+            events(&ada, "kind=recovery").await.pop().expect("a recovery")
+        };
+
+        bed.world.faults().switch_on("director.exits_before_locking", When::Once);
+        ada.until(200, r#"POST /v1/recoveries {"reason": "a test"}"#).await;
+        let requested = last_recovery().await;
+        assert!(requested.message.contains("a deliberate fault"), "{requested:?}");
+        assert!(requested.message.contains("a test") && is_by_ada(&requested), "{requested:?}");
+
+        // The recovery from a later failure has no author.
+        bed.world.faults().switch_on("director.exits_after_recording", When::Once);
+        set_grace(&ada, 321).await;
+        let failure = last_recovery().await;
+        assert!(failure.epoch > requested.epoch && failure.author.is_none(), "{failure:?}");
+    });
+}
+
+#[test]
 fn a_recovery_names_its_true_cause_and_its_author() {
     on_nodes(3, async |bed, ada| {
         let last_recovery = async || {
