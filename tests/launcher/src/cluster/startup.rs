@@ -28,7 +28,11 @@ impl Starting {
         Starting::run(command, directory)
     }
 
-    pub(super) fn run(mut command: Command, directory: &Path) -> anyhow::Result<Starting> {
+    /// Runs a command that starts a cluster in this directory, and waits for nothing.
+    ///
+    /// # Errors
+    /// The command cannot be started.
+    pub fn run(mut command: Command, directory: &Path) -> anyhow::Result<Starting> {
         let up = Process::spawn(&mut command)?;
         Ok(Starting { directory: directory.to_owned(), up, http: crate::client()? })
     }

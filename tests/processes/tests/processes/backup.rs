@@ -3,6 +3,7 @@
 mod damage;
 mod disaster;
 mod fields;
+mod kills;
 mod prefixes;
 mod settings;
 mod shards;
