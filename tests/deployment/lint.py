@@ -160,6 +160,23 @@ def check_applicable() -> None:
     require(not granted.keys() & before.keys(), "a Job does not run after a change of grants")
 
 
+def check_fenced() -> None:
+    """A Job that `kubectl apply` has left behind cannot start a container that would undo newer values."""
+    objects = render(ALL_OPTIONS)
+    pods = [it["spec"]["template"]["spec"] for it in objects if it["kind"] == "Job"]
+    containers = [it for pod in pods for it in pod.get("initContainers", []) + pod["containers"]]
+
+    def starting(rendered: list[Any]) -> list[bool]:
+        keys = find(rendered, "ConfigMap")["data"]
+        sources = ([it["valueFrom"] for it in container["env"] if "valueFrom" in it] for container in containers)
+        return [all(it["configMapKeyRef"]["key"] in keys for it in each) for each in sources]
+
+    require(all(starting(objects)), "a Job cannot start with its own values")
+    changes: list[Values] = [{"replicas": 7}, {"users": {"ada": {}}}, {"parameters": {"logs": 4}}, {"backup": {}}]
+    for change in changes:
+        require(not any(starting(render(ALL_OPTIONS | change))), f"an earlier Job could undo {change}")
+
+
 def check_hooks() -> None:
     """Hooks take their values, and have defaults without them."""
     installed = render_release(ALL_OPTIONS)
@@ -258,6 +275,7 @@ def main(plinth: str) -> None:
 
     check_all_options()
     check_applicable()
+    check_fenced()
     check_hooks()
     check_upgrades()
     check_names()

@@ -145,13 +145,13 @@ securityContext: {readOnlyRootFilesystem: true, allowPrivilegeEscalation: false,
 {{- end }}
 {{- end }}
 
-{{/* A hook's container, without its name and arguments. */}}
+{{/* A hook's container, without its name and arguments. It ends with `env`, so that callers can add to that. */}}
 {{- define "plinth.client" -}}
 {{ include "plinth.container" . }}
-env: {{- include "plinth.clientEnv" (list . (include "plinth.host" .)) | nindent 2 }}
 {{- /* `helm upgrade --reuse-values` supplies no defaults for values that are newer than the release. */}}
 resources: {{ (.Values.hooks).resources | default (dict "requests" (dict "cpu" "50m") "limits" (dict "memory" "128Mi")) | toJson }}
 volumeMounts: [{name: secrets, mountPath: /secrets}]
+env: {{- include "plinth.clientEnv" (list . (include "plinth.host" .)) | nindent 2 }}
 {{- end }}
 
 {{/* The sources of a hook's volume `secrets`. It gets neither the cluster's secret nor the certificate's key. */}}

@@ -47,11 +47,25 @@ spec:
   terminationGracePeriodSeconds: 1
 {{- end }}
 
+{{/* A key that the ConfigMap has only while the values that the Jobs apply are the present ones. */}}
+{{- define "plinth.valuesKey" -}}
+values-{{ pick .Values "replicas" "users" "pruneUsers" "parameters" "bucket" "backup" | toJson | sha256sum | trunc 16 }}
+{{- end }}
+
+{{/*
+A container that applies values, and no longer starts once they have changed. `kubectl apply` leaves earlier Jobs running,
+and their retries would undo the change. The kubelet resolves a variable at each start, whereas mounted files lag.
+*/}}
+{{- define "plinth.fencedClient" -}}
+{{ include "plinth.client" . }}
+  - {name: VALUES_FENCE, valueFrom: {configMapKeyRef: {name: {{ include "plinth.name" . }}, key: {{ include "plinth.valuesKey" . }}}}}
+{{- end }}
+
 {{/* The container that applies `users`. */}}
 {{- define "plinth.usersContainer" -}}
 - name: users
   args: [users, apply, /secrets/users.json{{ if .Values.pruneUsers }}, --prune{{ end }}]
-  {{- include "plinth.client" . | nindent 2 }}
+  {{- include "plinth.fencedClient" . | nindent 2 }}
 {{- end }}
 
 {{/* The volume of a Job that applies `users`. */}}

@@ -13,3 +13,5 @@ data:
   users.json: {{ include "plinth.usersFile" (list . true) | quote }}
   # The nodes mount no existingSecret of a user, so a Job sets those tokens.
   founding-users.json: {{ include "plinth.usersFile" (list . false) | quote }}
+  # The Jobs of these values cannot start without this key.
+  {{ include "plinth.valuesKey" . }}: current

@@ -7,11 +7,11 @@ template:
     initContainers:
       - name: await-cluster
         args: [nodes, keep, {{ include "plinth.nodes" . | quote }}, --prepare, --wait]
-        {{- include "plinth.client" . | nindent 8 }}
+        {{- include "plinth.fencedClient" . | nindent 8 }}
       {{- if .Values.restore.url }}
       - name: await-restore
         args: [list, plinth-helm-test, --count]
-        {{- include "plinth.client" . | nindent 8 }}
+        {{- include "plinth.fencedClient" . | nindent 8 }}
       {{- end }}
     # These run side by side: a missing pod must not delay a revocation, nor a wrong bucket the new coordinators.
     containers:
@@ -26,11 +26,11 @@ template:
           - {{ quote .Values.backup.url }}
           - --retention={{ .Values.backup.retention }}
           {{- include "plinth.bucketFlags" . | trim | nindent 10 }}
-        {{- include "plinth.client" . | nindent 8 }}
+        {{- include "plinth.fencedClient" . | nindent 8 }}
       {{- end }}
       - name: nodes
         args: [nodes, keep, {{ include "plinth.nodes" . | quote }}, --wait]
-        {{- include "plinth.client" . | nindent 8 }}
+        {{- include "plinth.fencedClient" . | nindent 8 }}
       {{- if .Values.parameters }}
       - name: parameters
         args:
@@ -39,7 +39,7 @@ template:
           {{- range $parameter, $value := .Values.parameters }}
           - {{ printf "%s=%d" $parameter (int64 $value) | quote }}
           {{- end }}
-        {{- include "plinth.client" . | nindent 8 }}
+        {{- include "plinth.fencedClient" . | nindent 8 }}
       {{- end }}
     volumes: {{- include "plinth.usersVolume" . | nindent 6 }}
 {{- end }}
