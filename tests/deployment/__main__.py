@@ -5,7 +5,6 @@ no demands on speed, and should run under tools/isolate.
 """
 
 import argparse
-import contextlib
 import signal
 import sys
 import tempfile
@@ -18,15 +17,10 @@ from .release import Release
 from .trials import ChartTrials, Trials
 
 
-def run_trials(deployment: Processes | Release, names: list[str]) -> None:
+def run_trials(deployment: Processes | Release, names: list[str]) -> bool:
     with deployment.running():
-        try:
-            trials = ChartTrials(deployment) if isinstance(deployment, Release) else Trials(deployment, False)
-            trials.run(names)
-        except Exception:
-            with contextlib.suppress(CheckError):
-                print(deployment.plinth("status"))
-            raise
+        trials = ChartTrials(deployment) if isinstance(deployment, Release) else Trials(deployment, False)
+        return trials.run(names)
 
 
 def main() -> int:
@@ -52,8 +46,8 @@ def main() -> int:
         plinth, image = arguments.plinth.resolve(), arguments.image
         deployment = Release(plinth, image, directory, logs) if image else Processes(plinth, directory, logs)
         try:
-            run_trials(deployment, names)
-            print("PASS")
+            status = 0 if run_trials(deployment, names) else 1
+            print("FAIL" if status else "PASS")
         except* (CheckError, OSError) as errors:
             print(f"FAIL: {errors.exceptions[0]}")
             status = 1

@@ -25,9 +25,9 @@ WAITS_TO_STOP = "waiting to stop:"
 PARSER = YAML(typ="safe")
 
 
-def run(*command: str | Path, stdin: str = "") -> str:
+def run(*command: str | Path, stdin: str = "", timeout: float | None = None) -> str:
     """Returns the output of a command that must succeed."""
-    result = subprocess.run(command, input=stdin, capture_output=True, text=True)
+    result = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=timeout)
     require(result.returncode == 0, f"`{' '.join(map(str, command))}` failed: {result.stderr}{result.stdout}")
     return result.stdout
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from http.client import HTTPConnection
 from pathlib import Path
 
-from harness import Cluster, exchange, require, running, wait_for
+from harness import Cluster, exchange, kill_trees, require, running, wait_for
 from harness.grpc import Endpoint
 from harness.network import listening_sockets
 from harness.processes import Process, socket_inodes
@@ -35,11 +35,9 @@ class Processes:
             (self._cluster.directory / name).write_text(secrets.token_hex())
 
         with contextlib.ExitStack() as stack:
-            for node, lifetime in enumerate(self._lifetimes):
+            for lifetime in self._lifetimes:
                 stack.enter_context(lifetime)
-                self._start(node)
-            for node in self._nodes:
-                self._await_probe(node)
+            self._start_all()
             yield
 
             # Stopping them in turn would take longer.
@@ -47,6 +45,20 @@ class Processes:
                 process.terminate()
             for process in self._nodes.values():
                 process.wait(GRACE_SECONDS)
+
+    def report_failure(self, trial: str) -> None:
+        for name in self._cluster.names:
+            lines = (self._logs / f"{name}.log").read_text(errors="replace").splitlines()
+            print(f"{name} after {trial}:", *(line[:300] for line in lines[-8:]), sep="\n  ")
+        print(self.plinth("status"))
+
+    def reset(self) -> None:
+        """Replaces the cluster by an empty one."""
+        kill_trees(list(self._nodes.values()))
+        for node, lifetime in enumerate(self._lifetimes):
+            lifetime.close()
+            shutil.rmtree(self._volume(node), ignore_errors=True)
+        self._start_all()
 
     def endpoints(self) -> list[Endpoint]:
         return [Endpoint(2379, host) for host in HOSTS]
@@ -92,6 +104,12 @@ class Processes:
 
     def _volume(self, node: int) -> Path:
         return self._cluster.directory / self._cluster.names[node]
+
+    def _start_all(self) -> None:
+        for node in range(self.replicas):
+            self._start(node)
+        for node in range(self.replicas):
+            self._await_probe(node)
 
     def _start(self, node: int) -> None:
         cluster = self._cluster

@@ -23,6 +23,7 @@ NAME = "plinth"
 HOST = f"{NAME}.default.svc"
 NODES = "--selector=app.kubernetes.io/component=node"
 TIMEOUT_SECONDS = 300
+STATUS_SECONDS = 60
 WAIT = "--wait", f"--timeout={TIMEOUT_SECONDS}s"
 
 
@@ -48,12 +49,22 @@ class Release:
         self._create_secrets()
 
         with bucket.serving(self._directory / "s3", self._logs / "s3.log"), keeping_logs(self._logs):
-            try:
-                yield
-            except Exception:
-                print(kubectl("get", "pods", "--output=wide"))
-                (self._logs / "events.log").write_text(kubectl("events"))
-                raise
+            yield
+
+    def report_failure(self, trial: str) -> None:
+        print(kubectl("get", "pods,jobs,pvc", "--output=wide"))
+        (self._logs / f"events-{trial}.log").write_text(kubectl("events"))
+        print(kubectl("exec", f"{NAME}-0", "--", "plinth", "status", timeout=STATUS_SECONDS))
+
+    def reset(self) -> None:
+        """Removes the cluster in any state. The next trial installs another."""
+        kubectl("uncordon", "node")
+
+        # Helm would leave each pod an hour to stop. One that is already waiting stops once the others are gone.
+        kubectl("delete", "statefulset", NAME, "--ignore-not-found", "--cascade=orphan", *WAIT)
+        kubectl("delete", "pods", NODES, "--grace-period=1", "--wait=false")
+        self.uninstall(keep_volumes=False)
+        kubectl("delete", "pods", "--all", "--grace-period=1", *WAIT)
 
     def endpoints(self) -> list[Endpoint]:
         tls = ssl.create_default_context(cafile=self._directory / "tls/ca.pem")
@@ -164,8 +175,14 @@ class Release:
         self._upgrade_flags = ["--force-conflicts"]
 
     def lose_all_volumes(self) -> None:
+        # A pod that started before the last old one has stopped would join the old cluster.
+        kubectl("cordon", "node")
         kubectl("delete", "persistentvolumeclaims,pods", NODES, *WAIT)
+        kubectl("uncordon", "node")
         self._await_pods()
+
+        # Under the old prefix, the lost cluster's timeline would pass for a restorable backup of the new one.
+        self.backup_url = new_backup_url()
 
     def replace_volume(self, node: int) -> None:
         kubectl("delete", f"persistentvolumeclaim/data-{NAME}-{node}", f"pod/{NAME}-{node}", *WAIT)
@@ -187,7 +204,7 @@ class Release:
         return base64.b64decode(get("secret", f"{NAME}-user-{user}")["data"]["token"]).decode()
 
     def _begin(self, values: dict[str, Any]) -> None:
-        self.backup_url = self.backup_url or f"s3://{bucket.NAME}/{secrets.token_hex(4)}"
+        self.backup_url = self.backup_url or new_backup_url()
         self.replicas = values.pop("replicas", 3)
         self._installed_values, self._upgrade_flags = values, []
 
@@ -225,8 +242,8 @@ class Release:
         create_secret("bucket", {"credentials": bucket.CREDENTIALS, "key": secrets.token_hex(32)})
 
 
-def kubectl(*arguments: str, stdin: str = "") -> str:
-    return run(PROGRAMS / "kubectl", *arguments, stdin=stdin)
+def kubectl(*arguments: str, stdin: str = "", timeout: float = 2 * TIMEOUT_SECONDS) -> str:
+    return run(PROGRAMS / "kubectl", *arguments, stdin=stdin, timeout=timeout)
 
 
 def get(*arguments: str) -> Any:
@@ -238,10 +255,20 @@ def containers() -> list[Any]:
     return [status for pod in get("pods", NODES)["items"] for status in pod["status"].get("containerStatuses", [])]
 
 
-def await_waiting_pod(node: int) -> None:
-    """Waits until a pod logs that the cluster cannot spare it."""
-    pod = f"{NAME}-{node}"
-    wait_for(f"{pod} waits to stop", lambda: WAITS_TO_STOP in kubectl("logs", pod), interval=1, ignoring=(CheckError,))
+def await_waiting_pod(*nodes: int) -> None:
+    """Waits until one of these pods logs that the cluster cannot spare it."""
+    pods = [f"{NAME}-{node}" for node in nodes]
+
+    def is_waiting(pod: str) -> bool:
+        with contextlib.suppress(CheckError):
+            return WAITS_TO_STOP in kubectl("logs", pod)
+        return False
+
+    wait_for(f"{' or '.join(pods)} waits to stop", lambda: any(map(is_waiting, pods)), interval=1)
+
+
+def new_backup_url() -> str:
+    return f"s3://{bucket.NAME}/{secrets.token_hex(4)}"
 
 
 def new_token() -> str:

@@ -5,7 +5,9 @@ import contextlib
 import json
 import os
 import re
+import sys
 import time
+import traceback
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Protocol
@@ -24,6 +26,8 @@ TTL_SECONDS = 10
 LONG_TTL_SECONDS = 300
 # The load takes longer for this many writes than a node takes to stop.
 WRITES_WHILE_WAITING = 300
+# After this many failures in a row to set up the shared cluster, the trials that need it are not attempted.
+MAX_FAILED_SETUPS = 2
 # gRPC's status codes.
 OK, INVALID_ARGUMENT, PERMISSION_DENIED, UNAUTHENTICATED = 0, 3, 7, 16
 
@@ -32,6 +36,12 @@ class Deployment(Protocol):
     """A running cluster. Each change returns when the affected nodes pass the readiness probe."""
 
     replicas: int
+
+    def report_failure(self, trial: str) -> None:
+        """Prints the cluster's state."""
+
+    def reset(self) -> None:
+        """Discards whatever a failed trial has left."""
 
     def endpoints(self) -> list[Endpoint]: ...
 
@@ -49,32 +59,76 @@ class Deployment(Protocol):
 
 
 class Trials:
-    """The trials for any deployment. They share a ledger, so each also checks the writes of the earlier ones."""
+    """The trials for any deployment.
+
+    They share a cluster and a ledger, so each also checks the writes of the earlier ones. A failure discards both.
+    """
 
     NAMES: tuple[str, ...] = ("restart", "weakened", "volumes", "ports")
+    # The trials that begin with their own installation.
+    INSTALLING: tuple[str, ...] = ()
 
     def __init__(self, deployment: Deployment, checks_speed: bool) -> None:
         self._deployment, self._checks_speed = deployment, checks_speed
         self._restart_pause = 0.0
         self._ledger = Ledger()
+        self._is_set_up = False
+        self._failed_setups = 0
 
-    def run(self, names: list[str]) -> None:
-        self._prepare(names[0])
+    def run(self, names: list[str]) -> bool:
+        """Runs every trial, even after a failure, and prints a summary. Returns true if all have passed."""
+        summary, has_passed = [], True
         for name in names:
+            print(f"{name} (from {time.strftime('%T', time.gmtime())} UTC)")
+            began = time.monotonic()
+            failure = self._attempt(name)
+            summary.append(f"{name:10} {time.monotonic() - began:4.0f} s  {f'FAIL: {failure}' if failure else 'pass'}")
+            print(summary[-1])
+            has_passed &= not failure
+
+        # A slow restart leaves the cluster fit for the other trials, so it is judged apart from them.
+        if self._checks_speed and self._restart_pause > MAX_PAUSE_SECONDS:
+            summary.append(f"FAIL: a restart paused commits for {self._restart_pause:.2f} s")
+            has_passed = False
+
+        print("summary, including set-up and clean-up:", *summary, sep="\n  ")
+        return has_passed
+
+    def _attempt(self, name: str) -> str | None:
+        """Runs a trial, and cleans up if it fails. Returns the first line of the failure."""
+        needs_setup = not self._is_set_up and name not in self.INSTALLING
+        if needs_setup and self._failed_setups >= MAX_FAILED_SETUPS:
+            return "not run, because the cluster cannot be set up"
+
+        try:
+            if needs_setup:
+                self._failed_setups += 1
+                self._set_up()
+                self._is_set_up, self._failed_setups = True, 0
             self._run_one(name)
+        except Exception as error:
+            traceback.print_exception(error, file=sys.stdout)
+            self._clean_up(name)
+            return first_line(error)
+        return None
 
-        # This comes last, so that a busy machine still gets the other results.
-        if self._checks_speed:
-            require(
-                self._restart_pause <= MAX_PAUSE_SECONDS, f"a restart paused commits for {self._restart_pause:.2f} s"
-            )
+    def _clean_up(self, name: str) -> None:
+        self._is_set_up, self._ledger = False, Ledger()
+        try:
+            self._deployment.report_failure(name)
+        except Exception as error:
+            print(error)
 
-    def _prepare(self, first_trial: str) -> None:
+        try:
+            self._deployment.reset()
+        except Exception as error:
+            print(f"  the clean-up has failed, which may affect later trials: {error}")
+
+    def _set_up(self) -> None:
         asyncio.run(self._ledger.fill(self._deployment.endpoints()))
 
     def _run_one(self, name: str) -> None:
         began = time.monotonic()
-        print(name)
         getattr(self, name)()
 
         asyncio.run(self._ledger.verify(self._deployment.endpoints()))
@@ -135,7 +189,7 @@ class Trials:
 class ChartTrials(Trials):
     """Adds the trials that need Kubernetes."""
 
-    # These begin with their own installation. After the last two, no trial can upgrade the release.
+    # After the last two, no trial can upgrade the release.
     INSTALLING = ("single", "repair", "manifests", "subchart")
     NAMES = (
         *Trials.NAMES,
@@ -147,10 +201,9 @@ class ChartTrials(Trials):
         super().__init__(release, checks_speed=True)
         self._release = release
 
-    def _prepare(self, first_trial: str) -> None:
-        if first_trial not in self.INSTALLING:
-            self._release.install()
-            super()._prepare(first_trial)
+    def _set_up(self) -> None:
+        self._release.install()
+        super()._set_up()
 
     def ipv6(self) -> None:
         """Needs a Kubernetes that has only IPv6."""
@@ -228,7 +281,8 @@ class ChartTrials(Trials):
             self._resize(5)
             self._occupy_last_nodes()
             release.scale_with_kubectl(3)
-            await_waiting_pod(4)
+            # The turns go by name only if the signals arrive together.
+            await_waiting_pod(3, 4)
             self._await_writes()
 
             release.upgrade(replicas=3)
@@ -363,6 +417,12 @@ class ChartTrials(Trials):
         for node in range(max(previous_replicas, self._release.replicas)):
             expected = "in use" if node < self._release.replicas else "removed"
             require(standings.get(f"{NAME}-{node}") == expected, f"node {node} is not {expected}: {standings}")
+
+
+def first_line(error: BaseException) -> str:
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    return f"{type(error).__name__}: {error}".splitlines()[0][:300]
 
 
 async def read_status(endpoint: Endpoint, key: bytes) -> int:
