@@ -1,7 +1,8 @@
-"""Loads that exceed the cluster's capacity. They run in another process, so that they do not delay the ledger."""
+"""Loads that exceed the cluster's capacity. Those that would delay the ledger run in another process."""
 
 import asyncio
 import contextlib
+import dataclasses
 import gc
 import itertools
 import math
@@ -11,8 +12,9 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequen
 from typing import TypeVar
 
 from harness import CheckError, etcd, require
-from harness.etcd_client import Channel
+from harness.etcd_client import CALL_SECONDS, Channel
 from harness.grpc import Endpoint
+from harness.tasks import for_each
 
 from .figures import DEADLINE_SECONDS
 
@@ -25,6 +27,14 @@ OVERLOAD_FACTOR = 3
 GREEDY_CLIENTS = 32
 # This bounds the memory of the nodes' disks.
 MAX_GREEDY_PUTS = 300
+
+DELETED_PREFIX = b"deleted/"
+DELETED_KEYS = 100_000
+# etcd accepts 128 operations in a Txn.
+FILL_TXN_KEYS = 125
+FILL_CLIENTS = 8
+# A storage keeps a change in memory for 5 s of commits. Dropping it then takes time for each key too.
+WINDOW_SECONDS = 6
 
 
 def run(burst: Callable[..., Coroutine[None, None, T]], *arguments: object) -> T:
@@ -123,3 +133,54 @@ async def greedy_puts(endpoint: Endpoint, seconds: float) -> float:
     burst = Burst([endpoint] * 4, etcd.PUT, puts)
     await burst.closed_loop(GREEDY_CLIENTS, seconds, MAX_GREEDY_PUTS)
     return burst.recent_rate(seconds)
+
+
+def patient_channel(endpoint: Endpoint) -> contextlib.closing[Channel]:
+    """Returns a channel without the ledger's deadline, so that a slow call is measured instead of failing."""
+    return contextlib.closing(Channel(dataclasses.replace(endpoint, deadline_ms=CALL_SECONDS * 1000)))
+
+
+async def fill_prefix(endpoint: Endpoint) -> None:
+    with patient_channel(endpoint) as channel:
+
+        async def write(first: int, _: int) -> None:
+            keys = (b"%s%06d" % (DELETED_PREFIX, number) for number in range(first, first + FILL_TXN_KEYS))
+            await channel.call(etcd.TXN, etcd.txn(puts=[etcd.put(key, random.randbytes(100)) for key in keys]))
+
+        await for_each(range(0, DELETED_KEYS, FILL_TXN_KEYS), FILL_CLIENTS, write)
+
+
+async def delete_prefix(endpoint: Endpoint) -> float:
+    """Deletes the keys with one call, once they are only on disk. Returns the seconds that the call took."""
+    with patient_channel(endpoint) as channel:
+
+        async def require_keys(expected: int) -> None:
+            count = etcd.RangeResponse(await channel.call(etcd.RANGE, etcd.count_only(DELETED_PREFIX))).count
+            require(count == expected, f"the prefix has {count} keys instead of {expected}")
+
+        await require_keys(DELETED_KEYS)
+        await asyncio.sleep(WINDOW_SECONDS)
+
+        began = time.monotonic()
+        await channel.call(etcd.DELETE, etcd.span(DELETED_PREFIX))
+        seconds = time.monotonic() - began
+
+        # Plinth responds before its storages apply the deletion, so most of its cost is still to come.
+        await require_keys(0)
+        await asyncio.sleep(WINDOW_SECONDS)
+        return seconds
+
+
+async def longest_lock_gap(endpoint: Endpoint, is_over: Callable[[], bool]) -> float:
+    """Takes and releases a free lock until `is_over`. Returns the longest time between two releases, in seconds."""
+    with patient_channel(endpoint) as channel:
+        lease = etcd.granted_lease(await channel.call(etcd.GRANT, etcd.grant(3600)))
+        longest, released = 0.0, time.monotonic()
+        while not is_over():
+            await asyncio.sleep(0.05)
+            held = await channel.call(etcd.LOCK, etcd.lock(b"mutex", lease))
+            await channel.call(etcd.UNLOCK, etcd.unlock(held))
+
+            now = time.monotonic()
+            longest, released = max(longest, now - released), now
+        return longest

@@ -24,6 +24,7 @@ class Figures:
     failed: int
     recoveries: int = 0  # elections, for etcd
     goodput: float | None = None  # the share of the capacity that completes in time under overload
+    lock_gap: float | None = None  # the longest time between two uses of a free lock, if the row takes one
     violations: list[str] = field(default_factory=list)  # of the ledger
     notes: list[str] = field(default_factory=list)
 
@@ -34,6 +35,7 @@ class Targets:
     pauses: float = math.inf
     recoveries: float = math.inf
     renewal_gap: float = math.inf
+    lock_gap: float = math.inf
     goodput: float = 0
 
     def missed_by(self, figures: Figures) -> list[str]:
@@ -42,6 +44,7 @@ class Targets:
             f"pauses above {self.pauses:g}": figures.pauses > self.pauses,
             f"recoveries above {self.recoveries:g}": figures.recoveries > self.recoveries,
             f"renewal gap above {self.renewal_gap:g} s": figures.renewal_gap > self.renewal_gap,
+            f"lock gap above {self.lock_gap:g} s": (figures.lock_gap or 0) > self.lock_gap,
             f"goodput below {self.goodput:.0%}": (figures.goodput or 0) < self.goodput,
         }
         return [target for target, is_missed in checks.items() if is_missed]

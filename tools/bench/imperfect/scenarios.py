@@ -33,6 +33,7 @@ class Stage:
     seconds: float
     capacity: float = 0
     goodput: float | None = None
+    lock_gap: float | None = None
     notes: list[str] = field(default_factory=list)
     _pool: ProcessPoolExecutor | None = None
 
@@ -117,6 +118,18 @@ async def put_greedily(stage: Stage) -> None:
     stage.notes.append(f"{rate:.1f} large puts/s")
 
 
+async def fill_prefix(stage: Stage) -> None:
+    await bursts.fill_prefix(ENDPOINTS[stage.entry])
+
+
+async def delete_prefix(stage: Stage) -> None:
+    # Plinth's puts and renewals need no storage. A lock does, so only its gap shows that a storage is busy.
+    async with asyncio.TaskGroup() as tasks:
+        deletion = tasks.create_task(bursts.delete_prefix(ENDPOINTS[stage.entry]))
+        stage.lock_gap = await bursts.longest_lock_gap(ENDPOINTS[stage.entry], deletion.done)
+    stage.notes.append(f"deleted in {deletion.result():.2f} s; locks at most {stage.lock_gap:.2f} s apart")
+
+
 @dataclass(frozen=True)
 class Scenario:
     fault: Action  # The measurement lasts `seconds`, or until this returns if that is later.
@@ -155,4 +168,5 @@ SCENARIOS = {
         overload, 16, dataclasses.replace(BUSY, goodput=0.7), prepare=measure_capacity, puts_per_second=10
     ),
     "greedy-puts": Scenario(put_greedily, 10, BUSY, prepare=shrink_nodes, puts_per_second=10),
+    "large-deletion": Scenario(delete_prefix, 12, dataclasses.replace(BUSY, pause=2, lock_gap=2), prepare=fill_prefix),
 }

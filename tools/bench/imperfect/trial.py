@@ -88,7 +88,7 @@ async def run(trial: Trial, machines: Machines, system: System) -> Figures:
         machines.repair()
         figures.violations = await ledger.audit()
 
-    figures.goodput = stage.goodput
+    figures.goodput, figures.lock_gap = stage.goodput, stage.lock_gap
     figures.notes += stage.notes
     return figures
 
