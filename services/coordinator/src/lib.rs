@@ -16,8 +16,8 @@
 //! | A is first by name, and proposes a ballot. A majority promise, and declare the old group lost. | `founding::proposer`, `founding::founder` | the promise |
 //! | A sends the founding: a random group id, the members, the configuration, and floors for epochs and versions. The epoch floor is over a million above 7, because the lost group may have appointed epochs that no worker has heard of. | the same | the accepted founding |
 //! | A majority have accepted, so A announces that the founding is chosen. Each member enters the group, starts Raft, and reports the source `storage`. | `founding::founder`, `consensus`, `startup` | the group |
-//! | Raft elects a leader, which commits the founding as the first replicated state. | `leader`, `epochs` | the configuration, in Raft |
-//! | The leader commits the appointment of a standby director for the epoch after the floor, and only then tells the director. | `epochs` | the epoch |
+//! | Raft elects a leader, which commits the founding as the first replicated state. | `leader`, `epochs::term` | the configuration, in Raft |
+//! | The leader commits the appointment of a standby director for the epoch after the floor, and only then tells the director. | `epochs::term`, `epochs::director` | the epoch |
 //! | The director recovers as after any failure. It locks the logs of epoch 7, records its layout, stores the configuration, and reports that the epoch is ready. | `http`, `state` | the new layout |
 //!
 //! If A dies during the ballot, B proposes in its turn, and learns from the promises of any founding that a majority has
@@ -34,7 +34,7 @@
 //! | `handover` | nothing: it derives a planned stop's progress, and when to give up the leadership, from the nodes' reports |
 //! | `node` | nothing: it connects the owners |
 //! | `membership` | `Membership`: changes of Raft's members; `MemberRequests`: an operator's request in flight |
-//! | `founding`; `epochs` | `Founder`: the Raft id, promises and group on disk; `Appointer`: directors, the nodes' faults, backoff and the requested version floor |
+//! | `founding`; `epochs` | `Founder`: the Raft id, promises and group on disk; `Appointer`: the nodes' faults and the requested version floor; `epochs::term` appoints and watches directors, and `epochs` lists its other owners |
 //! | `registry` | `Registry`: the nodes' reports |
 //! | `consensus` | `Consensus`: the running Raft instance |
 //! | `startup`, `env`, `raft` | `Startup`: the bootstrap's decision; the process's settings; openraft's storage, network and timers |

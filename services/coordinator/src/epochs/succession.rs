@@ -1,0 +1,143 @@
+//! Carries the circumstances of one epoch's end to the next appointment. Pure.
+
+use plinth_api::coordinator::Appointed;
+use plinth_types::{Epoch, ServiceRef};
+
+use super::ending::{Ending, EndingKind};
+use super::restart;
+use crate::state::ClusterState;
+
+/// Separates the cause of a failed recovery from that of the outage.
+const OUTAGE: &str = " (the outage began with: ";
+
+/// The facts that the epochs which ended in this term pass on to their successors. A new leader begins without them.
+#[derive(Default)]
+pub(super) struct Succession {
+    /// The reason why the last epoch ended.
+    cause: Option<String>,
+    /// The reason why the last ready epoch ended.
+    outage: Option<String>,
+    /// The services that the last director blamed for its exit.
+    suspects: Vec<ServiceRef>,
+    /// True if the next epoch was requested, and therefore skips the backoff.
+    is_requested: bool,
+    /// The last epoch that its director has ended by choice.
+    ended_by_plan: Option<Epoch>,
+    /// The last epoch that a request has ended, with the caller. Every attempt has that author until a later epoch is ready.
+    requester: Option<(Epoch, String)>,
+    /// The highest epoch that a director has met and this group does not know, such as one of a lost group.
+    above: Option<Epoch>,
+}
+
+impl Succession {
+    /// Records the end of an appointment. `was_ready` is true if its epoch had become ready.
+    pub(super) fn record_end(&mut self, appointed: &Appointed, ending: &Ending, was_ready: bool) {
+        self.suspects.clear();
+        match &ending.kind {
+            EndingKind::Reported(report) => {
+                self.above = self.above.max(report.later);
+                self.ended_by_plan = report.planned.then_some(report.epoch);
+                self.suspects.clone_from(&report.suspects);
+            }
+            EndingKind::Requested { author } => {
+                self.requester = author.clone().map(|author| (appointed.epoch, author));
+                self.is_requested = true;
+            }
+            // The next recovery follows from a change, which may be another caller's.
+            EndingKind::Voided => self.requester = None,
+            EndingKind::Lost(_) | EndingKind::Blameless => {}
+        }
+
+        // A leader may appoint one more director while the cluster is stopping, which is no failure to report later.
+        if was_ready || ending.cause == restart::CAUSE {
+            self.outage = Some(ending.cause.clone());
+        } else if self.outage.is_none() {
+            // The outage began before this term, so only the appointment knows its cause.
+            let first = appointed.cause.split_once(OUTAGE).and_then(|(_, it)| it.strip_suffix(')'));
+            self.outage = Some(first.unwrap_or(&appointed.cause).to_owned());
+        }
+
+        self.cause = Some(ending.cause.clone());
+    }
+
+    /// Records a request that arrives after the epoch has ended.
+    pub(super) fn record_request(&mut self) {
+        self.is_requested = true;
+    }
+
+    /// Records that the next epoch is appointed, which fulfils any request for it.
+    pub(super) fn record_appointment(&mut self) {
+        self.is_requested = false;
+    }
+
+    pub(super) const fn is_requested(&self) -> bool {
+        self.is_requested
+    }
+
+    /// Returns true if the director of `epoch` has ended it by choice.
+    pub(super) fn has_ended_by_plan(&self, epoch: Epoch) -> bool {
+        self.ended_by_plan == Some(epoch)
+    }
+
+    /// Returns true if `epoch` directly follows one that its director has ended by choice.
+    pub(super) fn is_planned(&self, epoch: Epoch) -> bool {
+        self.ended_by_plan.is_some_and(|ended| ended.next() == epoch)
+    }
+
+    pub(super) fn suspects(&self) -> &[ServiceRef] {
+        &self.suspects
+    }
+
+    /// Returns the caller who has requested the current recovery, if any.
+    pub(super) fn author(&self, state: &ClusterState) -> Option<String> {
+        let requester = self.requester.clone();
+        requester.filter(|(ended, _)| state.ready_epoch <= *ended).map(|(_, name)| name)
+    }
+
+    /// Returns an epoch that the next one must exceed, if it is above the group's latest.
+    pub(super) fn above(&self, state: &ClusterState) -> Option<Epoch> {
+        self.above.filter(|above| *above > state.epoch)
+    }
+
+    /// Returns the reason why the last epoch ended, if it ended in this term.
+    pub(super) fn observed_cause(&self) -> Option<&str> {
+        self.cause.as_deref()
+    }
+
+    /// Returns the reason why the last epoch ended. If it ended before this term, the reason is derived from `state`.
+    pub(super) fn last_cause(&self, state: &ClusterState) -> String {
+        let cause = self.cause.clone().or_else(|| state.voided.clone());
+        cause.unwrap_or_else(|| first_cause(state))
+    }
+
+    /// Returns the cause to record for the next epoch. Only recoveries that succeed are listed, so after a failed attempt
+    /// the cause also names the failure that began the outage. After an operator's request or change, it does not.
+    pub(super) fn next_cause(&self, state: &ClusterState) -> String {
+        let cause = self.last_cause(state);
+        let is_failure = !self.is_requested && state.voided.is_none();
+        match &self.outage {
+            Some(first) if is_failure && *first != cause && !cause.contains(OUTAGE) => {
+                format!("{cause}{OUTAGE}{first})")
+            }
+            _ => cause,
+        }
+    }
+}
+
+/// Returns the cause of an epoch whose predecessor did not end during this term.
+fn first_cause(state: &ClusterState) -> String {
+    match (&state.appointed, &state.recorded) {
+        (Some(appointed), _) => format!("{} is gone", appointed.service),
+        (None, None) if state.source != "manifests" => "cold start".to_owned(),
+        // Without a reason, only `Command::Adopt` removes the appointment of a group that has been ready.
+        (None, _) if state.ready_epoch > Epoch::ZERO => {
+            "the coordinators' state was out of date, and they adopted the stored configuration"
+                .to_owned()
+        }
+        (None, _) => format!(
+            "the coordinators' group was lost, and was founded again from {}{}",
+            state.source,
+            if state.loss_floor.is_some() { "; commits may have been lost" } else { "" }
+        ),
+    }
+}
