@@ -51,6 +51,9 @@
 //! | `Progress` | everything that the status shows |
 //! | `Coordinators` | the coordinator to call first |
 //!
+//! `recovery::recruiting` has two owners that last only for its rounds: `Probes` for the workers' responses, and `Foremen` for
+//! the workers that it has started.
+//!
 //! Decisions are pure: which logs count and when they are enough (`recovery::locking::machine`), the versions
 //! (`recovery::choosing_version`), where each service runs (`recovery::recruiting::placement`), what each service is told
 //! (`epoch::plan`), and when the system transaction is proved (`config_commit::proof`).

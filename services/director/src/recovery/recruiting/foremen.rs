@@ -1,0 +1,163 @@
+//! Has foremen start the missing workers, and tracks which nodes can start more.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures::{StreamExt as _, stream};
+use plinth_api::common::INFO;
+use plinth_api::foreman::{CREATE, CreateWorker, NodeReport, Worker, WorkerState};
+use plinth_api::{CallError, Nothing, Target};
+use plinth_system_config::NodeState;
+use plinth_telemetry::untraced;
+use plinth_types::{NodeId, ServiceKind, ServiceName, ServiceRef};
+use tokio::time::{Instant, sleep};
+
+use super::placement::{Placement, Site};
+use crate::config::{MAKE_LIMIT, MAKE_PAUSE, PROBE_LIMIT, PROBES, RECRUIT_SILENCE};
+use crate::epoch::context::EpochContext;
+use crate::epoch::fatal::{Fatal, is_superseded};
+use crate::epoch::registry::Registry;
+use crate::recovery::locking::Locked;
+
+/// The results of this recruitment's requests to foremen.
+#[derive(Default)]
+pub(super) struct Foremen {
+    /// The workers that foremen have started. The registry may not show them yet.
+    made: BTreeMap<ServiceRef, Worker>,
+    /// The nodes that have failed to provide a worker, each with the end of its pause and the reason.
+    unable: BTreeMap<NodeId, (Instant, String)>,
+}
+
+impl Foremen {
+    pub(super) const fn made(&self) -> &BTreeMap<ServiceRef, Worker> {
+        &self.made
+    }
+
+    /// Starts no worker on `node` for `duration`.
+    pub(super) fn pause(&mut self, node: NodeId, duration: Duration, reason: String) {
+        self.unable.insert(node, (Instant::now() + duration, reason));
+    }
+
+    /// Returns the latest failure of each node, even if its pause is over.
+    pub(super) fn failures(&self) -> impl Iterator<Item = &str> {
+        self.unable.values().map(|(_, reason)| reason.as_str())
+    }
+
+    /// Describes the nodes that may get workers: all that report and have not been removed.
+    pub(super) fn sites(&self, ctx: &EpochContext, nodes: &Registry, locked: &Locked) -> Vec<Site> {
+        let node_state = |node: &NodeId| {
+            locked
+                .recorded
+                .as_ref()
+                .map(|recorded| recorded.config.node_state(node))
+                .unwrap_or_default()
+        };
+        let suspects: BTreeSet<&NodeId> =
+            ctx.accepted.appointment.suspects.iter().map(|suspect| &suspect.node).collect();
+        let (now, avoided) = (Instant::now(), ctx.health.avoided(nodes));
+
+        let site = |report: &NodeReport| {
+            let made = self.made.keys().filter(|made| made.node == report.node);
+            // A storage that is down may have a damaged directory, so its name is not reused.
+            let is_storage = |worker: &Worker| worker.name.kind == ServiceKind::Storage;
+            let is_taken = |worker: &&Worker| {
+                worker.state == WorkerState::Up || (locked.recorded.is_some() && is_storage(worker))
+            };
+            let up = report.workers.iter().filter(is_taken);
+            let is_able = self.unable.get(&report.node).is_none_or(|(until, _)| *until <= now);
+            Site {
+                node: report.node.clone(),
+                zone: report.zone.clone(),
+                makes: report.kinds.iter().copied().filter(|_| is_able).collect(),
+                taken: up.map(|worker| worker.name).chain(made.map(|made| made.name)).collect(),
+                suspect: suspects.contains(&report.node),
+                avoided: avoided.contains(&report.node),
+                has_director: report.node == ctx.service.service().node,
+                draining: node_state(&report.node) == NodeState::Draining,
+            }
+        };
+
+        let nodes = nodes.nodes().filter(|report| node_state(&report.node) != NodeState::Removed);
+        nodes.map(site).collect()
+    }
+
+    /// Starts the workers that the placement lacks, concurrently. A node that fails to start one is paused.
+    ///
+    /// # Errors
+    /// A foreman knows a later epoch.
+    pub(super) async fn make(
+        &mut self,
+        ctx: &EpochContext,
+        nodes: &Registry,
+        placement: &Placement,
+    ) -> Result<(), Fatal> {
+        let requests = placement.to_make().filter_map(|service| {
+            let foreman = Target::from(&nodes.node(&service.node)?.foreman);
+            Some(async move { (service.clone(), create_worker(ctx, &foreman, service.name).await) })
+        });
+        let requests: Vec<_> = requests.collect();
+        let results: Vec<_> = stream::iter(requests).buffered(PROBES).collect().await;
+
+        for (service, result) in results {
+            let failed = match result {
+                Ok(worker)
+                    if worker.pid.is_some()
+                        && worker.store.is_some() == service.kind().is_durable() =>
+                {
+                    tracing::info!(%service, store = ?worker.store, "made");
+                    self.made.insert(service, worker);
+                    continue;
+                }
+                Ok(worker) => {
+                    let last = worker.last_exit.map(|exit| format!(": {exit}")).unwrap_or_default();
+                    format!("it did not come up{last}")
+                }
+                Err(error) if is_superseded(&error) => {
+                    let by = format_args!("the foreman of {} knows a later epoch", service.node);
+                    return Err(Fatal::superseded_says(&error, by));
+                }
+                Err(error) => {
+                    let is_stopping = nodes.node(&service.node).is_some_and(|it| it.stopping);
+                    if matches!(error, CallError::Transport(_)) && !is_stopping {
+                        ctx.health.exclude(&service.node, "its foreman did not respond".to_owned());
+                    }
+                    error.to_string()
+                }
+            };
+            tracing::warn!(%service, reason = failed, "could not be made");
+            let why = format!("{service} could not be started: {failed}");
+            self.pause(service.node, MAKE_PAUSE, why);
+        }
+        Ok(())
+    }
+}
+
+/// Has a foreman start a worker. That can be slow, so the foreman is probed before and during the request.
+pub(super) async fn create_worker(
+    ctx: &EpochContext,
+    foreman: &Target,
+    name: ServiceName,
+) -> Result<Worker, CallError> {
+    let (peers, epoch) = (ctx.service.peers(), Some(ctx.epoch));
+    untraced(peers.call(foreman, &INFO, &Nothing {}, epoch, PROBE_LIMIT)).await?;
+
+    let wait_ms = u64::try_from(MAKE_LIMIT.as_millis()).unwrap_or(u64::MAX);
+    let request = CreateWorker { name, epoch: ctx.epoch, wait_ms };
+    let limit = MAKE_LIMIT + PROBE_LIMIT;
+    let create = async { peers.call(foreman, &CREATE, &request, epoch, limit).await };
+    let lost = async {
+        loop {
+            sleep(PROBE_LIMIT).await;
+            if let Err(error) =
+                peers.call(foreman, &INFO, &Nothing {}, epoch, RECRUIT_SILENCE).await
+            {
+                return error;
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        created = create => created,
+        error = untraced(lost) => Err(error),
+    }
+}

@@ -1,0 +1,61 @@
+//! Decides how many workers of each kind the new epoch needs.
+
+use plinth_api::foreman::NodeReport;
+use plinth_api::log;
+use plinth_system_config::{Feature, Parameters, Recorded, ShardMap, Supply};
+
+use super::placement::Wanted;
+use crate::config::HEAVY_BACKLOG_BYTES;
+use crate::epoch::context::EpochContext;
+use crate::epoch::plan::first_storages;
+use crate::epoch::registry::Registry;
+use crate::recovery::locking::Locked;
+
+/// Returns the epoch's parameters. Only a new cluster is sized here. The distributor resizes an existing one, once the nodes'
+/// reports have settled.
+pub(super) fn parameters(ctx: &EpochContext, nodes: &Registry, locked: &Locked) -> Parameters {
+    if let Some(recorded) = &locked.recorded {
+        return recorded.config.parameters.clone();
+    }
+    let supply = Supply(nodes.nodes().map(NodeReport::supply).collect());
+    let mut parameters = ctx.initial.parameters.sized_for(&supply);
+
+    // A protected gateway sets this too, but only after the others have begun to serve anonymous callers.
+    let is_protected = supply.0.iter().any(|node| node.requires_credentials);
+    if is_protected && Feature::RequiredCredentials.is_in(ctx.initial.format_level) {
+        parameters.require_credentials = 1;
+    }
+    parameters
+}
+
+/// Returns the number of seats of each kind. Storages are wanted only for tags that have no team yet.
+pub(super) fn wanted(ctx: &EpochContext, parameters: &Parameters, locked: &Locked) -> Wanted {
+    let size = |count: u32| usize::try_from(count).unwrap_or(usize::MAX);
+    let storages = match &locked.recorded {
+        // Restored shards all begin on the storages of an unsplit cluster. The distributor then spreads them by zone.
+        None if ctx.initial.restore.is_some() => first_storages(parameters, &ShardMap::initial()),
+        None => first_storages(parameters, &ctx.initial.shards).min(ctx.initial.max_storages),
+        Some(recorded) if lacks_a_team(recorded) => {
+            first_storages(parameters, &ShardMap::initial())
+        }
+        Some(_) => 0,
+    };
+    Wanted {
+        logs: size(parameters.logs),
+        storages,
+        commit_proxies: size(parameters.commit_proxies),
+        resolvers: size(parameters.resolvers),
+        replication: size(parameters.replication),
+        // The distributor ends an epoch to move a log only below `HEAVY_BACKLOG_BYTES`. The factor keeps a little growth since
+        // then from cancelling the move.
+        keeps_logs: locked
+            .logs
+            .iter()
+            .any(|log| log::bytes_of(&log.answer.tags) >= 2 * HEAVY_BACKLOG_BYTES),
+    }
+}
+
+/// Returns true if a tag starts again empty, because an operator has declared its data lost.
+fn lacks_a_team(recorded: &Recorded) -> bool {
+    recorded.config.layout.storage_teams.iter().any(|team| team.members.is_empty())
+}
