@@ -11,7 +11,7 @@ use plinth_types::{Key, Row, Tag, Value, Version};
 
 use crate::attempts::{Attempt, Attempts, Deadline};
 use crate::key_reads::{KeyRead, RowsAt};
-use crate::replicas::{PEER, Preference, ReadSize};
+use crate::replicas::{PEER, Preference, ReadSize, recent_attempt};
 use crate::rows::Projection;
 use crate::{ClientError, Database, RowRead, Topology, compat};
 
@@ -181,7 +181,8 @@ impl Database {
         let value_limit = projection.value_limit;
         let read = KeyRead { epoch, is_legacy, tag, version, newest, keys, value_limit };
         let ask = |storage: Target| self.shared.key_reads.get(storage, &read, left.min(PEER));
-        Ok(match self.shared.replicas.read(topology, tag, preference, size, ask).await? {
+        let result = self.shared.replicas.race(topology, tag, preference, size, ask).await;
+        Ok(match recent_attempt(tag, result)? {
             Attempt::Done((version, mut rows)) if is_legacy => {
                 if has_version_rows {
                     rows = compat::join_versions(&read.keys, rows);

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::attempts::{Attempt, Attempts, Deadline};
 use crate::origin::check_origin;
-use crate::replicas::{PEER, Preference, ReadSize, no_storage};
+use crate::replicas::{PEER, Preference, ReadSize, no_storage, recent_attempt};
 use crate::rows::Projection;
 use crate::{ClientError, Database, RowOptions, RowPage, Topology, compat};
 
@@ -178,7 +178,9 @@ impl<'a> RangeReader<'a> {
                 } else {
                     let ask = |storage| self.ask(&topology, storage, &request, limit);
                     let replicas = &database.shared.replicas;
-                    replicas.read(&topology, tag, Preference::Fastest, ReadSize::Large, ask).await?
+                    let race =
+                        replicas.race(&topology, tag, Preference::Fastest, ReadSize::Large, ask);
+                    recent_attempt(tag, race.await)?
                 };
                 match attempt {
                     Attempt::Done(part) => {

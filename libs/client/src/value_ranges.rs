@@ -8,7 +8,7 @@ use plinth_expiry::Chunk;
 use plinth_types::{Epoch, KeyRange, Tag, Version};
 
 use crate::attempts::{Attempt, Attempts, Deadline};
-use crate::replicas::{PEER, Preference, ReadSize};
+use crate::replicas::{PEER, Preference, ReadSize, recent_attempt};
 use crate::{ClientError, Database, Topology};
 
 impl Database {
@@ -87,6 +87,8 @@ impl Database {
         let ask = async |storage: Target| {
             peers.call(&storage, &READ, request, Some(request.epoch), limit).await
         };
-        self.shared.replicas.read(topology, tag, Preference::Fastest, ReadSize::Large, ask).await
+        let race =
+            self.shared.replicas.race(topology, tag, Preference::Fastest, ReadSize::Large, ask);
+        recent_attempt(tag, race.await)
     }
 }

@@ -50,6 +50,21 @@ pub(crate) fn no_storage(tag: Tag) -> String {
     format!("no storage of shard {tag} is running; see `plinth status`")
 }
 
+/// Interprets the result of [`Replicas::race`] for a read of a recent version, which is too old only if every replica says so.
+pub(crate) fn recent_attempt<T>(
+    tag: Tag,
+    result: Result<T, Vec<CallError>>,
+) -> Result<Attempt<T>, ClientError> {
+    match result {
+        Ok(response) => Ok(Attempt::Done(response)),
+        Err(errors) if errors.is_empty() => Ok(Attempt::Again(no_storage(tag))),
+        Err(errors) => {
+            let other = errors.iter().rfind(|it| it.code() != Some(ErrorCode::TransactionTooOld));
+            other.map(|error| Attempt::Again(error.to_string())).ok_or(ClientError::TooOld)
+        }
+    }
+}
+
 /// One client's knowledge of the storages.
 pub(crate) struct Replicas {
     runtime: Runtime,
@@ -128,26 +143,6 @@ impl Replicas {
         let _stage = timeline::enter(Stage::Read);
         let ranked = self.ranked(topology, tag, preference);
         hedging::race(&self.table, &ranked, size, ask).await
-    }
-
-    /// Makes one attempt at a hedged read of a recent version. That is too old only if every replica says so.
-    pub(crate) async fn read<T: Send, F: Future<Output = Result<T, CallError>> + Send>(
-        &self,
-        topology: &Topology,
-        tag: Tag,
-        preference: Preference,
-        size: ReadSize,
-        ask: impl Fn(Target) -> F,
-    ) -> Result<Attempt<T>, ClientError> {
-        match self.race(topology, tag, preference, size, ask).await {
-            Ok(response) => Ok(Attempt::Done(response)),
-            Err(errors) if errors.is_empty() => Ok(Attempt::Again(no_storage(tag))),
-            Err(errors) => {
-                let other =
-                    errors.iter().rfind(|it| it.code() != Some(ErrorCode::TransactionTooOld));
-                other.map(|error| Attempt::Again(error.to_string())).ok_or(ClientError::TooOld)
-            }
-        }
     }
 
     /// Has a replica probed while a watch waits there. Returns once it is silent although another replica responds, or has
