@@ -12,8 +12,8 @@ use plinth_telemetry::untraced;
 use plinth_types::{NodeId, ServiceKind, ServiceName, ServiceRef};
 use tokio::time::{Instant, sleep};
 
-use super::placement::{Placement, Site};
-use crate::config::{MAKE_LIMIT, MAKE_PAUSE, PROBE_LIMIT, PROBES, RECRUIT_SILENCE};
+use super::placement::{Candidate, Placement, Site};
+use crate::config::{MAKE_LIMIT, MAKE_PAUSE, PROBE_LIMIT, PROBES, RECRUIT_SILENCE, STUCK_PAUSE};
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::{Fatal, is_superseded};
 use crate::epoch::registry::Registry;
@@ -24,6 +24,10 @@ use crate::recovery::locking::Locked;
 pub(super) struct Foremen {
     /// The workers that foremen have started. The registry may not show them yet.
     made: BTreeMap<ServiceRef, Worker>,
+    /// The started workers that have neither passed nor failed a probe yet.
+    untested: BTreeSet<ServiceRef>,
+    /// The number of started workers that have failed their probe, by node.
+    rejections: BTreeMap<NodeId, u32>,
     /// The nodes that have failed to provide a worker, each with the end of its pause and the reason.
     unable: BTreeMap<NodeId, (Instant, String)>,
 }
@@ -36,6 +40,25 @@ impl Foremen {
     /// Starts no worker on `node` for `duration`.
     pub(super) fn pause(&mut self, node: NodeId, duration: Duration, reason: String) {
         self.unable.insert(node, (Instant::now() + duration, reason));
+    }
+
+    /// Pauses the nodes whose new workers are not among a round's `candidates`, for longer each time. A node with a full disk
+    /// or an unreachable port would otherwise be asked for one process after another.
+    pub(super) fn review(&mut self, candidates: &[Candidate], is_log_opening: bool) {
+        let is_tested = |it: &ServiceRef| !is_log_opening || it.kind() != ServiceKind::Log;
+        let tested: Vec<ServiceRef> = self.untested.extract_if(.., is_tested).collect();
+
+        for service in tested {
+            if candidates.iter().any(|it| it.service == service) {
+                continue;
+            }
+            let rejections = self.rejections.entry(service.node.clone()).or_default();
+            let pause = MAKE_PAUSE.saturating_mul(2u32.saturating_pow(*rejections));
+            *rejections += 1;
+
+            let why = format!("{service} was started, but cannot be used");
+            self.pause(service.node, pause.min(STUCK_PAUSE), why);
+        }
     }
 
     /// Returns the latest failure of each node, even if its pause is over.
@@ -105,6 +128,7 @@ impl Foremen {
                         && worker.store.is_some() == service.kind().is_durable() =>
                 {
                     tracing::info!(%service, store = ?worker.store, "made");
+                    self.untested.insert(service.clone());
                     self.made.insert(service, worker);
                     continue;
                 }
@@ -159,5 +183,29 @@ pub(super) async fn create_worker(
         biased;
         created = create => created,
         error = untraced(lost) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_whose_new_workers_are_useless_is_paused_for_longer_each_time() {
+        let (mut foremen, node) = (Foremen::default(), "node-1".parse::<NodeId>().unwrap());
+        let mut pauses = Vec::new();
+        for number in 1..=7 {
+            let log = ServiceRef::new(ServiceName::new(ServiceKind::Log, number), node.clone());
+            foremen.unable.clear();
+            foremen.untested.insert(log);
+
+            // A log that is still opening its store has not failed.
+            foremen.review(&[], true);
+            assert!(foremen.unable.is_empty());
+
+            foremen.review(&[], false);
+            pauses.push((foremen.unable[&node].0 - Instant::now()).as_secs());
+        }
+        assert_eq!(pauses, [1, 2, 4, 8, 16, 30, 30]);
     }
 }

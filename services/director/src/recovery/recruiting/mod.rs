@@ -65,6 +65,7 @@ pub(crate) async fn run(
         let wanted = sizing::wanted(ctx, &parameters, locked);
         let avoided = ctx.health.avoided(&nodes);
         let candidates = probes.candidates(ctx, &nodes, locked, wanted, foremen.made()).await;
+        foremen.review(&candidates, probes.opening_log().is_some());
         if ctx.health.avoided(&nodes) != avoided {
             // A probe has excluded a node. Another one may be needed in its place, and was not asked.
             continue;
@@ -184,6 +185,7 @@ pub(super) async fn start_standbys(
         let nodes = ctx.nodes();
         let mut candidates =
             probes.candidates(ctx, &nodes, &unlocked, wanted, foremen.made()).await;
+        foremen.review(&candidates, probes.opening_log().is_some());
 
         // The recovery will keep this epoch's logs, but not its proxies, which exit when the logs are locked.
         candidates.retain(|it| plan.recruits.commit_proxies.iter().all(|own| own.pid != it.pid));
