@@ -106,7 +106,7 @@ impl<'a> AppointedDirector<'a> {
             Err(error) => {
                 record_error(&span, &error);
                 let cause = format!("{who} did not accept the appointment: {error}");
-                Err(Ending::lost(cause, Loss::Gone))
+                Err(Ending::lost(cause, if error.is_late() { Loss::Silent } else { Loss::Gone }))
             }
         }
     }
