@@ -54,6 +54,9 @@ pub struct FaultyNode {
     pub exclusions: u32,
     /// Milliseconds until an excluded node may be readmitted, or until any other is forgotten.
     pub remaining_ms: u64,
+    /// The number of epochs that the node has recently ended by a timeout, without being found down afterwards.
+    #[serde(default)]
+    pub timeouts: u32,
 }
 
 /// Dismisses a director that is still running after its epoch has ended. It exits, and its foreman starts another.

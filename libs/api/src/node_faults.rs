@@ -4,6 +4,9 @@
 //! readmitted once it has passed every test for a time, which grows with each relapse. Weaker evidence only *warns* a node,
 //! and excludes it the second time.
 //!
+//! Exclusion does not help if all nodes are slow, and each recovery adds to their load. Timeouts that no single node explains
+//! therefore lengthen the epoch's timeouts ([`NodeFaults::timeout_ms`]).
+//!
 //! The table is advice. It is not stored, and no invariant depends on it: if it is lost, the next failure rebuilds it.
 
 use std::collections::BTreeSet;
@@ -25,6 +28,8 @@ const PROBATIONS: [Duration; 4] = [
 ];
 /// How long a warning lasts, and how much longer than its probation a readmitted node is remembered.
 const MEMORY: Duration = Duration::from_secs(60);
+/// No timeout grows beyond this. The coordinators have the same limit for a director's.
+const MAX_TIMEOUT_MS: u64 = 3_000;
 
 /// The table of a running director, for the coordinators to keep.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
@@ -68,6 +73,8 @@ struct Entry {
     /// True if the node was running at its last test, and did not pass.
     is_impaired: bool,
     exclusions: u32,
+    /// The epochs that the node has ended by a timeout. Each was a false alarm, unless the node turns out to be down.
+    timeouts: u32,
     /// The end of an excluded node's probation, or the time at which any other is forgotten.
     until: Duration,
 }
@@ -98,6 +105,7 @@ impl NodeFaults {
             is_excluded: node.excluded,
             is_impaired: false,
             exclusions: node.exclusions,
+            timeouts: node.timeouts,
             until: now + Duration::from_millis(node.remaining_ms).min(longest),
         };
         NodeFaults(nodes.iter().map(entry).collect())
@@ -111,6 +119,7 @@ impl NodeFaults {
             reason: entry.reason.clone(),
             excluded: entry.is_excluded,
             exclusions: entry.exclusions,
+            timeouts: entry.timeouts,
             remaining_ms: u64::try_from(entry.until.saturating_sub(now).as_millis())
                 .unwrap_or(u64::MAX),
         };
@@ -139,6 +148,7 @@ impl NodeFaults {
             is_excluded: false,
             is_impaired: false,
             exclusions: 0,
+            timeouts: 0,
             until: now + MEMORY,
         });
     }
@@ -154,12 +164,44 @@ impl NodeFaults {
             is_excluded: true,
             is_impaired: false,
             exclusions,
+            timeouts: self.remembered(node, now).map_or(0, |entry| entry.timeouts),
             until: now,
         };
         entry.until += entry.probation();
 
         self.forget(node);
         self.0.push(entry);
+    }
+
+    /// Records that a node's latest fault was a timeout. The node must have been warned or excluded for it.
+    pub fn count_timeout(&mut self, node: &NodeId) {
+        if let Some(entry) = self.0.iter_mut().find(|entry| entry.node == *node) {
+            entry.timeouts = entry.timeouts.saturating_add(1);
+        }
+    }
+
+    /// Returns a configured timeout, doubled for each recent false alarm that leaving out one node would not have prevented.
+    /// The result is at most 3 s, unless more is configured. `running` is the number of running nodes.
+    #[must_use]
+    pub fn timeout_ms(&self, configured_ms: u64, running: usize, now: Duration) -> u64 {
+        let remembered = self.0.iter().filter(|entry| entry.is_remembered(now));
+        let counts = remembered.map(|entry| entry.timeouts);
+        let total = counts.clone().fold(0, u32::saturating_add);
+
+        // One slow node must be noticed as quickly as ever. Below three nodes none is avoided, so any repetition counts.
+        let explained = if running >= 3 { counts.max().unwrap_or(0) } else { 1 };
+        let factor = 2_u64.saturating_pow(total.saturating_sub(explained));
+        configured_ms.saturating_mul(factor).min(MAX_TIMEOUT_MS).max(configured_ms)
+    }
+
+    /// Remembers the false alarms for another minute, because a longer timeout has just prevented the next one.
+    pub fn renew_timeouts(&mut self, now: Duration) {
+        for entry in &mut self.0 {
+            // An excluded node is remembered anyway, and its time is the end of its probation.
+            if entry.timeouts > 0 && !entry.is_excluded && entry.is_remembered(now) {
+                entry.until = entry.until.max(now + MEMORY);
+            }
+        }
     }
 
     /// Records the result of a test. Returns true if the node is readmitted.
@@ -174,7 +216,7 @@ impl NodeFaults {
                 (entry.is_excluded, entry.until) = (false, now + MEMORY + probation);
             }
             TestResult::Passed => {}
-            TestResult::Down => entry.until = now + probation,
+            TestResult::Down => (entry.timeouts, entry.until) = (0, now + probation),
             TestResult::Failed(reason) => (entry.reason, entry.until) = (reason, now + probation),
             TestResult::Slow(reason) => {
                 (entry.reason, entry.until) = (reason, entry.until.max(now + PROBATIONS[0]));
@@ -288,6 +330,40 @@ mod tests {
             assert_eq!(faults.impaired().count(), usize::from(is_impaired));
             assert_eq!(pass_tests(&mut faults, &mut now), seconds);
         }
+    }
+
+    fn time_out(faults: &mut NodeFaults, number: u32) {
+        faults.warn(&node(number), "it was silent".to_owned(), Duration::ZERO);
+        faults.count_timeout(&node(number));
+    }
+
+    #[test]
+    fn timeouts_grow_only_if_no_single_node_explains_the_false_alarms() {
+        let (mut faults, now) = (NodeFaults::default(), Duration::ZERO);
+        let timeouts = [1, 1, 1, 2, 3, 2].map(|number| {
+            time_out(&mut faults, number);
+            faults = NodeFaults::inherit(&faults.hand_over(now), now);
+            [3, 2].map(|running| faults.timeout_ms(400, running, now))
+        });
+        assert_eq!(timeouts.map(|it| it[0]), [400, 400, 400, 800, 1_600, 3_000]);
+        assert_eq!(timeouts.map(|it| it[1]), [400, 800, 1_600, 3_000, 3_000, 3_000]);
+        assert_eq!(faults.timeout_ms(5_000, 3, now), 5_000);
+
+        // A node that is down has raised no false alarm.
+        faults.tested(&node(2), TestResult::Down, now);
+        assert_eq!(faults.timeout_ms(400, 3, now), 800);
+    }
+
+    #[test]
+    fn timeouts_stay_long_only_while_they_are_needed() {
+        let mut faults = NodeFaults::default();
+        time_out(&mut faults, 1);
+        time_out(&mut faults, 2);
+
+        faults.renew_timeouts(50 * SECOND);
+        assert_eq!(faults.timeout_ms(400, 3, 100 * SECOND), 800);
+        faults.renew_timeouts(110 * SECOND);
+        assert_eq!(faults.timeout_ms(400, 3, 110 * SECOND), 400);
     }
 
     #[test]

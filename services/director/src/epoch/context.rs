@@ -119,6 +119,15 @@ impl EpochContext {
         Arc::clone(&self.registry.borrow())
     }
 
+    /// Returns the value in force of `failure_timeout_ms` or `peer_timeout_ms`, which grow while several nodes are slow.
+    pub(crate) fn timeout_ms(&self, configured_ms: u64) -> u64 {
+        // A deliberate fault: false alarms teach nothing.
+        if self.service.runtime().fault("director.keeps_timeouts") {
+            return configured_ms;
+        }
+        self.health.timeout_ms(configured_ms, &self.nodes())
+    }
+
     /// Ends the epoch. Only the first reason counts.
     pub(crate) fn fail(&self, fatal: Fatal) {
         self.failure.set(fatal);

@@ -62,6 +62,21 @@ impl NodeHealth {
         is_new
     }
 
+    /// Records that the fault for which a node has just been warned or excluded was a timeout.
+    pub(crate) fn count_timeout(&self, node: &NodeId) {
+        self.lock().count_timeout(node);
+    }
+
+    /// Returns a configured timeout, lengthened after false alarms.
+    pub(super) fn timeout_ms(&self, configured_ms: u64, nodes: &Registry) -> u64 {
+        self.lock().timeout_ms(configured_ms, nodes.nodes().count(), self.origin.elapsed())
+    }
+
+    /// Keeps the timeouts long, because the configured ones would just have ended the epoch.
+    pub(crate) fn renew_timeouts(&self) {
+        self.lock().renew_timeouts(self.origin.elapsed());
+    }
+
     pub(crate) fn forget(&self, node: &NodeId) {
         self.lock().forget(node);
     }

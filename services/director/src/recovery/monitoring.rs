@@ -17,7 +17,7 @@ use plinth_api::{Target, log};
 use plinth_service::{MonitorEnd, watch};
 use plinth_telemetry::untraced;
 use tokio::sync::mpsc;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::heartbeats::Heartbeats;
 use crate::config::RECRUIT_SILENCE;
@@ -45,7 +45,8 @@ pub(crate) async fn guard<T>(
 
 async fn first_lost_recruit(ctx: &EpochContext, plan: &Plan, busy: Duration) -> Fatal {
     // An ordinary phase is over by then, and opens no connections for this.
-    let failure_timeout = Duration::from_millis(plan.parameters().failure_timeout_ms);
+    let failure_timeout_ms = ctx.timeout_ms(plan.parameters().failure_timeout_ms);
+    let failure_timeout = Duration::from_millis(failure_timeout_ms);
     sleep(failure_timeout).await;
     if ctx.service.runtime().fault("director.waits_for_silent_recruits") {
         return pending().await;
@@ -97,8 +98,9 @@ async fn watch_one(
     // A change of the parameters holds from the next line on. The first line gets more time, because it may need a new
     // connection, which takes three round trips with TLS.
     let is_connecting = AtomicBool::new(true);
+    let configured_ms = || current.borrow().parameters().failure_timeout_ms;
     let silence = || {
-        let timeout = Duration::from_millis(current.borrow().parameters().failure_timeout_ms);
+        let timeout = Duration::from_millis(ctx.timeout_ms(configured_ms()));
         if is_connecting.swap(false, Ordering::Relaxed) {
             timeout.max(RECRUIT_SILENCE)
         } else {
@@ -109,9 +111,16 @@ async fn watch_one(
     let mut first = Some(heard);
     let epoch = ctx.epoch;
     let mut later = None;
+    let mut last_line: Option<Instant> = None;
     let target = Target::from(&component.pid);
     let end = watch(&ctx.service, &target, silence, |line| {
         heartbeats.record(&component.service.node);
+        // A gap that the configured timeout would not have allowed shows that the nodes are still slow.
+        let gap = last_line.replace(Instant::now()).map(|last| last.elapsed());
+        if gap.is_some_and(|gap| gap > Duration::from_millis(configured_ms())) {
+            ctx.health.renew_timeouts();
+        }
+
         if line.epoch > epoch && later.is_none() {
             later = Some(line.epoch);
             ctx.fail(Fatal::superseded(format_args!(

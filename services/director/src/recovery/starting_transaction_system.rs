@@ -41,7 +41,12 @@ pub(crate) async fn run(
     });
     try_join(sequencer, try_join_all(resolvers)).await?;
 
-    let told = plan.proxy_assignment();
+    // A proxy is assigned once, so it keeps this timeout for the whole epoch.
+    let peer_timeout_ms = ctx.timeout_ms(plan.parameters().peer_timeout_ms);
+    if peer_timeout_ms > plan.parameters().peer_timeout_ms {
+        tracing::warn!(peer_timeout_ms, "the nodes keep timing out: this epoch waits longer");
+    }
+    let told = commit_proxy::Assignment { peer_timeout_ms, ..plan.proxy_assignment() };
     let proxies = plan.recruits.commit_proxies.iter().map(|proxy| {
         ctx.tell(proxy, "taking up the epoch", commit_proxy::ASSIGN, &told, ASSIGN_LIMIT)
     });

@@ -24,7 +24,7 @@ pub(crate) async fn blame(ctx: &EpochContext, fatal: &Fatal) {
     match fatal.evidence.as_deref() {
         None => {}
         Some(Evidence::Nodes { nodes, reason }) => {
-            nodes.iter().for_each(|node| ctx.health.exclude(node, reason.clone()));
+            nodes.iter().for_each(|node| exclude_as_late(ctx, node, reason.clone()));
         }
         Some(Evidence::Died(service)) => exclude_if_down(ctx, service).await,
         Some(Evidence::Unresponsive(service)) => warn(ctx, service),
@@ -34,6 +34,13 @@ pub(crate) async fn blame(ctx: &EpochContext, fatal: &Fatal) {
 
 fn warn(ctx: &EpochContext, service: &ServiceRef) {
     ctx.health.warn(&service.node, format!("{service} did not respond"));
+    ctx.health.count_timeout(&service.node);
+}
+
+/// Excludes a node that has missed a timeout, and may only be as slow as all the others.
+fn exclude_as_late(ctx: &EpochContext, node: &NodeId, reason: String) {
+    ctx.health.exclude(node, reason);
+    ctx.health.count_timeout(node);
 }
 
 /// Excludes a dead service's node if the foreman has died too, or the machine has vanished. A single process is simply
@@ -81,12 +88,12 @@ async fn blame_peer(ctx: &EpochContext, caller: &ServiceRef, service: &ServiceRe
         PeerState::Refusing => {}
         // A starved proxy misses its deadlines with healthy peers too.
         PeerState::Unexplained if is_caller_slow => {
-            ctx.health.exclude(&caller.node, "it responds slowly".to_owned());
+            exclude_as_late(ctx, &caller.node, "it responds slowly".to_owned());
         }
         PeerState::Unexplained if service.kind() != ServiceKind::Log => warn(ctx, service),
         // The log's disk hangs, or its network loses packets. The tests will tell which.
         PeerState::SlowDisk | PeerState::Unexplained => {
-            ctx.health.exclude(&service.node, format!("{service} did not acknowledge a commit"));
+            exclude_as_late(ctx, &service.node, format!("{service} did not acknowledge a commit"));
         }
     }
 }

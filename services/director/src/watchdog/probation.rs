@@ -33,7 +33,7 @@ pub(super) async fn test(
     let Some(report) = nodes.node(node).filter(|report| report.settled) else {
         return TestResult::Down;
     };
-    match contact(ctx, &report.foreman, time_limit(plan, syncs)).await {
+    match contact(ctx, &report.foreman, time_limit(ctx, plan, syncs)).await {
         Contact::Responds => {}
         Contact::Gone => return TestResult::Down,
         Contact::Silent => return TestResult::Failed("it does not respond".to_owned()),
@@ -56,9 +56,9 @@ pub(super) async fn test(
 }
 
 /// Returns the time that a test may take. A longer silence would have ended an epoch that used the node.
-fn time_limit(plan: &Plan, syncs: &Syncs) -> Duration {
-    let failure_timeout = Duration::from_millis(plan.parameters().failure_timeout_ms);
-    failure_timeout + PROBE_ROUND_TRIPS * syncs.round_trip()
+fn time_limit(ctx: &EpochContext, plan: &Plan, syncs: &Syncs) -> Duration {
+    let failure_timeout_ms = ctx.timeout_ms(plan.parameters().failure_timeout_ms);
+    Duration::from_millis(failure_timeout_ms) + PROBE_ROUND_TRIPS * syncs.round_trip()
 }
 
 /// Returns how much a node waits for a processor, if that is far more than any other node does. Such a node may well pass a
@@ -97,7 +97,7 @@ async fn test_log(ctx: &EpochContext, plan: &Plan, log: &Peer, syncs: &Syncs) ->
         TestResult::Failed(format!("it cannot connect to {}", peer.node))
     } else if syncs.is_slow(&log.service.node, answer.sync_ms) {
         TestResult::Slow(slow_disk(answer.sync_ms))
-    } else if took > time_limit(plan, syncs) {
+    } else if took > time_limit(ctx, plan, syncs) {
         TestResult::Slow(format!("it responds slowly (a test took {} ms)", took.as_millis()))
     } else {
         TestResult::Passed

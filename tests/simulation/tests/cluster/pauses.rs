@@ -14,6 +14,7 @@ use plinth_api::director::LiveLayout;
 use plinth_api::{Endpoint, Nothing};
 use plinth_runtime::Scope;
 use plinth_simulation::{DROP_LARGE, When};
+use plinth_store::DiskDelays;
 use plinth_test_simulation::{Fate, Shape, User};
 use plinth_types::{Epoch, NodeId, ServiceKind};
 use tokio::time::sleep;
@@ -22,6 +23,7 @@ use crate::testbed::Testbed;
 
 const LAYOUT: Endpoint<Nothing, LiveLayout> = Endpoint::get("/v1/layout");
 const FORGETS: &str = "coordinator.forgets_faults";
+const KEEPS_TIMEOUTS: &str = "director.keeps_timeouts";
 const LINGERS: &str = "director.lingers";
 const NO_ECHOES: &str = "director.sends_no_echoes";
 
@@ -435,6 +437,76 @@ fn large_packets_stop_commits_without_the_faults_or_the_echoes() {
         let pause = drop_large_packets(nodes, role, Some(control)).pauses()[0];
         assert!(pause > ms(1_500), "{role:?}: {pause:?}");
     }
+}
+
+/// Lets the disk of one node after another take longer than `peer_timeout_ms` for one sync. Returns the number of recoveries.
+fn stall_disks(control: Option<&str>) -> (usize, String) {
+    let mut trial = Trial::start(3, NEAR, Role::Log, control);
+    let nodes = trial.testbed.nodes();
+    for node in nodes.iter().cycle().take(12) {
+        let slow = DiskDelays { sync: ms(1_300)..=ms(1_300), ..DiskDelays::default() };
+        trial.testbed.cluster.set_disk(node, slow, false);
+        trial.testbed.pass(ms(200));
+        trial.testbed.cluster.set_disk(node, DiskDelays::default(), false);
+        trial.testbed.pass(ms(6_800));
+    }
+    (trial.recoveries().len(), trial.account())
+}
+
+/// Two false alarms, the return of each node's log, and one to spare.
+const RECOVERIES_WITH_SLOW_LOGS: usize = 5;
+
+#[test]
+fn recoveries_cease_if_all_logs_are_slow_at_times() {
+    let (recoveries, account) = stall_disks(None);
+    assert!(recoveries <= RECOVERIES_WITH_SLOW_LOGS, "{account}");
+}
+
+/// Longer than `failure_timeout_ms`, and shorter than twice that, whenever the last heartbeat was sent.
+const HICCUP: Duration = ms(550);
+
+/// Holds back all packets among the nodes other than the victim, `rounds` times. If the victim leads the coordinators, only
+/// the director's timeout can expire, and not the leader's.
+fn stall_others(trial: &mut Trial, stall: Duration, rounds: u32) {
+    let nodes = trial.testbed.other_than(&trial.victim);
+    let pairs = nodes.iter().flat_map(|one| nodes.iter().map(move |other| (one, other)));
+    let links: Vec<_> = pairs.filter(|(one, other)| one < other).collect();
+
+    for _ in 0..rounds {
+        for (one, other) in &links {
+            trial.testbed.sim.hold(one.as_str(), other.as_str());
+        }
+        trial.testbed.pass(stall);
+        for (one, other) in &links {
+            trial.testbed.sim.release(one.as_str(), other.as_str());
+        }
+        trial.testbed.pass(ms(3_500));
+    }
+}
+
+#[test]
+fn recoveries_cease_if_heartbeats_are_late_at_times_but_a_long_silence_is_noticed() {
+    let mut trial = Trial::start(5, NEAR, Role::Leader, None);
+    stall_others(&mut trial, HICCUP, 5);
+    let early = trial.recoveries().len();
+    assert!((1..=3).contains(&early), "{}", trial.account());
+
+    // This outlasts the memory of the false alarms, unless late heartbeats renew it.
+    stall_others(&mut trial, HICCUP, 20);
+    assert_eq!(trial.recoveries().len(), early, "{}", trial.account());
+
+    stall_others(&mut trial, ms(3_500), 1);
+    assert!(trial.recoveries().len() > early, "{}", trial.account());
+}
+
+#[test]
+fn recoveries_continue_if_timeouts_do_not_grow() {
+    let (recoveries, account) = stall_disks(Some(KEEPS_TIMEOUTS));
+    assert!(recoveries > RECOVERIES_WITH_SLOW_LOGS, "{account}");
+
+    let mut trial = Trial::start(5, NEAR, Role::Leader, Some(KEEPS_TIMEOUTS));
+    stall_others(&mut trial, HICCUP, 15);
+    assert!(trial.recoveries().len() > 3, "{}", trial.account());
 }
 
 #[test]
