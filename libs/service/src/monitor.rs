@@ -86,7 +86,7 @@ pub enum MonitorEnd {
         /// Which services had not answered it.
         suspects: Vec<ServiceRef>,
     },
-    /// The connection ended or could not be made, or another process answers there: it is dead.
+    /// The connection ended or was refused, or another process answers there: it is dead.
     Gone {
         /// What was seen.
         detail: String,
@@ -165,8 +165,13 @@ async fn open(
         request.headers_mut().insert(HEADER_INCARNATION, value);
     }
     request.extensions_mut().insert(TimeLimit(silence));
+    let began = Instant::now();
     let answer = context.transport().open(request).await.map_err(|error| match error {
         TransportError::Timeout { .. } => MonitorEnd::Silent { after: silence },
+        // A handshake that is still in flight shows a slow process, not a dead one.
+        TransportError::Connect { .. } if began.elapsed() >= silence => {
+            MonitorEnd::Silent { after: silence }
+        }
         TransportError::Connect { .. } | TransportError::Broken { .. } => gone(error.to_string()),
     })?;
     let status = answer.status();

@@ -209,7 +209,11 @@ pub(crate) async fn host() -> Hosted {
 }
 
 pub(crate) async fn host_with(secrets: Secrets) -> Hosted {
-    let host = Host::bind(Runtime::real(), options(secrets)).await.unwrap();
+    host_in(Runtime::real(), secrets).await
+}
+
+pub(crate) async fn host_in(runtime: Runtime, secrets: Secrets) -> Hosted {
+    let host = Host::bind(runtime, options(secrets)).await.unwrap();
     let context = host.context();
     let counted =
         Counted { context: context.clone(), handled: Arc::default(), held: Arc::default() };

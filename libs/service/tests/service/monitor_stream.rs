@@ -1,18 +1,21 @@
 //! The monitor stream, from both ends.
 
+use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use plinth_api::Target;
 use plinth_api::common::MonitorLine;
-use plinth_runtime::Runtime;
-use plinth_service::{Exit, MonitorEnd, watch};
+use plinth_runtime::{Listener, Network, Runtime, Stream};
+use plinth_service::{Exit, MonitorEnd, Secrets, watch};
 use plinth_types::{Epoch, Incarnation};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use crate::fixture::{Hosted, PATIENCE, host, within};
+use crate::fixture::{Hosted, PATIENCE, host, host_in, within};
 
 /// Longer than any test: an end that is seen was seen because the stream ended.
 const SILENCE: Duration = PATIENCE;
@@ -103,6 +106,30 @@ async fn a_mute_process_is_silent_whether_it_answered_once_or_never() {
         assert_eq!(within(end).await, MonitorEnd::Silent { after: silence }, "{head:?}");
         assert_eq!(within(unresponsive).await.unwrap(), Some(()), "the watcher hung up");
     }
+}
+
+/// A network whose handshakes never finish.
+struct EndlessHandshakes(Arc<dyn Network>);
+
+impl Network for EndlessHandshakes {
+    fn bind<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Listener>> {
+        self.0.bind(address)
+    }
+
+    fn connect<'a>(&'a self, _: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
+        Box::pin(std::future::pending())
+    }
+}
+
+#[tokio::test]
+async fn a_process_that_is_slow_to_connect_is_silent_and_not_gone() {
+    let runtime = Runtime::real()
+        .with_network(|plain| Arc::new(EndlessHandshakes(plain)) as Arc<dyn Network>);
+    let (watcher, hosted) = (host_in(runtime, Secrets::default()).await, host().await);
+
+    let (target, silence) = (hosted.target(), Duration::from_millis(100));
+    let end = watch(&watcher.context, &target, || silence, |_| ());
+    assert_eq!(within(end).await, MonitorEnd::Silent { after: silence });
 }
 
 #[tokio::test]
