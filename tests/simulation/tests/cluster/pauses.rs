@@ -439,6 +439,40 @@ fn large_packets_stop_commits_without_the_faults_or_the_echoes() {
     }
 }
 
+/// The target for the only pause that a starved node causes.
+const STARVED_PAUSE: Duration = ms(1_500);
+
+/// Starves a node for 12 s, which is time enough for a wrong readmission. A simulated node's heartbeats share its queue, so
+/// it is noticed by its silence. A real one may be noticed only when a commit times out.
+fn starve(role: Role, control: Option<&str>) -> Trial {
+    let mut trial = Trial::start(3, NEAR, role, control);
+    trial.testbed.starve(&trial.victim);
+    trial.testbed.pass(ms(12_000));
+    trial
+}
+
+#[test]
+fn starved_node_pauses_commits_once() {
+    let (mut accounts, mut misses) = (String::new(), Vec::new());
+    for role in SMALL {
+        let mut trial = starve(role, None);
+        let pauses = trial.pauses();
+        if pauses[0] > STARVED_PAUSE || pauses[1] > RECOVERY || trial.recoveries().len() != 1 {
+            misses.push(role);
+        }
+        write!(accounts, "{role:?}, {}", trial.account()).expect("a string");
+    }
+
+    println!("{accounts}");
+    assert!(misses.is_empty(), "{misses:?}:\n{accounts}");
+}
+
+#[test]
+fn slow_recovery_exceeds_the_bound_for_a_starved_node() {
+    let pause = starve(Role::Log, Some(LINGERS)).pauses()[0];
+    assert!(pause > STARVED_PAUSE, "{pause:?}");
+}
+
 /// Lets the disk of one node after another take longer than `peer_timeout_ms` for one sync. Returns the number of recoveries.
 fn stall_disks(control: Option<&str>) -> (usize, String) {
     let mut trial = Trial::start(3, NEAR, Role::Log, control);

@@ -9,12 +9,16 @@ use plinth_api::Target;
 use plinth_api::config::{ConfigPatch, PATCH_CONFIG, ParameterChanges};
 use plinth_runtime::Scope;
 use plinth_service::{Peers, Sender, Transport};
-use plinth_simulation::{Options, Simulation};
+use plinth_simulation::{MessageCost, Options, Simulation};
 use plinth_test_simulation::{Cluster, Fate, Gateway, Shape, User, log_if_asked};
 use plinth_types::{Epoch, NodeId};
 use tokio::time::{Instant, sleep};
 
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+
+/// What a message costs a starved node, on every port. Its queue soon outlasts every timeout, but it never stops responding.
+const STARVED: MessageCost =
+    MessageCost { per_message: Duration::from_millis(100), per_byte: Duration::ZERO, free_port: 0 };
 
 /// The coordinators' leader, its term and the epoch, as the status reports them.
 #[derive(Clone, Debug, PartialEq)]
@@ -57,6 +61,10 @@ impl Testbed {
         let world = Simulation::new(seed, options);
         let mut sim = world.sim();
         let mut cluster = Cluster::new(&world, shape).expect("a cluster");
+        // A process gets its processor when it starts. Messages are free until `starve` is called.
+        for node in cluster.nodes() {
+            drop(world.limit_processor(node.id.as_str(), STARVED));
+        }
         cluster.power_on(&mut sim);
         for node in off {
             cluster.power_loss(&mut sim, node, false);
@@ -152,6 +160,11 @@ impl Testbed {
             }
             began.elapsed()
         })
+    }
+
+    /// Leaves a node with hardly any processor time from now on.
+    pub(crate) fn starve(&self, node: &NodeId) {
+        self.world.limit_processor(node.as_str(), STARVED).start();
     }
 
     pub(crate) fn set_cut_off(&mut self, node: &NodeId, is_cut_off: bool) {
