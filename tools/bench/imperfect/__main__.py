@@ -58,6 +58,9 @@ def compare(report: Report, executables: dict[str, str], arguments: argparse.Nam
     outcomes: dict[tuple[str, str], Figures | CheckError] = {}
     for row in arguments.rows:
         for system, executable in executables.items():
+            if system == "etcd" and SCENARIOS[row].start_share:
+                continue
+
             # etcd's two followers are alike, so their rows share a trial.
             name = row.replace("-third", "-director") if system == "etcd" else row
             if (system, name) not in outcomes:

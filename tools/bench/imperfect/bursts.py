@@ -13,7 +13,7 @@ from typing import TypeVar
 
 from harness import CheckError, etcd, require
 from harness.etcd_client import CALL_SECONDS, Channel
-from harness.grpc import Endpoint
+from harness.grpc import CallError, Connection, Endpoint
 from harness.tasks import for_each
 
 from .figures import DEADLINE_SECONDS
@@ -35,6 +35,13 @@ FILL_TXN_KEYS = 125
 FILL_CLIENTS = 8
 # A storage keeps a change in memory for 5 s of commits. Dropping it then takes time for each key too.
 WINDOW_SECONDS = 6
+
+UNREAD_PREFIX = b"unread/"
+UNREAD_CONNECTIONS = 10
+WATCHES_PER_CONNECTION = 20
+# Each watch gets 100 MB. That exceeds its socket's buffers, and the 32 MiB of changes that Plinth keeps in memory.
+UNREAD_PUTS = 1000
+UNREAD_VALUE_BYTES = 100_000
 
 
 def run(burst: Callable[..., Coroutine[None, None, T]], *arguments: object) -> T:
@@ -135,6 +142,32 @@ async def greedy_puts(endpoint: Endpoint, seconds: float) -> float:
     return burst.recent_rate(seconds)
 
 
+class UnreadConnection(Connection):
+    async def watch_and_stop_reading(self) -> None:
+        """Creates the watches, each on its own stream. HTTP/2's windows are huge, so the socket fills first."""
+        responses: asyncio.Queue[bytes | CallError] = asyncio.Queue()
+        for _ in range(WATCHES_PER_CONNECTION):
+            self.send(self.open(etcd.WATCH, responses.put_nowait), etcd.watch(UNREAD_PREFIX))
+            response = await asyncio.wait_for(responses.get(), CALL_SECONDS)
+            is_open = isinstance(response, bytes) and not etcd.WatchResponse(response).is_canceled
+            require(is_open, f"a watch was refused: {response!r}")
+        self._transport.pause_reading()
+
+
+async def unread_watchers(endpoint: Endpoint, seconds: float) -> float:
+    """Writes below a prefix whose watchers do not read. Returns the megabytes written."""
+    with contextlib.ExitStack() as connections:
+        for _ in range(UNREAD_CONNECTIONS):
+            connection = connections.enter_context(contextlib.closing(await UnreadConnection.to_endpoint(endpoint)))
+            await connection.watch_and_stop_reading()
+
+        # One put at a time fills the buffers without overloading the cluster.
+        keys = (b"%s%d" % (UNREAD_PREFIX, number) for number in itertools.count())
+        burst = Burst([endpoint], etcd.PUT, (etcd.put(key, random.randbytes(UNREAD_VALUE_BYTES)) for key in keys))
+        await burst.closed_loop(1, seconds, UNREAD_PUTS)
+    return len(burst.successes) * UNREAD_VALUE_BYTES / 1e6
+
+
 def patient_channel(endpoint: Endpoint) -> contextlib.closing[Channel]:
     """Returns a channel without the ledger's deadline, so that a slow call is measured instead of failing."""
     return contextlib.closing(Channel(dataclasses.replace(endpoint, deadline_ms=CALL_SECONDS * 1000)))
@@ -171,16 +204,26 @@ async def delete_prefix(endpoint: Endpoint) -> float:
         return seconds
 
 
-async def longest_lock_gap(endpoint: Endpoint, is_over: Callable[[], bool]) -> float:
-    """Takes and releases a free lock until `is_over`. Returns the longest time between two releases, in seconds."""
+async def beside_locks(
+    endpoint: Endpoint, load: Callable[[], Coroutine[None, None, T]], pause: float
+) -> tuple[T, float]:
+    """Runs a load, and meanwhile takes and releases a free lock with `pause` seconds between its uses.
+
+    Returns the load's result, and the longest time without a release in seconds.
+    """
     with patient_channel(endpoint) as channel:
         lease = etcd.granted_lease(await channel.call(etcd.GRANT, etcd.grant(3600)))
-        longest, released = 0.0, time.monotonic()
-        while not is_over():
-            await asyncio.sleep(0.05)
-            held = await channel.call(etcd.LOCK, etcd.lock(b"mutex", lease))
-            await channel.call(etcd.UNLOCK, etcd.unlock(held))
+        moments = [time.monotonic()]
 
-            now = time.monotonic()
-            longest, released = max(longest, now - released), now
-        return longest
+        async with asyncio.TaskGroup() as tasks:
+            running = tasks.create_task(load())
+            while not running.done():
+                await asyncio.sleep(pause)
+                # A failure only lengthens the gap. If the lease still holds the lock, the next Lock returns at once.
+                with contextlib.suppress(OSError, CheckError):
+                    held = await channel.call(etcd.LOCK, etcd.lock(b"mutex", lease))
+                    await channel.call(etcd.UNLOCK, etcd.unlock(held))
+                    moments.append(time.monotonic())
+
+    moments.append(time.monotonic())
+    return running.result(), max(later - earlier for earlier, later in itertools.pairwise(moments))

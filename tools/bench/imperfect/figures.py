@@ -14,17 +14,19 @@ PAUSE_SECONDS = 0.5
 class Figures:
     """Times are in seconds. A failed request counts with its deadline."""
 
-    pause: float
-    pauses: int
-    put_p50: float
-    put_p99: float
-    get_p99: float
-    renewal_gap: float
-    requests: int
-    failed: int
+    pause: float = 0
+    pauses: int = 0
+    put_p50: float = 0
+    put_p99: float = 0
+    get_p99: float = 0
+    renewal_gap: float = 0
+    requests: int = 0
+    failed: int = 0
     recoveries: int = 0  # elections, for etcd
     goodput: float | None = None  # the share of the capacity that completes in time under overload
     lock_gap: float | None = None  # the longest time between two uses of a free lock, if the row takes one
+    first_commit: float | None = None  # since the nodes' start; a row that measures this has no ledger
+    epochs: int | None = None  # until the first commit
     violations: list[str] = field(default_factory=list)  # of the ledger
     notes: list[str] = field(default_factory=list)
 
@@ -36,6 +38,7 @@ class Targets:
     recoveries: float = math.inf
     renewal_gap: float = math.inf
     lock_gap: float = math.inf
+    first_commit: float = math.inf
     goodput: float = 0
 
     def missed_by(self, figures: Figures) -> list[str]:
@@ -45,6 +48,7 @@ class Targets:
             f"recoveries above {self.recoveries:g}": figures.recoveries > self.recoveries,
             f"renewal gap above {self.renewal_gap:g} s": figures.renewal_gap > self.renewal_gap,
             f"lock gap above {self.lock_gap:g} s": (figures.lock_gap or 0) > self.lock_gap,
+            f"first commit after {self.first_commit:g} s": (figures.first_commit or 0) > self.first_commit,
             f"goodput below {self.goodput:.0%}": (figures.goodput or 0) < self.goodput,
         }
         return [target for target, is_missed in checks.items() if is_missed]

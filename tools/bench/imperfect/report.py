@@ -46,10 +46,12 @@ class Report:
             *(f"{seconds * 1000:,.0f}" for seconds in times),
             f"{outcome.failed} of {outcome.requests}",
             "" if outcome.goodput is None else f"{outcome.goodput:.0%}",
-            f"**{problems}**" if problems else "met" if is_judged else "",
-            "; ".join(outcome.notes),
         ]
-        self._write_cells([row, system, *cells])
+        if outcome.first_commit is not None:
+            cells = [""] * len(cells)
+
+        verdict = f"**{problems}**" if problems else "met" if is_judged else ""
+        self._write_cells([row, system, *cells, verdict, "; ".join(outcome.notes)])
         self._save({"name": row, "system": system, **dataclasses.asdict(outcome), "missed": missed})
 
     def finish(self) -> bool:

@@ -7,6 +7,7 @@ import multiprocessing
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TypeVar
 
 from . import bursts
@@ -20,6 +21,8 @@ T = TypeVar("T")
 ROLES = "leader", "director", "third"
 # Each node's share of a processor beside a burst. One Python process can overload nodes this small.
 SMALL_NODE = 0.2
+# The seconds between two uses of the lock. On small nodes, frequent ones would take a large share of the capacity.
+LOCK_PAUSE, SMALL_NODE_LOCK_PAUSE = 0.05, 0.5
 
 
 @dataclass
@@ -40,6 +43,12 @@ class Stage:
     async def in_other_process(self, burst: Callable[..., Coroutine[None, None, T]], *arguments: object) -> T:
         self._pool = self._pool or ProcessPoolExecutor(1, multiprocessing.get_context("spawn"))
         return await asyncio.wrap_future(self._pool.submit(bursts.run, burst, *arguments))
+
+    async def beside_locks(self, load: Callable[[], Coroutine[None, None, T]], pause: float = LOCK_PAUSE) -> T:
+        # Plinth's puts and renewals need no storage. A lock does, so only its gap shows that a storage is busy.
+        result, self.lock_gap = await bursts.beside_locks(ENDPOINTS[self.entry], load, pause)
+        self.notes.append(f"locks at most {self.lock_gap:.2f} s apart")
+        return result
 
     async def drop_packets(self, *matches: str) -> None:
         await asyncio.to_thread(self.machines.drop_packets, *matches)
@@ -108,13 +117,15 @@ async def measure_capacity(stage: Stage) -> None:
 
 
 async def overload(stage: Stage) -> None:
-    rate = await stage.in_other_process(bursts.overload, ENDPOINTS, stage.capacity, stage.seconds)
+    load = partial(stage.in_other_process, bursts.overload, ENDPOINTS, stage.capacity, stage.seconds)
+    rate = await stage.beside_locks(load, SMALL_NODE_LOCK_PAUSE)
     stage.goodput = rate / stage.capacity
     stage.notes.append(f"capacity {stage.capacity:.0f} Txns/s")
 
 
 async def put_greedily(stage: Stage) -> None:
-    rate = await stage.in_other_process(bursts.greedy_puts, ENDPOINTS[stage.entry], stage.seconds)
+    load = partial(stage.in_other_process, bursts.greedy_puts, ENDPOINTS[stage.entry], stage.seconds)
+    rate = await stage.beside_locks(load, SMALL_NODE_LOCK_PAUSE)
     stage.notes.append(f"{rate:.1f} large puts/s")
 
 
@@ -123,11 +134,14 @@ async def fill_prefix(stage: Stage) -> None:
 
 
 async def delete_prefix(stage: Stage) -> None:
-    # Plinth's puts and renewals need no storage. A lock does, so only its gap shows that a storage is busy.
-    async with asyncio.TaskGroup() as tasks:
-        deletion = tasks.create_task(bursts.delete_prefix(ENDPOINTS[stage.entry]))
-        stage.lock_gap = await bursts.longest_lock_gap(ENDPOINTS[stage.entry], deletion.done)
-    stage.notes.append(f"deleted in {deletion.result():.2f} s; locks at most {stage.lock_gap:.2f} s apart")
+    seconds = await stage.beside_locks(partial(bursts.delete_prefix, ENDPOINTS[stage.entry]))
+    stage.notes.append(f"deleted in {seconds:.2f} s")
+
+
+async def leave_watches_unread(stage: Stage) -> None:
+    load = partial(stage.in_other_process, bursts.unread_watchers, ENDPOINTS[stage.entry], stage.seconds)
+    megabytes = await stage.beside_locks(load)
+    stage.notes.append(f"{megabytes:.0f} MB written for the watchers")
 
 
 @dataclass(frozen=True)
@@ -139,6 +153,9 @@ class Scenario:
     prepare: Action = nothing
     puts_per_second: int = 50
     value_bytes: int = 100
+    # With a share of a processor for each node, the row measures only Plinth's start, for at most `seconds`.
+    start_share: float | None = None
+    has_tls: bool = False  # between the services, in such a row
 
 
 def on_each(name: str, scenario: Scenario, victims: int = 1) -> dict[str, Scenario]:
@@ -151,6 +168,8 @@ SILENCE = Targets(pause=0.8)
 ONE_PAUSE = Targets(pause=1.5, pauses=1)
 FLAPPING = Targets(recoveries=3)
 BUSY = Targets(recoveries=0, renewal_gap=2)
+UNDISTURBED = dataclasses.replace(BUSY, pause=2, lock_gap=2)
+SLOW_START = Scenario(nothing, 180, Targets(first_commit=120), start_share=0.04)
 
 # Plinth first reconsiders a bad node after 5 s, so a fault lasts long enough for a second recovery to show.
 SCENARIOS = {
@@ -168,5 +187,9 @@ SCENARIOS = {
         overload, 16, dataclasses.replace(BUSY, goodput=0.7), prepare=measure_capacity, puts_per_second=10
     ),
     "greedy-puts": Scenario(put_greedily, 10, BUSY, prepare=shrink_nodes, puts_per_second=10),
-    "large-deletion": Scenario(delete_prefix, 12, dataclasses.replace(BUSY, pause=2, lock_gap=2), prepare=fill_prefix),
+    "large-deletion": Scenario(delete_prefix, 12, UNDISTURBED, prepare=fill_prefix),
+    # Plinth closes a connection whose socket has been full for 30 s, and the row includes that moment.
+    "unread-watchers": Scenario(leave_watches_unread, 40, UNDISTURBED),
+    "slow-start": SLOW_START,
+    "slow-start-tls": dataclasses.replace(SLOW_START, has_tls=True),
 }

@@ -21,7 +21,7 @@ T = TypeVar("T")
 ENDPOINTS = [Endpoint(PORT + node, HOSTS[node], deadline_ms=DEADLINE_SECONDS * 1000) for node in NODES]
 
 
-async def retry(attempt: Callable[[], Awaitable[T]], seconds: float = 60) -> T:
+async def retry(attempt: Callable[[], Awaitable[T]], seconds: float = 60, pause: float = 0.1) -> T:
     """Repeats an attempt until it succeeds. After the deadline, raises its last error."""
     deadline = time.monotonic() + seconds
     while True:
@@ -30,7 +30,7 @@ async def retry(attempt: Callable[[], Awaitable[T]], seconds: float = 60) -> T:
         except (OSError, CheckError):
             if time.monotonic() > deadline:
                 raise
-        await asyncio.sleep(0.1)
+        await asyncio.sleep(pause)
 
 
 async def call_once(node: int, method: str, message: bytes) -> bytes:
@@ -59,13 +59,15 @@ class Plinth(System):
     # A new cluster waits longer for missing logs, until `start_grace_ms` has passed.
     settling_seconds = 4.5
 
-    def __init__(self, executable: Path, disks: Path) -> None:
+    def __init__(self, executable: Path, disks: Path, has_tls: bool = False) -> None:
         self._cluster = Cluster(executable, disks / "cluster", etcd_port=PORT, hosts=HOSTS)
         self._disks = disks
-        self._cluster.init()
+        self._cluster.init(*["--tls"] * has_tls)
+        # Only the services use TLS, so the clients are the same in every row.
+        self._flags = [f"--tls-dir={self._cluster.directory}/tls", "--plaintext=accepted"] if has_tls else []
 
     def command(self, node: int) -> Command:
-        return self._cluster.node_command(node, self._disks / self._cluster.names[node])
+        return [*self._cluster.node_command(node, self._disks / self._cluster.names[node]), *self._flags]
 
     async def leaders(self) -> tuple[int, int | None]:
         for node in NODES:

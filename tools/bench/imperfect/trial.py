@@ -11,13 +11,13 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from harness import CheckError, require
+from harness import CheckError, etcd, require
 
 from .figures import Figures
 from .ledger import Ledger
 from .machines import NODES, Machines, cgroups
 from .scenarios import ROLES, SCENARIOS, Stage
-from .systems import ENDPOINTS, SYSTEMS, System, retry
+from .systems import ENDPOINTS, SYSTEMS, Plinth, System, call_once, retry
 
 # The time that a trial may take beyond its fault, in seconds.
 SPARE_SECONDS = 240
@@ -93,10 +93,35 @@ async def run(trial: Trial, machines: Machines, system: System) -> Figures:
     return figures
 
 
+async def run_start(trial: Trial, machines: Machines, system: System) -> Figures:
+    """Starts the cluster on limited nodes, and measures the time until a put succeeds."""
+    began = time.monotonic()
+    for node in NODES:
+        machines.limit_processor(node, SCENARIOS[trial.scenario].start_share)
+        machines.start(node, system.command(node))
+
+    try:
+        # Frequent attempts would use up the node's share.
+        await retry(lambda: call_once(0, etcd.PUT, etcd.put(b"first", b"")), trial.seconds, pause=1)
+        outcome = "first commit"
+    except (OSError, CheckError) as error:
+        outcome = f"no commit ({str(error)[:100]})"
+    seconds = time.monotonic() - began
+
+    # Without the limit, the status arrives before further epochs can begin.
+    machines.repair()
+    epochs = await retry(lambda: system.term(0))
+    return Figures(first_commit=seconds, epochs=epochs, notes=[f"{outcome} after {seconds:.1f} s, in epoch {epochs}"])
+
+
 def main() -> None:
     trial, cgroup, disks = Trial(**json.loads(sys.argv[1])), Path(sys.argv[2]), Path(sys.argv[3])
     machines = Machines(cgroup, disks, Path(trial.logs))
-    figures = asyncio.run(run(trial, machines, SYSTEMS[trial.system](Path(trial.executable), disks)))
+    scenario, executable = SCENARIOS[trial.scenario], Path(trial.executable)
+    if scenario.start_share:
+        figures = asyncio.run(run_start(trial, machines, Plinth(executable, disks, scenario.has_tls)))
+    else:
+        figures = asyncio.run(run(trial, machines, SYSTEMS[trial.system](executable, disks)))
     Path(trial.logs, "figures.json").write_text(json.dumps(dataclasses.asdict(figures)))
 
 
