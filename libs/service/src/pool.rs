@@ -31,12 +31,13 @@ use tokio::time::{Instant, timeout};
 const IDLE_LIMIT: Duration = Duration::from_secs(10);
 /// Idle connections kept to one peer.
 const IDLE_PER_PEER: usize = 64;
-/// How long a handshake may take that its caller does not wait for any more.
-const HANDSHAKE: Duration = Duration::from_secs(5);
+/// How long a handshake may continue without its caller. A slow peer works on it for this long, so giving up sooner would only
+/// waste that work and add another handshake. The network allows far less time for the connection itself.
+const HANDSHAKE: Duration = Duration::from_secs(30);
 /// Handshakes with one peer at a time.
 const HANDSHAKES: usize = 4;
 /// How long a request may continue without its caller, so that its connection can be kept.
-const LATE_RESPONSE: Duration = Duration::from_secs(5);
+const LATE_RESPONSE: Duration = HANDSHAKE;
 /// The number of such requests at a time, to all peers.
 const LATE_REQUESTS: usize = 64;
 

@@ -3,17 +3,23 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use plinth_runtime::{Accept, Listener, Network, Stream};
 use rustls::InvalidMessage;
+use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::Credentials;
 use crate::incoming::Incoming;
 use crate::plaintext::Plaintext;
 use crate::verifier::server_name;
+
+/// The limit for the TCP connection. Callers wait much longer for a slow peer's handshake, but a connection to an unreachable
+/// peer is retried at ever longer intervals, and would miss its return.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The network, with TLS on every connection.
 pub struct TlsNetwork {
@@ -56,7 +62,7 @@ impl Network for TlsNetwork {
 
     fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
         async move {
-            let stream = self.plain.connect(address).await?;
+            let stream = timeout(CONNECT_TIMEOUT, self.plain.connect(address)).await??;
             let (_, client) = self.credentials.configs();
             let name = server_name(address)?;
             match TlsConnector::from(client).connect(name, stream).await {
