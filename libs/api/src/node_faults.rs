@@ -28,7 +28,7 @@ const PROBATIONS: [Duration; 4] = [
 ];
 /// How long a warning lasts, and how much longer than its probation a readmitted node is remembered.
 const MEMORY: Duration = Duration::from_secs(60);
-/// No timeout grows beyond this. The coordinators have the same limit for a director's.
+/// No timeout grows beyond this.
 const MAX_TIMEOUT_MS: u64 = 3_000;
 
 /// The table of a running director, for the coordinators to keep.

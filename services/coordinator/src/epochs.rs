@@ -14,7 +14,7 @@
 //! | `director`, `candidates` | nothing: they call the appointed director, and choose the next one |
 //! | `succession`; `past` | `Succession`: the cause, suspects and author that an epoch passes on; `PastDirectors`: the spent directors |
 //! | `context` | nothing: it holds a term's handles, and finds the silent nodes |
-//! | `ending`; `view`; `faults`; `backoff`; `silences` | `ExitReport`: the director's last report; `SharedView`: the epoch's status; `FaultTable`: the nodes' faults; `Backoff`: the delay after failed epochs; `Silences`: the failure timeout under overload |
+//! | `ending`; `view`; `faults`; `backoff` | `ExitReport`: the director's last report; `SharedView`: the epoch's status; `FaultTable`: the nodes' faults; `Backoff`: the delay after failed epochs |
 //! | `preference`, `restart` | nothing: they rank the nodes, and recognize a restart of the cluster |
 
 mod backoff;
@@ -26,7 +26,6 @@ mod faults;
 mod past;
 mod preference;
 mod restart;
-mod silences;
 mod succession;
 mod term;
 mod view;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use plinth_types::NodeId;
+use tokio::time::Instant;
 
 use super::faults::FaultTable;
 use crate::consensus::Group;
@@ -19,11 +20,18 @@ pub(super) struct TermContext<'a> {
 }
 
 impl TermContext<'_> {
-    /// Returns `failure_timeout_ms` as recorded, or before the first epoch as the cluster file sets it.
+    /// Returns `failure_timeout_ms` as recorded, or before the first epoch as the cluster file sets it, [lengthened](Self::lengthened).
     pub(super) fn failure_timeout(&self) -> Duration {
         let state = self.group.state();
         let recorded = state.recorded.as_ref().map(|it| it.config.parameters.failure_timeout_ms);
-        recorded.map_or(self.env.first_failure_timeout, Duration::from_millis)
+        self.lengthened(recorded.map_or(self.env.first_failure_timeout, Duration::from_millis))
+    }
+
+    /// Lengthens a timeout while several nodes keep missing theirs. That means overloaded machines rather than failures, and
+    /// each recovery would add to the load.
+    pub(super) fn lengthened(&self, timeout: Duration) -> Duration {
+        let running = self.registry.reports().nodes(Instant::now()).count();
+        self.faults.timeout(timeout, running)
     }
 
     /// Returns the nodes whose coordinator has not responded to this one within the failure timeout.

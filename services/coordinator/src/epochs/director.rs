@@ -18,7 +18,6 @@ use tracing::Span;
 use super::context::TermContext;
 use super::ending::{Ending, EndingKind, Event, ExitReport, Loss};
 use super::restart;
-use super::silences::Silences;
 use super::succession::Succession;
 use super::view::SharedView;
 use crate::config::ASK_LIMIT;
@@ -101,7 +100,8 @@ impl<'a> AppointedDirector<'a> {
             author: succession.author(state),
             traceparent: traceparent(&span),
         };
-        match peers.call(&target, &APPOINT, &appointment, Some(state.epoch), ASK_LIMIT).await {
+        let limit = self.ctx.lengthened(ASK_LIMIT);
+        match peers.call(&target, &APPOINT, &appointment, Some(state.epoch), limit).await {
             Ok(_) => Ok(Some(span)),
             Err(error) => {
                 record_error(&span, &error);
@@ -127,7 +127,8 @@ impl<'a> AppointedDirector<'a> {
                 std::future::pending::<()>().await;
             }
         };
-        let call = async { peers.call(&target, &STATUS, &Nothing {}, None, ASK_LIMIT).await };
+        let limit = self.ctx.lengthened(ASK_LIMIT);
+        let call = async { peers.call(&target, &STATUS, &Nothing {}, None, limit).await };
         let ending = tokio::select! {
             biased;
             status = call => match status {
@@ -161,15 +162,13 @@ impl<'a> AppointedDirector<'a> {
         &self,
         mut span: Option<Span>,
         view: &SharedView,
-        silences: &mut Silences,
         events: &mut mpsc::Receiver<Event>,
     ) -> Option<Ending> {
         let (ctx, appointed) = (self.ctx, self.appointed);
         let epoch = appointed.epoch;
 
         // Read the timeout for each line of the monitor stream, so that a changed parameter applies at once.
-        let series = *silences;
-        let silence = || series.timeout(ctx.failure_timeout(), Instant::now());
+        let silence = || ctx.failure_timeout();
 
         // Follow the director's phase.
         view.show_director(appointed.pid.incarnation);
@@ -209,12 +208,7 @@ impl<'a> AppointedDirector<'a> {
                         break Ending { cause: reason, kind: EndingKind::Requested { author } };
                     }
                 }
-                end = &mut watching => {
-                    if matches!(end, MonitorEnd::Silent { .. }) {
-                        silences.record(Instant::now());
-                    }
-                    break ending_of(&appointed.service, end);
-                }
+                end = &mut watching => break ending_of(&appointed.service, end),
                 changed = states.changed() => changed.ok()?,
             }
         };
@@ -238,6 +232,7 @@ impl<'a> AppointedDirector<'a> {
                 } else {
                     self.ctx.faults.exclude(node, "it fell silent".to_owned());
                 }
+                self.ctx.faults.count_timeout(node);
             }
             Loss::Gone => {
                 let report = self.ctx.registry.nodes().into_iter().find(|it| it.node == *node);

@@ -82,6 +82,18 @@ impl FaultTable {
         self.update(|faults, now| faults.exclude(node, reason, now));
     }
 
+    /// Records that the fault for which a node has just been warned or excluded was a timeout.
+    pub(super) fn count_timeout(&self, node: &NodeId) {
+        self.update(|faults, _| faults.count_timeout(node));
+    }
+
+    /// Returns a timeout, lengthened after false alarms. `running` is the number of nodes that report.
+    pub(super) fn timeout(&self, configured: Duration, running: usize) -> Duration {
+        let configured_ms = u64::try_from(configured.as_millis()).unwrap_or(u64::MAX);
+        let now = self.origin.elapsed();
+        Duration::from_millis(self.lock().faults.timeout_ms(configured_ms, running, now))
+    }
+
     /// Returns the excluded nodes. The node with the latest fault is last.
     pub(crate) fn excluded(&self) -> Vec<NodeId> {
         self.lock().faults.excluded().cloned().collect()

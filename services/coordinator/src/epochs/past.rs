@@ -10,7 +10,6 @@ use plinth_types::{Incarnation, Pid};
 use tokio::time::Instant;
 
 use super::context::TermContext;
-use super::silences::Silences;
 use crate::config::ASK_LIMIT;
 use crate::state::ClusterState;
 
@@ -21,7 +20,6 @@ pub(crate) struct PastDirectors {
     spent: BTreeSet<Incarnation>,
     /// The last appointment that ended. If it was voided, the replicated state no longer names it.
     last_ended: Option<Appointed>,
-    silences: Silences,
 }
 
 impl PastDirectors {
@@ -33,10 +31,6 @@ impl PastDirectors {
 
     pub(super) const fn spent(&self) -> &BTreeSet<Incarnation> {
         &self.spent
-    }
-
-    pub(super) fn silences_mut(&mut self) -> &mut Silences {
-        &mut self.silences
     }
 
     /// Tells spent directors to exit, so that standbys replace them. Such a director may still be running because it was

@@ -102,7 +102,7 @@ impl<'a> Term<'a> {
         let ending = match director.reported_ending() {
             Some(ending) => Some(ending),
             None => match director.contact(&state, &self.succession, self.is_first).await {
-                Ok(span) => director.watch(span, self.view, self.past.silences_mut(), events).await,
+                Ok(span) => director.watch(span, self.view, events).await,
                 Err(ending) => director.reported_ending().or(Some(ending)),
             },
         };

@@ -128,6 +128,11 @@ impl EpochContext {
         self.health.timeout_ms(configured_ms, &self.nodes())
     }
 
+    /// As [`EpochContext::timeout_ms`], for a fixed time limit.
+    pub(crate) fn lengthened(&self, limit: Duration) -> Duration {
+        Duration::from_millis(self.timeout_ms(u64::try_from(limit.as_millis()).unwrap_or(u64::MAX)))
+    }
+
     /// Ends the epoch. Only the first reason counts.
     pub(crate) fn fail(&self, fatal: Fatal) {
         self.failure.set(fatal);

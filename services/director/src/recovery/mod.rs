@@ -36,6 +36,7 @@ use crate::{checker, historian, ratekeeper, watchdog};
 /// Recovers, and then tends the epoch until it ends. There is no other way into the writable state,
 /// and no way back: whatever fails ends the director.
 pub(crate) async fn recover(ctx: &EpochContext) -> Result<Infallible, Fatal> {
+    watchdog::start_reports(ctx);
     let read = ctx.phase(Phase::ReadingLayout, reading_layout::run(ctx)).await?;
     if ctx.service.runtime().fault("director.exits_before_locking") {
         return Err(Fatal::new("a deliberate fault before locking"));

@@ -36,7 +36,11 @@ pub(crate) fn start(ctx: &EpochContext, current: &CurrentPlan) {
     let scope = ctx.service.scope();
     drop(scope.spawn("watchdog", patrol(ctx.clone(), current.clone())));
     drop(scope.spawn("testing packets", watch_packets(ctx.clone(), current.clone())));
-    drop(scope.spawn("reporting faults", report_faults(ctx.clone())));
+}
+
+/// Starts to report the nodes' faults. A leader that is elected during the recovery needs them too.
+pub(crate) fn start_reports(ctx: &EpochContext) {
+    drop(ctx.service.scope().spawn("reporting faults", report_faults(ctx.clone())));
 }
 
 async fn patrol(ctx: EpochContext, current: CurrentPlan) {

@@ -163,7 +163,7 @@ pub(super) async fn create_worker(
     name: ServiceName,
 ) -> Result<Worker, CallError> {
     let (peers, epoch) = (ctx.service.peers(), Some(ctx.epoch));
-    untraced(peers.call(foreman, &INFO, &Nothing {}, epoch, PROBE_LIMIT)).await?;
+    untraced(peers.call(foreman, &INFO, &Nothing {}, epoch, ctx.lengthened(PROBE_LIMIT))).await?;
 
     let wait_ms = u64::try_from(MAKE_LIMIT.as_millis()).unwrap_or(u64::MAX);
     let request = CreateWorker { name, epoch: ctx.epoch, wait_ms };
@@ -172,8 +172,9 @@ pub(super) async fn create_worker(
     let lost = async {
         loop {
             sleep(PROBE_LIMIT).await;
-            if let Err(error) =
-                peers.call(foreman, &INFO, &Nothing {}, epoch, RECRUIT_SILENCE).await
+            if let Err(error) = peers
+                .call(foreman, &INFO, &Nothing {}, epoch, ctx.lengthened(RECRUIT_SILENCE))
+                .await
             {
                 return error;
             }

@@ -153,6 +153,7 @@ async fn probe(ctx: &EpochContext, locked: &Locked, service: ServiceRef, worker:
         None => {
             let is_suspect = ctx.accepted.appointment.suspects.contains(&service);
             let limit = if is_suspect { SUSPECT_PROBE_LIMIT } else { PROBE_LIMIT };
+            let limit = ctx.lengthened(limit);
             let target = Target::from(&pid);
             let (peers, began) = (ctx.service.peers(), Instant::now());
             match peers.call(&target, &INFO, &Nothing {}, Some(ctx.epoch), limit).await {
