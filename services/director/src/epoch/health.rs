@@ -5,15 +5,33 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use plinth_api::director::FaultyNode;
+use plinth_api::foreman::NodeReport;
 use plinth_api::node_faults::{NodeFaults, TestResult};
+use plinth_api::resources::NodeResources;
 use plinth_types::{NodeId, ServiceKind};
 use tokio::time::Instant;
 
 use super::registry::Registry;
 
-/// Returns the reason to exclude a node with a slow disk.
-pub(crate) fn slow_disk(ms: u64) -> String {
-    format!("its disk is slow (a sync took {ms} ms)")
+/// Returns how much a node waits for a processor, if that is far more than any other node does. Such a node may well pass a
+/// single request, and still fail under the load of commits.
+pub(crate) fn starvation(nodes: &Registry, node: &NodeId) -> Option<u32> {
+    let wait = |report: &NodeReport| report.resources.map(|it| it.cpu_wait_percent);
+    let own = wait(nodes.node(node)?)?;
+    let others = nodes.nodes().filter(|report| report.node != *node).filter_map(wait).max()?;
+    (own >= NodeResources::STARVED_PERCENT.max(2 * others)).then_some(own)
+}
+
+/// Returns the reason to exclude a node that is short of processor time.
+pub(crate) fn starved(percent: u32) -> String {
+    format!("it waits for a processor {percent}% of the time")
+}
+
+/// Returns the reason to exclude a node whose log was slow to sync.
+///
+/// The syncs of a starved node only seem slow. Its report shows the shortage some seconds late, so the reason never blames the disk.
+pub(crate) fn slow_sync(nodes: &Registry, node: &NodeId, ms: u64) -> String {
+    starvation(nodes, node).map_or_else(|| format!("its log took {ms} ms to sync"), starved)
 }
 
 /// Owns the faults that this epoch and earlier ones had with nodes. A clone refers to the same faults.
@@ -114,5 +132,23 @@ impl NodeHealth {
         let faults = self.lock();
         let running = faults.describe(&avoided).into_iter().filter(|it| nodes.node(it.0).is_some());
         running.map(|(_, description)| description).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::samples::node;
+
+    #[test]
+    fn a_node_is_starved_only_if_the_others_are_not() {
+        let first_of = |waits: [u32; 2]| {
+            let reports = ["node-1", "node-2"].into_iter().zip(waits).map(|(name, wait)| {
+                let resources = NodeResources { cpu_wait_percent: wait, ..Default::default() };
+                NodeReport { resources: Some(resources), ..node(name, name, &[]) }
+            });
+            starvation(&Registry::new(reports.collect()), &"node-1".parse().unwrap())
+        };
+        assert_eq!([[90, 10], [90, 60], [40, 0]].map(first_of), [Some(90), None, None]);
     }
 }

@@ -23,7 +23,7 @@ use crate::config::PROBE_LIMIT;
 use crate::config_commit::CurrentPlan;
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::Fatal;
-use crate::epoch::health::slow_disk;
+use crate::epoch::health::slow_sync;
 use crate::epoch::plan::Plan;
 
 pub(crate) use self::blame::blame;
@@ -49,7 +49,7 @@ async fn patrol(ctx: EpochContext, current: CurrentPlan) {
         let plan = Arc::clone(&current.borrow());
         let syncs = Syncs::of(&ctx, &plan).await;
         if let Some((log, ms)) = syncs.persistently_slow()
-            && should_leave(&ctx, &plan, &log.node, slow_disk(ms))
+            && should_leave(&ctx, &plan, &log.node, slow_sync(&ctx.nodes(), &log.node, ms))
         {
             ctx.mark("director.leaves_slow_disk");
             return ctx.fail(Fatal::of(log, format_args!("takes {ms} ms or more for each sync")));

@@ -5,7 +5,6 @@ use std::time::Duration;
 use plinth_api::commit_proxy::Peer;
 use plinth_api::foreman::NodeReport;
 use plinth_api::node_faults::{TestResult, is_gone};
-use plinth_api::resources::NodeResources;
 use plinth_api::{ErrorCode, Nothing, log};
 use plinth_types::{NodeId, ServiceKind, ServiceRef};
 use tokio::time::Instant;
@@ -14,9 +13,8 @@ use super::packets::{self, Path};
 use super::syncs::{SLOW_MS, Syncs};
 use crate::config::PROBE_LIMIT;
 use crate::epoch::context::EpochContext;
-use crate::epoch::health::slow_disk;
+use crate::epoch::health::{slow_sync, starvation, starved};
 use crate::epoch::plan::Plan;
-use crate::epoch::registry::Registry;
 use crate::epoch::standby::{Contact, contact, probe_log};
 
 /// A probe may take this many times as long as a request to the epoch's logs: it may open two connections, and it is large.
@@ -42,7 +40,7 @@ pub(super) async fn test(
         return TestResult::Failed(packets::REASON.to_owned());
     }
     if let Some(percent) = starvation(&nodes, node) {
-        return TestResult::Slow(format!("it waits for a processor {percent}% of the time"));
+        return TestResult::Slow(starved(percent));
     }
 
     // A recovery excludes the node again if the last sync of any of its logs was slow, so each one needs a new sync.
@@ -59,15 +57,6 @@ pub(super) async fn test(
 fn time_limit(ctx: &EpochContext, plan: &Plan, syncs: &Syncs) -> Duration {
     let failure_timeout_ms = ctx.timeout_ms(plan.parameters().failure_timeout_ms);
     Duration::from_millis(failure_timeout_ms) + PROBE_ROUND_TRIPS * syncs.round_trip()
-}
-
-/// Returns how much a node waits for a processor, if that is far more than any other node does. Such a node may well pass a
-/// single request, and still fail under the load of commits.
-fn starvation(nodes: &Registry, node: &NodeId) -> Option<u32> {
-    let wait = |report: &NodeReport| report.resources.map(|it| it.cpu_wait_percent);
-    let own = wait(nodes.node(node)?)?;
-    let others = nodes.nodes().filter(|report| report.node != *node).filter_map(wait).max()?;
-    (own >= NodeResources::STARVED_PERCENT.max(2 * others)).then_some(own)
 }
 
 fn running_logs(report: &NodeReport) -> Vec<Peer> {
@@ -96,7 +85,7 @@ async fn test_log(ctx: &EpochContext, plan: &Plan, log: &Peer, syncs: &Syncs) ->
     if let Some(peer) = answer.unreachable.first() {
         TestResult::Failed(format!("it cannot connect to {}", peer.node))
     } else if syncs.is_slow(&log.service.node, answer.sync_ms) {
-        TestResult::Slow(slow_disk(answer.sync_ms))
+        TestResult::Slow(slow_sync(&ctx.nodes(), &log.service.node, answer.sync_ms))
     } else if took > time_limit(ctx, plan, syncs) {
         TestResult::Slow(format!("it responds slowly (a test took {} ms)", took.as_millis()))
     } else {
@@ -108,28 +97,10 @@ async fn test_log(ctx: &EpochContext, plan: &Plan, log: &Peer, syncs: &Syncs) ->
 async fn explain_timeout(ctx: &EpochContext, log: &Peer) -> TestResult {
     match ctx.call(log, log::STATUS, &Nothing {}, PROBE_LIMIT).await {
         Ok(status) if status.syncs.latest_ms() >= SLOW_MS => {
-            TestResult::Slow(slow_disk(status.syncs.latest_ms()))
+            TestResult::Slow(slow_sync(&ctx.nodes(), &log.service.node, status.syncs.latest_ms()))
         }
         Ok(_) => TestResult::Failed(packets::REASON.to_owned()),
         // The foreman has responded, so only this process hangs. Another log can be started beside it.
         Err(_) => TestResult::Passed,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::samples::node;
-
-    #[test]
-    fn a_node_is_starved_only_if_the_others_are_not() {
-        let first_of = |waits: [u32; 2]| {
-            let reports = ["node-1", "node-2"].into_iter().zip(waits).map(|(name, wait)| {
-                let resources = NodeResources { cpu_wait_percent: wait, ..Default::default() };
-                NodeReport { resources: Some(resources), ..node(name, name, &[]) }
-            });
-            starvation(&Registry::new(reports.collect()), &"node-1".parse().unwrap())
-        };
-        assert_eq!([[90, 10], [90, 60], [40, 0]].map(first_of), [Some(90), None, None]);
     }
 }

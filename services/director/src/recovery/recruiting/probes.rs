@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::placement::{Candidate, Wanted};
 use crate::config::{PROBE_LIMIT, PROBES, SUSPECT_PROBE_LIMIT};
 use crate::epoch::context::EpochContext;
-use crate::epoch::health::slow_disk;
+use crate::epoch::health::slow_sync;
 use crate::epoch::registry::Registry;
 use crate::epoch::standby::{Standby, says};
 use crate::recovery::locking::Locked;
@@ -175,7 +175,8 @@ async fn probe(ctx: &EpochContext, locked: &Locked, service: ServiceRef, worker:
                         Standby::Ready => {}
                         // It remains a candidate, in case there is no other.
                         Standby::Slow(ms) => {
-                            ctx.health.exclude_once(&service.node, slow_disk(ms));
+                            let reason = slow_sync(&ctx.nodes(), &service.node, ms);
+                            ctx.health.exclude_once(&service.node, reason);
                         }
                         Standby::Opening => return Probed::Opening(service),
                         Standby::Damaged => {
