@@ -3,6 +3,7 @@
 //! `/v1/status`, `plinth status`, the console, metrics and alerts all show these findings. A symptom is left out if an
 //! earlier finding explains it: a node that is down also has missing copies, but only the node is reported.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use plinth_api::config_change::ReportedNodes;
@@ -27,6 +28,8 @@ const ROUTINE_MS: u64 = 5_000;
 const STOPPED: &str = "commits are not accepted";
 /// Identifies the sentence about a team that lacks a copy.
 const AVAILABLE: &str = " are available";
+/// Identifies the sentence about copies or logs that share a zone.
+const IN_ZONE: &str = " are in zone ";
 
 /// Everything that a gateway has found out about the cluster.
 #[derive(Clone, Debug)]
@@ -240,10 +243,8 @@ impl Observation {
         findings.extend(self.cut_off().filter(|_| !self.has_lost_quorum()));
         findings.extend(self.damage());
         findings.extend(self.disks());
-        for sentence in self.shortcomings(Shortcoming::Node) {
-            let action = "check the node's disk, CPU and network";
-            findings.push(self.finding("node_impaired", WARNING, sentence).action(action));
-        }
+        findings
+            .extend(self.shortcomings(Shortcoming::Node).into_iter().map(|it| self.impairment(it)));
         // An outage, a lost shard and an overload each explain slow requests.
         let is_serving = self.is_epoch_ready()
             && self.cut_off().is_none()
@@ -548,6 +549,20 @@ self.finding("shard_unavailable", CRITICAL, shards.join("; "))
         Some(finding.effect(effect).action("delete keys or add disk space"))
     }
 
+    /// Reports a slow or partly connected node. The terms of its probation move from the director's sentence to the effect.
+    fn impairment(&self, sentence: &str) -> Finding {
+        let finding = match parse_exclusion(sentence) {
+            Some((node, probation, reason)) => {
+                let cause = format!("{node} is left out of commits because {reason}");
+                self.finding("node_impaired", WARNING, cause).effect(format!(
+                    "other nodes do its work until it is healthy again, and has stayed so for {probation}"
+                ))
+            }
+            None => self.finding("node_impaired", WARNING, sentence),
+        };
+        finding.action("check the node's disk, CPU and network")
+    }
+
     fn overload(&self) -> Option<Finding> {
         let rate = self.director.as_ref()?.rate.as_ref()?;
         let (limit, reason) = (rate.per_second?, rate.reason.as_ref()?);
@@ -565,12 +580,41 @@ self.finding("shard_unavailable", CRITICAL, shards.join("; "))
             }
             None => "if this persists, start a node in another zone",
         };
-        (!lacking.is_empty()).then(|| {
-            self.finding("under_replicated", WARNING, lacking.join(", "))
+
+        // A zone is often named after its node, which is not at fault for having taken over a copy.
+        let (crowded, missing): (Vec<&str>, Vec<&str>) =
+            lacking.iter().copied().partition(|sentence| sentence.contains(IN_ZONE));
+        let blaming = self.finding("under_replicated", WARNING, missing.join(", "));
+
+        // Many tags share the same logs, so their sentences become one.
+        let crowded: BTreeSet<String> = crowded.into_iter().filter_map(describe_crowding).collect();
+        let causes: Vec<String> = missing.into_iter().map(name_tags).chain(crowded).collect();
+        (!causes.is_empty()).then(|| {
+            Finding { cause: causes.join(", "), ..blaming }
                 .effect("the data survives fewer failures than configured")
                 .action(action)
         })
     }
+}
+
+/// Returns the node, the length of its probation and the reason, if the director's sentence says that commits avoid a node.
+fn parse_exclusion(sentence: &str) -> Option<(&str, &str, &str)> {
+    let rest = sentence.strip_prefix("commits avoid ")?;
+    let (node, rest) = rest.split_once(" until it has passed its tests for ")?;
+    let (probation, reason) = rest.split_once(", because ")?;
+    Some((node, probation, reason))
+}
+
+/// Rewrites a sentence such as `2 logs of tag 1 are in zone a` without its tag.
+fn describe_crowding(sentence: &str) -> Option<String> {
+    let (subject, zone) = sentence.split_once(IN_ZONE)?;
+    let (counted, _) = subject.split_once(" of tag ")?;
+    Some(format!("{counted} of the same data are in one zone ({zone})"))
+}
+
+/// Replaces the tag in a sentence about copies by the name that `plinth shards` and the console have for its data.
+fn name_tags(sentence: &str) -> String {
+    sentence.replace(" of tag 0 ", " of the configuration ").replace(" of tag ", " of shard ")
 }
 
 trait Advice {

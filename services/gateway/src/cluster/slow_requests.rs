@@ -45,10 +45,10 @@ async fn diagnose(
     nodes: &[NodeReport],
     threshold_ms: u64,
 ) -> Option<Finding> {
-    let worst = gateways
+    let (worst_node, worst) = gateways
         .iter()
-        .flat_map(|it| &it.slowness)
-        .max_by_key(|it| u64::from(it.slow) * it.mean_ms)?;
+        .flat_map(|it| it.slowness.iter().map(move |slowness| (&it.gateway.node, slowness)))
+        .max_by_key(|(_, it)| u64::from(it.slow) * it.mean_ms)?;
     let affected: BTreeSet<NodeId> = gateways
         .iter()
         .filter(|gateway| gateway.slowness.iter().any(|it| it.class == worst.class))
@@ -59,13 +59,15 @@ async fn diagnose(
     let syncs = logs.filter_map(|log| Some((log.service.node, log.sync_ms?))).collect();
     let waits =
         nodes.iter().filter_map(|it| Some((it.node.clone(), it.resources?.cpu_wait_percent)));
-    Some(finding(worst, &Vec::from_iter(affected), syncs, waits.collect(), threshold_ms))
+    Some(finding(worst, worst_node, Vec::from_iter(affected), syncs, waits.collect(), threshold_ms))
 }
 
+/// `worst` was measured on `worst_node`, which is one of the `gateways` at which its class of requests is slow.
 /// `syncs` has each node's median sync time in milliseconds, and `waits` its percentage of time waiting for a processor.
 fn finding(
     worst: &Slowness,
-    gateways: &[NodeId],
+    worst_node: &NodeId,
+    mut gateways: Vec<NodeId>,
     mut syncs: BTreeMap<NodeId, u64>,
     mut waits: BTreeMap<NodeId, u32>,
     threshold_ms: u64,
@@ -75,12 +77,22 @@ fn finding(
 
     // The director replaces a log only if its disk is very slow, and much slower than the others. A commit waits for up
     // to three syncs in a row, and contended keys are written one commit at a time.
-    let waits_for_logs = matches!(stage, Stage::Commit | Stage::Conflicts | Stage::ReadVersion);
-    syncs.retain(|_, ms| waits_for_logs && *ms > threshold_ms / 3);
+    let waits_for_syncs =
+        class.as_str() == "writes" && matches!(stage, Stage::Commit | Stage::Conflicts);
+    syncs.retain(|_, ms| waits_for_syncs && *ms > threshold_ms / 3);
 
     // A log that waits for a processor is late to notice that its sync has ended, so its disk only seems slow.
     waits.retain(|_, percent| *percent >= NodeResources::STARVED_PERCENT);
     syncs.retain(|node, _| !waits.contains_key(node));
+
+    // A starved gateway is late in every stage, so its figures are no evidence against another node.
+    let is_gateway_starved = waits.contains_key(worst_node);
+    if is_gateway_starved {
+        syncs.clear();
+        gateways.retain(|node| waits.contains_key(node));
+        waits.retain(|node, _| gateways.contains(node));
+    }
+
     let nodes: Vec<NodeId> = if syncs.is_empty() {
         waits.into_keys().collect()
     } else {
@@ -93,7 +105,11 @@ fn finding(
             "check for a failing disk, and for other programs that use it",
         ),
         None if !nodes.is_empty() => (
-            format!("{class} are slow, and {} short of processor time", are(&nodes)),
+            if is_gateway_starved {
+                format!("{class} are slow because {} short of processor time", are(&nodes))
+            } else {
+                format!("{class} are slow, and {} short of processor time", are(&nodes))
+            },
             "add processors, or reduce the load and that of other programs",
         ),
         None => (
@@ -109,7 +125,7 @@ fn finding(
         cause,
         effect: Some(format!(
             "{percent}% of the {class} sent to {} take about {mean_ms} ms",
-            list(gateways)
+            list(&gateways)
         )),
         action: Some(format!("{advice}; `plinth slow` lists the requests")),
     }
@@ -137,20 +153,36 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn the_disk_of_a_starved_node_is_not_blamed() {
+    /// Returns the finding for requests that are slow at the gateways of `c` and `d`, and slowest at that of `c`.
+    fn explain(class: &str, stage: &str, slow_syncs: &str, starved: &str) -> Finding {
         let worst: Slowness = serde_json::from_value(
-            json!({"class": "writes", "requests": 10, "slow": 5, "mean_ms": 900, "stage": "commit"}),
+            json!({"class": class, "requests": 10, "slow": 5, "mean_ms": 900, "stage": stage}),
         )
         .unwrap();
         let node = |name: &str| name.parse::<NodeId>().unwrap();
-        let cause = |slow_syncs: &str, starved: &str| {
-            let syncs = BTreeMap::from([(node(slow_syncs), 300)]);
-            let waits = BTreeMap::from([(node(starved), 90), (node("c"), 5)]);
-            finding(&worst, &[node("c")], syncs, waits, 100).cause
-        };
+        let syncs = BTreeMap::from([(node(slow_syncs), 300)]);
+        let waits = BTreeMap::from([(node(starved), 90), (node("d"), 5)]);
+        finding(&worst, &node("c"), vec![node("c"), node("d")], syncs, waits, 100)
+    }
 
-        assert_eq!(cause("a", "a"), "writes are slow, and a is short of processor time");
-        assert_eq!(cause("b", "a"), "writes are slow because a disk sync takes up to 300 ms on b");
+    #[test]
+    fn the_disk_of_a_starved_node_is_not_blamed() {
+        let cause = |slow_syncs: &str| explain("writes", "commit", slow_syncs, "a").cause;
+
+        assert_eq!(cause("a"), "writes are slow, and a is short of processor time");
+        assert_eq!(cause("b"), "writes are slow because a disk sync takes up to 300 ms on b");
+    }
+
+    #[test]
+    fn reads_do_not_wait_for_a_sync() {
+        let found = explain("reads", "read_version", "b", "a");
+        assert_eq!(found.cause, "reads are slow, and a is short of processor time");
+    }
+
+    #[test]
+    fn a_starved_gateway_explains_its_own_requests() {
+        let found = explain("writes", "commit", "b", "c");
+        assert_eq!(found.cause, "writes are slow because c is short of processor time");
+        assert_eq!(found.effect.unwrap(), "50% of the writes sent to c take about 900 ms");
     }
 }

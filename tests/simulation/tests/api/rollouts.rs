@@ -331,7 +331,7 @@ fn logs_that_cannot_spread_delay_the_probe_only_for_a_minute() {
         let sync = Duration::from_millis(1_500);
         bed.disk("node-3").set_delays(DiskDelays { sync: sync..=sync, ..DiskDelays::default() });
         let is_crowded =
-            async || bed.service.send("GET /v1/status").await.body.contains("2 logs of tag");
+            async || bed.service.send("GET /v1/status").await.body.contains("2 logs of ");
         while !is_crowded().await {
             bed.anonymous.send("PUT /v1/keys/a v").await;
         }

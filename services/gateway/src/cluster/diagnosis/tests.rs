@@ -1,5 +1,8 @@
+use std::time::Duration;
+
 use plinth_api::check::ReplicaDamage;
 use plinth_api::director::RateStatus;
+use plinth_api::node_faults::{NodeFaults, TestResult};
 use plinth_types::{StoreId, Tag};
 use serde_json::json;
 
@@ -79,6 +82,17 @@ fn fill(seen: &mut Observation, node: u32) {
     let disk =
         format!("the disk of log-1@node-{node} has 9 MiB left, of which 64 MiB are a reserve");
     degrade(seen, &disk);
+}
+
+/// Uses the director's own sentence, which the diagnosis takes apart.
+fn exclude(seen: &mut Observation) {
+    let node: NodeId = "node-2".parse().unwrap();
+    let mut faults = NodeFaults::default();
+    faults.exclude(&node, "it was silent".to_owned(), Duration::ZERO);
+    faults.tested(&node, TestResult::Failed("it does not respond".to_owned()), Duration::ZERO);
+    for (_, sentence) in faults.describe(&BTreeSet::from([node])) {
+        degrade(seen, &sentence);
+    }
 }
 
 fn restart(seen: &mut Observation) {
@@ -185,6 +199,14 @@ const SITUATIONS: &[Situation] = &[
         &["warning node_impaired node-2"],
         "the disk of node-2 takes 900 ms per sync",
     ),
+    (
+        "excluded node",
+        exclude,
+        "degraded",
+        &["warning node_impaired node-2"],
+        "node-2 is left out of commits because it does not respond; other nodes do its work until it \
+         is healthy again, and has stayed so for 2 s; check",
+    ),
     ("one full disk", |seen| fill(seen, 2), "degraded", &["warning disk_full node-2"], "a second"),
     (
         "two full disks",
@@ -269,6 +291,18 @@ const SITUATIONS: &[Situation] = &[
         "degraded",
         &["warning under_replicated"],
         "another zone",
+    ),
+    (
+        "second log on a healthy node",
+        |seen| {
+            degrade(seen, "2 logs of tag 0 are in zone node-2");
+            degrade(seen, "2 logs of tag 1 are in zone node-2");
+            degrade(seen, "2 of 3 copies of tag 1 are available (storage-1@node-1 is not)");
+        },
+        "degraded",
+        &["warning under_replicated node-1"],
+        "2 of 3 copies of shard 1 are available (storage-1@node-1 is not), 2 logs of the same data \
+         are in one zone (node-2); the data survives",
     ),
     (
         "no space for a new copy",
