@@ -46,7 +46,7 @@ export function syncMs({ resources, logs = [] }) {
 
 function machineItems(figures, findings) {
   const { node, resources } = figures;
-  const item = (name, cause, effect, action) => ({ id: `${name} ${node}`, severity: 'warning', nodes: [node], cause: [cause], effect, action, link: nodeLink(node) });
+  const item = (name, cause, effect, action) => ({ id: `${name} ${node}`, severity: 'warning', nodes: [node], cause: withCode(cause), effect, action, link: nodeLink(node) });
 
   // The syncs of a starved node only seem slow.
   const isExplained = resources?.cpu_wait_percent >= LIMITS.waitPercent
@@ -75,7 +75,7 @@ function hotKeyItems({ keys, total }) {
     id: `hot ${fromJson(key)} ${range}`,
     severity: 'info',
     label: 'hot key',
-    cause: [el('code', {}, escaped(fromJson(key)), range ? '…' : ''), ` gets ${percent(accesses(rates) / accesses(total))} of all reads and writes`],
+    cause: [el('code', {}, escaped(fromJson(key)), range ? '…' : ''), ` gets ${percent(accesses(rates) / accesses(total))} of all requests`],
     effect: `${rate(rates.reads)} reads, ${rate(rates.writes)} writes and ${rate(rates.conflicts)} conflicts per second`,
     action: 'if that is unexpected, look up the user who causes it',
     link: [address('hot'), 'Hot keys'],
@@ -98,15 +98,15 @@ function lockItems({ leases, cursor }) {
       severity: 'info',
       label: 'lock',
       cause: [el('code', {}, escaped(name)), ' is held', ...(client ? [' by ', el('bdi', {}, client)] : []), `, and has ${count}`],
-      effect: `a client has waited for up to ${duration(waited)}, which is normal only for an election`,
-      action: 'if the holder is stuck, stop it, or run `plinth lease revoke ID`',
+      effect: `a client has waited for up to ${duration(waited)}; the lock stays held for as long as its holder renews it`,
+      action: 'if the holder is stuck, stop it, or run `plinth lease revoke ID`; do nothing if the waiters are its standbys',
       link: [address('leases', { lock: escaped(name) }), 'Lock'],
     };
   });
   return items.filter(Boolean).slice(0, MAX_ITEMS_OF_A_KIND);
 }
 
-/** Returns the findings, and the figures of nodes that stand out. */
+/** Returns the findings, and the figures of nodes that stand out. All views count these as the problems. */
 export function clusterItems() {
   const error = errorOf('status');
   if (error && !needsToken(error)) {
@@ -122,6 +122,9 @@ export function allItems() {
   const notices = (current('status')?.notices ?? []).map((notice) => ({ ...fromFinding(notice), label: 'notice' }));
   return [...clusterItems(), ...(top ? hotKeyItems(top) : []), ...(leases ? lockItems(leases) : []), ...notices];
 }
+
+/** Counts items by their kind, as in `2 problems · 1 lock`. Only problems have no label. */
+export const countItems = (items) => [...Map.groupBy(items, (item) => item.label ?? 'problem')].map(([noun, group]) => plural(group.length, noun)).join(' · ');
 
 export const toneOf = (severity) => ({ critical: 'bad', warning: 'warn' }[severity] ?? 'info');
 

@@ -11,11 +11,25 @@ const PERIODS = {
   minutes: { ms: 300_000, ticks: ['−5 min', '−4', '−3', '−2', '−1', 'now'], name: 'the last five minutes' },
 };
 
+/** Several views have the same choice of period. */
+const choices = document.querySelectorAll('[data-period]');
+
 let period = PERIODS.hour;
+let isChosen = false;
 /** The title of the chart under the pointer, and the pointer's position from 0 to 1. It outlasts a redraw. */
 let pointer = null;
 
 export const isHourShown = () => period === PERIODS.hour;
+
+function setPeriod(next) {
+  period = next;
+  for (const choice of choices) choice.ariaPressed = String(PERIODS[choice.dataset.period] === period);
+}
+
+/** Selects the period for a history of this length, unless the reader has chosen one. */
+export function fitPeriod(historyMs) {
+  if (!isChosen) setPeriod(historyMs < PERIODS.minutes.ms ? PERIODS.minutes : PERIODS.hour);
+}
 
 function svg(name, attributes, ...children) {
   const element = document.createElementNS('http://www.w3.org/2000/svg', name);
@@ -96,12 +110,10 @@ export function chart({ title, series: whole, intervalMs, format, least, remark 
     el('div', { className: 'x-axis', ariaHidden: 'true' }, ...period.ticks.map((tick) => el('span', {}, el('span', {}, tick)))));
 }
 
-// Several views have the same choice of period.
-const choices = document.querySelectorAll('[data-period]');
 for (const choice of choices) {
   choice.addEventListener('click', () => {
-    period = PERIODS[choice.dataset.period];
-    for (const other of choices) other.ariaPressed = String(other.dataset.period === choice.dataset.period);
+    isChosen = true;
+    setPeriod(PERIODS[choice.dataset.period]);
     redraw();
   });
 }

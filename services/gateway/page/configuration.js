@@ -2,7 +2,7 @@
 
 import { remark, table, warning } from './report.js';
 import { errorOf, receivedAt, value, watch } from './state.js';
-import { ago, duration, el, note, number, rate, update } from './view.js';
+import { ago, duration, el, note, number, rate, unbroken, update } from './view.js';
 
 /** Returns a value in a larger unit, if its name has one. */
 function readable(name, amount) {
@@ -11,6 +11,9 @@ function readable(name, amount) {
   return `${rate(amount / 2 ** 20)} MiB${name.endsWith('_per_second') ? '/s' : ''}`;
 }
 
+/** Returns a parameter's name, which may break after each underscore. */
+const parameterName = (name) => el('code', {}, ...name.split(/(?<=_)/).flatMap((part) => [part, el('wbr')]));
+
 function drawConfiguration() {
   const config = value('config');
   if (!config) {
@@ -18,7 +21,7 @@ function drawConfiguration() {
     return;
   }
 
-  const rows = Object.entries(config.parameters).map(([name, amount]) => [el('code', {}, name), note(readable(name, amount)), number(amount)]);
+  const rows = Object.entries(config.parameters).map(([name, amount]) => [parameterName(name), note(readable(name, amount)), number(amount)]);
   const error = errorOf('config');
   update('parameter-list', error && warning(`These values are from ${ago(receivedAt('config'))}: ${error.message}`), table(['Name', '', 'Value'], rows, 'numeric'));
 
@@ -28,7 +31,7 @@ function drawConfiguration() {
     ['Configuration', `${config.config_version}`],
     ['Format level', `${config.format_level}`],
     ['Releases', [...new Set(value('status')?.releases?.flatMap((node) => node.releases))].join(', ')],
-    ['Coordinators', members.join(', ')],
+    ['Coordinators', members.length && el('span', {}, ...unbroken(members.join(', ')))],
   ];
   update('cluster-facts', ...facts.flatMap(([name, fact]) => [el('dt', {}, name), el('dd', {}, fact || '–')]));
 }

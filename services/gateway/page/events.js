@@ -7,9 +7,9 @@ import { clusterNow, json, needsToken } from './api.js';
 import { toneOf } from './attention.js';
 import { drawPhases } from './recoveries.js';
 import { remark, report, tokenHint, warning } from './report.js';
-import { route } from './router.js';
+import { address, route } from './router.js';
 import { current, value, watch } from './state.js';
-import { $, ago, button, duration, el, ms, note, utc } from './view.js';
+import { $, ago, button, duration, el, ms, note, unbroken, utc } from './view.js';
 
 const PAGE_ROWS = 30;
 
@@ -50,7 +50,8 @@ function tag({ kind, finding, ended, planned }) {
   return el('span', { className: `tag ${kind === 'recovery' && !planned ? 'info' : 'plain'}` }, kind);
 }
 
-export const briefEntry = (event) => el('li', {}, tag(event), el('span', { title: event.message }, event.message), note(ago(event.unix_ms)));
+export const briefEntry = (event) => el('li', {}, tag(event),
+  el('a', { href: address('events'), title: event.message, 'data-id': `${event.unix_ms} ${event.message}` }, event.message), note(ago(event.unix_ms)));
 
 function entry(event) {
   const isRecovery = event.kind === 'recovery';
@@ -68,7 +69,7 @@ function entry(event) {
 
   const time = event.unix_ms === undefined ? 'now' : utc(event.unix_ms).slice(11, 19);
   return el('li', {}, el('time', {}, time), tag(event),
-    el('div', {}, event.message, details.length ? remark(details.join(' · ')) : null, recovery ? drawPhases(recovery) : null));
+    el('div', {}, ...unbroken(event.message), details.length ? remark(details.join(' · ')) : null, recovery ? drawPhases(recovery) : null));
 }
 
 /** The kind, and the time before which events are shown. They are those of the last request, not of a half-edited form. */

@@ -17,7 +17,7 @@ const row = (lease) => [
   [el('bdi', {}, lease.lock?.label), ' ', note(lease.address ?? '')],
   lease.user === '*' ? '(administrator)' : lease.user ?? (lease.lease && 'anonymous'),
   lease.age_seconds === null ? null : duration(lease.age_seconds),
-  duration(lease.remaining_seconds),
+  `ends in ${duration(lease.remaining_seconds)}`,
   lease.lease && el('code', {}, lease.lease),
 ];
 
@@ -34,11 +34,11 @@ function drawLeases({ leases, cursor, prefix_has_data: hasData }) {
 
   return [
     rows.length
-      ? el('div', { className: 'long' }, table(['Lease', 'Host', 'User', 'Age', 'Time left', 'Id'], rows))
+      ? el('div', { className: 'long' }, table(['Lease', 'Host', 'User', 'Age', 'If not renewed', 'Id'], rows))
       : remark(isFiltered ? 'Nobody holds this lock.' : cursor ? 'This page has no leases that you may see.' : 'There are no leases that you may see.'),
     hasData && warning('Ordinary keys are stored below the name of this lock, so clients of etcd cannot acquire it.'),
     leases.some((lease) => !lease.lease) && tokenHint("The administrator's token shows each lease's user, address and id."),
-    leases.some((lease) => lease.lock?.holds) && remark('To free a lock, stop its holder, or run ', el('code', {}, 'plinth lease revoke ID'), '.'),
+    leases.some((lease) => lease.lock?.holds) && remark('A lock stays held while its holder renews the lease. To free it, stop the holder, or run ', el('code', {}, 'plinth lease revoke ID'), '.'),
     (isFiltered || cursor) && remark(isFiltered ? filterButton('leases', 'lock', '', 'All leases') : null,
       cursor ? button('Next page', () => load(`&cursor=${encodeURIComponent(cursor)}`)) : null),
   ];

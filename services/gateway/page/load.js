@@ -1,6 +1,6 @@
 // Charts the requests of all gateways.
 
-import { chart, isHourShown } from './chart.js';
+import { chart, fitPeriod, isHourShown } from './chart.js';
 import { current, watch } from './state.js';
 import { ms, plural, rate, update } from './view.js';
 
@@ -8,8 +8,10 @@ import { ms, plural, rate, update } from './view.js';
 const AVERAGE_SECONDS = 30;
 
 function drawLoad() {
-  const recent = current('traffic');
-  const { samples = [], interval_ms: intervalMs = 2000, gateways } = (isHourShown() ? current('trafficHour') : recent) ?? {};
+  const [recent, hour] = [current('traffic'), current('trafficHour')];
+  if (hour) fitPeriod(hour.interval_ms * hour.samples.length);
+
+  const { samples = [], interval_ms: intervalMs = 2000, gateways } = (isHourShown() ? hour : recent) ?? {};
   const latest = recent?.samples.slice(0, (AVERAGE_SECONDS * 1000) / recent.interval_ms) ?? [];
   const mean = (field) => (latest.length ? latest.reduce((sum, sample) => sum + sample[field], 0) / latest.length : null);
   const rates = (title, ...lines) => chart({

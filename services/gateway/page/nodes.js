@@ -2,7 +2,7 @@
 
 import { clusterNow } from './api.js';
 import { LIMITS, clusterItems, drawItem, syncMs, toneOf } from './attention.js';
-import { chart } from './chart.js';
+import { chart, fitPeriod } from './chart.js';
 import { address, route } from './router.js';
 import { current, errorOf, receivedAt, value, watch } from './state.js';
 import { $, el, ms, note, number, percent, rate, size, update } from './view.js';
@@ -86,14 +86,18 @@ export function nodeTable(nodes, titles, isBrief) {
 
 function drawMachines() {
   const selected = selectedName();
-  const items = clusterItems().filter((item) => (selected ? item.nodes.includes(selected) : item.nodes.length));
+  const problems = clusterItems();
+  const items = problems.filter((item) => (selected ? item.nodes.includes(selected) : item.nodes.length));
   $('node-problems').hidden = !items.length;
-  update('node-problems', ...items.map((item) => drawItem({ ...item, link: null }, Boolean(selected) || items.length === 1)));
+  update('node-problems', el('li', { className: 'note' }, `Problems caused by ${selected || 'a node'}: ${items.length} of ${problems.length}`),
+    ...items.map((item) => drawItem({ ...item, link: null }, Boolean(selected) || items.length === 1)));
   update('node-table', nodeTable(knownNodes(), Object.keys(COLUMNS), false));
 }
 
 function drawCharts() {
   const { interval_ms: intervalMs = 10_000, nodes: histories = [] } = value('resources') ?? {};
+  if (value('resources')) fitPeriod(intervalMs * Math.max(0, ...histories.map((it) => it.cpu_millicores.length)));
+
   // The axis ends now, so an old response moves to the left and leaves a gap.
   const ageMs = Math.min(HOUR_MS, Math.max(0, clusterNow() - (receivedAt('resources') ?? Infinity)));
   const gap = Array(Math.floor(ageMs / intervalMs)).fill(null);

@@ -1,7 +1,7 @@
 // The overview: what needs attention, the main figures, and the beginnings of the lists of nodes and events.
 
 import { needsToken } from './api.js';
-import { allItems, drawItem } from './attention.js';
+import { allItems, countItems, drawItem } from './attention.js';
 import { briefEntry, readHistory, timeline } from './events.js';
 import { knownNodes, nodeTable } from './nodes.js';
 import { remark, tokenHint } from './report.js';
@@ -24,7 +24,7 @@ function drawAttention() {
   const calm = current('status') && el('div', { className: 'calm' }, el('b', {}, 'Nothing needs attention'),
     remark(`The cluster reports no problem, and no machine${isChecked ? ', key or lock' : ''} stands out.`));
 
-  update('attention-note', items.length ? `${items.length}` : '');
+  update('attention-note', countItems(items));
   update('attention-list', items.length ? el('ul', {}, ...items.map((item, at) => drawItem(item, at < opened))) : calm,
     isHidden && current('status') && tokenHint("Some hot keys and locks are visible only with the administrator's token."));
 }
@@ -32,7 +32,7 @@ function drawAttention() {
 function drawFigures() {
   const { rate, data } = current('status')?.director ?? {};
   const disk = rate?.fullest_disk;
-  const lag = Math.max(0, ...(rate?.storages ?? []).map((storage) => storage.lag_ms));
+  const [slowest] = [...(rate?.storages ?? [])].sort((a, b) => b.lag_ms - a.lag_ms);
   const shards = current('shards')?.shards.length;
   const { continuous } = current('backup') ?? {};
   const backup = !current('backup') ? '–' : !continuous ? 'off' : continuous.latest ? ms(continuous.behind_ms) : 'starting';
@@ -42,7 +42,8 @@ function drawFigures() {
     figure('Shards', shards ? number(shards) : '–', value('health')?.census && `replication ${value('health').census.replication}`, address('shards')),
     figure('Fullest disk', disk ? percent(1 - disk.free_bytes / disk.total_bytes) : '–',
       disk ? `used on ${disk.service.split('@')[1]}` : 'of logs and storages', address('nodes')),
-    figure('Storage lag', rate ? ms(lag) : '–', 'of the slowest storage', address('nodes')),
+    figure('Storage lag', slowest ? ms(slowest.lag_ms) : '–',
+      slowest ? `highest on ${slowest.service.split('@')[1]}` : 'of the slowest storage', address('nodes')),
     figure('Rate limit', Number.isFinite(rate?.per_second) ? `${number(rate.per_second)}/s` : rate ? 'none' : '–', 'for commits', address('activity')),
     figure('Backup', backup, continuous?.latest ? 'behind the cluster' : continuous ? 'no snapshot yet' : current('backup') && 'no continuous backup', address('backup')));
 }

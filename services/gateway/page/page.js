@@ -14,6 +14,7 @@ import './shards.js';
 import './space.js';
 import './users.js';
 import { needsToken } from './api.js';
+import { clusterItems } from './attention.js';
 import { startRouter } from './router.js';
 import { current, errorOf, receivedAt, value, watch } from './state.js';
 import { $, ago, el, plural, spaced, update } from './view.js';
@@ -27,7 +28,7 @@ function drawHeader() {
   $('health').className = `pill ${TONES[health] ?? 'bad'}`;
   document.title = `${$('title').textContent} · ${health} · Plinth`;
 
-  const problems = current('status')?.findings.length ?? 0;
+  const problems = clusterItems().length;
   $('problems').hidden = problems === 0;
   update('problems', plural(problems, 'problem'));
   if (!status) return;

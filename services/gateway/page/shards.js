@@ -14,7 +14,7 @@ let selectedKey = '';
 
 const keyText = (key) => escaped(fromJson(key));
 const load = (shard) => shard.reads_per_second + shard.writes_per_second;
-const rate = (count) => (count === null ? '–' : number(count));
+const rate = (count) => (count === null ? 'not measured' : number(count));
 const selectedIndex = () => listing.shards.findLastIndex((shard) => fromJson(shard.from) <= selectedKey);
 const position = ({ left, width }) => ({ left: `${100 * left}%`, width: `${100 * width}%` });
 
@@ -84,9 +84,10 @@ function drawMap() {
 
   const shard = listing.shards[selectedIndex()];
   const bound = (key, otherwise) => (key ? el('code', {}, keyText(key)) : otherwise);
+  const rates = shard.reads_per_second === null ? '' : ` · ${rate(shard.reads_per_second)} reads/s · ${rate(shard.writes_per_second)} writes/s`;
   $('shard-choice').hidden = false;
   show('shard-details', el('b', {}, `Shard ${shard.shard}`), ' from ', bound(shard.from, 'the start'), ' to ', bound(shard.to, 'the end'), el('br'),
-    note(`${shard.state} · ${size(shard.bytes)} · ${rate(shard.reads_per_second)} reads/s · ${rate(shard.writes_per_second)} writes/s · on ${shard.nodes.join(', ')}`));
+    note(`${shard.state} · ${size(shard.bytes)}${rates} · on ${shard.nodes.join(', ')}`));
 }
 
 const axisRow = (labels) => el('div', { className: 'shard-row' }, note('first key'), el('div', { id: 'shard-axis', className: 'shard-axis' }, ...labels));

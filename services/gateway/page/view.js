@@ -53,10 +53,13 @@ export function update(id, ...children) {
   if (!fresh.isEqualNode(old) && !isHeld && !old.matches(':active')) show(id, ...fresh.childNodes);
 }
 
-export const note = (...content) => el('span', { className: 'soft' }, ...content);
+/** Returns the parts of a text, in which a name such as `node-1` breaks only if it is longer than a line. */
+export const unbroken = (text) => text.split(/(?<!\S)(\S*-\S*)/).map((part, at) => (at % 2 ? el('span', { className: 'word' }, part) : part));
+
+export const note = (...content) => el('span', { className: 'soft' }, ...content.flatMap((part) => (typeof part === 'string' ? unbroken(part) : part)));
 
 /** Renders the parts of a sentence between backticks as code. */
-export const withCode = (sentence) => sentence.split('`').map((part, at) => (at % 2 ? el('code', {}, part) : part));
+export const withCode = (sentence) => sentence.split('`').flatMap((part, at) => (at % 2 ? el('code', {}, part) : unbroken(part)));
 
 /** A card with one figure. It is a link if there is an address. */
 export const figure = (title, content, detail, href) => el(href ? 'a' : 'div', { className: 'card figure', ...(href && { href, 'data-id': title }) },

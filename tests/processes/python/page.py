@@ -52,6 +52,14 @@ def views_have_addresses(page: Page) -> None:
     page.shows("title", "Activity")
 
 
+def charts_begin_with_a_period_that_fits_the_history(page: Page) -> None:
+    page.open("nodes")
+    for samples, tick in [(3, "5 min"), (100, "60 min")]:
+        history = json.dumps({"interval_ms": 10_000, "nodes": [{"node": "node-1", "cpu_millicores": [50] * samples}]})
+        with page.rewriting(f"path === '/v1/resources' ? {history} : body"):
+            page.shows("node-charts", f"\N{MINUS SIGN}{tick}")
+
+
 def nodes_have_figures_and_history(page: Page) -> None:
     page.open("nodes")
     for node in ["node-1", "node-2", "node-3"]:
@@ -62,10 +70,10 @@ def nodes_have_figures_and_history(page: Page) -> None:
 
     script = "return [...document.querySelectorAll('#node-charts .line')].every((line) => line.getAttribute('d'))"
     page.until("each line has points", lambda: bool(page.driver.execute_script(script)))
-    page.shows("node-charts", "\N{MINUS SIGN}60 min")
     page.press("5 min")
     page.shows("node-charts", "\N{MINUS SIGN}5 min")
     page.press("1 hour")
+    page.shows("node-charts", "\N{MINUS SIGN}60 min")
 
 
 def link_keeps_the_focus(page: Page) -> None:
@@ -96,9 +104,12 @@ def bad_machines_are_found(page: Page) -> None:
         for text, node, figure in [("node-2 has a slow disk", "node-2", "140 ms"), (cause, "node-3", "93%")]:
             page.open("overview")
             page.shows("attention", text)
+            page.shows("problems", "2 problems")
+            page.shows("attention-note", "2 problems")
             overview_fits_one_screen(page)
             page.follow("attention", text)
             page.shows("node-problems", "Action: ")
+            page.shows("node-problems", f"Problems caused by {node}: 1 of 2")
             assert page.find("#node-table .selected th").text == node
             assert figure in [cell.text for cell in page.driver.find_elements(By.CSS_SELECTOR, ".selected .high")]
         assert page.find("#node-table tbody tr:last-child th").text == "node-1", "the healthy node is not last"
@@ -356,6 +367,7 @@ def main() -> None:
         views_have_addresses(page)
         timeline_needs_no_token(page)
         check_keys(page, api)
+        charts_begin_with_a_period_that_fits_the_history(page)
         nodes_have_figures_and_history(page)
         link_keeps_the_focus(page)
         bad_machines_are_found(page)
