@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::attempts::{Attempt, Attempts, Deadline, retry};
 use crate::timeline::{self, Stage};
-use crate::{ClientError, Database, Topology};
+use crate::{ClientError, Database, Topology, fence};
 
 /// How long the proxy of an epoch that is over may take to say what became of a commit.
 const LAST_WORD: Duration = Duration::from_millis(200);
@@ -50,13 +50,14 @@ pub(crate) struct Commit {
     pub(crate) is_marked: bool,
     /// It has asked for no read version, so the rate limit has not counted it yet.
     pub(crate) begins: bool,
+    /// True if each attempt must pass the fence of an import or a restore.
+    pub(crate) obeys_fences: bool,
 }
 
 impl From<Commit> for CommitRequest {
     /// Of no epoch yet.
     fn from(commit: Commit) -> CommitRequest {
-        let Commit { read_version, reads, writes, mutations, stamps, begins, is_marked: _ } =
-            commit;
+        let Commit { read_version, reads, writes, mutations, stamps, begins, .. } = commit;
         CommitRequest {
             epoch: Epoch::ZERO,
             read_version,
@@ -83,7 +84,7 @@ impl Database {
         mutations: Vec<Mutation>,
         within: Duration,
     ) -> Result<Committed, ClientError> {
-        let commit = Commit { mutations, ..Commit::default() };
+        let commit = Commit { mutations, obeys_fences: self.obeys_fences, ..Commit::default() };
         self.commit_once(commit, Deadline::after(within)).await
     }
 
@@ -98,7 +99,7 @@ impl Database {
         commit: Commit,
         deadline: Deadline,
     ) -> Result<Committed, ClientError> {
-        let (read_version, is_marked) = (commit.read_version, commit.is_marked);
+        let Commit { read_version, is_marked, obeys_fences, .. } = commit;
         let mut request = CommitRequest::from(commit);
         let is_blind = read_version.is_none();
         let mut marker: Option<Marker> = None;
@@ -109,6 +110,10 @@ impl Database {
             let (topology, left) = attempts.next().await.map_err(|error| {
                 attempts.explain(unknown.take().map_or(error, ClientError::CommitUnknownResult))
             })?;
+            if obeys_fences && let Err(error) = fence::check(topology.backups(), &request.mutations)
+            {
+                return Err(unknown.map_or(error, ClientError::CommitUnknownResult));
+            }
             // While an attempt's fate is open the version stays: at a later one, what it may have
             // written would not count as a conflict.
             if is_blind && unknown.is_none() {

@@ -18,6 +18,8 @@ use crate::{ClientError, Followed, Topology, follow};
 #[derive(Clone)]
 pub struct Database {
     pub(crate) shared: Arc<Shared>,
+    /// Set by [`Database::obeying_fences`].
+    pub(crate) obeys_fences: bool,
 }
 
 /// What the clones of a database have in common.
@@ -83,7 +85,7 @@ impl Database {
             lot,
             _connection: connection,
         };
-        Database { shared: Arc::new(shared) }
+        Database { shared: Arc::new(shared), obeys_fences: false }
     }
 
     /// The current topology, as far as it is known.

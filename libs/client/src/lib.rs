@@ -46,6 +46,7 @@ mod connection;
 mod database;
 mod error;
 mod expiry;
+mod fence;
 mod history;
 mod idempotency;
 mod imported_keys;

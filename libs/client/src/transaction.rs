@@ -267,6 +267,7 @@ impl Transaction {
                 stamps: std::mem::take(&mut state.stamps),
                 is_marked: state.is_marked,
                 begins: state.is_cached,
+                obeys_fences: self.database.obeys_fences,
             };
             Ok::<_, ClientError>(commit)
         })?;

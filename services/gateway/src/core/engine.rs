@@ -44,6 +44,9 @@ impl Engine {
         recorder: Arc<Recorder>,
         config: &Config,
     ) -> Engine {
+        // A fence may go up between the admission of a request and its commit.
+        let database = database.obeying_fences();
+
         forget_outcomes(context.scope(), database.clone());
         Engine {
             deadline: config.deadline,

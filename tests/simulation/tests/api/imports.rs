@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use plinth_backup::MemoryBucket;
 use plinth_test_simulation::Shape;
-use plinth_types::{KeyRange, Mutation};
+use plinth_types::{KeyRange, Mutation, VERSION_GAP};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
@@ -127,6 +127,40 @@ fn a_write_that_races_with_an_import_is_kept_or_refused() -> Result<(), String> 
             assert_ne!(is_written, is_imported, "after {delay_ms} ms");
             let expected = if is_written { vec!["user".to_owned()] } else { all_keys("import") };
             assert_eq!(served(&bed.anonymous).await, Some(expected));
+            clear(bed).await?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn a_transaction_from_before_an_import_cannot_commit_during_it() -> Result<(), String> {
+    let shape = Shape { nodes: 1, coordinators: 1, ..Shape::default() };
+    simulate_on(&shape, 1, None, async |bed| {
+        let (admin, user) = (&bed.service, &bed.anonymous);
+        let number = |version: String| version.parse::<u64>().expect("a version");
+
+        // The second import finds the cluster's version high enough already.
+        for id in ["first", "second"] {
+            let before = number(admin.send("GET /v1/read_version").await.field("version"));
+            let transaction = user.send("POST /v1/transactions/begin").await.field("transaction");
+            let path = format!("/v1/transactions/{transaction}");
+            user.send(&format!("DELETE {path}/keys/{id}/0")).await.json();
+            user.send(&format!("PUT {path}/keys/user v")).await.json();
+
+            let import = requests(id);
+            assert!(run(admin, &import[..2]).await);
+            let commit = user.send(&format!("POST {path}/commit")).await;
+            assert_eq!(commit.status, 503, "{commit:?}");
+            assert!(commit.body.contains("not_committed"), "{commit:?}");
+
+            assert!(run(admin, &import[2..]).await);
+            assert_eq!(served(user).await, Some(all_keys(id)));
+            let after = number(admin.send("GET /v1/read_version").await.field("version"));
+            assert!(
+                after > before + VERSION_GAP / 2,
+                "no recovery has ended the commits in flight"
+            );
             clear(bed).await?;
         }
         Ok(())

@@ -201,7 +201,7 @@ pub(super) async fn replace(
         let batch = walk.read(update.version).await?;
         let (changes, counts) = walk.compare(&job, &batch)?;
         let mut commit = write(env, &job, &changes, update.version).await?;
-        // The fence does not stop expiry or open transactions, and the saved keys must be exact.
+        // The fence does not stop expiry or the Rust client, and the saved keys must be exact.
         commit.reads.extend(Some(batch.range.clone()).filter(|range| !range.is_empty()));
         let is_saved = batch.next.is_some() && !changes.is_empty();
         if is_saved {

@@ -147,7 +147,17 @@ impl Steps<'_> {
         if first.phase() != Phase::Filling {
             self.fence().settle().await;
         }
-        self.raise_version(request.revision).await?;
+
+        // Raising the version above the current one takes a recovery. That ends the commits in flight, and makes every gateway
+        // learn of the fence before its next one. A repeated request does not insist, or slow recoveries would starve it.
+        let mut revision = request.revision;
+        if first.fence.is_none() {
+            let current = self.importer.version().await?;
+            if version_floor(current).is_ok() {
+                revision = revision.max(current);
+            }
+        }
+        self.raise_version(revision).await?;
 
         let position = self.position().await?;
         if has_begun(&position) && position.phase() == Phase::Filling {
