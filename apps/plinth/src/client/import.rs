@@ -44,6 +44,15 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), Stop> {
         return etcd::import_snapshot(args, file);
     }
 
+    // A failed download or a failed command in a pipeline leaves no bytes. An export of no keys has at least a line break.
+    if file.is_empty() && args.format != Some(ImportFormat::Jsonl) {
+        let message = format!(
+            "{} is empty; check the command that wrote it\nnothing was imported\n\
+             hint: if it is JSON Lines without records, pass --format jsonl",
+            file.name
+        );
+        return Err(Refused::new(FAILURE, message).into());
+    }
     if args.min_version.is_some() {
         let message = format!("{} is not a snapshot, so --min-version does not apply", file.name);
         return Err(Refused::new(USAGE, message).into());
@@ -56,7 +65,7 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), Stop> {
         let message = format!("--skip is {}, but {name} has only {records}", args.skip);
         return Err(Refused::new(USAGE, message).into());
     }
-    for warning in input.warnings() {
+    for warning in input.warnings(totals) {
         note!("plinth: warning: {warning}");
     }
     let skipped = input.position - totals.keys;
@@ -285,11 +294,12 @@ impl<'a> Input<'a> {
         format!("{state}\nhint: fix the file and continue with --skip {imported}{alternative}")
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self, totals: Totals) -> Vec<String> {
         let (omissions, mut warnings) = (self.reader.omissions(), Vec::new());
-        // A failed command at the start of a pipeline leaves an empty input.
         if self.position == 0 {
             warnings.push(format!("{} has no records", self.name));
+        } else if totals.keys == 0 && self.position > self.args.skip {
+            warnings.push(format!("--prefix selects no record of {}", self.name));
         }
         if self.dropped_leases > 0 {
             let keys = counted(self.dropped_leases, "key");

@@ -335,6 +335,8 @@ fn damaged_files_store_nothing(plinth: &Plinth, file: &str) -> Outcome {
     plinth.cli.fails(&["import", &format!("{copy}.gz")], "longer than")?;
 
     plinth.cli.fails(&["import", file, "--into", "copy/"], "do not apply")?;
+    plinth.cli.fails(&["import", file, "--prefix", "typo/"], "selects none")?;
+    plinth.cli.fails(&["import", file, "--prefix", "typo/", "--dry-run"], "selects none")?;
     assert_eq!(plinth.cli.run(&["list"])?, "");
     Ok(())
 }

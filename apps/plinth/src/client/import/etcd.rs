@@ -103,7 +103,7 @@ fn import(args: &ImportArgs, source: &mut dyn Source) -> Result<(), Refused> {
 
     let survey = target
         .begin(floor, true)
-        .and_then(|()| Survey::take(source))
+        .and_then(|()| Survey::take(args, source))
         .map_err(|error| with_advice(error, NOTHING_IMPORTED))?;
 
     on_interrupt(|| format!("the import was interrupted\n{INCOMPLETE}"));
@@ -176,7 +176,7 @@ fn dry_run(
         }
         Err(error) => return Err(error),
     };
-    let surveyed = Survey::take(source).map(|survey| report(args, &survey, None));
+    let surveyed = Survey::take(args, source).map(|survey| report(args, &survey, None));
     let Some(obstacles) = obstacles else { return surveyed };
     let message = match surveyed {
         Ok(()) => format!("{obstacles}\netcd's data fits, but the cluster is not ready for it"),
@@ -198,8 +198,8 @@ struct Survey {
 }
 
 impl Survey {
-    /// Reads everything, and fails if Plinth cannot hold some of it.
-    fn take(source: &mut dyn Source) -> Result<Survey, Refused> {
+    /// Reads everything, and fails if Plinth cannot hold some of it, or if `--prefix` selects nothing.
+    fn take(args: &ImportArgs, source: &mut dyn Source) -> Result<Survey, Refused> {
         let (mut totals, mut leases) = (Totals::default(), 0);
         let (mut listed, mut obstacles) = (Vec::new(), 0);
         let mut note = |obstacle: String| {
@@ -216,6 +216,13 @@ impl Survey {
             progress.show(Some(percent), || format!("checked {totals}"));
             Ok(())
         })?;
+
+        // A mistyped prefix must not replace an interrupted import with an empty cluster that is served.
+        if totals.keys == 0 && args.prefix.as_ref().is_some_and(|prefix| !prefix.is_empty()) {
+            let message = "--prefix selects none of etcd's keys; correct it, or leave it out";
+            return Err(Refused::new(FAILURE, message.to_owned()));
+        }
+
         source.leases(&mut |SourceLease { id, ttl, .. }| {
             leases += 1;
             if ttl.unsigned_abs() > Ttl::LONGEST {
@@ -308,6 +315,9 @@ fn report(args: &ImportArgs, survey: &Survey, outcome: Option<Outcome>) {
             "plinth: warning: clients wrote to etcd after revision {revision}, and the cluster lacks those writes; \
              stop the clients before the final import"
         );
+    }
+    if totals.keys == 0 {
+        note!("plinth: warning: etcd has no keys at revision {revision}");
     }
     if args.common.ask.json {
         return say(&json!({

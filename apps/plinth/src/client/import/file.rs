@@ -53,6 +53,15 @@ impl InputFile {
             && plinth_etcd_snapshot::is_snapshot(&start)
     }
 
+    /// Returns true if the file has no bytes, or none after decompression.
+    pub(super) fn is_empty(&self) -> bool {
+        if !self.is_compressed() {
+            return self.head.is_empty();
+        }
+        (self.head.len() as u64) < HEAD_BYTES
+            && matches!(MultiGzDecoder::new(&self.head[..]).read(&mut [0; 1]), Ok(0))
+    }
+
     fn is_compressed(&self) -> bool {
         self.head.starts_with(b"\x1f\x8b")
     }
