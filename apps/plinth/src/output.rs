@@ -113,11 +113,20 @@ pub(crate) fn redraw(line: &str) {
 /// Rows in columns, as wide as the terminal at most. Line feeds in a cell are escaped too, or it could forge a row.
 pub(crate) fn columns<const N: usize>(rows: impl IntoIterator<Item = [String; N]>) -> String {
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Dynamic);
+    let arrangement = arrangement_for(table.width());
+    table.load_preset(presets::NOTHING).set_content_arrangement(arrangement);
     table.add_rows(
         rows.into_iter().map(|row| row.map(|cell| escape_controls(&cell, &[]).into_owned())),
     );
     table.trim_fmt()
+}
+
+/// Wraps cells only if the terminal's width is known. A terminal whose size was never set, as under `script`, reports 0.
+const fn arrangement_for(width: Option<u16>) -> ContentArrangement {
+    match width {
+        None | Some(0) => ContentArrangement::Disabled,
+        Some(_) => ContentArrangement::Dynamic,
+    }
 }
 
 /// Rows in columns, under a header.
@@ -126,4 +135,22 @@ pub(crate) fn listing<const N: usize>(
     rows: impl IntoIterator<Item = [String; N]>,
 ) -> String {
     columns(std::iter::once(header.map(str::to_owned)).chain(rows))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_terminal_of_width_zero_wraps_nothing() {
+        let lines = |width: u16| {
+            let mut table = Table::new();
+            table.load_preset(presets::NOTHING).set_width(width);
+            table.set_content_arrangement(arrangement_for(Some(width)));
+            table.add_row(["node", "coordinator-1, director-1, sequencer-1"]);
+            table.trim_fmt().lines().count()
+        };
+        assert_eq!(lines(0), 1);
+        assert!(lines(30) > 1);
+    }
 }
