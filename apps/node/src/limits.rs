@@ -36,6 +36,8 @@ pub struct Tuning {
     pub gateway_budget: usize,
     /// A gateway's limits on connections, requests and watches.
     pub gateway: GatewayLimits,
+    /// True if a gateway refuses anonymous callers while the cluster has no users.
+    pub expects_users: bool,
     /// The sizes and intervals of backups.
     pub backup: plinth_backup::Limits,
     /// Opens the destinations of backups.
@@ -55,6 +57,7 @@ impl Default for Tuning {
             storage: Default::default(),
             gateway_budget: 256 << 20,
             gateway: GatewayLimits::default(),
+            expects_users: false,
             backup: Default::default(),
             destinations: Arc::new(RealDestinations),
         }

@@ -291,6 +291,7 @@ async fn serve(world: World, launch: Launch, host: Host) -> Exit {
                 download_jwks: crate::jwks::download,
                 destinations: tuning.destinations,
                 backup: tuning.backup,
+                expects_users: tuning.expects_users,
                 ..tuning.gateway.apply(config, etcd.is_some())
             };
             let address = host.context().pid().address.clone();

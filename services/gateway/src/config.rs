@@ -74,6 +74,8 @@ pub struct Config {
     pub traces: Option<String>,
     /// Downloads the keys of identity providers. The default always fails.
     pub download_jwks: DownloadJwks,
+    /// True if the node has `--users-file`. The gateway then refuses anonymous callers while the cluster has no users.
+    pub expects_users: bool,
     /// Opens the destinations of backups. The default keeps them in memory.
     pub destinations: Arc<dyn Destinations>,
     /// The sizes and intervals of backups.
@@ -116,6 +118,7 @@ impl Config {
             download_jwks: |_| {
                 Box::pin(async { Err("this gateway has no HTTP client".to_owned()) })
             },
+            expects_users: false,
             destinations: Arc::new(MemoryBucket::default()),
             backup: plinth_backup::Limits::default(),
             deadline,

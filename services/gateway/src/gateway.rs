@@ -53,12 +53,8 @@ impl Gateway {
         let etcd_url = etcd.map(|port| port.url.clone());
         // Both ports serve the same keys, so protecting only one would protect nothing.
         let is_closed = etcd.is_some_and(|port| port.requires_credentials);
-        let gatekeeper = Arc::new(Gatekeeper::start(
-            &context,
-            database.clone(),
-            config.download_jwks,
-            is_closed,
-        ));
+        let gatekeeper =
+            Arc::new(Gatekeeper::start(&context, database.clone(), &config, is_closed));
         let recorder = Arc::new(Recorder::new(context.clone(), &config)?);
         let engine = Engine::start(
             context.clone(),

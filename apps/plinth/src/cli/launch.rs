@@ -254,6 +254,9 @@ pub struct GatewayArgs {
     /// The limits of gateways.
     #[command(flatten)]
     pub limits: GatewayLimitArgs,
+    /// Refuse anonymous callers while the cluster has no users. A node with --users-file passes this to its gateway
+    #[arg(long, hide = true)]
+    pub expects_users: bool,
 }
 
 /// The flags of `plinth foreman`.
@@ -293,8 +296,8 @@ pub struct JoinArgs {
     /// Parameter of a new cluster, such as logs=5; may be repeated. Like --from, it is ignored once the cluster exists
     #[arg(long, value_name = "NAME=VALUE", requires = "join", value_parser = super::configuration::assignment)]
     pub set: Vec<(String, u64)>,
-    /// Users of a new cluster, in the format of `plinth users apply`. Give it to all nodes; it is ignored once the cluster
-    /// exists
+    /// Users of a new cluster, in the format of `plinth users apply`. Give it to all nodes. It changes no existing
+    /// cluster, but the node refuses anonymous callers while that has no users
     #[arg(long, value_name = "FILE", requires = "join")]
     pub users_file: Option<PathBuf>,
     /// Seconds for which the nodes of --join must all be empty before they found a cluster. Members that are not listed

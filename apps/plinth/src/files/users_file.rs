@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, anyhow};
 use plinth_api::users::SetToken;
 use plinth_node::cluster_file::token_hash;
-use plinth_system_config::{Grant, Permission, User, UserError, check_users};
+use plinth_system_config::{ANONYMOUS, Grant, Permission, User, UserError, check_users};
 use plinth_types::{Key, UserName};
 use serde::Deserialize;
 
@@ -91,6 +91,19 @@ pub(crate) fn founding_users(file: Option<&Path>) -> anyhow::Result<BTreeMap<Use
     users(&declarations).with_context(flag)
 }
 
+/// Returns true if `--users-file` has users, and does not let anonymous callers read and write all keys. A file with a
+/// mistake counts too, because that mistake must not open a node.
+pub(crate) fn restricts_access(file: Option<&Path>) -> bool {
+    let Ok(users) = founding_users(file) else { return true };
+
+    let grants_everyone = |permission: Permission| {
+        let grant = Grant { permission, prefix: Key::default() };
+        users.iter().any(|(name, user)| name.as_str() == ANONYMOUS && user.grants.contains(&grant))
+    };
+    let is_open = grants_everyone(Permission::Read) && grants_everyone(Permission::Write);
+    !users.is_empty() && !is_open
+}
+
 /// Refuses `--users-file` for an existing cluster that began without users. Ignoring it would leave that cluster open.
 pub(crate) fn check_founded_with(
     file: Option<&Path>,
@@ -111,6 +124,25 @@ pub(crate) fn check_founded_with(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_file_restricts_access_unless_it_is_empty_or_admits_everyone() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("users.json");
+        assert!(!restricts_access(None));
+        assert!(restricts_access(Some(&file)), "a missing file opens the node");
+
+        for (text, expected) in [
+            ("{}", false),
+            (r#"{"a": {}, "anonymous": {"read": [""], "write": [""]}}"#, false),
+            (r#"{"anonymous": {"read": [""], "write": ["a/"]}}"#, true),
+            (r#"{"a": {"read": [""], "write": [""]}}"#, true),
+            ("", true),
+        ] {
+            std::fs::write(&file, text).unwrap();
+            assert_eq!(restricts_access(Some(&file)), expected, "{text}");
+        }
+    }
 
     #[test]
     fn founding_users_obey_the_rules_of_later_changes() {

@@ -59,7 +59,7 @@ impl JoiningNode {
         );
         Parameters::of_new_cluster().set_initial(&args.join.set).context("--set")?;
 
-        // A node that has its cluster ignores the users, so a mistake in them must not keep it from restarting.
+        // A node that has its cluster does not apply the users, so a mistake in them must not keep it from restarting.
         if !flags.cluster.cluster_file.as_deref().is_some_and(Path::exists) {
             founding_users(args.join.users_file.as_deref())?;
         }

@@ -33,6 +33,7 @@ use super::temporary::refuse_start;
 use crate::cli::{
     ANYWHERE, ClusterArgs, EtcdArgs, ForemanArgs, GatewayLimitArgs, JoinArgs, LogFormat, NodeArgs,
 };
+use crate::files::users_file::restricts_access;
 use crate::output::note;
 
 /// The file in the node's directory with the foreman's last address.
@@ -117,6 +118,7 @@ async fn run_node(mut world: World, launch: Launch, args: NodeArgs) -> Exit {
     // With --one-process, the gateway runs in this world.
     world.tuning.gateway.flags = args.limits.chosen();
     world.tuning.gateway.share_process_with_stores();
+    world.tuning.expects_users = restricts_access(args.join.users_file.as_deref());
     let statics = args.statics.clone().unwrap_or_else(|| {
         default_statics(&launch.cluster, &launch.service, args.coordinator.is_some())
     });
@@ -165,6 +167,7 @@ async fn run(world: World, launch: Launch, args: NodeArgs, statics: Vec<ServiceN
     }
     let cluster = Arc::clone(&launch.cluster);
     let is_one_process = args.one_process;
+    let expects_users = world.tuning.expects_users;
     let lock_patience = Duration::from_secs(args.lock_patience);
     let stop_wait = Duration::from_secs(args.stop_wait.into());
     let kinds = args.foreman.makes.clone().unwrap_or(plinth_foreman::Config::KINDS.to_vec());
@@ -177,6 +180,9 @@ async fn run(world: World, launch: Launch, args: NodeArgs, statics: Vec<ServiceN
     };
     let arguments: Arguments = Box::new(move |order| {
         let mut line = worker_arguments(&args, &cluster, order);
+        if expects_users && order.service.kind() == ServiceKind::Gateway {
+            line.push("--expects-users".into());
+        }
         // Without the copy, the worker reads --tls-dir itself.
         if let Some(Ok(path)) = shared.as_ref().map(|shared| shared.publish()) {
             line.extend(["--tls-inherited".into(), path.into()]);

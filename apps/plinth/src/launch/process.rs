@@ -115,6 +115,7 @@ pub(crate) fn run_gateway(disk: MakeDisk, args: &GatewayArgs) -> ExitCode {
     let threads = Threads::Several(Resources::of(args.service.resources, 1).threads);
     run_with(disk, ServiceKind::Gateway, &args.service, &args.etcd, threads, |mut world, launch| {
         world.tuning.gateway.flags = args.limits.chosen();
+        world.tuning.expects_users = args.expects_users;
         roster::run(world, launch)
     })
 }

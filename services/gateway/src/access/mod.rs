@@ -32,7 +32,11 @@ use rate::RateLimiter;
 use signed_tokens::SignedTokens;
 pub(crate) use viewer::{CallerName, Viewer};
 
-use crate::config::DownloadJwks;
+use crate::config::Config;
+
+/// Why a gateway with [`Config::expects_users`] refuses anonymous callers, and the remedies.
+const USERS_MISSING: &str = "this node runs with --users-file, but its cluster has no users, so it refuses anonymous callers: \
+    add the file's users with `plinth users apply`, or restart the node without the flag to serve everyone";
 
 /// The identity that a request has proved.
 pub(crate) struct Credentials {
@@ -51,6 +55,8 @@ pub(crate) struct Gatekeeper {
     rates: RateLimiter,
     /// True if callers need credentials even while the cluster has no users.
     requires_credentials: bool,
+    /// See [`Config::expects_users`].
+    expects_users: bool,
 }
 
 impl Gatekeeper {
@@ -58,10 +64,14 @@ impl Gatekeeper {
     pub(crate) fn start(
         context: &Context,
         database: Database,
-        download: DownloadJwks,
+        config: &Config,
         requires_credentials: bool,
     ) -> Gatekeeper {
-        let signed = SignedTokens::start(context.scope(), database.layouts(), download);
+        if config.expects_users {
+            warn_while_open(context, &database);
+        }
+
+        let signed = SignedTokens::start(context.scope(), database.layouts(), config.download_jwks);
         let users = Arc::new(Users::new(signed.clone()));
         let runtime = context.runtime().clone();
         context.on_refused_token(move |token| signed.refresh_for(token, runtime.unix_ms()));
@@ -77,6 +87,7 @@ impl Gatekeeper {
             usage,
             rates: RateLimiter::default(),
             requires_credentials,
+            expects_users: config.expects_users,
         }
     }
 
@@ -210,6 +221,9 @@ impl Gatekeeper {
                 (false, false) => {
                     "this cluster has require_credentials=1, as after any gateway has run with --etcd-client-ca"
                 }
+                (false, true) if self.expects_users => {
+                    return Err(Failure::new(ErrorCode::Unauthenticated, USERS_MISSING.to_owned()));
+                }
                 (false, true) => return Ok(Role::Open),
             };
             let detail = format!(
@@ -237,6 +251,25 @@ impl Gatekeeper {
         let known = known.ok().and_then(|known| known.ok()?.clone());
         known.ok_or_else(unknown)
     }
+}
+
+/// Logs a warning each time that the cluster turns out to be open, because nodes without `--users-file` then serve everyone.
+fn warn_while_open(context: &Context, database: &Database) {
+    let mut layouts = database.layouts();
+    drop(context.scope().spawn("expecting users", async move {
+        while layouts.wait_for(|now| now.as_deref().is_some_and(is_open)).await.is_ok() {
+            tracing::warn!("{USERS_MISSING}");
+            if layouts.wait_for(|now| now.as_deref().is_some_and(|it| !is_open(it))).await.is_err()
+            {
+                return;
+            }
+        }
+    }));
+}
+
+/// A cluster that is being restored has no users yet, but is not open.
+fn is_open(topology: &Topology) -> bool {
+    topology.live.recorded.config.is_open() && topology.backups().whole_restore().is_none()
 }
 
 /// Returns the keys that a restore makes unavailable, and fails while the whole cluster is being restored.

@@ -40,7 +40,8 @@ pub(super) async fn status(call: &Call, _: AuthStatusRequest) -> Result<AuthStat
     let server = call.server();
     let topology = server.gateway.gatekeeper().topology(server.gateway.config().deadline).await?;
     let config = &topology.live.recorded.config;
-    let enabled = server.requires_credentials || !config.is_open();
+    let is_closed_here = server.requires_credentials || server.gateway.config().expects_users;
+    let enabled = is_closed_here || !config.is_open();
     Ok(AuthStatusResponse {
         header: call.header(0),
         enabled,

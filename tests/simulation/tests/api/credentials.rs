@@ -88,3 +88,24 @@ fn open_gateways_are_reported_until_the_format_level_closes_them() -> Result<(),
         Ok(())
     })
 }
+
+#[test]
+fn a_node_with_a_users_file_never_serves_a_cluster_as_open() -> Result<(), String> {
+    let mut shape = Shape::default();
+    shape.tuning.expects_users = true;
+    simulate_on(&shape, 1, None, async |bed| {
+        let refusal = bed.anonymous.until(401, READ).await;
+        assert!(refusal.body.contains("plinth users apply"), "{refusal:?}");
+        let refusal = bed.anonymous.etcd().send(ETCD_READ).await;
+        assert!(refusal.body.contains("user name is empty"), "{refusal:?}");
+
+        // The administrator can add users, and their grants then decide.
+        let user = json!({"name": "anonymous", "grants": [{"permission": "read"}]});
+        bed.service.until(200, &format!("POST /v1/users {user}")).await;
+        bed.anonymous.until(200, READ).await;
+
+        bed.service.until(200, "DELETE /v1/users/anonymous").await;
+        bed.anonymous.until_json(READ, |it| it.to_string().contains("--users-file")).await;
+        Ok(())
+    })
+}

@@ -281,7 +281,7 @@ pub(crate) fn simulate_with(
     let switch = Rc::clone(&powered);
     let terminate = Rc::new(Cell::new(false));
     let is_terminated = Rc::clone(&terminate);
-    let is_protected = !shape.protected.is_empty();
+    let is_protected = !shape.protected.is_empty() || shape.tuning.expects_users;
     sim.client("user", async move {
         let (scope, _guard) = Scope::new();
         let [anonymous, service] = [Sender::default(), service].map(|sender| Client {
