@@ -61,6 +61,8 @@ pub struct Config {
     pub coordinator_port: u16,
     /// How long all of them must be empty before a cluster is founded. It must exceed a greeting's timeout of 2 s.
     pub founding_wait: Duration,
+    /// True if `--users-file` restricts access. A founder without it fails if a listed node has it.
+    pub has_users: bool,
     /// Called if this node is the founder.
     pub new_cluster: NewCluster,
     /// Authenticates the greetings.

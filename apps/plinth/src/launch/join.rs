@@ -25,7 +25,7 @@ use crate::cli::{
     ANYWHERE, DISCOVERY_PORT, FOREMAN_PORT, GATEWAY_PORT, JoinArgs, NodeArgs, WORKER_PORTS,
 };
 use crate::connection::bucket::{Source, describe};
-use crate::files::users_file::founding_users;
+use crate::files::users_file::{founding_users, restricts_access};
 
 /// A node with `--join` whose flags are complete and valid.
 pub(super) struct JoiningNode {
@@ -110,6 +110,7 @@ impl JoiningNode {
             lists_only_itself,
             coordinator_port: COORDINATOR_PORT,
             founding_wait: Duration::from_secs(args.join.founding_wait),
+            has_users: restricts_access(args.join.users_file.as_deref()),
             new_cluster: new_cluster(world.runtime, args.join.clone()),
             secrets,
             stop,

@@ -74,6 +74,7 @@ mod tests {
             coordinators: Heard::default(),
             peers: BTreeSet::new(),
             uptime_ms,
+            has_users: false,
         }
     }
 

@@ -46,7 +46,7 @@ pub(super) enum Progress {
     Waiting(String),
     /// This node creates the cluster file, with these initial nodes.
     Founder(Vec<NodeId>),
-    /// Another running node has this node's name, or there is a [`Conflict`].
+    /// Another running node has this node's name, there is a [`Conflict`], or this founder lacks the others' users.
     Refused(Exit),
     Joined,
 }
@@ -58,6 +58,7 @@ pub(super) struct Exchange {
     seeds: Vec<Seed>,
     host: String,
     port: String,
+    has_users: bool,
     started_at: Instant,
     knowledge: Mutex<Knowledge>,
     /// The exit that the first [`Conflict`] demands.
@@ -144,6 +145,7 @@ impl Exchange {
             seeds: seeds.clone(),
             host: host.to_owned(),
             port: port.to_owned(),
+            has_users: config.has_users,
             started_at,
             knowledge: Mutex::new(Knowledge {
                 files,
@@ -245,7 +247,19 @@ impl Exchange {
                 Progress::Waiting("no peer has responded".to_owned())
             });
         }
-        Ok(self.decide(&knowledge)?.map_or_else(Progress::Waiting, Progress::Founder))
+
+        let decision = self.decide(&knowledge)?;
+        if decision.is_ok()
+            && !self.has_users
+            && let Some(other) = knowledge.survey.node_with_users()
+        {
+            // A supervisor must restart this node, whose file may have been updated since it was read.
+            return Ok(Progress::Refused(Exit::failure(format!(
+                "node {} would found a cluster that is open to everyone, but node {other} has users in --users-file; give the same file to all nodes",
+                self.node()
+            ))));
+        }
+        Ok(decision.map_or_else(Progress::Waiting, Progress::Founder))
     }
 
     /// Stores a new cluster's file, unless the decision has changed while the file was prepared.
@@ -525,6 +539,7 @@ impl Exchange {
             coordinators,
             peers: recent.map(|(host, _)| host.clone()).collect(),
             uptime_ms: u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX),
+            has_users: self.has_users,
         })
     }
 

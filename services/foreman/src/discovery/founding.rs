@@ -74,6 +74,7 @@ fn choose_cluster(votes: &BTreeMap<String, Vote>) -> Result<Option<ClusterId>, S
 struct EmptyPeriod {
     node: NodeId,
     incarnation: Incarnation,
+    has_users: bool,
     first: Instant,
     last: Instant,
 }
@@ -165,11 +166,17 @@ impl Survey {
             Ok(EmptyPeriod {
                 node: peer.node.clone(),
                 incarnation: peer.incarnation,
+                has_users: peer.has_users,
                 first,
                 last: now,
             })
         });
         self.seeds.insert(seed.clone(), period);
+    }
+
+    /// Returns an empty listed node whose `--users-file` restricts access.
+    pub(super) fn node_with_users(&self) -> Option<&NodeId> {
+        self.seeds.values().flatten().find(|period| period.has_users).map(|period| &period.node)
     }
 
     /// Returns the initial nodes if this node founds the cluster now, or else the reason to wait. `ignores_silence` is a

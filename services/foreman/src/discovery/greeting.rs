@@ -86,6 +86,9 @@ pub(super) struct Greeting {
     /// How long the process has run. Release 0.3.0 does not send it.
     #[serde(default)]
     pub(super) uptime_ms: u64,
+    /// True if the node's `--users-file` restricts access. Release 0.3.0 does not send it.
+    #[serde(default)]
+    pub(super) has_users: bool,
 }
 
 impl Greeting {

@@ -75,6 +75,8 @@ pub(crate) struct Machines {
     pub(crate) runs_services: bool,
     /// A change applies from a node's next start.
     pub(crate) joining: Joining,
+    /// True if nodes tell each other that they have `--users-file`. A change applies from a node's next start.
+    pub(crate) has_users: bool,
     /// The id in the cluster file.
     pub(crate) file_id: ClusterId,
     /// The exits that no test has taken yet.
@@ -123,6 +125,7 @@ impl Machines {
             sim,
             runs_services,
             joining: Joining::List,
+            has_users: false,
             file_id: ClusterId(1),
             exits,
             disks,
@@ -167,6 +170,7 @@ impl Machines {
             list,
             file_id: (self.joining == Joining::ClusterFile).then_some(self.file_id),
             runs_services: self.runs_services,
+            has_users: self.has_users,
             world: self.world.clone(),
             disk,
             dns: Arc::clone(&self.dns),
@@ -290,6 +294,7 @@ struct NodeRun {
     /// The id in the cluster file, or `None` with `--join`.
     file_id: Option<ClusterId>,
     runs_services: bool,
+    has_users: bool,
     world: Simulation,
     disk: SimulatedDisk,
     dns: Dns,
@@ -340,6 +345,7 @@ impl NodeRun {
             lists_only_itself: false,
             coordinator_port: 4400,
             founding_wait: Duration::from_secs(3),
+            has_users: self.has_users,
             new_cluster: new_cluster(runtime.clone()),
             secrets: self.secrets.clone(),
             stop,
