@@ -86,6 +86,9 @@ pub struct FromBackup {
     /// The shard boundaries that an operator had set in the original. The new cluster begins with them, and keeps them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub boundaries: BTreeSet<Key>,
+    /// True if the backup has users. The cluster file's users are then ignored.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_users: bool,
 }
 
 impl FromBackup {
@@ -169,6 +172,13 @@ impl ClusterFile {
             file.parameters.history_ms = Parameters::of_new_cluster().history_ms;
         }
         Ok((file, unknown))
+    }
+
+    /// Returns the users of the first epoch. A backup with users leaves none: they would replace the backup's at the end of
+    /// the restore, and so bring back revoked tokens. Until then the cluster serves no data.
+    pub(crate) fn first_users(&self) -> BTreeMap<UserName, User> {
+        let are_restored = self.from.as_ref().is_some_and(|from| from.has_users);
+        if are_restored { BTreeMap::new() } else { self.users.clone() }
     }
 
     /// Every coordinator as a target of calls.
@@ -306,6 +316,24 @@ mod tests {
             parameters: Parameters::default(),
             from: None,
             users: BTreeMap::new(),
+        }
+    }
+
+    #[test]
+    fn the_files_users_apply_only_if_the_backup_has_none() {
+        let stored =
+            include_bytes!("../../../libs/system-config/tests/golden/config-level-11.json");
+        let config: plinth_system_config::SystemConfig<ServiceRef> =
+            plinth_system_config::decode_stored(stored).unwrap();
+        let (restore, users) = (config.backups.restore.unwrap(), config.users);
+        let mut cluster = ClusterFile { users: users.clone(), ..file(&[]) };
+        assert!(!cluster.first_users().is_empty());
+
+        for (has_users, expected) in [(false, users), (true, BTreeMap::new())] {
+            let (restore, boundaries) = (restore.clone(), BTreeSet::new());
+            cluster.from = Some(FromBackup { at: None, restore, boundaries, has_users });
+            let (read, _) = ClusterFile::parse(&serde_json::to_string(&cluster).unwrap()).unwrap();
+            assert_eq!(read.first_users(), expected);
         }
     }
 

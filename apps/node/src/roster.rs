@@ -324,6 +324,6 @@ fn director_config(
         most_storages,
         format_level: tuning.first_level,
         restore,
-        users: cluster.users.clone(),
+        users: cluster.first_users(),
     }
 }

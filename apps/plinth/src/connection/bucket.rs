@@ -83,6 +83,7 @@ pub(crate) struct Source {
     pub(crate) plan: RestorePlan,
     parameters: Parameters,
     boundaries: BTreeSet<Key>,
+    has_users: bool,
 }
 
 impl Source {
@@ -111,11 +112,11 @@ impl Source {
             );
             return Ok(None);
         }
-        let (mut plan, original) = with_store(&location, async |store| {
+        let (mut plan, original, has_users) = with_store(&location, async |store| {
             let plan = plan(store, args.timeline.as_deref(), args.at.unwrap_or(At::Latest)).await?;
             // The cluster reads the users last, so find out now whether it can.
-            restored_config(store, &plan.restore).await?;
-            original_config(store, &plan.restore).await.map(|original| (plan, original))
+            let has_users = !restored_config(store, &plan.restore).await?.users.is_empty();
+            original_config(store, &plan.restore).await.map(|original| (plan, original, has_users))
         })?;
         plan.restore.version_floor =
             plan.restore.version_floor.max(Version(args.min_version.unwrap_or(0)));
@@ -124,6 +125,7 @@ impl Source {
             plan,
             parameters: original.parameters,
             boundaries: original.sharding.pinned,
+            has_users,
         }))
     }
 
@@ -145,6 +147,7 @@ impl Source {
             at: self.at.map(|at| at.to_string()),
             restore: self.plan.restore.clone(),
             boundaries: self.boundaries.clone(),
+            has_users: self.has_users,
         });
     }
 }

@@ -68,7 +68,7 @@ pub(crate) fn rebirth(
     let mut shape = Shape {
         nodes,
         coordinators: nodes,
-        from: Some(FromBackup { at: None, restore, boundaries }),
+        from: Some(FromBackup { at: None, restore, boundaries, has_users: false }),
         ..Shape::default()
     };
     if let Some(sync) = scripted_sync {
