@@ -21,7 +21,7 @@ use utoipa_axum::routes;
 use super::Config;
 use super::conflicts::{Conflict, Conflicts};
 use super::files::JoinFiles;
-use super::founding::{Direction, Survey, may_adopt};
+use super::founding::{Direction, OWN_ADDRESSES, Survey, may_adopt};
 use super::greeting::{ClusterDocument, Greeting, Seed};
 use crate::config::ALIVE_LIMIT;
 use crate::directory::DirectoryError;
@@ -303,7 +303,11 @@ impl Exchange {
                 Ok(peer) => {
                     (responded_at, has_warned) = (Instant::now(), false);
                     // A load balancer chooses a node for each connection, and may have led this one back here.
-                    if seed.is_indirect(peer) {
+                    // It looks like this node's own address if this node advertises it, which matters until the founding.
+                    let may_found = seed.is_anonymous()
+                        && peer.node == *self.node()
+                        && peer.cluster().is_none();
+                    if seed.is_indirect(peer) || may_found {
                         client = self.new_client();
                     }
                 }
@@ -385,6 +389,10 @@ impl Exchange {
                     let mut knowledge = self.lock();
                     knowledge.log_once(&problem.detail);
                     knowledge.name_check = Some(Err(problem.detail.clone()));
+                }
+                // A node never refuses its own greeting, so another node has responded at its address.
+                if problem.code == ErrorCode::InvalidRequest && host == self.host {
+                    self.lock().survey.note_shared_host(host);
                 }
                 return Err(format!("refuses this node ({})", problem.detail));
             }
@@ -503,13 +511,21 @@ impl Exchange {
         if let Some(host) = rival {
             return Err(Failure::new(ErrorCode::DuplicateName, already_running(&peer.node, &host)));
         }
+        if peer.host == self.host {
+            knowledge.survey.note_shared_host(&self.host);
+            let detail = format!(
+                "nodes {} and {} both advertise {}; {OWN_ADDRESSES}",
+                own.node, peer.node, self.host
+            );
+            return Err(Failure::new(ErrorCode::InvalidRequest, detail));
+        }
         let is_loopback = |host: &str| {
             host.trim_matches(['[', ']']).parse().ok().map(|ip: IpAddr| ip.is_loopback())
         };
         let is_one_way = is_loopback(&self.host)
             .zip(is_loopback(&peer.host))
             .is_some_and(|(ours, theirs)| ours != theirs);
-        if peer.host == self.host || is_one_way {
+        if is_one_way {
             let detail = format!(
                 "node {} at {} and node {} at {} cannot reach each other; set --advertise",
                 own.node, self.host, peer.node, peer.host

@@ -5,6 +5,7 @@
 //! | A silent node has data. | Every listed host must respond, as the expected node, and be empty. |
 //! | Nodes start at the same time, perhaps with different lists. | All must have the same list, and only the first by name founds. |
 //! | The only entry is a load balancer, which leads each node to itself. | It must name the node, or be that node's own address. |
+//! | The nodes also advertise that balancer as their own address. | A node that has met another one at its own address never founds alone. |
 //! | An unlisted node has data. | Members greet the listed hosts, the founder and the coordinators every second, and the founder waits longer than that. |
 //! | The founder crashes. | The file is durable before it is sent. |
 //! | The founder loses its disk while the file is in flight. | Before the cold start, the file is taken only from responses, which time out within the founder's wait. |
@@ -18,6 +19,9 @@ use plinth_types::{ClusterId, Incarnation, NodeId};
 use tokio::time::Instant;
 
 use super::greeting::{Greeting, Seed};
+
+/// The remedy for nodes that advertise the same address.
+pub(super) const OWN_ADDRESSES: &str = "restart each node with its own address in --advertise, not a load balancer's, and list those addresses in --join";
 
 /// How a greeting arrived.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -85,6 +89,8 @@ pub(super) struct Survey {
     wait: Duration,
     /// True if the list has one entry, which is an address of this node.
     lists_only_itself: bool,
+    /// This node's advertised host, once another node is known to use it too.
+    shared_host: Option<String>,
     /// For each listed host, how long it has been empty, or why it does not count.
     seeds: BTreeMap<Seed, Result<EmptyPeriod, String>>,
     /// The last greeting of a node with a cluster, or else the start.
@@ -109,6 +115,7 @@ impl Survey {
             own,
             wait,
             lists_only_itself,
+            shared_host: None,
             seeds: seeds.collect(),
             quiet_since: now,
             votes,
@@ -133,6 +140,12 @@ impl Survey {
     /// Restarts the wait, because some node has a cluster.
     pub(super) fn note_cluster(&mut self, now: Instant) {
         self.quiet_since = now;
+    }
+
+    /// Records that another node advertises this node's host, or responds there. This lasts until a restart, because a load
+    /// balancer may lead every later greeting back to this node.
+    pub(super) fn note_shared_host(&mut self, host: &str) {
+        self.shared_host = Some(host.to_owned());
     }
 
     /// Records the outcome of greeting a listed host.
@@ -184,6 +197,14 @@ impl Survey {
     pub(super) fn decide(&self, ignores_silence: bool) -> Result<Vec<NodeId>, String> {
         if self.votes.values().any(|vote| matches!(vote, Vote::For(_))) {
             choose_cluster(&self.votes)?;
+        }
+
+        if self.seeds.len() == 1
+            && let Some(host) = &self.shared_host
+        {
+            return Err(format!(
+                "another node also uses this node's address {host}; {OWN_ADDRESSES}"
+            ));
         }
 
         let obstacles = self.seeds.iter().filter_map(|(seed, period)| {

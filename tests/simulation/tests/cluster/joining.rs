@@ -300,6 +300,29 @@ fn a_load_balancer_founds_no_cluster_but_leads_to_one() {
 }
 
 #[test]
+fn nodes_that_advertise_one_load_balancer_found_no_cluster() {
+    let mut machines = Machines::new(11, false);
+    machines.advertise = Some(BALANCER);
+
+    // n1 sees a greeting of n0, which sees only the refusal. Afterwards each is led to itself for longer than the wait.
+    machines.balance(&[1]);
+    (0..2).for_each(|node| machines.start_with(node, node, vec![BALANCER.to_owned()]));
+    machines.pass(6_000);
+    machines.crash(1);
+    machines.balance(&[0]);
+    machines.pass(10_000);
+    assert_eq!(machines.clusters(), [None; 5]);
+
+    // The remedy in the message founds one cluster.
+    machines.advertise = None;
+    (0..2).for_each(|node| machines.start(node, node, 2));
+    machines.update_dns();
+    machines.pass(10_000);
+    let [first, second, ..] = machines.clusters();
+    assert!(first.is_some() && first == second);
+}
+
+#[test]
 fn a_node_joins_through_a_load_balancer_that_first_leads_it_to_itself() {
     let mut machines = Machines::new(7, true);
     machines.start(0, 0, 1);

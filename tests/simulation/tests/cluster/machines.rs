@@ -77,6 +77,8 @@ pub(crate) struct Machines {
     pub(crate) joining: Joining,
     /// True if nodes tell each other that they have `--users-file`. A change applies from a node's next start.
     pub(crate) has_users: bool,
+    /// The host that discovery advertises instead of the machine's. A change applies from a node's next start.
+    pub(crate) advertise: Option<&'static str>,
     /// The id in the cluster file.
     pub(crate) file_id: ClusterId,
     /// The exits that no test has taken yet.
@@ -126,6 +128,7 @@ impl Machines {
             runs_services,
             joining: Joining::List,
             has_users: false,
+            advertise: None,
             file_id: ClusterId(1),
             exits,
             disks,
@@ -171,6 +174,7 @@ impl Machines {
             file_id: (self.joining == Joining::ClusterFile).then_some(self.file_id),
             runs_services: self.runs_services,
             has_users: self.has_users,
+            advertise: self.advertise,
             world: self.world.clone(),
             disk,
             dns: Arc::clone(&self.dns),
@@ -295,6 +299,7 @@ struct NodeRun {
     file_id: Option<ClusterId>,
     runs_services: bool,
     has_users: bool,
+    advertise: Option<&'static str>,
     world: Simulation,
     disk: SimulatedDisk,
     dns: Dns,
@@ -334,7 +339,7 @@ impl NodeRun {
         let options = HostOptions {
             service: self.service("foreman"),
             bind: format!("{machine}:4401"),
-            advertise: None,
+            advertise: self.advertise.map(str::to_owned),
             cluster: None,
             secrets: self.secrets.clone(),
         };
