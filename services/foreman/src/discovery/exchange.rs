@@ -578,7 +578,9 @@ impl Exchange {
 }
 
 fn already_running(node: &NodeId, host: &str) -> String {
-    format!("node {node} is already running at {host}; stop it, or choose another name with --node")
+    format!(
+        "node {node} is already running at {host}. If one data directory is a copy of the other, stop the copy, whichever started first, and run only the original. Otherwise stop that node, or give a new node another name with --node"
+    )
 }
 
 impl From<DirectoryError> for Failure {

@@ -365,6 +365,7 @@ fn a_copy_that_started_while_its_original_was_unreachable_stops_and_stays_refuse
     machines.start_disk(0, machines.copy_disk(0), 0, vec!["n0=m0".to_owned()]);
     let exit = machines.until_exit(0);
     assert!(exit.reason.contains("n0 is already running at m1"), "{exit:?}");
+    assert!(exit.reason.contains("stop the copy"), "{exit:?}");
     machines.pass(5_000);
 }
 
