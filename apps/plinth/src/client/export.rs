@@ -93,13 +93,7 @@ fn run(
         progress.show(None, || format!("exported {totals}"));
         position = cursor.map(|cursor| format!("cursor={cursor}"));
     }
-
-    // An import refuses a file without any bytes, so a blank line stands for no keys. CSV has its header.
-    let mut output = writer.finish().map_err(write_failed)?;
-    if totals.keys == 0 && !is_csv(&name, args) {
-        output.write_all(b"\n").map_err(write_failed)?;
-    }
-    output.finish().map_err(write_failed)?;
+    writer.finish().and_then(Compressor::finish).map_err(write_failed)?;
     destination.commit().map_err(write_failed)?;
     Ok((totals, version, spool.and_then(|spool| ttl_warning(&spool, version))))
 }
@@ -110,20 +104,15 @@ fn new_writer<W: Write>(
     name: &str,
     args: &ExportArgs,
 ) -> io::Result<Writer<Compressor<W>>> {
-    let output = match name.to_ascii_lowercase().strip_suffix(".gz") {
-        Some(_) => Compressor::gzip(output),
-        None => Compressor::Plain(output),
+    let name = name.to_ascii_lowercase();
+    let (name, output) = match name.strip_suffix(".gz") {
+        Some(name) => (name, Compressor::gzip(output)),
+        None => (&*name, Compressor::Plain(output)),
     };
-    if !is_csv(name, args) {
+    if !args.format.map_or(name.ends_with(".csv"), |format| format == ExportFormat::Csv) {
         return Ok(Writer::json_lines(output));
     }
     if args.with_fields { Writer::csv_with_fields(output) } else { Writer::csv(output) }
-}
-
-fn is_csv(name: &str, args: &ExportArgs) -> bool {
-    let name = name.to_ascii_lowercase();
-    let name = name.strip_suffix(".gz").unwrap_or(&name);
-    args.format.map_or(name.ends_with(".csv"), |format| format == ExportFormat::Csv)
 }
 
 /// Returns the query parameters for the keys with a prefix, starting at `from`.

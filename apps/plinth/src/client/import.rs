@@ -44,11 +44,10 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), Stop> {
         return etcd::import_snapshot(args, file);
     }
 
-    // A failed download or a failed command in a pipeline leaves no bytes. An export of no keys has at least a line break.
-    if file.is_empty() && args.format != Some(ImportFormat::Jsonl) {
+    // A failed download leaves no bytes, but so does an export of no keys. Only the name tells them apart.
+    if file.is_empty() && file.is_named_as_snapshot() && args.format.is_none() {
         let message = format!(
-            "{} is empty; check the command that wrote it\nnothing was imported\n\
-             hint: if it is JSON Lines without records, pass --format jsonl",
+            "{} is empty; check the command that wrote it\nnothing was imported",
             file.name
         );
         return Err(Refused::new(FAILURE, message).into());
@@ -296,6 +295,7 @@ impl<'a> Input<'a> {
 
     fn warnings(&self, totals: Totals) -> Vec<String> {
         let (omissions, mut warnings) = (self.reader.omissions(), Vec::new());
+        // A failed command at the start of a pipeline leaves an empty input.
         if self.position == 0 {
             warnings.push(format!("{} has no records", self.name));
         } else if totals.keys == 0 && self.position > self.args.skip {

@@ -42,7 +42,7 @@ impl Shell<'_> {
 
     fn export(&self, arguments: &str) -> anyhow::Result<Vec<Value>> {
         let lines = self.succeeds(&format!("export {arguments}"))?;
-        Ok(lines.trim_end().lines().map(serde_json::from_str).collect::<Result<_, _>>()?)
+        Ok(lines.lines().map(serde_json::from_str).collect::<Result<_, _>>()?)
     }
 
     fn save(&self, name: &str, records: impl IntoIterator<Item = Value>) -> Outcome {
@@ -56,7 +56,7 @@ fn exports_are_consistent_and_imports_reproduce_them() -> Outcome {
     let (data, files) = (tempfile::tempdir()?, tempfile::tempdir()?);
     let cluster = Cluster::start_with(data.path(), &["--no-jaeger"])?;
     let shell = Shell { gateway: cluster.gateway()?, directory: files.path() };
-    an_export_of_no_keys_is_imported_but_an_empty_file_is_not(&shell)?;
+    an_export_of_no_keys_is_imported_but_an_empty_snapshot_is_not(&shell)?;
     bytes_and_leases_survive(&shell)?;
     the_last_record_of_a_key_wins(&shell)?;
     an_export_has_one_version(&shell, &cluster)?;
@@ -66,7 +66,7 @@ fn exports_are_consistent_and_imports_reproduce_them() -> Outcome {
     cluster.stop()
 }
 
-fn an_export_of_no_keys_is_imported_but_an_empty_file_is_not(shell: &Shell<'_>) -> Outcome {
+fn an_export_of_no_keys_is_imported_but_an_empty_snapshot_is_not(shell: &Shell<'_>) -> Outcome {
     for file in ["none", "none.jsonl.gz", "none.csv", "none.csv.gz"] {
         shell.succeeds(&format!("export --output {file}"))?;
         shell.succeeds(&format!("import {file}"))?;
@@ -75,8 +75,7 @@ fn an_export_of_no_keys_is_imported_but_an_empty_file_is_not(shell: &Shell<'_>) 
     fs::write(shell.directory.join("cut.db"), "")?;
     let mut gzip = Command::new("gzip");
     ensure!(gzip.args(["--keep", "cut.db"]).current_dir(shell.directory).status()?.success());
-    // The commands have no standard input.
-    for file in ["cut.db", "cut.db.gz", "-"] {
+    for file in ["cut.db", "cut.db.gz"] {
         shell.fails(&format!("import {file}"), &["is empty", "nothing was imported"])?;
         shell.fails(&format!("import {file} --dry-run"), &["is empty"])?;
         shell.succeeds(&format!("import {file} --format jsonl"))?;

@@ -53,6 +53,11 @@ impl InputFile {
             && plinth_etcd_snapshot::is_snapshot(&start)
     }
 
+    pub(super) fn is_named_as_snapshot(&self) -> bool {
+        let name = self.name.strip_suffix(".gz").unwrap_or(&self.name);
+        [".db", ".snap", ".snapshot"].iter().any(|suffix| name.ends_with(suffix))
+    }
+
     /// Returns true if the file has no bytes, or none after decompression.
     pub(super) fn is_empty(&self) -> bool {
         if !self.is_compressed() {
