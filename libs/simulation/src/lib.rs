@@ -28,7 +28,7 @@ use plinth_runtime::{Random, Runtime};
 use plinth_store::{DiskDelays, SimulatedDisk};
 
 pub use faults::{Faults, When};
-pub use network::{DROP_LARGE, DROP_REPLY, NO_OUTGOING, UNRESPONSIVE};
+pub use network::{DROP_LARGE, DROP_REPLY, NO_INCOMING, NO_OUTGOING, UNRESPONSIVE};
 pub use processor::{MessageCost, Processor};
 pub use trace::{Trace, TraceHash};
 pub use traffic::Traffic;

@@ -27,6 +27,9 @@ pub const UNRESPONSIVE: &str = "network.unresponsive";
 /// The fault point of a process that can be called, but whose connections to other hosts are refused.
 pub const NO_OUTGOING: &str = "network.no_outgoing";
 
+/// The fault point of a process behind a firewall: it can call others, but no request reaches it.
+pub const NO_INCOMING: &str = "network.no_incoming";
+
 /// The fault point of a process behind a wrong MTU: a connection with another host hangs at the first large packet that arrives.
 pub const DROP_LARGE: &str = "network.drop_large";
 /// The most bytes that pass [`DROP_LARGE`] at once.
@@ -245,7 +248,8 @@ impl AsyncRead for TracedStream {
         let before = buffer.filled().len();
         let outcome = ready!(Pin::new(&mut self.inner).poll_read(cx, buffer));
         let is_large = buffer.filled().len() - before > SMALL_PACKET;
-        if is_large && self.is_remote && self.faults.fires(DROP_LARGE) {
+        let is_dropped = is_large && self.is_remote && self.faults.fires(DROP_LARGE);
+        if is_dropped || self.fires(NO_INCOMING) {
             buffer.set_filled(before);
             self.is_stuck = true;
             return Poll::Pending;

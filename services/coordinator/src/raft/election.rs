@@ -23,7 +23,10 @@ use crate::config::{ELECTION, LEADER_LEASE, QUORUM_PATIENCE, RAFT_CALL_LIMIT};
 
 /// How long a member refuses pre-votes after it has voted.
 const CANDIDATE_LEAD: Duration = Duration::from_millis(50);
-/// How long a member whose pre-votes have been failing lets the others stand first.
+/// A pre-vote that takes this long and fails shows that the others still had a leader.
+const REFUSAL: Duration = ELECTION[1];
+/// For this long after such a refusal, a member lets the others stand first, by [`OTHERS_LEAD`].
+const REFUSAL_MEMORY: Duration = RAFT_CALL_LIMIT.saturating_mul(2);
 const OTHERS_LEAD: Duration = ELECTION[1].saturating_mul(2);
 /// How often a pre-vote checks whether a leader has got in touch.
 const CONTACT_POLL: Duration = Duration::from_millis(50);
@@ -123,7 +126,7 @@ impl ElectionTimer {
         // The votes that this member has cast, for itself or for others, since it last knew a leader.
         let mut votes: u32 = 0;
         let mut jitter = self.jitter();
-        let mut was_refused = false;
+        let mut refused_at: Option<Instant> = None;
         loop {
             let (state, vote) = {
                 let metrics = metrics.borrow_and_update();
@@ -146,7 +149,6 @@ impl ElectionTimer {
             let patience = lease + jitter * (1 << votes.saturating_sub(1).min(MAX_DOUBLINGS));
             let remaining = patience.saturating_sub(self.contact.silence());
             if !remaining.is_zero() {
-                was_refused = false;
                 if matches!(timeout(remaining, metrics.changed()).await, Ok(Err(_))) {
                     return;
                 }
@@ -155,16 +157,16 @@ impl ElectionTimer {
 
             // A member that has missed a leader which the others still heard is probably unreachable. It has been asking all
             // along, so it would win the next election, and then no node could report to the leader.
-            let pre_vote = timeout(RAFT_CALL_LIMIT, self.pre_vote()).await;
-            let is_running = match pre_vote {
-                Ok(true) if !was_refused => self.stand().await.is_ok(),
-                Ok(true) => {
-                    sleep(OTHERS_LEAD).await;
-                    true
-                }
-                Ok(false) | Err(_) => metrics.has_changed().is_ok(),
+            let began = Instant::now();
+            let is_running = if timeout(RAFT_CALL_LIMIT, self.pre_vote()).await != Ok(true) {
+                refused_at = (began.elapsed() >= REFUSAL).then(Instant::now).or(refused_at);
+                metrics.has_changed().is_ok()
+            } else if refused_at.take().is_some_and(|at| at.elapsed() < REFUSAL_MEMORY) {
+                sleep(OTHERS_LEAD).await;
+                true
+            } else {
+                self.stand().await.is_ok()
             };
-            was_refused = pre_vote.is_err();
             if !is_running {
                 return;
             }

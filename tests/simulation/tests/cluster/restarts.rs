@@ -9,7 +9,7 @@ use plinth_api::coordinator::{RECOVERIES, Recovery};
 use plinth_api::director::LiveLayout;
 use plinth_api::{Endpoint, Nothing};
 use plinth_runtime::Scope;
-use plinth_simulation::{UNRESPONSIVE, When};
+use plinth_simulation::{NO_INCOMING, UNRESPONSIVE, When};
 use plinth_test_simulation::{Fate, Shape, User};
 use plinth_types::{NodeId, ServiceKind, ServiceName, ServiceRef};
 use tokio::time::{Instant, sleep};
@@ -163,7 +163,7 @@ fn leader_that_nobody_can_call_gives_up_the_leadership() {
 
     // Its heartbeats and their responses still arrive, so Raft sees nothing wrong.
     let deaf = format!("coordinator-1@{leader}");
-    testbed.world.faults().switch_on_at(&deaf, UNRESPONSIVE, When::Always);
+    testbed.world.faults().switch_on_at(&deaf, NO_INCOMING, When::Always);
     testbed.pass(Duration::from_secs(12));
     assert_ne!(testbed.leadership(&others[0]).node, leader);
 
