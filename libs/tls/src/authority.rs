@@ -71,7 +71,7 @@ impl Authority {
     /// # Errors
     /// No key can be made.
     pub fn new(cluster: &str, runtime: &Runtime) -> Result<Authority, AuthorityError> {
-        Authority::of(cluster, KeyPair::generate()?, runtime)
+        Authority::of(cluster, new_key()?, runtime)
     }
 
     /// The authority whose key was written down.
@@ -164,11 +164,17 @@ impl Authority {
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = usages;
-        let key = KeyPair::generate()?;
+        let key = new_key()?;
         let issuer = Issuer::from_params(&self.params, &self.key);
         let certificate = params.signed_by(&key, &issuer)?.pem();
         Ok(Issued { certificate, key: key.serialize_pem() })
     }
+}
+
+/// Generates a P-256 key, which is as strong as the connections' key exchange. rcgen's default is P-384, whose handshakes take so
+/// much longer that they keep a small node from starting.
+fn new_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }
 
 fn name(text: &str) -> DistinguishedName {
