@@ -102,6 +102,11 @@ pub(crate) async fn place_leadership(node: &Node, group: &Group) {
             && group.ask_successor(&unfit, checks / PLACEMENT_CHECKS - 1).await
         {
             node.env.context.runtime().mark("coordinator.left_unfit_node");
+
+            // The successor's request for a vote cannot reach this member, so its election fails, and another follows.
+            if !hears_other_nodes(node) {
+                group.contact.abstain();
+            }
         }
     }
 }

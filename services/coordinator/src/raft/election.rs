@@ -44,6 +44,8 @@ struct Contact {
     last: Instant,
     /// The number of a leader's messages that Raft is working on.
     in_progress: usize,
+    /// Until this time, the member does not stand for election.
+    abstains_until: Option<Instant>,
 }
 
 /// Marks a leader's message as in progress until it is dropped.
@@ -53,7 +55,8 @@ impl LeaderContact {
     /// Starts the measurement now.
     #[must_use]
     pub(crate) fn new() -> LeaderContact {
-        LeaderContact(Arc::new(Mutex::new(Contact { last: Instant::now(), in_progress: 0 })))
+        let contact = Contact { last: Instant::now(), in_progress: 0, abstains_until: None };
+        LeaderContact(Arc::new(Mutex::new(contact)))
     }
 
     fn lock(&self) -> MutexGuard<'_, Contact> {
@@ -71,6 +74,15 @@ impl LeaderContact {
     pub(crate) fn receiving(&self) -> Receiving<'_> {
         self.lock().in_progress += 1;
         Receiving(self)
+    }
+
+    /// Keeps this member from standing in the election that follows its own term.
+    pub(crate) fn abstain(&self) {
+        self.lock().abstains_until = Some(Instant::now() + REFUSAL_MEMORY);
+    }
+
+    fn is_abstaining(&self) -> bool {
+        self.lock().abstains_until.is_some_and(|until| Instant::now() < until)
     }
 
     /// Returns the time since the last contact.
@@ -161,7 +173,9 @@ impl ElectionTimer {
             let is_running = if timeout(RAFT_CALL_LIMIT, self.pre_vote()).await != Ok(true) {
                 refused_at = (began.elapsed() >= REFUSAL).then(Instant::now).or(refused_at);
                 metrics.has_changed().is_ok()
-            } else if refused_at.take().is_some_and(|at| at.elapsed() < REFUSAL_MEMORY) {
+            } else if refused_at.take().is_some_and(|at| at.elapsed() < REFUSAL_MEMORY)
+                || self.contact.is_abstaining()
+            {
                 sleep(OTHERS_LEAD).await;
                 true
             } else {

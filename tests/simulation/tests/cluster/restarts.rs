@@ -9,7 +9,7 @@ use plinth_api::coordinator::{RECOVERIES, Recovery};
 use plinth_api::director::LiveLayout;
 use plinth_api::{Endpoint, Nothing};
 use plinth_runtime::Scope;
-use plinth_simulation::{NO_INCOMING, UNRESPONSIVE, When};
+use plinth_simulation::{NO_INCOMING, When};
 use plinth_test_simulation::{Fate, Shape, User};
 use plinth_types::{NodeId, ServiceKind, ServiceName, ServiceRef};
 use tokio::time::{Instant, sleep};
@@ -149,7 +149,8 @@ fn leader_of_five_hands_over_while_a_coordinator_is_missing() {
 
     // The missing coordinator is not on the director's node. It still calls the others, and must not be elected.
     let silent = format!("coordinator-1@{}", testbed.other_than(&leader)[3]);
-    testbed.world.faults().switch_on_at(&silent, UNRESPONSIVE, When::Always);
+    testbed.world.faults().switch_on_at(&silent, NO_INCOMING, When::Always);
+    testbed.pass(Duration::from_secs(3));
 
     let latencies = start_writers(&mut testbed);
     check_restart(&mut testbed, &latencies, &leader);
