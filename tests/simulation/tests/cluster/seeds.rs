@@ -145,7 +145,9 @@ fn a_recovery_without_logs_keeps_what_the_storages_had() {
 
 #[test]
 fn a_lost_configuration_is_restored_while_shards_change() {
-    variant_passes(Variant::LostConfig, 1, &["director.reshapes"]);
+    // Whether a single seed reaches a split depends on its timing.
+    let outcomes = all_well(&campaign().with_variant(Variant::LostConfig), 1..=3);
+    assert!(passed(&outcomes, "director.reshapes") > 0, "never director.reshapes");
 }
 
 #[test]
