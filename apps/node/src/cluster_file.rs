@@ -171,6 +171,9 @@ impl ClusterFile {
         if written["parameters"].get("history_ms").is_none() {
             file.parameters.history_ms = Parameters::of_new_cluster().history_ms;
         }
+        if written["parameters"].get("majority_commit").is_none() {
+            file.parameters.majority_commit = Parameters::of_new_cluster().majority_commit;
+        }
         Ok((file, unknown))
     }
 

@@ -70,6 +70,9 @@ pub struct Assignment {
     /// Whether values of more than 100,000 bytes are accepted.
     #[serde(default)]
     pub large_values: bool,
+    /// Whether commits and read versions wait for a majority of each tag's logs, and not for all logs.
+    #[serde(default)]
+    pub majority: bool,
 }
 
 /// Opens the proxy to clients.

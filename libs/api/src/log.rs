@@ -51,6 +51,9 @@ pub struct LockAnswer {
     /// acknowledged batches may have been in it.
     #[serde(default)]
     pub torn_end: bool,
+    /// True if the log's process has not joined an epoch yet. Its disk may have lost something while it was down.
+    #[serde(default)]
+    pub restarted: bool,
 }
 
 /// The part of a tag that a log holds.
@@ -101,6 +104,54 @@ pub struct Assignment {
     /// The tags that begin with this epoch. No log has anything of them to copy.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub new_tags: Vec<Tag>,
+    /// True if the epoch commits on a majority of each tag's logs, so that this log may fall behind.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub majority: bool,
+    /// If present, the log joins the epoch at once and then catches up from `sources`, instead of copying first. It keeps its
+    /// data of these tags, and discards the rest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keeps: Option<Vec<Tag>>,
+    /// The logs to catch up from, in order of preference.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub sources: Vec<CatchUpSource>,
+}
+
+/// A log from which another one can catch up.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct CatchUpSource {
+    /// The log's process.
+    pub pid: Pid,
+    /// The tags that it can supply.
+    pub tags: Vec<Tag>,
+    /// True if the recovery has locked it as a log of the previous layout. It then supplies data up to the recovery version,
+    /// whether or not it joins the epoch.
+    pub is_survivor: bool,
+}
+
+/// Asks another log for the entries that the caller lacks.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct CatchUpRequest {
+    /// The caller's generation.
+    pub generation: Generation,
+    /// The tags whose mutations the caller needs.
+    pub tags: Vec<Tag>,
+    /// The caller's newest version.
+    pub after: Version,
+    /// True if the director has named the called log as a survivor. Any other must have joined the generation.
+    pub is_survivor: bool,
+}
+
+/// The next entries for a log that is catching up.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct CatchUpPage {
+    /// The entries that have mutations of the requested tags, with only those mutations.
+    pub entries: Vec<Entry>,
+    /// The version of a batch up to which `entries` is complete. It is not above `after` if the log has nothing newer.
+    pub end: Version,
+    /// The newest known committed version.
+    pub known_committed: Version,
+    /// The requested tags. `entries` may lack what is popped.
+    pub tags: Vec<TagExtent>,
 }
 
 /// The members of a tag's team.
@@ -429,6 +480,8 @@ pub const SHARED_PULL: Endpoint<SharedPull, SharedPullAnswer> =
 /// `POST /v1/shared_pops`. Needs format level 11.
 pub const SHARED_POP: Endpoint<SharedPop, SharedPopAnswer> =
     Endpoint::linked_post("/v1/shared_pops");
+/// `POST /v1/catch_up`. Needs format level 20.
+pub const CATCH_UP: Endpoint<CatchUpRequest, CatchUpPage> = Endpoint::linked_post("/v1/catch_up");
 /// `POST /v1/pops`.
 pub const POP: Endpoint<PopRequest, Nothing> = Endpoint::linked_post("/v1/pops");
 /// `GET /v1/confirmation`.

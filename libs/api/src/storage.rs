@@ -108,6 +108,9 @@ pub struct Assignment {
     /// The limits of the storage's history on disk.
     #[serde(default)]
     pub history: HistoryLimits,
+    /// True if the epoch commits on a majority of each tag's logs, so that any one of them may fall behind.
+    #[serde(default)]
+    pub majority: bool,
 }
 
 /// Bounds of a storage's history on disk. The default keeps none.

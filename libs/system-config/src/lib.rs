@@ -58,6 +58,7 @@ pub use model::config::{
 };
 pub use model::directory::{Directory, UnknownPid};
 pub use model::issuers::{Issuer, JwksSource};
+pub use model::log_quorums::LogQuorums;
 pub use model::members::names_of;
 pub use model::nodes::NodeState;
 pub use model::parameters::{Applied, Parameter, ParameterError};

@@ -25,6 +25,9 @@ pub enum Problem {
     /// This release can't write the level.
     #[error("format_level is {0}, and this release writes up to {FORMAT_LEVEL}")]
     FormatLevel(u32),
+    /// One disk could hold a majority of a tag's logs.
+    #[error("commits wait for a majority, but two logs of tag {0} are on one node")]
+    LogsShareNode(Tag),
     /// There is nobody to hold the epoch.
     #[error("there is no coordinator")]
     NoCoordinator,
@@ -460,6 +463,10 @@ fn tag_problems(layout: &Layout<ServiceRef>, used: &[Tag], problems: &mut Vec<Pr
         problems.extend(replacement_problems(team));
         if layout.logs_of(tag).next().is_none() {
             problems.push(Problem::NoLog(tag));
+        }
+        let mut nodes = BTreeSet::new();
+        if layout.majority && !layout.logs_of(tag).all(|log| nodes.insert(&log.service.node)) {
+            problems.push(Problem::LogsShareNode(tag));
         }
     }
     problems.extend(used.iter().filter(|tag| !tags.contains(tag)).copied().map(Problem::NoTeam));

@@ -357,6 +357,7 @@ impl World {
             commit_proxies: vec![up()],
             resolvers: vec![ResolverEntry { service: up(), range: KeyRange::all() }],
             logs: vec![],
+            majority: false,
             storage_teams: teams,
         };
         let config = SystemConfig {

@@ -203,6 +203,7 @@ fn layout(
                 tags: held.tags.iter().copied().filter(|tag| tags.contains(tag)).collect(),
             })
             .collect(),
+        majority: false,
         storage_teams: tags.iter().copied().map(team).collect(),
     }
 }

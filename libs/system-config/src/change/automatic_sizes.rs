@@ -85,6 +85,7 @@ impl Parameters {
             automatic_commit_proxies: 1,
             automatic_config_team: 1,
             automatic_replication: 1,
+            majority_commit: 1,
             // Every five minutes, Kubernetes compacts to the revision of five minutes before. Any gateway may open
             // etcd's port later, so this does not depend on how the cluster is started.
             history_ms: 600_000,
@@ -127,10 +128,10 @@ impl Parameters {
         next
     }
 
-    /// Raises an automatic number of logs to the number of copies.
+    /// Raises an automatic number of logs to the number that should hold each tag.
     pub(crate) fn cover_replication(&mut self) {
         if self.automatic_logs != 0 {
-            self.logs = self.logs.max(self.replication);
+            self.logs = self.logs.max(self.wanted_log_copies());
         }
     }
 

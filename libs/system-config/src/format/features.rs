@@ -105,6 +105,8 @@ features! {
     RequiredCredentials = 18, "client certificates that protect all gateways";
     /// A new user has a salt, which tells its leases and idempotency keys from those of a removed user with the same name.
     SaltedUsers = 18, "users who inherit nothing from a removed namesake";
+    /// A layout can commit on a majority of each tag's logs, and logs catch up with each other.
+    MajorityCommit = 19, "commits on a majority of the logs";
 }
 
 /// The cluster's format level is too low for a feature.

@@ -8,7 +8,7 @@ use plinth_types::UserName;
 use serde_json::{Map, Value};
 
 /// The newest level of the written form that this release reads and writes.
-pub const FORMAT_LEVEL: u32 = 18;
+pub const FORMAT_LEVEL: u32 = 19;
 
 /// JSON pointers to the fields that level 12 added. Each is left out while it has its default.
 const LEVEL_12_FIELDS: &[&str] = &[
@@ -44,6 +44,7 @@ const STEPS: [Step; FORMAT_LEVEL as usize] = [
     Step { up: written_the_same, down: from_16_to_15 },
     Step { up: written_the_same, down: from_17_to_16 },
     Step { up: written_the_same, down: from_18_to_17 },
+    Step { up: written_the_same, down: from_20_to_19 },
 ];
 
 /// Why a body can't be brought from one level to the next.
@@ -283,6 +284,14 @@ fn from_18_to_17(config: &mut Map<String, Value>) -> Result<(), String> {
         Some(_) => Err(format!("level 17 cannot store {name}: run `plinth config raise` first")),
         None => Ok(()),
     }
+}
+
+fn from_20_to_19(config: &mut Map<String, Value>) -> Result<(), String> {
+    let has = |part: &str, name: &str| config.get(part).and_then(|it| it.get(name)).is_some();
+    if has("parameters", "majority_commit") || has("layout", "majority") {
+        return Err("level 19 cannot store majority_commit: run `plinth config raise` first".into());
+    }
+    Ok(())
 }
 
 /// Spelled out, as are the default policies of level 1.

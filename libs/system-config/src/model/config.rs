@@ -205,6 +205,10 @@ pub struct Parameters {
     /// keeps this at 1. Left out if 0. Applied live.
     #[serde(skip_serializing_if = "is_zero")]
     pub require_credentials: u32,
+    /// 1 if a commit waits for a majority of each shard's logs, as in a new cluster; 0 if it waits for all logs. Left out if
+    /// 0. A change begins an epoch.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub majority_commit: u32,
 }
 
 const HISTORY_MS: u64 = 300_000;
@@ -246,6 +250,7 @@ impl Default for Parameters {
             automatic_config_team: 0,
             automatic_replication: 0,
             require_credentials: 0,
+            majority_commit: 0,
         }
     }
 }
@@ -269,6 +274,10 @@ pub struct Layout<S = Service> {
     pub resolvers: Vec<ResolverEntry<S>>,
     /// The logs, which store committed batches in order.
     pub logs: Vec<LogEntry<S>>,
+    /// True if a commit waits for a majority of each tag's logs, which are then on different nodes. Omitted if it waits for
+    /// all logs.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub majority: bool,
     /// The storages that hold the data, in one team for each tag.
     pub storage_teams: Vec<StorageTeam<S>>,
 }

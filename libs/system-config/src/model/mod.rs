@@ -4,6 +4,7 @@ pub(crate) mod backup;
 pub(crate) mod config;
 pub(crate) mod directory;
 pub(crate) mod issuers;
+pub(crate) mod log_quorums;
 pub(crate) mod members;
 pub(crate) mod nodes;
 pub(crate) mod parameters;

@@ -131,6 +131,7 @@ impl Parameters {
             "automatic_config_team" => self.automatic_config_team = count,
             "automatic_replication" => self.automatic_replication = count,
             "require_credentials" => self.require_credentials = count,
+            "majority_commit" => self.majority_commit = count,
             _ => return Err(ParameterError::Unknown { name: name.to_owned() }),
         }
         Ok(())
@@ -138,7 +139,7 @@ impl Parameters {
 
     /// Every parameter by name, in the order of the fields.
     #[must_use]
-    pub fn all(&self) -> [Parameter; 23] {
+    pub fn all(&self) -> [Parameter; 24] {
         // Taken apart by name, so that a new field can't be forgotten here.
         let Parameters {
             replication,
@@ -164,6 +165,7 @@ impl Parameters {
             automatic_config_team,
             automatic_replication,
             require_credentials,
+            majority_commit,
         } = *self;
         [
             new_epoch("replication", replication.into(), 1, 5),
@@ -194,6 +196,7 @@ impl Parameters {
             live("automatic_config_team", automatic_config_team.into(), 0, 1),
             live("automatic_replication", automatic_replication.into(), 0, 1),
             live("require_credentials", require_credentials.into(), 0, 1),
+            new_epoch("majority_commit", majority_commit.into(), 0, 1),
         ]
     }
 

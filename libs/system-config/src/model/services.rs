@@ -29,6 +29,7 @@ impl<S> Layout<S> {
             epoch: self.epoch,
             recovery_version: self.recovery_version,
             first_version: self.first_version,
+            majority: self.majority,
             director: name(&self.director)?,
             sequencer: name(&self.sequencer)?,
             commit_proxies: self.commit_proxies.iter().map(&mut name).collect::<Result<_, E>>()?,

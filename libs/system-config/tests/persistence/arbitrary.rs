@@ -117,6 +117,7 @@ fn layouts() -> impl Strategy<Value = Layout<ServiceRef>> {
                     commit_proxies,
                     resolvers,
                     logs,
+                    majority: false,
                     storage_teams: teams,
                 }
             },

@@ -92,6 +92,7 @@ pub(crate) fn recorded(epoch: u64, config_version: u64) -> Recorded {
                     tags: vec![Tag(0), Tag(1)],
                 })
                 .collect(),
+            majority: false,
             storage_teams: vec![team(0), team(1)],
         },
         shards: ShardMap::initial().summary(),

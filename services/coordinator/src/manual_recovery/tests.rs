@@ -53,6 +53,7 @@ fn recorded(epoch: u64, config_version: u64, team: &[u128]) -> Recorded {
                 range: KeyRange::all(),
             }],
             logs: vec![],
+            majority: false,
             storage_teams: teams.to_vec(),
         },
         shards: ShardMap::initial().summary(),

@@ -69,6 +69,7 @@ fn recorded(epoch: u64, config_version: u64) -> Recorded {
                 range: KeyRange::all(),
             }],
             logs: vec![],
+            majority: false,
             storage_teams: vec![],
         },
         shards: ShardMap(vec![]).summary(),

@@ -502,6 +502,7 @@ pub(crate) fn configuration(holding: &CoordinatedState, epoch: Epoch) -> Recorde
                 range: KeyRange::all(),
             }],
             logs: vec![],
+            majority: false,
             storage_teams: vec![StorageTeam {
                 tag: Tag::SYSTEM,
                 members: (1..=3)

@@ -71,6 +71,7 @@ fn recorded(now: &[u64], next: &[u64]) -> Recorded {
                 range: KeyRange::all(),
             }],
             logs: vec![],
+            majority: false,
             storage_teams: vec![],
         },
         shards: ShardMap(vec![]).summary(),

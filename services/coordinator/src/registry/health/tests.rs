@@ -64,6 +64,7 @@ fn config() -> SystemConfig<ServiceRef> {
                 range: KeyRange::all(),
             }],
             logs: (1..=3).map(log).collect(),
+            majority: false,
             storage_teams: [Tag::SYSTEM, Tag(1)]
                 .map(|tag| StorageTeam { tag, members: members(), joining: vec![] })
                 .to_vec(),
