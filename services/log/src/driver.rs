@@ -2,6 +2,7 @@
 //! one order. One write is under way at a time; whatever comes meanwhile goes into the next one.
 
 mod assignment;
+mod catch_up;
 mod compaction;
 mod pulls;
 mod shared_pulls;
@@ -15,9 +16,9 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use plinth_api::log::{
-    Assignment, Entry, KeepRequest, Kept, LockAnswer, LockRequest, PopRequest, ProbeAnswer,
-    ProbeRequest, PullAnswer, PullQuery, PushAnswer, SharedPop, SharedPopAnswer, SharedPull,
-    SharedPullAnswer, Status, SyncTimes,
+    Assignment, CatchUpPage, CatchUpRequest, Entry, KeepRequest, Kept, LockAnswer, LockRequest,
+    PopRequest, ProbeAnswer, ProbeRequest, PullAnswer, PullQuery, PushAnswer, SharedPop,
+    SharedPopAnswer, SharedPull, SharedPullAnswer, Status, SyncTimes,
 };
 use plinth_api::{ErrorCode, Nothing, Problem};
 use plinth_service::{Context, Exit};
@@ -29,6 +30,7 @@ use tokio::time::Instant;
 use tracing::Span;
 
 use self::assignment::Copying;
+use self::catch_up::{CatchingUp, PageRead};
 use self::compaction::Compacting;
 use self::pulls::{DiskRead, WaitingPull};
 use self::shared_pulls::WaitingSharedPull;
@@ -54,6 +56,7 @@ pub(crate) enum Command {
     Pull(PullQuery, Reply<PullAnswer>),
     SharedPull(SharedPull, Reply<SharedPullAnswer>),
     SharedPop(SharedPop, Reply<SharedPopAnswer>),
+    CatchUp(CatchUpRequest, Reply<CatchUpPage>),
     Pop(PopRequest, Reply<Nothing>),
     Confirm(Epoch, Reply<Nothing>),
     Keep(Box<KeepRequest>, Reply<Nothing>),
@@ -79,6 +82,7 @@ impl Command {
             Command::Pull(_, reply) => answer(reply, Err(refusal.clone())),
             Command::SharedPull(_, reply) => answer(reply, Err(refusal.clone())),
             Command::SharedPop(_, reply) => answer(reply, Err(refusal.clone())),
+            Command::CatchUp(_, reply) => answer(reply, Err(refusal.clone())),
             Command::Probe(_, reply) => answer(reply, Err(refusal.clone())),
             Command::Status(reply) => answer(reply, Err(refusal.clone())),
         }
@@ -123,6 +127,10 @@ pub(crate) struct Driver {
     pulls: Vec<WaitingPull>,
     shared_pulls: Vec<WaitingSharedPull>,
     disk_reads: FuturesUnordered<BoxFuture<'static, DiskRead>>,
+    /// The newest version that the waiting pulls were offered.
+    offered: Version,
+    catching_up: CatchingUp,
+    page_reads: FuturesUnordered<BoxFuture<'static, PageRead>>,
     /// By the sequence of the rows that must be written before.
     promises: VecDeque<(u64, Promise)>,
     written: u64,
@@ -171,6 +179,9 @@ impl Driver {
             full: false,
             recent_sync_ms: VecDeque::new(),
             disk_reads: FuturesUnordered::new(),
+            offered: Version::ZERO,
+            catching_up: CatchingUp::default(),
+            page_reads: FuturesUnordered::new(),
             damage: None,
             refused: None,
             fsync_seconds,
@@ -199,6 +210,10 @@ impl Driver {
             if let Err(exit) = self.begin_write() {
                 return Ok(exit);
             }
+            if self.offered != self.machine.readable() {
+                self.wake_pulls();
+            }
+            self.begin_catch_up_if_needed();
             self.begin_compaction_if_needed();
             let compacting = self.compacting.as_mut().filter(|it| it.sequence <= self.written);
             let shared = self.shared_pulls.iter().map(|pull| pull.deadline);
@@ -212,6 +227,8 @@ impl Driver {
                 }
                 copied = wait_for(self.copying.as_mut().map(|copying| &mut copying.step)) => self.copied(copied),
                 Some(read) = self.disk_reads.next() => self.resume_pull(read),
+                step = wait_for(self.catching_up.step.as_mut()) => self.continue_catch_up(step),
+                Some(read) = self.page_reads.next() => self.finish_page(read),
                 read = wait_for(compacting.map(|it| &mut it.read)) => self.continue_compaction(read),
                 command = commands.recv() => {
                     let Some(command) = command else {
@@ -241,6 +258,7 @@ impl Driver {
                 let accepted = self.machine.pop_all(&request.pops);
                 answer(reply, Ok(SharedPopAnswer { accepted }));
             }
+            Command::CatchUp(request, reply) => self.serve_page(request, reply),
             Command::Pop(request, reply) => {
                 let result = self.machine.pop(&request);
                 answer(reply, result.map(|()| Nothing {}));
@@ -332,6 +350,7 @@ impl Driver {
         if locked == before {
             return;
         }
+        self.catching_up = CatchingUp::default();
         self.context.set_epoch(locked);
         self.context.set_state("locked");
         tracing::info!(epoch = locked.0, end = self.machine.end().0, "locked");
@@ -363,7 +382,10 @@ impl Driver {
                 answer(reply, Ok(PushAnswer { durable: self.machine.durable() }));
             }
             Ok(_) => {
-                self.pushes.entry(version).or_default().push(WaitingPush { reply, epoch, span })
+                // A proxy repeats its newest push for as long as this log is behind.
+                let waiting = self.pushes.entry(version).or_default();
+                waiting.retain(|push| !push.reply.is_closed());
+                waiting.push(WaitingPush { reply, epoch, span });
             }
         }
     }

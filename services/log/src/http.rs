@@ -2,9 +2,9 @@
 
 use axum::extract::State;
 use plinth_api::log::{
-    self, Assignment, ConfirmQuery, Entry, KeepDeltaRequest, KeepRequest, Kept, LockAnswer,
-    LockRequest, PopRequest, ProbeAnswer, ProbeRequest, PullAnswer, PullQuery, PushAnswer,
-    SharedPop, SharedPopAnswer, SharedPull, SharedPullAnswer, Status,
+    self, Assignment, CatchUpPage, CatchUpRequest, ConfirmQuery, Entry, KeepDeltaRequest,
+    KeepRequest, Kept, LockAnswer, LockRequest, PopRequest, ProbeAnswer, ProbeRequest, PullAnswer,
+    PullQuery, PushAnswer, SharedPop, SharedPopAnswer, SharedPull, SharedPullAnswer, Status,
 };
 use plinth_api::{ErrorCode, Nothing};
 use plinth_service::{Answer, FENCED, Fails as _, Json, Mailbox, Query, Routes, SharedRoutes};
@@ -38,6 +38,7 @@ fn routes() -> Routes<Handle> {
         .service(
             routes!(shared_pull).fails(FENCED).fails(&[ErrorCode::Overloaded, ErrorCode::Damaged]),
         )
+        .service(routes!(catch_up).fails(FENCED).fails(&[ErrorCode::NotFound, ErrorCode::Damaged]))
         .service(routes!(shared_pop).fails(FENCED).fails(&[ErrorCode::Damaged]))
         .service(routes!(pop).fails(FENCED).fails(&[ErrorCode::NotFound, ErrorCode::Damaged]))
         .service(routes!(confirm).fails(FENCED).fails(&[ErrorCode::Damaged]))
@@ -51,6 +52,7 @@ fn routes() -> Routes<Handle> {
         .linked(&log::PUSH, |handle, entry| push(State(handle), Json(entry)))
         .linked(&log::PULL, |handle, query| pull(State(handle), Query(query)))
         .linked(&log::SHARED_PULL, |handle, request| shared_pull(State(handle), Json(request)))
+        .linked(&log::CATCH_UP, |handle, request| catch_up(State(handle), Json(request)))
         .linked(&log::SHARED_POP, |handle, request| shared_pop(State(handle), Json(request)))
         .linked(&log::POP, |handle, request| pop(State(handle), Json(request)))
         .linked(&log::CONFIRM, |handle, query| confirm(State(handle), Query(query)))
@@ -101,6 +103,16 @@ async fn shared_pull(
     Json(request): Json<SharedPull>,
 ) -> Answer<SharedPullAnswer> {
     handle.answer(|reply| Command::SharedPull(request, reply)).await
+}
+
+/// Returns the next entries for another log that has fallen behind.
+#[utoipa::path(post, path = "/v1/catch_up", tag = "log", request_body = CatchUpRequest,
+    responses((status = 200, body = CatchUpPage)))]
+async fn catch_up(
+    State(handle): State<Handle>,
+    Json(request): Json<CatchUpRequest>,
+) -> Answer<CatchUpPage> {
+    handle.answer(|reply| Command::CatchUp(request, reply)).await
 }
 
 /// Applies the pops of several shards together.

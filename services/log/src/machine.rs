@@ -10,6 +10,7 @@
 //! So a storage that stays down costs disk space, and not the log. Compaction limits that
 //! space to the data of the storage's own tags.
 
+mod catch_up;
 mod compaction;
 mod members;
 mod pops;
@@ -31,6 +32,8 @@ use crate::config::Limits;
 use crate::records::{Found, Lock, Row, State, TagRecord};
 use crate::refusal::Refusal;
 
+use self::catch_up::CatchUp;
+pub use self::catch_up::PageSource;
 pub use self::compaction::Compaction;
 pub use self::take_up::{Copied, Holdings, merge_by_version};
 pub use crate::backlog::{Sizes, entry_bytes};
@@ -38,6 +41,9 @@ pub use crate::spilled::{Spilled, SpilledSizes};
 
 /// Entries that a log without tags keeps before it drops them.
 const KEPT_WITHOUT_TAGS: usize = 1_000;
+
+/// The most bytes of entries that wait for a gap to be filled, if this log may fall behind.
+const WAITING_BYTES: u64 = 64 << 20;
 
 /// How an accepted push stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,14 +116,15 @@ pub struct Machine {
     /// Entries up to here that were not dropped are on disk alone.
     spilled: Version,
     spilled_sizes: SpilledSizes,
-    /// Compaction may have deleted or rewritten entries up to here.
+    /// Compaction or catching up may have left out or rewritten entries up to here.
     compacted: Version,
     /// Whether anything was pushed or popped since [`Machine::check_garbage`].
     may_have_garbage: bool,
     /// Nothing up to here is left on disk, as far as is known since the epoch was taken up.
     dropped: Version,
     /// Entries by the version that they wait for.
-    waiting: BTreeMap<Version, Arc<Entry>>,
+    waiting: BTreeMap<Version, Held>,
+    catch_up: CatchUp,
     bytes: u64,
     sizes: Sizes,
     end: Version,
@@ -128,6 +135,8 @@ pub struct Machine {
     config_damage: Option<String>,
     /// Whether it dropped a damaged end when it was opened, and has not taken up an epoch since.
     torn_end: bool,
+    /// Whether this process has joined an epoch.
+    has_joined: bool,
     rows: VecDeque<Row>,
     /// Whether somebody waits for what is queued.
     urgent: bool,
@@ -163,6 +172,8 @@ impl Machine {
             may_have_garbage: false,
             dropped: Version::ZERO,
             waiting: BTreeMap::new(),
+            catch_up: CatchUp::default(),
+            has_joined: false,
             end,
             durable: end,
             known_committed: heard.unwrap_or_default().max(known_committed),
@@ -300,6 +311,7 @@ impl Machine {
                 self.lock = Some(lock);
                 self.open = false;
                 self.waiting.clear();
+                self.catch_up = CatchUp::default();
                 self.queue(Row::Lock(lock));
                 Ok(())
             }
@@ -324,6 +336,7 @@ impl Machine {
             config: self.config.clone(),
             config_damaged: self.config_damage.is_some(),
             torn_end: self.torn_end,
+            restarted: !self.has_joined,
         })
     }
 
@@ -357,7 +370,9 @@ impl Machine {
             };
         }
         let recovery_version = generation.recovery_version;
-        let has_sources = copies_everything(assignment) || !assignment.given_up.is_empty();
+        let has_sources = copies_everything(assignment)
+            || assignment.keeps.is_some()
+            || !assignment.given_up.is_empty();
         if self.end < recovery_version && !has_sources {
             return Err(Refusal::Behind { end: self.end, recovery_version });
         }
@@ -406,7 +421,7 @@ impl Machine {
         if prev < self.end {
             return misfit("another entry follows the one before it");
         }
-        if entry.known_committed > self.durable {
+        if entry.known_committed > self.durable && !self.catch_up.may_lag {
             return misfit("it claims as committed what this log has not acknowledged");
         }
         let is_recorded = self.known_committed >= generation.first_version;
@@ -423,9 +438,7 @@ impl Machine {
             return Err(Refusal::Full { what: "entries that storages have not made durable" });
         }
         self.append(Arc::new(entry));
-        while let Some(next) = self.waiting.remove(&self.end) {
-            self.append(next);
-        }
+        self.append_waiting();
         if self.tags.is_empty() && self.entries.len() >= KEPT_WITHOUT_TAGS {
             // Nobody pulls from here, so nobody pops.
             self.drop_what_is_popped();
@@ -440,7 +453,7 @@ impl Machine {
 
     fn wait_for(&mut self, entry: Entry) -> Result<Pushed, Refusal> {
         if let Some(other) = self.waiting.get(&entry.prev) {
-            return if same(other, &entry) {
+            return if same(&other.entry, &entry) {
                 Ok(Pushed::Waiting)
             } else {
                 let (prev, version) = (entry.prev, entry.version);
@@ -451,11 +464,28 @@ impl Machine {
                 })
             };
         }
-        if self.waiting.len() >= self.limits.waiting_entries {
+
+        // Without the majority, the proxies' own limits bound these bytes, because nothing commits meanwhile.
+        let bytes = || self.waiting.values().map(|held| held.bytes).sum::<u64>();
+        if self.waiting.len() >= self.limits.waiting_entries
+            || (self.catch_up.may_lag && bytes() >= WAITING_BYTES)
+        {
             return Err(Refusal::Full { what: "entries that wait for the one before them" });
         }
-        self.waiting.insert(entry.prev, Arc::new(entry));
+        self.waiting.insert(entry.prev, Held::new(Arc::new(entry)));
         Ok(Pushed::Waiting)
+    }
+
+    /// Appends the waiting entries that follow the end, and drops those that catching up has overtaken.
+    fn append_waiting(&mut self) {
+        while let Some(first) = self.waiting.first_entry()
+            && *first.key() <= self.end
+        {
+            let entry = first.remove().entry;
+            if entry.prev == self.end {
+                self.append(entry);
+            }
+        }
     }
 
     fn append(&mut self, entry: Arc<Entry>) {

@@ -40,6 +40,12 @@ pub enum Refusal {
         /// RV.
         recovery_version: Version,
     },
+    /// The log has nothing new for a storage, but knows that other logs have.
+    #[error("this log ends at {end}, and is catching up with the others")]
+    CatchingUp {
+        /// The newest version that it holds.
+        end: Version,
+    },
     /// Another assignment of the epoch was taken up.
     #[error("epoch {epoch} was assigned to this log with another generation")]
     OtherGeneration {
@@ -107,7 +113,9 @@ impl Refusal {
             Refusal::OtherDirector { .. }
             | Refusal::OtherGeneration { .. }
             | Refusal::OlderConfig { .. } => ErrorCode::Superseded,
-            Refusal::NotOpen { .. } | Refusal::Starting(_) => ErrorCode::NotReady,
+            Refusal::NotOpen { .. } | Refusal::CatchingUp { .. } | Refusal::Starting(_) => {
+                ErrorCode::NotReady
+            }
             Refusal::Misfit { .. } | Refusal::PopAhead { .. } | Refusal::BadConfig(_) => {
                 ErrorCode::InvalidRequest
             }

@@ -9,6 +9,7 @@ use super::{Driver, Promise, Reply, answer};
 use crate::copy::{Copier, Progress};
 use crate::machine::{AssignStep, Copied};
 use crate::records::OnDisk;
+use crate::refusal::Refusal;
 
 /// An assignment that waits for its copies.
 pub(super) struct Copying {
@@ -18,7 +19,8 @@ pub(super) struct Copying {
 }
 
 impl Driver {
-    pub(super) fn assign(&mut self, assignment: Assignment, reply: Reply<Nothing>) {
+    pub(super) fn assign(&mut self, mut assignment: Assignment, reply: Reply<Nothing>) {
+        self.misread(&mut assignment);
         let before = self.machine.locked();
         let step = self.machine.assign(&assignment);
         self.after_fence(before);
@@ -30,6 +32,18 @@ impl Driver {
                 self.take_up(&assignment, Vec::new(), vec![reply]);
             }
             Ok(AssignStep::Copy) => self.begin_copying(assignment, reply),
+        }
+    }
+
+    /// Deliberate faults: a log keeps data that may be void, or discards data that a repeated recovery needs.
+    fn misread(&self, assignment: &mut Assignment) {
+        let (Some(keeps), runtime) = (&mut assignment.keeps, self.context.runtime()) else {
+            return;
+        };
+        if keeps.is_empty() && runtime.fault("log.keeps_void_tail") {
+            keeps.extend(self.machine.holdings().tags);
+        } else if !keeps.is_empty() && runtime.fault("log.clears_before_catching_up") {
+            keeps.clear();
         }
     }
 
@@ -92,6 +106,12 @@ impl Driver {
         self.note_damage(&ready);
         let result = ready.and_then(|()| self.machine.take_up(assignment, copied));
         if result.is_ok() {
+            // Such a push may have been truncated, and the new epoch's versions must not acknowledge it.
+            let locked = assignment.epoch;
+            for push in std::mem::take(&mut self.pushes).into_values().flatten() {
+                answer(push.reply, Err(Refusal::Stale { asked: push.epoch, locked }));
+            }
+
             self.context.set_state("open");
             let generation = assignment.generation;
             tracing::info!(

@@ -38,8 +38,8 @@ pub(super) struct DiskRead {
 #[derive(Default)]
 pub(super) struct Fetched {
     after: Version,
-    through: Version,
-    entries: Vec<Entry>,
+    pub(super) through: Version,
+    pub(super) entries: Vec<Entry>,
     /// The range that a pull or compaction needed beyond that.
     pub(super) miss: Cell<Option<(Version, Version)>>,
 }
@@ -105,7 +105,7 @@ impl Driver {
     pub(super) fn answer_from_memory(&self, query: &PullQuery) -> Option<PullAnswer> {
         let fetched = Fetched::default();
         match self.machine.pull(query, &fetched).ok()? {
-            None => Some(self.machine.nothing_new(query)),
+            None => (!self.redirects_pulls()).then(|| self.machine.nothing_new(query)),
             Some(found) => {
                 (fetched.miss.get().is_none() || found.end > query.after).then_some(found)
             }
@@ -126,6 +126,9 @@ impl Driver {
                 return self.read_from_disk(pull, miss);
             }
             (Ok(Some(found)), miss) if miss.is_none() || found.end > pull.query.after => Ok(found),
+            (Ok(None), _) if self.redirects_pulls() => {
+                Err(Refusal::CatchingUp { end: self.machine.end() })
+            }
             (Ok(None), _) if pull.query.wait_ms == 0 => Ok(self.machine.nothing_new(&pull.query)),
             (Ok(None), _) if !is_full => return self.pulls.push(pull),
             (Ok(_), _) => Err(Refusal::Full { what: "pulls that wait" }),
@@ -171,6 +174,7 @@ impl Driver {
     }
 
     pub(super) fn wake_pulls(&mut self) {
+        self.offered = self.machine.readable();
         for pull in std::mem::take(&mut self.pulls) {
             self.serve(pull, &Fetched::default());
         }

@@ -39,7 +39,10 @@ impl Driver {
         let is_due = |ShardPull { query, is_lazy }: &ShardPull| {
             !(*is_lazy && self.machine.is_quiet(query)) && self.has_news(query)
         };
-        if waiting.deadline <= Instant::now() || waiting.pulls.iter().any(is_due) {
+        if waiting.deadline <= Instant::now()
+            || self.redirects_pulls()
+            || waiting.pulls.iter().any(is_due)
+        {
             answer(waiting.reply, Ok(self.answer_shared(&waiting.pulls)));
         } else if self.shared_pulls.len() < self.limits.pulls {
             self.shared_pulls.push(waiting);

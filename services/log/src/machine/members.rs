@@ -15,7 +15,7 @@ use plinth_system_config::StorageTeam;
 use plinth_types::{StoreId, Tag, Version};
 
 use super::Machine;
-use crate::records::Row;
+use crate::records::{Row, TagRecord};
 
 impl Machine {
     /// Takes the members from the configuration that is kept, if it belongs to the epoch served.
@@ -29,8 +29,14 @@ impl Machine {
         // A retired tag leaves the layout once no storage needs it.
         let teams: BTreeSet<Tag> =
             kept.config.layout.storage_teams.iter().map(|it| it.tag).collect();
+
+        // The layout is recorded, so no recovery needs the tags of earlier ones, and their sources may be gone.
+        let is_catching_up = self.lacks_recovered();
+        let is_obsolete = |tag: &Tag, record: &mut TagRecord| {
+            if record.assigned { !teams.contains(tag) } else { is_catching_up }
+        };
         let mut is_dropped = false;
-        for (tag, _) in self.tags.extract_if(.., |tag, it| it.assigned && !teams.contains(tag)) {
+        for (tag, _) in self.tags.extract_if(.., is_obsolete) {
             self.sizes.forget(tag);
             is_dropped = true;
         }

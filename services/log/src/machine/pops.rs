@@ -11,7 +11,8 @@ impl Machine {
     /// Notes that a member has everything up to a version, and drops what every member has.
     ///
     /// # Errors
-    /// The epoch is not the one served, the tag is not held, or the version is not there yet.
+    /// The epoch is not the one served, the tag is not held, or the version is not there although every commit waits for
+    /// this log.
     pub fn pop(&mut self, request: &PopRequest) -> Result<(), Refusal> {
         if self.note_pop(request)? {
             self.drop_what_is_popped();
@@ -31,9 +32,12 @@ impl Machine {
     /// Returns true if the version that all members have popped has advanced.
     fn note_pop(&mut self, request: &PopRequest) -> Result<bool, Refusal> {
         self.serves(request.epoch)?;
-        if request.version > self.durable {
+        if self.catch_up.may_lag {
+            self.catch_up.note_commit(request.version);
+        } else if request.version > self.durable {
             return Err(Refusal::PopAhead { version: request.version, durable: self.durable });
         }
+
         let record = self.tags.get_mut(&request.tag).ok_or(Refusal::UnknownTag(request.tag))?;
         // A store that is not a recorded member has no say in what may be dropped.
         let Some(popped) = record.members.get_mut(&request.store) else {

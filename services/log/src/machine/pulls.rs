@@ -56,6 +56,15 @@ impl Page<'_> {
 }
 
 impl Machine {
+    /// Returns the newest version that storages get.
+    ///
+    /// With the majority, a batch can commit before this log has synced it, so a slow disk here would delay readers. Storages
+    /// may get it earlier, because they neither show nor flush a batch before they know that it is committed.
+    #[must_use]
+    pub fn readable(&self) -> Version {
+        if self.catch_up.may_lag { self.end } else { self.durable }
+    }
+
     /// Answers a pull, or nothing as long as there is nothing new.
     ///
     /// A puller of a superseded epoch gets nothing above the lowest recovery version of the
@@ -78,7 +87,7 @@ impl Machine {
         if let (Some(newest), Some(limit)) = (generation.as_mut(), limit) {
             newest.recovery_version = limit;
         }
-        let ceiling = limit.map_or(self.durable, |limit| limit.min(self.durable));
+        let ceiling = limit.map_or(self.readable(), |limit| limit.min(self.readable()));
         let known_committed = self.known_committed.min(ceiling);
         if limit.is_none() && query.after >= ceiling && known_committed <= query.known_committed {
             return Ok(None);
@@ -151,7 +160,7 @@ impl Machine {
     pub fn is_quiet(&self, query: &PullQuery) -> bool {
         self.generation().is_some_and(|generation| generation.epoch == query.epoch)
             && self.tags.get(&query.tag).is_some_and(|record| record.popped <= query.after)
-            && self.sizes.next(query.tag, query.after).is_none_or(|next| next > self.durable)
+            && self.sizes.next(query.tag, query.after).is_none_or(|next| next > self.readable())
     }
 
     /// The answer to a pull that has waited in vain.
@@ -160,7 +169,7 @@ impl Machine {
         PullAnswer {
             entries: Vec::new(),
             end: query.after,
-            known_committed: self.known_committed.min(self.durable),
+            known_committed: self.known_committed.min(self.readable()),
             generation: self.generation(),
         }
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use plinth_api::log::{Assignment, Entry, Generation};
 use plinth_types::{Tag, Version};
 
-use super::{AssignStep, Machine, Sizes, entry_bytes};
+use super::{AssignStep, CatchUp, Machine, Sizes, entry_bytes};
 use crate::records::{Row, TagRecord};
 use crate::refusal::Refusal;
 
@@ -79,10 +79,7 @@ impl Machine {
             return Ok(());
         }
         if is_first {
-            self.clear();
-            self.generations.clear();
-            (self.end, self.durable, self.known_committed) = Default::default();
-            self.truncations += 1;
+            self.start_empty();
             self.queue(Row::State(self.state()));
         }
         for entry in entries {
@@ -108,6 +105,28 @@ impl Machine {
             || (self.generations.is_empty() && self.end > Version::ZERO)
     }
 
+    /// Discards the whole history.
+    fn start_empty(&mut self) {
+        self.clear();
+        self.generations.clear();
+        (self.end, self.durable, self.known_committed) = Default::default();
+        self.truncations += 1;
+    }
+
+    /// Keeps only the part of some tags' history that survives the recovery. The log may then end below it.
+    fn keep_prefix(&mut self, tags: &[Tag], recovery_version: Version) {
+        // A log outside the previous layout may hold batches that an earlier recovery has discarded.
+        if tags.is_empty() {
+            self.start_empty();
+        }
+
+        for (tag, _) in self.tags.extract_if(.., |tag, _| !tags.contains(tag)) {
+            self.sizes.forget(tag);
+        }
+        self.truncate(recovery_version);
+        self.end = self.end.min(recovery_version);
+    }
+
     fn clear(&mut self) {
         self.entries.clear();
         (self.spilled, self.spilled_sizes, self.dropped, self.compacted) = Default::default();
@@ -128,17 +147,21 @@ impl Machine {
         }
         let generation = assignment.generation;
         let recovery_version = generation.recovery_version;
-        if continues(&copied) {
+        if let Some(tags) = &assignment.keeps {
+            self.keep_prefix(tags, recovery_version);
+        } else if continues(&copied) {
             self.truncate(recovery_version);
             self.extend(copied, recovery_version);
+            self.end = recovery_version;
         } else {
             if self.is_obsolete(assignment) {
                 self.clear();
             }
             self.truncate(recovery_version);
             self.merge(copied, recovery_version);
+            self.end = recovery_version;
         }
-        self.end = recovery_version;
+
         self.known_committed = self.known_committed.min(recovery_version);
         for extent in &assignment.given_up {
             self.tags.entry(extent.tag).or_default().popped = extent.popped;
@@ -156,12 +179,18 @@ impl Machine {
         }
         self.generations.retain(|old| old.epoch < generation.epoch);
         self.generations.push(generation);
-        self.open = true;
-        if std::mem::take(&mut self.torn_end) {
+        (self.open, self.has_joined) = (true, true);
+        self.catch_up = CatchUp::new(assignment);
+        self.queue_end();
+        Ok(())
+    }
+
+    /// Queues the state with a new end. A torn end is repaired once the log reaches the recovery version.
+    pub(super) fn queue_end(&mut self) {
+        if !self.lacks_recovered() && std::mem::take(&mut self.torn_end) {
             self.queue(Row::Torn(false));
         }
         self.queue(Row::State(self.state()));
-        Ok(())
     }
 
     fn truncate(&mut self, recovery_version: Version) {

@@ -39,6 +39,9 @@ pub(crate) fn assignment(epoch: u64, recovery_version: Version) -> Assignment {
         tags: [Tag::SYSTEM, USER].map(|tag| TagMembers { tag, members: members.clone() }).to_vec(),
         copy: Vec::new(),
         given_up: Vec::new(),
+        majority: false,
+        keeps: None,
+        sources: vec![],
         new_tags: Vec::new(),
     }
 }
