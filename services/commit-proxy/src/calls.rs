@@ -1,11 +1,14 @@
 //! Calls to the peers of an epoch, which all take a repeated request for the same request.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::try_join_all;
+use futures::future::{select_ok, try_join_all};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
 use plinth_api::commit_proxy::{Assignment, Peer};
-use plinth_api::log::{CONFIRM, ConfirmQuery, Entry, PUSH};
+use plinth_api::log::{CONFIRM, ConfirmQuery, PUSH, PushAnswer};
 use plinth_api::resolver::{RESOLVE, Resolution, Verdict};
 use plinth_api::sequencer::{
     COMMIT_VERSION, COMMITTED, CommitVersion, CommitVersionRequest, CommittedRequest, READ_VERSION,
@@ -13,24 +16,30 @@ use plinth_api::sequencer::{
 };
 use plinth_api::{Endpoint, ErrorCode, Target};
 use plinth_service::Peers;
+use plinth_system_config::LogQuorums;
 use plinth_types::{Epoch, Version};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
 use crate::command::{PeerFailure, Work};
+use crate::quorum::Push;
 
 /// The first pause before a request is repeated; doubled each time.
 const PAUSE: Duration = Duration::from_millis(1);
+/// How long a read round waits for the logs that were fastest in the last one, before it asks the others too.
+const CONFIRMATION_DELAY: Duration = Duration::from_millis(2);
 
 /// What a call has brought.
 pub(crate) enum Done {
     Versioned(Work, CommitVersion),
     Resolved(Work, Vec<Vec<Verdict>>),
+    /// One log's durable version after a push.
+    Pushed(Push, Result<Version, PeerFailure>),
     Logged(Work),
     Reported(Work),
-    /// None where the sequencer was not asked.
-    Read(Work, Option<Version>),
+    /// The sequencer's version if it was asked, and the logs that confirmed the epoch if a quorum was enough.
+    Read(Work, Option<Version>, Option<Arc<[usize]>>),
     Failed(Work, PeerFailure),
 }
 
@@ -66,25 +75,17 @@ pub(crate) async fn resolve(
     done(batch, try_join_all(asked).await, Done::Resolved)
 }
 
-/// Pushes to every log, but for the first `skipped`: none outside of a simulation of that fault.
-pub(crate) async fn push(
-    peers: Peers,
-    members: Arc<Assignment>,
-    batch: Work,
-    entries: Vec<Entry>,
-    skipped: usize,
-) -> Done {
-    let caller = Caller::new(&peers, &members);
-    let pushed = members.logs.iter().zip(&entries).skip(skipped).map(async |(log, entry)| {
-        let answer = caller.call(&log.peer, &PUSH, entry).await?;
-        if answer.durable >= entry.version {
-            return Ok(());
+pub(crate) async fn push(peers: Peers, members: Arc<Assignment>, push: Push) -> Done {
+    let (peer, version) = (&members.logs[push.log].peer, push.entry.version);
+    let response = Caller::new(&peers, &members).call(peer, &PUSH, &push.entry).await;
+    let result = response.and_then(|PushAnswer { durable }| {
+        if durable >= version {
+            return Ok(durable);
         }
-        let detail =
-            format!("acknowledged {} while only {} is durable", entry.version, answer.durable);
-        Err(PeerFailure { peer: log.peer.service.clone(), detail, is_superseded: false })
+        let detail = format!("acknowledged {version} while only {durable} is durable");
+        Err(PeerFailure { peer: peer.service.clone(), detail, is_superseded: false })
     });
-    done(batch, try_join_all(pushed).await, |batch, _| Done::Logged(batch))
+    Done::Pushed(push, result)
 }
 
 pub(crate) async fn report(
@@ -98,17 +99,27 @@ pub(crate) async fn report(
     done(batch, result, |batch, _| Done::Reported(batch))
 }
 
-/// Asks every log for its confirmation and, at the same time, the sequencer for the version, unless this is the
+/// The logs that must confirm the epoch for a read version.
+pub(crate) enum Confirmers {
+    All,
+    /// A quorum of one tag. These logs are asked first.
+    Quorum(Arc<LogQuorums>, Arc<[usize]>),
+    /// A deliberate fault: any one log.
+    Any,
+    /// A deliberate fault: no log.
+    Nobody,
+}
+
+/// Asks the logs for their confirmation and, at the same time, the sequencer for the version, unless this is the
 /// epoch's only proxy.
 pub(crate) async fn read_version(
     peers: Peers,
     members: Arc<Assignment>,
     round: Work,
-    confirm: bool,
+    confirmers: Confirmers,
 ) -> Done {
     let caller = Caller::new(&peers, &members);
     let query = ReadVersionQuery { epoch: members.epoch };
-    let question = ConfirmQuery { epoch: members.epoch };
     let version = async {
         if members.is_only_proxy {
             return Ok(None);
@@ -116,11 +127,66 @@ pub(crate) async fn read_version(
         let answer = caller.call(&members.sequencer, &READ_VERSION, &query).await?;
         Ok(Some(answer.version))
     };
-    let logs = members.logs.iter().filter(|_| confirm);
-    let confirmations =
-        try_join_all(logs.map(async |log| caller.call(&log.peer, &CONFIRM, &question).await));
-    let result = futures::try_join!(version, confirmations);
-    done(round, result, |round, (version, _)| Done::Read(round, version))
+
+    let logs = 0..members.logs.len();
+    let ask = |log: usize| caller.confirm(&members.logs[log].peer);
+    let confirmed = async {
+        match confirmers {
+            Confirmers::All => try_join_all(logs.map(ask)).await.map(|_| None),
+            Confirmers::Quorum(quorums, first) => {
+                confirm_by_quorum(&quorums, first, logs.len(), ask).await.map(Some)
+            }
+            Confirmers::Any => select_ok(logs.map(|log| Box::pin(ask(log)))).await.map(|_| None),
+            Confirmers::Nobody => Ok(None),
+        }
+    };
+
+    let result = futures::try_join!(version, confirmed);
+    done(round, result, |round, (version, fastest)| Done::Read(round, version, fastest))
+}
+
+/// Asks the `first` logs, and the others too if one of those fails or is late. Returns the logs that made the quorum.
+async fn confirm_by_quorum<F: Future<Output = Result<(), PeerFailure>>>(
+    quorums: &LogQuorums,
+    first: Arc<[usize]>,
+    logs: usize,
+    ask: impl Fn(usize) -> F,
+) -> Result<Arc<[usize]>, PeerFailure> {
+    let ask = |log: usize| ask(log).map(move |result| (log, result));
+    let mut calls: FuturesUnordered<_> = first.iter().copied().map(&ask).collect();
+    let (mut confirmed, mut failed) = (Vec::new(), Vec::new());
+    let mut has_asked_all = first.len() == logs;
+    let mut late = pin!(sleep(CONFIRMATION_DELAY));
+
+    while !quorums.cover_some_tag(|log| confirmed.contains(&log)) {
+        // One branch is always enabled: without a call in flight or a log to ask, the last failure was returned.
+        let response = tokio::select! {
+            biased;
+            Some(response) = calls.next() => Some(response),
+            () = &mut late, if !has_asked_all => None,
+        };
+        match response {
+            Some((log, Ok(()))) => {
+                confirmed.push(log);
+                continue;
+            }
+            Some((log, Err(failure))) => {
+                failed.push(log);
+                if failure.is_superseded || !quorums.cover_some_tag(|log| !failed.contains(&log)) {
+                    return Err(failure);
+                }
+            }
+            None => {}
+        }
+
+        if !std::mem::replace(&mut has_asked_all, true) {
+            calls.extend((0..logs).filter(|log| !first.contains(log)).map(&ask));
+        }
+    }
+
+    let is_unchanged =
+        confirmed.len() == first.len() && confirmed.iter().all(|it| first.contains(it));
+    Ok(if is_unchanged { first } else { confirmed.into() })
 }
 
 struct Caller<'a> {
@@ -133,6 +199,10 @@ impl<'a> Caller<'a> {
     fn new(peers: &'a Peers, members: &Assignment) -> Caller<'a> {
         let limit = Duration::from_millis(members.peer_timeout_ms);
         Caller { peers, epoch: members.epoch, limit }
+    }
+
+    async fn confirm(&self, log: &Peer) -> Result<(), PeerFailure> {
+        self.call(log, &CONFIRM, &ConfirmQuery { epoch: self.epoch }).await.map(drop)
     }
 
     /// Calls a peer, and again while it is busy or a connection breaks, until its time is over.

@@ -2,6 +2,7 @@
 //! task; what they bring comes back here as an event.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -10,20 +11,22 @@ use futures::stream::FuturesUnordered;
 use plinth_api::commit_proxy::{
     Assignment, Committed, Opening, Rate, RateAnswer, ReadVersion, ReadVersionRequest, Status,
 };
+use plinth_api::log::Entry;
 use plinth_api::sequencer::{CommittedRequest, CommittedVersion};
 use plinth_service::{Context, Exit, Mailbox};
-use plinth_types::Epoch;
+use plinth_types::{Epoch, Version};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use tracing::{Instrument as _, Span};
 
 use crate::Limits;
-use crate::calls::{self, Done};
-use crate::command::{Command, Ticket, Work};
+use crate::calls::{self, Confirmers, Done};
+use crate::command::{Command, PeerFailure, Ticket, Work};
 use crate::commit_waits::CommitWaits;
 use crate::faults;
 use crate::machine::CommitProxy;
 use crate::meters::Meters;
+use crate::quorum::{Push, Quorum};
 use crate::refusal::Refusal;
 use crate::removals;
 use crate::transaction::Transaction;
@@ -74,6 +77,7 @@ pub(crate) async fn drive(
         context,
         meters,
         tickets: 0,
+        quorum: None,
         commits: BTreeMap::new(),
         reads: BTreeMap::new(),
         commit_waits: CommitWaits::default(),
@@ -86,7 +90,9 @@ pub(crate) async fn drive(
     };
     loop {
         let poll_ends = driver.director.as_ref().map(|(_, until)| *until);
-        let tick = driver.machine.next_tick().map(|at| driver.started + at);
+        let retry = driver.quorum.as_ref().and_then(Quorum::next_retry);
+        let tick = driver.machine.next_tick().into_iter().chain(retry).min();
+        let tick = tick.map(|at| driver.started + at);
         let tick = tick.into_iter().chain(poll_ends).min();
         tokio::select! {
             biased;
@@ -113,6 +119,8 @@ struct Driver {
     context: Context,
     meters: Meters,
     tickets: u64,
+    /// The logs of the last epoch that has called any.
+    quorum: Option<Quorum>,
     /// Callers by ticket; the machine answers each once.
     commits: BTreeMap<Ticket, Waiting<Committed>>,
     reads: BTreeMap<Ticket, Waiting<ReadVersion>>,
@@ -135,6 +143,13 @@ impl Driver {
         self.machine.set_time(self.started.elapsed());
         let commands = self.machine.tick();
         self.carry_out(commands);
+
+        let Some(quorum) = &mut self.quorum else { return };
+        let (members, retries) =
+            (Arc::clone(quorum.members()), quorum.retries(self.started.elapsed()));
+        for push in retries {
+            self.start(calls::push(self.peers(), Arc::clone(&members), push));
+        }
     }
 
     fn answer_director(&mut self) {
@@ -219,6 +234,7 @@ impl Driver {
                 faults::on_verdicts(self.context.runtime(), &mut verdicts);
                 self.machine.resolved(batch, &verdicts)
             }
+            Done::Pushed(push, result) => return self.pushed(push, result),
             Done::Logged(batch) => {
                 let commands = self.machine.logged(batch);
                 self.end_span(batch);
@@ -229,13 +245,79 @@ impl Driver {
                 self.end_span(batch);
                 commands
             }
-            Done::Read(round, version) => self.machine.read(round, version),
+            Done::Read(round, version, fastest) => {
+                if let Some((quorum, fastest)) = self.quorum.as_mut().zip(fastest)
+                    && self.machine.is_reading(round)
+                {
+                    quorum.set_fastest(fastest);
+                }
+                self.machine.read(round, version)
+            }
             Done::Failed(work, failure) => self.machine.failed(work, failure),
         };
         self.carry_out(commands);
         self.commit_waits.retry(&mut self.machine);
         if let Some(exit) = &mut self.exit {
-            exit.is_routine = is_superseded;
+            exit.is_routine |= is_superseded;
+        }
+    }
+
+    /// Records a log's response, and continues with the batches that it has committed or doomed.
+    fn pushed(&mut self, push: Push, result: Result<Version, PeerFailure>) {
+        let quorum = self.quorum.as_mut().filter(|it| it.members().epoch == push.entry.epoch);
+        let Some(quorum) = quorum else { return };
+        if let Err((batch, failure)) = quorum.responded(push, result, self.started.elapsed()) {
+            return self.done(Done::Failed(batch, failure));
+        }
+
+        while let Some(batch) = self.quorum.as_mut().and_then(Quorum::pop_committed) {
+            self.done(Done::Logged(batch));
+        }
+    }
+
+    /// Returns the state of the logs of the epoch that is served.
+    fn quorum(&mut self, members: &Arc<Assignment>) -> &mut Quorum {
+        self.quorum.take_if(|quorum| quorum.members().epoch != members.epoch);
+        self.quorum.get_or_insert_with(|| Quorum::new(Arc::clone(members)))
+    }
+
+    fn push(&mut self, batch: Work, members: &Arc<Assignment>, mut entries: Vec<Entry>) {
+        let span = self.span_of(batch);
+        let traceparent = plinth_telemetry::traceparent(&span);
+        for entry in &mut entries {
+            entry.traceparent.clone_from(&traceparent);
+        }
+
+        // A deliberate fault: the batch counts as committed at once.
+        let is_rash = self.context.runtime().fault("commit_proxy.answer_before_logged");
+        if is_rash {
+            self.start(std::future::ready(Done::Logged(batch)));
+        }
+
+        let faults = faults::of_quorum(self.context.runtime());
+        let quorum = self.quorum(members);
+        quorum.faults = faults;
+        let pushes = quorum.push(if is_rash { Work(0) } else { batch }, entries);
+        let in_flight = quorum.bytes_in_flight();
+        self.meters.log_bytes_in_flight(in_flight);
+        for push in pushes {
+            self.start(
+                calls::push(self.peers(), Arc::clone(members), push).instrument(span.clone()),
+            );
+        }
+    }
+
+    fn confirmers(&mut self, members: &Arc<Assignment>) -> Confirmers {
+        let runtime = self.context.runtime();
+        if runtime.fault("commit_proxy.skip_confirmation") {
+            Confirmers::Nobody
+        } else if !members.majority {
+            Confirmers::All
+        } else if runtime.fault("commit_proxy.one_confirmation") {
+            Confirmers::Any
+        } else {
+            let (quorums, fastest) = self.quorum(members).confirmers();
+            Confirmers::Quorum(quorums, fastest)
         }
     }
 
@@ -270,23 +352,7 @@ impl Driver {
                     let call = calls::resolve(self.peers(), members, batch, requests);
                     self.start(call.instrument(span));
                 }
-                Command::Push { batch, members, mut entries } => {
-                    let span = self.span_of(batch);
-                    let traceparent = plinth_telemetry::traceparent(&span);
-                    for entry in &mut entries {
-                        entry.traceparent.clone_from(&traceparent);
-                    }
-                    let faults = self.context.runtime();
-                    let skipped = usize::from(faults.fault("commit_proxy.skip_log"));
-                    let rash = faults.fault("commit_proxy.answer_before_logged");
-                    let call = calls::push(self.peers(), members, batch, entries, skipped);
-                    if rash {
-                        drop(self.context.scope().spawn("push", call));
-                        self.start(std::future::ready(Done::Logged(batch)));
-                    } else {
-                        self.start(call.instrument(span));
-                    }
-                }
+                Command::Push { batch, members, entries } => self.push(batch, &members, entries),
                 Command::Report { batch, members, request } => {
                     let span = self.span_of(batch);
                     let call = calls::report(self.peers(), members, batch, request);
@@ -300,8 +366,8 @@ impl Driver {
                 Command::AskReadVersion { round, tickets, members } => {
                     let spans = tickets.iter().filter_map(|ticket| self.reads.get(ticket));
                     let span = parent(spans.map(|waiting| &waiting.span));
-                    let confirm = !self.context.runtime().fault("commit_proxy.skip_confirmation");
-                    let call = calls::read_version(self.peers(), members, round, confirm);
+                    let confirmers = self.confirmers(&members);
+                    let call = calls::read_version(self.peers(), members, round, confirmers);
                     self.start(call.instrument(span));
                 }
                 Command::AnswerCommit { ticket, result } => {

@@ -8,6 +8,7 @@ use plinth_runtime::Runtime;
 use plinth_types::Mutation;
 
 use crate::command::Command;
+use crate::quorum::QuorumFaults;
 use crate::refusal::Refusal;
 use crate::transaction::Transaction;
 
@@ -27,6 +28,14 @@ pub(crate) fn on_assignment(runtime: &Runtime, assignment: &mut Assignment) {
         assignment.is_only_proxy = !runtime.fault("commit_proxy.as_one_of_several");
     } else {
         assignment.is_only_proxy = runtime.fault("commit_proxy.as_the_only_one");
+    }
+}
+
+pub(crate) fn of_quorum(runtime: &Runtime) -> QuorumFaults {
+    QuorumFaults {
+        skips_first_log: runtime.fault("commit_proxy.skip_log"),
+        counts_one_log: runtime.fault("commit_proxy.counts_one_log"),
+        is_unbounded: runtime.fault("commit_proxy.unbounded_pushes"),
     }
 }
 

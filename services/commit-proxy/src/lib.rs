@@ -37,6 +37,7 @@ mod machine;
 mod meters;
 mod numbering;
 mod pacing;
+mod quorum;
 mod refusal;
 mod removals;
 mod reservations;

@@ -465,6 +465,11 @@ impl CommitProxy {
         self.served.as_ref().is_some_and(|served| served.batches.contains_key(&batch))
     }
 
+    /// Returns true if this round of read versions is in flight.
+    pub(crate) fn is_reading(&self, round: Work) -> bool {
+        self.served.as_ref().and_then(|it| it.round.as_ref()).is_some_and(|it| it.0 == round)
+    }
+
     /// Where it stands.
     #[must_use]
     pub fn status(&self) -> Status {

@@ -10,6 +10,7 @@ pub(crate) struct Meters {
     batches: Counter,
     transactions: Counter,
     rate: Gauge,
+    log_bytes: Gauge,
 }
 
 impl Meters {
@@ -27,12 +28,20 @@ impl Meters {
                 "transactions_limit_per_second",
                 "Commits admitted per second while storages hold them back; -1 otherwise.",
             )?,
+            log_bytes: metrics.gauge(
+                "commit_log_bytes_in_flight",
+                "Bytes that the slowest log had not acknowledged when the last batch was pushed.",
+            )?,
         })
     }
 
     pub(crate) fn rate(&self, per_second: Option<u64>) {
         let limit = per_second.map(|rate| i64::try_from(rate).unwrap_or(i64::MAX));
         self.rate.set(limit.unwrap_or(-1));
+    }
+
+    pub(crate) fn log_bytes_in_flight(&self, bytes: usize) {
+        self.log_bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
     }
 
     pub(crate) fn batch(&self, transactions: usize) {

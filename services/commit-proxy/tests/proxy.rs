@@ -241,6 +241,7 @@ impl World {
             unique_versions: false,
             row_fields: false,
             large_values: false,
+            majority: false,
         };
         let world = World { scope, _end: end, all, second_log, proxy, peers, exit };
         assert_eq!(world.ask(&ASSIGN, &assignment).await, Ok(Nothing {}));

@@ -51,6 +51,7 @@ fn assignment(epoch: Epoch) -> Assignment {
         unique_versions: false,
         row_fields: false,
         large_values: false,
+        majority: false,
     }
 }
 

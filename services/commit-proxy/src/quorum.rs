@@ -1,0 +1,220 @@
+//! Tracks each log's progress, decides which logs get a batch, and finds the batches that are committed. No I/O.
+//!
+//! A batch is committed once a quorum of every tag's logs has synced it, including the tags that it does not write
+//! (invariant 4). A log acknowledges a version only with all earlier ones, so one number per log is enough.
+//!
+//! A log is *skipped* while too much is in flight to it, or after a push to it has failed, unless the quorum needs it. The proxy
+//! then keeps only the newest skipped entry, and pushes it when the log may be able to take it. That entry reveals the gap, which
+//! the log fills from the other logs. A frozen log therefore costs the proxy a bounded amount of memory.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use plinth_api::commit_proxy::Assignment;
+use plinth_api::log::Entry;
+use plinth_system_config::LogQuorums;
+use plinth_types::Version;
+
+use crate::command::{PeerFailure, Work};
+
+/// A log with this many bytes or pushes in flight is skipped.
+const MAX_BYTES: usize = 8 << 20;
+const MAX_PUSHES: usize = 256;
+/// The pause before a log that has failed is tried again.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// An entry on its way to a log.
+#[derive(Debug)]
+pub(crate) struct Push {
+    /// The log's position in the assignment.
+    pub(crate) log: usize,
+    pub(crate) entry: Entry,
+    bytes: usize,
+}
+
+#[derive(Debug, Default)]
+struct LogProgress {
+    /// The log has synced everything up to here.
+    durable: Version,
+    pushes: usize,
+    bytes: usize,
+    /// Set while the log's last response was a failure.
+    retry_at: Option<Duration>,
+    /// The newest entry, if it is neither in flight nor acknowledged.
+    unsent: Option<Entry>,
+}
+
+impl LogProgress {
+    const fn has_capacity(&self) -> bool {
+        self.pushes < MAX_PUSHES && self.bytes < MAX_BYTES
+    }
+
+    /// Returns when the unsent entry may be pushed, unless that depends on a response.
+    fn unsent_due(&self) -> Option<Duration> {
+        self.unsent.as_ref()?;
+        match self.retry_at {
+            Some(at) => (self.pushes == 0).then_some(at),
+            None => self.has_capacity().then_some(Duration::ZERO),
+        }
+    }
+
+    fn begin(&mut self, log: usize, entry: Entry) -> Push {
+        let mutations = entry.messages.iter().flat_map(|message| &message.mutations);
+        let bytes = mutations.map(plinth_types::Mutation::size).sum();
+        self.pushes += 1;
+        self.bytes += bytes;
+        Push { log, entry, bytes }
+    }
+}
+
+/// A batch that is not committed yet.
+#[derive(Debug)]
+struct PendingBatch {
+    batch: Work,
+    /// For each log, true until its first push of the batch has failed. Each push has a time limit, and so has the batch.
+    is_awaited: Vec<bool>,
+}
+
+/// Deliberate faults, which the real runtime never has.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct QuorumFaults {
+    /// The first log gets nothing, and counts as if it had acknowledged.
+    pub(crate) skips_first_log: bool,
+    /// One log's acknowledgement commits a batch.
+    pub(crate) counts_one_log: bool,
+    /// No log is ever skipped.
+    pub(crate) is_unbounded: bool,
+}
+
+/// The state of one epoch's logs, as this proxy sees it.
+#[derive(Debug)]
+pub(crate) struct Quorum {
+    members: Arc<Assignment>,
+    quorums: Arc<LogQuorums>,
+    logs: Vec<LogProgress>,
+    pending: BTreeMap<Version, PendingBatch>,
+    /// The version of the newest batch that was pushed.
+    newest: Version,
+    /// The logs that were first to confirm the epoch for the last read version.
+    fastest: Arc<[usize]>,
+    pub(crate) faults: QuorumFaults,
+}
+
+impl Quorum {
+    pub(crate) fn new(members: Arc<Assignment>) -> Quorum {
+        let tags = members.logs.iter().map(|log| log.tags.as_slice());
+        Quorum {
+            quorums: Arc::new(LogQuorums::new(tags, members.majority)),
+            logs: members.logs.iter().map(|_| LogProgress::default()).collect(),
+            pending: BTreeMap::new(),
+            newest: Version::ZERO,
+            fastest: (0..members.logs.len()).collect(),
+            faults: QuorumFaults::default(),
+            members,
+        }
+    }
+
+    pub(crate) const fn members(&self) -> &Arc<Assignment> {
+        &self.members
+    }
+
+    /// Returns the quorums, and the logs that a read round should ask first.
+    pub(crate) fn confirmers(&self) -> (Arc<LogQuorums>, Arc<[usize]>) {
+        (Arc::clone(&self.quorums), Arc::clone(&self.fastest))
+    }
+
+    pub(crate) fn set_fastest(&mut self, logs: Arc<[usize]>) {
+        self.fastest = logs;
+    }
+
+    /// Returns the bytes in flight to the log that has the most.
+    pub(crate) fn bytes_in_flight(&self) -> usize {
+        self.logs.iter().map(|log| log.bytes).max().unwrap_or(0)
+    }
+
+    /// Takes a batch's entries, one for each log, and returns the pushes to begin.
+    pub(crate) fn push(&mut self, batch: Work, entries: Vec<Entry>) -> Vec<Push> {
+        assert_eq!(entries.len(), self.logs.len(), "a batch has an entry for each log");
+        let Some(version) = entries.first().map(|entry| entry.version) else { return Vec::new() };
+        self.newest = self.newest.max(version);
+
+        let mut is_awaited: Vec<bool> =
+            self.logs.iter().map(|log| log.retry_at.is_none() && log.has_capacity()).collect();
+        if self.faults.is_unbounded || !self.quorums.cover_every_tag(|log| is_awaited[log]) {
+            is_awaited.fill(true);
+        }
+
+        let mut pushes = Vec::with_capacity(entries.len());
+        for ((index, log), entry) in self.logs.iter_mut().enumerate().zip(entries) {
+            if index == 0 && self.faults.skips_first_log {
+                log.durable = version;
+            } else if is_awaited[index] {
+                log.unsent.take_if(|unsent| unsent.version < version);
+                pushes.push(log.begin(index, entry));
+            } else if version == self.newest {
+                log.unsent = Some(entry);
+            }
+        }
+        self.pending.insert(version, PendingBatch { batch, is_awaited });
+        pushes
+    }
+
+    /// Records the result of a push: the log's durable version, or why there is none.
+    ///
+    /// # Errors
+    /// A batch can no longer be committed, so the epoch must end.
+    pub(crate) fn responded(
+        &mut self,
+        push: Push,
+        result: Result<Version, PeerFailure>,
+        now: Duration,
+    ) -> Result<(), (Work, PeerFailure)> {
+        let (log, version) = (&mut self.logs[push.log], push.entry.version);
+        log.pushes -= 1;
+        log.bytes -= push.bytes;
+
+        let failure = match result {
+            Ok(durable) => {
+                (log.durable, log.retry_at) = (log.durable.max(durable), None);
+                log.unsent.take_if(|unsent| unsent.version <= durable);
+                return Ok(());
+            }
+            Err(failure) => failure,
+        };
+        log.retry_at = Some(now + RETRY_PAUSE);
+        if version == self.newest && version > log.durable {
+            log.unsent = Some(push.entry);
+        }
+
+        let Some(pending) = self.pending.get_mut(&version) else { return Ok(()) };
+        pending.is_awaited[push.log] = false;
+        let may_count = |log: usize| pending.is_awaited[log] || self.logs[log].durable >= version;
+        if failure.is_superseded || !self.quorums.cover_every_tag(may_count) {
+            return Err((pending.batch, failure));
+        }
+        Ok(())
+    }
+
+    /// Removes and returns the oldest batch, if it is committed.
+    pub(crate) fn pop_committed(&mut self) -> Option<Work> {
+        let oldest = self.pending.first_entry()?;
+        let has_synced = |log: usize| self.logs[log].durable >= *oldest.key();
+        let is_committed = self.quorums.cover_every_tag(has_synced)
+            || (self.faults.counts_one_log && (0..self.logs.len()).any(has_synced));
+        is_committed.then(|| oldest.remove().batch)
+    }
+
+    /// Returns the time at which [`Quorum::retries`] has something to push.
+    pub(crate) fn next_retry(&self) -> Option<Duration> {
+        self.logs.iter().filter_map(LogProgress::unsent_due).min()
+    }
+
+    /// Returns the pushes that tell skipped logs how far the others are.
+    pub(crate) fn retries(&mut self, now: Duration) -> Vec<Push> {
+        let logs = self.logs.iter_mut().enumerate();
+        let due = logs.filter(|(_, log)| log.unsent_due().is_some_and(|at| at <= now));
+        due.filter_map(|(index, log)| log.unsent.take().map(|entry| log.begin(index, entry)))
+            .collect()
+    }
+}
