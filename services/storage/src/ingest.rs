@@ -10,6 +10,7 @@
 //! Its tag stops there and is reported as lost, so that the director rebuilds the storage. The other tags continue.
 
 mod budgets;
+mod log_choice;
 mod log_client;
 mod shared_calls;
 
@@ -31,7 +32,7 @@ use tokio::time::{Instant, sleep};
 use tracing::span::EnteredSpan;
 
 use self::budgets::Budgets;
-use self::log_client::LogRoute;
+use self::log_choice::{LogChoice, LogRoute};
 use self::shared_calls::SharedCalls;
 use crate::background::{InFlight, Task};
 use crate::command::{NextPull, TaskId};
@@ -168,7 +169,9 @@ impl Ingest {
 
     /// Starts to pull a tag, and to pop it from every log that holds it.
     pub(crate) fn follow(&mut self, shards: &mut Shards, tag: Tag) {
+        let logs_may_lag = shards.orders().logs_may_lag();
         let Some(Shard { stream, pull, .. }) = shards.get_mut(tag) else { return };
+        let awaited = pull.start_awaiting(logs_may_lag);
         let (from, is_shared) = (Pull::position(stream), stream.is_partial());
         let poppable = pull.start_popping(stream.durable().version);
         let (orders, env) = (shards.orders(), Arc::clone(&self.env));
@@ -178,16 +181,27 @@ impl Ingest {
         // they share their pulls.
         let logs = orders.logs();
         let first = env.id.0.checked_rem(logs.len() as u128).unwrap_or(0) as usize;
-        let holders =
-            (first..logs.len()).chain(0..first).filter(|it| logs[*it].tags.contains(&tag));
+        let mut holders: Vec<usize> = (first..logs.len()).chain(0..first).collect();
+        holders.retain(|it| logs[*it].tags.contains(&tag));
+        if logs_may_lag {
+            // With its own log first, a slow node delays only itself.
+            holders.sort_by_key(|it| logs[*it].peer.service.node != env.context.service().node);
+        }
+
         let routes: Vec<_> =
-            holders.map(|it| self.route(it, &logs[it], epoch, is_shared)).collect();
+            holders.into_iter().map(|it| self.route(it, &logs[it], epoch, is_shared)).collect();
         for log in routes.iter().cloned() {
             let pop = log_client::pop(Arc::clone(&env), epoch, tag, log, poppable.clone());
             self.tasks.push(Task::spawn(&env.context, "popping", pop));
         }
         if !routes.is_empty() {
-            let pull = log_client::pull(Arc::clone(&env), epoch, task, routes, from);
+            let pull = log_client::pull(
+                Arc::clone(&env),
+                epoch,
+                task,
+                LogChoice::new(routes, awaited),
+                from,
+            );
             self.tasks.push(Task::spawn(&env.context, "pulling", pull));
         }
     }

@@ -158,7 +158,12 @@ impl Shards {
     /// Keeps a tag pulling until it has reached a version.
     pub(crate) fn want(&mut self, tag: Tag, version: Version) {
         let Some(Shard { stream, pull, .. }) = self.get_mut(tag) else { return };
-        if stream.is_partial() && stream.version() < version && pull.want(version) {
+        if stream.version() >= version {
+            return;
+        }
+
+        pull.await_version(version);
+        if stream.is_partial() && pull.want(version) {
             // Idle shards wake together, because they then share one request to the log.
             self.iter_mut().for_each(|shard| shard.pull.end_idling());
         }

@@ -404,9 +404,9 @@ impl Stream {
     /// Checks a log's answer to a pull after [`Stream::version`].
     ///
     /// # Errors
-    /// The answer comes from a newer epoch, or is impossible.
+    /// The answer comes from another epoch, or is impossible.
     pub fn accept(&self, answer: PullAnswer) -> Result<Accepted, Unusable> {
-        let PullAnswer { mut entries, mut end, known_committed, generation: newest } = answer;
+        let PullAnswer { entries, mut end, known_committed, generation: newest } = answer;
         let after = self.version;
         let Some(generation) = self.generation() else {
             return Err(Unusable::Misfit { version: end, epoch: Epoch::ZERO, after });
@@ -416,9 +416,8 @@ impl Stream {
             return Err(Unusable::Superseded(begun));
         }
         if begun < generation.epoch {
-            // The log has not dropped yet what lies above RV.
-            entries.retain(|entry| entry.version <= generation.recovery_version);
-            end = end.min(generation.recovery_version);
+            // The log may hold void batches, even below RV if it has missed an epoch.
+            return Err(Unusable::Misfit { version: end, epoch: begun, after });
         }
         // No version is between RV and the first one: to be there is to be at RV.
         if end < generation.first_version {

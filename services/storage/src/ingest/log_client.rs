@@ -3,85 +3,33 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_api::log::{POP, PULL, PopRequest, PullAnswer, PullQuery, ShardPull};
-use plinth_api::{CallError, ErrorCode, Target};
-use plinth_service::Context;
+use plinth_api::ErrorCode;
+use plinth_api::log::{PopRequest, PullQuery};
 use plinth_types::{Epoch, Tag, Version};
 use tokio::sync::{oneshot, watch};
 use tokio::time::sleep;
 
-use super::shared_calls::SharedCalls;
+use super::log_choice::{LogChoice, LogRoute};
 use crate::background::backoff;
 use crate::command::{Command, NextPull, PullPosition, TaskId};
 use crate::env::Env;
-use crate::transfer::TransferLimit;
 
 /// An idle tag's pull waits this many times `pull_wait`.
 const LAZY_WAIT_FACTOR: u32 = 4;
 
-/// A log, as one tag calls it.
-#[derive(Clone)]
-pub(super) struct LogRoute {
-    pub(super) target: Target,
-    /// Present if the tag is one of several shards.
-    pub(super) shared: Option<SharedCalls>,
-}
-
-impl LogRoute {
-    async fn pull(
-        &self,
-        context: &Context,
-        mut query: PullQuery,
-        is_lazy: bool,
-        usual: Duration,
-        time_limit: &mut TransferLimit,
-    ) -> Result<PullAnswer, CallError> {
-        // A shared pull always has the usual time limit.
-        let shared = self.shared.as_ref().filter(|_| !time_limit.is_extended());
-        let call = |limit| async move {
-            if let Some(shared) = shared {
-                let part = ShardPull { query: query.clone(), is_lazy };
-                if let Some(answer) = shared.pull(part).await? {
-                    return Ok(answer);
-                }
-                // The waiting is over; this call only fetches the entries or the error.
-                query.wait_ms = 0;
-            }
-            context.peers().call(&self.target, &PULL, &query, Some(query.epoch), limit).await
-        };
-        time_limit.run(usual, call).await
-    }
-
-    async fn pop(
-        &self,
-        context: &Context,
-        request: PopRequest,
-        timeout: Duration,
-    ) -> Result<(), CallError> {
-        if let Some(shared) = &self.shared
-            && shared.pop(request.clone()).await?.is_some()
-        {
-            return Ok(());
-        }
-        let epoch = Some(request.epoch);
-        context.peers().call(&self.target, &POP, &request, epoch, timeout).await.map(drop)
-    }
-}
-
-/// Pulls a tag until the driver stops responding. `logs` are tried in turn, and must not be empty.
+/// Pulls a tag until the driver stops responding. After a failure, the logs are tried in turn.
 pub(super) async fn pull(
     env: Arc<Env>,
     epoch: Epoch,
     task: TaskId,
-    logs: Vec<LogRoute>,
+    mut logs: LogChoice,
     mut from: PullPosition,
 ) {
     let (Env { context, limits, commands, .. }, tag) = (&*env, task.tag);
     let (mut woken, mut failures, mut last_error) = (None, 0, None);
-    // The number of consecutive logs that have dropped the next mutations.
+    // How often a log has reported that it has dropped the next mutations, since the last successful pull.
     let mut dropped = 0;
-    let mut time_limits = vec![TransferLimit::default(); logs.len()];
-    for (index, log) in logs.iter().enumerate().cycle() {
+    loop {
         loop {
             while env.fault("storage.stands_still") {
                 sleep(limits.retry_delay).await;
@@ -93,17 +41,16 @@ pub(super) async fn pull(
             let limit_bytes = pull_bytes(&env).await;
             let query = PullQuery { tag, epoch, after, known_committed, wait_ms, limit_bytes };
             let usual = wait + limits.peer_timeout;
-            let call = log.pull(context, query, is_lazy, usual, &mut time_limits[index]);
+            let call = logs.pull(context, query, is_lazy, usual);
             let Some(answer) = unless_woken(call, woken.take()).await else { continue };
             let answer = match answer {
                 Ok(answer) => answer,
                 Err(error) => {
                     // Only the first round of failures is logged.
                     if failures < logs.len() {
-                        tracing::warn!(log = log.target.address, %tag, %error, "the log can't be pulled from");
+                        tracing::warn!(log = logs.target().address, %tag, %error, "the log can't be pulled from");
                     }
-                    let is_dropped = error.code() == Some(ErrorCode::TransactionTooOld);
-                    dropped = if is_dropped { dropped + 1 } else { 0 };
+                    dropped += usize::from(error.code() == Some(ErrorCode::TransactionTooOld));
                     last_error = Some(error);
                     break;
                 }
@@ -128,6 +75,7 @@ pub(super) async fn pull(
             }
         }
         failures += 1;
+        logs.switch();
         // Each log is tried once before there is a pause.
         if failures >= logs.len() {
             let detail = last_error

@@ -107,6 +107,11 @@ impl Orders {
         self.assignment().map_or(&[], |it| &it.logs)
     }
 
+    /// Returns true if the epoch commits on a majority of the logs.
+    pub(crate) fn logs_may_lag(&self) -> bool {
+        self.assignment().is_some_and(|it| it.majority)
+    }
+
     pub(crate) fn history(&self) -> HistoryLimits {
         self.assignment().map(|it| it.history).unwrap_or_default()
     }

@@ -39,6 +39,8 @@ pub(crate) struct Pull {
     /// The newest version that a request has needed.
     wanted: Version,
     last_read: Option<Instant>,
+    /// Tells the puller which version a request waits for, if its log may be behind.
+    awaited: Option<watch::Sender<Version>>,
     /// The version up to which the poppers let the logs drop the tag.
     poppable: Option<watch::Sender<Version>>,
     /// The reason why neither the logs nor a copy make progress.
@@ -55,6 +57,20 @@ impl Pull {
     /// Opens a channel for new poppers. Earlier poppers exit once they have delivered their last version.
     pub(crate) fn start_popping(&mut self, durable: Version) -> watch::Receiver<Version> {
         self.poppable.insert(watch::Sender::new(durable)).subscribe()
+    }
+
+    /// Opens the channel through which a new puller learns what requests wait for. An epoch in which every log has every
+    /// commit needs none.
+    pub(crate) fn start_awaiting(&mut self, logs_may_lag: bool) -> Option<watch::Sender<Version>> {
+        self.awaited = logs_may_lag.then(|| watch::Sender::new(Version::ZERO));
+        self.awaited.clone()
+    }
+
+    /// Records that a request waits for a version which has not been applied.
+    pub(super) fn await_version(&self, version: Version) {
+        if let Some(awaited) = self.awaited.as_ref().filter(|it| *it.borrow() < version) {
+            awaited.send_replace(version);
+        }
     }
 
     pub(crate) fn pop(&self, version: Version) {

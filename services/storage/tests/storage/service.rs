@@ -141,6 +141,7 @@ pub(crate) fn assignment(generation: Generation, logs: &[&Log]) -> Assignment {
         window_versions: 5_000_000,
         row_headers: true,
         loss_floor: None,
+        majority: false,
         history: HistoryLimits { ms: 300_000, bytes: 1 << 30 },
     }
 }
