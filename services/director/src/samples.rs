@@ -87,6 +87,7 @@ pub(crate) fn recorded() -> Recorded {
                 tags: shards.tags(),
             })
             .collect(),
+        majority: false,
         storage_teams: vec![team(0), team(1)],
     };
     let config = SystemConfig {
@@ -140,5 +141,6 @@ pub(crate) fn lock_answer(store: u128, end: u64, known_committed: u64) -> LockAn
         config: None,
         config_damaged: false,
         torn_end: false,
+        restarted: false,
     }
 }

@@ -267,7 +267,7 @@ fn complete(scene: &Scene, live: &LiveLayout) -> anyhow::Result<()> {
         ensure!(team.members.len() == wanted && nodes.len() == wanted, "members: {team:?}");
         ensure!(team.joining.is_empty(), "somebody is still joining: {team:?}");
         let nodes: BTreeSet<&NodeId> = layout.logs_of(tag).map(|log| &log.service.node).collect();
-        let wanted = usize::try_from(parameters.replication)?;
+        let wanted = usize::try_from(parameters.log_copies())?;
         ensure!(nodes.len() == wanted, "the logs of tag {tag} are on {nodes:?}");
     }
     Ok(())

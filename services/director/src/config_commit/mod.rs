@@ -3,8 +3,8 @@
 //! One after the other, each in this order, and the next one only when the one before is done:
 //!
 //! 1. a compare-and-set at the coordinators, at the next number. Refused means superseded;
-//! 2. every log keeps it durably, and from then on keeps and drops data by its teams. So what the logs
-//!    have dropped by a configuration, they know the configuration of, and a re-founding finds it;
+//! 2. a quorum of every tag's logs keeps it durably, so that a re-founding finds it. If the teams change, every log
+//!    does, and from then on keeps and drops data by them;
 //! 3. it is public: storages are told what it is to them ([`crate::distributor::assignments`]), clients route by it;
 //! 4. one transaction writes the rows of `\xff/system` that differ. It is proved like the epoch's
 //!    first one: durable in a majority of its own config team and of the one before. A storage that just left
@@ -39,7 +39,7 @@ use tracing::Instrument as _;
 
 use self::mark_ready::mark_ready;
 use self::persist::persist;
-use self::record::{keep_at_logs, record};
+use self::record::{keep_change, record};
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::Fatal;
 use crate::epoch::plan::Plan;
@@ -111,7 +111,7 @@ async fn commit(
     if ctx.service.runtime().fault("director.exits_after_recording") {
         return Err(Fatal::new("a deliberate fault after recording a change"));
     }
-    keep_at_logs(ctx, &plan).await?;
+    keep_change(ctx, &before, &plan).await?;
 
     current.send_replace(Arc::clone(&plan));
     ctx.live.amend(&plan.recorded);

@@ -1,5 +1,6 @@
 //! The distributor's task: runs the rounds, and carries out their decisions and the requested changes.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use plinth_api::config_change::ConfigChange;
 use plinth_api::shards::{ChangeShards, SWEEP, SweepRequest};
 use plinth_service::Failure;
 use plinth_system_config::{Recorded, ShardChange};
-use plinth_types::ServiceRef;
+use plinth_types::{ServiceRef, Tag};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -17,8 +18,9 @@ use super::assignments::Acknowledged;
 use super::foremen::Foremen;
 use super::observation::{Observation, Observer, copies};
 use super::resizing::Resizing;
+use super::teams::log_repair::LogTrouble;
 use super::teams::{
-    self, Change, Drain, LogSpread, Relocation, Step, View, balance, cleanup, listing,
+    self, Change, Drain, LogSpread, Relocation, Step, View, balance, cleanup, listing, log_repair,
 };
 use crate::config::{PROBE_LIMIT, REPLICATION_PERIOD, REPLICATION_PERIOD_BUSY};
 use crate::config_commit::requests::carry_out;
@@ -36,6 +38,8 @@ struct Distributor {
     resizing: Resizing,
     log_spread: LogSpread,
     drain: Drain,
+    /// The stuck logs whose nodes have been excluded for it.
+    stuck_logs: BTreeSet<ServiceRef>,
 }
 
 /// When the next round begins.
@@ -63,6 +67,7 @@ pub(crate) fn start(
         resizing: Resizing::default(),
         log_spread: LogSpread::default(),
         drain: Drain::default(),
+        stuck_logs: BTreeSet::new(),
     };
     let task = async move {
         let Err(fatal) = distributor.run().await;
@@ -101,8 +106,15 @@ impl Distributor {
     async fn round(&mut self) -> Result<NextRound, Fatal> {
         let observed = self.observe().await;
         let (view, progress) = (observed.view(), &self.ctx.progress);
-        progress.show_copies(copies(&observed), self.observer.lasting(listing::degraded(&view)));
+        let mut problems = listing::degraded(&view);
+        problems.extend(log_repair::describe(&view.sites, &observed.log_troubles));
+        progress.show_copies(copies(&observed), self.observer.lasting(problems));
         progress.show_shards(listing::shards(&view, progress.data()));
+
+        // The last commits have too few copies meanwhile, and most changes of teams need every log.
+        if let Some(reason) = self.repair_logs(&observed).await {
+            return Err(reason);
+        }
 
         // A change makes the observation stale, so it ends the round.
         let step = teams::next(&view).or_else(|| balance::next(&view, self.ctx.elapsed()));
@@ -131,7 +143,13 @@ impl Distributor {
         }
 
         let is_splitting = !view.recorded.config.sharding.retired.is_empty();
-        Ok(if is_copying || is_splitting { NextRound::Soon } else { NextRound::Later })
+        let has_ended_log =
+            observed.log_troubles.values().any(|it| matches!(it, LogTrouble::Ended(_)));
+        Ok(if is_copying || is_splitting || has_ended_log {
+            NextRound::Soon
+        } else {
+            NextRound::Later
+        })
     }
 
     async fn change_teams(&mut self, view: &View<'_>, change: &Change) -> Result<(), Fatal> {
@@ -213,6 +231,48 @@ impl Distributor {
         }
     }
 
+    /// Prepares the replacement of a failed or missing log. Returns the reason to end the epoch once that stands by.
+    async fn repair_logs(&mut self, observed: &Observation) -> Option<Fatal> {
+        let (troubles, layout) = (&observed.log_troubles, observed.plan.layout());
+
+        // The next recovery would otherwise wait for such a log, or recruit it again.
+        let stuck = troubles.iter().filter(|(_, trouble)| **trouble == LogTrouble::Stuck);
+        for (log, _) in stuck {
+            if self.stuck_logs.insert(log.clone()) {
+                self.ctx.health.exclude_once(&log.node, format!("{log} made no progress"));
+                return None;
+            }
+        }
+        self.stuck_logs.retain(|log| troubles.contains_key(log));
+
+        let lost = log_repair::given_up(troubles);
+        let relocation =
+            log_repair::missing_log(&observed.view().sites, troubles, observed.has_light_logs());
+        if let Some(relocation) = relocation {
+            let log = self.prepare(observed, relocation).await?;
+            self.ctx.mark("director.replaces_log");
+            return Some(if lost.is_empty() {
+                Fatal::planned(format!(
+                    "the logs can be spread better: {log} stands by on another node"
+                ))
+            } else {
+                Fatal::without_logs(format_args!("{log} stands by"), lost)
+            });
+        }
+
+        // A new copy is complete only once every log has confirmed it.
+        if !lost.is_empty() && layout.storage_teams.iter().any(|team| !team.joining.is_empty()) {
+            self.ctx.mark("director.leaves_failed_log");
+            return Some(Fatal::without_logs("a new copy needs every log", lost));
+        }
+
+        // The config team can grow within an epoch.
+        let tolerated = observed.plan.parameters().tolerated_losses() as usize;
+        let is_weak = layout.majority && layout.log_quorum(Tag::SYSTEM) <= tolerated;
+        (is_weak && observed.has_light_logs())
+            .then(|| Fatal::planned(format!("the logs must survive the loss of {tolerated} nodes")))
+    }
+
     /// Returns the reason to end the epoch, if the next one would have better shards, logs or nodes.
     async fn reason_to_end_epoch(
         &mut self,
@@ -231,7 +291,8 @@ impl Distributor {
             return None;
         }
 
-        if is_copying {
+        // With the majority, a node without a log gets one through `repair_logs`, and a failed log has no place.
+        if is_copying || !observed.log_troubles.is_empty() {
             self.log_spread.postpone();
         } else if let Some(relocation) = self.log_spread.next(&view.sites, Instant::now())
             && let Some(log) = self.prepare(observed, relocation).await

@@ -22,6 +22,7 @@ use super::activity::{Activity, probably_slow, silent_majorities};
 use super::assignments::Acknowledged;
 use super::foremen::Foremen;
 use super::meter::Meter;
+use super::teams::log_repair::{LogTracker, LogTroubles};
 use super::teams::{CopyTracker, MoveTracker, Sites, Sizes, View};
 use crate::config::{HEAVY_BACKLOG_BYTES, PROBE_LIMIT, STEADY_AFTER};
 use crate::config_commit::CurrentPlan;
@@ -43,6 +44,7 @@ pub(super) struct Observer {
     lives: BTreeMap<StoreId, (Incarnation, Instant)>,
     pub(super) copies: CopyTracker,
     moves: MoveTracker,
+    logs: LogTracker,
     /// [`View::retained`] as of earlier observations. The logs' reports of the current one are newer than the storages'
     /// statuses, and could make a newcomer look behind.
     retained: BTreeMap<(StoreId, Tag), Version>,
@@ -72,6 +74,8 @@ pub(super) struct Observation {
     check: CheckStatus,
     /// Bytes in the fullest log, if any log responded.
     held: Option<u64>,
+    /// Empty if commits wait for all logs.
+    pub(super) log_troubles: LogTroubles,
     pub(super) unable: BTreeSet<NodeId>,
     excluded: BTreeSet<NodeId>,
     unfit: BTreeSet<NodeId>,
@@ -130,9 +134,11 @@ impl Observer {
         let storages = find_storages(ctx, &plan, &nodes);
         let acknowledged = self.acknowledged.as_ref().map(|it| it.borrow().clone());
         let mut statuses = probe_storages(ctx, &storages, &acknowledged.unwrap_or_default()).await;
-        let LogBacklogs { reports, by_tag, backlogs, retained, held } =
-            probe_logs(ctx, &plan).await;
+        let logs = probe_logs(ctx, &plan).await;
         let (named, now) = (plan.storages(), Instant::now());
+        let mut log_troubles = self.logs.note(&plan.recruits.logs, &logs, &nodes, now);
+        log_troubles.retain(|_, _| plan.layout().majority);
+        let LogBacklogs { reports, by_tag, backlogs, retained, held } = log_backlogs(&plan, logs);
 
         // A storage that pops from the logs is alive, even if it is too busy to respond.
         let popping = self.activity.record(&reports, now);
@@ -178,6 +184,7 @@ impl Observer {
             backlogs,
             busy,
             held,
+            log_troubles,
             unable,
             excluded: ctx.health.excluded(),
         };
@@ -308,12 +315,19 @@ struct LogBacklogs {
     held: Option<u64>,
 }
 
-async fn probe_logs(ctx: &EpochContext, plan: &Plan) -> LogBacklogs {
-    let asked =
-        plan.recruits.logs.iter().map(|log| async move {
-            ctx.call(&log.peer, log::STATUS, &Nothing {}, PROBE_LIMIT).await
-        });
-    let statuses: Vec<log::Status> = join_all(asked).await.into_iter().flatten().collect();
+/// Returns the status of each log that responds, in the order of the layout.
+async fn probe_logs(ctx: &EpochContext, plan: &Plan) -> Vec<Option<log::Status>> {
+    let asked = plan.recruits.logs.iter().map(|log| async move {
+        if ctx.failed_logs.contains(&log.peer.service) {
+            return None;
+        }
+        ctx.call(&log.peer, log::STATUS, &Nothing {}, PROBE_LIMIT).await.ok()
+    });
+    join_all(asked).await
+}
+
+fn log_backlogs(plan: &Plan, statuses: Vec<Option<log::Status>>) -> LogBacklogs {
+    let statuses: Vec<log::Status> = statuses.into_iter().flatten().collect();
     let held = statuses.iter().map(|status| log::bytes_of(&status.tags)).max();
     let mut reports: Vec<_> = statuses.into_iter().flat_map(|status| status.backlogs).collect();
     let retained = retained_for_newcomers(plan.layout(), &reports);

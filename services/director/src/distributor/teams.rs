@@ -8,6 +8,7 @@
 //! | `balance`, `load`, `service_shard` | which splits, merges and moves are ordered |
 //! | `newcomers`, `history`, `copy_progress` | when a copy is complete or is given up; [`CopyTracker`] |
 //! | `moves`; `cleanup` | when an ordered move starts or is withdrawn, and [`MoveTracker`]; what can be deleted |
+//! | `log_repair` | which logs have failed, and their replacements |
 //! | `repair`, `damage`; `drain`; `zones` | which members must be replaced; [`Drain`]; [`LogSpread`] |
 //! | `placement` | the node and the storage for a copy |
 //! | `change` | the steps, and whether the config team can confirm one |
@@ -52,6 +53,7 @@ mod key_distribution;
 pub(crate) mod listing;
 mod load;
 mod load_history;
+pub(crate) mod log_repair;
 mod moves;
 mod newcomers;
 mod placement;

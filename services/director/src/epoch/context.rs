@@ -23,6 +23,7 @@ use crate::config::{ASSIGN_LIMIT, BUSY_PAUSE, RETRY};
 use crate::epoch::change_queue::ChangeQueue;
 use crate::epoch::check_state::CheckState;
 use crate::epoch::coordinators::Coordinators;
+use crate::epoch::failed_logs::FailedLogs;
 use crate::epoch::fatal::{Fatal, FirstFailure};
 use crate::epoch::followers::{follow_epoch, follow_nodes, follow_orphans};
 use crate::epoch::handle::{Accepted, DirectorHandle, FindingsMailbox};
@@ -51,6 +52,7 @@ pub(crate) struct EpochContext {
     pub(crate) live: Live,
     pub(crate) changes: ChangeQueue,
     pub(crate) health: NodeHealth,
+    pub(crate) failed_logs: FailedLogs,
     pub(crate) check: CheckState,
     pub(crate) progress: Arc<Progress>,
     pub(crate) findings: FindingsMailbox,
@@ -96,6 +98,7 @@ impl EpochContext {
             live,
             changes: handle.changes.clone(),
             health: handle.health.clone(),
+            failed_logs: FailedLogs::default(),
             check: handle.check.clone(),
             progress: Arc::clone(&handle.progress),
             findings: Arc::clone(&handle.findings),

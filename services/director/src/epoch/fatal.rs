@@ -65,6 +65,13 @@ impl Fatal {
         Fatal { is_planned: true, ..Fatal::new(reason) }
     }
 
+    /// Ends a working epoch so that the next one does without its failed logs, and does not wait for them.
+    pub(crate) fn without_logs(reason: impl fmt::Display, logs: Vec<ServiceRef>) -> Fatal {
+        let names: Vec<String> = logs.iter().map(ToString::to_string).collect();
+        let reason = format!("{} failed, and {reason}", names.join(" and "));
+        Fatal { suspects: logs, ..Fatal::planned(reason) }
+    }
+
     /// A later epoch, or another director of this one, has taken over.
     pub(crate) fn superseded(by: impl fmt::Display) -> Fatal {
         Fatal { superseded: true, ..Fatal::new(format!("superseded: {by}")) }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use plinth_api::commit_proxy::{LogPeer, Peer, ResolverPeer};
-use plinth_api::log::{Generation, LockAnswer, TagMembers};
+use plinth_api::log::{CatchUpSource, Generation, TagMembers};
 use plinth_api::storage::{CopySource, Joining, TagAssignment};
 use plinth_api::{commit_proxy, log, resolver, sequencer, storage};
 use plinth_system_config::backup::{Backups, Restore};
@@ -15,12 +15,15 @@ use plinth_system_config::{
     VersionMarks,
 };
 use plinth_types::{
-    ClusterId, ConfigVersion, Epoch, GroupId, Incarnation, Key, KeyRange, NodeId, Pid, ServiceRef,
+    ClusterId, ConfigVersion, Epoch, GroupId, Incarnation, Key, KeyRange, NodeId, ServiceRef,
     StoreId, Tag, UserName, Version, Zone,
 };
 
 use crate::config::HEAVY_BACKLOG_BYTES;
 use crate::epoch::keep_requests::KeepRequests;
+use crate::epoch::log_plan::{
+    LockedLog, LogRecruit, Replay, Succession, TagRules, allows_majority, assign_tags,
+};
 use crate::epoch::registry::{Registry, WorkerStatus};
 use crate::epoch::team_changes::TeamChanges;
 
@@ -33,17 +36,6 @@ pub(crate) struct Versions {
     pub(crate) known_committed: Version,
     /// The version of the epoch's first batch.
     pub(crate) first: Version,
-}
-
-/// An undamaged log that is locked at this epoch.
-#[derive(Clone, Debug)]
-pub(crate) struct LockedLog {
-    pub(crate) service: ServiceRef,
-    pub(crate) pid: Pid,
-    /// The tags that the layout gives it and that it still holds: it has all of their data up to
-    /// `answer.end`.
-    pub(crate) tags: Vec<Tag>,
-    pub(crate) answer: LockAnswer,
 }
 
 /// The director that begins the epoch, and where.
@@ -77,16 +69,6 @@ impl Frame {
     }
 }
 
-/// A log of the new epoch.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct LogRecruit {
-    pub(crate) peer: Peer,
-    pub(crate) store: StoreId,
-    pub(crate) zone: Zone,
-    /// The tags of which it has everything that survives; none for a new one.
-    pub(crate) holds: Vec<Tag>,
-}
-
 /// Everybody that the new epoch has recruited.
 #[derive(Clone, Debug)]
 pub(crate) struct Recruits {
@@ -116,8 +98,10 @@ pub(crate) struct Plan {
     pub(crate) team_changes: TeamChanges,
     pub(super) keep_requests: Arc<KeepRequests>,
     incarnation: Incarnation,
-    /// What each log copies and from which logs.
-    copies: BTreeMap<StoreId, Vec<log::CopySource>>,
+    /// How each log gets the data that survives. An epoch without earlier logs has no entries.
+    replays: BTreeMap<StoreId, Replay>,
+    /// The previous layout's logs that reach the recovery version.
+    survivors: Vec<CatchUpSource>,
     given_up: Vec<log::TagExtent>,
     /// The tags that this epoch's splits and merges create.
     new_tags: Vec<Tag>,
@@ -130,55 +114,6 @@ pub(crate) enum PlanError {
     NoSource(Tag),
     #[error(transparent)]
     Invalid(#[from] plinth_system_config::Invalid),
-}
-
-/// Gives every tag its logs: those that have it stay, further ones are added up to `copies`, spread
-/// over zones and evenly over logs. The answer is in the order of `logs`. With `evens_out`, an even spread comes
-/// before keeping tags where they are; otherwise added logs would get only the tags of later splits.
-fn assign_tags(logs: &[LogRecruit], tags: &[Tag], copies: usize, evens_out: bool) -> Vec<Vec<Tag>> {
-    let mut assigned: Vec<Vec<Tag>> = vec![Vec::new(); logs.len()];
-    for tag in tags {
-        let mut zones: BTreeMap<&Zone, usize> = BTreeMap::new();
-        let mut left: Vec<usize> = (0..logs.len()).collect();
-        for _ in 0..copies.min(logs.len()) {
-            let best = left.iter().copied().min_by_key(|&index| {
-                let log = &logs[index];
-                let in_zone = zones.get(&log.zone).copied().unwrap_or(0);
-                let load = assigned[index].len();
-                (in_zone, evens_out.then_some(load), !log.holds.contains(tag), load, log.store)
-            });
-            let Some(best) = best else { break };
-            left.retain(|index| *index != best);
-            *zones.entry(&logs[best].zone).or_default() += 1;
-            assigned[best].push(*tag);
-        }
-    }
-    assigned
-}
-
-/// Where a log gets the tags that it does not have: from survivors that hold them, as few of them
-/// as possible. One survivor need not hold every tag.
-fn copy_sources(
-    missing: impl Iterator<Item = Tag>,
-    survivors: &[LockedLog],
-    recruits: &[LogRecruit],
-) -> Result<Vec<log::CopySource>, PlanError> {
-    // A log that the new epoch does without may be slow, or unreachable from the others.
-    let is_kept = |log: &LockedLog| recruits.iter().any(|it| it.store == log.answer.store);
-    let mut left: BTreeSet<Tag> = missing.collect();
-    let mut sources = Vec::new();
-    while let Some(first) = left.first().copied() {
-        let shares = |log: &LockedLog| log.tags.iter().filter(|tag| left.contains(tag)).count();
-        let source = survivors
-            .iter()
-            .filter(|log| log.tags.contains(&first))
-            .max_by_key(|log| (is_kept(log), shares(log), std::cmp::Reverse(log.answer.store)))
-            .ok_or(PlanError::NoSource(first))?;
-        let tags: Vec<Tag> = left.iter().copied().filter(|tag| source.tags.contains(tag)).collect();
-        left.retain(|tag| !tags.contains(tag));
-        sources.push(log::CopySource { pid: source.pid.clone(), tags });
-    }
-    Ok(sources)
 }
 
 /// Divides the key space among resolvers: at shard boundaries, which follow the data, or else evenly by first byte.
@@ -217,6 +152,7 @@ fn carry_over(
         commit_proxies: recruits.commit_proxies.iter().map(|p| p.service.clone()).collect(),
         resolvers: recruits.resolvers.iter().map(resolver).collect(),
         logs: recruits.logs.iter().map(log).collect(),
+        majority: false,
         storage_teams: recruits.teams.clone(),
     };
     let shards = previous.map_or(&frame.first_shards, |p| &p.shards).clone();
@@ -274,35 +210,39 @@ impl Plan {
         }
         let tags = tags_of(&recorded);
         let new_tags: Vec<Tag> = tags.difference(&old_tags).copied().collect();
-        let copies_of_tag =
-            usize::try_from(recorded.config.parameters.replication).unwrap_or(usize::MAX);
+
         // A log copies each tag that it gains before the epoch can begin, so tags move only while they hold little.
         let is_light =
             survivors.iter().all(|it| log::bytes_of(&it.answer.tags) < 2 * HEAVY_BACKLOG_BYTES);
         let has_grown =
             continued.is_some_and(|it| it.config.layout.logs.len() < recruits.logs.len());
-        let assigned = assign_tags(
-            &recruits.logs,
-            &Vec::from_iter(tags),
-            copies_of_tag,
-            has_grown && is_light,
-        );
+        let SystemConfig { parameters, layout, .. } = &mut recorded.config;
+        let rules = TagRules {
+            copies: usize::try_from(parameters.log_copies()).unwrap_or(usize::MAX),
+            evens_out: has_grown && is_light,
+            one_per_node: parameters.majority_commit != 0,
+            new_tags: &new_tags,
+        };
+        let assigned = assign_tags(&recruits.logs, &Vec::from_iter(tags), rules);
+        layout.majority = allows_majority(parameters, &recruits.logs, &assigned);
 
-        let (layout, mut copies) = (&mut recorded.config.layout, BTreeMap::new());
+        let succession = continued.map(|previous| Succession {
+            previous: &previous.config.layout,
+            survivors,
+            recruits: &recruits.logs,
+            recovery_version: versions.recovery,
+            new_tags: &new_tags,
+        });
+        let mut replays = BTreeMap::new();
         for ((log, entry), tags) in recruits.logs.iter().zip(&mut layout.logs).zip(assigned) {
-            if let Some(previous) = continued {
-                // Should this layout never be recorded, the one before goes on counting. So a log that was
-                // locked too late to count, and begins anew, gets back what that one gave it.
-                let before =
-                    previous.config.layout.logs.iter().filter(|old| old.store == log.store);
-                let needed: BTreeSet<&Tag> =
-                    before.flat_map(|old| &old.tags).chain(&tags).collect();
-                let is_missing = |tag: &Tag| !log.holds.contains(tag) && !new_tags.contains(tag);
-                let missing = needed.into_iter().copied().filter(is_missing);
-                copies.insert(log.store, copy_sources(missing, survivors, &recruits.logs)?);
+            if let Some(succession) = &succession {
+                let replay = succession.replay(log, &tags, layout.majority);
+                replays.insert(log.store, replay.map_err(PlanError::NoSource)?);
             }
             entry.tags = tags;
         }
+        let survivors = succession.map(|it| it.catch_up_sources()).unwrap_or_default();
+
         let ranges = resolver_ranges(layout.resolvers.len(), &recorded.shards);
         layout.resolvers.iter_mut().zip(ranges).for_each(|(entry, range)| entry.range = range);
         recorded.validate()?;
@@ -315,7 +255,8 @@ impl Plan {
             team_changes,
             keep_requests: Arc::default(),
             incarnation,
-            copies,
+            replays,
+            survivors,
             given_up,
             new_tags,
         })
@@ -340,7 +281,7 @@ impl Plan {
         peers.zip(tags).map(|(peer, tags)| LogPeer { peer, tags }).collect()
     }
 
-    /// The transaction system: every component whose failure ends the epoch.
+    /// The transaction system: every component that the director watches.
     pub(crate) fn components(&self) -> impl Iterator<Item = &Peer> {
         let recruits = &self.recruits;
         std::iter::once(&recruits.sequencer)
@@ -351,9 +292,28 @@ impl Plan {
 
     /// Returns true if a log that keeps its entries must also copy a tag from another log.
     pub(crate) fn has_merging_log(&self) -> bool {
-        let copies =
-            |log: &LogRecruit| self.copies.get(&log.store).is_some_and(|it| !it.is_empty());
+        let copies = |log: &LogRecruit| matches!(self.replays.get(&log.store), Some(Replay::Copy(sources)) if !sources.is_empty());
         self.recruits.logs.iter().any(|log| !log.holds.is_empty() && copies(log))
+    }
+
+    /// Returns true if a log may still end below the recovery version when it has joined the epoch.
+    pub(crate) fn catches_up(&self, log: StoreId) -> bool {
+        matches!(self.replays.get(&log), Some(Replay::CatchUp { .. }))
+    }
+
+    /// Returns the other logs from which the log at `position` can catch up.
+    fn catch_up_sources(&self, position: usize) -> Vec<CatchUpSource> {
+        let own = &self.recruits.logs[position];
+        let is_behind = self.catches_up(own.store);
+        if !is_behind && !self.layout().majority {
+            return Vec::new();
+        }
+
+        let member =
+            |log: LogPeer| CatchUpSource { pid: log.peer.pid, tags: log.tags, is_survivor: false };
+        let survivors = self.survivors.iter().filter(|_| is_behind).cloned();
+        let sources = survivors.chain(self.log_peers().into_iter().map(member));
+        sources.filter(|source| source.pid != own.peer.pid).collect()
     }
 
     /// What each log is told.
@@ -363,16 +323,25 @@ impl Plan {
             let team = teams.iter().filter(|team| team.tag == tag);
             team.flat_map(StorageTeam::everybody).map(|(store, _)| store).collect()
         };
-        let assignments = self.recruits.logs.iter().zip(&self.layout().logs).map(|(log, entry)| {
+        let logs = self.recruits.logs.iter().zip(&self.layout().logs).enumerate();
+        let assignments = logs.map(|(position, (log, entry))| {
+            let (copy, keeps) = match self.replays.get(&log.store).cloned() {
+                Some(Replay::Copy(sources)) => (sources, None),
+                Some(Replay::CatchUp { keeps }) => (Vec::new(), Some(keeps)),
+                None => (Vec::new(), None),
+            };
             let tags = entry.tags.iter().map(|&tag| TagMembers { tag, members: members(tag) });
             let assignment = log::Assignment {
                 epoch: self.layout().epoch,
                 director: self.incarnation,
                 generation: self.generation(),
                 tags: tags.collect(),
-                copy: self.copies.get(&log.store).cloned().unwrap_or_default(),
+                copy,
                 given_up: self.given_up.clone(),
                 new_tags: self.new_tags.clone(),
+                majority: self.layout().majority,
+                keeps,
+                sources: self.catch_up_sources(position),
             };
             (log.peer.clone(), assignment)
         });
@@ -433,6 +402,7 @@ impl Plan {
             unique_versions: self.recorded.config.has_unique_versions(),
             row_fields: self.recorded.config.supports(Feature::RowFields),
             large_values: self.recorded.config.supports(Feature::LargeValues),
+            majority: layout.majority,
         }
     }
 
@@ -525,6 +495,7 @@ impl Plan {
                 ms: self.parameters().history_ms,
                 bytes: self.parameters().history_bytes,
             },
+            majority: self.layout().majority,
         }
     }
 

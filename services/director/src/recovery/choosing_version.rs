@@ -18,6 +18,11 @@ pub(crate) fn run(ctx: &EpochContext, locked: &Locked, floor: Version) -> Result
     if runtime.fault("director.recover_to_known_committed") {
         versions.recovery = versions.known_committed;
     }
+    if runtime.fault("director.recovers_to_lowest_end") {
+        let lowest =
+            locked.logs.iter().map(|log| log.answer.end).min().unwrap_or(versions.recovery);
+        versions.recovery = lowest.max(versions.known_committed);
+    }
     if runtime.fault("director.forgets_first_version") {
         versions.first = versions.recovery.plus(VERSION_GAP);
     }
@@ -54,9 +59,7 @@ pub(crate) fn marks(
     VersionMarks { epoch_start: Some(start), loss_floor }
 }
 
-/// Chooses the versions. An acknowledged batch is on *every* log of its epoch, so it is at or below
-/// the least end of the locked ones; whatever is above that was acknowledged to nobody. Damaged logs
-/// are not among the locked ones.
+/// Chooses the versions. Whatever is above [`Locked::recovery_version`] was acknowledged to nobody.
 ///
 /// # Errors
 /// The locked logs contradict each other, which the quorum rules out.
@@ -65,7 +68,7 @@ fn choose(locked: &Locked, floor: Version) -> Result<Versions, String> {
     let layout = locked.recorded.as_ref().map(|recorded| &recorded.config.layout);
     // Only the very first epoch has no logs before it.
     let given_up = locked.given_up.as_ref().map(|remains| remains.end);
-    let recovery = match (answers().map(|answer| answer.end).min().or(given_up), layout) {
+    let recovery = match (locked.recovery_version().or(given_up), layout) {
         (Some(end), _) => end,
         (None, None) => Version::ZERO,
         (None, Some(layout)) => return Err(format!("no log of epoch {} is locked", layout.epoch)),
@@ -88,7 +91,7 @@ fn choose(locked: &Locked, floor: Version) -> Result<Versions, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::epoch::plan::LockedLog;
+    use crate::epoch::log_plan::LockedLog;
     use crate::samples::{lock_answer, pid, recorded};
     use proptest::prelude::*;
 

@@ -1,13 +1,16 @@
-//! `monitoring`: a component that fails from here on ends the epoch, before its first transaction.
+//! `monitoring`: the director watches every component from here on, before the epoch's first transaction.
 //!
-//! A watch is held on every component of the transaction system: sequencer, commit proxies,
-//! resolvers, logs. The phase ends when each of them has been heard. Storages are no cause for
-//! recovery: one that dies is routed around and takes up the epoch again when it is back
+//! The failure of the sequencer, a commit proxy or a resolver ends the epoch. So does that of a log, unless the epoch accepts
+//! commits and the other logs have a quorum of every tag. Such a log is watched further, and [`crate::distributor`] replaces it
+//! if it does not come back. The phase ends when each component has been heard.
+//!
+//! Storages are no cause for recovery: one that dies is routed around and takes up the epoch again when it is back
 //! ([`crate::distributor::assignments`]). **Keeps: a failed component hangs no commit.**
 //!
 //! Earlier phases also depend on the components, and run under [`guard`].
 
 use std::future::{Future, pending};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -16,15 +19,17 @@ use plinth_api::commit_proxy::Peer;
 use plinth_api::{Target, log};
 use plinth_service::{MonitorEnd, watch};
 use plinth_telemetry::untraced;
+use plinth_types::ServiceKind;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
 use super::heartbeats::Heartbeats;
-use crate::config::RECRUIT_SILENCE;
+use crate::config::{RECRUIT_SILENCE, REGISTRY_PERIOD};
 use crate::config_commit::CurrentPlan;
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::{Evidence, Fatal};
 use crate::epoch::plan::Plan;
+use crate::watchdog;
 
 /// Runs a phase that comes before `monitoring`, and abandons it if a component ends or falls silent meanwhile.
 ///
@@ -77,9 +82,10 @@ pub(crate) async fn run(ctx: &EpochContext, current: &CurrentPlan) -> Result<(),
     let count = components.len();
     let heartbeats = Heartbeats::new(components.iter().map(|it| &it.service.node));
     for component in components {
-        let task =
-            watch_one(ctx.clone(), component, current.clone(), heartbeats.clone(), heard.clone());
-        drop(ctx.service.scope().spawn("monitoring", task));
+        let (ctx, current, heartbeats) = (ctx.clone(), current.clone(), heartbeats.clone());
+        let scope = ctx.service.scope().clone();
+        let monitor = Monitor { ctx, component, current, heartbeats };
+        drop(scope.spawn("monitoring", monitor.run(heard.clone())));
     }
     for _ in 0..count {
         // A component that is never heard fails the epoch by its watch.
@@ -88,59 +94,111 @@ pub(crate) async fn run(ctx: &EpochContext, current: &CurrentPlan) -> Result<(),
     Ok(())
 }
 
-async fn watch_one(
+/// Watches one component until the epoch ends.
+struct Monitor {
     ctx: EpochContext,
     component: Peer,
     current: CurrentPlan,
     heartbeats: Heartbeats,
-    heard: mpsc::Sender<()>,
-) {
-    // A change of the parameters holds from the next line on. The first line gets more time, because it may need a new
-    // connection, which takes three round trips with TLS.
-    let is_connecting = AtomicBool::new(true);
-    let configured_ms = || current.borrow().parameters().failure_timeout_ms;
-    let silence = || {
-        let timeout = Duration::from_millis(ctx.timeout_ms(configured_ms()));
-        if is_connecting.swap(false, Ordering::Relaxed) {
-            timeout.max(RECRUIT_SILENCE)
-        } else {
-            timeout
-        }
-    };
+}
 
-    let mut first = Some(heard);
-    let epoch = ctx.epoch;
-    let mut later = None;
-    let mut last_line: Option<Instant> = None;
-    let target = Target::from(&component.pid);
-    let end = watch(&ctx.service, &target, silence, |line| {
-        heartbeats.record(&component.service.node);
-        // A gap that the configured timeout would not have allowed shows that the nodes are still slow.
-        let gap = last_line.replace(Instant::now()).map(|last| last.elapsed());
-        if gap.is_some_and(|gap| gap > Duration::from_millis(configured_ms())) {
-            ctx.health.renew_timeouts();
+impl Monitor {
+    async fn run(self, heard: mpsc::Sender<()>) {
+        let Monitor { ctx, component, heartbeats, .. } = &self;
+
+        // This keeps the channel open until a failure is noted.
+        let mut heard = Some(heard);
+        loop {
+            let end = self.watch(&mut heard).await;
+            if !ctx.failed_logs.contains(&component.service) {
+                let fatal = failure_of(ctx, heartbeats, component, end);
+                if !self.tolerates(&fatal) {
+                    return ctx.fail(fatal);
+                }
+                watchdog::blame(ctx, &fatal).await;
+            }
+
+            // Even a process that seems gone may only be cut off.
+            sleep(REGISTRY_PERIOD).await;
+        }
+    }
+
+    /// Follows the component's heartbeats until they end.
+    async fn watch(&self, heard: &mut Option<mpsc::Sender<()>>) -> MonitorEnd {
+        let Monitor { ctx, component, current, heartbeats } = self;
+        let service = &component.service;
+
+        // A change of the parameters holds from the next line on. The first line gets more time, because it may need a new
+        // connection, which takes three round trips with TLS.
+        let is_connecting = AtomicBool::new(true);
+        let configured_ms = || current.borrow().parameters().failure_timeout_ms;
+        let silence = || {
+            let timeout = Duration::from_millis(ctx.timeout_ms(configured_ms()));
+            if is_connecting.swap(false, Ordering::Relaxed) {
+                timeout.max(RECRUIT_SILENCE)
+            } else {
+                timeout
+            }
+        };
+
+        let mut last_line: Option<Instant> = None;
+        let target = Target::from(&component.pid);
+        let end = watch(&ctx.service, &target, silence, |line| {
+            heartbeats.record(&service.node);
+            // A gap that the configured timeout would not have allowed shows that the nodes are still slow.
+            let gap = last_line.replace(Instant::now()).map(|last| last.elapsed());
+            if gap.is_some_and(|gap| gap > Duration::from_millis(configured_ms())) {
+                ctx.health.renew_timeouts();
+            }
+
+            if line.epoch > ctx.epoch {
+                ctx.fail(Fatal::superseded(format_args!("{service} serves epoch {}", line.epoch)));
+            }
+            self.note_state(line.state == log::DAMAGED);
+            if let Some(heard) = heard.take() {
+                // There is a place for each component.
+                let _ = heard.try_send(());
+            }
+        });
+        end.await
+    }
+
+    /// Handles a heartbeat. A damaged log keeps running, so that nobody starts it again, and does nothing.
+    fn note_state(&self, is_damaged: bool) {
+        let (ctx, Peer { service, pid }) = (&self.ctx, &self.component);
+        if !is_damaged && ctx.failed_logs.remove(service) {
+            tracing::info!(%service, "a log responds again");
+            ctx.mark("director.log_returned");
+            ctx.live.place(service, Some(pid.clone()));
+        } else if is_damaged && !ctx.failed_logs.contains(service) {
+            let fatal = Fatal::of(service, "is damaged");
+            if !self.tolerates(&fatal) {
+                ctx.fail(fatal);
+            }
+        }
+    }
+
+    /// Records the failure of a log, and returns true if commits continue without it.
+    fn tolerates(&self, fatal: &Fatal) -> bool {
+        let (ctx, service) = (&self.ctx, &self.component.service);
+        let plan = Arc::clone(&self.current.borrow());
+        let is_own_fault = matches!(
+            fatal.evidence.as_deref(),
+            Some(Evidence::Nodes { nodes, .. }) if nodes.contains(&ctx.service.service().node)
+        );
+        let may_continue = service.kind() == ServiceKind::Log
+            && plan.layout().majority
+            && ctx.live.accepts_commits()
+            && !is_own_fault;
+        if !may_continue || !ctx.failed_logs.add(service, plan.layout()) {
+            return false;
         }
 
-        if line.epoch > epoch && later.is_none() {
-            later = Some(line.epoch);
-            ctx.fail(Fatal::superseded(format_args!(
-                "{} serves epoch {}",
-                component.service, line.epoch
-            )));
-        }
-        // It lives on, so that nobody starts it again, and does nothing.
-        if line.state == log::DAMAGED {
-            ctx.fail(Fatal::of(&component.service, "is damaged"));
-        }
-        if let Some(heard) = first.take() {
-            // There is a place for each component.
-            let _ = heard.try_send(());
-        }
-    });
-    let end = end.await;
-    ctx.fail(failure_of(&ctx, &heartbeats, &component, end));
-    // Keeps the channel open until the failure is noted.
-    drop(first);
+        tracing::warn!(reason = fatal.reason, "commits continue without a log");
+        ctx.mark("director.continues_without_log");
+        ctx.live.place(service, None);
+        true
+    }
 }
 
 /// Logs the end of a component, and returns it as the cause for ending the epoch.

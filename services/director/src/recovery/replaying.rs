@@ -1,35 +1,84 @@
-//! `replaying`: every log of the new epoch has exactly what survives.
+//! `replaying`: the new epoch's logs get exactly what survives.
 //!
-//! A new log is locked like the old ones, then copies (popped, RV] of each of its tags from a
-//! survivor that holds that tag; a kept log truncates above RV and copies nothing. **Keeps: what was
-//! not acknowledged is either wholly there or not at all** (invariant 5), **nothing above RV
-//! survives** (invariant 7).
+//! A new log is locked like the old ones. Every log then joins the epoch: it truncates above RV, and copies what it lacks or
+//! begins to catch up ([`crate::epoch::log_plan`]). The phase ends once a quorum of every tag's logs reaches RV; only then is RV
+//! committed in the new layout. **Keeps: what was not acknowledged is either wholly there or not at all** (invariant 5), **a
+//! layout is recorded only with its recovery version** (invariant 6), **nothing above RV survives** (invariant 7).
 
 use std::time::Duration;
 
-use futures::future::try_join_all;
-use plinth_api::log::{ASSIGN, Assignment, LOCK, LockRequest, bytes_of};
+use futures::future::{join_all, try_join_all};
+use plinth_api::Nothing;
+use plinth_api::log::{ASSIGN, Assignment, LOCK, LockRequest, STATUS, bytes_of};
+use plinth_telemetry::untraced;
+use plinth_types::Version;
 use tokio::time::{Instant, sleep};
 
-use crate::config::{BUSY_PAUSE, LOCK_LIMIT, REPLAY_LIMIT, REPLAY_SPEED};
+use crate::config::{BUSY_PAUSE, LOCK_LIMIT, PROBE_LIMIT, REPLAY_LIMIT, REPLAY_SPEED, RETRY};
 use crate::epoch::context::EpochContext;
-use crate::epoch::fatal::Fatal;
-use crate::epoch::plan::{LockedLog, LogRecruit, Plan};
+use crate::epoch::fatal::{Evidence, Fatal};
+use crate::epoch::log_plan::{LockedLog, LogRecruit};
+use crate::epoch::plan::Plan;
+
+/// The first pause between two questions to the logs that are catching up. Most lack only one batch.
+const FIRST_PAUSE: Duration = Duration::from_millis(1);
+/// How long those logs may make no progress.
+const CATCH_UP_SILENCE: Duration = Duration::from_secs(5);
 
 pub(crate) async fn run(
     ctx: &EpochContext,
     plan: &Plan,
     locked: &[LockedLog],
 ) -> Result<(), Fatal> {
-    assert!(
-        locked.iter().all(|log| log.answer.end >= plan.versions.recovery),
-        "invariant 5: every log that is kept or copied reaches the recovery version"
-    );
-
     let patience = REPLAY_LIMIT + copy_time(locked);
     let logs = plan.recruits.logs.iter().zip(plan.log_assignments());
     let replays = logs.map(|(log, (_, assignment))| replay(ctx, plan, log, assignment, patience));
-    try_join_all(replays).await.map(drop)
+    try_join_all(replays).await?;
+
+    // A deliberate fault: the layout is recorded while its logs still lack the recovered commits.
+    if ctx.service.runtime().fault("director.records_before_quorum") {
+        return Ok(());
+    }
+    untraced(await_quorums(ctx, plan)).await
+}
+
+/// Waits until a quorum of every tag's logs has synced everything up to the recovery version.
+async fn await_quorums(ctx: &EpochContext, plan: &Plan) -> Result<(), Fatal> {
+    let (logs, recovery_version) = (&plan.recruits.logs, plan.versions.recovery);
+    let first_end = |log: &LogRecruit| {
+        if plan.catches_up(log.store) { Version::ZERO } else { recovery_version }
+    };
+    let mut ends: Vec<Version> = logs.iter().map(first_end).collect();
+
+    let quorums = plan.layout().log_quorums();
+    let (mut pause, mut progress_at) = (FIRST_PAUSE, Instant::now());
+    while !quorums.cover_every_tag(|log| ends[log] >= recovery_version) {
+        let behind: Vec<usize> =
+            (0..logs.len()).filter(|it| ends[*it] < recovery_version).collect();
+        if let Some(log) = behind.first().filter(|_| progress_at.elapsed() >= CATCH_UP_SILENCE) {
+            let service = &logs[*log].peer.service;
+            let fatal = Fatal::of(service, "does not catch up with the other logs");
+            return Err(fatal.with(Evidence::Unresponsive(service.clone())));
+        }
+
+        ctx.mark("director.waits_for_catching_up");
+        sleep(pause).await;
+        pause = (2 * pause).min(RETRY);
+
+        let calls =
+            behind.iter().map(|it| ctx.call(&logs[*it].peer, STATUS, &Nothing {}, PROBE_LIMIT));
+        let statuses = join_all(calls.collect::<Vec<_>>()).await;
+        for (log, status) in behind.into_iter().zip(statuses) {
+            if let Ok(status) = status
+                && status.open
+                && status.locked == ctx.epoch
+                && status.end > ends[log]
+            {
+                (ends[log], progress_at) = (status.end, Instant::now());
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Returns the time for which a log may be silent in this phase.

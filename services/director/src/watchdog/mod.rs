@@ -48,7 +48,7 @@ async fn patrol(ctx: EpochContext, current: CurrentPlan) {
         sleep(ctx.service.runtime().until_tick(PERIOD)).await;
         let plan = Arc::clone(&current.borrow());
         let syncs = Syncs::of(&ctx, &plan).await;
-        if let Some((log, ms)) = syncs.persistently_slow()
+        if let Some((log, ms)) = syncs.persistently_slow().filter(|_| !plan.layout().majority)
             && should_leave(&ctx, &plan, &log.node, slow_sync(&ctx.nodes(), &log.node, ms))
         {
             ctx.mark("director.leaves_slow_disk");
@@ -73,11 +73,18 @@ async fn watch_packets(ctx: EpochContext, current: CurrentPlan) {
     }
 }
 
-/// Excludes an impaired node. Returns true if the epoch should end, because it uses the node and the next one would not.
+/// Excludes an impaired node. Returns true if the epoch should end, because it depends on the node and the next one would not.
 fn should_leave(ctx: &EpochContext, plan: &Plan, node: &NodeId, reason: String) -> bool {
+    let layout = plan.layout();
+    let is_needed = if layout.majority {
+        layout.services().any(|(kind, service)| !kind.is_durable() && service.node == *node)
+    } else {
+        has_role(layout, node)
+    };
+
     // A node that was recruited in spite of its exclusion had no replacement, and the next epoch would have none.
     ctx.health.exclude_once(node, reason)
-        && has_role(plan.layout(), node)
+        && is_needed
         && ctx.health.avoided(&ctx.nodes()).contains(node)
 }
 

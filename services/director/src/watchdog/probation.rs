@@ -70,7 +70,8 @@ fn running_logs(report: &NodeReport) -> Vec<Peer> {
 
 async fn test_log(ctx: &EpochContext, plan: &Plan, log: &Peer, syncs: &Syncs) -> TestResult {
     let began = Instant::now();
-    let peers = plan.components().map(|peer| peer.pid.clone()).collect();
+    let working = plan.components().filter(|peer| !ctx.failed_logs.contains(&peer.service));
+    let peers = working.map(|peer| peer.pid.clone()).collect();
     let answer = match probe_log(ctx, log, peers).await {
         Ok(answer) => answer,
         Err(error) if is_gone(&error) || error.code() == Some(ErrorCode::NotReady) => {

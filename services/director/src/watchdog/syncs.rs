@@ -1,4 +1,4 @@
-//! Compares the sync times of logs. Every commit waits for every log, so one slow disk sets the latency of the whole cluster.
+//! Compares the sync times of logs. If commits wait for all logs, one slow disk sets the latency of the whole cluster.
 
 use std::time::Duration;
 
@@ -25,7 +25,9 @@ pub(super) struct Syncs {
 impl Syncs {
     pub(super) async fn of(ctx: &EpochContext, plan: &Plan) -> Syncs {
         let began = Instant::now();
-        let calls = plan.recruits.logs.iter().map(|log| async move {
+        let logs =
+            plan.recruits.logs.iter().filter(|it| !ctx.failed_logs.contains(&it.peer.service));
+        let calls = logs.map(|log| async move {
             let status = ctx.call(&log.peer, log::STATUS, &Nothing {}, PROBE_LIMIT).await.ok()?;
             Some((log.peer.service.clone(), status.syncs))
         });

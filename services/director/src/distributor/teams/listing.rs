@@ -137,9 +137,13 @@ pub(crate) fn degraded(view: &View<'_>) -> Vec<String> {
             }
         }
 
-        let logs = view.recorded.config.layout.logs_of(tag);
-        for (zone, count) in view.sites.count_by_zone(logs.map(|log| &log.service.node)) {
-            if count > 1 {
+        // Likewise, a majority of four logs survives the loss of two.
+        let layout = &view.recorded.config.layout;
+        let harmless = if layout.majority { layout.log_quorum(tag) - 1 } else { 1 };
+        for (zone, count) in
+            view.sites.count_by_zone(layout.logs_of(tag).map(|log| &log.service.node))
+        {
+            if count > harmless {
                 problems.push(format!("{count} logs of tag {tag} are in zone {zone}"));
             }
         }

@@ -88,7 +88,7 @@ pub(super) fn better_log(sites: &Sites<'_>) -> Option<Relocation> {
 }
 
 /// Returns an unused log on a node, or else the name of a new one.
-fn log_on(sites: &Sites<'_>, report: &NodeReport) -> Option<Relocation> {
+pub(super) fn log_on(sites: &Sites<'_>, report: &NodeReport) -> Option<Relocation> {
     if sites.unable.contains(&report.node) || sites.excluded.contains(&report.node) {
         return None;
     }

@@ -220,7 +220,7 @@ proptest! {
             })
             .collect();
         let tags: Vec<Tag> = (0..4).map(Tag).collect();
-        let assigned = assign_tags(&logs, &tags, copies, evens_out);
+        let assigned = assign_tags(&logs, &tags, TagRules { copies, evens_out, ..TagRules::default() });
         let all_zones: BTreeSet<u8> = zones.iter().copied().collect();
         for tag in tags {
             let holders: Vec<usize> =

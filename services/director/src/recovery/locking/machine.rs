@@ -1,21 +1,23 @@
 //! Which logs are locked, and whether they are enough. Pure: answers and times in, a verdict out.
 //!
-//! A commit is acknowledged only when *every* log of its epoch has it, so each single locked log
-//! bounds from above what was acknowledged; and once a log of the old epoch is locked, nothing more
-//! can be acknowledged in it. What the quorum has to ensure is that no data is missing: **for each
-//! tag at least one undamaged holder**. It is computed from the layout that was in force, never from
-//! how many logs are desired now.
+//! A recovery must lock so many of each tag's logs that one of them has every acknowledged commit, and that the rest cannot
+//! acknowledge another. The number comes from the layout that was in force, never from how many logs are desired now. A log
+//! counts only with the directory that the layout names, and only if it has joined the layout's epoch.
 //!
-//! A log counts only with the directory that the layout names, and only if it has everything that
-//! any log of the layout knows to be committed. One that does not was wiped, cut short or rolled
-//! back: it is *damaged*, counts as missing, and never lowers the recovery version.
+//! | the layout waited for | locks of each tag | recovery version | a log that ends below a known commit |
+//! |---|---|---|---|
+//! | all logs | one | the lowest end | is *damaged*: it was wiped, cut short or rolled back, and counts as missing |
+//! | a majority | all but a minority | the lowest of the tags' highest ends | is behind, and counts |
 //!
 //! A log with a *torn end* has dropped a damaged end that nothing vouches for, as a power cut leaves it. It may
-//! lack the last batches that it acknowledged. The other logs have those, so it counts only where it reaches
-//! as far as they do. Where all that hold some tag have a torn end, the one of them that reaches furthest says
-//! how far the tag goes: whatever was acknowledged is there if any of them has kept it.
+//! lack the last batches that it acknowledged.
 //!
-//! It counts for the tags that it says it holds, not for all that the layout gives it. An epoch that
+//! - If the layout waited for all logs, the others have those batches, so the log counts only if it reaches as far as they do.
+//!   If all holders of a tag are torn, the one that reaches furthest has every batch that any of them has kept.
+//! - With the majority, a shortened log looks like one that is behind. If the locks suffice only with a torn or restarted log,
+//!   the recovery therefore waits a while for the remaining ones, even for suspects. The highest end then covers the loss.
+//!
+//! A log counts for the tags that it says it holds, not for all that the layout gives it. An epoch that
 //! died before it recorded a layout may have given it others, and it dropped what it had then.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +27,7 @@ use plinth_api::log::LockAnswer;
 use plinth_system_config::Recorded;
 use plinth_types::{Pid, ServiceRef, StoreId, Tag, Version};
 
-use crate::epoch::plan::LockedLog;
+use crate::epoch::log_plan::LockedLog;
 
 /// How long to wait for the other logs once there are enough. Times count from the appointment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,7 +73,7 @@ struct Member {
 /// What comes of the locks so far.
 #[derive(Clone, Debug)]
 pub(crate) enum Verdict {
-    /// Some tag has no undamaged holder: not before another log answers, however long it takes.
+    /// Some tag has too few undamaged holders: not before another log answers, however long it takes.
     NotEnough { lacking: String },
     /// Enough; until then others may still join.
     Grace { until: Duration },
@@ -90,6 +92,24 @@ pub(crate) struct Miscount {
     pub(crate) as_desired: bool,
     /// A log with a torn end counts like any other.
     pub(crate) torn: bool,
+    /// One log of each tag is enough, although the layout committed on a majority.
+    pub(crate) one_lock: bool,
+}
+
+/// Returns the recovery version that these locked logs of a layout support, or `None` if there are none.
+pub(crate) fn recovery_version(is_majority: bool, logs: &[LockedLog]) -> Option<Version> {
+    if !is_majority {
+        return logs.iter().map(|log| log.answer.end).min();
+    }
+
+    let mut highest: BTreeMap<Tag, Version> = BTreeMap::new();
+    for log in logs {
+        for tag in &log.tags {
+            let end = highest.entry(*tag).or_default();
+            *end = log.answer.end.max(*end);
+        }
+    }
+    highest.into_values().min()
 }
 
 /// The logs of a layout while they are being locked.
@@ -153,7 +173,11 @@ impl<'a> LockSet<'a> {
         })
     }
 
-    /// No undamaged log of the layout ends below this: what any of them knows to be committed, and
+    fn is_majority(&self) -> bool {
+        self.recorded.config.layout.majority
+    }
+
+    /// No recovery version is below this: what any log of the layout knows to be committed, and
     /// the version that the layout's epoch began from.
     fn least_end(&self) -> Version {
         let known = self.answers().map(|(_, _, _, answer)| answer.known_committed);
@@ -167,7 +191,7 @@ impl<'a> LockSet<'a> {
             None
         } else if answer.store != store {
             Some(format!("it has directory {} instead of {store}", answer.store))
-        } else if answer.end < least {
+        } else if answer.end < least && !self.is_majority() {
             Some(format!("it ends at {}, below the committed version {least}", answer.end))
         } else if answer
             .generation
@@ -230,7 +254,7 @@ impl<'a> LockSet<'a> {
 
     /// The locked logs that count, in the order of their directories.
     pub(crate) fn locked(&self) -> Vec<LockedLog> {
-        let least = self.least_torn_end();
+        let least = if self.is_majority() { Version::ZERO } else { self.least_torn_end() };
         self.undamaged()
             .filter(|(_, _, answer)| !answer.torn_end || answer.end >= least || self.miscount.torn)
             .map(|(member, pid, answer)| LockedLog {
@@ -263,20 +287,34 @@ impl<'a> LockSet<'a> {
         damaged.collect()
     }
 
-    /// The tags that have no undamaged holder among the locked logs.
-    fn missing_tags(&self) -> BTreeSet<Tag> {
-        let mut missing: BTreeSet<Tag> =
-            self.recorded.config.layout.storage_teams.iter().map(|team| team.tag).collect();
+    /// Returns the tags that have too few holders among the locked logs that `counts` accepts.
+    fn missing_tags(&self, counts: impl Fn(&LockAnswer) -> bool) -> BTreeSet<Tag> {
+        let layout = &self.recorded.config.layout;
+        let mut missing: BTreeSet<Tag> = layout.storage_teams.iter().map(|team| team.tag).collect();
         missing.extend(self.recorded.shards.tags());
+
+        let locked = self.locked();
         let desired = usize::try_from(self.recorded.config.parameters.logs).unwrap_or(usize::MAX);
-        if self.miscount.as_desired && self.locked().len() < desired {
+        if self.miscount.as_desired && locked.len() < desired {
             return missing;
         }
-        for log in self.locked() {
+
+        // How many logs hold each tag, and whether one of them has everything that is known to be committed.
+        let least = self.least_end();
+        let mut holders: BTreeMap<Tag, (usize, bool)> = BTreeMap::new();
+        for log in locked.iter().filter(|log| counts(&log.answer)) {
             for tag in &log.tags {
-                missing.remove(tag);
+                let (count, is_reached) = holders.entry(*tag).or_default();
+                *count += 1;
+                *is_reached |= log.answer.end >= least || !self.is_majority();
             }
         }
+
+        let is_one_enough = self.miscount.one_lock || !self.is_majority();
+        let needed = |tag: Tag| if is_one_enough { 1 } else { layout.locks_needed(tag) };
+        missing.retain(|tag| {
+            holders.get(tag).is_none_or(|(count, is_reached)| *count < needed(*tag) || !is_reached)
+        });
         missing
     }
 
@@ -294,19 +332,21 @@ impl<'a> LockSet<'a> {
         if let Some(newer) = self.newer() {
             return Verdict::Newer(newer);
         }
-        let missing = self.missing_tags();
+        let missing = self.missing_tags(|_| true);
         if !missing.is_empty() {
             // A log that has just answered may show an earlier one to be damaged.
             self.enough_since = None;
             return Verdict::NotEnough { lacking: self.lacking(&missing) };
         }
         let since = *self.enough_since.get_or_insert(now);
-        let is_torn = !self.torn_tags().is_empty();
+        let is_torn = !self.missing_tags(|answer| !answer.torn_end).is_empty();
+        let is_doubtful = is_torn
+            || (self.is_majority() && !self.missing_tags(|answer| !answer.restarted).is_empty());
         let grace = if is_torn { self.patience.torn } else { self.patience.grace };
         let until = (since + grace).max(self.patience.not_before);
         let is_awaited = |member: &Member| {
             matches!(member.state, State::Awaited)
-                && (is_torn || !self.suspects.contains(&member.service))
+                && (is_doubtful || !self.suspects.contains(&member.service))
         };
         if now < until && self.members.values().any(is_awaited) {
             Verdict::Grace { until }
@@ -323,6 +363,13 @@ impl<'a> LockSet<'a> {
                 State::Lost(reason) => format!("is lost: {reason}"),
                 State::Answered(_, answer) => match self.damage(*store, answer) {
                     Some(damage) => format!("is damaged: {damage}"),
+                    None if answer.end < self.least_end() => {
+                        format!(
+                            "ends at {}, below the committed version {}",
+                            answer.end,
+                            self.least_end()
+                        )
+                    }
                     None if self.held(member, answer) == member.tags => continue,
                     None => format!("holds tag {} only", list(&self.held(member, answer))),
                 },
@@ -330,7 +377,11 @@ impl<'a> LockSet<'a> {
             logs.push(format!("{} {state}", member.service));
         }
         let (missing, logs) = (list(missing), logs.join("; "));
-        format!("no undamaged log that holds tag {missing} is locked: {logs}")
+        if self.is_majority() {
+            format!("too few undamaged logs that hold tag {missing} are locked: {logs}")
+        } else {
+            format!("no undamaged log that holds tag {missing} is locked: {logs}")
+        }
     }
 }
 

@@ -20,11 +20,11 @@ use plinth_system_config::Recorded;
 use plinth_types::{Incarnation, Pid, ServiceRef, StoreId, Tag, Version};
 use tokio::time::{Instant, sleep, timeout};
 
-use self::machine::{LockSet, Miscount, Patience, Verdict};
+use self::machine::{LockSet, Miscount, Patience, Verdict, recovery_version};
 use crate::config::{LOCK_LIMIT, PROBE_LIMIT, RETRY};
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::{Fatal, RedactedError, is_superseded};
-use crate::epoch::plan::LockedLog;
+use crate::epoch::log_plan::LockedLog;
 use crate::epoch::registry::{Registry, WorkerStatus};
 
 pub(crate) use self::given_up::Remains;
@@ -43,6 +43,12 @@ pub(crate) struct Locked {
 }
 
 impl Locked {
+    /// Returns the last version that the locked logs keep, or `None` if there are none.
+    pub(crate) fn recovery_version(&self) -> Option<Version> {
+        let is_majority = self.recorded.as_ref().is_some_and(|it| it.config.layout.majority);
+        recovery_version(is_majority, &self.logs)
+    }
+
     /// The tags that the log with this directory still has, which has answered its lock only after the recovery
     /// version was chosen. It goes on with them like those that were in time; for others it begins anew.
     ///
@@ -60,8 +66,21 @@ impl Locked {
         for log in &self.logs {
             set.answered(log.answer.store, log.pid.clone(), log.answer.clone());
         }
-        let recovery_version = self.logs.iter().map(|log| log.answer.end).min();
-        let is_whole = Some(answer.end) >= recovery_version;
+
+        // With the majority, a log that is behind keeps its data, and catches up.
+        let (is_majority, recovery_version) =
+            (recorded.config.layout.majority, self.recovery_version());
+        let is_member = recorded.config.layout.names_store(store);
+        if is_majority
+            && is_member
+            && recovery_version.is_some_and(|it| it < answer.known_committed)
+        {
+            return Err(format!(
+                "the locked logs lack version {}, which is committed",
+                answer.known_committed
+            ));
+        }
+        let is_usable = is_majority || Some(answer.end) >= recovery_version;
         let is_newer = answer.config.as_ref().is_some_and(|kept| kept.stamp() > recorded.stamp());
         set.answered(store, pid.clone(), answer);
         let counting = set.locked();
@@ -72,7 +91,7 @@ impl Locked {
                 lost.service
             ));
         }
-        let late = counts(store).filter(|_| is_whole && !is_newer);
+        let late = counts(store).filter(|_| is_usable && !is_newer);
         Ok(late.map(|log| log.tags.clone()).unwrap_or_default())
     }
 }
@@ -209,6 +228,7 @@ fn miscount(ctx: &EpochContext) -> Miscount {
         by_name: runtime.fault("director.counts_logs_by_name"),
         as_desired: runtime.fault("director.counts_desired_logs"),
         torn: runtime.fault("director.counts_torn_logs"),
+        one_lock: runtime.fault("director.locks_one_log"),
     }
 }
 

@@ -60,6 +60,8 @@ pub(crate) struct Wanted {
     /// Whether the logs hold so much that a new one would hold the recovery up with its copy. They are kept
     /// then, whatever zone they are in.
     pub(crate) keeps_logs: bool,
+    /// Whether a tag has at most one log on each node, so that a second log there adds no copy.
+    pub(crate) separates_logs: bool,
 }
 
 /// The worker that takes a place.
@@ -189,6 +191,7 @@ struct Seating<'a> {
     /// Whether nodes that are not being drained are enough.
     can_leave: bool,
     keeps_logs: bool,
+    separates_logs: bool,
     sites: &'a [Site],
     candidates: Vec<&'a Candidate>,
     seats: Vec<Seat>,
@@ -208,6 +211,8 @@ struct Rank {
     copies_much: bool,
     /// Whether its node is being drained, and there are enough others.
     leaves: bool,
+    /// Whether its node has a log already, and a second one adds no copy.
+    shares_node: bool,
     /// For what is durable: copies in the same zone so far.
     zone: usize,
     /// Whether its node is being drained.
@@ -252,6 +257,7 @@ impl<'a> Seating<'a> {
             kind,
             can_leave,
             keeps_logs,
+            separates_logs: wanted.separates_logs && kind == ServiceKind::Log,
             sites,
             candidates,
             seats,
@@ -264,10 +270,12 @@ impl<'a> Seating<'a> {
 
     fn rank(&self, site: &Site, choice: Choice, service: ServiceRef) -> Rank {
         let durable = self.kind.is_durable();
+        let shares_node = self.separates_logs && self.by_node.contains_key(&site.node);
         Rank {
             avoided: site.avoided && self.kind != ServiceKind::Storage,
             leaves: site.draining && self.can_leave,
-            copies_much: self.keeps_logs && choice != Choice::Kept,
+            copies_much: self.keeps_logs && (choice != Choice::Kept || shares_node),
+            shares_node,
             zone: if durable { self.by_zone.get(&site.zone).copied().unwrap_or(0) } else { 0 },
             draining: site.draining,
             away_from_home: self.seats.is_empty()
@@ -340,6 +348,7 @@ mod tests {
         resolvers: 1,
         replication: 3,
         keeps_logs: false,
+        separates_logs: false,
     };
     const WORKERS: [ServiceKind; 5] = [
         ServiceKind::Log,

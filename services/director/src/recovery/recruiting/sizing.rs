@@ -25,6 +25,9 @@ pub(super) fn parameters(ctx: &EpochContext, nodes: &Registry, locked: &Locked) 
     if is_protected && Feature::RequiredCredentials.is_in(ctx.initial.format_level) {
         parameters.require_credentials = 1;
     }
+    if !Feature::MajorityCommit.is_in(ctx.initial.format_level) {
+        parameters.majority_commit = 0;
+    }
     parameters
 }
 
@@ -52,6 +55,7 @@ pub(super) fn wanted(ctx: &EpochContext, parameters: &Parameters, locked: &Locke
             .logs
             .iter()
             .any(|log| log::bytes_of(&log.answer.tags) >= 2 * HEAVY_BACKLOG_BYTES),
+        separates_logs: parameters.majority_commit != 0,
     }
 }
 

@@ -180,6 +180,7 @@ impl World {
                     config: log.config.clone().filter(|_| !log.config_damaged),
                     config_damaged: log.config_damaged,
                     torn_end: log.torn_end,
+                    restarted: false,
                 }))
             }
             ("PUT", "/v1/assignment") if log.nearly_full => problem(ErrorCode::DiskFull, path),
