@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::join;
 use futures::stream::FuturesUnordered;
-use plinth_api::{ErrorCode, Target};
+use plinth_api::{CallError, ErrorCode, Target};
 use plinth_types::{Pid, Tag};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -23,7 +23,7 @@ use crate::read_versions::ReadVersions;
 use crate::{Followed, Topology};
 
 /// The interval between probes of a suspect, and of a replica at which watches wait.
-const INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const INTERVAL: Duration = Duration::from_millis(250);
 /// The shortest time after which a probe is late. It is well above a read's hedging delay, because moving a thousand watches
 /// costs more than repeating a read.
 const MIN_LATENESS: Duration = Duration::from_millis(150);
@@ -61,8 +61,12 @@ impl Prober {
                 return self.table.retain(|incarnation| incarnation != replica.incarnation);
             };
 
-            let comparison = self.compare_if_late(&topology, &replica, &read);
-            join(comparison, self.measure(&replica, &read)).await;
+            let (key_reads, read) = (&self.key_reads, &read);
+            let ask = move |target: Target| async move {
+                key_reads.get_alone(&target, read, Instant::now() + PEER).await.map(drop)
+            };
+            let team = topology.storages(read.tag).collect();
+            Probe { table: &self.table, tag: read.tag, team, ask }.run(&replica).await;
             sleep_until(next).await;
         }
     }
@@ -86,10 +90,25 @@ impl Prober {
             value_limit: 0,
         })
     }
+}
+
+/// One probe of a member of a shard's team.
+pub(super) struct Probe<'a, A> {
+    pub(super) table: &'a Table,
+    pub(super) tag: Tag,
+    pub(super) team: Vec<&'a Pid>,
+    /// Sends the probe's read to a replica, and waits at most [`PEER`] for the response.
+    pub(super) ask: A,
+}
+
+impl<A: Fn(Target) -> F, F: Future<Output = Result<(), CallError>>> Probe<'_, A> {
+    pub(super) async fn run(self, replica: &Pid) {
+        join(self.compare_if_late(replica), self.measure(replica)).await;
+    }
 
     /// Sends a late probe to another replica too. If that one serves it first, the delay is not this client's own: the late
     /// replica becomes a suspect, and its watches leave.
-    async fn compare_if_late(&self, topology: &Topology, replica: &Pid, read: &KeyRead) {
+    async fn compare_if_late(&self, replica: &Pid) {
         let before = self.table.update(replica, |it| (it.health.served(), it.health.expected()));
         let Some((served, expected)) = before else { return };
         sleep((expected.unwrap_or_default() * 3).clamp(MIN_LATENESS, PEER)).await;
@@ -101,11 +120,11 @@ impl Prober {
             return;
         }
 
-        let mut others: Vec<&Pid> = topology.storages(read.tag).collect();
+        let mut others = self.team.clone();
         others.retain(|it| *it != replica);
-        self.table.rank(&mut others, read.tag, Preference::Fastest);
+        self.table.rank(&mut others, self.tag, Preference::Fastest);
         let Some(other) = others.first().copied() else { return };
-        if self.measure(other, read).await {
+        if self.measure(other).await {
             self.table.update(replica, |it| {
                 if it.health.served() == served {
                     it.health.record_failure(Instant::now());
@@ -116,10 +135,10 @@ impl Prober {
     }
 
     /// Probes a replica and records the result. Returns true if it has served the probe.
-    async fn measure(&self, replica: &Pid, read: &KeyRead) -> bool {
+    async fn measure(&self, replica: &Pid) -> bool {
         let is_idle = || self.table.update(replica, |it| it.health.is_idle()) == Some(true);
         let was_idle = is_idle();
-        let Some(first) = self.time(replica, read).await else { return false };
+        let Some(first) = self.time(replica).await else { return false };
 
         // A slow response may have waited for a connection or for the version. A second one waits for neither.
         let usual = self.table.update(replica, |it| {
@@ -129,7 +148,7 @@ impl Prober {
         });
         let round_trip = match usual.flatten() {
             Some(usual) => usual,
-            None => match self.time(replica, read).await {
+            None => match self.time(replica).await {
                 Some(second) => second.min(first),
                 None => return false,
             },
@@ -142,10 +161,10 @@ impl Prober {
     }
 
     /// Returns the time in which a replica serves a read, or records its failure.
-    async fn time(&self, replica: &Pid, read: &KeyRead) -> Option<Duration> {
+    async fn time(&self, replica: &Pid) -> Option<Duration> {
         let served = self.table.update(replica, |it| it.health.served());
-        let (target, sent) = (Target::from(replica), Instant::now());
-        match self.key_reads.get_alone(&target, read, sent + PEER).await {
+        let sent = Instant::now();
+        match (self.ask)(Target::from(replica)).await {
             // A replica that has forgotten the version is beyond it.
             Err(error) if error.code() != Some(ErrorCode::TransactionTooOld) => {
                 self.table.update(replica, |it| {
