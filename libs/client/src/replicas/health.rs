@@ -8,7 +8,7 @@ use tokio::time::Instant;
 pub(super) const UNMEASURED: Duration = Duration::from_millis(100);
 /// A shorter queue sends no read elsewhere, because reads at one replica share their requests.
 const TOLERATED_QUEUE: Duration = Duration::from_millis(3);
-/// A suspect that responds counts as this much slower. It gets reads only if the others are overloaded or have failed.
+/// A suspect that responds counts as this much slower.
 const SUSPECT_PENALTY: Duration = Duration::from_millis(250);
 /// A probe clears no suspicion if it has waited longer than this, and a round trip, for a committed version.
 const TOLERATED_LAG: Duration = Duration::from_millis(100);
@@ -71,6 +71,8 @@ pub(super) struct Health {
     served: u64,
     /// True if the replica has served nothing since its last failure.
     is_silent: bool,
+    /// True if the last probe found the replica current, and it has not failed since.
+    is_current: bool,
     /// Present while the replica is a suspect: the time from which a probe may readmit it.
     excluded_until: Option<Instant>,
     /// The length of the last exclusion.
@@ -80,10 +82,25 @@ pub(super) struct Health {
 
 impl Health {
     pub(super) fn rank(&self) -> Rank {
-        let penalty = if self.is_suspect() { SUSPECT_PENALTY } else { Duration::ZERO };
+        self.rank_as(self.is_suspect())
+    }
+
+    /// Returns the rank in an overloaded team, where a suspect that is current need not wait for the end of its exclusion.
+    pub(super) fn rank_under_load(&self) -> Rank {
+        self.rank_as(self.is_suspect() && !self.is_current)
+    }
+
+    fn rank_as(&self, is_avoided: bool) -> Rank {
+        let penalty = if is_avoided { SUSPECT_PENALTY } else { Duration::ZERO };
         let queue = self.queue().saturating_sub(TOLERATED_QUEUE);
         let cost = self.round_trip.unwrap_or(UNMEASURED) + queue + penalty;
         Rank { is_silent: self.is_silent, cost }
+    }
+
+    /// Returns true if a further read would queue for longer than `limit`. Waiting for one round trip is no sign of load,
+    /// because a read waits for the request in flight.
+    pub(super) fn has_queue_beyond(&self, limit: Duration) -> bool {
+        self.queue() > self.round_trip.unwrap_or(UNMEASURED) + limit
     }
 
     /// Returns the time that a further read should take, if the replica has been measured.
@@ -134,7 +151,8 @@ impl Health {
             ReadOutcome::Served => self.record_response(elapsed),
             // A replica that serves other reads is merely busy, and excluding it would overload the rest.
             ReadOutcome::Overtaken if self.served > read.served => {}
-            ReadOutcome::Overtaken => self.record_failure(now),
+            // The time of a failure is no measure of a queue, and would keep reads away after the replica has recovered.
+            ReadOutcome::Overtaken => return self.record_failure(now),
             ReadOutcome::Inconclusive => return,
         }
 
@@ -152,7 +170,7 @@ impl Health {
 
     /// Makes the replica a suspect.
     pub(super) fn record_failure(&mut self, now: Instant) {
-        self.is_silent = true;
+        (self.is_silent, self.is_current) = (true, false);
         if self.is_suspect() {
             return;
         }
@@ -175,8 +193,8 @@ impl Health {
             (self.delay, self.reads_ahead) = (self.delay / 2, self.reads_ahead / 2);
         }
 
-        let is_current = probe.lag <= TOLERATED_LAG + probe.round_trip;
-        if self.excluded_until.take_if(|until| is_current && *until <= now).is_some() {
+        self.is_current = probe.lag <= TOLERATED_LAG + probe.round_trip;
+        if self.excluded_until.take_if(|until| self.is_current && *until <= now).is_some() {
             self.readmitted = Some(now);
         }
     }

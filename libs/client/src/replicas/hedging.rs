@@ -151,7 +151,7 @@ mod tests {
     /// Reads from replicas that take these times in milliseconds. Returns the time of the read, and counts its requests.
     async fn read(table: &Table, team: &[Pid; 3], times: [u64; 3], requests: &AtomicU32) -> u128 {
         let (mut ranked, began) = (team.each_ref(), Instant::now());
-        table.rank(&mut ranked, TAG, Preference::Fastest);
+        table.rank(&mut ranked, TAG, Preference::Fastest, Some(ReadSize::Small));
         let ask = |target: Target| {
             requests.fetch_add(1, Ordering::Relaxed);
             let time = times[target.address.parse::<usize>().unwrap()];

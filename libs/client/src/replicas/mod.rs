@@ -10,14 +10,17 @@
 //!    avoid it, and those that still wait there move on without charge to the budget.
 //! 4. A watch cannot tell a frozen replica from a quiet key, so `probes` reads from every replica at which one waits. When a
 //!    probe is overtaken like the read above, the watches leave.
-//! 5. The suspect is probed until it is current again. Only then does it get requests.
+//! 5. The suspect is probed until it is current again, and for longer if it keeps failing. Then it gets requests again.
 //!
-//! Health only orders the replicas. A request that the others cannot serve still reaches a suspect.
+//! Health only orders the replicas. A request that the others cannot serve still reaches a suspect. So does a read that would
+//! otherwise queue for longer than a hedge takes, provided that a probe has found the suspect current.
 //!
 //! `outages` answers another question: whether a replica that is down or behind is still worth waiting for.
 
 mod health;
 mod hedging;
+#[cfg(test)]
+mod load_tests;
 mod outages;
 mod probes;
 mod table;
@@ -101,12 +104,22 @@ impl Replicas {
         Replicas { runtime: runtime.clone(), affinity: (affinity % 1_024) as usize, table, outages }
     }
 
-    /// Returns the running storages of a shard, the best first.
+    /// Returns the running storages of a shard, the best for a watch first.
     pub(crate) fn ranked<'a>(
         &self,
         topology: &'a Topology,
         tag: Tag,
         preference: Preference,
+    ) -> Vec<&'a Pid> {
+        self.ranked_for(topology, tag, preference, None)
+    }
+
+    fn ranked_for<'a>(
+        &self,
+        topology: &'a Topology,
+        tag: Tag,
+        preference: Preference,
+        read: Option<ReadSize>,
     ) -> Vec<&'a Pid> {
         let mut team: Vec<&Pid> = topology.storages(tag).collect();
         if team.len() < 2 {
@@ -126,7 +139,7 @@ impl Replicas {
         {
             self.table.retain(|_| false);
         } else {
-            self.table.rank(&mut team, tag, preference);
+            self.table.rank(&mut team, tag, preference, read);
         }
         team
     }
@@ -141,7 +154,7 @@ impl Replicas {
         ask: impl Fn(Target) -> F,
     ) -> Result<T, Vec<CallError>> {
         let _stage = timeline::enter(Stage::Read);
-        let ranked = self.ranked(topology, tag, preference);
+        let ranked = self.ranked_for(topology, tag, preference, Some(size));
         hedging::race(&self.table, &ranked, size, ask).await
     }
 

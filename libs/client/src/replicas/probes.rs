@@ -122,7 +122,7 @@ impl<A: Fn(Target) -> F, F: Future<Output = Result<(), CallError>>> Probe<'_, A>
 
         let mut others = self.team.clone();
         others.retain(|it| *it != replica);
-        self.table.rank(&mut others, self.tag, Preference::Fastest);
+        self.table.rank(&mut others, self.tag, Preference::Fastest, None);
         let Some(other) = others.first().copied() else { return };
         if self.measure(other).await {
             self.table.update(replica, |it| {

@@ -160,7 +160,16 @@ impl Table {
     }
 
     /// Sorts replicas of a shard, the best first. Equal ones keep their order.
-    pub(super) fn rank(&self, team: &mut [&Pid], tag: Tag, preference: Preference) {
+    ///
+    /// `read` is the size of the read that will be hedged in this order. It is `None` for other requests, such as watches,
+    /// which take much longer to leave a bad replica, and so avoid suspects under any load.
+    pub(super) fn rank(
+        &self,
+        team: &mut [&Pid],
+        tag: Tag,
+        preference: Preference,
+        read: Option<ReadSize>,
+    ) {
         let (now, mut observations) = (Instant::now(), self.lock());
         for pid in team.iter() {
             let entry = observations.replicas.entry(pid.incarnation);
@@ -172,7 +181,17 @@ impl Table {
             replica.monitor_if_needed(&self.prober);
         }
 
-        let rank = |pid: &&Pid| observations.replicas[&pid.incarnation].health.rank();
+        // Trying a suspect in vain costs a read one hedging delay, so avoiding it is not worth a longer queue. Under load, a
+        // short pause makes a sound replica a suspect. If its share went to the others, their queues would make them
+        // suspects in turn, and the exclusions would grow until one replica at a time served all reads.
+        let health = |pid: &&Pid| &observations.replicas[&pid.incarnation].health;
+        let Some(best) = team.iter().map(health).min_by_key(|it| it.rank()) else { return };
+        let is_overloaded = read.is_some_and(|size| best.has_queue_beyond(size.min_hedge_delay()));
+
+        let rank = |pid: &&Pid| match is_overloaded {
+            true => health(pid).rank_under_load(),
+            false => health(pid).rank(),
+        };
         match preference {
             Preference::Fastest => team.sort_by_key(rank),
             Preference::Spread(_) => {
@@ -248,6 +267,7 @@ pub(super) mod tests {
     use futures::FutureExt as _;
 
     use super::*;
+    use crate::replicas::health::{ProbeTimes, ReadOutcome};
 
     pub(in crate::replicas) const TAG: Tag = Tag(1);
 
@@ -262,7 +282,7 @@ pub(super) mod tests {
             incarnation: Incarnation(number),
             address: number.to_string(),
         });
-        table.rank(&mut team.each_ref(), TAG, Preference::Fastest);
+        table.rank(&mut team.each_ref(), TAG, Preference::Fastest, None);
 
         for (pid, round_trip) in team.iter().zip(round_trips) {
             assert_eq!(to_probe.try_recv().as_ref(), Ok(pid), "a new replica is probed at once");
@@ -275,7 +295,7 @@ pub(super) mod tests {
 
     fn order(table: &Table, team: &[Pid; 3], preference: Preference) -> [u64; 3] {
         let mut ranked = team.each_ref();
-        table.rank(&mut ranked, TAG, preference);
+        table.rank(&mut ranked, TAG, preference, None);
         ranked.map(|pid| pid.incarnation.0)
     }
 
@@ -288,6 +308,45 @@ pub(super) mod tests {
         table.update(&team[1], |it| it.health.record_failure(Instant::now()));
         assert_eq!(order(&table, &team, Preference::Fastest), [2, 0, 1]);
         assert_eq!(order(&table, &team, Preference::Spread(0)), [2, 0, 1]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_long_queue_sends_reads_but_no_watches_to_a_suspect_that_is_current() {
+        let (table, team, _to_probe) = team_at([1, 2, 3]);
+        let (now, millisecond) = (Instant::now(), Duration::from_millis(1));
+        table.update(&team[0], |it| {
+            it.health.record_failure(now);
+            let (round_trip, lag) = (millisecond, 300 * millisecond);
+            it.health.record_probe(ProbeTimes { round_trip, lag, was_idle: true }, now);
+        });
+        table.update(&team[1], |it| {
+            // The second failure is a relapse, so the probe after it does not end the exclusion.
+            for _ in 0..2 {
+                it.health.record_failure(now);
+                let (round_trip, lag) = (2 * millisecond, Duration::ZERO);
+                it.health.record_probe(ProbeTimes { round_trip, lag, was_idle: true }, now);
+            }
+        });
+        let first_choices = || {
+            [Some(ReadSize::Small), Some(ReadSize::Large), None].map(|read| {
+                let mut ranked = team.each_ref();
+                table.rank(&mut ranked, TAG, Preference::Fastest, read);
+                ranked[0].incarnation.0
+            })
+        };
+
+        // Each read takes 5 ms at the only healthy replica.
+        let enqueue = || table.update(&team[2], |it| it.health.begin_read(now)).unwrap();
+        for _ in 0..50 {
+            let (read, end) = (enqueue(), now + 8 * millisecond);
+            table.update(&team[2], |it| it.health.end_read(read, ReadOutcome::Served, end));
+        }
+        for (more_reads, expected) in [(1, [2, 2, 2]), (5, [1, 2, 2]), (30, [1, 1, 2])] {
+            for _ in 0..more_reads {
+                enqueue();
+            }
+            assert_eq!(first_choices(), expected);
+        }
     }
 
     #[tokio::test(start_paused = true)]
@@ -332,7 +391,7 @@ pub(super) mod tests {
     async fn a_suspect_is_probed_on_the_shard_of_its_failure_without_any_use() {
         let (table, team, mut to_probe) = team_at([1, 2, 3]);
         table.update(&team[0], |it| it.health.record_failure(Instant::now()));
-        table.rank(&mut team.each_ref(), Tag(2), Preference::Fastest);
+        table.rank(&mut team.each_ref(), Tag(2), Preference::Fastest, None);
 
         assert_eq!(to_probe.try_recv().as_ref(), Ok(&team[0]));
         assert_eq!([(); 3].map(|()| table.begin_probe(&team[0])), [Some(TAG); 3]);
