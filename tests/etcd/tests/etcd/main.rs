@@ -18,6 +18,7 @@ mod import;
 mod kv;
 mod large_ranges;
 mod leases;
+mod programs;
 mod security;
 mod shared_locks;
 mod snapshots;

@@ -1,0 +1,1 @@
+"""Trials of Patroni, Traefik and CoreDNS on Plinth."""
