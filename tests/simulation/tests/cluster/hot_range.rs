@@ -150,8 +150,7 @@ fn simulate(
 ) -> anyhow::Result<()> {
     log_if_asked();
     let (duration, latency) = (Duration::from_secs(400), Duration::ZERO..=Duration::from_millis(2));
-    // Seed 1 misses the rate: after the moves, the client's reads keep gathering at one replica (docs/develop/guarantees.md).
-    let seed = plinth_simulation::child::seed().unwrap_or(2);
+    let seed = plinth_simulation::child::seed().unwrap_or(1);
     let world = Simulation::new(seed, Options { duration, latency, ..Options::default() });
     let mut sim = world.sim();
 
