@@ -16,7 +16,7 @@ use crate::issuers::{self, ChangeIssuer, IssuerChanged};
 use crate::members::{self, MembersRecorded, RecordMembers};
 use crate::nodes::{self, NodeOrdered, OrderNode};
 use crate::shards::{self, ChangeShards, ShardsChanged};
-use crate::users::{self, ChangeUser, ListedUser, UserChanged};
+use crate::users::{self, AccountsChanged, ChangeAccounts, ChangeUser, ListedUser, UserChanged};
 use crate::{ErrorCode, Problem};
 
 /// A change of the configuration.
@@ -30,6 +30,8 @@ pub enum ConfigChange {
     Node(OrderNode),
     /// Of a user.
     User(ChangeUser),
+    /// Of users, roles or the switch for authentication, as etcd's API changes them.
+    Accounts(ChangeAccounts),
     /// Of an issuer of users' tokens.
     Issuer(ChangeIssuer),
     /// Of the backup or the restore.
@@ -83,6 +85,7 @@ enum Effect {
     FormatLevel { from: u32, level: u32 },
     Node(NodeOrdered),
     User(Option<ListedUser>),
+    Accounts,
     Issuer,
     Backup,
     Shards,
@@ -101,6 +104,8 @@ pub enum ConfigChanged {
     Node(NodeOrdered),
     /// Of a user.
     User(UserChanged),
+    /// Of users, roles or the switch.
+    Accounts(AccountsChanged),
     /// Of an issuer.
     Issuer(IssuerChanged),
     /// Of the backup or the restore.
@@ -118,6 +123,7 @@ impl Outcome for ConfigChanged {
             ConfigChanged::FormatLevel(answer) => answer.state,
             ConfigChanged::Node(answer) => answer.state,
             ConfigChanged::User(answer) => answer.state,
+            ConfigChanged::Accounts(answer) => answer.state,
             ConfigChanged::Issuer(answer) => answer.state,
             ConfigChanged::Backup(answer) => answer.state,
             ConfigChanged::Shards(answer) => answer.state,
@@ -132,6 +138,7 @@ impl Outcome for ConfigChanged {
             ConfigChanged::FormatLevel(answer) => answer.config_version,
             ConfigChanged::Node(answer) => answer.config_version,
             ConfigChanged::User(answer) => answer.config_version,
+            ConfigChanged::Accounts(answer) => answer.config_version,
             ConfigChanged::Issuer(answer) => answer.config_version,
             ConfigChanged::Backup(answer) => answer.config_version,
             ConfigChanged::Shards(answer) => answer.config_version,
@@ -191,6 +198,9 @@ impl ConfigChange {
                 let after = &next.as_ref().unwrap_or(recorded).config.users;
                 let user = after.get(&order.name).map(|user| ListedUser::new(&order.name, user));
                 (next, order.describe(), Effect::User(user))
+            }
+            ConfigChange::Accounts(order) => {
+                (order.apply(recorded)?, order.change.describe(), Effect::Accounts)
             }
             ConfigChange::Issuer(order) => {
                 let next = recorded
@@ -277,6 +287,9 @@ impl JudgedChange {
             }
             Effect::User(user) => {
                 ConfigChanged::User(UserChanged { state, config_version, epoch, user })
+            }
+            Effect::Accounts => {
+                ConfigChanged::Accounts(AccountsChanged { state, config_version, epoch })
             }
             Effect::Issuer => ConfigChanged::Issuer(IssuerChanged { state, config_version, epoch }),
             Effect::Backup => ConfigChanged::Backup(BackupChanged { state, config_version, epoch }),

@@ -2,9 +2,12 @@
 
 pub mod redaction;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use plinth_system_config::{ANONYMOUS, Amendment, Grant, Recorded, User, UserChange, UserError};
+use plinth_system_config::{
+    ANONYMOUS, AccountChange, Amendment, Authentication, Grant, Recorded, Role, User, UserChange,
+    UserError,
+};
 use plinth_types::{ConfigVersion, Epoch, UserName};
 use serde::{Deserialize, Serialize};
 
@@ -52,7 +55,50 @@ pub struct UserChanged {
 
 crate::config::outcome!(UserChanged);
 
-/// A user, without its tokens.
+/// A change of users, roles or the switch for authentication, as forwarded by gateways and coordinators.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct ChangeAccounts {
+    /// The change to apply.
+    pub change: AccountChange,
+    /// A checksum of the users and roles by which the gateway authorized the change. If they have changed since, the
+    /// request fails with `precondition_failed`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub access_checksum: Option<u32>,
+}
+
+impl ChangeAccounts {
+    /// Returns the next configuration, or `None` if the change is already in force.
+    pub(crate) fn apply(&self, recorded: &Recorded) -> Result<Option<Recorded>, Box<Problem>> {
+        if self.access_checksum.is_some_and(|it| it != recorded.config.access_checksum()) {
+            let detail = "the users or roles have changed since the request was authorized";
+            return Err(Problem::new(ErrorCode::PreconditionFailed, detail).into());
+        }
+        recorded.with_accounts(&self.change).map_err(|error| refused(&error).into())
+    }
+}
+
+/// The result of a change of users, roles or the switch.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct AccountsChanged {
+    /// The state of the change at the time of the response.
+    pub state: PatchState,
+    /// The number of the current configuration.
+    pub config_version: ConfigVersion,
+    /// The epoch that the change was made in.
+    pub epoch: Epoch,
+}
+
+crate::config::outcome!(AccountsChanged);
+
+/// The position of the switch for authentication.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AuthenticationSwitch {
+    /// True if callers are confined to the grants of users.
+    pub enabled: bool,
+}
+
+/// A user, without its tokens and password.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ListedUser {
     /// The user's name.
@@ -70,6 +116,15 @@ pub struct ListedUser {
     /// The storage quota for the user's writable prefixes, in bytes of keys and values.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage_bytes: Option<u64>,
+    /// The user's roles. Omitted if there are none.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub roles: BTreeSet<String>,
+    /// True if the user has a password for etcd's API. Omitted if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_password: bool,
+    /// True if the user was added through etcd's API, and so does not switch authentication on. Omitted if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub from_etcd: bool,
 }
 
 impl ListedUser {
@@ -83,6 +138,9 @@ impl ListedUser {
             expires_unix_ms: user.expires_unix_ms,
             requests_per_second: user.requests_per_second,
             storage_bytes: user.storage_bytes,
+            roles: user.roles.clone(),
+            has_password: user.password.is_some(),
+            from_etcd: user.from_etcd,
         }
     }
 
@@ -93,21 +151,45 @@ impl ListedUser {
     }
 }
 
-/// The cluster's users.
+/// The cluster's users and roles.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Users {
-    /// The users. If there are none, every client may read and write all keys, unless `require_credentials` is true.
+    /// The users. While they are not checked, every client may read and write all keys, unless `require_credentials` is true.
     pub users: Vec<ListedUser>,
     /// True if the parameter of this name refuses anonymous callers even without users. Omitted if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub require_credentials: bool,
+    /// The roles, by name. Omitted if there are none.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub roles: BTreeMap<String, Role>,
+    /// The switch that decides whether users are checked. Omitted if `automatic`.
+    #[serde(default, skip_serializing_if = "Authentication::is_automatic")]
+    pub authentication: Authentication,
 }
 
 impl Users {
+    /// Lists the users and roles of a configuration.
+    #[must_use]
+    pub fn of(recorded: &Recorded) -> Users {
+        let config = &recorded.config;
+        Users {
+            users: ListedUser::all(recorded),
+            require_credentials: config.parameters.require_credentials != 0,
+            roles: config.roles.clone(),
+            authentication: config.authentication,
+        }
+    }
+
+    /// Returns true if callers are confined to the grants of these users.
+    #[must_use]
+    pub fn are_checked(&self) -> bool {
+        self.authentication.is_on(|| self.users.iter().any(|user| !user.from_etcd))
+    }
+
     /// Returns true if callers without credentials may read and write all keys.
     #[must_use]
     pub fn is_open(&self) -> bool {
-        self.users.is_empty() && !self.require_credentials
+        !self.are_checked() && !self.require_credentials
     }
 }
 
@@ -200,6 +282,15 @@ pub fn refused(error: &UserError) -> Problem {
         UserError::TokenInUse(_) => (ErrorCode::Unsatisfiable, "token"),
         UserError::NotGranted { .. } => (ErrorCode::Unsatisfiable, "revoke"),
         UserError::Grant(_) => (ErrorCode::InvalidRequest, "grants"),
+        UserError::RoleExists(_) => (ErrorCode::DuplicateName, "role"),
+        UserError::UnknownRole(_) => (ErrorCode::NotFound, "role"),
+        UserError::EmptyRoleName => (ErrorCode::InvalidRequest, "role"),
+        UserError::RoleNotGranted { .. } => (ErrorCode::Unsatisfiable, "role"),
+        UserError::RangeNotGranted(_) => (ErrorCode::Unsatisfiable, "key"),
+        UserError::EmptyRange => (ErrorCode::InvalidRequest, "grant"),
+        UserError::NoRoot | UserError::RootLacksRole | UserError::RootNeeded => {
+            (ErrorCode::Unsatisfiable, "user")
+        }
         UserError::TooMany { .. } => (ErrorCode::LimitExceeded, "name"),
         UserError::Level { .. } => (ErrorCode::Unsatisfiable, "level"),
     };
@@ -208,3 +299,6 @@ pub fn refused(error: &UserError) -> Problem {
 
 /// `PUT /v1/users`.
 pub const CHANGE_USER: Endpoint<ChangeUser, UserChanged> = Endpoint::put("/v1/users");
+/// `PUT /v1/accounts`.
+pub const CHANGE_ACCOUNTS: Endpoint<ChangeAccounts, AccountsChanged> =
+    Endpoint::put("/v1/accounts");

@@ -12,7 +12,9 @@ use std::fmt::Display;
 
 use bytes::Bytes;
 use plinth_system_config::backup::Restore;
-use plinth_system_config::{Issuer, Stamp, SystemConfig, User, decode_stored, encode_stored};
+use plinth_system_config::{
+    Authentication, Issuer, Stamp, SystemConfig, User, decode_stored, encode_stored,
+};
 use plinth_types::{ClusterId, ServiceRef, UserName};
 
 use crate::catalog::{self, Timeline};
@@ -117,6 +119,7 @@ pub async fn restored_config(store: &Store, restore: &Restore) -> Result<Config,
     let mut config = clusters[&own].config.clone();
     for successor in successors(own, &clusters, &writers) {
         restrict(&mut config.users, &successor.users);
+        restrict_roles(&mut config, successor);
         restrict_issuers(&mut config.issuers, &successor.issuers);
         config.parameters.require_credentials |= successor.parameters.require_credentials;
     }
@@ -198,14 +201,28 @@ fn successors<'a>(
     clusters.iter().filter(is_successor).map(|(_, newest)| &newest.config).collect()
 }
 
-/// Leaves users only the tokens and grants that they still have in `later`. No name is removed, because a cluster without
-/// users is open to everybody.
+/// Leaves users only the tokens, passwords, grants and roles that they still have in `later`. No name is removed, because a
+/// cluster without users is open to everybody.
 fn restrict(users: &mut BTreeMap<UserName, User>, later: &BTreeMap<UserName, User>) {
     for (name, user) in users {
         let later = later.get(name).cloned().unwrap_or_default();
         user.tokens.retain(|token| later.tokens.contains(token));
         user.grants.retain(|grant| later.grants.contains(grant));
+        user.roles.retain(|role| later.roles.contains(role));
+        user.password.take_if(|hash| later.password.as_ref() != Some(&*hash));
         user.expires_unix_ms = user.expires_unix_ms.into_iter().chain(later.expires_unix_ms).min();
+    }
+}
+
+/// Leaves roles only the grants that they still have in `later`, and checks the users if `later` does.
+fn restrict_roles(config: &mut Config, later: &Config) {
+    for (name, role) in &mut config.roles {
+        let later = later.roles.get(name);
+        role.grants.retain(|grant| later.is_some_and(|it| it.grants.contains(grant)));
+    }
+
+    if !config.users.is_empty() && !config.checks_users() && later.checks_users() {
+        config.authentication = Authentication::On;
     }
 }
 
@@ -244,6 +261,25 @@ pub(crate) mod tests {
         let writers = BTreeMap::from([("of 1", ClusterId(1)), ("of 2", ClusterId(2))]);
         let found = successors(ClusterId(1), &clusters, &writers);
         assert_eq!(found.iter().map(|it| it.cluster_id.0).collect::<Vec<_>>(), [2, 3]);
+    }
+
+    #[test]
+    fn a_successor_can_take_roles_and_passwords_away_but_not_open_the_cluster() {
+        let stored = include_bytes!("../../system-config/tests/golden/config-level-19.json");
+        let protected: Config = decode_stored(stored).unwrap();
+        let open = Config { authentication: Authentication::Off, ..protected.clone() };
+        let restricted = |config: &Config, later: &Config| {
+            let mut config = config.clone();
+            restrict(&mut config.users, &later.users);
+            restrict_roles(&mut config, later);
+            config
+        };
+        assert_eq!(restricted(&protected, &open), protected);
+        assert_eq!(restricted(&open, &protected), protected);
+
+        let config = restricted(&protected, &sample());
+        assert!(config.users.values().all(|it| it.password.is_none() && it.roles.is_empty()));
+        assert!(config.roles["tenant"].grants.is_empty());
     }
 
     #[test]

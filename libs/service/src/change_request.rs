@@ -10,7 +10,7 @@ use plinth_api::issuers::{CHANGE_ISSUER, ChangeIssuer};
 use plinth_api::members::{RECORD_MEMBERS, RecordMembers};
 use plinth_api::nodes::{ORDER_NODE, OrderNode};
 use plinth_api::shards::{self, ChangeShards};
-use plinth_api::users::{CHANGE_USER, ChangeUser};
+use plinth_api::users::{CHANGE_ACCOUNTS, CHANGE_USER, ChangeAccounts, ChangeUser};
 use plinth_api::{Answered, CallError, Endpoint, Target};
 use plinth_system_config::Recorded;
 use serde::Serialize;
@@ -43,6 +43,12 @@ impl From<OrderNode> for ChangeRequest {
 impl From<ChangeUser> for ChangeRequest {
     fn from(order: ChangeUser) -> Self {
         ChangeRequest::new(ConfigChange::User(order), None, false)
+    }
+}
+
+impl From<ChangeAccounts> for ChangeRequest {
+    fn from(order: ChangeAccounts) -> Self {
+        ChangeRequest::new(ConfigChange::Accounts(order), None, false)
     }
 }
 
@@ -131,6 +137,10 @@ impl ChangeRequest {
             ConfigChange::User(order) => {
                 let answer = self.send(peers, target, &CHANGE_USER, order, limit).await?;
                 Ok(answer.map(ConfigChanged::User))
+            }
+            ConfigChange::Accounts(order) => {
+                let answer = self.send(peers, target, &CHANGE_ACCOUNTS, order, limit).await?;
+                Ok(answer.map(ConfigChanged::Accounts))
             }
             ConfigChange::Issuer(order) => {
                 let answer = self.send(peers, target, &CHANGE_ISSUER, order, limit).await?;

@@ -6,11 +6,13 @@ use serde_json::Value;
 
 use crate::Caller;
 
-/// Returns the configuration as `caller` may see it, with `"redacted": true` if users or issuers were removed from it.
+/// Returns the configuration as `caller` may see it, with `"redacted": true` if users, roles or issuers were removed from it.
 /// Unlike the stored form, it has every parameter.
 #[must_use]
 pub fn config_response(caller: Caller, config: SystemConfig<ServiceRef>) -> Value {
-    let entries = |config: &SystemConfig<ServiceRef>| config.users.len() + config.issuers.len();
+    let entries = |config: &SystemConfig<ServiceRef>| {
+        config.users.len() + config.roles.len() + config.issuers.len()
+    };
     let stored = entries(&config);
     let config = caller.view(config);
 

@@ -24,6 +24,7 @@ pub mod backup {
 }
 
 pub use bootstrap::{BootstrapSource, BootstrapStatus, Rejected};
+pub use change::accounts::{Account, AccountChange, ROOT_USER};
 pub use change::issuers::{IssuerError, has_private_key};
 pub use change::level::{LevelError, NotReading, Readers, UNSAID_LEVEL};
 pub use change::members::{MembersError, MembersStep, check_majority};
@@ -57,15 +58,19 @@ pub use model::config::{
     SystemConfig,
 };
 pub use model::directory::{Directory, UnknownPid};
+pub use model::etcd_names::{etcd_name, user_of_etcd_name};
 pub use model::issuers::{Issuer, JwksSource};
 pub use model::log_quorums::LogQuorums;
 pub use model::members::names_of;
 pub use model::nodes::NodeState;
 pub use model::parameters::{Applied, Parameter, ParameterError};
+pub use model::passwords::PasswordHash;
 pub use model::phases::{RecoveryPhase, UnknownPhase};
 pub use model::recorded::Stamp;
+pub use model::rights::Rights;
+pub use model::roles::{Authentication, ROOT_ROLE, RangeAccess, RangeGrant, Role};
 pub use model::shard_map::ShardProblem;
 pub use model::shard_moves::{BOUNDARY_BYTES, MOST_SHARDS, Move, RetiredTag, Sharding, TagOrigin};
-pub use model::users::{ANONYMOUS, Grant, Permission, TokenHash, User, by_token};
+pub use model::users::{ANONYMOUS, Grant, Permission, TokenHash, User};
 pub use model::version_marks::{EpochStart, Resumption, VersionMarks};
 pub use validation::{Invalid, Problem, Shortfall};

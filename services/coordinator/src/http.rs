@@ -71,6 +71,12 @@ fn routes() -> Routes<Shared> {
         .administrator(routes!(node_state::order).fails(LED).fails(node_state::REFUSALS))
         .administrator(routes!(users::change).fails(LED).fails(plinth_api::users::REFUSALS))
         .administrator(routes!(users::change_issuer).fails(LED).fails(plinth_api::users::REFUSALS))
+        .service(
+            routes!(users::change_accounts)
+                .fails(LED)
+                .fails(plinth_api::users::REFUSALS)
+                .fails(&[ErrorCode::PreconditionFailed]),
+        )
         .service(routes!(backup::change).fails(LED).fails(plinth_api::backup::REFUSALS))
         .observer(routes!(nodes::processes))
         .observer(routes!(status::recoveries).fails(LED))

@@ -14,7 +14,7 @@ use plinth_api::issuers::{ChangeIssuer, IssuerChanged};
 use plinth_api::layout_updates::{LayoutUpdate, LayoutUpdateQuery};
 use plinth_api::members::{MembersRecorded, RecordMembers};
 use plinth_api::nodes::{NodeOrdered, OrderNode};
-use plinth_api::users::{self, ChangeUser, UserChanged};
+use plinth_api::users::{self, AccountsChanged, ChangeAccounts, ChangeUser, UserChanged};
 use plinth_api::{ErrorCode, Nothing};
 use plinth_service::{
     Answer, ChangeRequest, FENCED, Fails as _, Failure, Json, Query, Routes, SharedRoutes, changed,
@@ -85,6 +85,11 @@ fn routes() -> Routes<DirectorHandle> {
         .service(
             routes!(change_user)
                 .fails(&[ErrorCode::NotReady, ErrorCode::Overloaded])
+                .fails(users::REFUSALS),
+        )
+        .service(
+            routes!(change_accounts)
+                .fails(&[ErrorCode::NotReady, ErrorCode::Overloaded, ErrorCode::PreconditionFailed])
                 .fails(users::REFUSALS),
         )
         .service(
@@ -315,6 +320,21 @@ async fn order_node(
 async fn change_user(
     State(handle): State<DirectorHandle>,
     Json(order): Json<ChangeUser>,
+) -> Result<Response, Failure> {
+    make(&handle, order).await
+}
+
+/// Changes users, roles or the switch for authentication.
+#[utoipa::path(
+    put,
+    path = "/v1/accounts",
+    operation_id = "change_accounts",
+    request_body = ChangeAccounts,
+    responses((status = 200, description = "The result of the change", body = AccountsChanged))
+)]
+async fn change_accounts(
+    State(handle): State<DirectorHandle>,
+    Json(order): Json<ChangeAccounts>,
 ) -> Result<Response, Failure> {
     make(&handle, order).await
 }

@@ -110,6 +110,8 @@ pub(crate) fn recorded() -> Recorded {
         policies: Policies::default(),
         users: std::collections::BTreeMap::new(),
         issuers: std::collections::BTreeMap::new(),
+        roles: std::collections::BTreeMap::new(),
+        authentication: Default::default(),
         backups: Default::default(),
         sharding: Default::default(),
         versions: Default::default(),

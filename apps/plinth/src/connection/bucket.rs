@@ -115,7 +115,9 @@ impl Source {
         let (mut plan, original, has_users) = with_store(&location, async |store| {
             let plan = plan(store, args.timeline.as_deref(), args.at.unwrap_or(At::Latest)).await?;
             // The cluster reads the users last, so find out now whether it can.
-            let has_users = !restored_config(store, &plan.restore).await?.users.is_empty();
+            let restored = restored_config(store, &plan.restore).await?;
+            // Users who are not checked must not displace those of `--users-file`, or the cluster would be open.
+            let has_users = !restored.users.is_empty() && restored.checks_users();
             original_config(store, &plan.restore).await.map(|original| (plan, original, has_users))
         })?;
         plan.restore.version_floor =

@@ -8,10 +8,13 @@ use crate::coordinator::{Recoveries, RecoveryPlan};
 use crate::director::LiveLayout;
 use crate::gateway::ClusterStatus;
 
-/// A response that may name users, their grants, the hashes of their tokens, or issuers.
+/// A response that may name users, their grants, the hashes of their tokens and passwords, roles, or issuers.
 pub trait Redact {
     /// Removes all of these.
     fn redact(&mut self);
+
+    /// Removes the hashes of passwords. Unlike a token, a password may be guessed from its hash.
+    fn hide_passwords(&mut self) {}
 }
 
 impl<S> Redact for SystemConfig<S> {
@@ -19,12 +22,21 @@ impl<S> Redact for SystemConfig<S> {
         self.users.clear();
         // An issuer's mappings name users and people.
         self.issuers.clear();
+        self.roles.clear();
+    }
+
+    fn hide_passwords(&mut self) {
+        self.users.values_mut().for_each(|user| user.password = None);
     }
 }
 
 impl Redact for Recorded {
     fn redact(&mut self) {
         self.config.redact();
+    }
+
+    fn hide_passwords(&mut self) {
+        self.config.hide_passwords();
     }
 }
 
@@ -33,11 +45,20 @@ impl Redact for LiveLayout {
         self.config.redact();
         self.recorded.redact();
     }
+
+    fn hide_passwords(&mut self) {
+        self.config.hide_passwords();
+        self.recorded.hide_passwords();
+    }
 }
 
 impl Redact for RecoveryPlan {
     fn redact(&mut self) {
         self.recorded.iter_mut().for_each(Redact::redact);
+    }
+
+    fn hide_passwords(&mut self) {
+        self.recorded.iter_mut().for_each(Redact::hide_passwords);
     }
 }
 
@@ -62,7 +83,7 @@ impl Redact for ClusterStatus {
     }
 }
 
-/// Returns the description of a configuration change without the name of any user or issuer.
+/// Returns the description of a configuration change without the name of any user, role or issuer.
 ///
 /// This goes by the text, because the coordinators have stored nothing else about the changes of earlier releases.
 #[must_use]
@@ -70,6 +91,8 @@ pub fn redact_change(description: &str) -> &str {
     if description.starts_with("user ") || description.starts_with("the grants or limits of user ")
     {
         "a user is changed"
+    } else if description.starts_with("role ") {
+        "a role is changed"
     } else if description.starts_with("tokens from ") {
         "an issuer is changed"
     } else {
@@ -79,7 +102,7 @@ pub fn redact_change(description: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use plinth_system_config::{Amendment, TokenHash, User, UserChange};
+    use plinth_system_config::{AccountChange, Amendment, TokenHash, User, UserChange};
 
     use super::*;
     use crate::issuers::ChangeIssuer;
@@ -96,6 +119,11 @@ mod tests {
             let description = ChangeUser { name: "ada".parse().unwrap(), change }.describe();
             assert_eq!(redact_change(&description), "a user is changed", "{description}");
         }
+
+        let (user, role) = ("ada".parse().unwrap(), "payroll".to_owned());
+        let grant = AccountChange::GrantRole { user, role: role.clone() };
+        assert_eq!(redact_change(&grant.describe()), "a user is changed");
+        assert_eq!(redact_change(&AccountChange::AddRole { role }.describe()), "a role is changed");
 
         let issuer = ChangeIssuer { name: "https://login.example".to_owned(), issuer: None };
         assert_eq!(redact_change(&issuer.describe()), "an issuer is changed");

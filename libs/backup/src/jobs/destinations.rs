@@ -39,13 +39,18 @@ pub(super) struct History {
     pub(super) destinations: Vec<Destination>,
 }
 
-/// Identifies the users and issuers of a configuration, and whether it is closed without users.
+/// Identifies the users, roles and issuers of a configuration, and whether it is open.
 pub(super) fn fingerprint(config: &Config) -> u64 {
     let mut json = serde_json::to_vec(&(&config.users, &config.issuers)).unwrap_or_default();
 
     // Every other fingerprint must equal that of release 0.3.0, whose gateways share the row during an upgrade.
     if config.users.is_empty() && !config.is_open() {
         json.extend_from_slice(b"closed");
+    }
+    if !config.roles.is_empty() || !config.authentication.is_automatic() {
+        json.extend(
+            serde_json::to_vec(&(&config.roles, config.authentication)).unwrap_or_default(),
+        );
     }
     digest(&SHA256, &json).as_ref().first_chunk().copied().map_or(0, u64::from_be_bytes)
 }

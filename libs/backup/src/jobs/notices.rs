@@ -133,6 +133,8 @@ async fn send_one(
 
 #[cfg(test)]
 mod tests {
+    use plinth_system_config::{Authentication, Role};
+
     use super::*;
     use crate::users::tests::sample;
 
@@ -149,6 +151,17 @@ mod tests {
         assert_eq!((count(&config, Cause::Check), count(&config, Cause::Request)), (0, 1));
         config.epoch.0 -= 1;
         assert_eq!(count(&config, Cause::Request), 0, "this gateway is out of date");
+    }
+
+    #[test]
+    fn roles_and_the_switch_are_sent() {
+        let with_role = Config { roles: [("r".to_owned(), Role::default())].into(), ..sample() };
+        let switched_off = Config { authentication: Authentication::Off, ..sample() };
+        let mut history = History::default();
+        history.add(&Location::default(), &sample());
+        for config in [with_role, switched_off] {
+            assert_eq!(outdated(&history, &config, Cause::Check).len(), 1);
+        }
     }
 
     #[test]

@@ -31,7 +31,6 @@ mod sweep;
 mod ttl;
 mod undo;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use plinth_system_config::backup::{BackupChange, Restore, Target};
@@ -220,17 +219,29 @@ async fn fence(env: &Env, restore: &Restore) -> Result<(), Error> {
 
 /// Makes the restore's keys available. A restored cluster gets its users in the same change, so it is never open to all.
 async fn end(env: &Env, restore: &Restore) -> Result<(), Error> {
-    let (mut users, mut issuers, mut require_credentials) =
-        (BTreeMap::new(), BTreeMap::new(), false);
+    let mut original = None;
     if restore.target.is_none() {
         let store = env.open(&restore.location).await?;
-        let original = restored_config(&store, restore).await?;
-        History::update(env, |history| history.add_origin(&restore.location, &original)).await?;
-        (users, issuers) = (original.users, original.issuers);
-        require_credentials = original.parameters.require_credentials != 0;
+        let config = restored_config(&store, restore).await?;
+        History::update(env, |history| history.add_origin(&restore.location, &config)).await?;
+        original = Some(config);
     }
 
     let (id, completed) = (restore.id.clone(), env.database.read_version(WITHIN).await?);
-    order(env, BackupChange::EndRestore { id, completed, users, issuers, require_credentials })
-        .await
+    let (users, issuers, roles, authentication, require_credentials) = original
+        .map(|it| {
+            let require_credentials = it.parameters.require_credentials != 0;
+            (it.users, it.issuers, it.roles, it.authentication, require_credentials)
+        })
+        .unwrap_or_default();
+    let end = BackupChange::EndRestore {
+        id,
+        completed,
+        users,
+        issuers,
+        require_credentials,
+        roles,
+        authentication,
+    };
+    order(env, end).await
 }

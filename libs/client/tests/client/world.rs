@@ -372,6 +372,8 @@ impl World {
             policies: Policies::default(),
             users: BTreeMap::new(),
             issuers: BTreeMap::new(),
+            roles: BTreeMap::new(),
+            authentication: Default::default(),
             backups: Default::default(),
             sharding: Default::default(),
             versions: Default::default(),

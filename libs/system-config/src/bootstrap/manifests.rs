@@ -96,6 +96,8 @@ pub(super) fn rebuild(
         nodes: nodes(inputs, coordinators),
         users,
         issuers: BTreeMap::new(),
+        roles: BTreeMap::new(),
+        authentication: Default::default(),
         backups: Default::default(),
         sharding: Default::default(),
         versions: VersionMarks { epoch_start, loss_floor: None },

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use plinth_types::{UserName, Version};
+use plinth_types::{ServiceRef, UserName, Version};
 use serde::{Deserialize, Serialize};
 
-use crate::model::backup::{Continuous, IMPORT_PREFIX, Location, Origin, Restore};
-use crate::{Feature, Issuer, Recorded, Unsupported, User};
+use crate::model::backup::{Backups, Continuous, IMPORT_PREFIX, Location, Origin, Restore};
+use crate::{Authentication, Feature, Issuer, Recorded, Role, SystemConfig, Unsupported, User};
 
 /// The shortest retention period, in milliseconds.
 pub const LEAST_RETENTION_MS: u64 = 1_000;
@@ -101,6 +101,12 @@ pub enum BackupChange {
         /// True if the configuration that has these users also has the parameter of this name.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         require_credentials: bool,
+        /// The roles to add.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        roles: BTreeMap<String, Role>,
+        /// The switch in the configuration that has these users.
+        #[serde(default, skip_serializing_if = "Authentication::is_automatic")]
+        authentication: Authentication,
     },
 }
 
@@ -156,6 +162,14 @@ pub fn check_interval(interval_ms: Option<u64>, level: u32) -> Result<(), Backup
     Err(BackupError::Invalid(why))
 }
 
+/// Imported keys have no history, so reads and watches must not begin earlier. An existing origin keeps its timeline, which
+/// tells where the cluster's users came from.
+fn mark_import(backups: &mut Backups, import: &Restore, completed: Version) {
+    let (url, timeline, point) = ("import".to_owned(), String::new(), import.point);
+    let origin = Origin { url, timeline, point, completed };
+    backups.origin.get_or_insert(origin).completed = completed;
+}
+
 impl Recorded {
     /// Returns the next configuration, or `None` if the change is already in force.
     ///
@@ -202,16 +216,20 @@ impl Recorded {
                 other.map_or(Ok(()), restoring)?;
                 config.backups.restore = Some(*restore);
             }
-            BackupChange::EndRestore { id, completed, users, issuers, require_credentials } => {
+            BackupChange::EndRestore {
+                id,
+                completed,
+                users,
+                issuers,
+                require_credentials,
+                roles,
+                authentication,
+            } => {
                 let ended = config.backups.restore.take_if(|restore| restore.id == id);
                 if let Some(import) = ended.as_ref().filter(|it| it.is_import())
                     && completed > Version::ZERO
                 {
-                    // Imported keys have no history, so reads and watches must not begin earlier. An existing origin keeps its
-                    // timeline, which tells where the cluster's users came from.
-                    let (url, timeline, point) = ("import".to_owned(), String::new(), import.point);
-                    let origin = Origin { url, timeline, point, completed };
-                    config.backups.origin.get_or_insert(origin).completed = completed;
+                    mark_import(&mut config.backups, import, completed);
                 }
                 if let Some(Restore { location, timeline, point, target: None, .. }) = ended {
                     let url = location.url;
@@ -220,6 +238,7 @@ impl Recorded {
                     // Entries from the founding or from during the restore are newer.
                     config.users = self.merge_restored_users(users)?;
                     config.issuers = issuers.into_iter().chain(config.issuers.clone()).collect();
+                    self.restore_roles(config, roles, authentication)?;
 
                     // The founding parameters can be older than the users, all of whom may have been removed since.
                     if require_credentials {
@@ -239,6 +258,27 @@ impl Recorded {
     /// Refuses to restore what the format level cannot store, because dropping it would change who has access.
     fn require_for_restore(&self, feature: Feature) -> Result<(), BackupError> {
         self.config.require(feature).map_err(|error| BackupError::Invalid(error.to_string()))
+    }
+
+    /// Adds the restored roles and switch to `next`, which has the restored users. A cluster that was founded with users
+    /// keeps checking them.
+    fn restore_roles(
+        &self,
+        next: &mut SystemConfig<ServiceRef>,
+        roles: BTreeMap<String, Role>,
+        authentication: Authentication,
+    ) -> Result<(), BackupError> {
+        let has_accounts = next.users.values().any(User::needs_roles_level);
+        if has_accounts || !roles.is_empty() || !authentication.is_automatic() {
+            self.require_for_restore(Feature::Roles)?;
+        }
+
+        next.roles = roles.into_iter().chain(self.config.roles.clone()).collect();
+        if self.config.authentication.is_automatic() {
+            next.authentication = authentication;
+        }
+        next.settle_switch(&self.config, false);
+        Ok(())
     }
 
     /// Adds this cluster's users to the restored ones. None of them owns anything yet, because the cluster has served no

@@ -1,5 +1,6 @@
 //! The changes that can be ordered: whether each is allowed, and the configuration after it.
 
+pub(crate) mod accounts;
 pub(crate) mod apply_splits;
 pub(crate) mod automatic_sizes;
 pub(crate) mod backup;

@@ -72,6 +72,38 @@ pub enum UserError {
     /// A grant that means nothing, or too much.
     #[error("{0}")]
     Grant(&'static str),
+    /// The name is taken by another role.
+    #[error("role {0:?} already exists")]
+    RoleExists(String),
+    /// No role has this name.
+    #[error("there is no role {0:?}")]
+    UnknownRole(String),
+    /// A role's name is empty.
+    #[error("a role needs a name")]
+    EmptyRoleName,
+    /// The user lacks the role that is to be revoked.
+    #[error("{user} does not have the role {role:?}")]
+    RoleNotGranted {
+        /// The user.
+        user: UserName,
+        /// The role.
+        role: String,
+    },
+    /// The role lacks the grant that is to be revoked.
+    #[error("role {0:?} has no grant for exactly these keys")]
+    RangeNotGranted(String),
+    /// A role's grant has an empty key, or ends before it begins.
+    #[error("a grant needs a key, and a range must end after it")]
+    EmptyRange,
+    /// Authentication cannot be switched on without the user `root`.
+    #[error("there is no user root, who could switch authentication off again")]
+    NoRoot,
+    /// Authentication cannot be switched on while the user `root` lacks the root role.
+    #[error("the user root does not have the role root")]
+    RootLacksRole,
+    /// The change would take the user `root` or its role away while authentication is on.
+    #[error("the user root and its role must remain while authentication is on")]
+    RootNeeded,
     /// Too many of them.
     #[error("{what}: the limit is {limit}")]
     TooMany {
@@ -130,6 +162,10 @@ impl Recorded {
         if next.config.users == *users {
             return Ok(None);
         }
+
+        // Only the removal of the last user may open the cluster.
+        let is_empty = next.config.users.is_empty();
+        next.config.settle_switch(&self.config, is_empty);
         if next.config.users.len() > USERS {
             return Err(UserError::TooMany { what: "too many users".to_owned(), limit: USERS });
         }
@@ -187,7 +223,7 @@ pub fn check_users(users: &BTreeMap<UserName, User>) -> Result<(), UserError> {
     Ok(())
 }
 
-fn check(name: &UserName, user: &User) -> Result<(), UserError> {
+pub(super) fn check(name: &UserName, user: &User) -> Result<(), UserError> {
     if user.grants.len() > GRANTS {
         let what = format!("{name} would have {} grants", user.grants.len());
         return Err(UserError::TooMany { what, limit: GRANTS });
@@ -204,7 +240,7 @@ fn check(name: &UserName, user: &User) -> Result<(), UserError> {
             "keys from \\xff on belong to the system: only administer lets a user read them",
         ));
     }
-    if name.as_str() == ANONYMOUS && user.administers() {
+    if name.as_str() == ANONYMOUS && user.is_root() {
         return Err(UserError::Grant("a client without a token can't administer the cluster"));
     }
     Ok(())

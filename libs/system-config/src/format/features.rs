@@ -105,8 +105,10 @@ features! {
     RequiredCredentials = 18, "client certificates that protect all gateways";
     /// A new user has a salt, which tells its leases and idempotency keys from those of a removed user with the same name.
     SaltedUsers = 18, "users who inherit nothing from a removed namesake";
+    /// The configuration holds roles, passwords, and the switch for authentication.
+    Roles = 19, "roles, passwords and switching authentication";
     /// A layout can commit on a majority of each tag's logs, and logs catch up with each other.
-    MajorityCommit = 19, "commits on a majority of the logs";
+    MajorityCommit = 20, "commits on a majority of the logs";
 }
 
 /// The cluster's format level is too low for a feature.

@@ -24,12 +24,16 @@ pub const CLUSTER_COORDINATORS: &[u8] = b"\xff/system/cluster/coordinators";
 pub const CLUSTER_POLICIES: &[u8] = b"\xff/system/cluster/policies";
 /// The continuous backup and the restore in progress; absent if there are none.
 pub const CLUSTER_BACKUPS: &[u8] = b"\xff/system/cluster/backups";
+/// The switch for authentication; absent while it is automatic.
+pub const CLUSTER_AUTHENTICATION: &[u8] = b"\xff/system/cluster/authentication";
 /// Before each parameter's name.
 pub const PARAMETERS_PREFIX: &[u8] = b"\xff/system/parameters/";
 /// Before each node's name.
 pub const NODES_PREFIX: &[u8] = b"\xff/system/nodes/";
 /// Before each user's name.
 pub const USERS_PREFIX: &[u8] = b"\xff/system/users/";
+/// Before each role's name.
+pub const ROLES_PREFIX: &[u8] = b"\xff/system/roles/";
 /// Before each issuer's name.
 pub const ISSUERS_PREFIX: &[u8] = b"\xff/system/issuers/";
 /// Before everything of the layout.
@@ -79,6 +83,12 @@ pub fn user(user: &UserName) -> Key {
     join(USERS_PREFIX, user.as_str().as_bytes())
 }
 
+/// The key of a role.
+#[must_use]
+pub fn role(name: &str) -> Key {
+    join(ROLES_PREFIX, name.as_bytes())
+}
+
 /// The key of an issuer.
 #[must_use]
 pub fn issuer(name: &str) -> Key {
@@ -117,9 +127,17 @@ pub fn shards() -> KeyRange {
 
 /// The ranges whose rows come and go with what they describe; every other row is always there.
 #[must_use]
-pub fn rewritten_ranges() -> [KeyRange; 6] {
-    [CLUSTER_PREFIX, ISSUERS_PREFIX, LAYOUT_PREFIX, NODES_PREFIX, PARAMETERS_PREFIX, USERS_PREFIX]
-        .map(under)
+pub fn rewritten_ranges() -> [KeyRange; 7] {
+    [
+        CLUSTER_PREFIX,
+        ISSUERS_PREFIX,
+        LAYOUT_PREFIX,
+        NODES_PREFIX,
+        PARAMETERS_PREFIX,
+        ROLES_PREFIX,
+        USERS_PREFIX,
+    ]
+    .map(under)
 }
 
 #[cfg(test)]

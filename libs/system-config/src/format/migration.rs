@@ -8,7 +8,7 @@ use plinth_types::UserName;
 use serde_json::{Map, Value};
 
 /// The newest level of the written form that this release reads and writes.
-pub const FORMAT_LEVEL: u32 = 19;
+pub const FORMAT_LEVEL: u32 = 20;
 
 /// JSON pointers to the fields that level 12 added. Each is left out while it has its default.
 const LEVEL_12_FIELDS: &[&str] = &[
@@ -44,6 +44,7 @@ const STEPS: [Step; FORMAT_LEVEL as usize] = [
     Step { up: written_the_same, down: from_16_to_15 },
     Step { up: written_the_same, down: from_17_to_16 },
     Step { up: written_the_same, down: from_18_to_17 },
+    Step { up: written_the_same, down: from_19_to_18 },
     Step { up: written_the_same, down: from_20_to_19 },
 ];
 
@@ -286,6 +287,19 @@ fn from_18_to_17(config: &mut Map<String, Value>) -> Result<(), String> {
     }
 }
 
+fn from_19_to_18(config: &mut Map<String, Value>) -> Result<(), String> {
+    let users = config.get("users").and_then(Value::as_object);
+    let of_user =
+        |name: &&str| users.into_iter().flatten().any(|(_, user)| user.get(name).is_some());
+
+    let user_fields = ["roles", "password", "no_password", "from_etcd", "session_generation"];
+    let stored = ["roles", "authentication"].into_iter().find(|name| config.contains_key(*name));
+    match stored.or_else(|| user_fields.into_iter().find(of_user)) {
+        Some(name) => Err(format!("level 18 cannot store {name}: run `plinth config raise` first")),
+        None => Ok(()),
+    }
+}
+
 fn from_20_to_19(config: &mut Map<String, Value>) -> Result<(), String> {
     let has = |part: &str, name: &str| config.get(part).and_then(|it| it.get(name)).is_some();
     if has("parameters", "majority_commit") || has("layout", "majority") {
@@ -372,6 +386,14 @@ mod tests {
             json!({"parameters": {"require_credentials": 1}}),
         ] {
             assert_eq!(downgrade(&mut config.clone(), 17).unwrap_err().from, 18, "{config}");
+        }
+        for config in [
+            json!({"roles": {"a": {}}}),
+            json!({"authentication": "off"}),
+            json!({"users": {"a": {}, "b": {"from_etcd": true}}}),
+            json!({"users": {"a": {"password": ""}}}),
+        ] {
+            assert_eq!(downgrade(&mut config.clone(), 18).unwrap_err().from, 19, "{config}");
         }
         assert!(upgrade(&mut json!({}), 0).is_err());
         assert!(upgrade(&mut json!([]), 0).is_err());

@@ -47,6 +47,12 @@ pub fn system_rows(
     for (name, user) in &config.users {
         rows.json(keys::user(name), user)?;
     }
+    for (name, role) in &config.roles {
+        rows.json(keys::role(name), role)?;
+    }
+    if !config.authentication.is_automatic() {
+        rows.json(keys::CLUSTER_AUTHENTICATION, &config.authentication)?;
+    }
     for (name, issuer) in &config.issuers {
         rows.json(keys::issuer(name), issuer)?;
     }

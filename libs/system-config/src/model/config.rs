@@ -12,7 +12,7 @@ use plinth_types::{
 use serde::{Deserialize, Serialize};
 
 use super::backup::Backups;
-use crate::{Issuer, NodeState, Sharding, User, VersionMarks};
+use crate::{Authentication, Issuer, NodeState, Role, Sharding, User, VersionMarks};
 
 /// A service, identified by its process if it is running, and otherwise by its name.
 #[derive(
@@ -61,6 +61,12 @@ pub struct SystemConfig<S = Service> {
     /// is no administrator.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub issuers: BTreeMap<String, Issuer>,
+    /// The roles, by name. Omitted if there are none, or if the caller is no administrator.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub roles: BTreeMap<String, Role>,
+    /// The switch that decides whether users are checked. Omitted if `automatic`.
+    #[serde(default, skip_serializing_if = "Authentication::is_automatic")]
+    pub authentication: Authentication,
     /// The continuous backup and the restore in progress. Left out if there are none.
     #[serde(default, skip_serializing_if = "Backups::is_empty")]
     pub backups: Backups,
@@ -80,7 +86,7 @@ impl<S> SystemConfig<S> {
     /// Returns true if the configuration lets callers without credentials read and write all keys.
     #[must_use]
     pub fn is_open(&self) -> bool {
-        self.users.is_empty() && self.parameters.require_credentials == 0
+        !self.checks_users() && self.parameters.require_credentials == 0
     }
 }
 
@@ -220,7 +226,7 @@ const fn is_default<const DEFAULT: u64>(number: &u64) -> bool {
     *number == DEFAULT
 }
 
-const fn is_zero(number: &u32) -> bool {
+pub(super) const fn is_zero(number: &u32) -> bool {
     *number == 0
 }
 

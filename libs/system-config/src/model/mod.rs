@@ -3,13 +3,17 @@
 pub(crate) mod backup;
 pub(crate) mod config;
 pub(crate) mod directory;
+pub(crate) mod etcd_names;
 pub(crate) mod issuers;
 pub(crate) mod log_quorums;
 pub(crate) mod members;
 pub(crate) mod nodes;
 pub(crate) mod parameters;
+pub(crate) mod passwords;
 pub(crate) mod phases;
 pub(crate) mod recorded;
+pub(crate) mod rights;
+pub(crate) mod roles;
 pub(crate) mod services;
 pub(crate) mod shard_map;
 pub(crate) mod shard_moves;

@@ -176,6 +176,8 @@ impl<S> SystemConfig<S> {
             nodes: self.nodes.clone(),
             users: self.users.clone(),
             issuers: self.issuers.clone(),
+            roles: self.roles.clone(),
+            authentication: self.authentication,
             backups: self.backups.clone(),
             sharding: self.sharding.clone(),
             versions: self.versions,

@@ -1,14 +1,16 @@
 //! Users: by which tokens they are known, and what they may do with which keys. Pure.
 //!
-//! A cluster without users lets everybody read and write all keys, unless it has the parameter `require_credentials`. Once
-//! there is a user, a caller without a token may do what the user [`ANONYMOUS`] may, and nothing where there is none.
+//! A cluster that does not [check users](crate::SystemConfig::checks_users) lets everybody read and write all keys, unless it
+//! has the parameter `require_credentials`. Otherwise a caller without a token has the grants of the user [`ANONYMOUS`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
-use plinth_types::{Key, KeyRange, ParseError, UserName};
+use plinth_types::{Key, ParseError};
 use serde::{Deserialize, Serialize};
+
+use crate::{PasswordHash, ROOT_ROLE};
 
 /// The user that stands for callers without a token. It has none.
 pub const ANONYMOUS: &str = "anonymous";
@@ -55,7 +57,7 @@ pub struct Grant {
     pub prefix: Key,
 }
 
-fn is_empty(key: &Key) -> bool {
+pub(super) fn is_empty(key: &Key) -> bool {
     key.as_bytes().is_empty()
 }
 
@@ -131,6 +133,22 @@ pub struct User {
     /// for a user with whom the cluster was founded, or who was added below format level 18.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub salt: Option<u32>,
+    /// The user's roles, whose grants add to its own.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub roles: BTreeSet<String>,
+    /// The hash of the user's password for etcd's API. Only services get it in responses.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub password: Option<PasswordHash>,
+    /// True if the user can never have a password, and logs in by certificate.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_password: bool,
+    /// True if the user was added through etcd's API or imported. It then does not switch authentication on, and its leases
+    /// in that API have no owner.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub from_etcd: bool,
+    /// A counter whose change ends all sessions that the user began with a password.
+    #[serde(default, skip_serializing_if = "super::config::is_zero")]
+    pub session_generation: u32,
 }
 
 impl User {
@@ -140,84 +158,26 @@ impl User {
         self.grants.iter().any(|grant| grant.permission == Permission::Administer)
     }
 
-    /// Whether it may do this with all of these keys. They must have one grant's prefix.
+    /// Returns true if the user may use all users' keys, and change users and roles through etcd's API.
     #[must_use]
-    pub fn may(&self, permission: Permission, range: &KeyRange) -> bool {
-        let allows = |grant: &Grant| {
-            grant.permission == permission && KeyRange::of_prefix(&grant.prefix).covers(range)
-        };
-        self.grants.iter().any(allows)
+    pub fn is_root(&self) -> bool {
+        self.administers() || self.roles.contains(ROOT_ROLE)
     }
 
-    /// The keys that it may write: ranges that don't overlap.
-    #[must_use]
-    pub fn writable(&self) -> Vec<KeyRange> {
-        let writes = self.grants.iter().filter(|grant| grant.permission == Permission::Write);
-        let prefixes: Vec<&Key> = writes.map(|grant| &grant.prefix).collect();
-        // Of two prefixes that overlap, one begins with the other.
-        let is_within = |prefix: &Key| {
-            let begins =
-                |other: &&Key| *other != prefix && prefix.as_bytes().starts_with(other.as_bytes());
-            prefixes.iter().any(begins)
-        };
-        let outermost = prefixes.iter().filter(|prefix| !is_within(prefix));
-        outermost
-            .filter_map(|prefix| KeyRange::of_prefix(prefix).intersection(&KeyRange::user_keys()))
-            .collect()
+    /// Returns true if the user has anything that only [`Feature::Roles`](crate::Feature::Roles) can store.
+    pub(crate) fn needs_roles_level(&self) -> bool {
+        let has_login = self.password.is_some() || self.no_password || self.session_generation != 0;
+        has_login || self.from_etcd || !self.roles.is_empty()
     }
 
-    /// Whether it may do this with any keys at all.
-    #[must_use]
-    pub fn may_somewhere(&self, permission: Permission) -> bool {
-        self.grants.iter().any(|grant| grant.permission == permission)
+    pub(crate) const fn end_sessions(&mut self) {
+        self.session_generation = self.session_generation.wrapping_add(1);
     }
-}
-
-/// Users by the hashes of their tokens.
-#[must_use]
-pub fn by_token(users: &BTreeMap<UserName, User>) -> BTreeMap<TokenHash, (UserName, User)> {
-    let tokens = |(name, user): (&UserName, &User)| {
-        let (name, user) = (name.clone(), user.clone());
-        user.tokens.clone().into_iter().map(move |token| (token, (name.clone(), user.clone())))
-    };
-    users.iter().flat_map(tokens).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn grant(permission: Permission, prefix: &str) -> Grant {
-        Grant { permission, prefix: prefix.into() }
-    }
-
-    #[test]
-    fn a_grant_is_for_the_keys_with_its_prefix() {
-        let user = User {
-            grants: [grant(Permission::Read, ""), grant(Permission::Write, "a/")].into(),
-            ..User::default()
-        };
-        let single = |key: &str| KeyRange::single(&key.into());
-        assert!(user.may(Permission::Read, &KeyRange::user_keys()));
-        assert!(!user.may(Permission::Read, &KeyRange::all()));
-        assert!(
-            user.may(Permission::Write, &single("a/b"))
-                && !user.may(Permission::Write, &single("a"))
-        );
-        assert!(!user.may(Permission::Write, &KeyRange::new("a/".into(), "b".into())));
-        assert!(!user.may(Permission::Watch, &single("a/b")));
-        assert!(!user.administers());
-    }
-
-    #[test]
-    fn what_a_user_may_write_is_told_once() {
-        let writes = ["a/", "a/b", "b", "a/"].map(|prefix| grant(Permission::Write, prefix));
-        let grants = writes.into_iter().chain([grant(Permission::Read, "")]).collect();
-        let user = User { grants, ..User::default() };
-        assert_eq!(user.writable(), ["a/", "b"].map(|it| KeyRange::of_prefix(&it.into())));
-        let all = User { grants: [grant(Permission::Write, "")].into(), ..User::default() };
-        assert_eq!(all.writable(), [KeyRange::user_keys()]);
-    }
 
     #[test]
     fn a_hash_survives_its_text() {

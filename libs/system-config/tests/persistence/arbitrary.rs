@@ -136,7 +136,15 @@ fn users() -> impl Strategy<Value = BTreeMap<UserName, User>> {
     let limits = any::<(Option<u64>, Option<u32>, Option<u64>, Option<u32>)>();
     let user = (tokens, btree_set(grant, 0..3), limits).prop_map(|(tokens, grants, limits)| {
         let (expires_unix_ms, requests_per_second, storage_bytes, salt) = limits;
-        User { tokens, grants, expires_unix_ms, requests_per_second, storage_bytes, salt }
+        User {
+            tokens,
+            grants,
+            expires_unix_ms,
+            requests_per_second,
+            storage_bytes,
+            salt,
+            ..User::default()
+        }
     });
     let name = "[a-z]{1,8}".prop_map(|name| name.parse().unwrap());
     btree_map(name, user, 0..3)
@@ -202,6 +210,8 @@ pub(crate) fn recorded() -> impl Strategy<Value = Recorded> {
                 nodes,
                 users,
                 issuers,
+                roles: BTreeMap::new(),
+                authentication: Default::default(),
                 layout,
                 shards: shards.summary(),
             };

@@ -116,6 +116,8 @@ fn a_restored_cluster_gets_its_users_as_it_opens_and_only_once() {
         completed: Version(10),
         users,
         issuers: Default::default(),
+        roles: Default::default(),
+        authentication: Default::default(),
         require_credentials: false,
     };
     let mut open = recorded.with_backup(&end).unwrap().unwrap();
@@ -139,6 +141,8 @@ fn a_founding_user_without_a_token_keeps_its_restored_ones() {
         completed: Version(10),
         users: named([with_token(1), with_token(2)]),
         issuers: Default::default(),
+        roles: Default::default(),
+        authentication: Default::default(),
         require_credentials: false,
     };
 

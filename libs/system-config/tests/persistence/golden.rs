@@ -4,8 +4,9 @@
 use std::collections::BTreeMap;
 
 use plinth_system_config::{
-    DecodeError, EnvelopeError, EpochStart, FORMAT_LEVEL, Grant, Issuer, JoiningMember, JwksSource,
-    NodeState, Permission, Recorded, SystemConfig, TokenHash, User, decode_stored, encode_stored,
+    Authentication, DecodeError, EnvelopeError, EpochStart, FORMAT_LEVEL, Grant, Issuer,
+    JoiningMember, JwksSource, NodeState, Permission, RangeAccess, RangeGrant, Recorded, Role,
+    SystemConfig, TokenHash, User, decode_stored, encode_stored,
 };
 use plinth_types::{ServiceRef, StoreId, UserName, Version};
 
@@ -73,7 +74,34 @@ fn golden(level: u32) -> Recorded {
         let worker: UserName = "worker".parse().unwrap();
         recorded.config.users.get_mut(&worker).unwrap().salt = Some(7);
     }
+    if level >= 19 {
+        add_accounts(&mut recorded.config);
+    }
     recorded
+}
+
+fn add_accounts(config: &mut SystemConfig<ServiceRef>) {
+    let grant = |access, key: &str, end: &str| RangeGrant {
+        access,
+        key: key.into(),
+        range_end: end.into(),
+    };
+    let grants = vec![
+        grant(RangeAccess::Read, "a", ""),
+        grant(RangeAccess::ReadWrite, "b", "d"),
+        grant(RangeAccess::Write, "x", "\0"),
+    ];
+    config.roles = [("tenant".to_owned(), Role { grants })].into();
+    config.authentication = Authentication::On;
+
+    let with_role =
+        |role: &str| User { roles: [role.to_owned()].into(), from_etcd: true, ..User::default() };
+    let password = Some(format!("$2a$10${}", ".".repeat(53)).parse().unwrap());
+    let root = User { password, session_generation: 2, ..with_role("root") };
+    config.users.insert("root".parse().unwrap(), root);
+    config
+        .users
+        .insert("tenant".parse().unwrap(), User { no_password: true, ..with_role("tenant") });
 }
 
 fn users() -> BTreeMap<UserName, User> {
@@ -85,13 +113,13 @@ fn users() -> BTreeMap<UserName, User> {
         expires_unix_ms: Some(1_800_000_000_000),
         requests_per_second: Some(500),
         storage_bytes: Some(1 << 40),
-        salt: None,
+        ..User::default()
     };
     let name = |text: &str| text.parse().unwrap();
     [(name("anonymous"), everybody), (name("worker"), worker)].into()
 }
 
-const CONFIGS: [&[u8]; 19] = [
+const CONFIGS: [&[u8]; 20] = [
     include_bytes!("../golden/config-level-0.json"),
     include_bytes!("../golden/config-level-1.json"),
     include_bytes!("../golden/config-level-2.json"),
@@ -111,8 +139,9 @@ const CONFIGS: [&[u8]; 19] = [
     include_bytes!("../golden/config-level-16.json"),
     include_bytes!("../golden/config-level-17.json"),
     include_bytes!("../golden/config-level-18.json"),
+    include_bytes!("../golden/config-level-19.json"),
 ];
-const RECORDED: [&[u8]; 19] = [
+const RECORDED: [&[u8]; 20] = [
     include_bytes!("../golden/recorded-level-0.json"),
     include_bytes!("../golden/recorded-level-1.json"),
     include_bytes!("../golden/recorded-level-2.json"),
@@ -132,6 +161,7 @@ const RECORDED: [&[u8]; 19] = [
     include_bytes!("../golden/recorded-level-16.json"),
     include_bytes!("../golden/recorded-level-17.json"),
     include_bytes!("../golden/recorded-level-18.json"),
+    include_bytes!("../golden/recorded-level-19.json"),
 ];
 
 #[test]

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
+mod accounts;
 mod arbitrary;
 mod automatic_sizes;
 mod backup;

@@ -128,6 +128,7 @@ fn check_recordable(
         ConfigChange::Parameters(_)
         | ConfigChange::Node(_)
         | ConfigChange::User(_)
+        | ConfigChange::Accounts(_)
         | ConfigChange::Issuer(_)
         | ConfigChange::Backup(_)
         | ConfigChange::Shards(_)
@@ -165,6 +166,7 @@ fn command(
         // and backups from a director.
         ConfigChange::Coordinators(_)
         | ConfigChange::User(_)
+        | ConfigChange::Accounts(_)
         | ConfigChange::Issuer(_)
         | ConfigChange::Backup(_)
         | ConfigChange::Shards(_) => Err(Failure::new(ErrorCode::NotReady, "no epoch is ready")),

@@ -3,7 +3,7 @@
 use axum::extract::State;
 use axum::response::Response;
 use plinth_api::issuers::{ChangeIssuer, IssuerChanged};
-use plinth_api::users::{ChangeUser, UserChanged};
+use plinth_api::users::{AccountsChanged, ChangeAccounts, ChangeUser, UserChanged};
 use plinth_service::{Failure, Json};
 
 use super::config_change::carry_out;
@@ -23,6 +23,23 @@ pub(super) async fn change(
     State(node): State<Shared>,
     forwarded: Forwarded,
     Json(order): Json<ChangeUser>,
+) -> Result<Response, Failure> {
+    carry_out(node, forwarded, order).await
+}
+
+/// Changes users, roles or the switch for authentication, as forwarded by a gateway.
+#[utoipa::path(
+    put,
+    path = "/v1/accounts",
+    operation_id = "change_accounts",
+    tag = "users",
+    request_body = ChangeAccounts,
+    responses((status = 200, description = "The change is durable, or was not needed", body = AccountsChanged))
+)]
+pub(super) async fn change_accounts(
+    State(node): State<Shared>,
+    forwarded: Forwarded,
+    Json(order): Json<ChangeAccounts>,
 ) -> Result<Response, Failure> {
     carry_out(node, forwarded, order).await
 }

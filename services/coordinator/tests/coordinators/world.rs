@@ -486,6 +486,8 @@ pub(crate) fn configuration(holding: &CoordinatedState, epoch: Epoch) -> Recorde
         policies: Policies::default(),
         users: BTreeMap::new(),
         issuers: BTreeMap::new(),
+        roles: BTreeMap::new(),
+        authentication: Default::default(),
         backups: Default::default(),
         sharding: Default::default(),
         versions: Default::default(),

@@ -174,6 +174,8 @@ fn carry_over(
         nodes: every_node(frame, &layout, recruits),
         users: previous.map_or(&*frame.first_users, |p| &p.users).clone(),
         issuers: previous.map(|p| p.issuers.clone()).unwrap_or_default(),
+        roles: previous.map(|p| p.roles.clone()).unwrap_or_default(),
+        authentication: previous.map(|p| p.authentication).unwrap_or_default(),
         backups: previous.map_or_else(|| frame.first_backups(), |p| p.backups.clone()),
         sharding: previous.map_or_else(|| Sharding::pinning(&shards), |p| p.sharding.clone()),
         versions: frame.marks,

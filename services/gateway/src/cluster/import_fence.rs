@@ -68,6 +68,8 @@ impl ImportFence<'_> {
             completed,
             users: BTreeMap::new(),
             issuers: BTreeMap::new(),
+            roles: BTreeMap::new(),
+            authentication: Default::default(),
             require_credentials: false,
         };
         self.change(end).await

@@ -55,6 +55,8 @@ fn recorded(now: &[u64], next: &[u64]) -> Recorded {
         policies: Policies::default(),
         users: std::collections::BTreeMap::new(),
         issuers: std::collections::BTreeMap::new(),
+        roles: std::collections::BTreeMap::new(),
+        authentication: Default::default(),
         backups: Default::default(),
         sharding: Default::default(),
         versions: Default::default(),
