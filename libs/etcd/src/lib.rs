@@ -21,12 +21,12 @@ mod tests;
 pub use encoding::{
     Decoded, Encoding, Message, REQUEST_LIMIT, STREAM_MESSAGE_LIMIT, StreamDecoder,
 };
+pub use messages::auth::*;
 pub use messages::cluster::*;
 pub use messages::concurrency::*;
 pub use messages::health::*;
 pub use messages::kv::*;
 pub use messages::lease::*;
-pub use messages::roles::*;
 pub use messages::watch::*;
 pub use range_encoder::{RangeEncoder, RangeSize};
 pub use shape::{DEPTH_LIMIT, ELEMENT_LIMIT};

@@ -49,6 +49,19 @@ impl Status {
         AUTH_NOT_ENABLED = FailedPrecondition, "etcdserver: authentication is not enabled";
         INVALID_AUTH_TOKEN = Unauthenticated, "etcdserver: invalid auth token";
         PERMISSION_DENIED = PermissionDenied, "etcdserver: permission denied";
+        ROOT_USER_MISSING = FailedPrecondition, "etcdserver: root user does not exist";
+        ROOT_ROLE_MISSING = FailedPrecondition, "etcdserver: root user does not have root role";
+        USER_EXISTS = FailedPrecondition, "etcdserver: user name already exists";
+        USER_NOT_FOUND = FailedPrecondition, "etcdserver: user name not found";
+        ROLE_EXISTS = FailedPrecondition, "etcdserver: role name already exists";
+        ROLE_NOT_FOUND = FailedPrecondition, "etcdserver: role name not found";
+        ROLE_EMPTY = InvalidArgument, "etcdserver: role name is empty";
+        ROLE_NOT_GRANTED = FailedPrecondition, "etcdserver: role is not granted to the user";
+        PERMISSION_NOT_GIVEN = InvalidArgument, "etcdserver: permission not given";
+        PERMISSION_NOT_GRANTED = FailedPrecondition, "etcdserver: permission is not granted to the role";
+        INVALID_AUTH_MANAGEMENT = InvalidArgument, "etcdserver: invalid auth management";
+        NO_PASSWORD_USER = Unknown, "auth: authentication failed, password was given for no password user";
+        PASSWORD_TOO_LONG = Unknown, "bcrypt: password length exceeds 72 bytes";
 
         NO_LEADER = Unavailable, "etcdserver: no leader";
         STOPPED = Unavailable, "etcdserver: server stopped";

@@ -40,14 +40,14 @@ impl Asked {
         }
     }
 
-    /// Describes a user's POST to a fixed path.
+    /// Describes a POST to a fixed path, which is noted whatever its status.
     pub(crate) fn post(path: &'static str, address: SocketAddr) -> Asked {
         Asked {
             method: Method::POST,
             uri: Uri::from_static(path),
             from: String::new(),
             address,
-            is_act: false,
+            is_act: true,
         }
     }
 }

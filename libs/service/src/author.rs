@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use http::{HeaderValue, Request};
 use plinth_api::HEADER_FROM;
 
-use crate::caller::{Access, Caller};
+use crate::caller::{Access, Caller, KnownUser};
 use crate::request_info::RequestInfo;
 
 /// Names the original caller of a forwarded request. It is trusted only from a service.
@@ -37,11 +37,20 @@ impl Author {
             return Author(None);
         }
 
-        let name = match (&info.user, info.caller, headers.get(HEADER_FROM)) {
-            (Some(user), ..) => format!("user {} at {address}", user.name),
-            (None, Caller::Service, Some(service)) => return Author(Some(service.clone())),
-            (None, Caller::Service, None) => format!("holder of the cluster secret at {address}"),
-            (None, ..) => format!("administrator at {address}"),
+        match (&info.user, info.caller, headers.get(HEADER_FROM)) {
+            (None, Caller::Service, Some(service)) => Author(Some(service.clone())),
+            (user, caller, _) => Author::at(address, caller, user.as_ref()),
+        }
+    }
+
+    /// Describes the caller at an address.
+    #[must_use]
+    pub fn at(address: IpAddr, caller: Caller, user: Option<&KnownUser>) -> Author {
+        let name = match (user, caller) {
+            (Some(user), _) => format!("user {} at {address}", user.name),
+            (None, Caller::Service) => format!("holder of the cluster secret at {address}"),
+            (None, Caller::Administrator) => format!("administrator at {address}"),
+            (None, Caller::User | Caller::Anonymous) => format!("anonymous at {address}"),
         };
         Author(HeaderValue::try_from(name).ok())
     }

@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use http::{HeaderMap, header};
 use plinth_api::users::redaction::Redact;
 use plinth_api::{ErrorCode, HEADER_FROM, HEADER_SECRET};
-use plinth_system_config::User;
+use plinth_system_config::{Rights, TokenHash, User};
 use plinth_types::UserName;
 
 use crate::{Failure, Secrets};
@@ -26,11 +26,13 @@ pub enum Caller {
 }
 
 impl Caller {
-    /// Returns the part of the cluster's state that this caller may see. Only administrators and services see users.
+    /// Returns the part of the cluster's state that this caller may see. Only administrators and services see users, and
+    /// only services the hashes of their passwords.
     #[must_use]
     pub fn view<T: Redact>(self, mut state: T) -> T {
         match self {
-            Caller::Service | Caller::Administrator => {}
+            Caller::Service => {}
+            Caller::Administrator => state.hide_passwords(),
             Caller::User | Caller::Anonymous => state.redact(),
         }
         state
@@ -42,10 +44,33 @@ impl Caller {
 pub struct KnownUser {
     /// Its name.
     pub name: UserName,
-    /// What it may do.
+    /// The user's entry in the configuration.
     pub user: Arc<User>,
-    /// The JWT that it sent, so that a long request can verify it again after the issuer's keys change.
-    pub signed_token: Option<BearerToken>,
+    /// The user's grants, merged with those of its roles.
+    pub rights: Arc<Rights>,
+    /// How the user was authenticated, so that a long request can check that again.
+    pub proof: Proof,
+}
+
+impl KnownUser {
+    /// Describes a caller who claims a name to the audit log, which must show the name even if no such user exists.
+    #[must_use]
+    pub fn unproven(name: UserName) -> KnownUser {
+        KnownUser { name, user: Arc::default(), rights: Arc::default(), proof: Proof::Name }
+    }
+}
+
+/// The means by which a user was authenticated.
+#[derive(Clone, Debug)]
+pub enum Proof {
+    /// Its name, from a certificate or a forwarding service, or `anonymous`.
+    Name,
+    /// The token with this hash.
+    Token(TokenHash),
+    /// A JWT.
+    SignedToken(BearerToken),
+    /// A session that it began with its password.
+    Session,
 }
 
 /// A token, hidden from `Debug` output.

@@ -354,7 +354,9 @@ impl Context {
         &self.0.transport
     }
 
-    pub(crate) fn secrets(&self) -> &Secrets {
+    /// Returns the secrets by which this service tells callers apart.
+    #[must_use]
+    pub fn secrets(&self) -> &Secrets {
         &self.0.secrets
     }
 

@@ -57,7 +57,7 @@ pub use announce::{AnnouncedStore, STOPPING_CHECK, announce};
 pub use author::Author;
 pub use budget::Share;
 pub use byte_budget::{ByteBudget, HeldBytes};
-pub use caller::{BearerToken, Caller, KnownUser, StateReads};
+pub use caller::{BearerToken, Caller, KnownUser, Proof, StateReads};
 pub use change_request::ChangeRequest;
 pub use conditional::{Condition, changed};
 pub use config_response::config_response;

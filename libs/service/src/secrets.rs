@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use http::HeaderValue;
 use plinth_runtime::Runtime;
+use ring::hmac;
 use subtle::{Choice, ConstantTimeEq as _};
 use tokio::time::Instant;
 
@@ -84,6 +85,10 @@ impl Held {
     }
 }
 
+fn signing_key(secret: &str) -> hmac::Key {
+    hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes())
+}
+
 fn hidden(mut header: HeaderValue) -> HeaderValue {
     header.set_sensitive(true);
     header
@@ -138,6 +143,22 @@ impl Secret {
         })
     }
 
+    /// Returns the HMAC-SHA256 of a message under the first secret.
+    fn sign(&self, message: &[u8]) -> hmac::Tag {
+        self.refresh();
+        self.held(|held| {
+            hmac::sign(&signing_key(held.texts.first().map_or("", String::as_str)), message)
+        })
+    }
+
+    /// Returns true if any of the secrets has signed the message.
+    fn verify(&self, message: &[u8], signature: &[u8]) -> bool {
+        self.refresh();
+        let has_signed =
+            |text: &String| hmac::verify(&signing_key(text), message, signature).is_ok();
+        self.held(|held| held.texts.iter().any(has_signed))
+    }
+
     /// The secret as a header that is not logged.
     pub(crate) fn header(&self) -> HeaderValue {
         self.refresh();
@@ -187,6 +208,28 @@ pub struct Secrets {
     pub administrator: Option<Secret>,
 }
 
+impl Secrets {
+    /// Signs a message so that every service of the cluster can verify it. Without a cluster secret the key is empty, since
+    /// any caller can then pass for a service anyway.
+    #[must_use]
+    pub fn sign(&self, message: &[u8]) -> Vec<u8> {
+        let tag = match &self.cluster {
+            Some(secret) => secret.sign(message),
+            None => hmac::sign(&signing_key(""), message),
+        };
+        tag.as_ref().to_vec()
+    }
+
+    /// Returns true if `signature` is from [`Secrets::sign`], with a cluster secret that is still accepted.
+    #[must_use]
+    pub fn verify(&self, message: &[u8], signature: &[u8]) -> bool {
+        match &self.cluster {
+            Some(secret) => secret.verify(message, signature),
+            None => hmac::verify(&signing_key(""), message, signature).is_ok(),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt as _;
@@ -230,6 +273,8 @@ mod tests {
         let write = |text: &str| std::fs::write(&path, text).unwrap();
         write(old);
         let secret = Secret::from_file(&path).unwrap();
+        let signature = secret.sign(b"a");
+        assert!(!secret.verify(b"b", signature.as_ref()));
         for (text, first, is_old, is_new) in [
             (format!("{old}\n{new}\n"), old, true, true),
             (format!("{new}\n{old}\n"), new, true, true),
@@ -241,6 +286,7 @@ mod tests {
             tokio::time::advance(LOOK).await;
             assert_eq!(secret.header(), first, "{text}");
             assert_eq!(secret.matches(old.as_bytes()), is_old, "{text}");
+            assert_eq!(secret.verify(b"a", signature.as_ref()), is_old, "{text}");
             assert_eq!(secret.matches(new.as_bytes()), is_new, "{text}");
         }
     }

@@ -90,8 +90,8 @@ impl SharedShell {
         self.shell.context.connections().count()
     }
 
-    /// Writes a refused POST to the audit log. `status` is 401 or 403.
-    pub fn audit_refusal(
+    /// Writes a POST to the audit log: a refusal if `status` is 401 or 403, and otherwise an administrative act.
+    pub fn audit(
         &self,
         route: &'static str,
         from: SocketAddr,

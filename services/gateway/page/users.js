@@ -12,8 +12,8 @@ const mayDo = ({ permission, prefix }) => (permission === 'administer' ? permiss
 async function removeUser(name) {
   try {
     // The table may be old: others may have removed the remaining users since it was drawn.
-    const { users, require_credentials: staysClosed } = await json('/v1/users');
-    const question = !staysClosed && users.every((user) => user.name === name)
+    const { users, authentication, require_credentials: staysClosed } = await json('/v1/users');
+    const question = !staysClosed && authentication !== 'on' && users.every((user) => user.name === name)
       ? `${name} is the last user. Removing it OPENS THE CLUSTER: anyone who reaches a gateway can then read and write all keys.\n\n`
         + `${name === 'anonymous' ? '' : 'To keep the cluster closed, first add the user anonymous without grants.\n\n'}Remove ${name} and open the cluster?`
       : `Remove ${name}? Its tokens will no longer be valid.`;
@@ -28,13 +28,15 @@ async function removeUser(name) {
 
 async function drawUsers() {
   try {
-    const { users, require_credentials: isClosed } = await latest(json('/v1/users'));
-    $('users-note').textContent = users.length ? ''
+    const { users, authentication, require_credentials: isClosed } = await latest(json('/v1/users'));
+    const areChecked = authentication ? authentication === 'on' : users.some((user) => !user.from_etcd);
+    $('users-note').textContent = areChecked ? (users.length ? '' : 'None. Requests still need credentials, because authentication is on.')
+      : users.length ? 'Authentication is off, so these grants are not checked. The command plinth users enable switches it on.'
       : isClosed ? 'None. Requests still need credentials, because require_credentials is set.'
         : 'None: anyone who reaches a gateway may read and write all keys. Once a user exists, requests need a token.';
     show('user-list', ...users.map((user) => el('tr', {},
       el('th', { scope: 'row' }, user.name),
-      el('td', {}, user.grants.map(mayDo).join(', ') || 'nothing'),
+      el('td', {}, [...user.grants.map(mayDo), ...(user.roles ?? []).map((role) => `role ${escaped(fromJson(role))}`)].join(', ') || 'nothing'),
       el('td', { 'data-label': 'requests/s:' }, user.requests_per_second ? number(user.requests_per_second) : 'any'),
       el('td', {}, button('Remove', () => removeUser(user.name), `Remove ${user.name}`)))));
   } catch (error) {

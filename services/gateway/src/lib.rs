@@ -15,7 +15,7 @@
 //! | `gateway` | the state that the front ends share, and the limit on requests |
 //! | `core`; `cluster` | the database, the memory of responses, leases and watches; the view of the control plane |
 //! | `activity` | the record of slow requests, and of busy keys and users |
-//! | `access`; `import_row` | authentication, grants, quotas and rate limits; the stored state of an import |
+//! | `access`; `import_row` | authentication, passwords, grants, quotas and rate limits; the stored state of an import |
 //!
 //! A front end reaches data only through a `Scoped`, which requires a `Principal`, and only `access` can create one.
 //! Requests, watches, transactions and buffers are bounded by [`Config`].

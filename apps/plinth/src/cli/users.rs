@@ -23,7 +23,7 @@ pub struct UsersArgs {
 /// What `plinth users` does beside showing.
 #[derive(Clone, Debug, Subcommand)]
 pub enum UserAction {
-    /// Lists the users with their grants and limits, which is the default
+    /// Lists the users with their grants and limits, and the roles, which is the default
     List,
     /// Adds a user and prints its token, which cannot be shown again. Once any user exists, clients without a token have
     /// only the grants of the user anonymous
@@ -92,6 +92,10 @@ pub enum UserAction {
         #[arg(long)]
         prune: bool,
     },
+    /// Switches authentication on, so that callers have only the grants of their users, even if there are none
+    Enable,
+    /// Switches authentication off and keeps the users, so that anyone may read and write all keys
+    Disable,
     /// Lists or changes the identity providers whose tokens (JWT) are accepted
     Issuer {
         /// What to do; by default show them

@@ -5,9 +5,9 @@ mod apply;
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 
-use plinth_api::users::{ListedUser, NewUser, UserRemoved, UserToken, Users};
+use plinth_api::users::{AuthenticationSwitch, ListedUser, NewUser, UserRemoved, UserToken, Users};
 use plinth_runtime::Runtime;
-use plinth_system_config::{Amendment, Grant, Permission};
+use plinth_system_config::{Amendment, Authentication, Grant, Permission, Role};
 use plinth_types::{Key, UserName};
 use reqwest::Method;
 
@@ -17,6 +17,9 @@ use crate::cli::{AskArgs, GrantArgs, UserAction, UsersArgs};
 use crate::client::escapes::unescape;
 use crate::connection::request::{ANSWER, Refused, Sent, exchange, failed};
 use crate::output::{USAGE, listing, note, say};
+
+const SWITCHED_OFF: &str =
+    "plinth: warning: authentication is off, so no grants are checked; run `plinth users enable`";
 
 /// Shows users or changes one, and prints what became of it.
 pub(crate) fn users(args: &UsersArgs) -> ExitCode {
@@ -32,16 +35,36 @@ fn show(args: &AskArgs) -> Result<(), Refused> {
         say(&answer.document);
         return Ok(());
     }
-    let Users { users, require_credentials } = answer.read()?;
-    if users.is_empty() {
-        let access = if require_credentials {
-            "keys need the administrator's token or a client certificate"
-        } else {
-            "anyone who reaches a gateway may read and write all keys"
-        };
+    let listed: Users = answer.read()?;
+    let access = if listed.is_open() {
+        "anyone who reaches a gateway may read and write all keys"
+    } else if listed.are_checked() {
+        "keys need the administrator's token"
+    } else {
+        "keys need the administrator's token or a client certificate"
+    };
+
+    if listed.users.is_empty() {
         say(&format_args!("there are no users: {access}"));
-        return Ok(());
+    } else {
+        show_users(&listed.users);
     }
+    if !listed.roles.is_empty() {
+        let rows = listed
+            .roles
+            .iter()
+            .map(|(name, role)| [name.escape_debug().to_string(), role_grants(role)]);
+        say(&format_args!("\n{}", listing(["role", "grants"], rows)));
+    }
+    if !listed.users.is_empty() && !listed.are_checked() {
+        say(&format_args!(
+            "\nauthentication is off: {access}; `plinth users enable` switches it on"
+        ));
+    }
+    Ok(())
+}
+
+fn show_users(users: &[ListedUser]) {
     let rows = users.iter().map(|user| {
         let or_none = |value: Option<String>| value.unwrap_or_else(|| "-".to_owned());
         let rate = or_none(user.requests_per_second.map(|rate| format!("{rate}/s")));
@@ -49,7 +72,11 @@ fn show(args: &AskArgs) -> Result<(), Refused> {
         [user.name.to_string(), grants(user), rate, storage, or_none(expiry(user))]
     });
     say(&listing(["user", "grants", "rate limit", "storage", "expires"], rows));
-    Ok(())
+}
+
+fn role_grants(role: &Role) -> String {
+    let words: Vec<String> = role.grants.iter().map(ToString::to_string).collect();
+    if words.is_empty() { "nothing".to_owned() } else { words.join(", ") }
 }
 
 /// What a user may do, for people.
@@ -59,7 +86,8 @@ fn grants(user: &ListedUser) -> String {
         (permission, []) => format!("{} all", permission.as_str()),
         (permission, _) => format!("{} {}*", permission.as_str(), grant.prefix),
     };
-    let words: Vec<String> = user.grants.iter().map(one).collect();
+    let roles = user.roles.iter().map(|role| format!("act in role {}", role.escape_debug()));
+    let words: Vec<String> = user.grants.iter().map(one).chain(roles).collect();
     if words.is_empty() { "nothing".to_owned() } else { words.join(", ") }
 }
 
@@ -96,7 +124,9 @@ fn act(args: &AskArgs, action: &UserAction) -> Result<(), Refused> {
                 storage_bytes: storage.filter(|bytes| *bytes > 0),
             };
             let added: UserToken = send(args, Method::POST, "/v1/users", &new)?;
-            told(args, &added)
+            told(args, &added)?;
+            warn_if_switched_off(args);
+            Ok(())
         }
         UserAction::Token { name, keep_last } => {
             let query = if *keep_last { "?keep_last=true" } else { "" };
@@ -130,7 +160,29 @@ fn act(args: &AskArgs, action: &UserAction) -> Result<(), Refused> {
             Ok(())
         }
         UserAction::Apply { file, prune } => apply::apply(args, file, *prune),
+        UserAction::Enable => switch(args, true),
+        UserAction::Disable => switch(args, false),
         UserAction::Issuer { action } => issuers::issuers(args, action.as_ref()),
+    }
+}
+
+fn switch(args: &AskArgs, enabled: bool) -> Result<(), Refused> {
+    let wanted = AuthenticationSwitch { enabled };
+    let position: AuthenticationSwitch = send(args, Method::PUT, "/v1/authentication", &wanted)?;
+    if args.json {
+        say(&serde_json::to_string(&position).unwrap_or_default());
+    } else {
+        say(&format_args!("authentication is {}", if position.enabled { "on" } else { "off" }));
+    }
+    Ok(())
+}
+
+/// Whoever adds a user expects the cluster to be closed afterwards.
+fn warn_if_switched_off(args: &AskArgs) {
+    let listed =
+        exchange(args, "/v1/users", &Sent::Nothing, ANSWER).and_then(|it| it.read::<Users>());
+    if listed.is_ok_and(|it| it.authentication == Authentication::Off) {
+        note!("{SWITCHED_OFF}");
     }
 }
 

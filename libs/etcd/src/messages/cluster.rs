@@ -1,4 +1,4 @@
-//! The supported calls of the Cluster, Maintenance and Auth services.
+//! The supported calls of the Cluster and Maintenance services.
 
 use super::kv::ResponseHeader;
 
@@ -98,34 +98,5 @@ messages! {
         2 remaining_bytes: uint64,
         /// The part.
         3 blob: bytes,
-    }
-
-    /// Exchanges a password for a token.
-    AuthenticateRequest {
-        /// The user.
-        1 name: string,
-        /// The user's password.
-        2 password: string,
-    }
-
-    /// The result of an [`AuthenticateRequest`].
-    AuthenticateResponse {
-        /// Carries no revision.
-        1 header: ResponseHeader,
-        /// The token to send with later calls.
-        2 token: string,
-    }
-
-    /// Asks whether callers must authenticate.
-    AuthStatusRequest {}
-
-    /// The result of an [`AuthStatusRequest`].
-    AuthStatusResponse {
-        /// Carries no revision.
-        1 header: ResponseHeader,
-        /// True if the cluster has users.
-        2 enabled: bool,
-        /// Grows with each change to users.
-        3 auth_revision: uint64 as "authRevision",
     }
 }

@@ -2,41 +2,53 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use plinth_api::ErrorCode;
 use plinth_api::users::TOKEN_PREFIX;
 use plinth_client::{Database, Topology};
 use plinth_runtime::Runtime;
-use plinth_service::{BearerToken, Failure, KnownUser};
-use plinth_system_config::{Stamp, TokenHash, User, by_token};
+use plinth_service::{BearerToken, Failure, KnownUser, Proof};
+use plinth_system_config::{Authentication, Rights, Stamp, TokenHash};
 use plinth_types::UserName;
 use sha2::{Digest as _, Sha256};
 
+use super::sessions;
 use super::signed_tokens::SignedTokens;
 
 /// The users of a configuration.
 struct Table {
     of: Stamp,
-    by_token: BTreeMap<TokenHash, KnownUser>,
-    by_name: BTreeMap<UserName, KnownUser>,
+    by_token: BTreeMap<TokenHash, UserName>,
+    /// Filled at each user's first request, because merging the roles of all users could stall every request.
+    by_name: BTreeMap<UserName, OnceLock<KnownUser>>,
 }
 
 impl Table {
     fn new(topology: &Topology) -> Table {
         let config = &topology.live.recorded.config;
-        let known = |name: &UserName, user: &User| KnownUser {
-            name: name.clone(),
-            user: Arc::new(user.clone()),
-            signed_token: None,
-        };
-        // With the one token that it is known by: what was begun with that ends when it counts no more.
-        let users = by_token(&config.users).into_iter();
-        let by_token = users
-            .map(|(hash, (name, user))| (hash, known(&name, &User { tokens: vec![hash], ..user })));
-        let by_token = by_token.collect();
-        let by_name = config.users.iter().map(|(name, user)| (name.clone(), known(name, user)));
-        Table { of: config.stamp(), by_token, by_name: by_name.collect() }
+        let (mut by_token, mut by_name) = (BTreeMap::new(), BTreeMap::new());
+        for (name, user) in &config.users {
+            by_token.extend(user.tokens.iter().map(|hash| (*hash, name.clone())));
+            by_name.insert(name.clone(), OnceLock::new());
+        }
+        Table { of: config.stamp(), by_token, by_name }
+    }
+
+    /// Returns a user of `topology`, from which this table was made.
+    fn get(&self, topology: &Topology, name: &UserName, proof: Proof) -> Option<KnownUser> {
+        let config = &topology.live.recorded.config;
+        debug_assert_eq!(config.stamp(), self.of);
+        let user = config.users.get(name)?;
+
+        let known = self.by_name.get(name)?.get_or_init(|| {
+            let mut rights = Rights::of(user, &config.roles);
+            // A token then allows no less than its absence. Its holder keeps its identity, and so its idempotency keys.
+            rights.is_root |= config.authentication == Authentication::Off;
+            let (user, rights) = (Arc::new(user.clone()), Arc::new(rights));
+            KnownUser { name: name.clone(), user, rights, proof: Proof::Name }
+        });
+        Some(KnownUser { proof, ..known.clone() })
     }
 }
 
@@ -85,10 +97,8 @@ impl Users {
         let topology = database.topology().ok_or_else(unknown)?;
         let now = database.unix_ms();
         let name = self.signed.authenticate(&token.0, now)?;
-        let cause = match self.table(&topology).by_name.get(&name) {
-            Some(known) if is_current(known, now) => {
-                return Ok(KnownUser { signed_token: Some(token), ..known.clone() });
-            }
+        let cause = match self.table(&topology).get(&topology, &name, Proof::SignedToken(token)) {
+            Some(known) if is_current(&known, now) => return Ok(known),
             Some(_) => format!("the user {name} has expired"),
             None => format!("there is no user {name}; add the user, or map the subject to another"),
         };
@@ -101,17 +111,38 @@ impl Users {
         hash: &TokenHash,
         now: u64,
     ) -> Option<KnownUser> {
-        self.table(topology).by_token.get(hash).filter(|known| is_current(known, now)).cloned()
+        let table = self.table(topology);
+        let known = table.get(topology, table.by_token.get(hash)?, Proof::Token(*hash));
+        known.filter(|known| is_current(known, now))
     }
 
     /// Returns the user with this name, unless it has expired.
-    pub(super) fn find_name(&self, topology: &Topology, name: &str, now: u64) -> Option<KnownUser> {
-        let name: UserName = name.parse().ok()?;
-        self.table(topology).by_name.get(&name).filter(|known| is_current(known, now)).cloned()
+    pub(super) fn find_name(
+        &self,
+        topology: &Topology,
+        name: &UserName,
+        now: u64,
+    ) -> Option<KnownUser> {
+        self.table(topology).get(topology, name, Proof::Name).filter(|known| is_current(known, now))
+    }
+
+    /// Returns the user of a session, unless the session has ended.
+    pub(super) fn find_session(
+        &self,
+        topology: &Topology,
+        name: &UserName,
+        credential: &str,
+        now: u64,
+    ) -> Option<KnownUser> {
+        let known = self.table(topology).get(topology, name, Proof::Session);
+        known.filter(|known| {
+            is_current(known, now) && sessions::credential(&known.user) == credential
+        })
     }
 
     pub(super) fn by_name(&self, topology: &Topology, name: &str) -> Option<KnownUser> {
-        self.table(topology).by_name.values().find(|known| known.name.as_str() == name).cloned()
+        let name: UserName = name.parse().ok()?;
+        self.table(topology).get(topology, &name, Proof::Name)
     }
 }
 

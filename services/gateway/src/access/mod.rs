@@ -4,31 +4,39 @@
 //! one only to the administrator and to services.
 
 mod authenticate;
+mod guard;
 mod owner;
+mod passwords;
 mod principal;
 mod quota;
 mod rate;
+mod sessions;
 pub(crate) mod signed_tokens;
 mod viewer;
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_api::ErrorCode;
 use plinth_client::{Database, Topology};
 use plinth_runtime::Runtime;
-use plinth_service::{Caller, Context, Failure, KnownUser};
-use plinth_system_config::ANONYMOUS;
+use plinth_service::{Caller, Context, Failure, KnownUser, Proof, Secrets};
+use plinth_system_config::{ANONYMOUS, user_of_etcd_name};
+use plinth_types::{ConfigVersion, UserName};
 use tokio::time::{sleep, timeout};
 
 pub(crate) use authenticate::new_token;
 pub use authenticate::token_hash;
 use authenticate::{Users, unknown};
+pub(crate) use guard::AccessGuard;
 pub(crate) use owner::Owner;
+use passwords::Passwords;
 pub(crate) use principal::Principal;
 use principal::{Fence, Role};
 use quota::Usage;
 use rate::RateLimiter;
+pub(crate) use sessions::is_session;
 use signed_tokens::SignedTokens;
 pub(crate) use viewer::{CallerName, Viewer};
 
@@ -37,6 +45,19 @@ use crate::config::Config;
 /// Why a gateway with [`Config::expects_users`] refuses anonymous callers, and the remedies.
 const USERS_MISSING: &str = "this node runs with --users-file, but its cluster has no users, so it refuses anonymous callers: \
     add the file's users with `plinth users apply`, or restart the node without the flag to serve everyone";
+
+/// A longer password is refused at once, so that waiting logins hold little memory. bcrypt reads only 72 bytes.
+const MAX_PASSWORD_BYTES: usize = 1_024;
+
+/// The result of a login with a password.
+pub(crate) enum Login {
+    /// The password is right, and this is the token of the session.
+    Session(String),
+    /// The user can never have a password.
+    NoPasswordUser,
+    /// The name or the password is wrong, or the cluster does not check users.
+    Refused,
+}
 
 /// The identity that a request has proved.
 pub(crate) struct Credentials {
@@ -53,6 +74,9 @@ pub(crate) struct Gatekeeper {
     users: Arc<Users>,
     usage: Arc<Usage>,
     rates: RateLimiter,
+    passwords: Passwords,
+    /// These sign the tokens of sessions.
+    secrets: Secrets,
     /// True if callers need credentials even while the cluster has no users.
     requires_credentials: bool,
     /// See [`Config::expects_users`].
@@ -86,6 +110,8 @@ impl Gatekeeper {
             users,
             usage,
             rates: RateLimiter::default(),
+            passwords: Passwords::new(context.runtime().clone()),
+            secrets: context.secrets().clone(),
             requires_credentials,
             expects_users: config.expects_users,
         }
@@ -93,6 +119,71 @@ impl Gatekeeper {
 
     pub(crate) fn signed_tokens(&self) -> &SignedTokens {
         &self.users.signed
+    }
+
+    pub(crate) fn passwords(&self) -> &Passwords {
+        &self.passwords
+    }
+
+    /// Checks the password of the user whom etcd's clients call `name`.
+    ///
+    /// # Errors
+    /// `overloaded` if too many logins of the address are waiting, `not_ready` while the users are unknown.
+    pub(crate) async fn log_in(
+        &self,
+        from: IpAddr,
+        name: &str,
+        password: String,
+    ) -> Result<Login, Failure> {
+        let topology = self.database.topology().ok_or_else(unknown)?;
+        let (config, now) = (&topology.live.recorded.config, self.database.unix_ms());
+        let cluster = config.cluster_id;
+
+        // While users are not checked, anyone may have added one. Its password must not pass `require_credentials`.
+        let name = user_of_etcd_name(name).filter(|_| config.checks_users());
+        let known = name.and_then(|name| self.users.find_name(&topology, &name, now));
+        let Some(KnownUser { name, user, .. }) = known else { return Ok(Login::Refused) };
+        drop(topology);
+
+        // If the password changes meanwhile, the session begins with the old credential, and is never accepted.
+        match &user.password {
+            None if user.no_password => Ok(Login::NoPasswordUser),
+            Some(hash) if password.len() <= MAX_PASSWORD_BYTES => {
+                Ok(match self.passwords.check(from, &name, hash, password).await? {
+                    true => Login::Session(sessions::issue(&self.secrets, cluster, &name, &user)),
+                    false => Login::Refused,
+                })
+            }
+            _ => Ok(Login::Refused),
+        }
+    }
+
+    /// Returns the user of a session's token. While users are not checked it returns `None`, and the request counts as one
+    /// without a token, as in etcd.
+    ///
+    /// # Errors
+    /// `unauthenticated` if the token is forged or its session has ended, `not_ready` while the users are unknown.
+    pub(crate) async fn find_session(
+        &self,
+        token: &[u8],
+        within: Duration,
+    ) -> Result<Option<KnownUser>, Failure> {
+        let topology = self.topology(within).await?;
+        let config = &topology.live.recorded.config;
+
+        // Verify even a token that is then ignored, because having one exempts a request from the refusal of web pages.
+        let (name, credential) =
+            sessions::verify(&self.secrets, config.cluster_id, token).ok_or_else(session_ended)?;
+        if !config.checks_users() {
+            return Ok(None);
+        }
+
+        let name: UserName = name.parse().map_err(|_| session_ended())?;
+        let now = self.database.unix_ms();
+        self.users
+            .find_session(&topology, &name, credential, now)
+            .map(Some)
+            .ok_or_else(session_ended)
     }
 
     /// Returns the principal for a request, waiting up to `within` to learn the users if necessary.
@@ -125,8 +216,8 @@ impl Gatekeeper {
         self.principal(role, within).await
     }
 
-    /// Returns the principal for the common name of a verified client certificate. While the cluster has
-    /// no users, any name may use all keys.
+    /// Returns the principal for the common name of a verified client certificate. While the cluster does not check
+    /// users, any name may use all keys.
     ///
     /// # Errors
     /// `forbidden` if no current user has this name, `not_ready` while the users are unknown.
@@ -140,10 +231,11 @@ impl Gatekeeper {
     }
 
     fn certified(&self, topology: &Topology, name: &str) -> Result<Role, Failure> {
-        if topology.live.recorded.config.users.is_empty() {
+        if !topology.live.recorded.config.checks_users() {
             return fence(topology).map(|_| Role::Open);
         }
-        let user = self.users.find_name(topology, name, self.database.unix_ms());
+        let now = self.database.unix_ms();
+        let user = user_of_etcd_name(name).and_then(|it| self.users.find_name(topology, &it, now));
         user.map(Role::User).ok_or_else(|| {
             let detail = format!("the certificate's common name {name:?} is not a current user; add one with `plinth users add`");
             Failure::new(ErrorCode::Forbidden, detail)
@@ -177,35 +269,40 @@ impl Gatekeeper {
         Ok(())
     }
 
-    /// Returns the principal with its current grants, for a watch that outlives changes to users.
+    /// Returns the principal with its current grants, for a watch or request that outlives changes to users.
     pub(crate) fn refresh(&self, principal: &Principal) -> Result<Principal, Failure> {
-        if let Some(name) = principal.certificate_name() {
-            let topology = self.database.topology().ok_or_else(unknown)?;
-            return Ok(
-                Principal::new(self.certified(&topology, name)?, None).with_certificate(name)
-            );
-        }
-        let token = match principal.role() {
+        let known = match principal.role() {
             Role::Administrator | Role::Service => return Ok(principal.clone()),
             Role::Open => None,
-            Role::User(KnownUser { signed_token: Some(token), .. }) => {
-                let user = self.users.find_signed(&self.database, token.clone())?;
-                return Ok(Principal::new(Role::User(user), None));
-            }
-            Role::User(known) => known.user.tokens.first(),
+            Role::User(known) => Some(known),
         };
-        let topology = self.database.topology().ok_or_else(unknown)?;
-        let role = match token {
-            None => self.anonymous(&topology)?,
-            Some(token) => {
-                let user = self.users.find_hash(&topology, token, self.database.unix_ms());
-                Role::User(user.ok_or_else(|| {
+        let (topology, now) =
+            (self.database.topology().ok_or_else(unknown)?, self.database.unix_ms());
+
+        let role = match (known.map(|it| (it, &it.proof)), principal.certificate_name()) {
+            (Some((_, Proof::Token(hash))), _) => {
+                let revoked = || {
                     Failure::new(
                         ErrorCode::Unauthenticated,
                         "the token has expired or been revoked",
                     )
-                })?)
+                };
+                Role::User(self.users.find_hash(&topology, hash, now).ok_or_else(revoked)?)
             }
+            (Some((_, Proof::SignedToken(token))), _) => {
+                Role::User(self.users.find_signed(&self.database, token.clone())?)
+            }
+            (Some((known, Proof::Session)), _) if topology.live.recorded.config.checks_users() => {
+                let credential = sessions::credential(&known.user);
+                let user = self.users.find_session(&topology, &known.name, &credential, now);
+                Role::User(user.ok_or_else(session_ended)?)
+            }
+            // Another gateway has forwarded this user's request.
+            (Some((known, Proof::Name)), None) if known.name.as_str() != ANONYMOUS => {
+                Role::User(self.users.find_name(&topology, &known.name, now).ok_or_else(unknown)?)
+            }
+            (_, Some(name)) => self.certified(&topology, name)?,
+            (_, None) => self.anonymous(&topology)?,
         };
         Ok(Principal::new(role, None))
     }
@@ -215,7 +312,7 @@ impl Gatekeeper {
         fence(topology)?;
 
         let config = &topology.live.recorded.config;
-        if config.users.is_empty() {
+        if !config.checks_users() {
             let cause = match (self.requires_credentials, config.is_open()) {
                 (true, _) => "this gateway runs with --etcd-client-ca",
                 (false, false) => {
@@ -251,6 +348,24 @@ impl Gatekeeper {
         let known = known.ok().and_then(|known| known.ok()?.clone());
         known.ok_or_else(unknown)
     }
+
+    /// Waits until this gateway has the configuration with this number, or a later one.
+    pub(crate) async fn until_version(
+        &self,
+        version: ConfigVersion,
+        within: Duration,
+    ) -> Result<(), Failure> {
+        let mut layouts = self.database.layouts();
+        let arrival = layouts.wait_for(|now| {
+            now.as_ref().is_some_and(|it| it.live.recorded.config.config_version >= version)
+        });
+        let has_arrived = matches!(timeout(within, arrival).await, Ok(Ok(_)));
+        if has_arrived { Ok(()) } else { Err(unknown()) }
+    }
+}
+
+fn session_ended() -> Failure {
+    Failure::new(ErrorCode::Unauthenticated, "the session has ended; log in again")
 }
 
 /// Logs a warning each time that the cluster turns out to be open, because nodes without `--users-file` then serve everyone.

@@ -1,9 +1,11 @@
 //! An authenticated caller, and the rules for what it may do. No I/O.
 
+use std::collections::BTreeMap;
+
 use plinth_api::ErrorCode;
 use plinth_api::leases::LeaseId;
 use plinth_service::{Failure, KnownUser};
-use plinth_system_config::Permission;
+use plinth_system_config::{AccountChange, Permission, User};
 use plinth_types::{KeyRange, UserName};
 
 use super::owner::Owner;
@@ -17,7 +19,7 @@ pub(crate) struct Principal {
     /// The user's usage, if it has reached its storage quota.
     exhausted: Option<Stored>,
     fence: Fence,
-    /// The common name of the client certificate by which the caller was authenticated.
+    /// The common name of the caller's certificate, which identifies it unless it has a token that counts.
     certificate_name: Option<Box<str>>,
 }
 
@@ -35,7 +37,7 @@ pub(super) enum Fence {
 
 #[derive(Clone, Debug)]
 pub(super) enum Role {
-    /// A caller without a token, in a cluster that is known to have no users.
+    /// A caller without a token, in a cluster that is known not to check users.
     Open,
     /// A service, which has authorized whatever it forwards.
     Service,
@@ -52,7 +54,7 @@ impl Principal {
         Principal { fence, ..self }
     }
 
-    pub(super) fn with_certificate(self, name: &str) -> Principal {
+    pub(crate) fn with_certificate(self, name: &str) -> Principal {
         Principal { certificate_name: Some(name.into()), ..self }
     }
 
@@ -67,9 +69,15 @@ impl Principal {
     /// Returns the user whose grants apply, or `None` if the caller may use all user keys.
     fn restricted(&self) -> Option<&KnownUser> {
         match &self.role {
-            Role::User(known) if !known.user.administers() => Some(known),
+            Role::User(known) if !known.rights.is_root => Some(known),
             _ => None,
         }
+    }
+
+    /// Returns true if this principal may certainly use all keys that `earlier` could.
+    pub(super) fn keeps_rights_of(&self, earlier: &Principal) -> bool {
+        self.restricted()
+            .is_none_or(|now| earlier.restricted().is_some_and(|it| it.rights == now.rights))
     }
 
     /// Returns the owner of the leases, idempotency keys and transactions that this caller creates.
@@ -79,6 +87,17 @@ impl Principal {
             Role::Administrator => Some(Owner::ADMINISTRATOR),
             Role::User(known) => Some(Owner::of(&known.name, &known.user)),
         }
+    }
+
+    /// Returns true for a user of etcd's, whose leases in that API follow etcd's rules: they have no owner, and access to a
+    /// lease depends only on its keys.
+    pub(crate) fn shares_leases(&self) -> bool {
+        matches!(&self.role, Role::User(known) if known.user.from_etcd)
+    }
+
+    /// Returns the owner of the leases that this caller is granted through etcd's API.
+    pub(crate) fn etcd_lease_owner(&self) -> Option<Owner<'_>> {
+        self.owner().filter(|_| !self.shares_leases())
     }
 
     pub(crate) fn reads_system_keys(&self) -> bool {
@@ -99,7 +118,7 @@ impl Principal {
             tracing::info!(target: "plinth_audit", caller = %"Administrator", user, from = %range.from, "system keys read");
         }
         match (self.restricted(), &self.fence) {
-            (Some(known), _) if !known.user.may(permission, range) => {
+            (Some(known), _) if !known.rights.covers(permission, range) => {
                 Err(refused(&known.name, permission, &describe(range)))
             }
             (_, Fence::Restoring(target)) if target.intersection(range).is_some() => {
@@ -115,10 +134,10 @@ impl Principal {
         }
     }
 
-    /// Requires a permission on at least one prefix, as every use of a lease does.
+    /// Requires a permission on at least one key, as every use of a lease does, except by etcd's users.
     pub(crate) fn may_somewhere(&self, permission: Permission) -> Result<(), Failure> {
         match self.restricted() {
-            Some(known) if !known.user.may_somewhere(permission) => {
+            Some(known) if !known.rights.covers_any(permission) && !self.shares_leases() => {
                 Err(refused(&known.name, permission, "any key"))
             }
             _ => self.check_no_import(),
@@ -139,13 +158,60 @@ impl Principal {
         }
     }
 
-    /// Requires access to all keys and to everybody's leases. In a cluster with users, only administrators have it.
+    /// Requires access to all keys and to everybody's leases. In a cluster with users, only administrators and the root
+    /// role have it.
     pub(crate) fn may_copy_everything(&self) -> Result<(), Failure> {
         if let Some(known) = self.restricted() {
             let detail = format!("{} is not an administrator", known.name);
             return Err(Failure::new(ErrorCode::Forbidden, detail));
         }
         self.may(Permission::Read, &KeyRange::user_keys())
+    }
+
+    /// Requires the right to see and change users and roles through etcd's API.
+    pub(crate) fn may_manage_users(&self) -> Result<(), Failure> {
+        let Some(known) = self.restricted() else { return Ok(()) };
+        Err(Failure::new(
+            ErrorCode::Forbidden,
+            format!("{} does not have the role root", known.name),
+        ))
+    }
+
+    /// Every user may see its own roles.
+    pub(crate) fn may_see_user(&self, name: Option<&UserName>) -> Result<(), Failure> {
+        match self.restricted() {
+            Some(known) if Some(&known.name) == name => Ok(()),
+            _ => self.may_manage_users(),
+        }
+    }
+
+    /// Every user may see the grants of its own roles.
+    pub(crate) fn may_see_role(&self, role: &str) -> Result<(), Failure> {
+        match self.restricted() {
+            Some(known) if known.user.roles.contains(role) => Ok(()),
+            _ => self.may_manage_users(),
+        }
+    }
+
+    /// Requires the right to make a change to `users`. Anyone can take the root role in an open cluster, so that role must
+    /// not be enough to take over or lock out a user who administers the cluster.
+    pub(crate) fn may_change_accounts(
+        &self,
+        change: &AccountChange,
+        users: &BTreeMap<UserName, User>,
+    ) -> Result<(), Failure> {
+        self.may_manage_users()?;
+
+        let mut named = change.users().into_iter();
+        match named.find(|name| users.get(*name).is_some_and(User::administers)) {
+            Some(name) if !self.reads_system_keys() => {
+                let detail = format!(
+                    "{name} administers the cluster, so only an administrator may change it"
+                );
+                Err(Failure::new(ErrorCode::Forbidden, detail))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Requires write grants for all ranges.
@@ -202,15 +268,7 @@ impl Principal {
     /// Returns the ranges of user keys that the caller may not write.
     pub(crate) fn unwritable(&self) -> Vec<KeyRange> {
         let Some(known) = self.restricted() else { return Vec::new() };
-        let (mut gaps, mut rest) = (Vec::new(), KeyRange::user_keys());
-        // The writable ranges are sorted and disjoint.
-        for range in known.user.writable() {
-            gaps.push(KeyRange::new(rest.from, range.from));
-            rest.from = range.to.unwrap_or_default();
-        }
-        gaps.push(rest);
-        gaps.retain(|gap| !gap.is_empty());
-        gaps
+        known.rights.keys(Permission::Write).gaps(&KeyRange::user_keys())
     }
 }
 
@@ -237,19 +295,65 @@ fn refused(name: &UserName, permission: Permission, keys: &str) -> Failure {
 mod tests {
     use std::sync::Arc;
 
-    use plinth_system_config::{Grant, User};
+    use plinth_service::Proof;
+    use plinth_system_config::{Grant, ROOT_ROLE, Rights};
+    use plinth_types::Key;
 
     use super::*;
+
+    fn principal(user: User) -> Principal {
+        let (rights, user) = (Arc::new(Rights::of(&user, &BTreeMap::new())), Arc::new(user));
+        let known = KnownUser { name: "a".parse().unwrap(), user, rights, proof: Proof::Name };
+        Principal::new(Role::User(known), None)
+    }
 
     fn writer(prefixes: &[&str]) -> Principal {
         let grants = prefixes
             .iter()
             .map(|prefix| Grant { permission: Permission::Write, prefix: (*prefix).into() });
-        let user = Arc::new(User { grants: grants.collect(), ..User::default() });
-        Principal::new(
-            Role::User(KnownUser { name: "a".parse().unwrap(), user, signed_token: None }),
-            None,
-        )
+        principal(User { grants: grants.collect(), ..User::default() })
+    }
+
+    fn with_role(role: &str) -> Principal {
+        principal(User { roles: [role.to_owned()].into(), from_etcd: true, ..User::default() })
+    }
+
+    #[test]
+    fn the_root_role_has_all_keys_and_users_but_not_the_cluster() {
+        let grants = [Grant { permission: Permission::Administer, prefix: Key::default() }].into();
+        let operator = User { grants, ..User::default() };
+        let users = BTreeMap::from([("ops".parse().unwrap(), operator.clone())]);
+        let set_password =
+            |user: &str| AccountChange::SetPassword { user: user.parse().unwrap(), password: None };
+
+        for caller in [with_role(ROOT_ROLE), Principal::new(Role::Open, None)] {
+            caller.may(Permission::Write, &KeyRange::user_keys()).unwrap();
+            caller.may_copy_everything().unwrap();
+            caller.may_change_accounts(&set_password("ann"), &users).unwrap();
+            caller.may_change_accounts(&set_password("ops"), &users).unwrap_err();
+            caller.may(Permission::Read, &KeyRange::system_shard()).unwrap_err();
+        }
+        for caller in [principal(operator), Principal::new(Role::Administrator, None)] {
+            caller.may_change_accounts(&set_password("ops"), &users).unwrap();
+        }
+        writer(&[""]).may_change_accounts(&AccountChange::Disable, &users).unwrap_err();
+    }
+
+    #[test]
+    fn a_user_sees_only_itself_and_its_own_roles() {
+        let (tenant, name) = (with_role("tenant"), |it: &str| it.parse::<UserName>().ok());
+        let sees_user = ["a", "b", ""].map(|it| tenant.may_see_user(name(it).as_ref()).is_ok());
+        assert_eq!(sees_user, [true, false, false]);
+        assert_eq!(["tenant", "other"].map(|it| tenant.may_see_role(it).is_ok()), [true, false]);
+    }
+
+    #[test]
+    fn only_etcds_users_share_their_leases() {
+        let (tenant, own) = (with_role("tenant"), writer(&[]));
+        assert!(tenant.etcd_lease_owner().is_none() && tenant.owner().is_some());
+        tenant.may_somewhere(Permission::Write).unwrap();
+        assert!(own.etcd_lease_owner().is_some());
+        own.may_somewhere(Permission::Write).unwrap_err();
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use plinth_client::{ClientError, Database, Topology};
 use plinth_runtime::Scope;
 use plinth_service::KnownUser;
-use plinth_system_config::User;
+use plinth_system_config::{Permission, Rights, User};
 use plinth_types::{KeyRange, UserName};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -67,8 +67,8 @@ impl Usage {
                 }
                 continue;
             }
-            for (name, user) in users {
-                match stored(&database, &name, &user).await {
+            for (name, user, writable) in users {
+                match stored(&database, &name, &user, writable).await {
                     Ok(bytes) => drop(self.lock().insert(name, bytes)),
                     Err(error) => tracing::debug!(%error, user = %name, "cannot measure storage"),
                 }
@@ -79,17 +79,24 @@ impl Usage {
     }
 }
 
-/// Returns each user with a quota.
-fn charged_users(topology: &Topology) -> Vec<(UserName, User)> {
-    let users = topology.live.recorded.config.users.iter();
-    let charged = users.filter(|(_, user)| user.storage_bytes.is_some());
-    charged.map(|(name, user)| (name.clone(), user.clone())).collect()
+/// Returns each user with a quota, and the ranges that it may write.
+fn charged_users(topology: &Topology) -> Vec<(UserName, User, Vec<KeyRange>)> {
+    let config = &topology.live.recorded.config;
+    let writable =
+        |user: &User| Vec::from_iter(Rights::of(user, &config.roles).keys(Permission::Write));
+    let charged = config.users.iter().filter(|(_, user)| user.storage_bytes.is_some());
+    charged.map(|(name, user)| (name.clone(), user.clone(), writable(user))).collect()
 }
 
-async fn stored(database: &Database, name: &UserName, user: &User) -> Result<Stored, ClientError> {
+async fn stored(
+    database: &Database,
+    name: &UserName,
+    user: &User,
+    writable: Vec<KeyRange>,
+) -> Result<Stored, ClientError> {
     let owner = Owner::of(name, user);
     Ok(Stored {
-        keys: size(database, user.writable()).await?,
+        keys: size(database, writable).await?,
         leases: size(database, owner.lease_rows()).await?,
         idempotency_keys: size(database, vec![owner.idempotency_rows()]).await?,
     })

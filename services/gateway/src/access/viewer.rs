@@ -55,13 +55,16 @@ impl Viewer {
         matches!(self, Viewer::User(_) | Viewer::Unauthenticated)
     }
 
-    /// Grants are prefixes, so a shortened key is visible only if the whole key is.
+    /// The key may have been shortened, so the viewer must be able to read every key that begins with it.
     pub(crate) fn sees_key(&self, key: &Key) -> bool {
         match self {
             Viewer::Administrator => true,
             Viewer::Open => !key.is_system(),
             Viewer::User(known) => {
-                !key.is_system() && known.user.may(Permission::Read, &KeyRange::single(key))
+                let rights = &known.rights;
+                !key.is_system()
+                    && (rights.is_root
+                        || rights.covers(Permission::Read, &KeyRange::of_prefix(key)))
             }
             Viewer::Unauthenticated => false,
         }

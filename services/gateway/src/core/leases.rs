@@ -3,6 +3,7 @@
 //! Only its owner and administrators may use a lease. A lease without an owner is available to anyone who knows its
 //! id. In both cases the caller's grants decide which of its keys are listed and whether they may be removed.
 
+use futures::future::try_join_all;
 use plinth_api::ErrorCode;
 use plinth_api::leases::LeaseId;
 use plinth_client::Transaction;
@@ -12,6 +13,9 @@ use plinth_system_config::Permission;
 use super::engine::Scoped;
 use crate::access::Owner;
 use crate::errors::{BodyError, failed};
+
+/// The gaps between a caller's grants that are searched for a lease's keys at a time.
+const CONCURRENT_READS: usize = 16;
 
 pub(crate) fn ended(id: LeaseId) -> Failure {
     let detail = format!("there is no lease {id}: it has expired or been revoked");
@@ -42,16 +46,31 @@ pub(crate) fn authorize_lease(
 /// Ends a lease and removes its keys, provided that the caller may write all of them.
 pub(crate) async fn revoke_lease(scoped: &Scoped<'_>, id: LeaseId) -> Result<(), Failure> {
     authorize_lease(scoped, Permission::Write, id)?;
+    authorize_lease_keys(scoped, id).await?;
+
     let (database, within) = (scoped.database(), scoped.deadline());
-    let checked = database.run(within, async |transaction: Transaction| {
-        for range in scoped.principal().unwritable() {
-            if !transaction.keys_of_lease_in(id, &range).await?.0.is_empty() {
+    if database.revoke_lease(id, within).await.map_err(failed)? { Ok(()) } else { Err(ended(id)) }
+}
+
+/// Requires a write grant for every key of a lease.
+pub(crate) async fn authorize_lease_keys(scoped: &Scoped<'_>, id: LeaseId) -> Result<(), Failure> {
+    let unwritable = scoped.principal().unwritable();
+    if unwritable.is_empty() {
+        return Ok(());
+    }
+
+    let checked = scoped.database().run(scoped.deadline(), async |transaction: Transaction| {
+        for ranges in unwritable.chunks(CONCURRENT_READS) {
+            let mut reads = Vec::new();
+            for range in ranges {
+                reads.push(transaction.keys_of_lease_in(id, range));
+            }
+            if try_join_all(reads).await?.iter().any(|(keys, _)| !keys.is_empty()) {
                 let detail = format!("lease {id} has keys outside your write grants");
                 return Err(BodyError::from(Failure::new(ErrorCode::Forbidden, detail)));
             }
         }
         Ok(())
     });
-    checked.await?;
-    if database.revoke_lease(id, within).await.map_err(failed)? { Ok(()) } else { Err(ended(id)) }
+    Ok(checked.await?)
 }

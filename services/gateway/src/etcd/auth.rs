@@ -1,35 +1,52 @@
-//! Authenticate and AuthStatus. A user's password is one of its Plinth tokens, and also serves as its etcd token.
+//! The calls of the Auth service that change nothing: logins, and the lists of users and roles.
 
 use plinth_api::ErrorCode;
 use plinth_etcd::{
-    AuthStatusRequest, AuthStatusResponse, AuthenticateRequest, AuthenticateResponse, Status,
+    AuthEmptyRequest, AuthNameRequest, AuthRoleGetResponse, AuthRoleRequest, AuthRolesResponse,
+    AuthStatusRequest, AuthStatusResponse, AuthUsersResponse, AuthenticateRequest,
+    AuthenticateResponse, RoleAccess, RolePermission, Status,
 };
+use plinth_system_config::{ROOT_USER, RangeAccess, RangeGrant, etcd_name, user_of_etcd_name};
 
 use super::call::Call;
 use super::error::Error;
+use crate::access::{Login, Principal};
 
-/// The user name that goes with the administrator's token.
-const ADMINISTRATOR: &str = "root";
+/// Logins have their own limit, so that a flood of them leaves other calls alone.
+pub(super) const AUTHENTICATE_ROUTE: &str = "/v3/auth/authenticate";
 
+/// Exchanges a password for a session's token. A user's Plinth token also serves as a password, as does the administrator's
+/// for `root`, and is returned unchanged.
 pub(super) async fn authenticate(
     call: &Call,
-    request: AuthenticateRequest,
+    AuthenticateRequest { name, password }: AuthenticateRequest,
 ) -> Result<AuthenticateResponse, Error> {
     // Tokens cannot be checked before the users are known.
     let is_enabled = status(call, AuthStatusRequest {}).await?.enabled;
-    let token = request.password.trim();
+    let respond = |token| Ok(AuthenticateResponse { header: call.header(0), token });
+    call.claim_name(&name);
+
+    let token = password.trim();
     let cause = match call.server().shell.identify(token.as_bytes()).await {
-        Ok((_, user))
-            if user.as_ref().map_or(ADMINISTRATOR, |user| user.name.as_str()) == request.name =>
-        {
-            return Ok(AuthenticateResponse { header: call.header(0), token: token.to_owned() });
+        Ok((_, user)) if user.as_ref().map_or(ROOT_USER, |user| user.name.as_str()) == name => {
+            return respond(token.to_owned());
         }
         Ok(_) => None,
-        Err(failure) if failure.0.code == ErrorCode::Unauthenticated => Some(failure),
+        // Only a JWT has a cause that is worth reporting. Anything else may be a password.
+        Err(failure) if failure.0.code == ErrorCode::Unauthenticated => {
+            plinth_jwt::is_jwt(token.as_bytes()).then_some(failure)
+        }
         Err(failure) => return Err(failure.into()),
     };
-    // After `AUTH_NOT_ENABLED`, clients continue without a token.
-    let status = if is_enabled { Status::AUTH_FAILED } else { Status::AUTH_NOT_ENABLED };
+
+    let gatekeeper = call.server().gateway.gatekeeper();
+    let status = match gatekeeper.log_in(call.peer().address.ip(), &name, password).await? {
+        Login::Session(token) => return respond(token),
+        Login::NoPasswordUser => Status::NO_PASSWORD_USER,
+        Login::Refused if is_enabled => Status::AUTH_FAILED,
+        // After this error, clients continue without a token.
+        Login::Refused => Status::AUTH_NOT_ENABLED,
+    };
     Err(match cause {
         Some(cause) => Error::caused(status, cause),
         None => status.into(),
@@ -37,14 +54,92 @@ pub(super) async fn authenticate(
 }
 
 pub(super) async fn status(call: &Call, _: AuthStatusRequest) -> Result<AuthStatusResponse, Error> {
-    let server = call.server();
-    let topology = server.gateway.gatekeeper().topology(server.gateway.config().deadline).await?;
+    let (server, topology) = (call.server(), call.topology().await?);
     let config = &topology.live.recorded.config;
+
+    // Until users are checked, a certificate allows everything. Its holder must see that `auth enable` is still to be done.
     let is_closed_here = server.requires_credentials || server.gateway.config().expects_users;
-    let enabled = is_closed_here || !config.is_open();
+    let needs_token =
+        (is_closed_here || !config.is_open()) && call.peer().certificate_name.is_none();
     Ok(AuthStatusResponse {
         header: call.header(0),
-        enabled,
+        enabled: config.checks_users() || needs_token,
         auth_revision: config.stamp().config_version.0,
     })
+}
+
+/// Authenticates the caller of the Auth service, and applies its rate limit.
+pub(super) async fn caller(call: &Call) -> Result<Principal, Error> {
+    let principal = call.authenticate().await.map_err(|error| match error.cause() {
+        // Only a certificate can name a user who does not exist.
+        Some(cause) if cause.0.code == ErrorCode::Forbidden => {
+            Error::caused(Status::USER_NOT_FOUND, cause.clone())
+        }
+        _ => error,
+    })?;
+    call.server().gateway.gatekeeper().throttle(&principal).await?;
+    Ok(principal)
+}
+
+pub(super) async fn user_list(
+    call: &Call,
+    _: AuthEmptyRequest,
+) -> Result<AuthUsersResponse, Error> {
+    caller(call).await?.may_manage_users()?;
+
+    let topology = call.topology().await?;
+    let mut users: Vec<String> =
+        topology.live.recorded.config.users.keys().filter_map(etcd_name).collect();
+    users.sort();
+    Ok(AuthUsersResponse { header: call.header(0), users })
+}
+
+pub(super) async fn user_get(
+    call: &Call,
+    request: AuthNameRequest,
+) -> Result<AuthRolesResponse, Error> {
+    let name = user_of_etcd_name(&request.name);
+    caller(call).await?.may_see_user(name.as_ref())?;
+
+    let topology = call.topology().await?;
+    let user = name.and_then(|name| topology.live.recorded.config.users.get(&name));
+    let roles = user.ok_or(Status::USER_NOT_FOUND)?.roles.iter().cloned().collect();
+    Ok(AuthRolesResponse { header: call.header(0), roles })
+}
+
+pub(super) async fn role_list(
+    call: &Call,
+    _: AuthEmptyRequest,
+) -> Result<AuthRolesResponse, Error> {
+    caller(call).await?.may_manage_users()?;
+
+    let topology = call.topology().await?;
+    let roles = topology.live.recorded.config.roles.keys().cloned().collect();
+    Ok(AuthRolesResponse { header: call.header(0), roles })
+}
+
+pub(super) async fn role_get(
+    call: &Call,
+    request: AuthRoleRequest,
+) -> Result<AuthRoleGetResponse, Error> {
+    caller(call).await?.may_see_role(&request.role)?;
+
+    let topology = call.topology().await?;
+    let role =
+        topology.live.recorded.config.roles.get(&request.role).ok_or(Status::ROLE_NOT_FOUND)?;
+    let permissions = role.grants.iter().map(permission).collect();
+    Ok(AuthRoleGetResponse { header: call.header(0), permissions })
+}
+
+fn permission(grant: &RangeGrant) -> RolePermission {
+    let access = match grant.access {
+        RangeAccess::Read => RoleAccess::Read,
+        RangeAccess::Write => RoleAccess::Write,
+        RangeAccess::ReadWrite => RoleAccess::ReadWrite,
+    };
+    RolePermission {
+        access: access.into(),
+        key: grant.key.0.clone(),
+        range_end: grant.range_end.0.clone(),
+    }
 }

@@ -7,13 +7,15 @@ use std::time::Duration;
 use futures::stream::BoxStream;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use plinth_api::ErrorCode;
-use plinth_etcd::{Code, Message, ResponseHeader, Status};
-use plinth_service::{Caller, Context, KnownUser, Peer};
+use plinth_client::Topology;
+use plinth_etcd::{Message, ResponseHeader, Status};
+use plinth_service::{Author, Caller, Context, KnownUser, Peer};
+use plinth_system_config::user_of_etcd_name;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::error::Error;
 use super::server::Server;
-use crate::access::{Credentials, Principal};
+use crate::access::{AccessGuard, Credentials, Principal, is_session};
 use crate::core::admission::WritePermit;
 use crate::core::engine::Scoped;
 use crate::core::memory::{Outgoing, Reservation};
@@ -49,6 +51,7 @@ struct Inner {
     timeout: Option<Duration>,
     /// The first result of authentication, for the audit log only.
     identity: OnceLock<(Caller, Option<KnownUser>)>,
+    access_guard: AccessGuard,
     reservations: Mutex<Vec<Reservation>>,
     /// Only streams and large responses have this.
     outgoing: OnceLock<Arc<Outgoing>>,
@@ -91,6 +94,7 @@ impl Call {
             requires_leader: has_leader.is_some_and(|value| value == "true"),
             timeout,
             identity: OnceLock::new(),
+            access_guard: AccessGuard::default(),
             reservations: Mutex::default(),
             outgoing: OnceLock::new(),
         }))
@@ -114,6 +118,7 @@ impl Call {
             Effect::Write => Some(gateway.write_gate().enter().ok_or(Status::STOPPED)?),
         };
         let principal = self.authenticate().await?;
+        self.access_guard().admit(&principal);
         self.server().check_format_level()?;
         gateway.gatekeeper().throttle(&principal).await?;
         Ok((gateway.engine().scoped(principal), write))
@@ -134,11 +139,17 @@ impl Call {
     pub(super) async fn authenticate(&self) -> Result<Principal, Error> {
         let (server, Inner { peer, token, identity, .. }) = (self.server(), &*self.0);
         let (gatekeeper, within) = (server.gateway.gatekeeper(), server.gateway.config().deadline);
-        let (caller, user) = match (token, &peer.certificate_name) {
-            (Some(token), _) => {
-                let token = token.as_bytes();
-                server.shell.identify(token.strip_prefix(b"Bearer ").unwrap_or(token)).await?
+        let token = token.as_ref().map(HeaderValue::as_bytes);
+        let proven = match token.map(|it| it.strip_prefix(b"Bearer ").unwrap_or(it)) {
+            Some(token) if is_session(token) => {
+                gatekeeper.find_session(token, within).await?.map(|user| (Caller::User, Some(user)))
             }
+            Some(token) => Some(server.shell.identify(token).await?),
+            None => None,
+        };
+
+        let (caller, user) = match (proven, &peer.certificate_name) {
+            (Some(proven), _) => proven,
             (None, Some(name)) => {
                 identity.get_or_init(|| (Caller::User, named(name)));
                 return Ok(gatekeeper.authenticate_certificate(name, within).await?);
@@ -147,30 +158,51 @@ impl Call {
             (None, None) => (Caller::Anonymous, None),
         };
         identity.get_or_init(|| (caller, user.clone()));
-        match gatekeeper
-            .authenticate(&Credentials { caller, user, on_behalf_of: None }, within)
-            .await
-        {
+
+        let credentials = Credentials { caller, user, on_behalf_of: None };
+        match (gatekeeper.authenticate(&credentials, within).await, &peer.certificate_name) {
+            // A watch falls back to the certificate if authentication is switched off.
+            (Ok(principal), Some(name)) => Ok(principal.with_certificate(name)),
             // Clients that have a password authenticate after this error.
-            Err(failure) if failure.0.code == ErrorCode::Unauthenticated => {
+            (Err(failure), _) if failure.0.code == ErrorCode::Unauthenticated => {
                 Err(Error::caused(Status::USER_EMPTY, failure))
             }
-            result => Ok(result?),
+            (result, _) => Ok(result?),
         }
+    }
+
+    /// Notes the name with which the caller logs in, for the audit log.
+    pub(super) fn claim_name(&self, name: &str) {
+        self.0.identity.get_or_init(|| (Caller::Anonymous, named(name)));
     }
 
     /// Writes `error` to the audit log if it refuses the caller. An error that ends the call is written without this.
     pub(super) fn audit(&self, error: &Error) {
-        let status = match error.status() {
-            status if status.code == Code::PermissionDenied => StatusCode::FORBIDDEN,
-            status if status.code == Code::Unauthenticated => StatusCode::UNAUTHORIZED,
-            status if [Status::USER_EMPTY, Status::AUTH_FAILED].contains(status) => {
-                StatusCode::UNAUTHORIZED
-            }
-            _ => return,
-        };
+        if let Some(status) = error.refusal() {
+            self.audit_status(status);
+        }
+    }
+
+    /// Writes the call to the audit log as a successful administrative act.
+    pub(super) fn audit_act(&self) {
+        self.audit_status(StatusCode::OK);
+    }
+
+    fn audit_status(&self, status: StatusCode) {
         let Inner { peer, route, identity, .. } = &*self.0;
-        self.server().shell.audit_refusal(route, peer.address, identity.get(), status);
+        self.server().shell.audit(route, peer.address, identity.get(), status);
+    }
+
+    /// Describes the authenticated caller for the history of events.
+    pub(super) fn author(&self) -> Author {
+        let (caller, user) = self.0.identity.get().cloned().unwrap_or((Caller::Anonymous, None));
+        Author::at(self.peer().address.ip(), caller, user.as_ref())
+    }
+
+    /// Returns the topology, waiting for it if the gateway has just started.
+    pub(super) async fn topology(&self) -> Result<Arc<Topology>, Error> {
+        let gateway = &self.server().gateway;
+        Ok(gateway.gatekeeper().topology(gateway.config().deadline).await?)
     }
 
     /// Returns the `header` field of a response.
@@ -220,6 +252,10 @@ impl Call {
         self.0.requires_leader
     }
 
+    pub(super) fn access_guard(&self) -> &AccessGuard {
+        &self.0.access_guard
+    }
+
     pub(super) fn has_token(&self) -> bool {
         self.0.token.is_some()
     }
@@ -237,7 +273,7 @@ impl Call {
     }
 }
 
-/// Describes a certificate's holder to the audit log, which must show the name also if no such user exists.
+/// Describes the holder of a certificate or a password to the audit log.
 fn named(name: &str) -> Option<KnownUser> {
-    Some(KnownUser { name: name.parse().ok()?, user: Arc::default(), signed_token: None })
+    user_of_etcd_name(name).map(KnownUser::unproven)
 }

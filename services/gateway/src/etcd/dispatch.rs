@@ -20,8 +20,8 @@ use super::error::Error;
 use super::input::Input;
 use super::methods::{self, METHODS, Method};
 use super::output::{Body, Output, error_response, http_status, json_response};
-use super::probes;
 use super::server::Server;
+use super::{auth, probes};
 use crate::activity::RequestLabel;
 
 /// The longest time until a short call's response begins, as in the HTTP API.
@@ -31,7 +31,7 @@ const SHORT_CALL_LIMIT: Duration = Duration::from_secs(60);
 #[derive(Clone)]
 pub(super) struct Dispatcher {
     server: Arc<Server>,
-    successes: Arc<[SuccessSeries; METHODS.len()]>,
+    successes: Arc<[SuccessSeries]>,
 }
 
 impl Handler for Dispatcher {
@@ -46,7 +46,7 @@ impl Handler for Dispatcher {
 
 impl Dispatcher {
     pub(super) fn new(server: Arc<Server>) -> Dispatcher {
-        Dispatcher { server, successes: Arc::default() }
+        Dispatcher { server, successes: METHODS.iter().map(|_| SuccessSeries::default()).collect() }
     }
 
     async fn dispatch(self, peer: Arc<Peer>, request: Request<RequestBody>) -> Response<Body> {
@@ -126,7 +126,11 @@ fn admit(
         return Err(Status::NO_LEADER);
     }
 
-    let permits = if method.is_long { &server.streams } else { &server.calls };
+    let permits = match method.route {
+        auth::AUTHENTICATE_ROUTE => &server.logins,
+        _ if method.is_long => &server.streams,
+        _ => &server.calls,
+    };
     Arc::clone(permits).try_acquire_owned().map(Some).map_err(|_| Status::TOO_MANY_REQUESTS)
 }
 
@@ -149,12 +153,15 @@ async fn run(method: &Method, call: &Call, head: &Parts, input: Input) -> Result
         };
         let running = std::pin::pin!(async { timeout_at(end, running).await.map_err(|_| status)? });
 
-        // These calls survey the cluster, and are slow whenever any node is.
-        if method.route.starts_with("/v3/maintenance/") {
+        // Maintenance surveys the cluster, and is slow whenever any node is. Passwords are slow on purpose.
+        if method.route.starts_with("/v3/maintenance/") || method.route.starts_with("/v3/auth/") {
             running.await?
         } else {
             let label = RequestLabel { operation: method.route, client: Some(call.peer().address) };
-            call.server().gateway.recorder().observe(label, running).await?
+            let gateway = &call.server().gateway;
+            call.access_guard()
+                .run(gateway.gatekeeper(), gateway.recorder().observe(label, running))
+                .await?
         }
     };
 

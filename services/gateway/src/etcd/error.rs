@@ -1,5 +1,6 @@
 //! Translates Plinth's errors into etcd's.
 
+use http::StatusCode;
 use plinth_api::ErrorCode;
 use plinth_client::ClientError;
 use plinth_etcd::{Code, Status};
@@ -41,6 +42,17 @@ impl Error {
 
     pub(crate) fn has_cause(&self, code: ErrorCode) -> bool {
         self.cause().is_some_and(|cause| cause.0.code == code)
+    }
+
+    /// Returns 401 or 403 if the error refuses the caller, rather than its request.
+    pub(crate) fn refusal(&self) -> Option<StatusCode> {
+        if self.status.code == Code::PermissionDenied || self.has_cause(ErrorCode::Forbidden) {
+            return Some(StatusCode::FORBIDDEN);
+        }
+        let is_unproven = self.status.code == Code::Unauthenticated
+            || [Status::USER_EMPTY, Status::AUTH_FAILED, Status::NO_PASSWORD_USER]
+                .contains(&self.status);
+        is_unproven.then_some(StatusCode::UNAUTHORIZED)
     }
 
     /// Returns true if a response does not fit in memory.

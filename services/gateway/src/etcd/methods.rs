@@ -7,7 +7,7 @@ use super::call::Call;
 use super::error::Error;
 use super::input::Input;
 use super::output::Output;
-use super::{auth, cluster, election, kv, lease, lock, probes, snapshot, watch};
+use super::{accounts, auth, cluster, election, kv, lease, lock, probes, snapshot, watch};
 
 /// A method of the API.
 pub(super) struct Method {
@@ -112,6 +112,21 @@ pub(super) const METHODS: &[Method] = &[
     method!(unary "/etcdserverpb.Cluster/MemberList", "/v3/cluster/member/list", cluster::member_list),
     method!(unary "/etcdserverpb.Auth/Authenticate", "/v3/auth/authenticate", auth::authenticate),
     method!(unary "/etcdserverpb.Auth/AuthStatus", "/v3/auth/status", auth::status),
+    method!(unary "/etcdserverpb.Auth/AuthEnable", "/v3/auth/enable", accounts::enable),
+    method!(unary "/etcdserverpb.Auth/AuthDisable", "/v3/auth/disable", accounts::disable),
+    method!(unary "/etcdserverpb.Auth/UserAdd", "/v3/auth/user/add", accounts::user_add),
+    method!(unary "/etcdserverpb.Auth/UserGet", "/v3/auth/user/get", auth::user_get),
+    method!(unary "/etcdserverpb.Auth/UserList", "/v3/auth/user/list", auth::user_list),
+    method!(unary "/etcdserverpb.Auth/UserDelete", "/v3/auth/user/delete", accounts::user_delete),
+    method!(unary "/etcdserverpb.Auth/UserChangePassword", "/v3/auth/user/changepw", accounts::user_change_password),
+    method!(unary "/etcdserverpb.Auth/UserGrantRole", "/v3/auth/user/grant", accounts::user_grant_role),
+    method!(unary "/etcdserverpb.Auth/UserRevokeRole", "/v3/auth/user/revoke", accounts::user_revoke_role),
+    method!(unary "/etcdserverpb.Auth/RoleAdd", "/v3/auth/role/add", accounts::role_add),
+    method!(unary "/etcdserverpb.Auth/RoleGet", "/v3/auth/role/get", auth::role_get),
+    method!(unary "/etcdserverpb.Auth/RoleList", "/v3/auth/role/list", auth::role_list),
+    method!(unary "/etcdserverpb.Auth/RoleDelete", "/v3/auth/role/delete", accounts::role_delete),
+    method!(unary "/etcdserverpb.Auth/RoleGrantPermission", "/v3/auth/role/grant", accounts::role_grant_permission),
+    method!(unary "/etcdserverpb.Auth/RoleRevokePermission", "/v3/auth/role/revoke", accounts::role_revoke_permission),
     method!(unary "/etcdserverpb.Maintenance/Defragment", "/v3/maintenance/defragment", cluster::defragment),
     method!(server_stream "/etcdserverpb.Maintenance/Snapshot", "/v3/maintenance/snapshot", snapshot::snapshot),
     method!(unary "/grpc.health.v1.Health/Check", "/v3/health/check", probes::check),
@@ -121,8 +136,7 @@ pub(super) const METHODS: &[Method] = &[
 /// Unsupported methods: a prefix of the gRPC path, a prefix of the JSON path without its version, and the advice. The
 /// first match applies.
 #[rustfmt::skip]
-const ALTERNATIVES: [(&str, &str, &str); 5] = [
-    ("/etcdserverpb.Auth/", "auth/", "manage users and their grants with `plinth users`"),
+const ALTERNATIVES: &[(&str, &str, &str)] = &[
     ("/etcdserverpb.Cluster/", "cluster/", "change the cluster with `plinth nodes` and `plinth members`"),
     ("/etcdserverpb.Maintenance/Hash", "maintenance/hash", "compare replicas with `plinth check`"),
     ("/etcdserverpb.Maintenance/MoveLeader", "maintenance/transfer-leadership", "every gateway accepts writes; empty a node with `plinth nodes drain`"),

@@ -7,11 +7,12 @@
 //! | `dispatch` | finds a request's method, and runs it with its limits, metrics and trace |
 //! | `methods` | the table of methods |
 //! | `input`, `output` | turn bodies into messages and back; nothing else depends on gRPC or JSON |
-//! | `kv`, `lease`, `watch`, `lock`, `election`, `cluster`, `snapshot`, `auth`, `probes` | the handlers |
+//! | `kv`, `lease`, `watch`, `lock`, `election`, `cluster`, `snapshot`, `auth`, `accounts`, `probes` | the handlers |
 //! | `call` | a handler's view of its call; the only way to data |
 //! | `server` | the state that all calls share |
 //! | `convert`, `error`, `patience`, `turns` | map rows and errors, retry during recoveries, and queue contended Txns |
 
+mod accounts;
 mod auth;
 mod authority;
 mod call;

@@ -39,6 +39,10 @@ pub(super) struct Server {
     pub(super) calls: Arc<Semaphore>,
     /// Permits for streams, and for calls that wait for a lock or an election.
     pub(super) streams: Arc<Semaphore>,
+    /// Permits for logins, which may wait long for their passwords to be checked.
+    pub(super) logins: Arc<Semaphore>,
+    /// Held while users or roles are changed.
+    pub(super) account_turn: Mutex<()>,
     /// Memory for messages that no read has reserved, above all watch events. One commit can make thousands of streams
     /// wait here, and reads must not queue behind them.
     pub(super) events: ResponseBudget,
@@ -69,6 +73,8 @@ impl Server {
             turns: Turns::default(),
             calls: Arc::new(Semaphore::new(2 * config.requests)),
             streams: Arc::new(Semaphore::new(config.etcd.streams)),
+            logins: Arc::new(Semaphore::new(config.requests)),
+            account_turn: Mutex::default(),
             events: ResponseBudget::new(config.answer_bytes),
             small_events: ResponseBudget::for_small_messages(config.answer_bytes / 2),
             shared_events: SharedMessages::default(),

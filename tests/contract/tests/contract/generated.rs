@@ -67,15 +67,16 @@ async fn storage() {
     holds(ServiceKind::Storage).await;
 }
 
-/// The operations that end the epoch under all others, and again before the next one is ready, and the one that locks
+/// The operations that end the epoch under all others, and again before the next one is ready, and those that lock
 /// out callers without a token: they come last. Whatever parameters are made of it, the cluster serves.
-const ENDING: [&str; 6] = [
+const ENDING: [&str; 7] = [
     "patch_config",
     "begin_recovery",
     "begin_import",
     "abandon_import",
     "split_shards",
     "add_user",
+    "switch_authentication",
 ];
 
 #[test]

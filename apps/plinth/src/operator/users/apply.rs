@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use plinth_api::users::NewUser;
 use plinth_node::cluster_file::token_hash;
-use plinth_system_config::User;
+use plinth_system_config::{Authentication, User};
 use reqwest::Method;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -16,12 +16,13 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use self::plan::{Action, Step, Users, plan};
+use super::SWITCHED_OFF;
 use crate::cli::AskArgs;
 use crate::connection::request::{Refused, Sent, exchange, insist};
 use crate::connection::token;
 use crate::files::users_file::{self, Declarations};
 use crate::operator::change::{CHANGE, send};
-use crate::output::{FAILURE, USAGE, say};
+use crate::output::{FAILURE, USAGE, note, say};
 use crate::signals::on_interrupt;
 
 /// How long changes are retried, for example during a recovery.
@@ -34,6 +35,8 @@ const REPEAT: &str = "repeat the command to finish";
 struct Configuration {
     #[serde(default)]
     users: Users,
+    #[serde(default)]
+    authentication: Authentication,
     /// True if the caller may not see the users.
     #[serde(default)]
     redacted: bool,
@@ -53,8 +56,11 @@ pub(super) fn apply(args: &AskArgs, file: &Path, prune: bool) -> Result<(), Refu
     let deadline = Instant::now() + TIMEOUT;
     let mut removed = BTreeSet::new();
     let mut refused: Option<(Step, Refused)> = None;
+    let mut is_switched_off;
     loop {
-        let steps = plan(&current_users(args)?, &declared, prune, caller)
+        let current = configuration(args)?;
+        is_switched_off = current.authentication == Authentication::Off;
+        let steps = plan(&current.users, &declared, prune, caller)
             .map_err(|why| Refused::new(FAILURE, format!("{}: {why}", file.display())))?;
         let removals = steps.iter().filter(|(_, action)| *action == Action::Remove);
         removed.extend(removals.map(|(name, _)| name.clone()));
@@ -78,6 +84,9 @@ pub(super) fn apply(args: &AskArgs, file: &Path, prune: bool) -> Result<(), Refu
         }
     }
 
+    if is_switched_off {
+        note!("{SWITCHED_OFF}");
+    }
     if args.json {
         say(&json!({"applied": Vec::from_iter(declared.keys()), "removed": removed}));
     } else {
@@ -87,13 +96,13 @@ pub(super) fn apply(args: &AskArgs, file: &Path, prune: bool) -> Result<(), Refu
     Ok(())
 }
 
-fn current_users(args: &AskArgs) -> Result<Users, Refused> {
-    let Configuration { users, redacted } = insist(args, "/v1/config", &Sent::Nothing)?.read()?;
-    if redacted {
+fn configuration(args: &AskArgs) -> Result<Configuration, Refused> {
+    let configuration: Configuration = insist(args, "/v1/config", &Sent::Nothing)?.read()?;
+    if configuration.redacted {
         let message = "only the administrator may change users; use --admin-token-file FILE";
         return Err(Refused::new(FAILURE, message.to_owned()));
     }
-    Ok(users)
+    Ok(configuration)
 }
 
 fn unfinished(error: Refused) -> Refused {

@@ -33,6 +33,7 @@ use super::selection::Selection;
 use super::steps::{Deletion, Delivery, Step};
 use crate::core::engine::Scoped;
 use crate::core::lease_ids::stored_lease_id;
+use crate::core::leases::authorize_lease_keys;
 use crate::core::reader::{At, PAGE_ROWS, ROW_OVERHEAD, Reader};
 use crate::etcd::convert::{etcd_key_range, etcd_key_value, requested_version};
 use crate::etcd::error::Error;
@@ -168,7 +169,8 @@ impl<'a, 'r> Plan<'a, 'r> {
 
     /// Returns the records of the caller's leases that a branch names.
     fn lease_records(&self, branch: &[RequestOp]) -> KeyBatch {
-        let record = |id| Lease::record_key(stored_lease_id(self.scoped.principal().owner(), id));
+        let record =
+            |id| Lease::record_key(stored_lease_id(self.scoped.principal().etcd_lease_owner(), id));
         KeyBatch {
             keys: named_leases(branch).into_iter().map(record).collect(),
             with_values: false,
@@ -265,10 +267,14 @@ impl<'a, 'r> Plan<'a, 'r> {
 
     /// Returns the stored id of the lease that a put names.
     async fn resolve_lease(&mut self, id: i64) -> Result<LeaseId, Error> {
-        let mut stored = stored_lease_id(self.scoped.principal().owner(), id);
+        let mut stored = stored_lease_id(self.scoped.principal().etcd_lease_owner(), id);
         if !self.guard_lease(stored).await? {
             let found = Box::pin(find_lease(self.scoped, &self.transaction, id)).await?;
             stored = found.ok_or(Status::LEASE_NOT_FOUND)?.0;
+        }
+        if self.scoped.principal().shares_leases() {
+            // A key of this caller would keep the lease's holder from revoking it.
+            Box::pin(authorize_lease_keys(self.scoped, stored)).await?;
         }
         self.leases.insert(id, stored);
         Ok(stored)

@@ -49,7 +49,7 @@ pub(crate) async fn grant(
         0 => (scoped.context().runtime().random_u64() >> 1).max(1) as i64,
         chosen => chosen,
     };
-    let stored = stored_lease_id(scoped.principal().owner(), id);
+    let stored = stored_lease_id(scoped.principal().etcd_lease_owner(), id);
     let granted = scoped.database().run(scoped.deadline(), async |transaction: Transaction| {
         if request.id != 0 && is_lease_id_taken(scoped, &transaction, id).await? {
             return Ok(None);
@@ -96,7 +96,7 @@ pub(super) async fn renew_open(
     scoped.principal().may_somewhere(Permission::Write)?;
 
     // Imported leases have no owner.
-    let owners = [scoped.principal().owner(), None];
+    let owners = [scoped.principal().etcd_lease_owner(), None];
     let owners = if owners[0].is_some() { &owners[..] } else { &owners[1..] };
 
     let mut responses = BTreeMap::new();
@@ -128,7 +128,7 @@ pub(super) async fn renew_alone(
     scoped.principal().may_somewhere(Permission::Write)?;
     let (database, within) = (scoped.database(), scoped.deadline());
     let own: BTreeSet<LeaseId> =
-        ids.iter().map(|id| stored_lease_id(scoped.principal().owner(), *id)).collect();
+        ids.iter().map(|id| stored_lease_id(scoped.principal().etcd_lease_owner(), *id)).collect();
 
     let renewed = database.run(within, async |transaction: Transaction| {
         let open = transaction.renew_open_leases(&own).await?;
@@ -159,7 +159,7 @@ async fn renew(
     id: i64,
 ) -> Result<Option<Ttl>, ClientError> {
     if let Some(ttl) =
-        transaction.renew_lease(stored_lease_id(scoped.principal().owner(), id)).await?
+        transaction.renew_lease(stored_lease_id(scoped.principal().etcd_lease_owner(), id)).await?
     {
         return Ok(Some(ttl));
     }
@@ -169,7 +169,8 @@ async fn renew(
     }
 }
 
-/// A lease that has ended has a TTL of −1. Only the keys that the caller may read are listed.
+/// A lease that has ended has a TTL of −1. Only the keys that the caller may read are listed, and etcd's users must be
+/// able to read all of them.
 pub(crate) async fn time_to_live(
     scoped: &Scoped<'_>,
     request: LeaseTimeToLiveRequest,
@@ -196,6 +197,9 @@ pub(crate) async fn time_to_live(
                 .last()
                 .filter(|_| more)
                 .map(|last| KeyRange { from: last.successor(), ..range });
+            if scoped.principal().shares_leases() {
+                keys.iter().try_for_each(|key| scoped.authorize_read(&KeyRange::single(key)))?;
+            }
             keys.retain(|key| scoped.authorize_read(&KeyRange::single(key)).is_ok());
             reader.keep(keys.iter().map(|key| key.0.len() + size_of::<Key>()).sum()).await?;
             response.keys.extend(keys.into_iter().map(|key| key.0));
@@ -211,7 +215,7 @@ pub(crate) async fn leases(
 ) -> Result<(LeaseLeasesResponse, Reservation), Error> {
     scoped.principal().may_somewhere(Permission::Read)?;
     let (version, mut reader) = (scoped.read_version().await?, Reader::new(scoped).await?);
-    let mut firsts = vec![stored_lease_id(scoped.principal().owner(), 0)];
+    let mut firsts = vec![stored_lease_id(scoped.principal().etcd_lease_owner(), 0)];
     if may_use_all_leases(scoped) {
         firsts.extend(foreign_lease_ids(scoped, 0));
     }
@@ -237,7 +241,7 @@ pub(crate) async fn find_lease(
     transaction: &Transaction,
     id: i64,
 ) -> Result<Option<(LeaseId, Lease)>, ClientError> {
-    let own = stored_lease_id(scoped.principal().owner(), id);
+    let own = stored_lease_id(scoped.principal().etcd_lease_owner(), id);
     if let Some(lease) = transaction.lease(own).await? {
         return Ok(Some((own, lease)));
     }
@@ -261,7 +265,7 @@ async fn is_lease_id_taken(
     id: i64,
 ) -> Result<bool, ClientError> {
     let mut ids = other_owners_ids(scoped, id, true);
-    ids.push(stored_lease_id(scoped.principal().owner(), id));
+    ids.push(stored_lease_id(scoped.principal().etcd_lease_owner(), id));
     Ok(transaction.first_lease(&ids, Isolation::Serializable).await?.is_some())
 }
 
@@ -278,7 +282,7 @@ fn other_owners_ids(scoped: &Scoped<'_>, id: i64, of_users: bool) -> Vec<LeaseId
             topology.iter().flat_map(|now| Owner::of_users(&now.live.recorded.config.users));
         owners.extend(users.chain([Owner::ADMINISTRATOR]).map(Some));
     }
-    owners.retain(|owner| *owner != scoped.principal().owner());
+    owners.retain(|owner| *owner != scoped.principal().etcd_lease_owner());
     owners.into_iter().map(|owner| stored_lease_id(owner, id)).collect()
 }
 

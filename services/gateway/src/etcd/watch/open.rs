@@ -51,14 +51,24 @@ pub(super) async fn prepare(
     let mut opener =
         Opener { call: &call, group: &group, latest: None, floor: None, quiet: BTreeMap::new() };
     let ranges = ranges_to_probe(&requests);
-    if !ranges.is_empty() {
-        Box::pin(opener.find_quiet_revisions(ranges)).await?;
+    if !ranges.is_empty()
+        && let Err(error) = Box::pin(opener.find_quiet_revisions(ranges)).await
+        && error.refusal().is_none()
+    {
+        return Err(error);
     }
 
     let mut commands = Vec::new();
     for request in requests {
         commands.push(match request?.request {
-            Some(WatchAction::Create(create)) => opener.create(&create).await?,
+            Some(WatchAction::Create(create)) => match opener.create(&create).await {
+                // As in etcd, missing or outdated credentials refuse the watch, and leave the stream open.
+                Err(error) if error.refusal().is_some() => {
+                    call.audit(&error);
+                    Command::Refuse(error.status().to_string(), Version(0))
+                }
+                command => command?,
+            },
             Some(WatchAction::Cancel(cancel)) => Command::Cancel(cancel.watch_id),
             Some(WatchAction::Progress(_)) => Command::Progress(opener.latest().await?),
             None => continue,

@@ -10,7 +10,7 @@ use plinth_service::{Caller, ExcessConnection, Failure, KnownUser, PeerAddress};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::forward::ON_BEHALF_OF;
-use crate::access::Credentials;
+use crate::access::{AccessGuard, Credentials};
 use crate::activity::RequestLabel;
 use crate::core::admission::WritePermit;
 use crate::core::engine::Scoped;
@@ -27,6 +27,7 @@ pub(super) struct Admitted {
     _write: Option<WritePermit>,
     client: Option<SocketAddr>,
     credentials: Credentials,
+    access_guard: AccessGuard,
     has_idempotency_key: bool,
     is_rate_limited: bool,
 }
@@ -73,6 +74,7 @@ impl FromRequestParts<HttpGateway> for Admitted {
                 user: KnownUser::of(&parts.extensions),
                 on_behalf_of,
             },
+            access_guard: AccessGuard::default(),
             has_idempotency_key,
             // The gateway that forwards a request has counted it.
             is_rate_limited: !is_service,
@@ -96,7 +98,9 @@ impl Admitted {
         operation: &'static str,
         request: Pin<&mut impl Future<Output = Result<T, Failure>>>,
     ) -> impl Future<Output = Result<T, Failure>> {
-        self.gateway.recorder().observe(RequestLabel { operation, client: self.client() }, request)
+        let label = RequestLabel { operation, client: self.client() };
+        self.access_guard
+            .run(self.gateway.gatekeeper(), self.gateway.recorder().observe(label, request))
     }
 
     /// Exempts a request that ends a transaction, since refusing it would waste the requests already served.
@@ -122,6 +126,7 @@ impl Admitted {
             }
             principal => principal?,
         };
+        self.access_guard.admit(&principal);
         if self.is_rate_limited {
             gatekeeper.throttle(&principal).await.map_err(refuse)?;
         }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bytes::Bytes;
 use plinth_etcd::{
-    AuthNameRequest, AuthNamesResponse, AuthRoleGetResponse, AuthenticateRequest,
-    AuthenticateResponse, KeyValue, LeaseLeasesRequest, LeaseLeasesResponse,
+    AuthNameRequest, AuthRoleGetResponse, AuthRolesResponse, AuthUsersResponse,
+    AuthenticateRequest, AuthenticateResponse, KeyValue, LeaseLeasesRequest, LeaseLeasesResponse,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest, RangeResponse,
 };
 use plinth_etcd_snapshot::{Accounts, RoleRecord, UserRecord};
@@ -100,16 +100,17 @@ impl Client {
     pub(super) fn accounts(&mut self) -> Result<Accounts, Refused> {
         let mut accounts = Accounts::default();
 
-        for name in self.call::<AuthNamesResponse>("/etcdserverpb.Auth/UserList", &())?.names {
+        for name in self.call::<AuthUsersResponse>("/etcdserverpb.Auth/UserList", &())?.users {
             let request = AuthNameRequest { name };
-            let AuthNamesResponse { names } = self.call("/etcdserverpb.Auth/UserGet", &request)?;
-            let roles = names.into_iter().map(Vec::from).collect();
+            let AuthRolesResponse { roles, .. } =
+                self.call("/etcdserverpb.Auth/UserGet", &request)?;
+            let roles = roles.into_iter().map(Vec::from).collect();
             accounts.users.push(UserRecord { name: request.name.into(), roles });
         }
 
-        for name in self.call::<AuthNamesResponse>("/etcdserverpb.Auth/RoleList", &())?.names {
+        for name in self.call::<AuthRolesResponse>("/etcdserverpb.Auth/RoleList", &())?.roles {
             let request = AuthNameRequest { name };
-            let AuthRoleGetResponse { permissions } =
+            let AuthRoleGetResponse { permissions, .. } =
                 self.call("/etcdserverpb.Auth/RoleGet", &request)?;
             accounts.roles.push(RoleRecord { name: request.name.into(), permissions });
         }

@@ -2,12 +2,12 @@
 
 use axum::extract::State;
 use plinth_api::users::{
-    AmendUser, CHANGE_USER, ChangeUser, ListedUser, NewUser, REFUSALS, SetToken, UserRemoved,
-    UserToken, Users as ListedUsers,
+    AmendUser, AuthenticationSwitch, CHANGE_ACCOUNTS, CHANGE_USER, ChangeAccounts, ChangeUser,
+    ListedUser, NewUser, REFUSALS, SetToken, UserRemoved, UserToken, Users as ListedUsers, refused,
 };
 use plinth_api::{ErrorCode, coordinator};
 use plinth_service::{Answer, Fails as _, Failure, Json, LED, Path, Query, Routes};
-use plinth_system_config::{ANONYMOUS, User, UserChange};
+use plinth_system_config::{ANONYMOUS, AccountChange, Feature, User, UserChange, UserError};
 use plinth_types::UserName;
 use serde::Deserialize;
 use utoipa_axum::routes;
@@ -24,6 +24,7 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
         .administrator(routes!(users, add).fails(LED).fails(REFUSALS))
         .administrator(routes!(amend, remove).fails(LED).fails(REFUSALS))
         .administrator(routes!(renew, set_token).fails(LED).fails(REFUSALS))
+        .administrator(routes!(switch).fails(LED).fails(REFUSALS))
 }
 
 async fn change_user(
@@ -41,13 +42,36 @@ fn gone(user: Option<ListedUser>) -> Result<ListedUser, Failure> {
     user.ok_or_else(|| Failure::new(ErrorCode::NotFound, "the user was removed meanwhile"))
 }
 
-/// Lists the users and their grants, without tokens.
+/// Lists the users, their grants and the roles, without tokens or passwords.
 #[utoipa::path(get, path = "/v1/users", operation_id = "list_users", tag = "users", responses((status = 200, body = ListedUsers)))]
 async fn users(State(gateway): State<HttpGateway>) -> Answer<ListedUsers> {
-    let topology = gateway.started().await?;
-    let recorded = &topology.live.recorded;
-    let require_credentials = recorded.config.parameters.require_credentials != 0;
-    Ok(Json(ListedUsers { users: ListedUser::all(recorded), require_credentials }))
+    Ok(Json(ListedUsers::of(&gateway.started().await?.live.recorded)))
+}
+
+/// Switches authentication on or off, and keeps the users. While it is off, anyone who reaches a gateway may read and write
+/// all keys, unless the parameter `require_credentials` is 1.
+#[utoipa::path(
+    put, path = "/v1/authentication", operation_id = "switch_authentication", tag = "users",
+    request_body = AuthenticationSwitch,
+    responses((status = 200, description = "The change is durable, and reaches other gateways within a second", body = AuthenticationSwitch))
+)]
+async fn switch(
+    State(gateway): State<HttpGateway>,
+    Json(position): Json<AuthenticationSwitch>,
+) -> Answer<AuthenticationSwitch> {
+    // Below this level, the coordinators and the director may not know the request.
+    let supported = gateway.started().await?.live.require(Feature::Roles);
+    supported.map_err(|error| refused(&UserError::Level(error)))?;
+
+    // The administrator's token can always switch it off again, so no user is needed.
+    let change = match position.enabled {
+        true => AccountChange::Enable { needs_root: false },
+        false => AccountChange::Disable,
+    };
+    let order = ChangeAccounts { change, access_checksum: None };
+    let changed = gateway.coordinators().order(&CHANGE_ACCOUNTS, &order, CHANGE).await?.body;
+    gateway.backups().send_users(changed.config_version).await;
+    Ok(Json(position))
 }
 
 /// Adds a user and returns its token, which cannot be shown again. Once any user exists, clients without a token have
@@ -65,8 +89,14 @@ async fn add(State(gateway): State<HttpGateway>, Json(new): Json<NewUser>) -> An
     let storage_bytes = storage_bytes.filter(|bytes| *bytes > 0);
 
     // The director chooses the salt, since this gateway may not know the format level yet.
-    let user =
-        User { tokens, grants, expires_unix_ms, requests_per_second, storage_bytes, salt: None };
+    let user = User {
+        tokens,
+        grants,
+        expires_unix_ms,
+        requests_per_second,
+        storage_bytes,
+        ..User::default()
+    };
     let user = gone(change_user(&gateway, name, UserChange::Add(user)).await?)?;
     Ok(Json(UserToken { user, token: (!is_anonymous).then_some(token) }))
 }
@@ -87,7 +117,7 @@ async fn amend(
 }
 
 /// Removes a user and revokes its tokens. Removing the last user opens the cluster to everyone, unless the parameter
-/// `require_credentials` is 1.
+/// `require_credentials` is 1 or authentication was switched on explicitly.
 #[utoipa::path(
     delete, path = "/v1/users/{name}", operation_id = "remove_user", tag = "users",
     params(("name" = UserName, Path, description = "The user's name, such as billing")),
@@ -105,7 +135,7 @@ async fn remove(
     };
     let is_open = config.is_some_and(|mut config| {
         config.users.remove(&name);
-        config.is_open()
+        config.users.is_empty() && config.is_open()
     });
     if is_open {
         tracing::warn!(target: "plinth_audit", user = %name, "{NOW_OPEN}");
