@@ -140,6 +140,7 @@ pub fn make(archive: &Path) -> anyhow::Result<()> {
     cluster.http().put(leased).body("for a day").send()?.error_for_status()?;
     values.insert("leased".to_owned(), Some("for a day".to_owned()));
     add_users_and_issuer(&cluster)?;
+    add_accounts(&cluster)?;
     crate::added::done(
         &cluster,
         &["config", "set", "require_credentials=1"],
@@ -258,6 +259,21 @@ fn add_users_and_issuer(cluster: &Cluster) -> anyhow::Result<()> {
         json!({"keys": [key.to_string()], "audience": "plinth", "subjects": {"auth0|*": "worker"}});
     let put = cluster.http().put(format!("{}/v1/issuers/login", cluster.gateway()?));
     put.bearer_auth(token.trim()).json(&issuer).send()?.error_for_status()?;
+    Ok(())
+}
+
+/// Adds a role with a range, and a user whose password is `secret`. It asks a coordinator, because `plinth up` would remember
+/// a port for etcd's API, and every later test of this directory would need that port.
+fn add_accounts(cluster: &Cluster) -> anyhow::Result<()> {
+    let password = "$2a$04$bcI06wvhJuYJiTuKvG.7cu6vxfdQnd9NKeT8cW4B/4sFyxEGEW5Nq";
+    let install = json!({
+        "users": {"tenant": {"roles": ["rounds"], "password": password}},
+        "roles": {"rounds": {"grants": [{"access": "read_write", "key": "round-0/", "range_end": "round-2/"}]}},
+        "enable": true,
+    });
+    let put = cluster.http().put(format!("http://127.0.0.1:{}/v1/accounts", PORTS[0]));
+    let order = json!({"change": {"install": install}});
+    cluster.as_service(put)?.json(&order).send()?.error_for_status()?;
     Ok(())
 }
 

@@ -9,8 +9,6 @@ use crate::cases::{Session, assert_refused, refusal};
 pub(crate) async fn administration_is_unimplemented(session: Session) -> Outcome {
     let mut client = session.client;
     for ((code, message), advice) in [
-        (refusal(client.user_add("ann", "secret", None).await), "plinth users"),
-        (refusal(client.auth_enable().await), "plinth users"),
         (refusal(client.member_remove(1).await), "plinth "),
         (refusal(client.hash_kv(0).await), "plinth check"),
     ] {

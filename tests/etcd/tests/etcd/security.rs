@@ -138,11 +138,17 @@ fn a_client_certificate_names_a_user() -> Outcome {
     plinth.anonymous_cli.fails(&["get", "elsewhere"], "--etcd-client-ca")?;
     assert_eq!(plinth.cli.run(&["get", "elsewhere"])?, "0");
 
+    // A certificate's holder can prepare users, which closes nothing.
+    kube.run(&["user", "add", "probe", "--no-password"])?;
+    assert!(kube.run(&["auth", "status"])?.contains("Status: false"));
+
     let token = add_user(&plinth, "kube")?;
     eventually("kube is known", || kube.fails(&["get", "elsewhere"], DENIED))?;
     kube.run(&["put", "kube/a", "1"])?;
     with(trusted.issue("stranger")?).fails(&["get", "kube/a"], DENIED)?;
     anonymous.fails(&["get", "kube/a"], NO_USER)?;
+    with(trusted.issue("probe")?).run(&["user", "get", "probe"])?;
+    plinth.cli.run(&["users", "remove", "probe"])?;
     let by_password = anonymous.with(&["--user", "kube", "--password", &token]);
     assert_eq!(by_password.run(&["get", "kube/a"])?, "kube/a\n1");
 

@@ -58,6 +58,11 @@ fn is_complete(cluster: &Cluster, expected: &Expected) -> Outcome {
         ensure!(config.users.values().all(|user| user.salt.is_some()), "{config:#?}");
         ensure!(owners.contains("anonymous") && owners == expected.owners, "{owners:?}");
     }
+    if expected.config.format_level >= 19 {
+        let config = config(cluster)?;
+        ensure!(config.roles.values().any(|role| !role.grants.is_empty()), "{config:#?}");
+        ensure!(config.users.values().any(|user| user.password.is_some()), "{config:#?}");
+    }
     Ok(())
 }
 
@@ -141,6 +146,8 @@ fn every_golden_directory_starts_with_its_data_and_configuration() -> Outcome {
             ensure!(config.parameters == expected.config.parameters, "{config:#?}");
             ensure!(config.users == expected.config.users, "{config:#?}");
             ensure!(config.issuers == expected.config.issuers, "{config:#?}");
+            ensure!(config.roles == expected.config.roles, "{config:#?}");
+            ensure!(config.authentication == expected.config.authentication, "{config:#?}");
             // It is the operator who raises it.
             ensure!(config.format_level == level && level <= FORMAT_LEVEL, "{config:#?}");
             ensure!(cluster.stores()? == expected.stores, "other logs or storages");

@@ -1,0 +1,253 @@
+//! Access through etcd's API follows changes of users and roles at every gateway, also under faults.
+
+use std::time::Duration;
+
+use futures::future::{join, join_all};
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+
+use crate::harness::{Client, Reply, Testbed, simulate};
+
+const SECOND: Duration = Duration::from_secs(1);
+const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];
+
+// These use the key `a`.
+const READ: &str = r#"POST /v3/kv/range {"key": "YQ=="}"#;
+const WATCH: &str = r#"POST /v3/watch {"create_request": {"key": "YQ=="}}"#;
+const GRANT: &str = r#"POST /v3/auth/role/grant {"name": "reader", "perm": {"key": "YQ=="}}"#;
+const REVOKE: &str = r#"POST /v3/auth/role/revoke {"role": "reader", "key": "YQ=="}"#;
+const DISABLE: &str = "POST /v3/auth/disable {}";
+
+/// What happens to one node while access is taken away.
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    PowerLoss,
+    Partition,
+}
+
+impl Fault {
+    async fn set(self, bed: &Testbed, node: usize, is_on: bool) {
+        let others = NODES.into_iter().filter(|other| *other != NODES[node]);
+        match (self, is_on) {
+            (Fault::PowerLoss, true) => bed.power_off(node).await,
+            (Fault::PowerLoss, false) => bed.power_on(node).await,
+            (Fault::Partition, true) => {
+                others.for_each(|other| turmoil::partition(NODES[node], other))
+            }
+            (Fault::Partition, false) => {
+                others.for_each(|other| turmoil::repair(NODES[node], other))
+            }
+        }
+    }
+}
+
+fn login(name: &str, password: &str) -> String {
+    format!("POST /v3/auth/authenticate {}", json!({"name": name, "password": password}))
+}
+
+fn set_password(password: &str) -> String {
+    format!("POST /v3/auth/user/changepw {}", json!({"name": "ann", "password": password}))
+}
+
+async fn log_in(bed: &Testbed, name: &str, password: &str) -> Client {
+    let anonymous = bed.anonymous.etcd();
+    let token = anonymous.until(200, &login(name, password)).await.field("token");
+    anonymous.with("authorization", &token)
+}
+
+/// Runs etcd's usual set-up script without credentials, and returns the session of `root`.
+async fn set_up(bed: &Testbed) -> Client {
+    for request in [
+        r#"POST /v3/auth/user/add {"name": "root", "password": "top"}"#,
+        r#"POST /v3/auth/user/grant {"user": "root", "role": "root"}"#,
+        r#"POST /v3/auth/user/add {"name": "ann", "password": "first"}"#,
+        r#"POST /v3/auth/role/add {"name": "reader"}"#,
+        GRANT,
+        r#"POST /v3/auth/user/grant {"user": "ann", "role": "reader"}"#,
+        "POST /v3/auth/enable {}",
+    ] {
+        bed.anonymous.etcd().send(request).await.json();
+    }
+    log_in(bed, "root", "top").await
+}
+
+async fn until_all(client: &Client, status: u16) {
+    for gateway in 0..NODES.len() {
+        client.at(gateway).until(status, READ).await;
+    }
+}
+
+/// Repeats a change until it is in force. An attempt with an unknown outcome may have made it.
+async fn change(root: &Client, request: &str) {
+    root.until_json(request, |it| {
+        it["header"].is_object() || it.to_string().contains("is not granted")
+    })
+    .await;
+}
+
+/// Reads until the gateway refuses with `status`. It may be unavailable meanwhile, but must not serve.
+async fn until_refused(client: &Client, status: u16) {
+    let deadline = Instant::now() + 60 * SECOND;
+    loop {
+        let reply = client.send(READ).await;
+        if reply.status == status {
+            return;
+        }
+        assert!(reply.status != 200 && Instant::now() < deadline, "{reply:?}");
+        sleep(SECOND / 10).await;
+    }
+}
+
+/// Takes access away while a node has a fault. A request is waiting at its gateway when the fault ends.
+async fn revoke_during(
+    bed: &Testbed,
+    fault: Fault,
+    [root, ann]: [&Client; 2],
+    request: &str,
+    status: u16,
+) {
+    until_all(ann, 200).await;
+    let node = bed.below(NODES.len());
+    fault.set(bed, node, true).await;
+    change(&root.at((node + 1) % NODES.len()), request).await;
+
+    sleep(SECOND).await;
+    for gateway in (0..NODES.len()).filter(|it| *it != node) {
+        let reply = ann.at(gateway).send(READ).await;
+        assert_eq!(reply.status, status, "{fault:?} of node {node}, at {gateway}: {reply:?}");
+    }
+
+    let repair = async {
+        sleep(SECOND).await;
+        fault.set(bed, node, false).await;
+    };
+    join(until_refused(&ann.at(node), status), repair).await;
+}
+
+#[test]
+fn a_revoked_grant_or_changed_password_is_refused_at_every_gateway() -> Result<(), String> {
+    for (seed, fault) in [(1, Fault::PowerLoss), (2, Fault::Partition)] {
+        simulate(seed, None, async move |bed| {
+            let (root, ann) = (set_up(bed).await, log_in(bed, "ann", "first").await);
+            revoke_during(bed, fault, [&root, &ann], REVOKE, 403).await;
+            root.until(200, GRANT).await;
+            revoke_during(bed, fault, [&root, &ann], &set_password("second"), 401).await;
+
+            let old = bed.anonymous.etcd().send(&login("ann", "first")).await;
+            assert!(old.body.contains("invalid user ID or password"), "{old:?}");
+            until_all(&log_in(bed, "ann", "second").await, 200).await;
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+fn an_open_watch_outlasts_the_switch_but_not_its_grant_or_password() -> Result<(), String> {
+    simulate(3, None, async |bed| {
+        let root = set_up(bed).await;
+        let new_password = set_password("second");
+        for (request, undo, ending) in [
+            (REVOKE, GRANT, Some("permission denied")),
+            (DISABLE, "POST /v3/auth/enable {}", None),
+            (new_password.as_str(), GRANT, Some("invalid auth token")),
+        ] {
+            let (root, ann) = (log_in(bed, "root", "top").await, log_in(bed, "ann", "first").await);
+            until_all(&ann, 200).await;
+
+            // The values are `before` and `after!`.
+            let put =
+                |value: &str| format!("POST /v3/kv/put {}", json!({"key": "YQ==", "value": value}));
+            let write = async {
+                sleep(SECOND).await;
+                root.send(&put("YmVmb3Jl")).await.json();
+                sleep(SECOND).await;
+                root.send(request).await.json();
+                sleep(SECOND).await;
+                root.send(&put("YWZ0ZXIh")).await.json();
+            };
+            let (Reply { body, .. }, ()) =
+                join(ann.at(1).listening(5 * SECOND).send(WATCH), write).await;
+            assert!(body.contains("YmVmb3Jl"), "{request}: {body}");
+            assert_eq!(body.contains("YWZ0ZXIh"), ending.is_none(), "{request}: {body}");
+            assert!(ending.is_none_or(|it| body.contains(it)), "{request}: {body}");
+            root.send(undo).await.json();
+        }
+
+        assert_eq!(root.send(READ).await.status, 401, "a session has outlasted the switch");
+        Ok(())
+    })
+}
+
+#[test]
+fn users_roles_and_sessions_survive_the_loss_of_every_coordinator() -> Result<(), String> {
+    simulate(4, None, async |bed| {
+        let (root, ann) = (set_up(bed).await, log_in(bed, "ann", "first").await);
+        let before = bed.service.send("GET /v1/users").await.json();
+        assert_eq!(
+            before["roles"],
+            json!({"reader": {"grants": [{"access": "read", "key": "a"}]}})
+        );
+        assert!(!before.to_string().contains("$2a$"), "{before}");
+
+        bed.power(0).await;
+        NODES.iter().for_each(|node| bed.wipe(node, "coordinator"));
+        bed.power(3).await;
+
+        for gateway in 0..NODES.len() {
+            until_refused(&bed.anonymous.etcd().at(gateway), 400).await;
+        }
+        until_all(&ann, 200).await;
+        until_all(&log_in(bed, "ann", "first").await, 200).await;
+        assert_eq!(bed.service.send("GET /v1/users").await.json(), before);
+        assert_eq!(ann.send(DISABLE).await.status, 403);
+        assert_eq!(root.send(DISABLE).await.status, 200);
+        until_all(&bed.anonymous.etcd(), 200).await;
+        Ok(())
+    })
+}
+
+#[test]
+fn only_root_opens_a_cluster_with_plinths_users() -> Result<(), String> {
+    simulate(5, None, async |bed| {
+        let anonymous = bed.anonymous.etcd();
+        let user = bed.add_user("billing", "", &["read", "write"]).await.etcd();
+        let operator = bed.add_user("ops", "", &["administer"]).await.etcd();
+        for request in [DISABLE, r#"POST /v3/auth/user/add {"name": "root"}"#] {
+            assert_eq!(anonymous.send(request).await.status, 400);
+            assert_eq!(user.send(request).await.status, 403);
+        }
+
+        operator.send(DISABLE).await.json();
+        bed.anonymous.until_served().await;
+        let takeover = anonymous
+            .send(r#"POST /v3/auth/user/changepw {"name": "ops", "password": "mine"}"#)
+            .await;
+        assert_eq!(takeover.status, 403, "{takeover:?}");
+
+        bed.service.send(r#"PUT /v1/authentication {"enabled": true}"#).await.json();
+        until_all(&anonymous, 400).await;
+        until_all(&user, 200).await;
+        Ok(())
+    })
+}
+
+#[test]
+fn a_flood_of_wrong_passwords_is_slowed_and_delays_nobody_else() -> Result<(), String> {
+    simulate(6, None, async |bed| {
+        let (root, anonymous) = (set_up(bed).await, bed.anonymous.etcd());
+        let (began, guess) = (Instant::now(), login("ann", "guess"));
+        let flood = join_all((0..20).map(|_| anonymous.send(&guess)));
+        let others = async {
+            sleep(SECOND).await;
+            root.send(READ).await.json();
+            log_in(bed, "root", "top").await;
+            assert!(began.elapsed() < 2 * SECOND);
+        };
+
+        let (replies, ()) = join(flood, others).await;
+        assert!(replies.iter().all(|it| it.body.contains("invalid user ID")), "{replies:?}");
+        assert!(began.elapsed() >= 14 * SECOND);
+        Ok(())
+    })
+}
