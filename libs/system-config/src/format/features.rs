@@ -105,6 +105,8 @@ features! {
     RequiredCredentials = 18, "client certificates that protect all gateways";
     /// A new user has a salt, which tells its leases and idempotency keys from those of a removed user with the same name.
     SaltedUsers = 18, "users who inherit nothing from a removed namesake";
+    /// Commit proxies record the version of the last change of any user's key.
+    LastChange = 19, "etcd revisions that advance only when a key changes";
     /// The configuration holds roles, passwords, and the switch for authentication.
     Roles = 19, "roles, passwords and switching authentication";
     /// A layout can commit on a majority of each tag's logs, and logs catch up with each other.
@@ -155,6 +157,7 @@ impl Feature {
                 | Feature::RowFields
                 | Feature::LargeValues
                 | Feature::VersionMarks
+                | Feature::LastChange
         )
     }
 }
