@@ -73,6 +73,9 @@ pub struct Assignment {
     /// Whether commits and read versions wait for a majority of each tag's logs, and not for all logs.
     #[serde(default)]
     pub majority: bool,
+    /// Whether each batch that changes users' keys stores the version of its last change.
+    #[serde(default)]
+    pub records_last_change: bool,
 }
 
 /// Opens the proxy to clients.
@@ -174,6 +177,10 @@ pub struct ReadVersion {
     /// The number of waiting transactions that may begin now. If absent, all may begin.
     #[serde(default)]
     pub granted: Option<u32>,
+    /// The version of the last change of a user's key up to `version`; 0 if this epoch has had none, and null if it is
+    /// unknown. Meaningless if the epoch began below format level 18.
+    #[serde(default)]
+    pub last_change: Option<Version>,
 }
 
 /// Reports the storages' progress to a proxy, which admits commits accordingly.

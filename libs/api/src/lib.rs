@@ -5,6 +5,7 @@ mod call;
 mod contact;
 mod epoch_fence;
 mod error;
+mod last_change;
 mod link;
 
 pub mod activity;
@@ -45,4 +46,5 @@ pub use call::{
 };
 pub use epoch_fence::{Acceptance, EpochFence, FenceError};
 pub use error::{ErrorCode, Outcome, Problem, Retry};
+pub use last_change::ChangeTracker;
 pub use link::{LINK_LEVEL, LINK_PATH, LINK_PROTOCOL, LinkedAnswer, LinkedCall, Links};

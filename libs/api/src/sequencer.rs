@@ -46,11 +46,36 @@ pub struct CommitVersion {
 }
 
 /// Reports a batch as committed: every log has acknowledged it.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct BatchReport {
+    /// The caller's epoch.
+    pub epoch: Epoch,
+    /// The batch's version.
+    pub version: Version,
+    /// The version of the previous batch.
+    #[serde(default)]
+    pub prev: Version,
+    /// The version of the batch's last change of a user's key; null if it has none, or if the epoch does not record it.
+    #[serde(default)]
+    pub last_change: Option<Version>,
+}
+
+/// The latest committed version, and the last change up to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct LatestCommit {
+    /// The latest committed version.
+    pub version: Version,
+    /// The version of the last change of a user's key; 0 if this epoch has had none, and null if it is unknown.
+    #[serde(default)]
+    pub last_change: Option<Version>,
+}
+
+/// Asks whether a version is committed.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CommittedRequest {
     /// The caller's epoch.
     pub epoch: Epoch,
-    /// The batch's version.
+    /// The version.
     pub version: Version,
 }
 
@@ -85,10 +110,10 @@ pub const ASSIGN: Endpoint<Assignment, Nothing> = Endpoint::put("/v1/assignment"
 pub const COMMIT_VERSION: Endpoint<CommitVersionRequest, CommitVersion> =
     Endpoint::linked_post("/v1/commit_versions");
 /// `POST /v1/committed_versions`.
-pub const COMMITTED: Endpoint<CommittedRequest, CommittedVersion> =
+pub const COMMITTED: Endpoint<BatchReport, CommittedVersion> =
     Endpoint::linked_post("/v1/committed_versions");
 /// `GET /v1/read_version`.
-pub const READ_VERSION: Endpoint<ReadVersionQuery, CommittedVersion> =
+pub const READ_VERSION: Endpoint<ReadVersionQuery, LatestCommit> =
     Endpoint::linked_get("/v1/read_version");
 /// `GET /v1/status`.
 pub const STATUS: Endpoint<Nothing, Status> = Endpoint::get("/v1/status");

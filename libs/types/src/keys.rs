@@ -34,12 +34,14 @@ pub const SYSTEM_SHARD_END: &[u8] = b"\xff/system0";
 pub const BACKUP_KEYS: &[u8] = b"\xff/backup/";
 /// The first key after them.
 const BACKUP_KEYS_END: &[u8] = b"\xff/backup0";
-/// The prefix of the rows that gateways keep for the etcd API. Backups omit them.
+/// The prefix of the rows that services keep for the etcd API. Backups omit them.
 pub const ETCD_KEYS: &[u8] = b"\xff/etcd/";
 /// The first key after them.
 const ETCD_KEYS_END: &[u8] = b"\xff/etcd0";
 /// The row with the oldest revision that the etcd API still serves.
 pub const COMPACTED_KEY: &[u8] = b"\xff/etcd/compacted";
+/// The row with the version of the last commit that changed a user's key. Commit proxies write it from format level 18 on.
+pub const LAST_CHANGE_KEY: &[u8] = b"\xff/etcd/last_change";
 /// The first idempotency record that outlives a request. The markers of commit attempts precede it.
 const IDEMPOTENCY_RECORDS: &[u8] = b"\xff/idempotency/expiry/";
 /// First key of the outcomes that idempotency ids stand for. They are the system's, but no part of

@@ -11,8 +11,8 @@ use plinth_api::commit_proxy::{Assignment, Peer};
 use plinth_api::log::{CONFIRM, ConfirmQuery, PUSH, PushAnswer};
 use plinth_api::resolver::{RESOLVE, Resolution, Verdict};
 use plinth_api::sequencer::{
-    COMMIT_VERSION, COMMITTED, CommitVersion, CommitVersionRequest, CommittedRequest, READ_VERSION,
-    ReadVersionQuery,
+    BatchReport, COMMIT_VERSION, COMMITTED, CommitVersion, CommitVersionRequest, LatestCommit,
+    READ_VERSION, ReadVersionQuery,
 };
 use plinth_api::{Endpoint, ErrorCode, Target};
 use plinth_service::Peers;
@@ -39,7 +39,7 @@ pub(crate) enum Done {
     Logged(Work),
     Reported(Work),
     /// The sequencer's version if it was asked, and the logs that confirmed the epoch if a quorum was enough.
-    Read(Work, Option<Version>, Option<Arc<[usize]>>),
+    Read(Work, Option<LatestCommit>, Option<Arc<[usize]>>),
     Failed(Work, PeerFailure),
 }
 
@@ -92,7 +92,7 @@ pub(crate) async fn report(
     peers: Peers,
     members: Arc<Assignment>,
     batch: Work,
-    request: CommittedRequest,
+    request: BatchReport,
 ) -> Done {
     let caller = Caller::new(&peers, &members);
     let result = caller.call(&members.sequencer, &COMMITTED, &request).await;
@@ -125,7 +125,7 @@ pub(crate) async fn read_version(
             return Ok(None);
         }
         let answer = caller.call(&members.sequencer, &READ_VERSION, &query).await?;
-        Ok(Some(answer.version))
+        Ok(Some(answer))
     };
 
     let logs = 0..members.logs.len();

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use plinth_api::commit_proxy::{Assignment, Committed};
 use plinth_api::log::Entry;
 use plinth_api::resolver::Resolution;
-use plinth_api::sequencer::{CommitVersionRequest, CommittedRequest};
-use plinth_types::{ServiceRef, Version};
+use plinth_api::sequencer::{BatchReport, CommitVersionRequest, LatestCommit};
+use plinth_types::ServiceRef;
 
 use crate::refusal::Refusal;
 
@@ -57,7 +57,7 @@ pub enum Command {
         /// The epoch's members.
         members: Arc<Assignment>,
         /// The report.
-        request: CommittedRequest,
+        request: BatchReport,
     },
     /// Ask every log whether it still serves the epoch and, at the same time, the sequencer for the latest committed
     /// version. The epoch's only proxy need not ask for that.
@@ -81,7 +81,7 @@ pub enum Command {
         /// Whose it is.
         ticket: Ticket,
         /// The version.
-        result: Result<Version, Refusal>,
+        result: Result<LatestCommit, Refusal>,
     },
     /// Nothing is left to do here: end the process.
     Exit {

@@ -12,7 +12,7 @@ use plinth_api::commit_proxy::{
     Assignment, Committed, Opening, Rate, RateAnswer, ReadVersion, ReadVersionRequest, Status,
 };
 use plinth_api::log::Entry;
-use plinth_api::sequencer::{CommittedRequest, CommittedVersion};
+use plinth_api::sequencer::{CommittedRequest, CommittedVersion, LatestCommit};
 use plinth_service::{Context, Exit, Mailbox};
 use plinth_types::{Epoch, Version};
 use tokio::sync::mpsc;
@@ -380,7 +380,9 @@ impl Driver {
                 }
                 Command::AnswerRead { ticket, result } => {
                     if let Some(waiting) = self.reads.remove(&ticket) {
-                        let result = result.map(|version| ReadVersion { version, granted: None });
+                        let result = result.map(|LatestCommit { version, last_change }| {
+                            ReadVersion { version, granted: None, last_change }
+                        });
                         let _ = waiting.reply.send(result);
                     }
                 }

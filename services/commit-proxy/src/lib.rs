@@ -32,6 +32,7 @@ mod config;
 mod driver;
 mod faults;
 mod http;
+mod last_change;
 mod leases;
 mod machine;
 mod meters;

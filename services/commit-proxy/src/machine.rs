@@ -12,8 +12,8 @@ use std::time::Duration;
 use plinth_api::commit_proxy::{Assignment, Committed, Opening, Status};
 use plinth_api::log::Entry;
 use plinth_api::resolver::{Resolution, Verdict};
-use plinth_api::sequencer::{CommitVersion, CommittedRequest};
-use plinth_api::{Acceptance, EpochFence, FenceError};
+use plinth_api::sequencer::{BatchReport, CommitVersion, LatestCommit};
+use plinth_api::{Acceptance, ChangeTracker, EpochFence, FenceError};
 use plinth_types::{Epoch, Incarnation, VERSIONS_PER_SECOND, Version, Versionstamp};
 
 use self::admission::HeldCommits;
@@ -21,6 +21,7 @@ use self::own_versions::OwnVersions;
 use crate::Limits;
 use crate::by_tag::ByTag;
 use crate::command::{Command, PeerFailure, Ticket, Work};
+use crate::last_change;
 use crate::numbering::Numbering;
 use crate::refusal::Refusal;
 use crate::throttle::Throttle;
@@ -41,6 +42,8 @@ struct Batch {
     /// Of their keys and values.
     bytes: usize,
     stage: Stage,
+    /// The version of its last change of a user's key, once it is resolved.
+    last_change: Option<Version>,
 }
 
 /// What belongs to the epoch served.
@@ -69,6 +72,8 @@ struct ServedEpoch {
     reported: Version,
     /// Only where it is the epoch's only proxy.
     own_versions: Option<OwnVersions>,
+    /// The last change among this proxy's batches. With several proxies, only the sequencer knows the epoch's.
+    changes: ChangeTracker,
     transactions: u64,
     waiting_reads: Vec<Ticket>,
     round: Option<(Work, Vec<Ticket>)>,
@@ -153,6 +158,7 @@ impl CommitProxy {
             news_is_urgent: false,
             reported: recovery_version,
             own_versions,
+            changes: ChangeTracker::new(recovery_version),
             transactions: 0,
             waiting_reads: Vec::new(),
             round: None,
@@ -331,6 +337,9 @@ impl CommitProxy {
         }
         served.throttle.resolved(self.now, place.version, admitted, committed);
         let numbering = Numbering::new(&members, place.version, expected);
+        if members.records_last_change {
+            found.last_change = last_change::record(&mut found.transactions, &least, numbering);
+        }
         let by_tag = ByTag::committed(
             &mut found.transactions,
             &least,
@@ -377,12 +386,18 @@ impl CommitProxy {
         let is_empty = found.transactions.is_empty();
         found.stage = Stage::Reporting(place, verdicts);
         let members = Arc::clone(&served.members);
+        let request = BatchReport {
+            epoch: members.epoch,
+            version: place.version,
+            prev: place.prev,
+            last_change: found.last_change,
+        };
+        served.changes.record(&request);
         let is_told_lately = place.version < served.reported.plus(REPORTED_VERSIONS);
         if members.is_only_proxy && is_told_lately && !is_system && !is_empty {
             return self.reported(batch);
         }
         served.reported = served.reported.max(place.version);
-        let request = CommittedRequest { epoch: members.epoch, version: place.version };
         vec![Command::Report { batch, members, request }]
     }
 
@@ -417,14 +432,15 @@ impl CommitProxy {
 
     /// Every log has confirmed the epoch. The version is the sequencer's; without one this proxy knows it, since all
     /// commits of the epoch are its own.
-    pub fn read(&mut self, round: Work, version: Option<Version>) -> Vec<Command> {
+    pub fn read(&mut self, round: Work, latest: Option<LatestCommit>) -> Vec<Command> {
         let mut commands = Vec::new();
         let Some(served) = &mut self.served else { return commands };
         let Some((_, tickets)) = served.round.take_if(|(under_way, _)| *under_way == round) else {
             return commands;
         };
-        let version = version.unwrap_or(served.known_committed);
-        let answer = |ticket| Command::AnswerRead { ticket, result: Ok(version) };
+        let version = served.known_committed;
+        let own = LatestCommit { version, last_change: served.changes.last_change(version) };
+        let answer = |ticket| Command::AnswerRead { ticket, result: Ok(latest.unwrap_or(own)) };
         commands.extend(tickets.into_iter().map(answer));
         self.start_round(&mut commands);
         commands

@@ -12,7 +12,7 @@ use plinth_api::commit_proxy::{
 use plinth_api::log::{ConfirmQuery, Entry, PushAnswer};
 use plinth_api::resolver::{Resolution, Verdict, Verdicts};
 use plinth_api::sequencer::{
-    CommitVersion, CommitVersionRequest, CommittedRequest, CommittedVersion, ReadVersionQuery,
+    BatchReport, CommitVersion, CommitVersionRequest, CommittedVersion, ReadVersionQuery,
 };
 use plinth_api::{Endpoint, ErrorCode, Nothing, Target};
 use plinth_commit_proxy::Config;
@@ -100,7 +100,7 @@ async fn version(
 #[utoipa::path(post, path = "/v1/committed_versions", responses((status = 200)))]
 async fn committed(
     State(played): State<Played>,
-    Json(request): Json<CommittedRequest>,
+    Json(request): Json<BatchReport>,
 ) -> Answer<CommittedVersion> {
     played.step("report").await;
     Ok(Json(played.story(|story| {
@@ -242,6 +242,7 @@ impl World {
             row_fields: false,
             large_values: false,
             majority: false,
+            records_last_change: false,
         };
         let world = World { scope, _end: end, all, second_log, proxy, peers, exit };
         assert_eq!(world.ask(&ASSIGN, &assignment).await, Ok(Nothing {}));

@@ -1,6 +1,8 @@
 //! The task that owns the machine, and how requests reach it.
 
-use plinth_api::sequencer::{Assignment, CommitVersion, CommitVersionRequest, Status};
+use plinth_api::sequencer::{
+    Assignment, BatchReport, CommitVersion, CommitVersionRequest, LatestCommit, Status,
+};
 use plinth_service::{Context, Mailbox};
 use plinth_types::{Epoch, Version};
 use tokio::sync::mpsc;
@@ -19,8 +21,8 @@ type Reply<T> = plinth_service::Reply<T, Refusal>;
 pub(crate) enum Event {
     Assign(Assignment, Reply<()>),
     CommitVersion(CommitVersionRequest, Reply<CommitVersion>),
-    Report(Epoch, Version, Reply<Version>),
-    Committed(Epoch, Reply<Version>),
+    Report(BatchReport, Reply<Version>),
+    Committed(Epoch, Reply<LatestCommit>),
     Status(Reply<Status>),
 }
 
@@ -46,13 +48,11 @@ pub(crate) async fn drive(context: Context, limits: Limits, mut events: mpsc::Re
             Event::CommitVersion(request, reply) => {
                 let _ = reply.send(machine.commit_version(started.elapsed(), &request));
             }
-            Event::Report(_, version, reply)
-                if context.runtime().fault("sequencer.forget_report") =>
-            {
-                let _ = reply.send(Ok(version));
+            Event::Report(report, reply) if context.runtime().fault("sequencer.forget_report") => {
+                let _ = reply.send(Ok(report.version));
             }
-            Event::Report(epoch, version, reply) => {
-                let _ = reply.send(machine.report(epoch, version));
+            Event::Report(report, reply) => {
+                let _ = reply.send(machine.report(&report));
             }
             Event::Committed(epoch, reply) => {
                 let _ = reply.send(machine.committed(epoch));

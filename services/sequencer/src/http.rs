@@ -2,8 +2,8 @@
 
 use axum::extract::State;
 use plinth_api::sequencer::{
-    Assignment, COMMIT_VERSION, COMMITTED, CommitVersion, CommitVersionRequest, CommittedRequest,
-    CommittedVersion, READ_VERSION, ReadVersionQuery, Status,
+    Assignment, BatchReport, COMMIT_VERSION, COMMITTED, CommitVersion, CommitVersionRequest,
+    CommittedVersion, LatestCommit, READ_VERSION, ReadVersionQuery, Status,
 };
 use plinth_api::{ErrorCode, Nothing};
 use plinth_service::{Answer, FENCED, Fails as _, Json, Query, Routes, SharedRoutes};
@@ -59,28 +59,26 @@ async fn commit_version(
 }
 
 /// Records a batch that every log has acknowledged, and returns the latest committed version.
-#[utoipa::path(post, path = "/v1/committed_versions", tag = "sequencer", request_body = CommittedRequest,
+#[utoipa::path(post, path = "/v1/committed_versions", tag = "sequencer", request_body = BatchReport,
     responses((status = 200, body = CommittedVersion)))]
 async fn report(
     State(handle): State<Handle>,
-    Json(request): Json<CommittedRequest>,
+    Json(request): Json<BatchReport>,
 ) -> Answer<CommittedVersion> {
     record_version(&Span::current(), request.version.0);
-    let CommittedRequest { epoch, version } = request;
-    let version = handle.ask(|reply| Event::Report(epoch, version, reply)).await?;
+    let version = handle.ask(|reply| Event::Report(request, reply)).await?;
     Ok(Json(CommittedVersion { version }))
 }
 
 /// Returns the latest committed version. It is valid as a read version only after every log has confirmed, since the
 /// request began, that it still serves the epoch.
 #[utoipa::path(get, path = "/v1/read_version", tag = "sequencer", params(ReadVersionQuery),
-    responses((status = 200, body = CommittedVersion)))]
+    responses((status = 200, body = LatestCommit)))]
 async fn read_version(
     State(handle): State<Handle>,
     Query(query): Query<ReadVersionQuery>,
-) -> Answer<CommittedVersion> {
-    let version = handle.ask(|reply| Event::Committed(query.epoch, reply)).await?;
-    Ok(Json(CommittedVersion { version }))
+) -> Answer<LatestCommit> {
+    Ok(Json(handle.ask(|reply| Event::Committed(query.epoch, reply)).await?))
 }
 
 /// Returns the sequencer's status.

@@ -6,6 +6,8 @@
 //! form one chain that begins at (RV, first version). A repeated request gets the answer it got,
 //! so that a lost reply leaves no hole in the chain.
 //!
+//! The reports of committed batches also tell it the last change of a user's key, which it returns with each read version.
+//!
 //! Invariants: no version is handed out twice; none of an epoch reaches those of the next, which
 //! start a gap above what any log can have acknowledged; the latest committed version never goes
 //! back, and was handed out.

@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use plinth_api::sequencer::{Assignment, CommitVersion, CommitVersionRequest, Status};
-use plinth_api::{Acceptance, EpochFence, ErrorCode, FenceError, Problem};
+use plinth_api::sequencer::{
+    Assignment, BatchReport, CommitVersion, CommitVersionRequest, LatestCommit, Status,
+};
+use plinth_api::{Acceptance, ChangeTracker, EpochFence, ErrorCode, FenceError, Problem};
 use plinth_types::{Epoch, Incarnation, VERSION_GAP, Version, version_step};
 
 use crate::Limits;
@@ -99,6 +101,7 @@ pub struct Sequencer {
     /// The newest version handed out, or RV before the epoch's first.
     handed_out: Version,
     committed: Version,
+    changes: ChangeTracker,
 }
 
 impl Sequencer {
@@ -111,6 +114,7 @@ impl Sequencer {
             served: None,
             handed_out: Version::ZERO,
             committed: Version::ZERO,
+            changes: ChangeTracker::new(Version::ZERO),
         }
     }
 
@@ -137,6 +141,7 @@ impl Sequencer {
         self.fence = fence;
         self.handed_out = recovery_version;
         self.committed = recovery_version;
+        self.changes = ChangeTracker::new(recovery_version);
         self.served = Some(ServedEpoch {
             recovery_version,
             first_version,
@@ -200,23 +205,26 @@ impl Sequencer {
     ///
     /// # Errors
     /// The report belongs to another epoch or names a version that was never handed out.
-    pub fn report(&mut self, epoch: Epoch, version: Version) -> Result<Version, Refusal> {
+    pub fn report(&mut self, report: &BatchReport) -> Result<Version, Refusal> {
+        let BatchReport { epoch, version, .. } = *report;
         self.fence.serves(epoch)?;
         if version > self.handed_out {
             let (reported, handed_out) = (version, self.handed_out);
             return Err(Refusal::NeverHandedOut { reported, handed_out });
         }
         self.committed = self.committed.max(version);
+        self.changes.record(report);
         Ok(self.committed)
     }
 
-    /// The latest committed version.
+    /// The latest committed version, and the last change up to it.
     ///
     /// # Errors
     /// The request belongs to another epoch.
-    pub fn committed(&self, epoch: Epoch) -> Result<Version, Refusal> {
+    pub fn committed(&self, epoch: Epoch) -> Result<LatestCommit, Refusal> {
         self.fence.serves(epoch)?;
-        Ok(self.committed)
+        let version = self.committed;
+        Ok(LatestCommit { version, last_change: self.changes.last_change(version) })
     }
 
     /// Where it stands.
@@ -260,6 +268,18 @@ mod tests {
         sequencer.commit_version(now, &request)
     }
 
+    fn report_batch(
+        sequencer: &mut Sequencer,
+        epoch: Epoch,
+        version: Version,
+    ) -> Result<Version, Refusal> {
+        sequencer.report(&BatchReport { epoch, version, prev: RV, last_change: None })
+    }
+
+    fn committed(sequencer: &Sequencer, epoch: Epoch) -> Result<Version, Refusal> {
+        sequencer.committed(epoch).map(|latest| latest.version)
+    }
+
     fn at(ms: u64) -> Duration {
         Duration::from_millis(ms)
     }
@@ -267,7 +287,7 @@ mod tests {
     #[test]
     fn the_first_batch_follows_the_recovery_version() {
         let mut sequencer = serving();
-        assert_eq!(sequencer.committed(EPOCH), Ok(RV));
+        assert_eq!(committed(&sequencer, EPOCH), Ok(RV));
         let first = ask(&mut sequencer, at(7), EPOCH, PROXY, 1);
         assert_eq!(first, Ok(CommitVersion { prev: RV, version: FIRST, reserved: FIRST }));
         let second = ask(&mut sequencer, at(9), EPOCH, PROXY, 2);
@@ -309,8 +329,8 @@ mod tests {
         let mut sequencer = serving();
         let stale = ask(&mut sequencer, at(0), Epoch(3), PROXY, 1);
         assert!(matches!(stale, Err(Refusal::EpochFence(FenceError::Over { .. }))));
-        assert!(sequencer.report(Epoch(5), RV).is_err());
-        assert!(sequencer.committed(Epoch(3)).is_err());
+        assert!(report_batch(&mut sequencer, Epoch(5), RV).is_err());
+        assert!(committed(&sequencer, Epoch(3)).is_err());
         let rival = Assignment { director: Incarnation(8), ..assignment(EPOCH, RV) };
         assert!(matches!(
             sequencer.assign(&rival),
@@ -331,18 +351,18 @@ mod tests {
         assert!(matches!(sequencer.assign(&low), Err(Refusal::Backwards { .. })));
         assert_eq!(sequencer.status().epoch, EPOCH);
         sequencer.assign(&assignment(EPOCH.next(), handed_out)).unwrap();
-        assert_eq!(sequencer.committed(EPOCH.next()), Ok(handed_out));
+        assert_eq!(committed(&sequencer, EPOCH.next()), Ok(handed_out));
     }
 
     #[test]
     fn only_versions_handed_out_can_be_committed_and_the_latest_stays() {
         let mut sequencer = serving();
-        assert!(sequencer.report(EPOCH, FIRST).is_err());
+        assert!(report_batch(&mut sequencer, EPOCH, FIRST).is_err());
         let first = ask(&mut sequencer, at(0), EPOCH, PROXY, 1).unwrap().version;
         let second = ask(&mut sequencer, at(5), EPOCH, PROXY, 2).unwrap().version;
-        assert_eq!(sequencer.report(EPOCH, second), Ok(second));
-        assert_eq!(sequencer.report(EPOCH, first), Ok(second));
-        assert_eq!(sequencer.committed(EPOCH), Ok(second));
+        assert_eq!(report_batch(&mut sequencer, EPOCH, second), Ok(second));
+        assert_eq!(report_batch(&mut sequencer, EPOCH, first), Ok(second));
+        assert_eq!(committed(&sequencer, EPOCH), Ok(second));
     }
 
     #[test]
@@ -364,7 +384,7 @@ mod tests {
         }
         assert!(refused);
         assert_eq!(newest, FIRST.plus(VERSION_GAP - 1));
-        sequencer.report(EPOCH, newest).unwrap();
+        report_batch(&mut sequencer, EPOCH, newest).unwrap();
         assert!(ask(&mut sequencer, now, EPOCH, PROXY, 251).unwrap().version > newest);
     }
 
@@ -374,7 +394,7 @@ mod tests {
         let request = CommitVersionRequest { epoch: EPOCH, proxy: PROXY, request: 1, reserve: 500 };
         let first = sequencer.commit_version(at(0), &request).unwrap();
         assert_eq!((first.version, first.reserved), (FIRST, FIRST.plus(500)));
-        assert_eq!(sequencer.report(EPOCH, FIRST.plus(499)), Ok(FIRST.plus(499)));
+        assert_eq!(report_batch(&mut sequencer, EPOCH, FIRST.plus(499)), Ok(FIRST.plus(499)));
         let next = ask(&mut sequencer, at(1), EPOCH, PROXY, 2).unwrap();
         assert_eq!((next.prev, next.version), (first.reserved, first.reserved.plus(1_000)));
         let all = CommitVersionRequest { request: 3, reserve: u64::MAX, ..request };
@@ -413,7 +433,7 @@ mod tests {
                 prop_assert!(answer.version < FIRST.max(sequencer.status().committed).plus(VERSION_GAP));
                 prev = answer.version;
                 if report {
-                    prop_assert_eq!(sequencer.report(EPOCH, prev), Ok(prev));
+                    prop_assert_eq!(report_batch(&mut sequencer, EPOCH, prev), Ok(prev));
                 }
             }
         }

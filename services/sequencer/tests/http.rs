@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use plinth_api::sequencer::{
-    ASSIGN, Assignment, COMMIT_VERSION, COMMITTED, CommitVersion, CommitVersionRequest,
-    CommittedRequest, READ_VERSION, ReadVersionQuery, STATUS,
+    ASSIGN, Assignment, BatchReport, COMMIT_VERSION, COMMITTED, CommitVersion,
+    CommitVersionRequest, LatestCommit, READ_VERSION, ReadVersionQuery, STATUS,
 };
 use plinth_api::{Endpoint, ErrorCode, Nothing, Target};
 use plinth_runtime::{Runtime, Scope};
@@ -82,9 +82,10 @@ async fn an_epoch_from_assignment_to_read_version() {
 
     let read = ReadVersionQuery { epoch };
     assert_eq!(proxy.ask(&READ_VERSION, &read).await.unwrap().version, RV);
-    let report = CommittedRequest { epoch, version: FIRST };
+    let report = BatchReport { epoch, version: FIRST, prev: RV, last_change: Some(FIRST) };
     assert_eq!(proxy.ask(&COMMITTED, &report).await.unwrap().version, FIRST);
-    assert_eq!(proxy.ask(&READ_VERSION, &read).await.unwrap().version, FIRST);
+    let latest = LatestCommit { version: FIRST, last_change: Some(FIRST) };
+    assert_eq!(proxy.ask(&READ_VERSION, &read).await, Ok(latest));
     let stale = ReadVersionQuery { epoch: Epoch(2) };
     assert_eq!(proxy.ask(&READ_VERSION, &stale).await, Err(ErrorCode::StaleEpoch));
     assert_eq!(nobody.ask(&STATUS, &Nothing {}).await.unwrap().committed, FIRST);

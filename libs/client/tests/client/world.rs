@@ -154,7 +154,7 @@ async fn read_version(
         script.granted
     });
     delay_proxy_response(&played).await;
-    Ok(Json(ReadVersion { version, granted }))
+    Ok(Json(ReadVersion { version, granted, last_change: None }))
 }
 
 #[utoipa::path(post, path = "/v1/commits", responses((status = 200)))]

@@ -92,7 +92,10 @@ impl CommitProxy {
         });
         let tickets = transactions.iter().map(|(ticket, _)| *ticket).collect();
         let bytes = transactions.iter().map(|(_, transaction)| transaction.bytes).sum();
-        served.batches.insert(batch, Batch { transactions, bytes, stage: Stage::Versioning });
+        served.batches.insert(
+            batch,
+            Batch { transactions, bytes, stage: Stage::Versioning, last_change: None },
+        );
         commands.push(Command::Begin { batch, tickets, members, request });
         if let Some(place) = place {
             commands.extend(self.placed(batch, place));

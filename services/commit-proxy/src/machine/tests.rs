@@ -52,6 +52,7 @@ fn assignment(epoch: Epoch) -> Assignment {
         row_fields: false,
         large_values: false,
         majority: false,
+        records_last_change: false,
     }
 }
 
@@ -135,6 +136,7 @@ impl Play {
                     assert!(self.answers.insert(ticket, result).is_none(), "answered once");
                 }
                 Command::AnswerRead { ticket, result } => {
+                    let result = result.map(|latest| latest.version);
                     assert!(self.reads.insert(ticket, result).is_none(), "answered once");
                 }
                 Command::Exit { reason, suspect } => {
@@ -528,11 +530,12 @@ fn a_round_serves_only_requests_that_came_before_it() {
     assert_eq!(play.reads[&Ticket(4)], Err(Refusal::Full { waiting: 2 }));
     assert!(play.commands.is_empty());
     let Command::AskReadVersion { round, .. } = first else { panic!() };
-    let commands = play.proxy.read(round, Some(FIRST));
+    let latest = Some(LatestCommit { version: FIRST, last_change: None });
+    let commands = play.proxy.read(round, latest);
     play.take(commands);
     assert_eq!(play.reads[&Ticket(1)], Ok(FIRST));
     assert_eq!(tickets(&play.call()), [2, 3]);
-    assert!(play.proxy.read(round, Some(FIRST)).is_empty(), "a round ends once");
+    assert!(play.proxy.read(round, latest).is_empty(), "a round ends once");
 }
 
 #[test]

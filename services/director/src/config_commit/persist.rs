@@ -12,7 +12,9 @@ use plinth_api::events::ClusterEvent;
 use plinth_api::storage::{self, SHARD_CONFIG, ShardConfig, ShardConfigQuery};
 use plinth_system_config::{Feature, LastRecovery, Recorded, system_changes, system_mutations};
 use plinth_telemetry::record_version;
-use plinth_types::{Key, Mutation, ServiceRef, StoreId, VERSIONS_SINCE, Value, Version};
+use plinth_types::{
+    Key, LAST_CHANGE_KEY, Mutation, ServiceRef, StoreId, VERSIONS_SINCE, Value, Version,
+};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::proof::Proof;
@@ -38,9 +40,7 @@ pub(crate) async fn persist(
     deadline: Instant,
 ) -> Result<Version, Fatal> {
     let limit = deadline.saturating_duration_since(Instant::now());
-    // Only this epoch's own transactions are known to be what storage has. Each epoch therefore begins with a rewrite.
-    let stored = ready.filter(|ready| ready.config.epoch == ctx.epoch);
-    let version = commit(ctx, plan, stored, last_recovery, events, limit).await?;
+    let version = commit(ctx, plan, ready, last_recovery, events, limit).await?;
     tracing::info!(%version, "system transaction committed");
     let mut proof = Proof::new(&plan.recorded, last_recovery, version, ready)
         .map_err(|error| Fatal::new(format!("the configuration can't be written: {error}")))?;
@@ -54,11 +54,13 @@ pub(crate) async fn persist(
 async fn commit(
     ctx: &EpochContext,
     plan: &Plan,
-    stored: Option<&Recorded>,
+    ready: Option<&Recorded>,
     last_recovery: &LastRecovery,
     events: &[ClusterEvent],
     limit: Duration,
 ) -> Result<Version, Fatal> {
+    // Only this epoch's own transactions are known to be what storage has. Each epoch therefore begins with a rewrite.
+    let stored = ready.filter(|ready| ready.config.epoch == ctx.epoch);
     let mutations = match stored {
         Some(stored) => system_changes(stored, &plan.recorded, last_recovery),
         None => system_mutations(&plan.recorded, last_recovery),
@@ -70,6 +72,10 @@ async fn commit(
         let key = Key::from_static(VERSIONS_SINCE);
         mutations.push(Mutation::Set { key, value: Value::default() });
     }
+    if plan.recorded.config.supports(Feature::LastChange) && abandons_shard(&plan.recorded, ready) {
+        // No mutation describes the loss of the shard's keys. This one makes the proxy count the commit as a change.
+        mutations.push(Mutation::Clear { key: Key::from_static(LAST_CHANGE_KEY) });
+    }
     mutations.extend(events.iter().map(ClusterEvent::mutation));
 
     if let Some(proxy) = plan.recruits.commit_proxies.first() {
@@ -77,6 +83,12 @@ async fn commit(
         tracing::info!(epoch = ctx.epoch.0, proxy = %proxy.service, "system transaction submitted");
     }
     commit_system(ctx, plan, mutations, limit).await
+}
+
+/// Returns true if an empty shard has replaced an abandoned one since the last ready configuration.
+fn abandons_shard(recorded: &Recorded, ready: Option<&Recorded>) -> bool {
+    let mut successors = recorded.config.sharding.origins.iter().filter(|it| it.parents.is_empty());
+    successors.any(|it| ready.is_none_or(|ready| ready.config.sharding.origin(it.tag).is_none()))
 }
 
 /// Commits mutations of system keys. Neither throttling nor a nearly full disk holds them up.

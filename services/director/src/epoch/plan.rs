@@ -405,6 +405,7 @@ impl Plan {
             row_fields: self.recorded.config.supports(Feature::RowFields),
             large_values: self.recorded.config.supports(Feature::LargeValues),
             majority: layout.majority,
+            records_last_change: self.recorded.config.supports(Feature::LastChange),
         }
     }
 

@@ -79,7 +79,7 @@ fn add_commit_path(table: &mut Table) {
     table.add(
         &commit_proxy::READ_VERSION,
         &[json!({"epoch": 1, "count": 2})],
-        json!({"version": "1", "granted": 2}),
+        json!({"version": "1", "granted": 2, "last_change": "3"}),
     );
     table.add(
         &sequencer::COMMIT_VERSION,
@@ -88,10 +88,14 @@ fn add_commit_path(table: &mut Table) {
     );
     table.add(
         &sequencer::COMMITTED,
-        &[json!({"epoch": 1, "version": "2"})],
+        &[json!({"epoch": 1, "version": "2", "prev": "3", "last_change": "4"})],
         json!({"version": "3"}),
     );
-    table.add(&sequencer::READ_VERSION, &[json!({"epoch": 1})], json!({"version": "2"}));
+    table.add(
+        &sequencer::READ_VERSION,
+        &[json!({"epoch": 1})],
+        json!({"version": "2", "last_change": "3"}),
+    );
     let footprint =
         json!({"read_version": "4", "reads": [range("a", "b")], "writes": [range("c", "d")]});
     table.add(
