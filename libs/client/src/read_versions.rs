@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use tracing::Instrument as _;
 
 use crate::batching::collect;
+use crate::last_change::Spans;
 use crate::timeline::{self, Stage};
 use crate::{Followed, Topology};
 
@@ -49,20 +50,23 @@ struct Learnt {
 pub(crate) struct ReadVersions {
     requests: mpsc::Sender<Request>,
     newest: Arc<Mutex<Option<Learnt>>>,
+    /// The last change up to each recent read version.
+    pub(crate) spans: Spans,
 }
 
 impl ReadVersions {
     /// Asks the commit proxy that the random number `lot` selects ([`Topology::commit_proxy`]).
     pub(crate) fn new(scope: &Scope, peers: Peers, followed: Followed, lot: u64) -> ReadVersions {
         let (requests, mut queue) = mpsc::channel::<Request>(QUEUE);
-        let versions = ReadVersions { requests, newest: Arc::default() };
-        let learning = Arc::clone(&versions.newest);
+        let versions = ReadVersions { requests, newest: Arc::default(), spans: Spans::default() };
+        let (learning, spans) = (Arc::clone(&versions.newest), versions.spans.clone());
         drop(scope.spawn("read versions", async move {
             let mut waiting = Vec::new();
             // Requests left over from the last round go first in the next one.
             while collect(&mut queue, &mut waiting, QUEUE).await {
                 let sent = Instant::now();
-                if let Some((epoch, version)) = serve(&peers, &followed, lot, &mut waiting).await {
+                let served = serve(&peers, &followed, lot, &spans, &mut waiting).await;
+                if let Some((epoch, version)) = served {
                     learn(&learning, epoch, version, sent, true);
                 }
             }
@@ -128,6 +132,7 @@ async fn serve(
     peers: &Peers,
     followed: &Followed,
     lot: u64,
+    spans: &Spans,
     waiting: &mut Vec<Request>,
 ) -> Option<(Epoch, Version)> {
     let now = Instant::now();
@@ -163,6 +168,12 @@ async fn serve(
             Err(CallError::Problem(Box::new(Problem::new(ErrorCode::StaleEpoch, detail))))
         }
     };
+
+    // Those who wait look up the last change as soon as they have the version.
+    if let Ok(response) = &answer {
+        spans.learn(&topology, response);
+    }
+
     let granted = match &answer {
         Ok(ReadVersion { granted: Some(granted), .. }) => {
             usize::try_from(*granted).unwrap_or(usize::MAX).clamp(1, waiting.len())
