@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_client::{Database, LeaseExpiry, Topology, Transaction, expire_leases, forget_outcomes};
+use plinth_client::{
+    Database, LatestChange, LeaseExpiry, Topology, Transaction, expire_leases, forget_outcomes,
+};
 use plinth_service::{Context, Failure};
 use plinth_system_config::Permission;
 use plinth_types::{KeyRange, Version};
@@ -133,6 +135,11 @@ impl<'a> Scoped<'a> {
     /// Returns the latest committed version, which needs no grant.
     pub(crate) async fn read_version(&self) -> Result<Version, Failure> {
         self.engine.database.read_version(self.engine.deadline).await.map_err(failed)
+    }
+
+    /// Returns the latest committed version with its last change, which is etcd's revision. They need no grant.
+    pub(crate) async fn latest_change(&self) -> Result<LatestChange, Failure> {
+        self.engine.database.latest_change(self.engine.deadline).await.map_err(failed)
     }
 
     pub(crate) fn authorize_writes(

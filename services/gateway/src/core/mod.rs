@@ -8,6 +8,7 @@
 //! | `memory` | bounds the memory of responses |
 //! | `shared_messages` | keeps one copy of the bytes that several streams have yet to send |
 //! | `point_read`, `reader` | read one key, or rows, pages and counts at a version, within that bound |
+//! | `revisions` | finds etcd's revision beside a commit, and reads at a revision of any age |
 //! | `large_keys`, `counts` | remember sizes between reads |
 //! | `leases`, `lease_ids` | decide who may use a lease, and revoke it |
 //! | `lock_queue` | finds the holder and the waiters of a lock |
@@ -27,6 +28,7 @@ pub(crate) mod memory;
 pub(crate) mod point_read;
 pub(crate) mod reader;
 pub(crate) mod renewals;
+pub(crate) mod revisions;
 pub(crate) mod shared_messages;
 pub(crate) mod watch;
 pub(crate) mod write_queue;

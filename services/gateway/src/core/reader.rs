@@ -11,6 +11,7 @@ use plinth_types::{KEY_LIMIT, Key, KeyRange, KeyRow, LARGE_VALUE_LIMIT, Row, Ver
 
 use super::engine::Scoped;
 use super::memory::{Reservation, UNCOUNTED_BYTES, too_large};
+use super::revisions::{count_at, rows_at};
 use crate::errors::failed;
 
 /// The memory that a row takes in a response beside its key and value.
@@ -193,7 +194,14 @@ impl<'a> Reader<'a> {
 
     /// Saves the next page of a listing from counting `range` again.
     pub(crate) fn remember_count(&self, at: At, range: KeyRange, count: u64) {
-        self.scoped.counts().remember(at.version(), range, count);
+        self.scoped.counts().remember(self.revision(at), range, count);
+    }
+
+    /// Returns the revision of a version if it is known. The later pages of a listing name that, and not the version of the
+    /// first page.
+    fn revision(&self, at: At) -> Version {
+        let span = self.scoped.database().unchanged_span(at.version());
+        span.map_or(at.version(), |span| *span.start())
     }
 
     /// Counts the keys of `range`, of which `seen` lie outside `rest`.
@@ -204,9 +212,12 @@ impl<'a> Reader<'a> {
         rest: &KeyRange,
         at: At,
     ) -> Result<u64, ClientError> {
-        let (database, version) = (self.scoped.database(), at.version());
-        let count = async |range: &KeyRange| database.count_as_of(range, version, COUNT_TIME).await;
-        let total = match self.scoped.counts().nearest(version, range) {
+        let database = self.scoped.database();
+        let count = async |range: &KeyRange| match at {
+            At::Recent(version) => database.count_as_of(range, version, COUNT_TIME).await,
+            At::Past(revision) => Box::pin(count_at(database, range, revision, COUNT_TIME)).await,
+        };
+        let total = match self.scoped.counts().nearest(self.revision(at), range) {
             Some((from, known)) if from == range.from => Ok(known),
             Some((from, known)) => count(&KeyRange::new(from, range.from.clone()))
                 .await
@@ -248,7 +259,10 @@ impl<'a> Reader<'a> {
             ..RowOptions::default()
         };
         let recent = match (key, at) {
-            (_, At::Past(_)) => Err(ClientError::TooOld),
+            (_, At::Past(revision)) => {
+                let page = Box::pin(rows_at(database, range, revision, options, within)).await;
+                return page.map_err(failed);
+            }
             (None, At::Recent(version)) => {
                 Box::pin(database.range_rows_at(range, version, options, within)).await
             }

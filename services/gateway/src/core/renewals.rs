@@ -21,6 +21,7 @@ use plinth_types::{VERSIONS_PER_SECOND, Version};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use super::revisions::with_revision;
 use crate::errors::failed;
 
 /// The number of renewals at which a commit is full.
@@ -37,6 +38,8 @@ const KNOWN_VERSIONS: u64 = 5 * VERSIONS_PER_SECOND;
 pub(crate) struct Renewal {
     pub(crate) ttl: Ttl,
     pub(crate) version: Version,
+    /// etcd's revision at some moment of the request, if it was wanted and has arrived in time.
+    pub(crate) revision: Option<Version>,
 }
 
 type Renewed = BTreeMap<LeaseId, Renewal>;
@@ -48,6 +51,7 @@ struct Request {
     ids: Vec<LeaseId>,
     /// The time until which the request may wait for others.
     due: Instant,
+    wants_revision: bool,
     response: oneshot::Sender<Outcome>,
 }
 
@@ -93,10 +97,16 @@ impl Renewals {
 
     /// Renews leases that the caller has authorized. They wait at most `delay` for others, or have a commit of their own if
     /// that is `None`.
-    pub(crate) async fn renew(&self, ids: Vec<LeaseId>, delay: Option<Duration>) -> Outcome {
+    pub(crate) async fn renew(
+        &self,
+        ids: Vec<LeaseId>,
+        delay: Option<Duration>,
+        wants_revision: bool,
+    ) -> Outcome {
         let stopping = || Failure::new(ErrorCode::NotReady, "the gateway is stopping");
         let (response, result) = oneshot::channel();
-        let request = Request { ids, due: Instant::now() + delay.unwrap_or_default(), response };
+        let due = Instant::now() + delay.unwrap_or_default();
+        let request = Request { ids, due, wants_revision, response };
         if delay.is_some() {
             self.queue.send(request).await.map_err(|_| stopping())?;
         } else {
@@ -188,7 +198,7 @@ impl Renewer {
             ttls = transaction.renew_open_leases(&ids) => ttls?,
             () = sleep(SLOW_READ), if may_give_up => return Ok(None),
         };
-        self.commit(transaction, ttls).await.map(Some)
+        self.commit(transaction, ttls, wants_revision(batch)).await.map(Some)
     }
 
     /// Renews leases without reading them, and responds to the requests that need no others.
@@ -199,13 +209,14 @@ impl Renewer {
     ) -> Result<(), ClientError> {
         // A transaction has one read version, so only leases that were renewed together can share it.
         let groups = self.known().by_version(&ids_of(batch));
+        let wants_revision = wants_revision(batch);
         let commits = groups.into_values().map(|leases| async move {
             let (transaction, mut ttls) = (self.database.begin(within), BTreeMap::new());
             for (id, last) in leases {
                 transaction.renew_known_lease(id, last)?;
                 ttls.insert(id, last.ttl);
             }
-            self.commit(&transaction, ttls).await
+            self.commit(&transaction, ttls, wants_revision).await
         });
         let commits: Vec<_> = commits.collect();
 
@@ -231,20 +242,31 @@ impl Renewer {
         &self,
         transaction: &Transaction,
         ttls: BTreeMap<LeaseId, Ttl>,
+        wants_revision: bool,
     ) -> Result<Renewed, ClientError> {
-        transaction.commit().await?;
+        // The transaction's read version may be older than the requests, so the revision needs one of its own.
+        let revision = if wants_revision && !ttls.is_empty() {
+            with_revision(&self.database, self.within, transaction.commit()).await?.1
+        } else {
+            transaction.commit().await?;
+            None
+        };
 
         let (renewed, mut known) = (transaction.versionstamp().unwrap_or_default(), self.known());
         for (&id, &ttl) in &ttls {
             known.insert(id, Lease { ttl, renewed });
         }
         let version = renewed.version;
-        Ok(ttls.into_iter().map(|(id, ttl)| (id, Renewal { ttl, version })).collect())
+        Ok(ttls.into_iter().map(|(id, ttl)| (id, Renewal { ttl, version, revision })).collect())
     }
 }
 
 fn ids_of(batch: &[Request]) -> BTreeSet<LeaseId> {
     batch.iter().flat_map(|it| it.ids.iter().copied()).collect()
+}
+
+fn wants_revision(batch: &[Request]) -> bool {
+    batch.iter().any(|it| it.wants_revision)
 }
 
 /// The leases that this gateway has granted or renewed lately. An entry may be outdated, which the next commit detects.

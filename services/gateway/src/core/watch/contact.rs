@@ -122,8 +122,14 @@ fn shards(topology: Option<&Topology>) -> Vec<KeyRange> {
 
 /// A strict read needs a current epoch and a storage that keeps up with it.
 async fn probe(database: &Database, shard: KeyRange) -> (KeyRange, Option<String>) {
-    let failure = database.get(&shard.from, WITHIN).await.err();
-    (shard, failure.map(|error| error.to_string()))
+    let read = database.get(&shard.from, WITHIN).await;
+
+    // etcd's progress notifications report the last change that the gateway has heard of. The read version has usually
+    // brought it, and a failure is left to the next probe.
+    if let Ok(read) = &read {
+        let _ = database.last_change(read.version, INTERVAL).await;
+    }
+    (shard, read.err().map(|error| error.to_string()))
 }
 
 struct Registration {

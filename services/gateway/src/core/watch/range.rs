@@ -101,6 +101,11 @@ impl RangeWatch {
         self.at
     }
 
+    /// Returns the last change of any user's key up to the watch's version that the gateway has heard of.
+    pub(crate) fn known_last_change(&self) -> Option<Version> {
+        self.feeds.database.known_last_change(self.at)
+    }
+
     /// Returns true if changes are ready to read.
     pub(crate) fn has_pending(&self) -> bool {
         self.pending.is_some()

@@ -1,6 +1,6 @@
 //! Compact. It stores a floor below which revisions are refused, and frees nothing: history expires by its age.
 
-use plinth_client::ClientError;
+use plinth_client::{ClientError, LatestChange};
 use plinth_etcd::{CompactionRequest, CompactionResponse, Status};
 use plinth_service::Failure;
 use plinth_system_config::Permission;
@@ -26,22 +26,25 @@ pub(crate) async fn run(
     let (began, key) = (Instant::now(), Key::from_static(COMPACTED_KEY));
     let mut may_have_committed = false;
     while began.elapsed() < within {
-        let latest = scoped.read_version().await?;
+        let LatestChange { version: latest, last_change } = scoped.latest_change().await?;
         let floor = compaction_floor(scoped, latest).await?;
         if wanted > latest {
             return Err(Status::FUTURE_REVISION.into());
         }
+
+        // The current revision must stay readable.
+        let wanted = wanted.min(last_change);
         if wanted <= floor {
             let is_done = may_have_committed || floor == Version::ZERO;
             return if is_done {
-                Ok(CompactionResponse { header: header(latest) })
+                Ok(CompactionResponse { header: header(last_change) })
             } else {
                 Err(Status::COMPACTED.into())
             };
         }
         let raise = Mutation::Set { key: key.clone(), value: wanted.to_value() };
         match database.commit_raw(latest, vec![KeyRange::single(&key)], vec![raise], within).await {
-            Ok(version) => return Ok(CompactionResponse { header: header(version) }),
+            Ok(_) => return Ok(CompactionResponse { header: header(last_change) }),
             Err(ClientError::CommitInDoubt(_)) => may_have_committed = true,
             Err(ClientError::Conflict | ClientError::TooOld) => {}
             Err(error) => return Err(error.into()),
@@ -61,8 +64,6 @@ pub(crate) async fn compaction_floor(
     let (database, key) = (scoped.database(), Key::from_static(COMPACTED_KEY));
     let stored = database.get_raw(&key, latest, scoped.deadline()).await.map_err(failed)?;
     let compacted = stored.as_ref().and_then(Version::from_value).unwrap_or_default();
-    let restored =
-        database.topology().and_then(|now| Some(now.backups().origin.as_ref()?.completed));
-    let lost = database.topology().and_then(|now| now.live.recorded.config.versions.loss_floor);
-    Ok(compacted.max(restored.max(lost).unwrap_or_default()).max(latest.era_start()))
+    let start = database.topology().map_or(latest.era_start(), |now| now.history_start(latest));
+    Ok(compacted.max(start))
 }

@@ -1,4 +1,4 @@
-//! The KV service. A revision is a version.
+//! The KV service. A revision is the version of a change of keys, and a header has that of the last one.
 //!
 //! | module | job | I/O |
 //! |---|---|---|

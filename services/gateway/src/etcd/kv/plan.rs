@@ -19,7 +19,7 @@ use plinth_etcd::{
     TxnRequest, TxnResponse,
 };
 use plinth_system_config::Permission;
-use plinth_types::{Key, KeyRange, RangeSet, Value};
+use plinth_types::{Key, KeyRange, RangeSet, Value, Version};
 use tokio::time::Instant;
 
 use super::compare::{holds, survives_overwrites};
@@ -68,6 +68,8 @@ pub(super) struct Plan<'a, 'r> {
     checked: Vec<Key>,
     /// The stored ids of the leases that puts have named.
     leases: BTreeMap<i64, LeaseId>,
+    /// The last change up to the read version, if the Txn writes nothing.
+    last_change: Option<Version>,
 }
 
 impl<'a, 'r> Plan<'a, 'r> {
@@ -81,9 +83,18 @@ impl<'a, 'r> Plan<'a, 'r> {
     ) -> Result<Plan<'a, 'r>, Error> {
         let began = Instant::now();
         let reader = Reader::new(scoped).await?;
-        let (steps, checked, leases) = Default::default();
-        let mut plan =
-            Plan { scoped, transaction, reader, steps, stage, delivery, checked, leases };
+        let (steps, checked, leases, last_change) = Default::default();
+        let mut plan = Plan {
+            scoped,
+            transaction,
+            reader,
+            steps,
+            stage,
+            delivery,
+            checked,
+            leases,
+            last_change,
+        };
         plan.take_branch(request).await?;
 
         // As in etcd, all compares and checks see the state before the Txn's first write.
@@ -113,6 +124,13 @@ impl<'a, 'r> Plan<'a, 'r> {
             Box::pin(plan.check_deleted_rows_are_kept()).await?;
         }
         plan.buffer_writes()?;
+
+        // An attempt at a cached version that writes nothing is repeated, and needs no header.
+        if !plan.writes() && stage != Stage::Cached {
+            let version = plan.transaction.read_version().await?;
+            let last_change = scoped.database().last_change(version, scoped.deadline());
+            plan.last_change = Some(last_change.await?);
+        }
 
         // The commit may take long, and other requests may be waiting for memory.
         plan.reader.release_surplus();
@@ -448,7 +466,8 @@ impl<'a, 'r> Plan<'a, 'r> {
             self.checked.sort_unstable();
             self.reader.retain_known(|key| self.checked.binary_search(key).is_ok());
         }
-        Results::new(self.scoped, self.reader, self.delivery, before, after)
+        let revision = self.last_change.unwrap_or(after);
+        Results::new(self.scoped, self.reader, self.delivery, before, after, revision)
             .respond(self.steps)
             .await
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use plinth_client::{ClientError, Freshness, RowRead};
+use plinth_client::{ClientError, Freshness, LatestChange, RowRead};
 use plinth_etcd::{RangeRequest, RangeResponse, Status};
 use plinth_types::{Key, KeyRange, Version};
 
@@ -14,6 +14,7 @@ use super::validate::validate_range;
 use crate::core::engine::Scoped;
 use crate::core::memory::Reservation;
 use crate::core::reader::{At, Reader};
+use crate::core::revisions::estimated_revision;
 use crate::etcd::convert::{header, requested_version};
 use crate::etcd::error::Error;
 
@@ -25,7 +26,7 @@ pub(super) struct Snapshot {
     pub(super) range: KeyRange,
     pub(super) at: At,
     /// The revision for the response's header.
-    pub(super) latest: Version,
+    pub(super) revision: Version,
 }
 
 /// Reads a Range whose whole response fits in memory.
@@ -34,10 +35,10 @@ pub(crate) async fn run(
     request: RangeRequest,
 ) -> Result<(RangeResponse, Reservation), Error> {
     let mut reader = Reader::new(scoped).await?;
-    let Snapshot { range, at, latest } = begin(scoped, &mut reader, &request).await?;
+    let Snapshot { range, at, revision } = begin(scoped, &mut reader, &request).await?;
     let response =
         select(&mut reader, Selection::new(&request), &range, at, &Overlay::default()).await?;
-    Ok((RangeResponse { header: header(latest), ..response }, reader.finish()))
+    Ok((RangeResponse { header: header(revision), ..response }, reader.finish()))
 }
 
 /// Validates and authorizes a Range, and chooses its version.
@@ -52,26 +53,47 @@ pub(super) async fn begin(
     }
 
     // A single key is read together with the latest version, which saves a round trip.
-    let revision = requested_version(request.revision);
-    let latest = match range.as_single().filter(|_| revision.is_none()) {
-        Some(key) => {
-            let value_limit = if request.keys_only || request.count_only {
-                0
-            } else {
-                reader.single_value_limit()
-            };
-            let RowRead { version, row } =
-                latest_row(scoped, key, request.serializable, value_limit).await?;
-            reader.learn(key.clone(), row);
-            version
-        }
-        None => scoped.read_version().await?,
+    let requested = requested_version(request.revision);
+    let latest = match range.as_single().filter(|_| requested.is_none()) {
+        Some(key) => read_key(scoped, reader, request, key).await?,
+        None => scoped.latest_change().await?,
     };
 
-    if let Some(version) = revision {
-        Box::pin(check_revision(scoped, version, latest)).await?;
+    if let Some(version) = requested {
+        Box::pin(check_revision(scoped, version, latest.version)).await?;
     }
-    Ok(Snapshot { range, at: revision.map_or(At::Recent(latest), At::Past), latest })
+    let at = requested.map_or(At::Recent(latest.version), At::Past);
+    Ok(Snapshot { range, at, revision: latest.last_change })
+}
+
+/// Chooses the version for a Range of one key, and gives `reader` the key's row at that version.
+async fn read_key(
+    scoped: &Scoped<'_>,
+    reader: &mut Reader<'_>,
+    request: &RangeRequest,
+    key: &Key,
+) -> Result<LatestChange, Error> {
+    let omits_value = request.keys_only || request.count_only;
+    let value_limit = if omits_value { 0 } else { reader.single_value_limit() };
+    let (RowRead { version, row }, freshness) =
+        latest_row(scoped, key, request.serializable, value_limit).await?;
+
+    let database = scoped.database();
+    let last_change = match freshness {
+        // The header must not be older than the key.
+        Freshness::Stale => {
+            let changed = row.as_ref().and_then(|row| row.changed).unwrap_or_default();
+            estimated_revision(database, version).max(changed)
+        }
+        _ => match database.last_change(version, scoped.deadline()).await {
+            // A recovery has come in between, so the key is read again at a new version.
+            Err(ClientError::TooOld) => return Ok(Box::pin(scoped.latest_change()).await?),
+            result => result?,
+        },
+    };
+
+    reader.learn(key.clone(), row);
+    Ok(LatestChange { version, last_change })
 }
 
 /// Reads at a revision that the client named, unless it is above `latest` or compacted.
@@ -87,6 +109,7 @@ pub(super) async fn past_range(
     select(reader, Selection::new(request), range, At::Past(version), &Overlay::default()).await
 }
 
+/// The versions between the revision and the read version `latest` are accepted, because the HTTP API reports them.
 async fn check_revision(
     scoped: &Scoped<'_>,
     version: Version,
@@ -108,13 +131,14 @@ async fn latest_row(
     key: &Key,
     may_be_stale: bool,
     value_limit: u32,
-) -> Result<RowRead, ClientError> {
+) -> Result<(RowRead, Freshness), ClientError> {
     let (database, deadline) = (scoped.database(), scoped.deadline());
     let within = if may_be_stale { STRICT_TIME.min(deadline) } else { deadline };
     match database.get_row(key, Freshness::Strict, value_limit, within).await {
         Err(ClientError::Unavailable { .. }) if may_be_stale => {
-            Box::pin(database.get_row(key, Freshness::Stale, value_limit, deadline)).await
+            let read = Box::pin(database.get_row(key, Freshness::Stale, value_limit, deadline));
+            Ok((read.await?, Freshness::Stale))
         }
-        read => read,
+        read => Ok((read?, Freshness::Strict)),
     }
 }

@@ -89,7 +89,7 @@ async fn read_first<'a>(
     request: RangeRequest,
     bytes: usize,
 ) -> Result<(RangeResponse, Option<Box<Query>>), Error> {
-    let Snapshot { range, at, latest } = range::begin(scoped, reader, &request).await?;
+    let Snapshot { range, at, revision } = range::begin(scoped, reader, &request).await?;
 
     // In any other order, the first rows are known only after all have been read.
     let bytes = match request.sort_target() {
@@ -111,5 +111,5 @@ async fn read_first<'a>(
     };
 
     let unfinished = (!is_whole).then(|| Box::new(Query { request, range, at }));
-    Ok((RangeResponse { header: call.header(etcd_revision(latest)), ..first }, unfinished))
+    Ok((RangeResponse { header: call.header(etcd_revision(revision)), ..first }, unfinished))
 }

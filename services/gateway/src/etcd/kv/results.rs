@@ -41,6 +41,8 @@ pub(super) struct Results<'a> {
     before: Version,
     /// The version of its commit, or the same if it writes nothing.
     after: Version,
+    /// The last change up to `after`.
+    revision: Version,
 }
 
 impl<'a> Results<'a> {
@@ -51,8 +53,9 @@ impl<'a> Results<'a> {
         delivery: Delivery,
         before: Version,
         after: Version,
+        revision: Version,
     ) -> Results<'a> {
-        Results { scoped, reader, delivery, before, after }
+        Results { scoped, reader, delivery, before, after, revision }
     }
 
     pub(super) async fn respond(
@@ -135,14 +138,16 @@ impl<'a> Results<'a> {
         let (at, after) = (At::Recent(self.before), self.after);
         let (mut overlay, mut responses) = (Overlay::at(after), Vec::with_capacity(steps.len()));
         let last_reader = steps.iter().rposition(Step::sees_earlier_writes).unwrap_or(0);
-        // The version whose state an operation's response shows.
-        let mut current = self.before;
+        // The revision whose state an operation's response shows. Before the Txn's first write, that is the version before
+        // its commit: finding the previous change would take a read.
+        let revision = self.revision;
+        let mut current = self.before.min(revision);
 
         for (index, step) in steps.iter_mut().enumerate() {
             responses.push(match step {
                 &mut Step::Branch { succeeded, operations } => {
                     let responses = vec![ResponseOp::default(); operations];
-                    Response::Txn(TxnResponse { header: header(after), succeeded, responses })
+                    Response::Txn(TxnResponse { header: header(revision), succeeded, responses })
                 }
                 Step::Range { past: Some(past), .. } => {
                     let kvs = std::mem::take(&mut past.kvs);

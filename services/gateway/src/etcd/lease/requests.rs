@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use plinth_api::ErrorCode;
 use plinth_api::leases::{LeaseId, Ttl};
-use plinth_client::{ClientError, Isolation, Lease, Transaction};
+use plinth_client::{ClientError, Isolation, LatestChange, Lease, Transaction};
 use plinth_etcd::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveResponse, LeaseLeasesResponse,
     LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
@@ -19,7 +19,7 @@ use plinth_etcd::{
 };
 use plinth_service::Failure;
 use plinth_system_config::Permission;
-use plinth_types::{Key, KeyRange, Version};
+use plinth_types::{Key, KeyRange};
 
 use crate::access::Owner;
 use crate::core::engine::Scoped;
@@ -28,6 +28,7 @@ use crate::core::leases::revoke_lease;
 use crate::core::memory::Reservation;
 use crate::core::reader::Reader;
 use crate::core::renewals::Renewal;
+use crate::core::revisions::{estimated_revision, with_revision};
 use crate::errors::BodyError;
 use crate::etcd::convert::header;
 use crate::etcd::error::Error;
@@ -50,7 +51,9 @@ pub(crate) async fn grant(
         chosen => chosen,
     };
     let stored = stored_lease_id(scoped.principal().etcd_lease_owner(), id);
-    let granted = scoped.database().run(scoped.deadline(), async |transaction: Transaction| {
+
+    let (database, within) = (scoped.database(), scoped.deadline());
+    let granted = database.run(within, async |transaction: Transaction| {
         if request.id != 0 && is_lease_id_taken(scoped, &transaction, id).await? {
             return Ok(None);
         }
@@ -58,11 +61,14 @@ pub(crate) async fn grant(
         transaction.set_lease_origin(stored, client)?;
         Ok::<_, ClientError>(Some(transaction))
     });
-    let transaction = granted.await?.ok_or(Status::LEASE_EXISTS)?;
-    let version = version_of(&transaction);
+    let (transaction, revision) = with_revision(database, within, granted).await?;
+    let transaction = transaction.ok_or(Status::LEASE_EXISTS)?;
+
+    let version = transaction.versionstamp().unwrap_or_default().version;
+    let revision = revision.unwrap_or_else(|| estimated_revision(database, version));
     scoped.expiry().granted();
     scoped.renewals().granted(&transaction, stored, ttl);
-    Ok(LeaseGrantResponse { header: header(version), id, ttl: seconds, error: String::new() })
+    Ok(LeaseGrantResponse { header: header(revision), id, ttl: seconds, error: String::new() })
 }
 
 pub(crate) async fn revoke(
@@ -80,10 +86,9 @@ pub(crate) async fn revoke(
         }
         revoked => revoked?,
     }
-    let version = scoped.read_version().await;
-    let version =
-        version.map_err(|it| Failure::new(ErrorCode::CommitUnknownResult, it.0.detail))?;
-    Ok(LeaseRevokeResponse { header: header(version) })
+    let latest = scoped.latest_change().await;
+    let latest = latest.map_err(|it| Failure::new(ErrorCode::CommitUnknownResult, it.0.detail))?;
+    Ok(LeaseRevokeResponse { header: header(latest.last_change) })
 }
 
 /// Renews the caller's open leases, in a commit that is shared with other callers if there is a `delay`. Those without a
@@ -107,12 +112,14 @@ pub(super) async fn renew_open(
         }
         let stored = rest.iter().map(|id| stored_lease_id(*owner, *id)).collect();
         // After a conflict it is unknown whether the caller has such a lease, so no other owner's may be renewed.
-        let Some(renewals) = scoped.renewals().renew(stored, delay).await? else { break };
+        let Some(renewals) = scoped.renewals().renew(stored, delay, true).await? else { break };
         for (id, renewal) in rest.into_iter().zip(renewals) {
-            let Some(Renewal { ttl, version }) = renewal else { continue };
+            let Some(Renewal { ttl, version, revision }) = renewal else { continue };
+            let revision =
+                revision.unwrap_or_else(|| estimated_revision(scoped.database(), version));
             responses.insert(
                 id,
-                LeaseKeepAliveResponse { header: header(version), id, ttl: seconds(ttl) },
+                LeaseKeepAliveResponse { header: header(revision), id, ttl: seconds(ttl) },
             );
         }
     }
@@ -131,6 +138,7 @@ pub(super) async fn renew_alone(
         ids.iter().map(|id| stored_lease_id(scoped.principal().etcd_lease_owner(), *id)).collect();
 
     let renewed = database.run(within, async |transaction: Transaction| {
+        let revision = database.last_change(transaction.read_version().await?, within).await?;
         let open = transaction.renew_open_leases(&own).await?;
         let mut ttls =
             Vec::from_iter(open.iter().map(|(id, ttl)| (etcd_lease_id(*id), seconds(*ttl))));
@@ -144,12 +152,11 @@ pub(super) async fn renew_alone(
                 ttls.push((*id, result?.map_or(0, seconds)));
             }
         }
-        Ok::<_, ClientError>((transaction, ttls))
+        Ok::<_, ClientError>((revision, ttls))
     });
 
-    let (transaction, ttls) = renewed.await?;
-    let version = version_of(&transaction);
-    let respond = |(id, ttl)| (id, LeaseKeepAliveResponse { header: header(version), id, ttl });
+    let (revision, ttls) = renewed.await?;
+    let respond = |(id, ttl)| (id, LeaseKeepAliveResponse { header: header(revision), id, ttl });
     Ok(ttls.into_iter().map(respond).collect())
 }
 
@@ -180,7 +187,7 @@ pub(crate) async fn time_to_live(
     let read = database.run(within, async |transaction: Transaction| {
         let (version, mut reader) = (transaction.read_version().await?, Reader::new(scoped).await?);
         let mut response = LeaseTimeToLiveResponse {
-            header: header(version),
+            header: header(database.last_change(version, within).await?),
             id: request.id,
             ttl: -1,
             ..Default::default()
@@ -214,7 +221,8 @@ pub(crate) async fn leases(
     scoped: &Scoped<'_>,
 ) -> Result<(LeaseLeasesResponse, Reservation), Error> {
     scoped.principal().may_somewhere(Permission::Read)?;
-    let (version, mut reader) = (scoped.read_version().await?, Reader::new(scoped).await?);
+    let LatestChange { version, last_change } = scoped.latest_change().await?;
+    let mut reader = Reader::new(scoped).await?;
     let mut firsts = vec![stored_lease_id(scoped.principal().etcd_lease_owner(), 0)];
     if may_use_all_leases(scoped) {
         firsts.extend(foreign_lease_ids(scoped, 0));
@@ -232,7 +240,7 @@ pub(crate) async fn leases(
             leases.extend(ids.into_iter().map(|id| LeaseStatus { id: etcd_lease_id(id) }));
         }
     }
-    Ok((LeaseLeasesResponse { header: header(version), leases }, reader.finish()))
+    Ok((LeaseLeasesResponse { header: header(last_change), leases }, reader.finish()))
 }
 
 /// Returns the lease that `id` names for the caller. The transaction conflicts with the lease's renewal or end.
@@ -296,13 +304,4 @@ fn may_use_all_leases(scoped: &Scoped<'_>) -> bool {
 
 fn seconds(ttl: Ttl) -> i64 {
     ttl.seconds() as i64
-}
-
-/// Returns the version at which a finished transaction committed, or read if it wrote nothing.
-fn version_of(transaction: &Transaction) -> Version {
-    transaction
-        .versionstamp()
-        .map(|stamp| stamp.version)
-        .or(transaction.known_read_version())
-        .unwrap_or_default()
 }

@@ -27,8 +27,11 @@ impl Follower {
         range: KeyRange,
         revision: i64,
     ) -> Result<Follower, Error> {
-        let after = Version(revision.unsigned_abs());
+        let revision = Version(revision.unsigned_abs());
         let scoped = patiently(|| call.admit(Effect::Read)).await?;
+
+        // The revision may be old, and the read's own version needs no history.
+        let after = scoped.database().unchanged_span(revision).map_or(revision, |span| *span.end());
         Ok(Follower(scoped.watches().in_group(
             scoped.principal(),
             &WatchGroup::default(),

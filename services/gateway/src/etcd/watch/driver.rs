@@ -168,14 +168,14 @@ impl Driver {
                     self.machine.compact(id, oldest);
                 }
             }
-            Command::Refuse(reason, latest) => self.machine.refuse(reason, latest),
+            Command::Refuse(reason, revision) => self.machine.refuse(reason, revision),
             Command::Cancel(id) => {
                 self.handles.remove(&id);
                 self.machine.cancel(id, String::new());
             }
-            Command::Progress(latest) => {
+            Command::Progress(revision) => {
                 self.read_faults();
-                self.machine.request_progress(latest);
+                self.machine.request_progress(revision);
             }
         }
     }
@@ -250,6 +250,7 @@ impl Driver {
         self.machine.set_lost(slot.id, slot.is_lost());
         self.machine.advance(slot.id, &changes, position);
         if slot.take_tick() {
+            self.machine.learn_revision(slot.watch.known_last_change().unwrap_or_default());
             self.machine.tick(slot.id);
         }
         // A horizon that `follow_machine` has not seen might end unnoticed, so only the recorded one holds slots.

@@ -9,10 +9,13 @@
 //! A progress response applies to all watches of the stream. Above some `position` it would lose events, and below some
 //! `announced` it would repeat them. A progress request therefore starts a round:
 //!
-//! 1. Every watch advances to the round's goal, a read version. Events flow meanwhile.
+//! 1. Every watch advances to the round's goal, the current revision. Events flow meanwhile.
 //! 2. If one watch has now announced more than another has reached, that version becomes the goal, and later events are
 //!    held back until all have reached it. The driver limits this hold, so that a lost shard stalls no other watch.
 //! 3. The lowest position is sent.
+//!
+//! Positions are versions, which also advance while no key changes. No response names one above the last known change,
+//! because a later Range would have a lower revision in its header.
 
 use std::collections::BTreeMap;
 
@@ -48,12 +51,22 @@ pub(super) struct NewWatch {
     pub(super) after: Version,
     /// A read version that was taken after the request arrived.
     pub(super) latest: Version,
+    /// The last change up to `latest`.
+    pub(super) revision: Version,
+    /// The header of the response. The watched keys have no change between `revision` and this version.
+    pub(super) created_at: Version,
 }
 
 impl NewWatch {
-    /// Returns the version after which the feed must begin. It refuses future ones.
+    /// Returns the version after which the feed must begin. It refuses future ones, and a watch that begins after the current
+    /// revision needs no history, however old that revision is.
     pub(super) fn position(&self) -> Version {
-        self.after.min(self.latest)
+        if self.after < self.revision { self.after } else { self.latest }
+    }
+
+    /// Returns the version after which the client would resume. Those from `revision` to `latest` are equivalent.
+    fn announced(&self) -> Version {
+        if self.after <= self.latest { self.after.min(self.revision) } else { self.after }
     }
 }
 
@@ -79,8 +92,8 @@ struct Round {
 pub(super) struct Machine {
     watches: BTreeMap<i64, Watch>,
     next_id: i64,
-    /// The highest version that is known to be committed.
-    latest: Version,
+    /// The last change of any user's key that the stream has heard of.
+    revision: Version,
     round: Option<Round>,
     /// The requests that arrived during `round`.
     next_round: Option<Round>,
@@ -124,7 +137,7 @@ impl Machine {
 
     /// Adds a watch and returns its id, or refuses it.
     pub(super) fn create(&mut self, new: NewWatch) -> Option<i64> {
-        let NewWatch { mut id, options, after, latest } = new;
+        let NewWatch { mut id, options, revision, created_at, .. } = new;
         if id == 0 {
             while self.watches.contains_key(&self.next_id) {
                 self.next_id += 1;
@@ -132,34 +145,42 @@ impl Machine {
             id = self.next_id;
             self.next_id += 1;
         } else if id == NO_WATCH || self.watches.contains_key(&id) {
-            self.refuse("mvcc: duplicate watch ID provided on the WatchStream".to_owned(), latest);
+            self.refuse(
+                "mvcc: duplicate watch ID provided on the WatchStream".to_owned(),
+                revision,
+            );
             return None;
         }
-        self.latest = self.latest.max(latest);
-        let position = new.position();
+        self.learn_revision(revision);
+        let (position, announced) = (new.position(), new.announced());
         self.behind += usize::from(self.is_behind(position));
-        let watch = Watch { options, position, announced: after, is_quiet: true, is_lost: false };
+        let watch = Watch { options, position, announced, is_quiet: true, is_lost: false };
         self.watches.insert(id, watch);
-        self.outbox.push(WatchResponse { created: true, ..response(id, latest) });
+        self.outbox.push(WatchResponse { created: true, ..response(id, created_at) });
         Some(id)
     }
 
+    /// Notes the version of a change of any user's key, watched or not.
+    pub(super) fn learn_revision(&mut self, revision: Version) {
+        self.revision = self.revision.max(revision);
+    }
+
     /// Responds to a request that creates no watch.
-    pub(super) fn refuse(&mut self, cancel_reason: String, latest: Version) {
-        let refusal = response(NO_WATCH, latest);
+    pub(super) fn refuse(&mut self, cancel_reason: String, revision: Version) {
+        let refusal = response(NO_WATCH, revision);
         self.outbox.push(WatchResponse { created: true, canceled: true, cancel_reason, ..refusal });
     }
 
     /// Ends a watch. The reason is empty if the client asked for it. An unknown id gets no response, as in etcd.
     pub(super) fn cancel(&mut self, id: i64, cancel_reason: String) {
-        self.end(id, WatchResponse { cancel_reason, ..response(id, self.latest) });
+        self.end(id, WatchResponse { cancel_reason, ..response(id, self.revision) });
     }
 
     /// Ends a watch whose next events are unavailable. A new one can start at `oldest`.
     pub(super) fn compact(&mut self, id: i64, oldest: Version) {
         debug_assert!(oldest > Version(0), "clients take 0 for an ordinary cancellation");
         let compact_revision = etcd_revision(oldest);
-        self.end(id, WatchResponse { compact_revision, ..response(id, self.latest) });
+        self.end(id, WatchResponse { compact_revision, ..response(id, self.revision) });
     }
 
     fn end(&mut self, id: i64, response: WatchResponse) {
@@ -182,7 +203,8 @@ impl Machine {
         let Some(watch) = self.watches.get_mut(&id) else { return };
         let (before, options) = (watch.position, watch.options);
         debug_assert!(before <= position, "a watch went back");
-        self.latest = self.latest.max(position);
+        self.revision =
+            changes.last().map_or(self.revision, |last| self.revision.max(last.version));
         let (mut all, mut unavailable) = (Vec::new(), None);
         for changes in changes.chunk_by(|a, b| a.version == b.version) {
             let Some(version) = changes.first().map(|change| change.version) else { continue };
@@ -243,28 +265,28 @@ impl Machine {
         }
     }
 
-    /// Ends an interval of `progress_notify`, and sends the watch's position if it had no event meanwhile.
+    /// Ends an interval of `progress_notify`, and sends the revision that the watch has reached if it had no event meanwhile.
     pub(super) fn tick(&mut self, id: i64) {
         let horizon = self.horizon();
         let Some(watch) = self.watches.get_mut(&id) else { return };
-        let position = horizon.map_or(watch.position, |horizon| horizon.min(watch.position));
+        let reached = horizon.unwrap_or(watch.position).min(watch.position).min(self.revision);
         let was_quiet = std::mem::replace(&mut watch.is_quiet, true);
-        if watch.options.progress_notify && was_quiet && watch.announced <= position {
-            watch.announced = position;
-            self.outbox.push(response(id, position));
+        if watch.options.progress_notify && was_quiet && watch.announced <= reached {
+            watch.announced = reached;
+            self.outbox.push(response(id, reached));
         }
     }
 
-    /// Asks for a progress response at `latest` or above, which is a read version taken after the request arrived.
-    pub(super) fn request_progress(&mut self, latest: Version) {
-        self.latest = self.latest.max(latest);
+    /// Asks for a progress response at `revision` or above, which was current after the request arrived.
+    pub(super) fn request_progress(&mut self, revision: Version) {
+        self.learn_revision(revision);
         if self.faults.progress_ahead {
-            return self.outbox.push(response(NO_WATCH, latest));
+            return self.outbox.push(response(NO_WATCH, revision));
         }
         // Raising the goal of a running round could keep it from ever ending.
         let requests = self.next_round.map_or(0, |round| round.requests) + 1;
         let requests = requests.min(PROGRESS_REQUESTS);
-        self.next_round = Some(Round { goal: latest, requests, is_holding: false });
+        self.next_round = Some(Round { goal: revision, requests, is_holding: false });
         self.continue_round();
     }
 
@@ -293,8 +315,9 @@ impl Machine {
     /// Responds to a round whose goal every watch has reached, or returns the round that must follow first.
     fn finish(&mut self, round: Round) -> Option<Round> {
         // As in etcd, there is no response without watches, or while one waits for its start revision.
-        let reached = self.watches.values().map(|watch| watch.position).min()?;
-        if self.watches.values().any(|watch| watch.position < watch.announced) {
+        let revision_of = |watch: &Watch| watch.position.min(self.revision);
+        let reached = self.watches.values().map(revision_of).min()?;
+        if self.watches.values().any(|watch| revision_of(watch) < watch.announced) {
             return None;
         }
         let announced = self.watches.values().map(|watch| watch.announced).max()?;

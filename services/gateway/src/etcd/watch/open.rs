@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use plinth_api::ErrorCode;
 use plinth_api::storage::ChangeFilter;
+use plinth_client::LatestChange;
 use plinth_etcd::{Status, WatchAction, WatchCreateRequest, WatchRequest};
 use plinth_service::Failure;
 use plinth_types::{KeyRange, Version};
@@ -70,7 +71,7 @@ pub(super) async fn prepare(
                 command => command?,
             },
             Some(WatchAction::Cancel(cancel)) => Command::Cancel(cancel.watch_id),
-            Some(WatchAction::Progress(_)) => Command::Progress(opener.latest().await?),
+            Some(WatchAction::Progress(_)) => Command::Progress(opener.latest().await?.last_change),
             None => continue,
         });
     }
@@ -80,20 +81,20 @@ pub(super) async fn prepare(
 struct Opener<'a> {
     call: &'a Call,
     group: &'a WatchGroup,
-    /// A read version, and when it arrived.
-    latest: Option<(Version, Instant)>,
+    /// A read version with the current revision, and when they arrived.
+    latest: Option<(LatestChange, Instant)>,
     floor: Option<Result<Version, &'static str>>,
     /// The [`quiet_revision`] of each range that was probed in time.
     quiet: BTreeMap<KeyRange, Version>,
 }
 
 impl Opener<'_> {
-    async fn latest(&mut self) -> Result<Version, Error> {
+    async fn latest(&mut self) -> Result<LatestChange, Error> {
         if let Some((latest, _)) = self.latest {
             return Ok(latest);
         }
         let call = self.call;
-        let read = || async move { Ok(call.admit(Effect::Read).await?.read_version().await?) };
+        let read = || async move { Ok(call.admit(Effect::Read).await?.latest_change().await?) };
         let latest = patiently(read).await?;
         self.latest = Some((latest, Instant::now()));
         Ok(latest)
@@ -101,7 +102,7 @@ impl Opener<'_> {
 
     /// Returns the read version if it has only just arrived.
     fn fresh(&self) -> Option<Version> {
-        self.latest.filter(|(_, at)| at.elapsed() < FRESH).map(|(version, _)| version)
+        self.latest.filter(|(_, at)| at.elapsed() < FRESH).map(|(latest, _)| latest.version)
     }
 
     /// Returns the oldest revision at which a watch may start, or the reason to refuse a watch that depends on it. The
@@ -142,7 +143,7 @@ impl Opener<'_> {
         let admission = patiently(|| call.admit(Effect::Read)).await?;
         let scoped: &Scoped<'_> = &admission;
 
-        // After a failed probe, the watch begins at `latest` and meets the cause itself.
+        // After a failed probe, the watch is created at the read version and meets the cause itself.
         let probes = ranges.into_iter().map(|range| async move {
             let quiet = timeout(PROBE_TIMEOUT, quiet_revision(scoped, group, &range, latest)).await;
             Some((range, quiet.ok()?.ok()?))
@@ -152,28 +153,32 @@ impl Opener<'_> {
     }
 
     async fn create(&mut self, request: &WatchCreateRequest) -> Result<Command, Error> {
-        let latest = self.latest().await?;
+        let LatestChange { version, last_change: revision } = self.latest().await?;
         let range = match watched_range(request) {
             Ok(range) => range,
-            Err(reason) => return Ok(Command::Refuse(reason.to_owned(), latest)),
+            Err(reason) => return Ok(Command::Refuse(reason.to_owned(), revision)),
         };
-        let quiet = self.quiet.get(&range).filter(|_| needs_quiet_revision(request));
-        let latest = quiet.copied().unwrap_or(latest);
+        let created_at = match needs_quiet_revision(request) {
+            true => self.quiet.get(&range).map_or(version, |quiet| revision.max(*quiet)),
+            false => revision,
+        };
+        let latest = version.max(created_at);
 
         let (after, floor) = match u64::try_from(request.start_revision) {
             Ok(0) => (latest, Version(0)),
-            Ok(start) if !may_be_compacted(Version(start), latest) => {
+            Ok(start) if !may_be_compacted(Version(start), revision) => {
                 (Version(start - 1), Version(0))
             }
             Ok(start) => match self.floor().await? {
                 Ok(floor) => (Version(start - 1), floor),
-                Err(reason) => return Ok(Command::Refuse(reason.to_owned(), latest)),
+                Err(reason) => return Ok(Command::Refuse(reason.to_owned(), revision)),
             },
-            Err(_) => return Ok(Command::Refuse(Status::COMPACTED.message.into_owned(), latest)),
+            Err(_) => return Ok(Command::Refuse(Status::COMPACTED.message.into_owned(), revision)),
         };
 
         let is_compacted = after.plus(1) < floor;
-        let new = NewWatch { id: request.watch_id, options: Options::of(request), after, latest };
+        let (id, options) = (request.watch_id, Options::of(request));
+        let new = NewWatch { id, options, after, latest, revision, created_at };
         let filter = ChangeFilter {
             omits_writes: new.options.omits_puts,
             omits_deletions: new.options.omits_deletes,
@@ -198,7 +203,7 @@ impl Opener<'_> {
                     Command::Compacted(new, Box::pin(oldest_start(watch)).await)
                 }
                 Ok(watch) => Command::Create(new, Box::new(watch.with_filter(filter))),
-                Err(failure) => Command::Refuse(cancel_reason(self.call, failure), latest),
+                Err(failure) => Command::Refuse(cancel_reason(self.call, failure), revision),
             },
         )
     }
@@ -219,8 +224,8 @@ fn ranges_to_probe(requests: &[Result<WatchRequest, Error>]) -> BTreeSet<KeyRang
     ranges.collect()
 }
 
-/// Returns a revision without an event in `range` that is equivalent to `latest` as the beginning of a watch, if one
-/// follows at once. Otherwise returns `latest`.
+/// Returns the current revision if it has no event in `range`. Otherwise returns a later version that is equivalent as the
+/// beginning of a watch, if one exists or follows at once.
 ///
 /// Go's client resumes a watch that has had no event *at* the revision of its creation. If that is the revision of a
 /// write, the resumed watch asks for the replaced row, which expires with the history. An event without it would pass
@@ -229,9 +234,12 @@ async fn quiet_revision(
     scoped: &Scoped<'_>,
     group: &WatchGroup,
     range: &KeyRange,
-    latest: Version,
+    LatestChange { version: latest, last_change }: LatestChange,
 ) -> Result<Version, Failure> {
-    if !has_changes(scoped, group, range, latest.minus(1), latest).await? {
+    if !has_changes(scoped, group, range, last_change.minus(1), last_change).await? {
+        return Ok(last_change);
+    }
+    if last_change < latest {
         return Ok(latest);
     }
 
@@ -247,7 +255,7 @@ async fn quiet_revision(
     Ok(if has_changed { latest } else { later })
 }
 
-/// Returns false if a range has no change after `after` and up to `through`, a read version.
+/// Returns false if a range has no change after `after` and up to `through`, a committed version.
 async fn has_changes(
     scoped: &Scoped<'_>,
     group: &WatchGroup,
@@ -274,8 +282,8 @@ async fn oldest_start(mut at_floor: RangeWatch) -> Version {
 }
 
 /// The floor is never above the latest revision, and a watch may start at the floor.
-fn may_be_compacted(start: Version, latest: Version) -> bool {
-    start < latest
+fn may_be_compacted(start: Version, revision: Version) -> bool {
+    start < revision
 }
 
 /// Returns the text with which a failure cancels one watch, and records a refusal in the audit log.

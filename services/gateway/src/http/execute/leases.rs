@@ -66,8 +66,8 @@ pub(crate) async fn renew_lease(scoped: &Scoped<'_>, id: LeaseId) -> Result<Leas
     require_lease_level(scoped)?;
 
     let began = Instant::now();
-    let renewals = scoped.renewals().renew(vec![id], None).await?;
-    if let Some(Renewal { ttl, version }) = renewals.and_then(|mut it| it.pop()).flatten() {
+    let renewals = scoped.renewals().renew(vec![id], None, false).await?;
+    if let Some(Renewal { ttl, version, .. }) = renewals.and_then(|mut it| it.pop()).flatten() {
         return Ok(LeaseAnswer { lease: id, ttl, version });
     }
 

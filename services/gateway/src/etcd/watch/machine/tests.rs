@@ -15,8 +15,13 @@ fn put(version: u64, key: &str) -> RowChange {
     change(version, key, None, Some("v"))
 }
 
+fn new_watch(options: Options, after: u64, revision: u64, latest: u64) -> NewWatch {
+    let [after, revision, latest] = [after, revision, latest].map(Version);
+    NewWatch { id: 0, options, after, latest, revision, created_at: revision }
+}
+
 fn create(machine: &mut Machine, id: i64, after: u64, options: Options) -> Option<i64> {
-    machine.create(NewWatch { id, options, after: Version(after), latest: Version(10) })
+    machine.create(NewWatch { id, ..new_watch(options, after, 10, 10) })
 }
 
 /// Returns a machine with watches numbered from 0, whose `created` responses have been taken.
@@ -92,9 +97,9 @@ fn missing_information_cancels_only_the_watches_that_need_it() {
     (0..3).for_each(|id| machine.advance(id, &changes, Version(20)));
     let expected = [
         "#0 r12 a@11=v b@12=v a@12=-",
-        "#0 r20 canceled <15",
+        "#0 r15 canceled <15",
         "#1 r11 a@11=v",
-        "#1 r20 canceled <13",
+        "#1 r15 canceled <13",
         "#2 r15 a@11=v b@12=v c@15=v",
     ];
     assert_eq!(sent(&mut machine), expected);
@@ -112,7 +117,24 @@ fn a_future_start_revision_suppresses_earlier_events_and_progress() {
     machine.tick(0);
     assert_eq!(machine.backlog(), 0, "the interval had an event");
     machine.tick(0);
-    assert_eq!(sent(&mut machine), ["#0 r40"]);
+    assert_eq!(sent(&mut machine), ["#0 r30"]);
+}
+
+#[test]
+fn progress_names_the_last_change_and_no_later_version() {
+    let mut machine = Machine::default();
+    let new = new_watch(Options { progress_notify: true, ..Options::default() }, 12, 10, 15);
+    assert_eq!(new.position(), Version(15));
+    machine.create(new);
+    machine.request_progress(Version(10));
+    assert_eq!(sent(&mut machine), ["#0 r10 created", "#-1 r10"]);
+
+    // A key of no watch changes at version 20.
+    machine.advance(0, &[], Version(30));
+    machine.tick(0);
+    machine.learn_revision(Version(20));
+    machine.tick(0);
+    assert_eq!(sent(&mut machine), ["#0 r10", "#0 r20"]);
 }
 
 #[test]
@@ -209,6 +231,7 @@ impl World {
 
     fn run(&mut self, step: Step) -> Result<(), String> {
         let latest = self.log.len() as u64;
+        let revision = self.writes(0, 0, latest).last().map_or(0, |(version, _)| *version);
         let pick = |index: usize| index.checked_rem(self.watchers.len());
         match step {
             Step::Commit(mut keys) => {
@@ -217,10 +240,8 @@ impl World {
             }
             Step::Create { key, start } => {
                 let options = Options { progress_notify: true, ..Options::default() };
-                let resume = latest.saturating_add_signed(start);
-                let new =
-                    NewWatch { id: 0, options, after: Version(resume), latest: Version(latest) };
-                let id = self.machine.create(new).unwrap();
+                let new = new_watch(options, latest.saturating_add_signed(start), revision, latest);
+                let (id, resume) = (self.machine.create(new).unwrap(), new.announced().0);
                 self.watchers.push(Watcher { id, key, position: new.position().0, resume });
             }
             Step::Cancel(index) => {
@@ -243,7 +264,7 @@ impl World {
             Step::Tick(index) => {
                 self.machine.tick(pick(index).map_or(0, |it| self.watchers[it].id))
             }
-            Step::Progress => self.machine.request_progress(Version(latest)),
+            Step::Progress => self.machine.request_progress(Version(revision)),
             Step::Release => self.machine.release(),
         }
         self.machine.take_responses().iter().try_for_each(|response| self.check(response))
@@ -259,6 +280,9 @@ impl World {
         let mut received: Vec<_> =
             kvs.map(|kv| (kv.mod_revision.unsigned_abs(), kv.key[0] - b'0')).collect();
         received.sort_unstable();
+        if self.writes(0, through.saturating_sub(1), u64::MAX).is_empty() && through > 0 {
+            return Err(format!("{response:?} lies above the last change"));
+        }
         if response.watch_id == NO_WATCH {
             self.progress = Some(through);
         }
