@@ -1,5 +1,7 @@
 //! Status, MemberList, Alarm and Defragment. Every gateway that serves etcd's API is a member.
 
+use std::time::Duration;
+
 use plinth_etcd::{
     AlarmAction, AlarmRequest, AlarmResponse, Code, DefragmentRequest, DefragmentResponse, Member,
     MemberListRequest, MemberListResponse, Status, StatusRequest, StatusResponse,
@@ -8,11 +10,16 @@ use plinth_service::Caller;
 
 use super::call::RAFT_TERM;
 use super::call::{Call, Effect};
+use super::convert::etcd_revision;
 use super::error::Error;
 use super::server::member_id;
 use crate::cluster::EtcdSurvey;
 use crate::core::import::has_unfinished_import;
+use crate::core::revisions::estimated_revision;
 use crate::errors::{failed, unfinished_import};
+
+/// The time limit for reading the revision, if that needs a storage. Status must respond while none does.
+const REVISION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A gateway that reaches the cluster calls itself the leader, since it accepts writes without forwarding them.
 pub(super) async fn status(call: &Call, _: StatusRequest) -> Result<StatusResponse, Error> {
@@ -37,9 +44,12 @@ pub(super) async fn status(call: &Call, _: StatusRequest) -> Result<StatusRespon
     if has_unfinished_import(&admission, version).await {
         status.errors.push(format!("plinth: {}", unfinished_import().0.detail));
     }
+    let database = admission.database();
+    let revision = database.last_change(version, REVISION_TIMEOUT).await;
+    let revision = revision.unwrap_or_else(|_| estimated_revision(database, version));
     let bytes = server.survey().await.data_bytes.cast_signed();
     Ok(StatusResponse {
-        header: call.header(version.0.cast_signed()),
+        header: call.header(etcd_revision(revision)),
         leader: server.member_id,
         raft_index: version.0,
         raft_applied_index: version.0,
