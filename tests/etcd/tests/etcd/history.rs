@@ -90,7 +90,8 @@ fn a_watch_resumes_if_it_can_get_every_event_that_it_wants() -> Outcome {
         Ok((updated, revision(deleted.header())))
     })?;
     reconfigure(&plinth, &["config", "set", "history_ms=1"])?;
-    for prefix in ["deleted/", "updated/"] {
+    // A range without later changes stays readable, so these are the keys of each shard that were written last.
+    for prefix in ["puts/a", "puts/z"] {
         eventually("the history expires", || {
             let read = with_session(&plinth, prefix, async |it| {
                 it.list(GetOptions::new().with_revision(deleted)).await

@@ -13,6 +13,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::harness::{Client, Testbed, simulate_on};
+use crate::revisions::{current_revision, watch_from};
 
 const SECOND: Duration = Duration::from_secs(1);
 const NODES: usize = 6;
@@ -393,6 +394,25 @@ fn idempotency_keys_and_leases_outlive_the_last_shard() {
         client.with("Idempotency-Key", "during").until(200, add).await;
         assert_eq!(client.send("GET /v1/keys/count").await.body.as_bytes(), 2u64.to_le_bytes());
         client.until(404, "GET /v1/keys/a/early").await;
+    });
+}
+
+#[test]
+fn abandoning_a_shard_advances_the_revision_and_ends_earlier_watches() {
+    with_shards(4, async |cluster| {
+        let (client, admin) = (&cluster.bed.anonymous, &cluster.bed.service);
+        client.until(200, "PUT /v1/keys/m/key v").await;
+        cluster.lose().await;
+        let before = current_revision(client).await;
+
+        let order = json!({"shard": middle_shard(admin, |_| true).await["shard"]});
+        admin.until(200, &format!("POST /v1/shards/abandon {order}")).await;
+        client.until(404, "GET /v1/keys/m/key").await;
+
+        let after = current_revision(client).await;
+        assert!(after > before, "{after} after {before}");
+        assert_eq!(watch_from(client, before + 1).await, [("created", after), ("canceled", after)]);
+        assert_eq!(watch_from(client, after + 1).await, [("created", after), ("progress", after)]);
     });
 }
 

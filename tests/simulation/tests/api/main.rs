@@ -24,6 +24,7 @@ mod ownership;
 mod recover;
 mod remedies;
 mod restores;
+mod revisions;
 mod rollouts;
 mod shapes;
 mod skewed_txns;

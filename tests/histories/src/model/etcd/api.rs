@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::check::{anomaly, revision};
-use super::{Body, EtcdModel, Outcome, RECEIPTS, Read, SUCCESS, Watch, Write};
+use super::{Body, EtcdModel, Floor, Outcome, RECEIPTS, Read, SUCCESS, Watch, Write};
 use crate::model::Missing;
 use crate::users::Lost;
 
@@ -57,12 +57,20 @@ fn may_clear_after(write: &Write, after: i64) -> bool {
 }
 
 impl EtcdModel {
-    /// Returns the highest revision that any client has seen.
-    pub(super) fn floor(&self) -> i64 {
+    /// Returns what any client has seen.
+    pub(super) fn floor(&self) -> Floor {
+        Floor { version: self.latest_version(), revision: self.record().revision }
+    }
+
+    /// Returns the highest version that any client has seen. Unlike [`EtcdModel::floor`], this does not lock the record.
+    pub(super) fn latest_version(&self) -> i64 {
         self.model.log().latest.0 as i64
     }
 
     fn see(&self, revision: i64) {
+        let highest = self.record().revision.max(revision);
+        self.record().revision = highest;
+
         let mut log = self.model.log();
         log.latest = log.latest.max(Version(revision as u64));
     }
@@ -229,6 +237,9 @@ impl EtcdModel {
             }
             let last = message.events.last().and_then(|event| event.kv.as_ref());
             self.count(if last.is_some() { "etcd_event" } else { "etcd_progress" });
+            if last.is_none() {
+                self.see(revision(message.header.as_ref()));
+            }
             position = position
                 .max(Some(last.map_or(revision(message.header.as_ref()), |kv| kv.mod_revision)));
         }

@@ -3,7 +3,7 @@
 //! | rule | what holds |
 //! |---|---|
 //! | `outcome` | A write commits at most once. A response that reports no write, such as a failed compare, is true. |
-//! | `revision` | A write's header is the revision of all that it wrote. No header is older than one seen before. |
+//! | `revision` | A write's header is the revision of all that it wrote. No header is older than an earlier header, progress or write. |
 //! | `compare` | The branch that ran is the one that the revision before it selects. |
 //! | `response`, `read` | Every result is the oracle's, with all fields of each key. |
 //! | `watch` | Each revision arrives once, whole and in order, with one event for each key, in key order. |
@@ -16,7 +16,7 @@ use plinth_etcd::{
 };
 
 use super::oracle::{Store, contains};
-use super::{Body, Outcome, RECEIPTS, Read, Record, SUCCESS, Watch, Write};
+use super::{Body, Floor, Outcome, RECEIPTS, Read, Record, SUCCESS, Watch, Write};
 use crate::Anomaly;
 
 pub(super) fn anomaly(rule: &str, seen: String) -> Anomaly {
@@ -74,12 +74,10 @@ fn check_outcome(write: &Write, receipt: Option<&KeyValue>) -> Result<(), Anomal
     if is_reported != receipt.is_some() || receipt.is_some_and(|it| it.version != 1) {
         return Err(anomaly("outcome", seen()));
     }
-    let is_in_order = match receipt {
-        Some(it) => {
-            it.mod_revision > write.floor && header.is_none_or(|header| header == it.mod_revision)
-        }
-        None => header.is_none_or(|header| header >= write.floor),
-    };
+    let is_in_order = receipt.is_none_or(|it| {
+        it.mod_revision > write.floor.version
+            && header.is_none_or(|header| header == it.mod_revision)
+    });
     if is_in_order { Ok(()) } else { Err(anomaly("revision", seen())) }
 }
 
@@ -109,6 +107,12 @@ impl History {
             .next_back()
             .map(|(_, (store, _))| store.clone())
             .unwrap_or_default()
+    }
+
+    /// Returns true if the header of a response that wrote nothing includes all that was seen before its request.
+    fn is_current(&self, header: i64, floor: Floor) -> bool {
+        let next_write = self.0.range(header + 1..).next();
+        header >= floor.revision && next_write.is_none_or(|(next, _)| *next > floor.version)
     }
 
     fn replay(&mut self, write: &Write, receipt: &KeyValue) -> Result<(), Anomaly> {
@@ -151,7 +155,11 @@ impl History {
         let (Body::Txn(txn), Outcome::Txn(response)) = (&write.body, &write.outcome) else {
             return Ok(());
         };
-        let expected = self.at(revision(response.header.as_ref())).txn(txn, 0);
+        let header = revision(response.header.as_ref());
+        if !self.is_current(header, write.floor) {
+            return Err(anomaly("revision", format!("{write:?}")));
+        }
+        let expected = self.at(header).txn(txn, 0);
         match expected {
             Ok(expected) if expected == without_read_headers(response.clone()) => Ok(()),
             _ => Err(anomaly("response", format!("the oracle has {expected:?} for {write:?}"))),
@@ -160,7 +168,7 @@ impl History {
 
     fn check_read(&self, read: &Read) -> Result<(), Anomaly> {
         let header = revision(read.response.header.as_ref());
-        if header < read.floor {
+        if !self.is_current(header, read.floor) {
             return Err(anomaly("revision", format!("{read:?}")));
         }
         let at = if read.request.revision > 0 { read.request.revision } else { header };
@@ -246,7 +254,7 @@ mod tests {
             success: keys.map(put).into(),
             failure: Vec::new(),
         };
-        Write { floor: 0, body: Body::Txn(txn), outcome }
+        Write { floor: Floor::default(), body: Body::Txn(txn), outcome }
     }
 
     fn broken_rule(record: &Record, receipts: &[KeyValue]) -> Option<String> {
@@ -277,6 +285,16 @@ mod tests {
             rule(Outcome::Unknown, KeyValue { value: FAILURE.into(), ..receipt(0, 10) }).unwrap(),
             "etcd: compare"
         );
+    }
+
+    #[test]
+    fn a_header_may_lie_below_a_version_but_not_below_a_write_or_a_revision() {
+        let mut history = History::default();
+        history.replay(&create(0, Outcome::Unknown), &receipt(0, 10)).unwrap();
+        let is_current =
+            |header, version, revision| history.is_current(header, Floor { version, revision });
+        assert!(is_current(10, 50, 10) && is_current(5, 9, 5));
+        assert!(!is_current(5, 10, 5) && !is_current(10, 50, 20));
     }
 
     #[test]

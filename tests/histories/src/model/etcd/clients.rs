@@ -256,7 +256,7 @@ impl Draft<'_> {
             _ => {
                 let (RangeRequest { key, range_end, .. }, result) =
                     (all_keys(), CompareResult::Less.into());
-                let operand = Some(Operand::ModRevision(self.clients.floor() + 1));
+                let operand = Some(Operand::ModRevision(self.clients.latest_version() + 1));
                 return Compare { key, range_end, result, operand, ..self.unchanged() };
             }
         };

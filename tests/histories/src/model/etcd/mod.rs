@@ -49,14 +49,24 @@ struct Record {
     writes: Vec<Write>,
     reads: Vec<Read>,
     watches: Vec<Watch>,
+    /// The highest revision of any header or progress notification.
+    revision: i64,
     /// True once the lease that some puts use exists.
     has_lease: bool,
 }
 
+/// What any client had seen before a request.
+#[derive(Clone, Copy, Debug, Default)]
+struct Floor {
+    /// The highest version, of either API. It may lie above the last change.
+    version: i64,
+    /// The highest revision.
+    revision: i64,
+}
+
 #[derive(Clone, Debug)]
 struct Write {
-    /// The highest revision that any client had seen before the request.
-    floor: i64,
+    floor: Floor,
     body: Body,
     outcome: Outcome,
 }
@@ -81,7 +91,7 @@ enum Outcome {
 
 #[derive(Clone, Debug)]
 struct Read {
-    floor: i64,
+    floor: Floor,
     request: RangeRequest,
     response: RangeResponse,
 }
