@@ -178,7 +178,7 @@ pub struct ReadVersion {
     #[serde(default)]
     pub granted: Option<u32>,
     /// The version of the last change of a user's key up to `version`; 0 if this epoch has had none, and null if it is
-    /// unknown. Meaningless if the epoch began below format level 18.
+    /// unknown. Meaningless if the epoch began below format level 19.
     #[serde(default)]
     pub last_change: Option<Version>,
 }

@@ -4,7 +4,7 @@
 //! next form a *span*, in which users' keys are the same. Each read version names the start of its span, and the client
 //! remembers the latest spans. For any other version it reads the row that commit proxies write with each change.
 //!
-//! Below format level 18 nothing is recorded, and every version counts as a change.
+//! Below format level 19 nothing is recorded, and every version counts as a change.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included};

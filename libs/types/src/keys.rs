@@ -40,7 +40,7 @@ pub const ETCD_KEYS: &[u8] = b"\xff/etcd/";
 const ETCD_KEYS_END: &[u8] = b"\xff/etcd0";
 /// The row with the oldest revision that the etcd API still serves.
 pub const COMPACTED_KEY: &[u8] = b"\xff/etcd/compacted";
-/// The row with the version of the last commit that changed a user's key. Commit proxies write it from format level 18 on.
+/// The row with the version of the last commit that changed a user's key. Commit proxies write it from format level 19 on.
 pub const LAST_CHANGE_KEY: &[u8] = b"\xff/etcd/last_change";
 /// The first idempotency record that outlives a request. The markers of commit attempts precede it.
 const IDEMPOTENCY_RECORDS: &[u8] = b"\xff/idempotency/expiry/";

@@ -77,6 +77,10 @@ fn golden(level: u32) -> Recorded {
     if level >= 19 {
         add_accounts(&mut recorded.config);
     }
+    if level >= 20 {
+        recorded.config.parameters.majority_commit = 1;
+        recorded.config.layout.majority = true;
+    }
     recorded
 }
 
@@ -119,7 +123,7 @@ fn users() -> BTreeMap<UserName, User> {
     [(name("anonymous"), everybody), (name("worker"), worker)].into()
 }
 
-const CONFIGS: [&[u8]; 20] = [
+const CONFIGS: [&[u8]; 21] = [
     include_bytes!("../golden/config-level-0.json"),
     include_bytes!("../golden/config-level-1.json"),
     include_bytes!("../golden/config-level-2.json"),
@@ -140,8 +144,9 @@ const CONFIGS: [&[u8]; 20] = [
     include_bytes!("../golden/config-level-17.json"),
     include_bytes!("../golden/config-level-18.json"),
     include_bytes!("../golden/config-level-19.json"),
+    include_bytes!("../golden/config-level-20.json"),
 ];
-const RECORDED: [&[u8]; 20] = [
+const RECORDED: [&[u8]; 21] = [
     include_bytes!("../golden/recorded-level-0.json"),
     include_bytes!("../golden/recorded-level-1.json"),
     include_bytes!("../golden/recorded-level-2.json"),
@@ -162,6 +167,7 @@ const RECORDED: [&[u8]; 20] = [
     include_bytes!("../golden/recorded-level-17.json"),
     include_bytes!("../golden/recorded-level-18.json"),
     include_bytes!("../golden/recorded-level-19.json"),
+    include_bytes!("../golden/recorded-level-20.json"),
 ];
 
 #[test]
