@@ -71,7 +71,10 @@ pub(super) fn rebuild(
     let epoch = logs.iter().chain(&storages).map(|(_, held)| held.epoch).fold(newest, Epoch::max);
     // Every coordinator picks the same node.
     let node = coordinators.first().map_or(&inputs.me.node, |first| &first.node);
-    let layout = layout(node, newest, &logs, &storages, &tags);
+    let mut layout = layout(node, newest, &logs, &storages, &tags);
+    if Feature::MajorityCommit.is_in(format_level) {
+        assume_majority(&mut layout, &logs, &storages);
+    }
 
     // If the logs then prove unusable, a second manual recovery needs this to avoid a new era.
     let epoch_start =
@@ -111,10 +114,12 @@ pub(super) fn rebuild(
 
 /// Returns the parameters of a new cluster of this size, as far as the format level can store them.
 fn default_parameters(format_level: u32, nodes: usize) -> Parameters {
+    let majority_commit = u32::from(Feature::MajorityCommit.is_in(format_level));
+    let new = Parameters { majority_commit, ..Parameters::of_new_cluster() };
     if Feature::AutomaticReplication.is_in(format_level) {
-        Parameters::of_new_cluster().founded_on(nodes)
+        new.founded_on(nodes)
     } else if Feature::AutomaticSizes.is_in(format_level) {
-        Parameters { automatic_replication: 0, ..Parameters::of_new_cluster() }
+        Parameters { automatic_replication: 0, ..new }
     } else {
         Parameters::default()
     }
@@ -208,6 +213,32 @@ fn layout(
         majority: false,
         storage_teams: tags.iter().copied().map(team).collect(),
     }
+}
+
+/// Makes a rebuilt layout safe to recover if its epoch committed on a majority, which no worker records. The same rules are
+/// safe if it did not. `logs` are in the order of the layout.
+fn assume_majority(layout: &mut Layout<ServiceRef>, logs: &[Worker<'_>], storages: &[Worker<'_>]) {
+    layout.majority = true;
+
+    // Only one log of a node may count for a tag, so take the one that reaches furthest.
+    for (entry, (own, own_held)) in layout.logs.iter_mut().zip(logs) {
+        let further = logs.iter().filter(|(other, held)| {
+            other.service.node == own.service.node
+                && (held.version, other.store) > (own_held.version, own.store)
+        });
+        entry.tags.retain(|tag| further.clone().all(|(_, held)| !held.tags.contains(tag)));
+    }
+
+    // The layout omits the silent logs, so counting locks proves nothing. Require instead that the locked logs reach as far as
+    // these workers do. If a storage is ahead of them all, the recovery stalls, and a second plan abandons the logs.
+    let furthest = |tag: Tag| {
+        let holders = logs.iter().filter(|(_, held)| held.tags.contains(&tag));
+        holders.map(|(_, held)| held.version).max()
+    };
+    let logged = layout.storage_teams.iter().filter_map(|team| furthest(team.tag)).min();
+    let stored = storages.iter().map(|(_, held)| held.version).max();
+    layout.recovery_version = logged.max(stored).unwrap_or_default();
+    layout.first_version = layout.recovery_version.plus(VERSION_GAP);
 }
 
 /// The shards as the storage with the newest rows has them. A cluster that never had others than the

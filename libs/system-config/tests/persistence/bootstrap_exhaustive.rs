@@ -1,6 +1,7 @@
 //! Every combination of a small space of answers, and what must hold for each.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use plinth_system_config::Stamp;
 use plinth_system_config::bootstrap::{
@@ -9,7 +10,8 @@ use plinth_system_config::bootstrap::{
 use plinth_types::{Epoch, GroupId, ServiceKind};
 
 use crate::bootstrap_table::{
-    config, coordinator, corrupt, formatted, log_manifest, manifest, running, silence, valid,
+    With as _, config, coordinator, corrupt, formatted, log_manifest, manifest, nobody_has_raft,
+    running, silence, valid,
 };
 use crate::samples::{CLUSTER, GROUP, node, service, storage_store};
 
@@ -248,6 +250,70 @@ fn no_answer_could_have_kept_a_group_from_being_started_anew() {
                             assert_eq!(name(&heard), name(&silent), "{silent:?} against {heard:?}");
                         }
                     }
+                }
+            }
+        }
+    }
+}
+
+/// The state of a log whose layout's newest configuration is number 9 of epoch 5.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum LogState {
+    Current,
+    /// The log has missed the last change.
+    Behind,
+    /// A recovery has locked the log, and got no further.
+    Locked,
+    Silent,
+    Wiped,
+}
+
+/// Returns the decision if no coordinator and no storage has a configuration.
+fn decide_from_logs(is_majority: bool, logs: [LogState; 3]) -> Decision {
+    let kept = |config_version| {
+        let mut recorded = config(5, config_version);
+        Arc::make_mut(&mut recorded).config.layout.majority = is_majority;
+        valid(recorded)
+    };
+
+    let mut inputs = nobody_has_raft();
+    for (on, state) in (1..).zip(logs) {
+        inputs = inputs.worker(on, corrupt());
+        inputs = match state {
+            LogState::Current | LogState::Locked => inputs.log(on, 5, kept(9)),
+            LogState::Behind => inputs.log(on, 5, kept(8)),
+            LogState::Silent => inputs.log(on, 5, Known::Unknown),
+            LogState::Wiped => inputs,
+        };
+        if state == LogState::Locked {
+            let log = inputs.foremen.get_mut(&node(on)).unwrap().workers.last_mut().unwrap();
+            log.held.as_mut().unwrap().epoch = Epoch(6);
+        }
+    }
+    decide(&inputs).decision
+}
+
+#[test]
+fn exactly_a_quorum_of_unlocked_logs_proves_a_configuration_the_newest() {
+    use LogState::{Behind, Current, Locked, Silent, Wiped};
+    let states = [Current, Behind, Locked, Silent, Wiped];
+
+    for (is_majority, quorum) in [(false, 3), (true, 2)] {
+        for (second, third) in states.into_iter().flat_map(|a| states.map(|b| (a, b))) {
+            for logs in [[Current, second, third], [second, third, Locked]] {
+                let count = |of: &[LogState]| logs.iter().filter(|it| of.contains(it)).count();
+                let expected = if count(&[Current, Behind]) >= quorum {
+                    "rebuild from manifests"
+                } else if count(&[Current, Behind, Silent]) >= quorum {
+                    "wait"
+                } else {
+                    "unready"
+                };
+
+                let decision = decide_from_logs(is_majority, logs);
+                assert_eq!(name(&decision), expected, "{logs:?} with a quorum of {quorum}");
+                if let Decision::RebuildFromManifests { recorded, .. } = decision {
+                    assert_eq!(recorded.stamp(), config(5, 9).stamp());
                 }
             }
         }

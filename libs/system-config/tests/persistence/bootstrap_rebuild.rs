@@ -229,6 +229,35 @@ fn a_rebuilt_configuration_keeps_the_format_level() {
 }
 
 #[test]
+fn a_rebuilt_layout_that_may_have_committed_on_a_majority_keeps_the_highest_end() {
+    let rebuilt = |change: fn(&mut Inputs)| {
+        let mut inputs = only_logs(&corrupt());
+        for (on, end) in [(1, 900), (2, 1_200), (3, 1_100)] {
+            held(&mut inputs, ServiceKind::Log, on).version = Version(end);
+            held(&mut inputs, ServiceKind::Storage, on).format_level = Some(FORMAT_LEVEL);
+        }
+        change(&mut inputs);
+        recovery_option(&inputs, 0).unwrap().recorded.unwrap().config.layout.clone()
+    };
+
+    let layout = rebuilt(|_| {});
+    assert_eq!((layout.majority, layout.recovery_version), (true, Version(1_200)));
+
+    // No recovery may go back behind a storage.
+    let layout = rebuilt(|inputs| held(inputs, ServiceKind::Storage, 1).version = Version(1_300));
+    assert_eq!(layout.recovery_version, Version(1_300));
+
+    // The first node has a second log, which reaches further than its first.
+    let layout = rebuilt(|inputs| {
+        let mut second = inputs.foremen.get_mut(&node(2)).unwrap().workers.pop().unwrap();
+        second.service = "log-2@node-1".parse().unwrap();
+        inputs.foremen.get_mut(&node(1)).unwrap().workers.push(second);
+    });
+    let holders: BTreeSet<_> = layout.logs_of(Tag(1)).map(|log| log.store).collect();
+    assert_eq!(holders, BTreeSet::from([log_store(2), log_store(3)]));
+}
+
+#[test]
 fn only_a_founding_that_may_lose_commits_begins_an_era() {
     let era = |inputs: &Inputs| {
         let option = recovery_option(inputs, 0).unwrap();
