@@ -111,6 +111,10 @@ pub struct Assignment {
     /// True if the epoch commits on a majority of each tag's logs, so that any one of them may fall behind.
     #[serde(default)]
     pub majority: bool,
+    /// True if the epoch is over, and a later director has locked too few of its logs to recover it. The storage saves what
+    /// `logs` know to be committed, whoever assigned it before. Some tags may have no log. Needs format level 20.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_salvage: bool,
 }
 
 /// Bounds of a storage's history on disk. The default keeps none.

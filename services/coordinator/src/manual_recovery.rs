@@ -3,14 +3,15 @@
 //! Three things can't go on by themselves. Coordinators without a group may be unable to show which
 //! configuration is the newest; then the group is founded again from the newest that there is. A
 //! group may wait for a majority of a config team that never returns; then the team goes on with the
-//! storages that are there. And no log may be left that holds some tag; then the storages go on from what
-//! they have ([`without_logs`]). Each is drawn up as a plan that says what may be lost, and is carried
-//! out only if it is still the same.
+//! storages that are there. And too few logs may be left that hold some tag; then the storages go on from what
+//! they have ([`without_logs`]), once they have saved the commits of the [`remaining_logs`]. Each is drawn up as a plan
+//! that says what may be lost, and is carried out only if it is still the same.
 //!
 //! A plan that may lose commits names the keys ([`losses`]) and skips every version that may be lost. Storages
 //! then refuse all earlier versions, so no watcher, old read or backup timeline continues across the loss.
 
 mod losses;
+mod remaining_logs;
 mod without_logs;
 
 use std::collections::BTreeSet;
@@ -111,14 +112,25 @@ async fn draw_up(node: &Arc<Node>, without: Option<&str>) -> Result<(RecoveryPla
             living.remove(&store);
         }
         let forced = match (lacking, without_lost(&state, &living)) {
+            // The plan that abandons the logs also covers the config team, so the operator should not need both.
+            (None, Ok(change)) if remaining_logs::are_too_few(&change.recorded, &living) => {
+                return Err(nothing("the recovery is locking the logs; retry shortly".to_owned()));
+            }
             (None, Ok(change)) => without_members(change),
             (None, Err(NoChange::Nothing(why))) => return Err(nothing(why)),
             (lacking, change) => {
-                let why = lacking.or(change.err().map(|why| why.to_string()));
                 let gone = without.into_iter().flat_map(|names| names.split(','));
                 let gone = gone.filter_map(|name| name.parse::<NodeId>().ok()).collect();
+
+                // Only a director that is stalled in `locking` has the storages save the logs' commits.
+                let logs = match lacking {
+                    Some(_) => remaining_logs::ask(node, &state, &gone).await.map_err(nothing)?,
+                    None => Vec::new(),
+                };
                 let told = without_logs::ask(node, &state, &gone).await.map_err(nothing)?;
-                without_logs::change(&state, &why.unwrap_or_default(), &told, now_ms)
+
+                let why = lacking.or(change.err().map(|why| why.to_string()));
+                without_logs::change(&state, &why.unwrap_or_default(), &told, &logs, now_ms)
                     .map_err(nothing)?
             }
         };
@@ -185,8 +197,12 @@ fn to_found(inputs: &Inputs, option: RecoveryOption) -> (RecoveryPlan, Act) {
     };
     let mut risks: Vec<String> = option.doubts.iter().map(ToString::to_string).collect();
     let mut losses = Vec::new();
-    if let Some(resumption) = option.resumption {
+
+    // Even a configuration that is proven to be the newest may name too few surviving logs.
+    if option.recorded.is_some() || option.resumption.is_some() {
         risks.push("this plan starts only the coordinators; if logs or shards are lost too, run `plinth recover` again for a plan that names them".to_owned());
+    }
+    if let Some(resumption) = option.resumption {
         risks.extend(losses::consequences(option.recorded.as_deref(), resumption));
         losses.push(losses::of_founding(option.recorded.as_deref(), option.floor.version));
     }

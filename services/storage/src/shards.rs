@@ -139,7 +139,8 @@ impl Shards {
     /// Returns true while a recovery waits for the epoch's system transaction to be durable here. No other tag is pulled
     /// or flushed meanwhile: users' data may be far behind, and nobody commits or reads any before that.
     pub(crate) fn awaits_system_transaction(&self) -> bool {
-        let system = self.get(Tag::SYSTEM);
+        // The logs of a salvage may never have learned that it committed.
+        let system = self.get(Tag::SYSTEM).filter(|_| !self.orders.is_salvage());
         system.is_some_and(|it| it.pull.stall.is_none() && it.stream.awaits_first_version())
     }
 

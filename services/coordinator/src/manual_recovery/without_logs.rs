@@ -1,4 +1,4 @@
-//! What an operator may decide where some tag is on no log that can be had: recovery can't choose a version
+//! What an operator may decide where some tag is on too few logs that can be had: recovery can't choose a version
 //! then, and waits in `locking` for ever. What the storages have on disk is still there. So is what is left
 //! where every storage of some tag is gone: the others, and the configuration, which is rewritten as a whole.
 //!
@@ -10,11 +10,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::future::join_all;
 use plinth_api::storage::{self, TagStatus};
 use plinth_api::{ErrorCode, Nothing, Target, director};
-use plinth_system_config::{Recorded, RecoveryPhase, Resumption, StorageMember, StorageTeam};
+use plinth_system_config::{
+    Layout, Recorded, RecoveryPhase, Resumption, StorageMember, StorageTeam,
+};
 use plinth_types::{NodeId, Pid, ServiceRef, StoreId, Tag, Version};
 use tokio::time::{Duration, Instant};
 
 use super::losses::{self, Surviving};
+use super::remaining_logs::{RemainingLog, check_saved};
 use super::{Forced, names};
 use crate::node::Node;
 use crate::state::ClusterState;
@@ -206,11 +209,28 @@ fn keep_only(
     gone.map(risk).collect()
 }
 
+/// Removes the logs from a layout. Returns the risks.
+fn abandon_logs(layout: &mut Layout<ServiceRef>) -> Vec<String> {
+    let abandoned = layout.logs.drain(..).map(|log| {
+        format!(
+            "{} (store {}) is abandoned; if it may have newer data, bring it back instead",
+            log.service, log.store
+        )
+    });
+    let mut risks: Vec<String> = abandoned.collect();
+
+    if std::mem::take(&mut layout.majority) {
+        risks.push("locking a minority of the logs does not stop the old commit proxy: if it still runs with the other logs, as behind a partition, it acknowledges commits that will be lost; make sure that the missing nodes are stopped".to_owned());
+    }
+    risks
+}
+
 /// The recorded configuration without its logs, and what is lost by that.
 pub(super) fn change(
     state: &ClusterState,
     problem: &str,
     told: &Told,
+    logs: &[RemainingLog],
     now_ms: u64,
 ) -> Result<Forced, String> {
     let Some(recorded) = &state.recorded else {
@@ -220,11 +240,12 @@ pub(super) fn change(
     let survivors = survivors(&next, told)?;
     let (layout, sharding) = (&mut next.config.layout, &mut next.config.sharding);
     let known = told.values().flatten().map(|status| status.version.max(status.known_committed));
-    let newest = known.max().unwrap_or_default();
+    let newest = known.chain(logs.iter().map(|log| log.known_committed)).max().unwrap_or_default();
     let (mut risks, mut kept, mut surviving) = (Vec::new(), Vec::new(), Surviving::new());
     for (team, going) in layout.storage_teams.iter_mut().zip(survivors) {
         let tag = team.tag;
         let is_config = tag == Tag::SYSTEM;
+        going.iter().try_for_each(|going| check_saved(logs, tag, going.version))?;
         if let Some(Going { members, version }) = &going
             && !is_config
         {
@@ -249,12 +270,7 @@ pub(super) fn change(
     if recorded.shards.is_split() {
         risks.push("each shard keeps its own last version, so a transaction across shards may survive in part; for a consistent state, start a new cluster from a backup with `plinth init --from`, and pass the latest version as --min-version if this plan was applied".to_owned());
     }
-    for log in std::mem::take(&mut layout.logs) {
-        risks.push(format!(
-            "{} (store {}) is abandoned; if it may have newer data, bring it back instead",
-            log.service, log.store
-        ));
-    }
+    risks.extend(abandon_logs(layout));
     layout.recovery_version = layout.recovery_version.max(newest);
 
     // The storages may be far behind the lost logs, so their versions alone are no bound.
@@ -320,7 +336,7 @@ mod tests {
     fn users_data_go_on_where_they_are_furthest_and_what_is_lost_is_said() {
         let state = stalled();
         let forced =
-            change(&state, "no log", &told(&[(1, 900, 900), (2, 950, 980), (3, 950, 950)]), 0);
+            change(&state, "no log", &told(&[(1, 900, 900), (2, 950, 980), (3, 950, 950)]), &[], 0);
         let forced = forced.unwrap();
         let layout = &forced.recorded.config.layout;
         assert!(layout.logs.is_empty());
@@ -349,12 +365,40 @@ mod tests {
         let mut told = told(&[(1, 900, 900), (2, 950, 950)]);
         told.get_mut(&StoreId(2)).unwrap()[1].version = Version(960);
         told.get_mut(&StoreId(2)).unwrap()[1].known_committed = Version(960);
-        assert!(change(&stalled(), "no log", &told, 0).unwrap_err().contains("is still flushing"));
+        assert!(
+            change(&stalled(), "no log", &told, &[], 0).unwrap_err().contains("is still flushing")
+        );
+    }
+
+    #[test]
+    fn a_minority_of_the_logs_is_abandoned_only_once_its_commits_are_saved() {
+        let mut state = stalled();
+        state.recorded.as_mut().unwrap().config.layout.majority = true;
+        let plan = |durable, popped| {
+            let log = RemainingLog {
+                service: "log-1@node-1".parse().unwrap(),
+                known_committed: Version(990),
+                end: Version(950),
+                popped: BTreeMap::from([(USERS, Version(popped))]),
+            };
+            change(&state, "too few logs", &told(&[(1, durable, durable)]), &[log], 0)
+        };
+
+        assert!(plan(900, 800).unwrap_err().contains("up to version 950"));
+        assert!(plan(700, 800).is_ok(), "the log cannot continue this storage");
+
+        let forced = plan(950, 800).unwrap();
+        let layout = &forced.recorded.config.layout;
+        assert_eq!((layout.majority, layout.recovery_version), (false, Version(990)));
+        for words in ["up to version 990 are known to exist", "does not stop the old commit proxy"]
+        {
+            assert!(forced.risks.iter().any(|it| it.contains(words)), "{:?}", forced.risks);
+        }
     }
 
     #[test]
     fn without_any_storage_a_tag_begins_anew() {
-        let forced = change(&stalled(), "no storage", &Told::new(), 0).unwrap();
+        let forced = change(&stalled(), "no storage", &Told::new(), &[], 0).unwrap();
         let teams = &forced.recorded.config.layout.storage_teams;
         assert!(teams.iter().all(|team| team.members.is_empty()));
         assert!(forced.risks.iter().any(|risk| risk.contains("all keys of tag 1 are lost")));
@@ -371,7 +415,7 @@ mod tests {
         joining.push(plinth_system_config::JoiningMember { store, service, replaces: None });
         assert!(unheard_of_lost_tags(recorded, &Told::new()).unwrap().contains(&member(4)));
 
-        let forced = change(&state, "no log", &told(&[(4, 900, 900)]), 0).unwrap();
+        let forced = change(&state, "no log", &told(&[(4, 900, 900)]), &[], 0).unwrap();
         assert_eq!(forced.recorded.config.layout.team(USERS), [member(4)]);
         assert_eq!(forced.losses[0].kept_through, Some(Version(900)));
     }

@@ -499,6 +499,7 @@ impl Plan {
                 bytes: self.parameters().history_bytes,
             },
             majority: self.layout().majority,
+            is_salvage: false,
         }
     }
 
@@ -513,7 +514,7 @@ impl Plan {
 }
 
 /// The members of a team that run.
-pub(super) fn sources(team: &StorageTeam<ServiceRef>, nodes: &Registry) -> Vec<CopySource> {
+pub(crate) fn sources(team: &StorageTeam<ServiceRef>, nodes: &Registry) -> Vec<CopySource> {
     let source = |member: &StorageMember<ServiceRef>| {
         let WorkerStatus::Up(pid) = nodes.find(&member.service, member.store) else { return None };
         let peer = Peer { service: member.service.clone(), pid: pid.clone() };

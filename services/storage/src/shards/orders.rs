@@ -53,21 +53,29 @@ impl Orders {
     pub(super) fn fence_for(&self, assignment: &Assignment) -> Result<EpochFence, Refusal> {
         self.check_not_over(assignment.epoch)?;
         let mut fence = self.fence;
-        fence.take(assignment.epoch, assignment.director)?;
+
+        // A salvage never comes from the epoch's own director.
+        if !(assignment.is_salvage && assignment.epoch == self.epoch()) {
+            fence.take(assignment.epoch, assignment.director)?;
+        }
         Ok(fence)
     }
 
     /// Refuses an assignment that was overtaken in the network, or that contradicts itself.
     pub(super) fn validate(&self, assignment: &Assignment) -> Result<(), Refusal> {
-        let Assignment { epoch, generation, config_version, tags, logs, .. } = assignment;
+        let Assignment { epoch, generation, config_version, tags, logs, is_salvage, .. } =
+            assignment;
         let has_no_log = |it: &&TagAssignment| !logs.iter().any(|log| log.tags.contains(&it.tag));
-        let detail = if *epoch == self.epoch() && *config_version < self.config_version() {
+        let is_late = *epoch == self.epoch() && *config_version < self.config_version();
+
+        // A salvage has the recorded configuration. An interrupted recovery may have assigned the next one.
+        let detail = if is_late && !is_salvage {
             format!("it belongs to configuration {config_version}, and comes late")
         } else if generation.epoch != *epoch {
             format!("its generation belongs to epoch {}", generation.epoch)
         } else if generation.first_version <= generation.recovery_version {
             "its first version is not above its recovery version".to_owned()
-        } else if let Some(it) = tags.iter().find(has_no_log) {
+        } else if let Some(it) = tags.iter().find(has_no_log).filter(|_| !is_salvage) {
             format!("no log holds tag {}", it.tag)
         } else {
             return Ok(());
@@ -110,6 +118,11 @@ impl Orders {
     /// Returns true if the epoch commits on a majority of the logs.
     pub(crate) fn logs_may_lag(&self) -> bool {
         self.assignment().is_some_and(|it| it.majority)
+    }
+
+    /// Returns true if the epoch is over, and only the commits in its remaining logs are to be saved.
+    pub(super) fn is_salvage(&self) -> bool {
+        self.assignment().is_some_and(|it| it.is_salvage)
     }
 
     pub(crate) fn history(&self) -> HistoryLimits {

@@ -142,6 +142,7 @@ pub(crate) fn assignment(generation: Generation, logs: &[&Log]) -> Assignment {
         row_headers: true,
         loss_floor: None,
         majority: false,
+        is_salvage: false,
         history: HistoryLimits { ms: 300_000, bytes: 1 << 30 },
     }
 }

@@ -180,8 +180,8 @@ fn a_ready_cluster_leaves_nothing_to_decide() -> Outcome {
     cluster.stop()
 }
 
-/// Row 6 of the bootstrap table where the logs don't show it: one of them is lost, so a later epoch
-/// may have been in force.
+/// Row 6 of the bootstrap table where the logs don't show it: one of them is lost and another cannot read its
+/// configuration, so a later epoch may have been in force.
 #[test]
 fn a_configuration_that_nothing_shows_to_be_the_newest_is_the_operators_to_choose() -> Outcome {
     let directory = tempfile::tempdir()?;
@@ -190,6 +190,7 @@ fn a_configuration_that_nothing_shows_to_be_the_newest_is_the_operators_to_choos
         stores::spoil_configuration(directory.path(), "storage-1", node)?;
     }
     std::fs::remove_dir_all(stores::directory(directory.path(), "log-1", "node-3"))?;
+    stores::spoil_configuration(directory.path(), "log-1", "node-2")?;
     wipe_coordinators(directory.path(), &NODES)?;
     let stuck = Stuck::start(directory.path())?;
     // A new log takes the place of the lost one. It is empty, and shows nothing.
@@ -336,13 +337,14 @@ fn a_cluster_without_its_logs_goes_on_from_its_storages_if_the_operator_says_so(
         std::fs::remove_dir_all(stores::directory(directory.path(), "log-1", node))?;
     }
     let stuck = Stuck::start(directory.path())?;
-    stuck.until_it_says("no undamaged log that holds tag")?;
+    stuck.until_it_says("too few undamaged logs that hold tag")?;
     stuck.until_it_says("plinth recover")?;
     let plan = eventually("a plan", || stuck.plan())?;
     ensure!(plan.source == BootstrapSource::Raft, "{plan:#?}");
     ensure!(plan.action.contains("from the data on the storages' disks"), "{plan:#?}");
     has_risk(&plan, "on disk up to version")?;
     has_risk(&plan, "log-1@node-1")?;
+    has_risk(&plan, "does not stop the old commit proxy")?;
     let cluster = stuck.carry_out_despite_a_kill(&plan)?;
     has_its_data(&cluster)?;
     let now: SystemConfig<ServiceRef> = cluster.get_json("/v1/config")?;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use plinth_backup::MemoryBucket;
 use plinth_simulation::When;
+use plinth_store::DiskDelays;
 use plinth_system_config::{FORMAT_LEVEL, Parameters, SHARDS_LEVEL, ShardMap};
 use plinth_test_simulation::Shape;
 use plinth_types::Tag;
@@ -26,6 +27,25 @@ fn with_shards(
     test: impl AsyncFnOnce(&Testbed) + 'static,
 ) {
     let parameters = Parameters { replication, ..Parameters::default() };
+    with_parameters(level, nodes, parameters, starts, test);
+}
+
+/// Runs a test on three nodes that commit on a majority of the logs.
+fn with_majority(starts: &[&'static str], test: impl AsyncFnOnce(&Testbed) + 'static) {
+    let parameters = Parameters { majority_commit: 1, ..Parameters::default() };
+    with_parameters(FORMAT_LEVEL, 3, parameters, starts, async move |bed| {
+        bed.service.until_json("GET /v1/config", |it| it["layout"]["majority"] == true).await;
+        test(bed).await;
+    });
+}
+
+fn with_parameters(
+    level: u32,
+    nodes: u32,
+    parameters: Parameters,
+    starts: &[&'static str],
+    test: impl AsyncFnOnce(&Testbed) + 'static,
+) {
     let mut shape = Shape { nodes, parameters, ..Shape::default() };
     let starts = starts.iter().zip(1..).map(|(key, tag)| ((*key).into(), Tag(tag)));
     shape.tuning.first_shards = ShardMap::of_users(starts.collect());
@@ -260,6 +280,67 @@ fn a_plan_that_loses_nothing_keeps_the_history() {
         assert_eq!(recover(&bed.service, None).await, json!([]));
         bed.anonymous.until(200, "GET /v1/keys/a/key").await;
         assert_eq!(statuses_at(&bed.anonymous, "a/", before).await, [200; 3]);
+    });
+}
+
+#[test]
+fn a_restarted_storage_saves_the_last_log_before_a_plan_abandons_it() {
+    const STANDS_STILL: &str = "storage.stands_still";
+    for starts in [&[""][..], &["", "m"]] {
+        with_majority(starts, async |bed| {
+            let (admin, client) = (&bed.service, &bed.anonymous);
+            put(client, "a/key").await;
+            sleep(2 * SECOND).await;
+
+            // The pulls in flight fetch the first write. The last one tells the logs that the others are committed.
+            bed.world.faults().switch_on_at("storage-1@node-1", STANDS_STILL, When::Always);
+            for key in ["a/first", "z/first", "a/late"] {
+                put(client, key).await;
+            }
+            let before = put(client, "z/late").await;
+            put(client, "a/last").await;
+            sleep(SECOND / 2).await;
+            assert!(bed.world.faults().fired(STANDS_STILL) > 0);
+
+            bed.power(0).await;
+            bed.world.faults().switch_off_at("storage-1@node-1", STANDS_STILL);
+            ["node-2", "node-3"].iter().for_each(|node| bed.wipe(node, ""));
+            bed.power(3).await;
+            sleep(15 * SECOND).await;
+
+            // The first plan is for the coordinators, and the second for both the logs and the config team.
+            recover(admin, None).await;
+            let losses = recover(admin, None).await;
+            let losses = losses.as_array().expect("a list");
+            let is_saved = |loss: &Value| number(&loss["kept_through"]) >= before;
+            assert!(!losses.is_empty() && losses.iter().all(is_saved), "{losses:?}");
+
+            for key in ["a/late", "z/late"] {
+                client.until(200, &format!("GET /v1/keys/{key}")).await;
+            }
+            assert_eq!(statuses_at(client, "a/", before).await, [410; 3]);
+            admin.until_json("GET /v1/config", |it| it["layout"]["majority"] == true).await;
+        });
+    }
+}
+
+#[test]
+fn a_start_from_storage_keeps_the_commits_that_only_one_remaining_log_has() {
+    with_majority(&[""], async |bed| {
+        let (client, sync) = (&bed.anonymous, 2 * SECOND);
+        put(client, "a/key").await;
+        sleep(2 * SECOND).await;
+
+        bed.disk("node-3").set_delays(DiskDelays { sync: sync..=sync, ..DiskDelays::default() });
+        let before = put(client, "a/late").await;
+        bed.power(0).await;
+        bed.disk("node-3").set_delays(DiskDelays::default());
+        bed.wipe("node-2", "");
+        ["node-1", "node-3"].iter().for_each(|node| bed.wipe(node, "coordinator"));
+        bed.power(3).await;
+
+        client.until(200, "GET /v1/keys/a/late").await;
+        assert_eq!(statuses_at(client, "a/", before).await, [200; 3]);
     });
 }
 

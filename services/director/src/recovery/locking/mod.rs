@@ -7,6 +7,7 @@
 
 mod given_up;
 mod machine;
+mod salvage;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,6 +22,7 @@ use plinth_types::{Incarnation, Pid, ServiceRef, StoreId, Tag, Version};
 use tokio::time::{Instant, sleep, timeout};
 
 use self::machine::{LockSet, Miscount, Patience, Verdict, recovery_version};
+use self::salvage::Salvage;
 use crate::config::{LOCK_LIMIT, PROBE_LIMIT, RETRY};
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::{Fatal, RedactedError, is_superseded};
@@ -151,6 +153,7 @@ async fn lock(ctx: &EpochContext, recorded: &Recorded) -> Result<Outcome, Fatal>
     let mut registry = ctx.registry();
     let mut attempts = FuturesUnordered::new();
     let mut under_way = BTreeSet::new();
+    let mut salvage = Salvage::new(ctx, recorded);
     let began = Instant::now();
     // The processes that have said so.
     let mut damaged: BTreeMap<StoreId, Incarnation> = BTreeMap::new();
@@ -190,6 +193,7 @@ async fn lock(ctx: &EpochContext, recorded: &Recorded) -> Result<Outcome, Fatal>
             Verdict::NotEnough { lacking } => {
                 let way_out = "if none of them can be brought back, decide with `plinth recover`";
                 ctx.stalled(Some(format!("{lacking}; {way_out}")));
+                salvage.assign_storages(&set.locked(), &nodes);
                 RETRY
             }
         };
@@ -200,6 +204,7 @@ async fn lock(ctx: &EpochContext, recorded: &Recorded) -> Result<Outcome, Fatal>
                 took(&mut set, &mut damaged, attempt)?;
             }
             Ok(()) = registry.changed() => {}
+            () = salvage.finish_call() => {}
             () = sleep(wait) => {}
         }
     }
