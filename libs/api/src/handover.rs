@@ -67,7 +67,8 @@ pub fn nodes_to_vacate(
     Ok(stopping.into_iter().map(|report| report.node.clone()).collect())
 }
 
-/// Returns true if the epoch would end without the node. Storages do not count: they stay, and catch up after a restart.
+/// Returns true if a handover must move a service off the node. Its log counts even if commits wait for only a majority,
+/// because they would have no log to spare. Storages do not count: they stay, and catch up after a restart.
 #[must_use]
 pub fn has_role(layout: &Layout<ServiceRef>, node: &NodeId) -> bool {
     layout.services().any(|(kind, service)| kind != ServiceKind::Storage && service.node == *node)

@@ -90,9 +90,14 @@ fn shortfall(config: &SystemConfig<ServiceRef>, reports: &[NodeReport]) -> Optio
         holders.len() < wanted.min(hosts().count()) || used.len() < wanted.min(offered.len())
     };
 
-    let logs = config.layout.logs.iter().map(|log| &log.service.node).collect();
-    if is_short(ServiceKind::Log, logs, due.replication) {
-        return Some(format!("logs on {} nodes", due.replication));
+    // With the majority, a second log on a node adds no copy, and the director adds one on another node.
+    let mut logs: Vec<&NodeId> = config.layout.logs.iter().map(|log| &log.service.node).collect();
+    if due.majority_commit != 0 {
+        logs.sort();
+        logs.dedup();
+    }
+    if is_short(ServiceKind::Log, logs, due.log_copies()) {
+        return Some(format!("logs on {} nodes", due.log_copies()));
     }
 
     let teams = config.layout.storage_teams.iter();

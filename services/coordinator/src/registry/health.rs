@@ -135,7 +135,8 @@ impl HealthInputs<'_> {
         ReplicaSet { name, needed, living }
     }
 
-    /// The groups that each must keep one member for no data to be lost.
+    /// The groups that each must keep enough members for no data to be lost. The logs that a recovery must lock are the
+    /// fewest that are sure to have every commit between them.
     fn data(&self, layout: &Layout<ServiceRef>, reasons: &mut Vec<String>) -> Vec<ReplicaSet> {
         let mut groups = Vec::new();
         for team in &layout.storage_teams {
@@ -143,7 +144,8 @@ impl HealthInputs<'_> {
             let members = team.members.iter().map(|member| (&member.service, Some(member.store)));
             groups.push(self.group(format!("storages of tag {tag}"), 1, members, reasons));
             let logs = layout.logs_of(tag).map(|log| (&log.service, Some(log.store)));
-            groups.push(self.group(format!("logs of tag {tag}"), 1, logs, reasons));
+            let needed = layout.locks_needed(tag);
+            groups.push(self.group(format!("logs of tag {tag}"), needed, logs, reasons));
         }
         groups
     }
@@ -227,7 +229,7 @@ pub(crate) fn assess(inputs: &HealthInputs<'_>) -> ClusterHealth {
         }
     }
 
-    // Data survives while each tag keeps one storage and one log.
+    // Data survives while each tag keeps one storage and enough logs.
     let copies = usize::try_from(config.parameters.replication).unwrap_or(usize::MAX);
     let data = inputs.data(&config.layout, &mut reasons);
     for group in &data {

@@ -115,6 +115,13 @@ fn report(number: u32) -> NodeReport {
 
 /// Of three nodes with three copies and three coordinators.
 fn health(change: impl FnOnce(&mut Vec<NodeReport>)) -> ClusterHealth {
+    health_of(&config(), change)
+}
+
+fn health_of(
+    config: &SystemConfig<ServiceRef>,
+    change: impl FnOnce(&mut Vec<NodeReport>),
+) -> ClusterHealth {
     let mut nodes: Vec<NodeReport> = (1..=3).map(report).collect();
     change(&mut nodes);
     let voters: Vec<ServiceRef> = (1..=3).map(|n| service(ServiceKind::Coordinator, n)).collect();
@@ -123,7 +130,7 @@ fn health(change: impl FnOnce(&mut Vec<NodeReport>)) -> ClusterHealth {
         voters: &voters,
         rejoining: &[],
         has_majority: false,
-        config: Some(&config()),
+        config: Some(config),
         ready: Ok(()),
         recovering: None,
         is_settled: true,
@@ -156,6 +163,19 @@ fn three_whole_nodes_bear_the_loss_of_two_for_data_and_of_one_to_go_on() {
             }),
         }
     );
+}
+
+#[test]
+fn a_majority_of_three_logs_survives_the_loss_of_one() {
+    let mut config = config();
+    config.layout.majority = true;
+
+    for (stopped, spare) in [(0, Some(1)), (1, Some(0)), (2, None)] {
+        let found = health_of(&config, |nodes| {
+            (1..=stopped).for_each(|number| stop(nodes, number, ServiceKind::Log));
+        });
+        assert_eq!((found.may_lose_for_data, found.may_lose_for_availability), (spare, spare));
+    }
 }
 
 #[test]
