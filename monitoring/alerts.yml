@@ -114,7 +114,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: '{{ $labels.service }} on {{ $labels.node }} waits {{ $value | humanizeDuration }} for its disk.'
-          description: Each commit waits for the slowest log.
+          description: Commits are slow unless a majority of the logs is faster and majority_commit is 1.
 
       - alert: PlinthRequestsSlow
         # Listings are left out, because their time grows with their size. etcd's Range is both a read and a listing.

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{join, join_all};
+use futures::future::{join, join_all, join3};
 use plinth_api::check::{self, ReplicaDamage, SCRUB, ScrubRequest};
 use plinth_api::foreman::NodeReport;
 use plinth_api::storage::{self, TagStatus};
@@ -19,6 +19,8 @@ use plinth_service::Peers;
 use plinth_system_config::{Recorded, Service, StorageMember, StorageTeam};
 use plinth_types::{NodeId, ServiceRef, StoreId, Tag, VERSIONS_PER_SECOND, Zone};
 use tokio::time::{sleep, timeout};
+
+use super::lagging_logs::{self, LACKS_COMMITS, LaggingLogs};
 
 /// The time limit for a storage's response, which is the director's too.
 const LIMIT: Duration = Duration::from_millis(500);
@@ -45,10 +47,11 @@ pub(super) struct CopySurvey {
     topology: Arc<Topology>,
     statuses: BTreeMap<StoreId, storage::Status>,
     damaged: BTreeMap<StoreId, ReplicaDamage>,
+    lagging_logs: LaggingLogs,
 }
 
 impl CopySurvey {
-    /// Asks every member and the director, within half a second.
+    /// Asks every member, the logs and the director, within about half a second.
     ///
     /// # Errors
     /// The director does not report the results of the replica check.
@@ -62,7 +65,8 @@ impl CopySurvey {
             calls.push(ask_member(peers, &topology, member, tag));
         }
         let checked = timeout(LIMIT, checked_damage(peers, &topology));
-        let (responses, checked) = join(join_all(calls), checked).await;
+        let logs = lagging_logs::survey(peers, &topology);
+        let (responses, checked, lagging_logs) = join3(join_all(calls), checked, logs).await;
 
         let checked = checked.ok().flatten();
         let checked = checked.ok_or("the director does not report the replica check's results")?;
@@ -72,11 +76,15 @@ impl CopySurvey {
             statuses.insert(status.store, status);
         }
         damaged.extend(checked.into_iter().map(|it| (it.store, it)));
-        Ok(CopySurvey { topology, statuses, damaged })
+        Ok(CopySurvey { topology, statuses, damaged, lagging_logs })
     }
 
     pub(super) fn recorded(&self) -> &Recorded {
         &self.topology.live.recorded
+    }
+
+    pub(super) fn lagging_logs(&self) -> &LaggingLogs {
+        &self.lagging_logs
     }
 
     pub(super) fn state(&self, team: &Team, store: StoreId) -> CopyState {
@@ -136,6 +144,8 @@ impl CopySurvey {
     /// Describes the copies that are damaged, missing or in one zone, in the words that the director will use for them.
     pub(super) fn shortcomings(&self, reports: &[NodeReport]) -> Vec<String> {
         let mut sentences: Vec<String> = self.damaged.values().map(ToString::to_string).collect();
+        let config = &self.recorded().config;
+        let layout = &config.layout;
         for team in self.recorded().current_teams() {
             let (tag, wanted) = (team.tag, self.wanted(team));
             let absent: Vec<String> = (team.members.iter())
@@ -152,13 +162,25 @@ impl CopySurvey {
             // Five members of the config team in three zones keep their majority if any one zone fails.
             let harmless = if tag == Tag::SYSTEM && team.members.len() >= 5 { 2 } else { 1 };
             let copies = self.zones(reports, team.members.iter().map(|it| &it.service));
-            let logs = self.recorded().config.layout.logs_of(tag).map(|it| &it.service);
-            let logs = self.zones(reports, logs);
-            for (noun, zones, limit) in [("copies", copies, harmless), ("logs", logs, 1)] {
+            let logs = self.zones(reports, layout.logs_of(tag).map(|it| &it.service));
+            let harmless_logs = if layout.majority { layout.log_quorum(tag) - 1 } else { 1 };
+            for (noun, zones, limit) in
+                [("copies", copies, harmless), ("logs", logs, harmless_logs)]
+            {
                 for (zone, count) in zones.into_iter().filter(|(_, count)| *count > limit) {
                     sentences.push(format!("{count} {noun} of tag {tag} are in zone {zone}"));
                 }
             }
+        }
+
+        let lagging = self.lagging_logs.iter();
+        sentences.extend(lagging.map(|(log, reason)| format!("{log}{LACKS_COMMITS}{reason}")));
+
+        let wanted = config.parameters.log_copies() as usize;
+        let counts = self.recorded().current_teams().map(|it| layout.logs_of(it.tag).count());
+        if let Some(count) = counts.min().filter(|count| *count < wanted) {
+            sentences
+                .push(format!("commits are on only {count} of {wanted} logs, for lack of nodes"));
         }
         sentences
     }

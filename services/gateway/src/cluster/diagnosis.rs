@@ -18,6 +18,7 @@ use plinth_types::{Epoch, NodeId, ServiceRef};
 
 use super::backups::{IMPORT_UNFENCED, IMPORT_UNFINISHED};
 use super::credentials::open_gateways;
+use super::lagging_logs::{BEHIND, LACKS_COMMITS};
 use super::node_figures::starvation;
 use super::remedies::{Inventory, in_order};
 use super::wording::{CRITICAL, INFO, RECOVER, WARNING, are, list};
@@ -30,6 +31,8 @@ const STOPPED: &str = "commits are not accepted";
 const AVAILABLE: &str = " are available";
 /// Identifies the sentence about copies or logs that share a zone.
 const IN_ZONE: &str = " are in zone ";
+/// Identifies the sentence about tags that have too few logs.
+const FEW_LOGS: &str = "commits are on only ";
 
 /// Everything that a gateway has found out about the cluster.
 #[derive(Clone, Debug)]
@@ -72,6 +75,7 @@ pub(crate) struct Observation {
 enum Shortcoming {
     Unavailable,
     Redundancy,
+    Log,
     Disk,
     Damage,
     Node,
@@ -83,8 +87,10 @@ impl Shortcoming {
         let has = |phrases: &[&str]| phrases.iter().any(|phrase| sentence.contains(phrase));
         if sentence.starts_with("shard ") {
             Shortcoming::Unavailable
-        } else if has(&[" copies of tag ", " logs of tag "]) {
+        } else if has(&[" copies of tag ", " logs of tag ", FEW_LOGS]) {
             Shortcoming::Redundancy
+        } else if has(&[LACKS_COMMITS]) {
+            Shortcoming::Log
         } else if has(&[" MiB left"]) {
             Shortcoming::Disk
         } else if has(&[" cannot read part of ", " differs from "]) {
@@ -172,7 +178,9 @@ impl Observation {
         let mut reasons = self.shortcomings(Shortcoming::Disk);
         reasons.extend(self.shortcomings(Shortcoming::Damage));
         if health.healthy {
-            reasons.extend(self.sentences().filter(|it| it.contains(AVAILABLE)));
+            let phrases = [AVAILABLE, LACKS_COMMITS, FEW_LOGS];
+            let lacks_copy = |it: &&str| phrases.iter().any(|phrase| it.contains(phrase));
+            reasons.extend(self.sentences().filter(lacks_copy));
             reasons.extend(self.unverified.as_deref());
             reasons.extend((!self.serves()).then_some("the copies cannot be verified now"));
         }
@@ -245,6 +253,7 @@ impl Observation {
         findings.extend(self.disks());
         findings
             .extend(self.shortcomings(Shortcoming::Node).into_iter().map(|it| self.impairment(it)));
+        findings.extend(self.lagging_logs(&blamed));
         // An outage, a lost shard and an overload each explain slow requests.
         let is_serving = self.is_epoch_ready()
             && self.cut_off().is_none()
@@ -561,6 +570,29 @@ self.finding("shard_unavailable", CRITICAL, shards.join("; "))
             None => self.finding("node_impaired", WARNING, sentence),
         };
         finding.action("check the node's disk, CPU and network")
+    }
+
+    /// Reports the logs that commits continue without, except on the `blamed` nodes.
+    fn lagging_logs(&self, blamed: &[NodeId]) -> Vec<Finding> {
+        // The director and the survey may give different reasons for the same log.
+        let mut seen = BTreeSet::new();
+        let findings = self.shortcomings(Shortcoming::Log).into_iter().filter_map(|sentence| {
+            let (log, reason) = sentence.split_once(LACKS_COMMITS)?;
+            let node = log.parse::<ServiceRef>().ok()?.node;
+            if blamed.contains(&node) || !seen.insert(log) {
+                return None;
+            }
+
+            let action = if reason == BEHIND {
+                format!("if this lasts, check the disk, CPU and network of {node}")
+            } else {
+                format!("wait for the log to be restarted or replaced; if this lasts, check the disk and network of {node}, or add a node")
+            };
+            let finding = Finding { nodes: vec![node], ..self.finding("log_behind", WARNING, sentence) };
+            let effect = "commits continue on the other logs, but survive fewer failures";
+            Some(finding.effect(effect).action(action))
+        });
+        findings.collect()
     }
 
     fn overload(&self) -> Option<Finding> {

@@ -11,6 +11,7 @@ mod events;
 mod foreman_contact;
 mod format_level;
 mod import_fence;
+mod lagging_logs;
 mod metrics;
 mod node_figures;
 mod observer;

@@ -43,8 +43,13 @@ impl Observer {
         let nodes = async {
             let nodes = self.nodes().await?;
             let resolved = self.releases.resolve(self.context.peers(), &nodes.nodes);
-            let slowness =
-                slow_requests::at_any_gateway(&self.context, &self.recorder, &nodes.nodes);
+            let topology = self.readiness.topology();
+            let slowness = slow_requests::at_any_gateway(
+                &self.context,
+                &self.recorder,
+                &nodes.nodes,
+                topology.as_deref(),
+            );
             let collected = node_figures::collect(&self.context, &nodes.nodes);
             (releases, slow_requests, figures) = join3(resolved, slowness, collected).await;
             Some(nodes)
@@ -79,8 +84,9 @@ impl Observer {
     /// Metrics and events are collected from every gateway, so each reports only its own slow requests.
     async fn with_own_slowness(&self, seen: Observation) -> Observation {
         let nodes = seen.nodes.as_ref().map_or(&[][..], |it| &it.nodes);
+        let topology = seen.topology.as_deref();
         let slow_requests =
-            slow_requests::at_this_gateway(&self.context, &self.recorder, nodes).await;
+            slow_requests::at_this_gateway(&self.context, &self.recorder, nodes, topology).await;
         Observation { slow_requests, ..seen }
     }
 

@@ -1,7 +1,7 @@
 //! Measures outages for the history of events.
 //!
 //! A director knows only its own recovery, and samples of the findings are too coarse. So whenever the director is in
-//! doubt, the gateway times a request for a read version. Like a commit, that needs a commit proxy and every log.
+//! doubt, the gateway times a request for a read version. Like a commit, that needs a commit proxy and a quorum of the logs.
 
 use std::time::Duration;
 

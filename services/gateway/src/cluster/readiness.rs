@@ -1,7 +1,7 @@
 //! Probes whether this gateway can serve reads and writes, for `/readyz`, status and health.
 //!
 //! A known layout says little about what the gateway can reach now. The probe gets a read version, which a commit
-//! proxy returns only once the sequencer and every log have confirmed the epoch, and then reads the configuration
+//! proxy returns only once the sequencer and a quorum of the logs have confirmed the epoch, and then reads the configuration
 //! and some shards. A lagging storage counts as ready, because reads wait for it.
 
 use std::sync::Arc;

@@ -8,7 +8,7 @@
 //! | the layout is stored | a linearizable read at the coordinators |
 //! | its coordinator votes | the running coordinator's own response |
 //! | its copies are current | the running storages' own responses |
-//! | its logs work | a read version of the layout's epoch, which every log confirms |
+//! | its logs work | the running logs' own responses; if commits wait for all logs, a read version of the layout's epoch |
 //!
 //! The result is then kept until the gateway exits. Otherwise one failure would take the survivors out of service.
 //! Only `/readyz` and the node's own foreman are checked on every probe.
@@ -138,13 +138,19 @@ impl RejoinProbe {
     /// The director may postpone spreading the logs indefinitely, for example under heavy writes. That must not stop a rollout
     /// unless data is at risk.
     fn check_logs(&self, placement: &Placement<'_>) -> Result<(), String> {
-        let Some(log) = placement.crowded_log() else { return Ok(()) };
+        placement.check_own_logs()?;
+
+        let obstacle = match placement.crowded_log() {
+            Some(log) => format!("{log} shares its zone"),
+            None if placement.lacks_log() => "this node has none yet".to_owned(),
+            None => return Ok(()),
+        };
         let waited = self.awaits_logs_since.get_or_init(Instant::now).elapsed();
         if waited >= SPREAD_TIMEOUT && placement.logs_survive_a_loss() {
             return Ok(());
         }
         Err(format!(
-            "waiting for the logs to spread: {log} shares its zone. Logs do not move during a copy, with a large backlog, or to an impaired node"
+            "waiting for the logs to spread: {obstacle}. Logs do not move during a copy, with a large backlog, or to an impaired node"
         ))
     }
 

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use plinth_api::diagnosis::Finding;
 use plinth_api::foreman::NodeReport;
-use plinth_api::resources::NodeResources;
+use plinth_api::resources::{LogFigures, NodeResources};
+use plinth_client::Topology;
 use plinth_client::timeline::Stage;
 use plinth_service::Context;
 use plinth_types::NodeId;
@@ -23,10 +24,11 @@ pub(super) async fn at_any_gateway(
     context: &Context,
     recorder: &Recorder,
     nodes: &[NodeReport],
+    topology: Option<&Topology>,
 ) -> Option<Finding> {
     let gateways =
         ActivityRequest::default().ask_nodes(context, recorder, nodes, LIMIT).await.gateways;
-    diagnose(context, &gateways, nodes, recorder.threshold_ms()).await
+    diagnose(context, &gateways, nodes, topology, recorder.threshold_ms()).await
 }
 
 /// Returns the finding if requests are persistently slow at this gateway. Sends no request otherwise.
@@ -34,15 +36,17 @@ pub(super) async fn at_this_gateway(
     context: &Context,
     recorder: &Recorder,
     nodes: &[NodeReport],
+    topology: Option<&Topology>,
 ) -> Option<Finding> {
     let own = ActivityRequest::default().ask_locally(context, recorder);
-    diagnose(context, &[own], nodes, recorder.threshold_ms()).await
+    diagnose(context, &[own], nodes, topology, recorder.threshold_ms()).await
 }
 
 async fn diagnose(
     context: &Context,
     gateways: &[GatewayActivity],
     nodes: &[NodeReport],
+    topology: Option<&Topology>,
     threshold_ms: u64,
 ) -> Option<Finding> {
     let (worst_node, worst) = gateways
@@ -55,11 +59,29 @@ async fn diagnose(
         .map(|it| it.gateway.node.clone())
         .collect();
 
-    let logs = survey_logs(context, nodes).await.into_iter();
-    let syncs = logs.filter_map(|log| Some((log.service.node, log.sync_ms?))).collect();
+    let mut logs = survey_logs(context, nodes).await;
+    if topology.is_some_and(|it| has_fast_majority(it, &logs, threshold_ms)) {
+        logs.clear();
+    }
+    let syncs = logs.into_iter().filter_map(|log| Some((log.service.node, log.sync_ms?))).collect();
     let waits =
         nodes.iter().filter_map(|it| Some((it.node.clone(), it.resources?.cpu_wait_percent)));
     Some(finding(worst, worst_node, Vec::from_iter(affected), syncs, waits.collect(), threshold_ms))
+}
+
+/// Returns true if a commit is slowed by a sync that takes this long. It waits for up to three syncs in a row.
+fn is_slow_sync(ms: u64, threshold_ms: u64) -> bool {
+    ms > threshold_ms / 3
+}
+
+/// Returns true if enough logs are fast that no commit waits for the slow ones.
+fn has_fast_majority(topology: &Topology, logs: &[LogFigures], threshold_ms: u64) -> bool {
+    let layout = &topology.live.recorded.config.layout;
+    let is_fast = |index: usize| {
+        let figures = logs.iter().find(|it| it.service == layout.logs[index].service);
+        figures.and_then(|it| it.sync_ms).is_some_and(|ms| !is_slow_sync(ms, threshold_ms))
+    };
+    layout.majority && layout.log_quorums().cover_every_tag(is_fast)
 }
 
 /// `worst` was measured on `worst_node`, which is one of the `gateways` at which its class of requests is slow.
@@ -75,11 +97,11 @@ fn finding(
     let Slowness { class, requests, slow, mean_ms, stage } = worst;
     let stage = Stage::ALL.into_iter().find(|it| it.name() == stage).unwrap_or(Stage::Gateway);
 
-    // The director replaces a log only if its disk is very slow, and much slower than the others. A commit waits for up
-    // to three syncs in a row, and contended keys are written one commit at a time.
+    // The director replaces a log only if its disk is very slow, and much slower than the others. Contended keys are
+    // written one commit at a time.
     let waits_for_syncs =
         class.as_str() == "writes" && matches!(stage, Stage::Commit | Stage::Conflicts);
-    syncs.retain(|_, ms| waits_for_syncs && *ms > threshold_ms / 3);
+    syncs.retain(|_, ms| waits_for_syncs && is_slow_sync(*ms, threshold_ms));
 
     // A log that waits for a processor is late to notice that its sync has ended, so its disk only seems slow.
     waits.retain(|_, percent| *percent >= NodeResources::STARVED_PERCENT);

@@ -113,6 +113,21 @@ fn one_storage_makes_an_unavailable_shard_readable() {
     });
 }
 
+#[test]
+fn a_lagging_log_gets_a_faster_disk() {
+    let parameters = Parameters { majority_commit: 1, ..Parameters::default() };
+    on_shape(Shape { parameters, ..Shape::default() }, async |bed| {
+        expect_health(&bed.service).await;
+
+        let sync = Duration::from_secs(3);
+        bed.disk("node-3").set_delays(DiskDelays { sync: sync..=sync, ..DiskDelays::default() });
+        expect_advice_under_load(bed, "log_behind", "network of node-3").await;
+
+        bed.disk("node-3").set_delays(DiskDelays::default());
+        expect_health(&bed.service).await;
+    });
+}
+
 /// Cuts the last of seven nodes off from others, and repairs its network as the finding says.
 async fn cut_off(bed: &Testbed, others: &[&str], kind: &str) {
     let client = bed.service.at(6);

@@ -86,8 +86,15 @@ async fn roll(bed: &Testbed, nodes: usize, probe: &str, empties: bool) -> anyhow
             await_probe(bed, node, probe).await?;
 
             if probe == REJOINED {
-                let health = bed.service.at(node).send("GET /v1/cluster/health").await.json();
-                ensure!(health["may_lose_for_data"] == 2, "node-{}: {health}", node + 1);
+                // A layout with too few logs for the majority would also survive one loss, so check that separately.
+                let client = bed.service.at(node);
+                let config = client.until(200, "GET /v1/config").await.json();
+                let is_majority = config["parameters"]["majority_commit"] == 1;
+                ensure!(!is_majority || config["layout"]["majority"] == true, "{config}");
+
+                let health = client.send("GET /v1/cluster/health").await.json();
+                let spare = if is_majority { 1 } else { 2 };
+                ensure!(health["may_lose_for_data"] == spare, "node-{}: {health}", node + 1);
             }
         }
         Ok(())
@@ -110,8 +117,12 @@ async fn roll(bed: &Testbed, nodes: usize, probe: &str, empties: bool) -> anyhow
 fn a_rollout_that_waits_for_rejoined_loses_nothing() {
     for seed in seeds(4) {
         let nodes = if seed % 4 == 0 { 5 } else { 3 };
-        let parameters =
-            Parameters { storage_lost_ms: 8_000, history_ms: 10_000, ..Parameters::default() };
+        let parameters = Parameters {
+            storage_lost_ms: 8_000,
+            history_ms: 10_000,
+            majority_commit: u32::from(seed % 4 != 2),
+            ..Parameters::default()
+        };
         let mut shape = Shape { nodes, parameters, ..Shape::default() };
         if seed % 2 == 0 {
             let shards = vec![("".into(), Tag(1)), ("m".into(), Tag(2))];
@@ -319,7 +330,7 @@ fn one_node_passes_alone_and_new_ones_pass_once_they_have_its_data() {
         await_nodes(bed, 3).await?;
 
         let health = bed.service.send("GET /v1/cluster/health").await.json();
-        ensure!(health["may_lose_for_data"] == 2, "{health}");
+        ensure!(health["may_lose_for_data"] == 1, "{health}");
         Ok(())
     });
     result.expect("the test's own checks");

@@ -138,6 +138,33 @@ const SITUATIONS: &[Situation] = &[
         "run `plinth members remove coordinator-1@node-3`",
     ),
     (
+        "lagging log",
+        |seen| {
+            degrade(seen, "log-1@node-2 lacks recent commits: it makes no progress");
+            seen.surveyed.push(format!("log-1@node-2{LACKS_COMMITS}{BEHIND}"));
+        },
+        "degraded",
+        &["warning log_behind node-2"],
+        "it makes no progress; commits continue on the other logs",
+    ),
+    (
+        "log of a node that is down",
+        |seen| {
+            lose(seen, &[3]);
+            degrade(seen, "log-1@node-3 lacks recent commits: its process has ended");
+        },
+        "degraded",
+        &["warning node_down node-3"],
+        "node-3 is down",
+    ),
+    (
+        "too few logs",
+        |seen| degrade(seen, "commits are on only 2 of 3 logs, for lack of nodes"),
+        "degraded",
+        &["warning under_replicated"],
+        "on only 2 of 3 logs",
+    ),
+    (
         "spare node down",
         |seen| (census(seen).nodes, census(seen).down) = (nodes(&[1, 2, 3, 4]), nodes(&[4])),
         "ready",

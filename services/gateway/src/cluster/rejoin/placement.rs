@@ -4,6 +4,8 @@
 //! a cluster that restarts without one would stay out of service. The rules for spreading must be no stricter than those of
 //! the director's distributor, or the wait would never end; every seed of the simulation checks that.
 
+use std::collections::BTreeSet;
+
 use plinth_api::foreman::NodeReport;
 use plinth_system_config::{Feature, Parameters, Supply};
 use plinth_types::{NodeId, ServiceKind, ServiceRef, StoreId};
@@ -42,6 +44,28 @@ impl<'a> Placement<'a> {
         Ok(())
     }
 
+    /// Returns the first of the node's logs that lacks commits. It catches up, or the director replaces it in a new epoch.
+    pub(super) fn check_own_logs(&self) -> Result<(), String> {
+        // The director puts no log back on a drained node, and may have no other place for it.
+        let is_in_use = self.copies.recorded().config.node_state(self.node).is_in_use();
+        let mut lagging = self.copies.lagging_logs().iter();
+        match lagging.find(|(log, _)| is_in_use && log.node == *self.node) {
+            Some((log, reason)) => Err(format!("waiting for {log} to catch up: {reason}")),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns true if the logs are on too few nodes for the majority, and the director can add one here.
+    pub(super) fn lacks_log(&self) -> bool {
+        let config = &self.copies.recorded().config;
+        let nodes: BTreeSet<&NodeId> =
+            config.layout.logs.iter().map(|it| &it.service.node).collect();
+        config.parameters.majority_commit != 0
+            && nodes.len() < config.parameters.log_copies() as usize
+            && !nodes.contains(self.node)
+            && self.can_receive(ServiceKind::Log)
+    }
+
     /// Returns a log that should move to this node.
     pub(super) fn crowded_log(&self) -> Option<&'a ServiceRef> {
         let logs = self.copies.recorded().config.layout.logs.iter().map(|it| &it.service);
@@ -49,12 +73,16 @@ impl<'a> Placement<'a> {
         crowded.filter(|_| self.can_receive(ServiceKind::Log))
     }
 
-    /// Returns true if every tag keeps a log when any one zone is lost.
+    /// Returns true if every tag keeps enough logs when any one zone is lost, or any one node of a cluster with one zone.
+    ///
+    /// Two places are enough, because a layout commits on a majority only if that survives the loss of either.
     pub(super) fn logs_survive_a_loss(&self) -> bool {
         let recorded = self.copies.recorded();
+        let is_one_zone = self.reports.windows(2).all(|pair| pair[0].zone == pair[1].zone);
         recorded.current_teams().all(|team| {
-            let logs = recorded.config.layout.logs_of(team.tag).map(|it| &it.service);
-            self.copies.zones(self.reports, logs).len() > 1
+            let logs = || recorded.config.layout.logs_of(team.tag).map(|it| &it.service);
+            let nodes: BTreeSet<&NodeId> = logs().map(|it| &it.node).collect();
+            self.copies.zones(self.reports, logs()).len() > 1 || (is_one_zone && nodes.len() > 1)
         })
     }
 
