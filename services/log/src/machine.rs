@@ -154,7 +154,7 @@ impl Machine {
             .into_iter()
             .map(|entry| (entry.version, Held::new(Arc::new(entry))))
             .collect();
-        let end = entries.keys().next_back().copied().unwrap_or_default().max(end);
+        let end = entries.keys().next_back().copied().unwrap_or(found.spilled).max(end);
         let heard = entries.values().map(|held| held.entry.known_committed).max();
         let mut machine = Machine {
             store,

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use plinth_api::log::PopRequest;
+use plinth_api::log::{Assignment, PopRequest};
 use plinth_log::Limits;
 use plinth_log::machine::Machine;
 use plinth_log::records::{self, ENTRIES, META, OnDisk, ReadError};
@@ -188,6 +188,24 @@ async fn with_three_entries(disk: &SimulatedDisk) -> Vec<Version> {
 
 fn new_disk() -> SimulatedDisk {
     SimulatedDisk::new("node-1", Arc::new(Seeded(AtomicU64::new(7))), DiskDelays::none(), None)
+}
+
+/// A lagging log can know that its last entry is committed, and may then leave even that one on disk when it starts.
+#[tokio::test]
+async fn a_lagging_log_finds_its_end_among_the_spilled_entries() {
+    let disk = new_disk();
+    let (store, mut machine) = open(&disk).await;
+    let lagging = Assignment { majority: true, ..assignment(1, Version::ZERO) };
+    let first = lagging.generation.first_version;
+    machine.take_up(&lagging, Vec::new()).unwrap();
+
+    // The later entry arrives first, so the stored state has its known committed version and an older end.
+    machine.push(entry(1, first.plus(10), first.plus(20), first.plus(10), &[USER])).unwrap();
+    machine.push(entry(1, Version::ZERO, first, Version::ZERO, &[USER])).unwrap();
+    write(&store, &mut machine, true).await;
+
+    let restarted = Machine::new(STORE, limits(), records::read(&*store, 0).unwrap());
+    assert_eq!((restarted.spilled(), restarted.end()), (first, first));
 }
 
 /// Failure 22: a record that can't be read is damage, wherever it stands, and not an end.
