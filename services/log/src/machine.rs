@@ -250,7 +250,12 @@ impl Machine {
 
     /// The rows of this mark, and all before, are durable.
     pub fn synced(&mut self, mark: Mark) {
-        if mark.urgent && mark.truncations == self.truncations {
+        // Joining an epoch may have rewritten entries since these rows, and the disk has only their old form.
+        if mark.truncations != self.truncations {
+            return;
+        }
+
+        if mark.urgent {
             self.durable = self.durable.max(mark.end);
         }
         debug_assert!(self.durable <= self.end, "more is durable than there is");

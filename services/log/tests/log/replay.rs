@@ -1,8 +1,8 @@
 //! Copies: a log that lacks data takes it from those that have it.
 
 use plinth_api::log::{Assignment, CopySource, TagExtent, TagMembers};
-use plinth_log::Refusal;
 use plinth_log::machine::Copied;
+use plinth_log::{Limits, Refusal};
 use plinth_types::{NodeId, Pid, Tag, Version};
 
 use crate::fixture::{Log, MEMBERS, USER, assignment, versions};
@@ -124,6 +124,30 @@ fn a_kept_log_takes_only_the_tag_that_it_lacks() {
         assert!(behind(&kept, third) > 0);
         kept.crash(0);
     }
+}
+
+/// Other logs catch up from a log as soon as it has joined, which is before its merged entries are on disk.
+#[test]
+fn merged_entries_stay_in_memory_until_they_are_written() {
+    let third = Tag(3);
+    let mut kept = Log::of_epoch_1_with(Limits { memory_bytes: 0, ..Limits::default() });
+    let mut other = holding(third);
+    let all: Vec<Version> = (0..3).map(|_| other.append(&[third])).collect();
+    for _ in &all {
+        kept.append(&[USER]);
+    }
+
+    // The lock's write is still in flight when the log merges.
+    let mut assignment = copying(2, all[2], &[third]);
+    assignment.tags.push(TagMembers { tag: third, members: MEMBERS.to_vec() });
+    kept.machine.assign(&assignment).unwrap();
+    let (rows, mark) = kept.machine.take_rows().unwrap();
+    kept.machine.take_back(&kept.disk).unwrap();
+    kept.machine.take_up(&assignment, vec![copy(&other, third, Version::ZERO)]).unwrap();
+    kept.disk.write(&rows);
+    kept.machine.synced(mark);
+
+    assert_eq!(versions(&kept.pull(third, 2, Version::ZERO).unwrap()), all);
 }
 
 /// A store that holds many deleted ranges, each of which covers those before it, takes a second to read
