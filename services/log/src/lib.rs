@@ -1,35 +1,70 @@
-//! The log: the ordered, fsynced record of committed batches.
+//! The log: the ordered, fsynced record of an epoch's batches, which it keeps until the storages have them on disk.
 //!
-//! Every log of an epoch gets every batch, in the order of the chain `prev` → `version`; what comes
-//! early waits. A push is answered once its entry, and with it all before, is fsynced; pushes that
-//! arrive during one write share the next. Storages pull their tags by long poll and see only what
-//! is durable. When every recorded member of a tag's team has popped a version, the tag's data up
-//! to there is dropped, even if older data of other tags is still needed.
+//! A batch commits once a quorum of every tag's logs has synced it. The layout says whether that is a majority or all of them.
+//! The log itself decides neither what is committed nor what a recovery keeps. The examples use a majority of the logs A, B
+//! and C, in epoch 7.
 //!
-//! An epoch begins with a lock and an assignment. The lock is on disk before it is answered, and
-//! from then on, restarts included, nothing of an earlier epoch is accepted, nor anything of
-//! another director of the same one. The assignment truncates what is above the recovery version
-//! RV, fetches what the log lacks from those that have it, and opens the log to the epoch's pushes:
-//! the first leads from RV to the generation's first version. A restarted log stays closed until
-//! the next epoch takes it up.
+//! # A commit
+//!
+//! | step | module |
+//! |---|---|
+//! | A proxy pushes the batch with version 20, which names 10 as its predecessor. A ends at 10 and appends it. A batch that arrives early waits in memory. | `machine::pushes` |
+//! | The storages that wait in a pull get their tag's mutations. If commits wait for all logs, this comes after the sync. | `machine::pulls`, `driver::pulls` |
+//! | A syncs the entry and responds. Pushes that arrive during one write share the next. | `driver`, `records` |
+//! | B has responded too, so the batch is committed. The next push carries 20 as the known committed version. The storages may now flush the batch, and the log may *spill* it from memory. | `state::positions`, `state::entries` |
+//! | Each storage *pops* version 20 after its flush. Once all members of the tag's team have, the log drops the tag's data, even if older data of other tags is still needed. | `machine::pops`, `machine::compaction` |
+//!
+//! # A gap
+//!
+//! C is cut off at version 20, while A and B commit 30 to 90.
+//!
+//! | step | module |
+//! |---|---|
+//! | The proxy has kept only its newest batch for C, and pushes 90 when C is back. That entry waits for 80. A storage's pop above 20 would also reveal the gap. | `machine::pushes`, `state::waiting` |
+//! | The gap may be only a reordering, so C waits a moment. Then it sends storages to other logs, and asks one source for each tag for the entries above 20. | `driver::catch_up`, `state::catch_up` |
+//! | A has dropped everything up to 50. It returns a page with that popped version, and with the later entries from its memory or disk. | `machine::catch_up` |
+//! | C skips to 50, and writes the page and its new end atomically. It asks for the next page only after that write, which bounds its memory. | the same |
+//! | Once C has reached 90, by a page or by the waiting entry, it responds to the push. | `driver` |
+//!
+//! # A recovery
+//!
+//! The proxy dies while A ends at 110, B at 100 and C at 90. The director of epoch 8 locks B and C first, and so chooses the
+//! recovery version (RV) 100. It then assigns all three, and a new log D.
+//!
+//! | step | module |
+//! |---|---|
+//! | Each log syncs the lock, and only then reports its end. It has discarded its waiting entries, and refuses epoch 7's pushes and pages. | `state::generations` |
+//! | A truncates 110. C keeps its data, and joins although it ends below RV. D was not in the previous layout, and so starts empty. | `machine::take_up` |
+//! | C and D catch up as across a gap. The director has named B as a *survivor*, which serves pages up to RV even if it never joins. | `machine::catch_up` |
+//! | A log that gains a tag, or is new in a layout that waits for all logs, instead copies its data before it joins. | `copy`, `driver::assignment` |
+//! | Once a quorum of every tag has reached RV, the director records the layout and has the logs keep it. Storages that it does not name stop counting. | `machine::members` |
+//! | The first push leads from RV to the generation's first version. Once that is committed, the logs drop the tags that only the previous layout gave them. | `machine::pushes`, `machine::pops` |
+//!
+//! A restarted log stays closed until it joins the next epoch. A log with a damaged directory joins none, but still returns its
+//! kept configuration if that is readable.
+//!
+//! # Layers
+//!
+//! | modules | own |
+//! |---|---|
+//! | `http`, `startup` | the endpoints, and the opening of the directory |
+//! | `driver`, `copy`, `probe` | all I/O: the write in flight, the waiting requests, and the calls to other logs |
+//! | [`machine`] | the decisions: `Machine` connects the types below, for one kind of request in each submodule |
+//! | `state` | `Positions`: six versions and their order; `Generations`: the lock and the joined epochs; `Tags`: members and pops; `Entries`: memory and spilled sizes; `WaitingEntries`; `CatchUp`: the sources; `KeptConfig`; `RowQueue`: the next write |
+//! | [`records`], `entry_format`, `backlog`, `spilled` | the stored rows, and the sizes of the stored data |
 //!
 //! # Invariants
 //!
-//! - A lock's epoch is durable before it is answered; lower epochs, and equal ones of another
-//!   director, are refused ever after.
-//! - A locked log accepts nothing of an earlier epoch. What it acknowledges after a lock is within
-//!   the end that the lock's answer named.
-//! - Acknowledged means fsynced. Pullers see nothing that is not.
-//! - An entry follows the entry before it: no gaps, no two entries with one version. No answer ends
-//!   strictly between RV and the first version.
-//! - Data is dropped only up to what every recorded member has popped, newcomers that are given a
-//!   copy included; a member counts until a recorded layout no longer names it. Of tags that the
-//!   assignment no longer names only once a commit shows that the new layout was recorded.
+//! The numbers are those of `ARCHITECTURE.md`.
 //!
-//! # What it refuses to do
-//!
-//! It does not decide what is committed, nor what the recovery version is. It does not serve a
-//! damaged directory: it then says so and still answers the configuration that it keeps.
+//! - A lock is durable before the log responds. Lower epochs, and other directors of the same one, are refused ever after (2).
+//! - A locked log accepts nothing from earlier epochs, whether pushed or copied. Any push that it still acknowledges is within
+//!   the end that it reports to the lock (3).
+//! - A log acknowledges a version only after it has synced that one and all earlier ones, less what was popped (4).
+//! - No response ends strictly between RV and the generation's first version (7).
+//! - A tag's committed data is dropped only when every member and joining storage has it on disk, or a recorded layout has
+//!   taken the tag from this log (9).
+//! - A log that has joined an epoch holds a prefix of that epoch's history, less what was popped (17).
 
 mod backlog;
 mod config;
@@ -43,6 +78,7 @@ pub mod records;
 mod refusal;
 mod spilled;
 mod startup;
+mod state;
 
 use std::sync::Arc;
 

@@ -15,10 +15,11 @@
 
 use std::sync::Arc;
 
-use plinth_api::log::{Entry, Generation, TagMutations};
-use plinth_types::{Tag, Version};
+use plinth_api::log::{Entry, Generation};
+use plinth_types::Version;
 
-use super::{Machine, Spilled, entry_bytes, message_bytes};
+use super::{Machine, Spilled};
+use crate::backlog::message_bytes;
 use crate::records::Row;
 use crate::refusal::Refusal;
 
@@ -45,10 +46,9 @@ impl Machine {
     /// twice as much as it frees. Returns false if nothing was pushed or popped since the last call.
     pub fn check_garbage(&mut self) -> bool {
         let has_changed = std::mem::take(&mut self.may_have_garbage);
-        let stored = self.bytes + self.spilled_sizes.total();
+        let stored = self.entries.stored_bytes();
         let excess = stored.saturating_sub(self.limits.memory_bytes / SLACK_DIVISOR);
-        let needed = |tag: &Tag| self.sizes.stored_bytes(*tag);
-        has_changed && excess > 0 && excess > 2 * self.tags.keys().map(needed).sum::<u64>()
+        has_changed && excess > 0 && excess > 2 * self.tags.needed_bytes()
     }
 
     /// Begins a compaction of everything that is committed now, if the log is in a state to run one.
@@ -56,9 +56,8 @@ impl Machine {
     pub fn begin_compaction(&self) -> Option<Compaction> {
         // Once an entry of this generation is durable, so is everything that `take_up` has rewritten. Before that, a
         // read from disk could return an entry without the tags that a copy has added.
-        let generation = self.generation().filter(|it| self.durable >= it.first_version)?;
-        let through = self.known_committed.min(self.durable);
-        self.open.then_some(Compaction { generation, after: Version::ZERO, through })
+        let generation = self.generations.open().filter(|it| self.durable() >= it.first_version)?;
+        Some(Compaction { generation, after: Version::ZERO, through: self.positions.settled() })
     }
 
     /// Runs one step of a compaction, and returns where to continue unless it has ended. A step stops early at entries
@@ -71,38 +70,38 @@ impl Machine {
         mut compaction: Compaction,
         disk: &dyn Spilled,
     ) -> Result<Option<Compaction>, Refusal> {
-        if !self.open || self.generation() != Some(compaction.generation) {
+        if self.generations.open() != Some(compaction.generation) {
             return Ok(None);
         }
-        compaction.after = compaction.after.max(self.dropped);
+        compaction.after = compaction.after.max(self.positions.dropped());
         let entries = self.next_to_compact(&mut compaction, disk)?;
 
-        let queued = self.sequence;
+        let queued = self.sequence();
         // The adjacent entries `(after, through]` that are deleted by one row.
         let mut run: Option<(Version, Version)> = None;
         let mut runs = Vec::new();
         for entry in entries {
             let version = entry.version;
-            let needed = self.needed_messages(&entry).count();
+            let needed = self.tags.needed_messages(&entry).count();
             if needed == 0 {
-                self.forget_entry(version);
+                self.entries.remove(version);
                 run = Some((run.map_or(version.minus(1), |(after, _)| after), version));
                 continue;
             }
             runs.extend(run.take());
             if needed < entry.messages.len() {
-                let messages = self.needed_messages(&entry).cloned().collect();
+                let messages = self.tags.needed_messages(&entry).cloned().collect();
                 let traceparent = entry.traceparent.clone();
                 self.rewrite_entry(Entry { messages, traceparent, ..*entry });
             }
         }
         for (after, through) in runs.into_iter().chain(run) {
-            self.queue_lazily(Row::DropThrough { after, through });
+            self.rows.push_lazily(Row::DropThrough { after, through });
         }
-        if self.sequence > queued {
+        if self.sequence() > queued {
             // A deleted entry may have been the only record of the log's end, or of the known committed version.
-            self.queue_lazily(Row::State(self.state()));
-            self.compacted = self.compacted.max(compaction.after);
+            self.rows.push_lazily(self.state_row());
+            self.positions.advance_compacted(compaction.after);
         }
         Ok((compaction.after < compaction.through).then_some(compaction))
     }
@@ -116,20 +115,19 @@ impl Machine {
         let Compaction { after, through, .. } = compaction;
         let (mut entries, mut rewritten) = (Vec::new(), 0);
         while *after < *through && entries.len() < STEP_ENTRIES && rewritten < STEP_BYTES {
-            let (next, end) = if *after < self.spilled {
-                let end = self.spilled.min(*through);
+            let (next, end) = if *after < self.spilled() {
+                let end = self.spilled().min(*through);
                 if !disk.has(*after, end) {
                     break;
                 }
                 (disk.next(*after, end)?.map(Arc::new), end)
             } else {
-                let held = self.entries.range(after.plus(1)..=*through).next();
-                (held.map(|(_, held)| Arc::clone(&held.entry)), *through)
+                (self.entries.between(*after, *through).next().cloned(), *through)
             };
             *after = next.as_ref().map_or(end, |entry| entry.version);
             if let Some(entry) = next {
-                if self.needed_messages(&entry).count() < entry.messages.len() {
-                    rewritten += self.needed_messages(&entry).map(message_bytes).sum::<u64>();
+                if self.tags.needed_messages(&entry).count() < entry.messages.len() {
+                    rewritten += self.tags.needed_messages(&entry).map(message_bytes).sum::<u64>();
                 }
                 entries.push(entry);
             }
@@ -137,31 +135,10 @@ impl Machine {
         Ok(entries)
     }
 
-    /// Returns the messages of an entry that some member has not popped.
-    pub(super) fn needed_messages<'a>(
-        &'a self,
-        entry: &'a Entry,
-    ) -> impl Iterator<Item = &'a TagMutations> {
-        entry.messages.iter().filter(|message| {
-            self.tags.get(&message.tag).is_some_and(|record| record.popped < entry.version)
-        })
-    }
-
-    fn forget_entry(&mut self, version: Version) {
-        self.bytes -= self.entries.remove(&version).map_or(0, |held| held.bytes);
-        self.spilled_sizes.remove(version);
-    }
-
     fn rewrite_entry(&mut self, entry: Entry) {
-        debug_assert!(entry.version <= self.known_committed, "rewrote an uncommitted entry");
-        let (bytes, entry) = (entry_bytes(&entry), Arc::new(entry));
-        match self.entries.get_mut(&entry.version) {
-            Some(held) => {
-                self.bytes -= held.bytes - bytes;
-                (held.entry, held.bytes) = (Arc::clone(&entry), bytes);
-            }
-            None => self.spilled_sizes.insert(entry.version, bytes),
-        }
-        self.queue_lazily(Row::Entry(entry));
+        debug_assert!(entry.version <= self.known_committed(), "rewrote an uncommitted entry");
+        let entry = Arc::new(entry);
+        self.entries.replace(&entry);
+        self.rows.push_lazily(Row::Entry(entry));
     }
 }

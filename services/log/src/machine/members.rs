@@ -10,94 +10,62 @@
 
 use std::collections::BTreeSet;
 
-use plinth_api::log::{MemberBacklog, PopRequest};
+use plinth_api::log::PopRequest;
 use plinth_system_config::StorageTeam;
-use plinth_types::{StoreId, Tag, Version};
+use plinth_types::{StoreId, Tag};
 
 use super::Machine;
-use crate::records::{Row, TagRecord};
 
 impl Machine {
-    /// Takes the members from the configuration that is kept, if it belongs to the epoch served.
-    /// Durable with what is queued now.
+    /// Takes the members from the kept configuration, if that belongs to the open epoch. They are durable with the rows that
+    /// are queued now.
     pub fn take_members(&mut self) {
-        let epoch = self.generation().map(|generation| generation.epoch);
-        let Some(kept) = &self.config else { return };
-        if !self.open || Some(kept.config.layout.epoch) != epoch {
+        let Some(kept) = self.config.recorded() else { return };
+        let layout = &kept.config.layout;
+        if self.confirm(layout.epoch).is_err() {
             return;
         }
-        // A retired tag leaves the layout once no storage needs it.
-        let teams: BTreeSet<Tag> =
-            kept.config.layout.storage_teams.iter().map(|it| it.tag).collect();
 
-        // The layout is recorded, so no recovery needs the tags of earlier ones, and their sources may be gone.
+        // A retired tag leaves the layout once no storage needs it. No recovery needs the tags of earlier layouts either, and
+        // a log that still lacks some of their data may find no source for it.
+        let teams: BTreeSet<Tag> = layout.storage_teams.iter().map(|it| it.tag).collect();
         let is_catching_up = self.lacks_recovered();
-        let is_obsolete = |tag: &Tag, record: &mut TagRecord| {
-            if record.assigned { !teams.contains(tag) } else { is_catching_up }
-        };
-        let mut is_dropped = false;
-        for (tag, _) in self.tags.extract_if(.., is_obsolete) {
-            self.sizes.forget(tag);
-            is_dropped = true;
-        }
-        for team in &kept.config.layout.storage_teams {
-            let Some(record) = self.tags.get_mut(&team.tag).filter(|record| record.assigned) else {
-                continue;
-            };
+        let mut has_released =
+            self.tags.retain(
+                |tag, record| {
+                    if record.assigned { teams.contains(&tag) } else { !is_catching_up }
+                },
+            );
+
+        for team in &layout.storage_teams {
             let stores: Vec<StoreId> =
                 StorageTeam::everybody(team).map(|(store, _)| store).collect();
-            let popped = |store: &StoreId| record.members.get(store).copied();
-            let members =
-                stores.iter().map(|store| (*store, popped(store).unwrap_or(record.popped)));
-            record.members = members.collect();
-            let least = record.members.values().copied().min().unwrap_or(record.popped);
-            if least > record.popped {
-                record.popped = least;
-                self.sizes.drop_through(team.tag, least);
-                is_dropped = true;
-            }
+            has_released |= self.tags.set_members(team.tag, &stores);
         }
-        if is_dropped {
+
+        if has_released {
             self.drop_what_is_popped();
         }
-        self.queue(Row::State(self.state()));
+        self.rewrite_state();
     }
 
-    /// What a careless log would do: as soon as somebody joins, it forgets who is to be replaced, and
-    /// keeps nothing for newcomers. For a test that shows that this is found out.
+    /// A deliberate fault: the log keeps nothing for a joining storage, nor for the member that it replaces.
     pub(crate) fn forget_newcomers(&mut self) {
-        let Some(kept) = &self.config else { return };
-        let mut popped = Vec::new();
-        for StorageTeam { tag, joining, .. } in &kept.config.layout.storage_teams {
-            let Some(record) = self.tags.get_mut(tag) else { continue };
-            let is_gone = |store: &StoreId| {
-                joining.iter().any(|one| one.store == *store || one.replaces == Some(*store))
-            };
-            record.members.retain(|store, _| !is_gone(store));
-            popped.extend(record.members.iter().map(|(store, version)| (*tag, *store, *version)));
-        }
+        let Some(kept) = self.config.recorded() else { return };
         let epoch = self.locked();
-        for (tag, store, version) in popped {
-            // A log that is not open takes no pops, and the next ones do the same.
-            let _ = self.pop(&PopRequest { epoch, tag, store, version });
+
+        let mut pops = Vec::new();
+        for StorageTeam { tag, joining, .. } in &kept.config.layout.storage_teams {
+            self.tags.remove_members(*tag, |store| {
+                joining.iter().any(|one| one.store == store || one.replaces == Some(store))
+            });
+            let Ok(record) = self.tags.get(*tag) else { continue };
+            for (&store, &version) in &record.members {
+                pops.push(PopRequest { epoch, tag: *tag, store, version });
+            }
         }
-    }
 
-    /// Up to where a tag has been dropped; 0 where it is not held.
-    #[must_use]
-    pub fn popped(&self, tag: Tag) -> Version {
-        self.tags.get(&tag).map_or(Version::ZERO, |record| record.popped)
-    }
-
-    /// How far each member is behind.
-    pub(super) fn backlogs(&self) -> Vec<MemberBacklog> {
-        let tags = self.tags.iter().filter(|(_, record)| record.assigned);
-        let backlogs = tags.flat_map(|(&tag, record)| {
-            record.members.iter().map(move |(&store, &popped)| {
-                let bytes = self.sizes.above(tag, popped);
-                MemberBacklog { tag, store, popped, bytes }
-            })
-        });
-        backlogs.collect()
+        // A closed log refuses these pops, and later ones then have the same effect.
+        self.pop_all(&pops);
     }
 }

@@ -1,7 +1,7 @@
 //! What members have popped, and is dropped once nobody needs it.
 
 use plinth_api::log::PopRequest;
-use plinth_types::Version;
+use plinth_types::{Tag, Version};
 
 use super::Machine;
 use crate::records::Row;
@@ -31,78 +31,73 @@ impl Machine {
 
     /// Returns true if the version that all members have popped has advanced.
     fn note_pop(&mut self, request: &PopRequest) -> Result<bool, Refusal> {
-        self.serves(request.epoch)?;
-        if self.catch_up.may_lag {
-            self.catch_up.note_commit(request.version);
-        } else if request.version > self.durable {
-            return Err(Refusal::PopAhead { version: request.version, durable: self.durable });
+        self.confirm(request.epoch)?;
+        if self.catch_up.may_lag() {
+            self.catch_up.note_pop(request.version);
+        } else if request.version > self.durable() {
+            return Err(Refusal::PopAhead { version: request.version, durable: self.durable() });
         }
-
-        let record = self.tags.get_mut(&request.tag).ok_or(Refusal::UnknownTag(request.tag))?;
-        // A store that is not a recorded member has no say in what may be dropped.
-        let Some(popped) = record.members.get_mut(&request.store) else {
-            return Ok(false);
-        };
-        *popped = (*popped).max(request.version);
-        let least = record.members.values().copied().min().unwrap_or(record.popped);
-        if least <= record.popped {
-            return Ok(false);
-        }
-        record.popped = least;
-        self.sizes.drop_through(request.tag, least);
-        Ok(true)
+        self.tags.pop(request)
     }
 
+    /// Returns the version up to which a tag has been dropped, or 0 if the log does not hold it.
+    #[must_use]
+    pub fn popped(&self, tag: Tag) -> Version {
+        self.tags.get(tag).map_or(Version::ZERO, |record| record.popped)
+    }
+
+    /// Returns true if the newest generation is known to have committed a batch, which shows that its layout is recorded.
+    pub(super) fn knows_commit_of_newest(&self) -> bool {
+        self.generation().is_some_and(|newest| self.known_committed() >= newest.first_version)
+    }
+
+    /// Deletes the oldest entries as far as nobody needs them. The write needs no sync, because pops are repeated.
     pub(super) fn drop_what_is_popped(&mut self) {
-        if let Some(newest) = self.generation()
-            && self.known_committed >= newest.first_version
-        {
-            // A commit of this generation is known: its layout is recorded, and no recovery will
-            // ask for what only earlier layouts name.
+        // No recovery will ask for the tags that only earlier layouts name.
+        if self.knows_commit_of_newest() {
             self.tags.retain(|_, record| record.assigned);
         }
         self.may_have_garbage = true;
-        let mut through = None;
-        if self.spilled > Version::ZERO {
-            // Which tags an entry on disk has is not known: it is needed until all have popped it.
-            let least = self.tags.values().map(|record| record.popped).min();
-            let least = least.unwrap_or(self.spilled).min(self.spilled);
-            through = (least > Version::ZERO).then_some(least);
-            self.spilled_sizes.drop_through(least);
-            if least >= self.spilled {
-                self.spilled = Version::ZERO;
-            }
+
+        let mut through = self.drop_spilled();
+        if self.spilled() == Version::ZERO {
+            through = self.drop_from_memory().or(through);
         }
-        while self.spilled == Version::ZERO
-            && let Some((&version, first)) = self.entries.first_key_value()
-        {
-            let needed = self.needed_messages(&first.entry).next().is_some();
-            if needed || version > self.known_committed || version > self.durable {
-                break;
-            }
-            through = Some(version);
-            self.bytes -= first.bytes;
-            self.entries.remove(&version);
-        }
+
         if let Some(through) = through {
-            self.forget_generations(through);
-            if through > self.dropped {
-                let after = std::mem::replace(&mut self.dropped, through);
-                self.queue_lazily(Row::DropThrough { after, through });
+            self.generations.forget_through(through);
+            let after = self.positions.dropped();
+            if through > after {
+                self.positions.advance_dropped(through);
+                self.rows.push_lazily(Row::DropThrough { after, through });
             }
         }
-        self.queue_lazily(Row::State(self.state()));
+        self.rows.push_lazily(self.state_row());
     }
 
-    /// A puller that knows none of the generations that began before the dropped data ended lacks
-    /// data anyhow.
-    fn forget_generations(&mut self, through: Version) {
-        let newest = self.generations.len().saturating_sub(1);
-        let over = self.generations[..newest]
-            .iter()
-            .take_while(|old| old.first_version <= through)
-            .count();
-        let keep_one = over.saturating_sub(1);
-        self.generations.drain(..keep_one);
+    /// Forgets spilled entries, and returns how far. Their tags are unknown, so every tag must have popped them.
+    fn drop_spilled(&mut self) -> Option<Version> {
+        let spilled = self.spilled();
+        let through = self.tags.least_popped().unwrap_or(spilled).min(spilled);
+        self.entries.remove_spilled(through);
+        if through == spilled {
+            self.positions.reset_spilled();
+        }
+        (through > Version::ZERO).then_some(through)
+    }
+
+    /// Forgets the entries in memory before the first that a member or a recovery may need. Returns the last one's version.
+    fn drop_from_memory(&mut self) -> Option<Version> {
+        let mut through = None;
+        while let Some(oldest) = self.entries.oldest() {
+            let version = oldest.version;
+            let is_needed = self.tags.needed_messages(oldest).next().is_some();
+            if is_needed || version > self.positions.settled() {
+                break;
+            }
+            self.entries.remove(version);
+            through = Some(version);
+        }
+        through
     }
 }

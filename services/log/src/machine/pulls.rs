@@ -5,7 +5,8 @@ use std::sync::Arc;
 use plinth_api::log::{Entry, PullAnswer, PullQuery, TagMutations};
 use plinth_types::{Tag, Version};
 
-use super::{ENTRY_OVERHEAD, Held, Machine, entry_bytes, message_bytes};
+use super::Machine;
+use crate::backlog::{ENTRY_OVERHEAD, entry_bytes, message_bytes};
 use crate::refusal::Refusal;
 use crate::spilled::Spilled;
 
@@ -62,7 +63,7 @@ impl Machine {
     /// may get it earlier, because they neither show nor flush a batch before they know that it is committed.
     #[must_use]
     pub fn readable(&self) -> Version {
-        if self.catch_up.may_lag { self.end } else { self.durable }
+        if self.catch_up.may_lag() { self.end() } else { self.durable() }
     }
 
     /// Answers a pull, or nothing as long as there is nothing new.
@@ -77,18 +78,18 @@ impl Machine {
         query: &PullQuery,
         spilled: &dyn Spilled,
     ) -> Result<Option<PullAnswer>, Refusal> {
-        let record = self.tags.get(&query.tag).ok_or(Refusal::UnknownTag(query.tag))?;
+        let record = self.tags.get(query.tag)?;
         if query.after < record.popped {
             return Err(Refusal::Dropped { tag: query.tag, popped: record.popped });
         }
         let mut generation = self.generation();
-        let unknown = self.generations.iter().filter(|generation| generation.epoch > query.epoch);
+        let unknown = self.generations.all().iter().filter(|it| it.epoch > query.epoch);
         let limit = unknown.map(|generation| generation.recovery_version).min();
         if let (Some(newest), Some(limit)) = (generation.as_mut(), limit) {
             newest.recovery_version = limit;
         }
         let ceiling = limit.map_or(self.readable(), |limit| limit.min(self.readable()));
-        let known_committed = self.known_committed.min(ceiling);
+        let known_committed = self.known_committed().min(ceiling);
         if limit.is_none() && query.after >= ceiling && known_committed <= query.known_committed {
             return Ok(None);
         }
@@ -118,16 +119,16 @@ impl Machine {
         }
         // What is before the tag's next entry is not looked at: a recovery waits for the system tag, which
         // may have nothing in all that storages have yet to make durable of users' data.
-        let next = self.sizes.next(query.tag, query.after).filter(|next| *next <= ceiling);
+        let next = self.tags.next_entry(query.tag, query.after).filter(|next| *next <= ceiling);
         let Some(next) = next else { return Ok((page.entries, ceiling)) };
         let before = next.minus(1);
-        if before < self.spilled {
+        if before < self.spilled() {
             page.most = page.most.min(READ_MOST);
             page.read_limit = READ_BYTES;
-            let through = self.spilled.min(ceiling);
+            let through = self.spilled().min(ceiling);
             let mut after = before;
             while !page.has_enough() {
-                let next = self.sizes.next(query.tag, after).filter(|next| *next <= through);
+                let next = self.tags.next_entry(query.tag, after).filter(|next| *next <= through);
                 let entry = match next {
                     Some(next) if !spilled.has(next.minus(1), through) => {
                         let end = if page.walked == 0 { query.after } else { after };
@@ -147,8 +148,8 @@ impl Machine {
             }
             return Ok((page.entries, after));
         }
-        for held in self.entries.range(next..=ceiling).map(|(_, held)| held) {
-            if let Err(end) = page.take(&held.entry) {
+        for entry in self.entries.between(before, ceiling) {
+            if let Err(end) = page.take(entry) {
                 return Ok((page.entries, end));
             }
         }
@@ -159,8 +160,11 @@ impl Machine {
     #[must_use]
     pub fn is_quiet(&self, query: &PullQuery) -> bool {
         self.generation().is_some_and(|generation| generation.epoch == query.epoch)
-            && self.tags.get(&query.tag).is_some_and(|record| record.popped <= query.after)
-            && self.sizes.next(query.tag, query.after).is_none_or(|next| next > self.readable())
+            && self.tags.get(query.tag).is_ok_and(|record| record.popped <= query.after)
+            && self
+                .tags
+                .next_entry(query.tag, query.after)
+                .is_none_or(|next| next > self.readable())
     }
 
     /// The answer to a pull that has waited in vain.
@@ -169,29 +173,8 @@ impl Machine {
         PullAnswer {
             entries: Vec::new(),
             end: query.after,
-            known_committed: self.known_committed.min(self.readable()),
+            known_committed: self.known_committed().min(self.readable()),
             generation: self.generation(),
-        }
-    }
-
-    /// The version up to which entries are on disk alone; 0 where none are.
-    #[must_use]
-    pub fn spilled(&self) -> Version {
-        self.spilled
-    }
-
-    /// Leaves the oldest entries to the disk alone, as long as memory holds too much. Only what no
-    /// recovery truncates.
-    pub(super) fn spill(&mut self) {
-        let sure = self.known_committed.min(self.durable);
-        while self.bytes > self.limits.memory_bytes
-            && let Some(first) = self.entries.first_entry()
-            && *first.key() <= sure
-        {
-            self.spilled = *first.key();
-            let bytes = first.remove().bytes;
-            self.bytes -= bytes;
-            self.spilled_sizes.insert(self.spilled, bytes);
         }
     }
 
@@ -200,14 +183,14 @@ impl Machine {
     /// # Errors
     /// It can't be read.
     pub fn take_back(&mut self, spilled: &dyn Spilled) -> Result<(), Refusal> {
-        let mut after = Version::ZERO;
-        while let Some(entry) = spilled.next(after, self.spilled)? {
+        let (mut after, through) = (Version::ZERO, self.spilled());
+        while let Some(entry) = spilled.next(after, through)? {
             after = entry.version;
-            let held = Held::new(Arc::new(entry));
-            self.bytes += held.bytes;
-            self.entries.insert(after, held);
+            self.entries.insert(Arc::new(entry));
         }
-        (self.spilled, self.spilled_sizes) = Default::default();
+
+        self.entries.remove_spilled(through);
+        self.positions.reset_spilled();
         Ok(())
     }
 }

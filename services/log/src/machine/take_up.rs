@@ -3,12 +3,25 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use plinth_api::log::{Assignment, Entry, Generation};
+use plinth_api::log::{Assignment, Entry, Generation, LockRequest};
 use plinth_types::{Tag, Version};
 
-use super::{AssignStep, CatchUp, Machine, Sizes, entry_bytes};
-use crate::records::{Row, TagRecord};
+use super::Machine;
+use crate::records::Row;
 use crate::refusal::Refusal;
+use crate::state::catch_up::CatchUp;
+use crate::state::entries::Entries;
+use crate::state::positions::Positions;
+use crate::state::tags::Tags;
+
+/// The step that an assignment still needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AssignStep {
+    /// The log has joined the epoch already.
+    Done,
+    /// The copies that the assignment names, if any, and then [`Machine::take_up`].
+    Copy,
+}
 
 /// A tag's data as another log had it.
 #[derive(Clone, Debug)]
@@ -49,15 +62,56 @@ pub fn merge_by_version(entries: impl IntoIterator<Item = Entry>) -> Vec<Entry> 
     merged.into_values().collect()
 }
 
+/// Returns true if the assignment names a source for each of its tags that has data.
+pub(crate) fn copies_everything(assignment: &Assignment) -> bool {
+    let copied: BTreeSet<Tag> =
+        assignment.copy.iter().flat_map(|source| source.tags.iter().copied()).collect();
+    assignment
+        .tags
+        .iter()
+        .all(|it| copied.contains(&it.tag) || assignment.new_tags.contains(&it.tag))
+}
+
 impl Machine {
+    /// Begins to join an epoch, which locks the log unless it has done so before.
+    ///
+    /// # Errors
+    /// The epoch is over or another director's, or the log lacks data and has no source for it.
+    pub fn assign(&mut self, assignment: &Assignment) -> Result<AssignStep, Refusal> {
+        let (epoch, generation) = (assignment.epoch, assignment.generation);
+        let recovery_version = generation.recovery_version;
+        if generation.epoch != epoch || generation.first_version <= recovery_version {
+            return Err(Refusal::Misfit {
+                prev: recovery_version,
+                version: generation.first_version,
+                reason: "a generation belongs to its assignment's epoch and begins above its recovery version",
+            });
+        }
+
+        self.lock(&LockRequest { epoch, director: assignment.director })?;
+        match self.generations.open() {
+            Some(open) if open == generation => return Ok(AssignStep::Done),
+            Some(_) => return Err(Refusal::OtherGeneration { epoch }),
+            None => {}
+        }
+
+        let has_sources = copies_everything(assignment)
+            || assignment.keeps.is_some()
+            || !assignment.given_up.is_empty();
+        if self.end() < recovery_version && !has_sources {
+            return Err(Refusal::Behind { end: self.end(), recovery_version });
+        }
+        Ok(AssignStep::Copy)
+    }
+
     /// What the log has now.
     #[must_use]
     pub fn holdings(&self) -> Holdings {
-        let assigned = self.tags.iter().filter(|(_, record)| record.assigned);
+        let assigned = self.tags.records().iter().filter(|(_, record)| record.assigned);
         Holdings {
             generation: self.generation(),
             tags: assigned.map(|(tag, _)| *tag).collect(),
-            end: self.end,
+            end: self.end(),
         }
     }
 
@@ -78,16 +132,18 @@ impl Machine {
         if self.assign(assignment)? == AssignStep::Done {
             return Ok(());
         }
+
         if is_first {
             self.start_empty();
-            self.queue(Row::State(self.state()));
+            self.rewrite_state();
         }
         for entry in entries {
-            assert!(entry.version > self.end, "pages come in order");
-            (self.end, self.spilled) = (entry.version, entry.version);
-            self.spilled_sizes.insert(entry.version, entry_bytes(&entry));
-            self.sizes.add(&entry);
-            self.queue(Row::Entry(Arc::new(entry)));
+            assert!(entry.version > self.end(), "pages come in order");
+            self.positions.advance_end(entry.version);
+            self.positions.advance_spilled(entry.version);
+            self.entries.insert_spilled(&entry);
+            self.tags.count(&entry);
+            self.rows.push(Row::Entry(Arc::new(entry)));
         }
         Ok(())
     }
@@ -100,17 +156,17 @@ impl Machine {
 
     /// Whether its entries come from an epoch whose end it missed, or from a copy that was interrupted.
     fn is_obsolete(&self, assignment: &Assignment) -> bool {
-        self.end < assignment.generation.recovery_version
+        self.end() < assignment.generation.recovery_version
             || !assignment.given_up.is_empty()
-            || (self.generations.is_empty() && self.end > Version::ZERO)
+            || (self.generation().is_none() && self.end() > Version::ZERO)
     }
 
     /// Discards the whole history.
     fn start_empty(&mut self) {
         self.clear();
         self.generations.clear();
-        (self.end, self.durable, self.known_committed) = Default::default();
-        self.truncations += 1;
+        self.positions = Positions::default();
+        self.rows.note_truncation();
     }
 
     /// Keeps only the part of some tags' history that survives the recovery. The log may then end below it.
@@ -120,20 +176,16 @@ impl Machine {
             self.start_empty();
         }
 
-        for (tag, _) in self.tags.extract_if(.., |tag, _| !tags.contains(tag)) {
-            self.sizes.forget(tag);
-        }
+        self.tags.retain(|tag, _| tags.contains(&tag));
         self.truncate(recovery_version);
-        self.end = self.end.min(recovery_version);
     }
 
+    /// Discards all entries and tags.
     fn clear(&mut self) {
-        self.entries.clear();
-        (self.spilled, self.spilled_sizes, self.dropped, self.compacted) = Default::default();
-        self.bytes = 0;
-        self.sizes = Sizes::default();
-        self.tags.clear();
-        self.queue(Row::DropAbove(Version::ZERO));
+        self.entries = Entries::default();
+        self.tags = Tags::default();
+        self.positions.reset_stored();
+        self.rows.push(Row::DropAbove(Version::ZERO));
     }
 
     /// Takes up an epoch, with the copies that it asked for. Durable with what is queued now.
@@ -145,41 +197,28 @@ impl Machine {
         if self.assign(assignment)? == AssignStep::Done {
             return Ok(());
         }
-        let generation = assignment.generation;
-        let recovery_version = generation.recovery_version;
+
+        let recovery_version = assignment.generation.recovery_version;
         if let Some(tags) = &assignment.keeps {
             self.keep_prefix(tags, recovery_version);
         } else if continues(&copied) {
             self.truncate(recovery_version);
             self.extend(copied, recovery_version);
-            self.end = recovery_version;
+            self.positions.advance_end(recovery_version);
         } else {
             if self.is_obsolete(assignment) {
                 self.clear();
             }
             self.truncate(recovery_version);
             self.merge(copied, recovery_version);
-            self.end = recovery_version;
+            self.positions.advance_end(recovery_version);
         }
 
-        self.known_committed = self.known_committed.min(recovery_version);
         for extent in &assignment.given_up {
-            self.tags.entry(extent.tag).or_default().popped = extent.popped;
+            self.tags.insert(extent.tag, extent.popped);
         }
-        for record in self.tags.values_mut() {
-            record.assigned = false;
-        }
-        for team in &assignment.tags {
-            let record = self.tags.entry(team.tag).or_default();
-            record.assigned = true;
-            // Those of before count on until the layout is recorded that names them no more.
-            for store in &team.members {
-                record.members.entry(*store).or_insert(record.popped);
-            }
-        }
-        self.generations.retain(|old| old.epoch < generation.epoch);
-        self.generations.push(generation);
-        (self.open, self.has_joined) = (true, true);
+        self.tags.assign(&assignment.tags);
+        self.generations.join(assignment.generation);
         self.catch_up = CatchUp::new(assignment);
         self.queue_end();
         Ok(())
@@ -188,40 +227,36 @@ impl Machine {
     /// Queues the state with a new end. A torn end is repaired once the log reaches the recovery version.
     pub(super) fn queue_end(&mut self) {
         if !self.lacks_recovered() && std::mem::take(&mut self.torn_end) {
-            self.queue(Row::Torn(false));
+            self.rows.push(Row::Torn(false));
         }
-        self.queue(Row::State(self.state()));
+        self.rewrite_state();
     }
 
+    /// Discards everything above the recovery version. No entries wait, because the lock has discarded those.
     fn truncate(&mut self, recovery_version: Version) {
-        let void = self.entries.split_off(&recovery_version.plus(1));
-        self.bytes -= void.values().map(|held| held.bytes).sum::<u64>();
-        self.sizes.drop_above(recovery_version);
-        // A recovery keeps what is committed, and nothing else was spilled.
-        debug_assert!(self.spilled <= recovery_version, "something spilled is truncated");
-        self.waiting.clear();
-        self.truncations += 1;
-        self.durable = self.durable.min(recovery_version);
-        if !void.is_empty() {
-            self.queue(Row::DropAbove(recovery_version));
+        self.positions.truncate(recovery_version);
+        self.tags.truncate(recovery_version);
+        self.rows.note_truncation();
+        if self.entries.truncate(recovery_version) {
+            self.rows.push(Row::DropAbove(recovery_version));
         }
     }
 
     /// Appends the rest of a history whose beginning the log has.
     fn extend(&mut self, copied: Vec<Copied>, recovery_version: Version) {
         // Other tags would have a gap from here on.
-        self.tags.retain(|tag, _| copied.iter().any(|copy| copy.tag == *tag));
+        self.tags.retain(|tag, _| copied.iter().any(|copy| copy.tag == tag));
         for copy in &copied {
-            assert_eq!(copy.after, self.end, "a copy continues where the log ends");
-            self.tags
-                .entry(copy.tag)
-                .or_insert(TagRecord { popped: copy.popped, ..TagRecord::default() });
-            self.known_committed = self.known_committed.max(copy.known_committed);
+            assert_eq!(copy.after, self.end(), "a copy continues where the log ends");
+            if self.tags.get(copy.tag).is_err() {
+                self.tags.insert(copy.tag, copy.popped);
+            }
+            self.positions.advance_known_committed(copy.known_committed.min(recovery_version));
         }
+
         let entries = copied.into_iter().flat_map(|copy| copy.entries);
         for entry in merge_by_version(entries.filter(|entry| entry.version <= recovery_version)) {
-            self.sizes.add(&entry);
-            self.hold(Arc::new(entry));
+            self.store_entry(entry);
         }
     }
 
@@ -230,28 +265,29 @@ impl Machine {
         if copied.is_empty() {
             return;
         }
-        // What others have kept for longer comes back.
-        self.dropped = Version::ZERO;
+
+        // The copies may bring back versions that this log has dropped.
+        self.positions.reset_dropped();
         let tags: BTreeSet<Tag> = copied.iter().map(|copy| copy.tag).collect();
         let mut changed: BTreeMap<Version, Entry> = BTreeMap::new();
-        for (version, held) in &self.entries {
-            if held.entry.messages.iter().any(|message| tags.contains(&message.tag)) {
-                let mut entry = (*held.entry).clone();
+        for own in self.entries.iter() {
+            if own.messages.iter().any(|message| tags.contains(&message.tag)) {
+                let mut entry = own.clone();
                 entry.messages.retain(|message| !tags.contains(&message.tag));
-                changed.insert(*version, entry);
+                changed.insert(entry.version, entry);
             }
         }
+
         for copy in copied {
-            self.tags.insert(copy.tag, TagRecord { popped: copy.popped, ..TagRecord::default() });
-            self.known_committed =
-                self.known_committed.max(copy.known_committed.min(recovery_version));
+            self.tags.insert(copy.tag, copy.popped);
+            self.positions.advance_known_committed(copy.known_committed.min(recovery_version));
             for entry in copy.entries {
                 if entry.version > recovery_version || entry.version <= copy.popped {
                     continue;
                 }
                 let mine = changed.entry(entry.version).or_insert_with(|| {
-                    match self.entries.get(&entry.version) {
-                        Some(held) => (*held.entry).clone(),
+                    match self.entries.get(entry.version) {
+                        Some(own) => own.clone(),
                         None => Entry { messages: Vec::new(), ..entry.clone() },
                     }
                 });
@@ -260,11 +296,14 @@ impl Machine {
                 mine.messages.sort_by_key(|message| message.tag);
             }
         }
-        for entry in changed.into_values() {
-            self.hold(Arc::new(entry));
+
+        for entry in changed.into_values().map(Arc::new) {
+            self.entries.insert(Arc::clone(&entry));
+            self.rows.push(Row::Entry(entry));
         }
-        // Entries have come in between others: they are counted anew, in their order.
-        self.sizes = Sizes::of(self.entries.values().map(|held| &*held.entry), &self.tags);
+
+        // Entries have come in between others, and sizes are counted in order.
+        self.tags.recount(self.entries.iter());
     }
 }
 
