@@ -3,11 +3,14 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
 
+mod catch_up;
 mod compaction;
 mod crashes;
 mod fences;
 mod fixture;
 mod members;
 mod model;
+mod prefixes;
+mod quorum;
 mod replay;
 mod service;

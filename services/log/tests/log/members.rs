@@ -9,7 +9,13 @@ use crate::fixture::{Log, MEMBERS, USER, assignment, director, recorded, version
 const NEWCOMER: StoreId = StoreId(0xc);
 
 /// The log keeps a configuration of an epoch with this team.
-fn keep(log: &mut Log, epoch: u64, number: u64, members: &[StoreId], joining: &[StoreId]) {
+pub(crate) fn keep(
+    log: &mut Log,
+    epoch: u64,
+    number: u64,
+    members: &[StoreId],
+    joining: &[StoreId],
+) {
     let mut recorded = recorded(epoch, number);
     recorded.config.format_level = FORMAT_LEVEL;
     let layout = &mut recorded.config.layout;

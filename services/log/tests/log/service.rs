@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_api::log::{
-    ASSIGN, Assignment, CONFIRM, ConfirmQuery, CopySource, KEEP, KEPT, KeepRequest, LOCK, POP,
-    PULL, PUSH, PopRequest, PullQuery, SHARED_POP, SHARED_PULL, STATUS, ShardPull, SharedPop,
-    SharedPull,
+    ASSIGN, Assignment, CONFIRM, CatchUpSource, ConfirmQuery, CopySource, KEEP, KEPT, KeepRequest,
+    LOCK, POP, PULL, PUSH, PopRequest, PullQuery, SHARED_POP, SHARED_PULL, STATUS, ShardPull,
+    SharedPop, SharedPull,
 };
 use plinth_api::{Endpoint, ErrorCode, Nothing, Target};
 use plinth_log::{Config, Limits};
@@ -253,6 +253,44 @@ async fn a_new_log_copies_over_http() {
             (old.ask(PULL, &query).await.unwrap(), new.ask(PULL, &query).await.unwrap());
         assert_eq!((had.entries, had.end), (has.entries, has.end));
     }
+}
+
+#[tokio::test]
+async fn a_log_fills_a_gap_by_itself_within_an_epoch_and_after_a_recovery() {
+    // The source reads the committed entries from its disk, in several pages.
+    let limits = Limits { memory_bytes: 0, pull_bytes: 300, ..Limits::default() };
+    let disks = [new_disk(), new_disk(), new_disk()];
+    let source = start_with(&disks[0], limits).await;
+    let (lagging, outsider) = (start(&disks[1]).await, start(&disks[2]).await);
+    let catching_up = |epoch, recovery_version, is_survivor| Assignment {
+        majority: true,
+        keeps: Some(Vec::new()),
+        sources: vec![CatchUpSource {
+            pid: source.pid.clone(),
+            tags: vec![Tag::SYSTEM, USER],
+            is_survivor,
+        }],
+        ..assignment(epoch, recovery_version)
+    };
+
+    source.recover(1, &Assignment { majority: true, ..assignment(1, Version::ZERO) }).await;
+    lagging.recover(1, &catching_up(1, Version::ZERO, false)).await;
+    let (mut all, mut end) = (Vec::new(), Version::ZERO);
+    for _ in 0..10 {
+        end = source.append(1, end, &[USER]).await;
+        all.push(end);
+    }
+
+    // The response to a push waits for everything before it.
+    lagging.append(1, end, &[]).await;
+    let pulled = lagging.ask(PULL, &pull_query(USER, 1, Version::ZERO)).await.unwrap();
+    assert_eq!(versions(&pulled), all);
+
+    source.ask(LOCK, &lock_request(2)).await.unwrap();
+    outsider.recover(2, &catching_up(2, end, true)).await;
+    outsider.append(2, end, &[]).await;
+    let pulled = outsider.ask(PULL, &pull_query(USER, 2, Version::ZERO)).await.unwrap();
+    assert_eq!(versions(&pulled), all);
 }
 
 #[tokio::test]
