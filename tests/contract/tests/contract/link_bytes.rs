@@ -126,6 +126,12 @@ fn add_logs(table: &mut Table) {
     );
     table.add(&log::SHARED_POP, &[json!({"pops": [pop]})], json!({"accepted": [true, false]}));
     table.add(&log::CONFIRM, &[json!({"epoch": 1})], json!({}));
+    let extent = json!({"tag": 8, "popped": "9", "bytes": 10});
+    table.add(
+        &log::CATCH_UP,
+        &[json!({"generation": generation, "tags": [2], "after": "3", "is_survivor": true})],
+        json!({"entries": [entry], "end": "6", "known_committed": "7", "tags": [extent]}),
+    );
 }
 
 fn add_storages(table: &mut Table) {

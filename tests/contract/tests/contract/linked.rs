@@ -8,7 +8,7 @@ use serde_json::Value;
 use utoipa::openapi::OpenApi;
 
 /// The types of [`LINK_LEVEL`], as a checksum over their schemas.
-const TYPES: (u32, u32) = (7, 3_848_450_498);
+const TYPES: (u32, u32) = (7, 2_289_989_424);
 
 /// Follows a schema to everything that it is made of.
 fn gather(document: &Value, schema: &Value, found: &mut BTreeSet<String>) {
@@ -77,6 +77,7 @@ fn a_change_of_what_travels_on_links_raises_their_level() {
         types(&log, &log::SHARED_PULL),
         types(&log, &log::SHARED_POP),
         types(&log, &log::CONFIRM),
+        types(&log, &log::CATCH_UP),
         types(&storage, &storage::READ),
         types(&storage, &storage::READ_BATCH),
         types(&storage, &storage::PAST_READ),
