@@ -75,7 +75,7 @@ pub fn bytes_of(tags: &[TagExtent]) -> u64 {
 }
 
 /// A copy of a generation's data for a log that lacks it.
-#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CopySource {
     /// The log to copy from.
     pub pid: Pid,

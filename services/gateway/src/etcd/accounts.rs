@@ -179,7 +179,8 @@ impl<'a> Manager<'a> {
                 change: change.clone(),
                 access_checksum: Some(config.access_checksum()),
             };
-            let sending = gateway.coordinators().order(&CHANGE_ACCOUNTS, &order, CHANGE);
+            let endpoint = CHANGE_ACCOUNTS;
+            let sending = gateway.coordinators().order(&endpoint, &order, CHANGE);
             let failure = match call.author().scope(Box::pin(sending)).await {
                 Ok(changed) => return Ok(changed.body.config_version),
                 Err(failure) => failure,

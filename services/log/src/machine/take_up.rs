@@ -95,6 +95,11 @@ impl Machine {
             None => {}
         }
 
+        // A restarted log that joined again would truncate the running epoch's commits.
+        if self.generation() == Some(generation) && self.end() > recovery_version {
+            return Err(Refusal::NotOpen { asked: epoch, locked: epoch });
+        }
+
         let has_sources = copies_everything(assignment)
             || assignment.keeps.is_some()
             || !assignment.given_up.is_empty();

@@ -83,7 +83,7 @@ fn recovered(recorded: &Recorded, answers: &[LockAnswer]) -> (Vec<u128>, u64) {
         set.answered(answer.store, pid("node-1", 1), answer.clone());
     }
     assert_eq!(locked(&set).len() + set.torn_off().len(), answers.len());
-    assert!(set.damaged().is_empty() && set.missing_tags().is_empty());
+    assert!(set.damaged().is_empty() && set.missing_tags(|_| true).is_empty());
     let end = set.locked().iter().map(|log| log.answer.end.0).min().unwrap();
     (locked(&set), end)
 }
