@@ -41,7 +41,7 @@ pub enum Command {
         /// One question a resolver.
         requests: Vec<Resolution>,
     },
-    /// Push to every log.
+    /// Push to the logs, until a quorum of every tag has synced the batch.
     Push {
         /// The batch.
         batch: Work,
@@ -59,7 +59,7 @@ pub enum Command {
         /// The report.
         request: BatchReport,
     },
-    /// Ask every log whether it still serves the epoch and, at the same time, the sequencer for the latest committed
+    /// Have a quorum of one tag's logs confirm the epoch and, at the same time, ask the sequencer for the latest committed
     /// version. The epoch's only proxy need not ask for that.
     AskReadVersion {
         /// The round.

@@ -112,8 +112,8 @@ async fn open(State(handle): State<Handle>, Json(opening): Json<Opening>) -> Ans
     Ok(Json(Nothing {}))
 }
 
-/// Commits a transaction. Responds once every log has it on disk, or once it is certain never to commit. Otherwise the
-/// error is `commit_unknown_result`.
+/// Commits a transaction. Responds once a quorum of every tag's logs has it on disk, or once it is certain never to commit.
+/// Otherwise the error is `commit_unknown_result`.
 #[utoipa::path(post, path = "/v1/commits", tag = "commit-proxy", request_body = CommitRequest,
     responses((status = 200, body = Committed)))]
 async fn commit(

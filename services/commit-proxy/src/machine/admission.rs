@@ -3,17 +3,127 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use plinth_api::commit_proxy::{Rate, RateAnswer, StorageStage, Throttling};
+use plinth_api::commit_proxy::{Rate, StorageStage, Throttling};
 
-use super::{CommitProxy, ServedEpoch};
+use super::batch::ResolvedBatch;
+use super::batches::Batches;
+use crate::Limits;
 use crate::command::{Command, Ticket};
 use crate::refusal::Refusal;
+use crate::throttle::Throttle;
 use crate::transaction::Transaction;
 
 /// One small commit is admitted this often even if the storages make no progress, so that leases can be renewed.
 const TRICKLE: Duration = Duration::from_millis(100);
 /// Throttling is reported if commits were held back for over a quarter of a period of this length.
 const PERIOD: Duration = Duration::from_secs(1);
+
+/// Decides whether a commit is refused, is held, or goes on to [`Batches`].
+#[derive(Clone, Debug, Default)]
+pub(super) struct Admission {
+    throttle: Throttle,
+    held: HeldCommits,
+    /// The reason why no data may be added, if there is one.
+    no_room: Option<String>,
+}
+
+impl Admission {
+    /// Takes a new commit, unless the disks or the queues are full.
+    pub(super) fn accept(
+        &mut self,
+        now: Duration,
+        ticket: Ticket,
+        transaction: Transaction,
+        limits: &Limits,
+        batches: &mut Batches,
+    ) -> Result<(), Refusal> {
+        if let Some(why) = &self.no_room
+            && transaction.adds_data()
+        {
+            return Err(Refusal::NoRoom { why: why.clone() });
+        }
+
+        // System traffic is exempt from backpressure.
+        if transaction.system {
+            self.throttle.admit(transaction.work());
+            batches.enqueue(now, ticket, transaction);
+            return Ok(());
+        }
+
+        let waiting = batches.waiting() + self.held.len();
+        let bytes = batches.waiting_bytes() + self.held.bytes + transaction.bytes;
+        if waiting >= limits.waiting_transactions || bytes > limits.waiting_bytes {
+            return Err(Refusal::Full { waiting });
+        }
+
+        self.held.push(now, ticket, transaction);
+        self.admit(now, batches);
+        Ok(())
+    }
+
+    /// Moves held commits on to the next batch while the windows have free space.
+    pub(super) fn admit(&mut self, now: Duration, batches: &mut Batches) {
+        while let Some((ticket, transaction)) =
+            self.held.pop(now, self.throttle.full_stage().is_some())
+        {
+            self.throttle.admit(transaction.work());
+            batches.enqueue(now, ticket, transaction);
+        }
+
+        let waiting_for = self.throttle.full_stage().filter(|_| self.held.len() > 0);
+        self.held.measure(now, waiting_for);
+    }
+
+    /// Refuses the commits that have been held for `limit`.
+    pub(super) fn refuse_late(
+        &mut self,
+        now: Duration,
+        limit: Duration,
+        commands: &mut Vec<Command>,
+    ) {
+        for queue in [&mut self.held.small, &mut self.held.large] {
+            while let Some((ticket, transaction, _)) =
+                queue.commits.pop_front_if(|(.., since)| *since + limit <= now)
+            {
+                self.held.bytes -= transaction.bytes;
+                commands.push(Command::AnswerCommit { ticket, result: Err(Refusal::Throttled) });
+            }
+        }
+    }
+
+    /// Returns the time at which a held commit is next admitted or refused, if the storages make no progress.
+    pub(super) fn next_due(&self, limit: Duration) -> Option<Duration> {
+        let HeldCommits { small, large, last_small, .. } = &self.held;
+        let trickles = small.commits.front().map(|_| *last_small + TRICKLE);
+        let oldest = [small, large].into_iter().filter_map(|queue| queue.commits.front());
+        oldest.map(|(.., since)| *since + limit).chain(trickles).min()
+    }
+
+    /// Takes the director's report of the storages.
+    pub(super) fn record_report(&mut self, now: Duration, rate: &Rate) {
+        self.throttle.report(now, rate.progress);
+        self.no_room.clone_from(&rate.no_room);
+    }
+
+    /// Frees the share of the windows that a batch's refused transactions took.
+    pub(super) fn record_resolved(&mut self, now: Duration, batch: &ResolvedBatch) {
+        self.throttle.resolved(now, batch.version, batch.admitted_work, batch.committed_work);
+    }
+
+    pub(super) fn needs_report(&self) -> bool {
+        self.throttle.needs_report()
+    }
+
+    pub(super) const fn throttling(&self) -> Option<Throttling> {
+        self.held.throttling
+    }
+
+    /// Returns the held commits.
+    pub(super) fn into_tickets(self) -> impl Iterator<Item = Ticket> {
+        let HeldCommits { small, large, .. } = self.held;
+        small.commits.into_iter().chain(large.commits).map(|(ticket, ..)| ticket)
+    }
+}
 
 #[derive(Clone, Debug, Default)]
 struct Queue {
@@ -25,12 +135,14 @@ struct Queue {
 
 /// The commits that wait for admission.
 #[derive(Clone, Debug, Default)]
-pub(super) struct HeldCommits {
+struct HeldCommits {
     small: Queue,
     large: Queue,
+    /// The size of the keys and values in both queues.
+    bytes: usize,
     last_small: Duration,
     period: Period,
-    pub(super) throttling: Option<Throttling>,
+    throttling: Option<Throttling>,
 }
 
 /// Statistics for [`HeldCommits::throttling`].
@@ -45,18 +157,15 @@ struct Period {
 }
 
 impl HeldCommits {
-    pub(super) fn len(&self) -> usize {
+    fn len(&self) -> usize {
         self.small.commits.len() + self.large.commits.len()
     }
 
-    pub(super) fn push(&mut self, now: Duration, ticket: Ticket, transaction: Transaction) {
+    fn push(&mut self, now: Duration, ticket: Ticket, transaction: Transaction) {
+        self.bytes += transaction.bytes;
         let is_small = transaction.is_small() || transaction.is_batch_of_renewals();
         let queue = if is_small { &mut self.small } else { &mut self.large };
         queue.commits.push_back((ticket, transaction, now));
-    }
-
-    pub(super) fn into_tickets(self) -> impl Iterator<Item = Ticket> {
-        self.small.commits.into_iter().chain(self.large.commits).map(|(ticket, ..)| ticket)
     }
 
     /// Takes the next commit. The two queues get equal shares of the work.
@@ -76,6 +185,7 @@ impl HeldCommits {
         };
         let (ticket, transaction, _) = queue.commits.pop_front()?;
         queue.served += transaction.work();
+        self.bytes -= transaction.bytes;
         if takes_small {
             self.last_small = now;
         }
@@ -96,84 +206,6 @@ impl HeldCommits {
             let stage = period.stage.filter(|_| period.held_for > length / 4);
             self.throttling = stage.map(|stage| Throttling { stage, per_second });
             *period = Period { start: now, holding: period.holding, ..Period::default() };
-        }
-    }
-}
-
-impl CommitProxy {
-    /// Takes the director's report of the storages.
-    ///
-    /// # Errors
-    /// The report comes from another epoch or another director.
-    pub fn set_rate(&mut self, rate: &Rate) -> Result<Vec<Command>, Refusal> {
-        self.fence.holds(rate.epoch, rate.director)?;
-        let now = self.now;
-        let served = self.served_epoch(rate.epoch)?;
-        served.throttle.report(now, rate.progress);
-        served.no_room.clone_from(&rate.no_room);
-        Ok(self.tick())
-    }
-
-    /// The state of admission control, for the director.
-    #[must_use]
-    pub fn rate_answer(&self) -> RateAnswer {
-        let served = self.served.as_ref();
-        RateAnswer {
-            begun: served.map_or(0, |served| served.begun),
-            needs_progress: served.is_some_and(|served| served.throttle.needs_report()),
-            throttling: served.and_then(|served| served.held.throttling),
-        }
-    }
-
-    /// Admits the commits that may proceed by now, and refuses those that have waited too long.
-    pub fn tick(&mut self) -> Vec<Command> {
-        let mut commands = Vec::new();
-        let (now, limit) = (self.now, self.limits.rate_wait);
-        if let Some(served) = &mut self.served {
-            served.admit(now);
-            served.refuse_late(now, limit, &mut commands);
-        }
-        self.start_batches(&mut commands);
-        commands
-    }
-
-    /// When [`CommitProxy::tick`] has something to do.
-    #[must_use]
-    pub fn next_tick(&self) -> Option<Duration> {
-        let served = self.served.as_ref()?;
-        let HeldCommits { small, large, last_small, .. } = &served.held;
-        let trickles = small.commits.front().map(|_| *last_small + TRICKLE);
-        let oldest = [small, large].into_iter().filter_map(|queue| queue.commits.front());
-        let refuses = oldest.map(|(.., since)| *since + self.limits.rate_wait);
-        let tells_logs = served.news_since.map(|since| since + self.limits.news_wait);
-        let begins = served.waiting_since + self.limits.batch_wait;
-        // Past that, it waits for something else than time.
-        let begins = Some(begins).filter(|at| !served.waiting.is_empty() && *at > self.now);
-        refuses.chain(trickles).chain(tells_logs).chain(begins).min()
-    }
-}
-
-impl ServedEpoch {
-    /// Moves held commits on to the next batch while the windows have room.
-    pub(super) fn admit(&mut self, now: Duration) {
-        while let Some((ticket, transaction)) =
-            self.held.pop(now, self.throttle.full_stage().is_some())
-        {
-            self.held_bytes -= transaction.bytes;
-            self.wait(now, ticket, transaction);
-        }
-        let waiting_for = self.throttle.full_stage().filter(|_| self.held.len() > 0);
-        self.held.measure(now, waiting_for);
-    }
-
-    fn refuse_late(&mut self, now: Duration, limit: Duration, commands: &mut Vec<Command>) {
-        for queue in [&mut self.held.small, &mut self.held.large] {
-            while let Some((ticket, transaction, _)) =
-                queue.commits.pop_front_if(|(.., since)| *since + limit <= now)
-            {
-                self.held_bytes -= transaction.bytes;
-                commands.push(Command::AnswerCommit { ticket, result: Err(Refusal::Throttled) });
-            }
         }
     }
 }

@@ -1,131 +1,152 @@
-//! Which transactions go together in a batch, and when.
+//! Decides which transactions go together in a batch, and when it begins.
+//!
+//! A lone transaction goes at once. While a batch is in flight, the next one collects. That one begins beside the first only if
+//! it is full or has waited for `batch_wait`, and only once the first has been pushed.
 
-use std::sync::Arc;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use plinth_api::sequencer::CommitVersionRequest;
-use plinth_types::CommittedAttempts;
+use plinth_api::commit_proxy::Assignment;
+use plinth_types::{CommittedAttempts, Version};
 
-use super::own_versions::RESERVE;
-use super::{Batch, CommitProxy, ServedEpoch, Stage};
+use super::batch::Batch;
 use crate::Limits;
-use crate::command::{Command, Ticket};
-use crate::numbering::Numbering;
+use crate::command::{Command, Ticket, Work};
+use crate::refusal::Refusal;
 use crate::transaction::Transaction;
 
-impl CommitProxy {
-    /// A lone transaction goes at once. While a batch is under way the next one collects. It only begins beside the
-    /// other if it is full or has waited for long, and once that one is with the logs.
-    pub(super) fn start_batches(&mut self, commands: &mut Vec<Command>) {
-        while let Some(transactions) = self.next_transactions() {
-            self.start_batch(transactions, commands);
-        }
-        let (now, wait) = (self.now, self.limits.news_wait);
-        if self.served.as_mut().is_some_and(|served| served.must_tell_logs(now, wait)) {
-            self.start_batch(vec![], commands);
-        }
-    }
-
-    fn next_transactions(&mut self) -> Option<Vec<(Ticket, Transaction)>> {
-        let Limits {
-            batch_transactions, batch_bytes, batches, under_way_bytes, batch_wait, ..
-        } = self.limits;
-        let batch_transactions = batch_transactions.min(CommittedAttempts::LIMIT);
-        let now = self.now;
-        let served = self.served.as_mut()?;
-        let with_transactions =
-            || served.batches.values().filter(|batch| !batch.transactions.is_empty());
-        let collecting = with_transactions()
-            .any(|batch| matches!(batch.stage, Stage::Versioning | Stage::Resolving(_)));
-        let (count, under_way) = with_transactions()
-            .fold((0, 0), |(count, bytes), batch| (count + 1, bytes + batch.bytes));
-        let is_full = served.waiting.len() >= usize::from(batch_transactions)
-            || served.waiting_bytes >= batch_bytes;
-        let must_go = is_full || now >= served.waiting_since + batch_wait;
-        if collecting || (count > 0 && !must_go) || count >= batches || under_way >= under_way_bytes
-        {
-            return None;
-        }
-        let mut taken = Vec::new();
-        let mut bytes = 0;
-        while let Some((_, next)) = served.waiting.front() {
-            let alone = |(_, transaction): &(Ticket, Transaction)| transaction.system;
-            let full = taken.len() >= usize::from(batch_transactions)
-                || bytes + next.bytes > batch_bytes
-                || next.system
-                || taken.first().is_some_and(alone);
-            if full && !taken.is_empty() {
-                break;
-            }
-            bytes += next.bytes;
-            taken.extend(served.waiting.pop_front());
-        }
-        served.waiting_bytes -= bytes;
-        served.waiting_since = now;
-        (!taken.is_empty()).then_some(taken)
-    }
-
-    fn start_batch(
-        &mut self,
-        transactions: Vec<(Ticket, Transaction)>,
-        commands: &mut Vec<Command>,
-    ) {
-        let batch = self.next_work();
-        let (proxy, now) = (self.incarnation, self.now);
-        let Some(served) = &mut self.served else { return };
-        if transactions.is_empty() {
-            // Counted as carried from now on: an empty batch calls for no other.
-            served.pushed_known_committed = served.known_committed;
-            (served.news_since, served.news_is_urgent) = (None, false);
-        }
-        let members = Arc::clone(&served.members);
-        let needed = Numbering::versions_needed(&members, transactions.len());
-        let place = served.own_versions.as_mut().and_then(|own| own.next(now, needed));
-        let request = place.is_none().then(|| {
-            served.requests += 1;
-            CommitVersionRequest {
-                epoch: members.epoch,
-                proxy,
-                request: served.requests,
-                reserve: if members.is_only_proxy { RESERVE } else { needed - 1 },
-            }
-        });
-        let tickets = transactions.iter().map(|(ticket, _)| *ticket).collect();
-        let bytes = transactions.iter().map(|(_, transaction)| transaction.bytes).sum();
-        served.batches.insert(
-            batch,
-            Batch { transactions, bytes, stage: Stage::Versioning, last_change: None },
-        );
-        commands.push(Command::Begin { batch, tickets, members, request });
-        if let Some(place) = place {
-            commands.extend(self.placed(batch, place));
-        }
-    }
+/// The admitted transactions: those that wait for a batch, and the batches in flight.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Batches {
+    waiting: VecDeque<(Ticket, Transaction)>,
+    waiting_bytes: usize,
+    /// When the first waiting transaction arrived or the last batch took some, whichever is later.
+    waiting_since: Duration,
+    in_flight: BTreeMap<Work, Batch>,
+    /// The transactions that have begun with their commit, without a read version.
+    begun: u64,
+    /// The transactions that have committed.
+    committed: u64,
 }
 
-impl ServedEpoch {
+impl Batches {
     /// Lets a transaction wait for a batch.
-    pub(super) fn wait(&mut self, now: Duration, ticket: Ticket, transaction: Transaction) {
+    pub(super) fn enqueue(&mut self, now: Duration, ticket: Ticket, transaction: Transaction) {
         if self.waiting.is_empty() {
             self.waiting_since = now;
         }
-        self.throttle.admit(transaction.work());
         self.waiting_bytes += transaction.bytes;
         self.begun += u64::from(transaction.begins);
         self.waiting.push_back((ticket, transaction));
     }
 
-    /// Whether an empty batch is due: nothing else carries the news that the last change is committed, and nothing has
-    /// come for a while.
-    fn must_tell_logs(&mut self, now: Duration, wait: Duration) -> bool {
-        let is_last = self.batches.is_empty()
-            && self.waiting.is_empty()
-            && self.newest_change > self.pushed_known_committed;
-        if !is_last {
-            self.news_since = None;
-            return false;
+    /// Removes the next batch's transactions from the queue, if that batch may begin now.
+    pub(super) fn take_next(&mut self, now: Duration, limits: &Limits) -> Option<Batch> {
+        let max_transactions = usize::from(limits.batch_transactions.min(CommittedAttempts::LIMIT));
+        let is_due = self.waiting.len() >= max_transactions
+            || self.waiting_bytes >= limits.batch_bytes
+            || now >= self.waiting_since + limits.batch_wait;
+        if !self.may_begin(is_due, limits) {
+            return None;
         }
-        let since = *self.news_since.get_or_insert(now);
-        self.news_is_urgent || now >= since + wait
+
+        // The system transaction has a batch to itself, and so has a transaction above the limit of bytes.
+        let mut taken: Vec<(Ticket, Transaction)> = Vec::new();
+        let mut bytes = 0;
+        while let Some((_, next)) = self.waiting.front() {
+            let is_full = taken.len() >= max_transactions
+                || bytes + next.bytes > limits.batch_bytes
+                || next.system
+                || taken.first().is_some_and(|(_, first)| first.system);
+            if is_full && !taken.is_empty() {
+                break;
+            }
+            bytes += next.bytes;
+            taken.extend(self.waiting.pop_front());
+        }
+
+        self.waiting_bytes -= bytes;
+        self.waiting_since = now;
+        (!taken.is_empty()).then(|| Batch::new(taken))
+    }
+
+    /// Returns true if the batches in flight allow another one. An empty batch delays nothing.
+    fn may_begin(&self, is_due: bool, limits: &Limits) -> bool {
+        let others = || self.in_flight.values().filter(|batch| !batch.is_empty());
+        let (count, bytes) =
+            others().fold((0, 0), |(count, bytes), batch| (count + 1, bytes + batch.bytes()));
+
+        others().all(Batch::is_pushed)
+            && (count == 0 || is_due)
+            && count < limits.batches
+            && bytes < limits.under_way_bytes
+    }
+
+    /// Returns the time at which the waiting transactions become due. After that they wait for a batch in flight instead.
+    pub(super) fn next_due(&self, now: Duration, batch_wait: Duration) -> Option<Duration> {
+        Some(self.waiting_since + batch_wait).filter(|at| !self.waiting.is_empty() && *at > now)
+    }
+
+    pub(super) fn insert(&mut self, id: Work, batch: Batch) {
+        self.in_flight.insert(id, batch);
+    }
+
+    pub(super) fn get_mut(&mut self, id: Work) -> Option<&mut Batch> {
+        self.in_flight.get_mut(&id)
+    }
+
+    /// Ends a logged batch, and responds to its clients. Returns its version if it was in flight.
+    pub(super) fn finish(
+        &mut self,
+        id: Work,
+        members: &Assignment,
+        commands: &mut Vec<Command>,
+    ) -> Option<Version> {
+        let (version, committed) = self.in_flight.remove(&id)?.respond(members, commands);
+        self.committed += committed;
+        Some(version)
+    }
+
+    /// Refuses every transaction, because the epoch has ended.
+    ///
+    /// A batch that no log was given will never commit. The outcome of any other is unknown, even for a transaction that the
+    /// resolvers refused: it may repeat an earlier attempt, and a refusal would declare that attempt's outcome to be known.
+    pub(super) fn give_up(self, reason: &str, commands: &mut Vec<Command>) {
+        let given_up = || Refusal::GivenUp { reason: reason.to_owned() };
+        let unknown = || Refusal::Unknown { reason: reason.to_owned() };
+
+        for batch in self.in_flight.into_values() {
+            for ticket in batch.tickets() {
+                let refusal = if batch.is_pushed() { unknown() } else { given_up() };
+                commands.push(Command::AnswerCommit { ticket, result: Err(refusal) });
+            }
+        }
+        for (ticket, _) in self.waiting {
+            commands.push(Command::AnswerCommit { ticket, result: Err(given_up()) });
+        }
+    }
+
+    pub(super) fn is_in_flight(&self, id: Work) -> bool {
+        self.in_flight.contains_key(&id)
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.in_flight.is_empty() && self.waiting.is_empty()
+    }
+
+    pub(super) fn waiting(&self) -> usize {
+        self.waiting.len()
+    }
+
+    pub(super) const fn waiting_bytes(&self) -> usize {
+        self.waiting_bytes
+    }
+
+    pub(super) const fn begun(&self) -> u64 {
+        self.begun
+    }
+
+    pub(super) const fn committed(&self) -> u64 {
+        self.committed
     }
 }

@@ -1,60 +1,16 @@
+use std::collections::{BTreeMap, VecDeque};
+
 use plinth_api::ErrorCode;
-use plinth_api::commit_proxy::{LogPeer, Peer, Rate, ResolverPeer};
+use plinth_api::commit_proxy::Committed;
+use plinth_api::log::Entry;
+use plinth_api::resolver::Resolution;
 use plinth_system_config::ShardMap;
-use plinth_types::{Key, KeyRange, Mutation, Pid, Tag, VERSION_GAP, Value};
+use plinth_types::{Key, KeyRange, Mutation, Tag, VERSION_GAP, Value};
 
 use super::*;
+use crate::samples::{DIRECTOR, EPOCH, FIRST, RV, assignment};
 
 mod rate;
-
-const EPOCH: Epoch = Epoch(7);
-const RV: Version = Version(300);
-const FIRST: Version = Version(300 + VERSION_GAP);
-const DIRECTOR: Incarnation = Incarnation(5);
-
-fn peer(service: &str) -> Peer {
-    let service: plinth_types::ServiceRef = service.parse().unwrap();
-    let pid = Pid {
-        node: service.node.clone(),
-        os_pid: 1,
-        incarnation: Incarnation(1),
-        address: "node:1".to_owned(),
-    };
-    Peer { service, pid }
-}
-
-fn assignment(epoch: Epoch) -> Assignment {
-    let tags = vec![Tag::SYSTEM, Tag(1)];
-    Assignment {
-        epoch,
-        director: DIRECTOR,
-        recovery_version: RV,
-        first_version: FIRST,
-        sequencer: peer("sequencer-1@a"),
-        resolvers: vec![
-            ResolverPeer {
-                peer: peer("resolver-1@a"),
-                range: KeyRange::new(Key::default(), "m".into()),
-            },
-            ResolverPeer {
-                peer: peer("resolver-1@b"),
-                range: KeyRange { from: "m".into(), to: None },
-            },
-        ],
-        logs: vec![
-            LogPeer { peer: peer("log-1@a"), tags: tags.clone() },
-            LogPeer { peer: peer("log-1@b"), tags },
-        ],
-        shards: ShardMap::initial(),
-        peer_timeout_ms: 1_000,
-        is_only_proxy: false,
-        unique_versions: false,
-        row_fields: false,
-        large_values: false,
-        majority: false,
-        records_last_change: false,
-    }
-}
 
 /// Nothing waits for time to pass.
 fn limits() -> Limits {
