@@ -238,3 +238,6 @@ impl<'a> Caller<'a> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

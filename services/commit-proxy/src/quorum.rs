@@ -218,3 +218,6 @@ impl Quorum {
             .collect()
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -157,12 +157,13 @@ async fn confirm(
     Ok(Json(Nothing {}))
 }
 
-/// The proxy and two played processes: all peers, and a second log.
+/// The proxy and three played processes: all peers, a second log, and a third that only an epoch with the majority uses.
 struct World {
     scope: Scope,
     _end: ScopeGuard,
     all: Played,
     second_log: Played,
+    third_log: Played,
     proxy: Target,
     peers: Peers,
     exit: JoinHandle<Option<Exit>>,
@@ -205,9 +206,14 @@ async fn play(scope: &Scope, service: &str) -> (Played, plinth_types::Pid) {
 
 impl World {
     async fn new(peer_timeout_ms: u64) -> World {
+        World::assigned(peer_timeout_ms, false).await
+    }
+
+    async fn assigned(peer_timeout_ms: u64, majority: bool) -> World {
         let (scope, end) = Scope::new();
         let (all, pid) = play(&scope, "log-1@node-1").await;
         let (second_log, second_pid) = play(&scope, "log-1@node-2").await;
+        let (third_log, third_pid) = play(&scope, "log-1@node-3").await;
         let host = bind("commit-proxy-1@node-1").await;
         let proxy = Target::from(host.context().pid());
         let exit = scope.spawn("proxy", plinth_commit_proxy::serve(host, Config::default()));
@@ -220,7 +226,13 @@ impl World {
             service: service.parse::<ServiceRef>().unwrap(),
             pid: pid.clone(),
         };
-        let tags = vec![Tag::SYSTEM, Tag(1)];
+        let log = |service: &str, pid: &plinth_types::Pid| LogPeer {
+            peer: peer(service, pid),
+            tags: vec![Tag::SYSTEM, Tag(1)],
+        };
+        let mut logs = vec![log("log-1@node-1", &pid), log("log-1@node-2", &second_pid)];
+        logs.extend(majority.then(|| log("log-1@node-3", &third_pid)));
+
         let assignment = Assignment {
             epoch: EPOCH,
             director: DIRECTOR,
@@ -231,29 +243,29 @@ impl World {
                 peer: peer("resolver-1@node-1", &pid),
                 range: KeyRange::all(),
             }],
-            logs: vec![
-                LogPeer { peer: peer("log-1@node-1", &pid), tags: tags.clone() },
-                LogPeer { peer: peer("log-1@node-2", &second_pid), tags },
-            ],
+            logs,
             shards: ShardMap::initial(),
             peer_timeout_ms,
             is_only_proxy: false,
             unique_versions: false,
             row_fields: false,
             large_values: false,
-            majority: false,
+            majority,
             records_last_change: false,
         };
-        let world = World { scope, _end: end, all, second_log, proxy, peers, exit };
+        let world = World { scope, _end: end, all, second_log, third_log, proxy, peers, exit };
         assert_eq!(world.ask(&ASSIGN, &assignment).await, Ok(Nothing {}));
         world
     }
 
     async fn open(peer_timeout_ms: u64) -> World {
-        let world = World::new(peer_timeout_ms).await;
+        World::new(peer_timeout_ms).await.opened().await
+    }
+
+    async fn opened(self) -> World {
         let opening = Opening { epoch: EPOCH, director: DIRECTOR };
-        assert_eq!(world.ask(&OPEN, &opening).await, Ok(Nothing {}));
-        world
+        assert_eq!(self.ask(&OPEN, &opening).await, Ok(Nothing {}));
+        self
     }
 
     async fn ask<Req: Serialize, Resp: DeserializeOwned>(
@@ -371,6 +383,47 @@ async fn a_silent_log_makes_the_commit_unknown_and_ends_the_proxy() {
     let exit = world.ended().await;
     assert_ne!(exit.status, 0);
     assert!(exit.reason.contains("log-1@node-2"), "{}", exit.reason);
+}
+
+#[tokio::test]
+async fn a_majority_commits_and_serves_read_versions_beside_a_silent_log() {
+    // The test's own calls would time out long before the proxy gave up on the silent log.
+    let world = World::assigned(10 * SERVED_MS, true).await.opened().await;
+    world.second_log.story(|story| story.log = Log::Silent);
+
+    for key in ["a", "b", "c"] {
+        let Committed { version, .. } = world.ask(&COMMIT, &set(key)).await.unwrap();
+        for log in [&world.all, &world.third_log] {
+            assert!(log.story(|story| story.entries.iter().any(|entry| entry.version == version)));
+        }
+        assert!(world.ask(&READ_VERSION, &READ).await.unwrap().version >= version);
+    }
+
+    for log in [&world.all, &world.third_log] {
+        assert_eq!(log.story(|story| story.confirmations), 3);
+    }
+    assert!(!world.exit.is_finished());
+}
+
+#[tokio::test]
+async fn one_log_of_three_neither_commits_nor_serves_a_read_version() {
+    let world = World::assigned(SILENT_MS, true).await.opened().await;
+    for log in [&world.second_log, &world.third_log] {
+        log.story(|story| story.log = Log::Silent);
+    }
+
+    let commit = async { world.ask(&COMMIT, &set("k")).await };
+    let read = async { world.ask(&READ_VERSION, &READ).await };
+    let (commit, read) = tokio::join!(commit, read);
+    assert_eq!(commit, Err(ErrorCode::CommitUnknownResult));
+    assert_eq!(read, Err(ErrorCode::PeerUnavailable));
+
+    let exit = world.ended().await;
+    assert!(
+        ["log-1@node-2", "log-1@node-3"].iter().any(|log| exit.reason.contains(log)),
+        "{}",
+        exit.reason
+    );
 }
 
 #[tokio::test]
