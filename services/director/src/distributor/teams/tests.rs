@@ -3,6 +3,7 @@ mod copy_progress;
 mod drain;
 mod history;
 mod load;
+mod log_repair;
 mod moves;
 mod repair;
 mod stale_reports;

@@ -1,3 +1,5 @@
+mod majority;
+
 use super::*;
 use crate::samples::{lock_answer, pid, recorded};
 use plinth_types::ConfigVersion;
