@@ -10,6 +10,7 @@ mod fixture;
 mod history;
 mod large_values;
 mod loads;
+mod log_choice;
 mod model;
 mod newcomers;
 mod newcomers_history;
