@@ -45,7 +45,7 @@ pub struct CommitVersion {
     pub reserved: Version,
 }
 
-/// Reports a batch as committed: every log has acknowledged it.
+/// Reports a batch as committed: enough logs have acknowledged it.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct BatchReport {
     /// The caller's epoch.

@@ -7,14 +7,14 @@
 //! then keeps only the newest skipped entry, and pushes it when the log may be able to take it. That entry reveals the gap, which
 //! the log fills from the other logs. A frozen log therefore costs the proxy a bounded amount of memory.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_api::commit_proxy::Assignment;
 use plinth_api::log::Entry;
 use plinth_system_config::LogQuorums;
-use plinth_types::Version;
+use plinth_types::{Tag, Version};
 
 use crate::command::{PeerFailure, Work};
 
@@ -91,7 +91,9 @@ pub(crate) struct QuorumFaults {
 #[derive(Debug)]
 pub(crate) struct Quorum {
     members: Arc<Assignment>,
-    quorums: Arc<LogQuorums>,
+    quorums: LogQuorums,
+    /// The quorums that can confirm the epoch.
+    confirming: Arc<LogQuorums>,
     logs: Vec<LogProgress>,
     pending: BTreeMap<Version, PendingBatch>,
     /// The version of the newest batch that was pushed.
@@ -104,8 +106,18 @@ pub(crate) struct Quorum {
 impl Quorum {
     pub(crate) fn new(members: Arc<Assignment>) -> Quorum {
         let tags = members.logs.iter().map(|log| log.tags.as_slice());
+
+        // A retired tag may leave the layout within the epoch, and a recovery then need not lock its logs (invariant 8).
+        let current = BTreeSet::from_iter(members.shards.tags());
+        let current: Vec<Vec<Tag>> = tags
+            .clone()
+            .map(|tags| tags.iter().copied().filter(|tag| current.contains(tag)).collect())
+            .collect();
+        let confirming = LogQuorums::new(current.iter().map(Vec::as_slice), members.majority);
+
         Quorum {
-            quorums: Arc::new(LogQuorums::new(tags, members.majority)),
+            quorums: LogQuorums::new(tags, members.majority),
+            confirming: Arc::new(confirming),
             logs: members.logs.iter().map(|_| LogProgress::default()).collect(),
             pending: BTreeMap::new(),
             newest: Version::ZERO,
@@ -121,7 +133,7 @@ impl Quorum {
 
     /// Returns the quorums, and the logs that a read round should ask first.
     pub(crate) fn confirmers(&self) -> (Arc<LogQuorums>, Arc<[usize]>) {
-        (Arc::clone(&self.quorums), Arc::clone(&self.fastest))
+        (Arc::clone(&self.confirming), Arc::clone(&self.fastest))
     }
 
     pub(crate) fn set_fastest(&mut self, logs: Arc<[usize]>) {

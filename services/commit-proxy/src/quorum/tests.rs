@@ -1,6 +1,6 @@
 use plinth_api::commit_proxy::LogPeer;
 use plinth_api::log::TagMutations;
-use plinth_types::{Mutation, Tag, Value};
+use plinth_types::{Mutation, Value};
 
 use super::*;
 use crate::samples::{EPOCH, assignment, log_failure, peer};
@@ -251,4 +251,12 @@ fn without_the_majority_every_log_is_awaited_and_none_is_skipped() {
     }
     assert_eq!(logs.acknowledge(&[3], 2), [1, 2]);
     assert_eq!(logs.fail(3, 3), Err((Work(3), log_failure(3, false))));
+}
+
+#[test]
+fn the_logs_of_a_retired_tag_confirm_no_read_version() {
+    let (quorums, _) =
+        Logs::new(&[&[0, 1], &[0, 1], &[0, 1, 9], &[9], &[9]], true).quorum.confirmers();
+    assert!(quorums.cover_some_tag(|log| log == 1 || log == 2));
+    assert!(!quorums.cover_some_tag(|log| log >= 2));
 }
