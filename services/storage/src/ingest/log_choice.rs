@@ -7,12 +7,14 @@
 use std::future::pending;
 use std::time::Duration;
 
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use plinth_api::log::{POP, PULL, PopRequest, PullAnswer, PullQuery, ShardPull};
 use plinth_api::{CallError, Target};
 use plinth_service::Context;
 use plinth_types::Version;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep_until};
 
 use super::shared_calls::SharedCalls;
 use crate::transfer::TransferLimit;
@@ -21,6 +23,8 @@ use crate::transfer::TransferLimit;
 /// are all busy or distant does not double their work.
 const LEAST_DELAY: Duration = Duration::from_millis(10);
 const MAX_DELAY: Duration = Duration::from_millis(160);
+/// A version that no log has supplied in this time may not exist, and causes no further pulls.
+const FORGET_AFTER: Duration = Duration::from_secs(2);
 
 /// A log, as one tag calls it.
 #[derive(Clone)]
@@ -76,16 +80,16 @@ pub(super) struct LogChoice {
     routes: Vec<LogRoute>,
     time_limits: Vec<TransferLimit>,
     current: usize,
-    /// The newest version that a request has waited for since other logs were last asked. `None` if no log can be behind.
-    awaited: Option<watch::Sender<Version>>,
-    delay: Duration,
+    /// `None` if no log can be behind.
+    demand: Option<Demand>,
 }
 
 impl LogChoice {
     pub(super) fn new(routes: Vec<LogRoute>, awaited: Option<watch::Sender<Version>>) -> LogChoice {
         assert!(!routes.is_empty(), "a tag has a log");
         let time_limits = vec![TransferLimit::default(); routes.len()];
-        LogChoice { routes, time_limits, current: 0, awaited, delay: LEAST_DELAY }
+        let demand = awaited.map(|awaited| Demand { awaited, oldest: None, delay: LEAST_DELAY });
+        LogChoice { routes, time_limits, current: 0, demand }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -108,31 +112,33 @@ impl LogChoice {
         is_lazy: bool,
         usual: Duration,
     ) -> Result<PullAnswer, CallError> {
-        let (routes, current, delay) = (&self.routes, self.current, self.delay);
+        let (routes, current) = (&self.routes, self.current);
         let time_limit = &mut self.time_limits[current];
         let own = routes[current].pull(context, query.clone(), is_lazy, usual, time_limit);
-        let Some(awaited) = &self.awaited else { return own.await };
+        let Some(demand) = &mut self.demand else { return own.await };
 
         let mut has_asked_others = false;
         let other = async {
-            // The sender is held here, so the wait cannot fail.
-            let _ = awaited.subscribe().wait_for(|it| *it > query.after).await.is_ok();
-            sleep(delay).await;
+            demand.until_overdue(query.after).await;
             if context.runtime().fault("storage.never_switches_logs") {
                 return pending().await;
             }
 
-            // A version that no log has must not cause a second pull for ever.
-            awaited.send_replace(Version::ZERO);
             has_asked_others = true;
-            for (index, route) in routes.iter().enumerate().filter(|(index, _)| *index != current) {
+            let query = &query;
+            let others = routes.iter().enumerate().filter(|(index, _)| *index != current);
+            let pulls = others.map(|(index, route)| async move {
                 let mut time_limit = TransferLimit::default();
-                let pull = route.pull(context, query.clone(), false, usual, &mut time_limit);
-                if let Ok(answer) = Box::pin(pull).await {
-                    return (index, answer);
+                (index, route.pull(context, query.clone(), false, usual, &mut time_limit).await)
+            });
+            let mut pulls: FuturesUnordered<_> = pulls.collect();
+            loop {
+                match pulls.next().await {
+                    Some((index, Ok(answer))) => return (index, answer),
+                    Some((_, Err(_))) => {}
+                    None => return pending().await,
                 }
             }
-            pending().await
         };
 
         let (index, result) = tokio::select! {
@@ -140,14 +146,65 @@ impl LogChoice {
             result = own => (current, result),
             (index, answer) = other => (index, Ok(answer)),
         };
+        if has_asked_others {
+            demand.asked_others(index != current);
+        }
         if index != current {
             context.runtime().mark("storage.switched_logs");
             self.current = index;
-        } else if has_asked_others {
-            self.delay = (2 * delay).min(MAX_DELAY);
-        } else {
-            self.delay = (delay - delay / 8).max(LEAST_DELAY);
         }
         result
+    }
+}
+
+/// Decides when a request has waited so long that other logs are asked.
+struct Demand {
+    /// The newest version that a request has waited for.
+    awaited: watch::Sender<Version>,
+    /// The oldest such version that has not been applied. It outlasts a pull, because a log that is steadily behind still
+    /// responds often.
+    oldest: Option<AwaitedVersion>,
+    delay: Duration,
+}
+
+#[derive(Clone, Copy)]
+struct AwaitedVersion {
+    version: Version,
+    since: Instant,
+    due: Instant,
+}
+
+impl Demand {
+    async fn until_overdue(&mut self, applied: Version) {
+        if self
+            .oldest
+            .take_if(|it| it.since.elapsed() >= FORGET_AFTER && it.version > applied)
+            .is_some()
+        {
+            self.awaited.send_replace(Version::ZERO);
+        }
+        if self.oldest.take_if(|it| it.version <= applied).is_some() {
+            self.delay = (self.delay - self.delay / 8).max(LEAST_DELAY);
+        }
+
+        if self.oldest.is_none() {
+            // The sender is held here, so the wait cannot fail.
+            let mut awaited = self.awaited.subscribe();
+            let version = awaited.wait_for(|it| *it > applied).await.map_or(applied, |it| *it);
+            let since = Instant::now();
+            self.oldest = Some(AwaitedVersion { version, since, due: since + self.delay });
+        }
+        if let Some(oldest) = self.oldest {
+            sleep_until(oldest.due).await;
+        }
+    }
+
+    fn asked_others(&mut self, was_faster: bool) {
+        if !was_faster {
+            self.delay = (2 * self.delay).min(MAX_DELAY);
+        }
+        if let Some(oldest) = &mut self.oldest {
+            oldest.due = Instant::now() + self.delay;
+        }
     }
 }
