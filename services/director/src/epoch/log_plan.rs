@@ -6,7 +6,7 @@
 //! | has its tags, but has fallen behind | by catching up, which the recovery awaits only if a quorum needs this log |
 //! | is new, in a layout that commits on a majority | likewise, from the beginning |
 //! | is new, in a layout that waits for all logs | by a copy, before the epoch begins |
-//! | is kept, and gains a tag | likewise. This merges the copy in memory, and so is the last resort |
+//! | is kept, and gains a tag | likewise, of all its tags if it is behind. This merges the copy in memory, and so is the last resort |
 
 use std::collections::{BTreeMap, BTreeSet};
 

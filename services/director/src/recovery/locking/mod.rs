@@ -82,6 +82,18 @@ impl Locked {
                 answer.known_committed
             ));
         }
+        let torn = self.logs.iter().find(|log| log.answer.torn_end);
+        if let Some(torn) = torn
+            && is_majority
+            && is_member
+            && Some(answer.end) > recovery_version
+        {
+            return Err(format!(
+                "the end of {} is torn, and a late log reaches further",
+                torn.service
+            ));
+        }
+
         let is_usable = is_majority || Some(answer.end) >= recovery_version;
         let is_newer = answer.config.as_ref().is_some_and(|kept| kept.stamp() > recorded.stamp());
         set.answered(store, pid.clone(), answer);
