@@ -52,7 +52,7 @@ pub struct Snapshot {
     key_count: u64,
     /// The records by id. The value is empty if only keys name the lease.
     leases: Sorted,
-    accounts: Option<Accounts>,
+    accounts: Accounts,
 }
 
 /// The place of a `KeyValue` in the file. Values are not sorted, which keeps the temporary file small.
@@ -123,10 +123,10 @@ impl Snapshot {
         self.key_count
     }
 
-    /// Returns the users and roles, if authentication is enabled.
+    /// Returns the users and roles.
     #[must_use]
-    pub fn accounts(&self) -> Option<&Accounts> {
-        self.accounts.as_ref()
+    pub fn accounts(&self) -> &Accounts {
+        &self.accounts
     }
 
     /// Lists the keys at the snapshot's revision, in order.
@@ -156,6 +156,15 @@ impl Snapshot {
             }
         }))
     }
+}
+
+/// Reads only the users and roles of a snapshot, which needs no temporary file.
+///
+/// # Errors
+/// The file is cut off, damaged or unreadable.
+pub fn accounts_of(file: File) -> io::Result<Accounts> {
+    let length = verify_checksum(&file)?;
+    read_accounts(&Database::open(file, length)?)
 }
 
 /// Returns the length of the file without its checksum.
@@ -259,24 +268,20 @@ fn next_existing(changes: &mut Merge) -> io::Result<Option<Change>> {
     Ok(None)
 }
 
-fn read_accounts(database: &Database) -> io::Result<Option<Accounts>> {
-    let mut is_enabled = false;
+fn read_accounts(database: &Database) -> io::Result<Accounts> {
+    let mut accounts = Accounts::default();
     database.scan(schema::AUTH, &mut |item| {
-        is_enabled |= item.key == schema::AUTH_ENABLED_KEY && item.value == [1];
+        accounts.is_enabled |= item.key == schema::AUTH_ENABLED_KEY && item.value == [1];
         Ok(())
     })?;
-    if !is_enabled {
-        return Ok(None);
-    }
 
-    let mut accounts = Accounts::default();
     database.scan(schema::USERS, &mut |item| {
         decode(item.value).map(|user| accounts.users.push(user))
     })?;
     database.scan(schema::ROLES, &mut |item| {
         decode(item.value).map(|role| accounts.roles.push(role))
     })?;
-    Ok(Some(accounts))
+    Ok(accounts)
 }
 
 fn decode<T: Message + Default>(bytes: impl bytes::Buf) -> io::Result<T> {

@@ -7,10 +7,11 @@
 //! | `meta` | [`COMPACTION_KEYS`] and others | a [`Revision`] |
 //! | `meta` | [`SAVED_KEY`], which etcd ignores | the revision and the Unix time in milliseconds of a snapshot of Plinth, big-endian |
 //! | `alarm` | an [`AlarmRecord`] | empty |
-//! | `auth` | [`AUTH_ENABLED_KEY`] and others | the byte 0 or 1 |
+//! | `auth` | [`AUTH_ENABLED_KEY`] | the byte 0 or 1 |
+//! | `auth` | [`AUTH_REVISION_KEY`] | a count of the changes of users and roles, big-endian |
 //! | `authUsers`, `authRoles` | the name | a [`UserRecord`] or [`RoleRecord`] |
 
-use plinth_etcd::RolePermission;
+use plinth_etcd::{RolePermission, UserAddOptions};
 
 pub(crate) const KEYS: &str = "key";
 pub(crate) const LEASES: &str = "lease";
@@ -27,6 +28,7 @@ pub(crate) const SAVED_KEY: &[u8] = b"plinthSaved";
 /// Every etcd writes this key of `meta`, and Plinth never does.
 pub(crate) const INDEX_KEY: &[u8] = b"consistent_index";
 pub(crate) const AUTH_ENABLED_KEY: &[u8] = b"authEnabled";
+pub(crate) const AUTH_REVISION_KEY: &[u8] = b"authRevision";
 
 /// The size of the SHA-256 that ends a snapshot.
 pub(crate) const CHECKSUM_BYTES: u64 = 32;
@@ -94,15 +96,21 @@ impl AlarmRecord {
     pub(crate) const CORRUPT: i32 = 2;
 }
 
-/// A user, without the hash of its password.
+/// A user.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct UserRecord {
     /// The user's name.
     #[prost(bytes = "vec", tag = 1)]
     pub name: Vec<u8>,
-    /// The names of its roles.
+    /// The bcrypt hash of its password. If this is empty, no password is accepted.
+    #[prost(bytes = "vec", tag = 2)]
+    pub password: Vec<u8>,
+    /// The names of its roles. etcd needs them sorted.
     #[prost(bytes = "vec", repeated, tag = 3)]
     pub roles: Vec<Vec<u8>>,
+    /// The options with which it was added. Users from before etcd 3.4 have none.
+    #[prost(message, optional, tag = 4)]
+    pub options: Option<UserAddOptions>,
 }
 
 /// A role.
@@ -111,14 +119,16 @@ pub struct RoleRecord {
     /// The role's name.
     #[prost(bytes = "vec", tag = 1)]
     pub name: Vec<u8>,
-    /// The keys that its users may use.
+    /// The keys that its users may use. etcd needs them sorted by their first key.
     #[prost(message, repeated, tag = 2)]
     pub permissions: Vec<RolePermission>,
 }
 
 /// The users and roles of an etcd.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Accounts {
+    /// True if callers must authenticate.
+    pub is_enabled: bool,
     /// The users.
     pub users: Vec<UserRecord>,
     /// The roles. The role `root` allows everything, and may be missing here.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
 
-use plinth_etcd::KeyValue;
+use plinth_etcd::{KeyValue, RolePermission, UserAddOptions};
 use prost::Message as _;
 use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
@@ -12,7 +12,10 @@ use sha2::{Digest as _, Sha256};
 use crate::bolt::Meta;
 use crate::bolt::write::Writer;
 use crate::schema::{self, AlarmRecord, Revision};
-use crate::{Builder, HEAD_BYTES, Producer, Scratch, Snapshot, is_snapshot, stated_bytes};
+use crate::{
+    Accounts, Builder, HEAD_BYTES, Producer, RoleRecord, Scratch, Snapshot, UserRecord,
+    is_snapshot, stated_bytes,
+};
 
 const REVISION: i64 = 1_000;
 const SAVED_MS: u64 = 1_800_000_000_000;
@@ -41,7 +44,10 @@ fn write(keys: &[KeyValue], leases: &BTreeMap<i64, i64>, scratch: Scratch) -> io
     let mut builder = Builder::new(REVISION, SAVED_MS, scratch);
     leases.iter().try_for_each(|(id, ttl)| builder.add_lease(*id, *ttl))?;
     keys.iter().try_for_each(|pair| builder.add_key(pair))?;
+    encode(builder)
+}
 
+fn encode(builder: Builder) -> io::Result<Vec<u8>> {
     let (mut encoder, mut file) = (builder.finish()?, Vec::new());
     while encoder.remaining_bytes() != Some(0) {
         file.extend(encoder.next_chunk()?);
@@ -225,6 +231,31 @@ fn a_snapshot_tells_who_saved_it_and_when() {
     assert_eq!(producer(&[]), Producer::Plinth { unix_ms: None });
     assert_eq!(producer(&[index]), Producer::Etcd);
     assert_eq!(producer(&[index, (schema::SAVED_KEY, &of_another_revision[..])]), Producer::Etcd);
+}
+
+#[test]
+fn users_roles_and_the_switch_are_read_back() {
+    // Such names make a branch longer than a page.
+    let name = |number: usize| format!("{number:0255}").into_bytes();
+    let user = |number: usize| UserRecord {
+        name: name(number),
+        password: b"hash".to_vec(),
+        roles: vec![name(0)],
+        options: Some(UserAddOptions { no_password: number.is_multiple_of(2) }),
+    };
+    let permission = RolePermission { access: 2, key: "a".into(), range_end: "b".into() };
+    let role = |number| RoleRecord { name: name(number), permissions: vec![permission.clone()] };
+
+    for (is_enabled, users, roles) in
+        [(false, 0, 0), (true, 1, 0), (false, 0, 1), (true, 1_000, 2_000)]
+    {
+        let (users, roles) = ((0..users).map(user).collect(), (0..roles).map(role).collect());
+        let accounts = Accounts { is_enabled, users, roles };
+        let mut builder = Builder::new(REVISION, SAVED_MS, scratch(100_000));
+        builder.add_accounts(&accounts).unwrap();
+
+        assert!(*open(&encode(builder).unwrap()).unwrap().accounts() == accounts);
+    }
 }
 
 #[test]

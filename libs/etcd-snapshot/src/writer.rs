@@ -1,4 +1,4 @@
-//! Produces a snapshot from the keys and leases of one revision.
+//! Produces a snapshot from the keys and leases of one revision, and from users and roles.
 
 use std::io;
 
@@ -9,17 +9,21 @@ use sha2::{Digest as _, Sha256};
 
 use crate::bolt::Meta;
 use crate::bolt::write::Writer;
-use crate::schema::{self, CHECKSUM_BYTES, LeaseRecord, Revision};
+use crate::schema::{self, Accounts, CHECKSUM_BYTES, LeaseRecord, Revision};
 use crate::sorter::{Entry, Merge, Scratch, Sorted, Sorter};
 
 /// A chunk ends with the node that reaches this size.
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// The buckets with entries. In the sorter, each key begins with its bucket's index.
-const BUCKETS: [&str; 3] = [schema::KEYS, schema::LEASES, schema::META];
+const BUCKETS: [&str; 6] =
+    [schema::KEYS, schema::LEASES, schema::META, schema::AUTH, schema::USERS, schema::ROLES];
 const KEYS: u8 = 0;
 const LEASES: u8 = 1;
 const META: u8 = 2;
+const AUTH: u8 = 3;
+const USERS: u8 = 4;
+const ROLES: u8 = 5;
 
 /// Collects the contents of a snapshot, in any order. It must not be used after an error.
 pub struct Builder {
@@ -65,6 +69,24 @@ impl Builder {
         // An etcd without checkpoints never clears a remaining time, and would use it for every renewal.
         let record = LeaseRecord { id, ttl, remaining_ttl: 0 };
         self.push(LEASES, &id.to_be_bytes(), &record.encode_to_vec())
+    }
+
+    /// Adds the users, the roles and the switch, at most once. Without them, the restored etcd is open.
+    ///
+    /// # Errors
+    /// The temporary file cannot be written.
+    pub fn add_accounts(&mut self, accounts: &Accounts) -> io::Result<()> {
+        self.push(AUTH, schema::AUTH_ENABLED_KEY, &[u8::from(accounts.is_enabled)])?;
+        // etcd treats a caller whose token has revision 0 as anonymous.
+        self.push(AUTH, schema::AUTH_REVISION_KEY, &1_u64.to_be_bytes())?;
+
+        for user in &accounts.users {
+            self.push(USERS, &user.name, &user.encode_to_vec())?;
+        }
+        for role in &accounts.roles {
+            self.push(ROLES, &role.name, &role.encode_to_vec())?;
+        }
+        Ok(())
     }
 
     /// Returns true once the temporary file exists.
@@ -175,10 +197,8 @@ impl Pass {
             }
         }
 
-        assert_eq!(self.open_bucket, META);
-        for name in
-            [[schema::META, schema::AUTH, schema::USERS, schema::ROLES], schema::CLUSTER_BUCKETS]
-                .concat()
+        assert!(self.open_bucket >= META);
+        for name in BUCKETS.into_iter().skip(self.open_bucket.into()).chain(schema::CLUSTER_BUCKETS)
         {
             self.writer.close_bucket(name);
         }
