@@ -3,7 +3,10 @@
 //! An import begins on an empty cluster, sends all keys and then all leases in batches, and finishes. Meanwhile the
 //! cluster refuses requests for data. Every request may be repeated.
 
-use plinth_types::{Key, Value, ValueBytes, Version};
+use std::collections::BTreeMap;
+
+use plinth_system_config::{Account, Role};
+use plinth_types::{Key, UserName, Value, ValueBytes, Version};
 use serde::{Deserialize, Serialize};
 
 use crate::Endpoint;
@@ -28,6 +31,30 @@ pub struct BeginImport {
     /// Only check that the import could begin.
     #[serde(default)]
     pub dry_run: bool,
+    /// etcd's users and roles. They are installed before any key is stored, and remain if the import is abandoned.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub accounts: Option<ImportedAccounts>,
+}
+
+/// The users and roles of an etcd.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct ImportedAccounts {
+    /// The users, by name. An existing user gets its namesake's roles and password, and keeps its tokens and grants.
+    pub users: BTreeMap<UserName, Account>,
+    /// The roles, by name. Each replaces its namesake.
+    pub roles: BTreeMap<String, Role>,
+    /// True if etcd's authentication is on. The import then switches it on too. It never switches it off.
+    pub enabled: bool,
+}
+
+/// The result for the users and roles of an import. In a dry run, it is the expected result.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct AccountsOutcome {
+    /// False if they are left out. A warning then gives the reason.
+    pub installed: bool,
+    /// The ways in which access to the cluster differs from access to etcd.
+    pub warnings: Vec<String>,
 }
 
 /// A key as etcd stores it.
@@ -87,10 +114,21 @@ pub struct FinishImport {
 }
 
 /// The result of a step of an import.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ImportStep {
     /// The cluster's version after the step.
     pub version: Version,
+    /// Present if the request had `accounts`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub accounts: Option<AccountsOutcome>,
+}
+
+impl ImportStep {
+    /// Returns the result of a step without users and roles.
+    #[must_use]
+    pub const fn at(version: Version) -> ImportStep {
+        ImportStep { version, accounts: None }
+    }
 }
 
 /// Begins an epoch whose versions are above this one.

@@ -85,6 +85,19 @@ impl Connection {
         self.send(method, None, frame(request)?, false).await
     }
 
+    /// Calls a method that takes one request and streams its responses, such as Snapshot.
+    ///
+    /// # Errors
+    /// The connection fails. [`Responses::try_next`] reports a refusal.
+    pub async fn download(
+        &self,
+        method: &str,
+        token: Option<&str>,
+        request: &impl Message,
+    ) -> anyhow::Result<Responses> {
+        self.send(method, token, frame(request)?, true).await
+    }
+
     async fn send(
         &self,
         method: &str,
@@ -124,17 +137,26 @@ impl Responses {
     /// # Errors
     /// The call ends, even with the status OK, or the message is malformed.
     pub async fn next<Response: Message + Default>(&mut self) -> Result<Response, CallError> {
+        self.try_next().await?.ok_or_else(|| anyhow!("the server ended the stream").into())
+    }
+
+    /// Waits for the next message. Returns `None` if the call ends with the status OK.
+    ///
+    /// # Errors
+    /// The call fails, or the message is malformed.
+    pub async fn try_next<Response: Message + Default>(
+        &mut self,
+    ) -> Result<Option<Response>, CallError> {
         loop {
             let length = self.buffer.get(1..FRAME_HEADER).map(|mut bytes| bytes.get_u32() as usize);
             if let Some(length) = length.filter(|it| FRAME_HEADER + it <= self.buffer.len()) {
                 self.buffer.advance(FRAME_HEADER);
                 let message = self.buffer.split_to(length).freeze();
-                return Ok(Response::decode(message).context(MALFORMED)?);
+                return Ok(Some(Response::decode(message).context(MALFORMED)?));
             }
 
             if !self.receive().await? {
-                check_status(&self.metadata)?;
-                return Err(anyhow!("the server ended the stream").into());
+                return check_status(&self.metadata).map(|()| None);
             }
         }
     }

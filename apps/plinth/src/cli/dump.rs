@@ -81,9 +81,12 @@ pub struct ImportArgs {
     /// For a snapshot or a running etcd: continue above this version, the highest that clients of the original may have seen
     #[arg(long, value_name = "VERSION")]
     pub min_version: Option<Version>,
+    /// For a snapshot or a running etcd: leave out its users and roles, and do not switch authentication on
+    #[arg(long)]
+    pub no_users: bool,
     /// Delete the keys of an unfinished import of etcd, and serve the empty cluster
     #[arg(long, conflicts_with_all = [
-        "file", "from_etcd", "format", "prefix", "into", "skip", "etcd_ttl", "dry_run", "min_version",
+        "file", "from_etcd", "format", "prefix", "into", "skip", "etcd_ttl", "dry_run", "min_version", "no_users",
     ])]
     pub abandon: bool,
     /// With --abandon, keep the partial keys that `plinth status` reports as being served
@@ -98,7 +101,7 @@ pub struct ImportArgs {
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Importing a running etcd")]
 pub struct EtcdSourceArgs {
-    /// Import the etcd with this client URL, keeping its revisions and leases
+    /// Import the etcd with this client URL, keeping its revisions, leases and users
     #[arg(long, value_name = "URL", conflicts_with_all = ["file", "format", "into", "skip", "etcd_ttl"])]
     pub from_etcd: Option<String>,
     /// PEM file with the authority of etcd's certificate; by default the system's authorities are trusted
@@ -110,7 +113,7 @@ pub struct EtcdSourceArgs {
     /// PEM file with the key of that certificate
     #[arg(long, value_name = "FILE", requires = "etcd_cert")]
     pub etcd_key: Option<PathBuf>,
-    /// A user of etcd who may read all keys and leases
+    /// A user of etcd with the role root
     #[arg(long, value_name = "NAME", requires = "etcd_password_file", conflicts_with = "file")]
     pub etcd_user: Option<String>,
     /// File with that user's password

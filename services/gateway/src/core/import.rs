@@ -21,6 +21,8 @@
 //! has lost its fence fails, because clients may have read or written its keys. For the same reason the fence is not raised
 //! again. Status reports such an import until the operator has deleted its keys, or has chosen to keep them.
 
+pub(crate) mod accounts;
+
 use std::time::Duration;
 
 use futures::future::try_join_all;

@@ -113,6 +113,48 @@ async fn is_fenced(client: &Client) {
 }
 
 #[test]
+fn a_protected_etcds_keys_are_never_served_to_anonymous_callers() -> Result<(), String> {
+    const READ: &str = "GET /v1/keys?prefix=";
+    /// etcd's hash of the password `secret`.
+    const HASH: &str = "$2a$04$bcI06wvhJuYJiTuKvG.7cu6vxfdQnd9NKeT8cW4B/4sFyxEGEW5Nq";
+    let begin = |id: &str, dry_run: bool| {
+        let accounts =
+            json!({"users": {"root": {"roles": ["root"], "password": HASH}}, "enabled": true});
+        let request =
+            json!({"id": id, "revision": "900000000", "dry_run": dry_run, "accounts": accounts});
+        format!("POST /v1/import {request}")
+    };
+
+    simulate_on(&Shape::default(), 1, None, async move |bed| {
+        let admin = &bed.service;
+        assert!(insist(admin, &begin("first", true)).await);
+        assert_eq!(served(&bed.anonymous).await, Some(Vec::new()));
+
+        // The first import stops after one batch, and even loses its fence.
+        assert!(insist(admin, &begin("first", false)).await);
+        assert!(run(admin, &requests("first")[1..2]).await);
+        drop_fence(admin).await;
+        for gateway in 0..3 {
+            let status = bed.anonymous.at(gateway).send(READ).await.status;
+            assert!([401, 503].contains(&status), "gateway {gateway} returned {status}");
+        }
+
+        // The second finds the users installed already.
+        clear(bed).await?;
+        assert!(insist(admin, &begin("second", false)).await);
+        assert!(run(admin, &requests("second")[1..]).await);
+        assert_eq!(served(admin).await, Some(all_keys("second")));
+        for gateway in 0..3 {
+            assert_eq!(bed.anonymous.at(gateway).send(READ).await.status, 401);
+        }
+
+        let login = r#"POST /v3/auth/authenticate {"name": "root", "password": "secret"}"#;
+        assert_eq!(bed.anonymous.etcd().send(login).await.status, 200);
+        Ok(())
+    })
+}
+
+#[test]
 fn a_write_that_races_with_an_import_is_kept_or_refused() -> Result<(), String> {
     let shape = Shape { nodes: 1, coordinators: 1, ..Shape::default() };
     simulate_on(&shape, 1, None, async |bed| {

@@ -3,7 +3,7 @@
 //! etcd is read twice at one revision: first to find what Plinth cannot hold, then to copy. Keys keep their revisions,
 //! so a client that has cached them still compares the right numbers. Leases come last, because one that expired during
 //! the copy would leave its later keys behind. The cluster serves no data until the last request, so the command may end at
-//! any point.
+//! any point. Users and roles travel with the first request that changes anything, so no key is ever stored without them.
 
 mod channel;
 mod client;
@@ -15,7 +15,8 @@ mod versions;
 
 use plinth_api::ErrorCode;
 use plinth_api::import::{
-    BATCH_LIMIT, BeginImport, FinishImport, ImportBatch, ImportStep, ImportedKey, ImportedLease,
+    AccountsOutcome, BATCH_LIMIT, BeginImport, FinishImport, ImportBatch, ImportStep,
+    ImportedAccounts, ImportedKey, ImportedLease,
 };
 use plinth_api::leases::Ttl;
 use plinth_api::users::Users;
@@ -47,6 +48,7 @@ const BATCH_LEASES: usize = 100;
 const LISTED_OBSTACLES: usize = 20;
 
 const NOTHING_IMPORTED: &str = "nothing was imported";
+const NO_USERS: &str = "hint: --no-users imports only the keys and leases";
 const INCOMPLETE: &str = "the cluster refuses requests for data until an import finishes; etcd is unchanged\n\
     hint: run the import again, or give it up with `plinth import --abandon`";
 
@@ -92,12 +94,15 @@ fn prefix(args: &ImportArgs) -> Result<Vec<u8>, Stop> {
 }
 
 fn import(args: &ImportArgs, source: &mut dyn Source) -> Result<(), Refused> {
-    let target = Target { pool: GatewayPool::new(&args.common.ask)?, id: new_name() };
+    let pool = GatewayPool::new(&args.common.ask)?;
+    let accounts =
+        read_accounts(args, source).map_err(|error| with_advice(error, NOTHING_IMPORTED))?;
+    let mut target = Target { pool, id: new_name(), accounts, outcome: None };
     let floor = version_floor(args, source);
     warn_if_age_is_unknown(args, source);
     warn_if_unprotected(source, &target).map_err(|error| with_advice(error, NOTHING_IMPORTED))?;
     if args.dry_run {
-        return dry_run(args, source, &target, floor)
+        return dry_run(args, source, &mut target, floor)
             .map_err(|error| with_advice(error, NOTHING_IMPORTED));
     }
 
@@ -115,7 +120,7 @@ fn import(args: &ImportArgs, source: &mut dyn Source) -> Result<(), Refused> {
         // The gateway's refusal says what has become of the import.
         if error.is(ErrorCode::Unsatisfiable) { error } else { with_advice(error, INCOMPLETE) }
     })?;
-    report(args, &survey, Some(outcome));
+    report(args, &survey, target.installed(), Some(outcome));
     Ok(())
 }
 
@@ -136,27 +141,35 @@ fn warn_if_age_is_unknown(args: &ImportArgs, source: &dyn Source) {
     }
 }
 
-/// Clients with their old passwords keep working in a cluster without users, so nobody would notice that it is open.
-fn warn_if_unprotected(source: &mut dyn Source, target: &Target<'_>) -> Result<(), Refused> {
-    if !source.is_protected() || !target.is_open()? {
-        return Ok(());
+/// Returns etcd's users and roles, unless it has none or they are not wanted.
+fn read_accounts(
+    args: &ImportArgs,
+    source: &mut dyn Source,
+) -> Result<Option<ImportedAccounts>, Refused> {
+    if args.no_users {
+        return Ok(None);
     }
-    note!(
-        "plinth: warning: etcd requires credentials, but this cluster has no users: the keys will be open to anyone \
-         who reaches a gateway that runs without --etcd-client-ca"
-    );
+    let accounts = source.accounts().map_err(|error| {
+        let message = format!("cannot read etcd's users: {error}\n{NO_USERS}");
+        error.reworded(message)
+    })?;
 
-    match source.accounts().map(|accounts| users::commands(&accounts)) {
-        Ok(commands) if commands.is_empty() => {
-            note!("hint: run `plinth users add` for the common name of each client's certificate");
-        }
-        Ok(commands) => note!(
-            "hint: these commands match etcd's roles; each prints a token, which replaces the user's password\n  {}",
-            commands.join("\n  ")
-        ),
-        Err(error) => {
-            note!("hint: add users with `plinth users add`; etcd's are unknown: {}", error.message)
-        }
+    let (accounts, warnings) = users::translate(accounts);
+    for warning in warnings {
+        note!("plinth: warning: {warning}");
+    }
+    Ok((accounts != ImportedAccounts::default()).then_some(accounts))
+}
+
+/// Warns if etcd's protection is not imported: it requires only certificates, or `--no-users` is given. Its clients keep
+/// working in an open cluster, so nobody would notice.
+fn warn_if_unprotected(source: &dyn Source, target: &Target<'_>) -> Result<(), Refused> {
+    let is_enabled = target.accounts.as_ref().is_some_and(|it| it.enabled);
+    if source.is_protected() && !is_enabled && target.is_open()? {
+        note!(
+            "plinth: warning: etcd requires credentials, but this cluster does not: the keys will be open to anyone \
+             who reaches a gateway\nhint: first run `plinth users add`, or start the nodes with --etcd-client-ca"
+        );
     }
     Ok(())
 }
@@ -165,7 +178,7 @@ fn warn_if_unprotected(source: &mut dyn Source, target: &Target<'_>) -> Result<(
 fn dry_run(
     args: &ImportArgs,
     source: &mut dyn Source,
-    target: &Target<'_>,
+    target: &mut Target<'_>,
     floor: Version,
 ) -> Result<(), Refused> {
     let obstacles = match target.begin(floor, true) {
@@ -176,7 +189,8 @@ fn dry_run(
         }
         Err(error) => return Err(error),
     };
-    let surveyed = Survey::take(args, source).map(|survey| report(args, &survey, None));
+    let surveyed =
+        Survey::take(args, source).map(|survey| report(args, &survey, target.installed(), None));
     let Some(obstacles) = obstacles else { return surveyed };
     let message = match surveyed {
         Ok(()) => format!("{obstacles}\netcd's data fits, but the cluster is not ready for it"),
@@ -307,7 +321,12 @@ fn imported_lease(SourceLease { id, ttl, remaining }: SourceLease) -> ImportedLe
     ImportedLease { id, ttl: seconds(ttl), remaining: seconds(remaining.min(ttl)) }
 }
 
-fn report(args: &ImportArgs, survey: &Survey, outcome: Option<Outcome>) {
+fn report(
+    args: &ImportArgs,
+    survey: &Survey,
+    accounts: Option<&ImportedAccounts>,
+    outcome: Option<Outcome>,
+) {
     let Survey { revision, totals, leases } = *survey;
     let is_outdated = outcome.is_some_and(|it| it.is_outdated);
     if is_outdated {
@@ -319,11 +338,18 @@ fn report(args: &ImportArgs, survey: &Survey, outcome: Option<Outcome>) {
     if totals.keys == 0 {
         note!("plinth: warning: etcd has no keys at revision {revision}");
     }
+
+    let (users, roles) =
+        accounts.map_or((0, 0), |it| (it.users.len() as u64, it.roles.len() as u64));
+    let enables = accounts.is_some_and(|it| it.enabled);
     if args.common.ask.json {
         return say(&json!({
             "keys": totals.keys,
             "bytes": totals.bytes,
             "leases": leases,
+            "users": users,
+            "roles": roles,
+            "enables_authentication": enables,
             "revision": version(revision),
             "version": outcome.map(|it| it.version),
             "outdated": is_outdated,
@@ -335,6 +361,13 @@ fn report(args: &ImportArgs, survey: &Survey, outcome: Option<Outcome>) {
         Some(it) => format!("imported {contents}; new revisions are above {}", it.version),
         None => format!("would import {contents}"),
     });
+
+    if accounts.is_some() {
+        let verb = if outcome.is_some() { "imported" } else { "would import" };
+        let switch =
+            if enables { "with authentication on" } else { "without switching authentication on" };
+        say(&format!("{verb} {} and {}, {switch}", counted(users, "user"), counted(roles, "role")));
+    }
 }
 
 const fn version(revision: i64) -> Version {
@@ -345,6 +378,9 @@ const fn version(revision: i64) -> Version {
 struct Target<'a> {
     pool: GatewayPool<'a>,
     id: String,
+    accounts: Option<ImportedAccounts>,
+    /// The cluster's latest response about `accounts`.
+    outcome: Option<AccountsOutcome>,
 }
 
 impl Target<'_> {
@@ -352,9 +388,33 @@ impl Target<'_> {
         Ok(self.pool.send("/v1/users", &Sent::Nothing)?.read::<Users>()?.is_open())
     }
 
-    fn begin(&self, revision: Version, dry_run: bool) -> Result<(), Refused> {
-        let request = BeginImport { id: self.id.clone(), revision, dry_run };
-        self.send("/v1/import", &request).map(drop)
+    /// Returns etcd's users and roles, unless the cluster leaves them out.
+    fn installed(&self) -> Option<&ImportedAccounts> {
+        self.accounts.as_ref().filter(|_| self.outcome.as_ref().is_none_or(|it| it.installed))
+    }
+
+    /// Also prints the warnings about users that an earlier call has not.
+    fn begin(&mut self, revision: Version, dry_run: bool) -> Result<(), Refused> {
+        let request =
+            BeginImport { id: self.id.clone(), revision, dry_run, accounts: self.accounts.clone() };
+        let step = self.send("/v1/import", &request).map_err(|error| {
+            if !error.is(ErrorCode::InvalidRequest) || !error.message.contains("unknown field") {
+                return error;
+            }
+            with_advice(
+                error,
+                &format!("gateways of release 0.3.0 cannot import users\n{NO_USERS}"),
+            )
+        })?;
+
+        let printed = self.outcome.take().unwrap_or_default().warnings;
+        for warning in step.accounts.iter().flat_map(|it| &it.warnings) {
+            if !printed.contains(warning) {
+                note!("plinth: warning: {warning}");
+            }
+        }
+        self.outcome = step.accounts;
+        Ok(())
     }
 
     fn write(&self, keys: Vec<ImportedKey>, leases: Vec<ImportedLease>) -> Result<(), Refused> {
@@ -363,10 +423,10 @@ impl Target<'_> {
 
     fn finish(&self, revision: Version) -> Result<Version, Refused> {
         let request = FinishImport { id: self.id.clone(), revision };
-        self.send("/v1/import/finish", &request)
+        Ok(self.send("/v1/import/finish", &request)?.version)
     }
 
-    fn send(&self, path: &str, request: &impl Serialize) -> Result<Version, Refused> {
-        Ok(self.pool.send(path, &Sent::Named(&json!(request)))?.read::<ImportStep>()?.version)
+    fn send(&self, path: &str, request: &impl Serialize) -> Result<ImportStep, Refused> {
+        self.pool.send(path, &Sent::Named(&json!(request)))?.read()
     }
 }

@@ -3,12 +3,15 @@
 //! etcd's JSON gateway would need no such code, but it is off in servers that start from a configuration file, and it
 //! refuses users who are identified by a certificate.
 
+use std::fs::File;
+use std::io::{self, Write as _};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use http::Uri;
+use plinth_etcd::{SnapshotRequest, SnapshotResponse};
 use plinth_grpc::{CallError, Connection};
 use plinth_node::tls::{OLD_CERTIFICATE, is_old_certificate};
 use plinth_runtime::Runtime;
@@ -22,10 +25,13 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use crate::cli::EtcdSourceArgs;
+use crate::client::import::file::check_free_space;
 
 const DEFAULT_PORT: u16 = 2379;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// The wait for each part of a snapshot. Plinth reads all keys before it sends the first.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// HTTP/2's default window of 64 KiB would need a round trip for every few values.
 const WINDOW_BYTES: u32 = 4 << 20;
 
@@ -65,6 +71,31 @@ impl Channel {
                 *connection = Some(open);
             }
             response
+        })
+    }
+
+    /// Saves a snapshot in a temporary file without a name. The inner error is that of the disk, which no retry cures.
+    pub(super) fn snapshot(&self, token: Option<&str>) -> Result<io::Result<File>, CallError> {
+        self.executor.block_on(async {
+            let connecting = timeout(CONNECT_TIMEOUT, self.endpoint.connect(&self.executor));
+            let connection = connecting.await.context("no connection in time")??;
+            let request = SnapshotRequest::default();
+            let call = connection.download("/etcdserverpb.Maintenance/Snapshot", token, &request);
+            let mut parts =
+                timeout(SNAPSHOT_TIMEOUT, call).await.context("no response in time")??;
+
+            let (mut saved, mut is_first) = (tempfile::tempfile(), true);
+            while let Ok(file) = &mut saved {
+                let next = timeout(SNAPSHOT_TIMEOUT, parts.try_next::<SnapshotResponse>());
+                let Some(part) = next.await.context("no response in time")?? else { break };
+
+                let space = if is_first { check_free_space(part.remaining_bytes) } else { Ok(()) };
+                is_first = false;
+                if let Err(error) = space.and_then(|()| file.write_all(&part.blob)) {
+                    return Ok(Err(error));
+                }
+            }
+            Ok(saved)
         })
     }
 }

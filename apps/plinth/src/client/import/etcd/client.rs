@@ -5,11 +5,11 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bytes::Bytes;
 use plinth_etcd::{
-    AuthNameRequest, AuthRoleGetResponse, AuthRolesResponse, AuthUsersResponse,
-    AuthenticateRequest, AuthenticateResponse, KeyValue, LeaseLeasesRequest, LeaseLeasesResponse,
-    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest, RangeResponse,
+    AuthRolesResponse, AuthUsersResponse, AuthenticateRequest, AuthenticateResponse, KeyValue,
+    LeaseLeasesRequest, LeaseLeasesResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
+    RangeRequest, RangeResponse,
 };
-use plinth_etcd_snapshot::{Accounts, RoleRecord, UserRecord};
+use plinth_etcd_snapshot::{Accounts, accounts_of};
 use plinth_grpc::CallError;
 use prost::Message;
 
@@ -26,6 +26,7 @@ const PAGE_KEYS: usize = 500;
 const RETRIES: u32 = 10;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
+const UNIMPLEMENTED: u32 = 12;
 const UNAVAILABLE: u32 = 14;
 const UNAUTHENTICATED: u32 = 16;
 
@@ -96,25 +97,36 @@ impl Client {
         )
     }
 
-    /// Returns the users and roles, which needs the role `root`.
+    /// Returns the users and roles, which needs the role `root`. Only a snapshot has the hashes of their passwords.
     pub(super) fn accounts(&mut self) -> Result<Accounts, Refused> {
-        let mut accounts = Accounts::default();
-
-        for name in self.call::<AuthUsersResponse>("/etcdserverpb.Auth/UserList", &())?.users {
-            let request = AuthNameRequest { name };
-            let AuthRolesResponse { roles, .. } =
-                self.call("/etcdserverpb.Auth/UserGet", &request)?;
-            let roles = roles.into_iter().map(Vec::from).collect();
-            accounts.users.push(UserRecord { name: request.name.into(), roles });
+        if !self.has_accounts()? {
+            return Ok(Accounts::default());
         }
 
-        for name in self.call::<AuthRolesResponse>("/etcdserverpb.Auth/RoleList", &())?.roles {
-            let request = AuthNameRequest { name };
-            let AuthRoleGetResponse { permissions, .. } =
-                self.call("/etcdserverpb.Auth/RoleGet", &request)?;
-            accounts.roles.push(RoleRecord { name: request.name.into(), permissions });
-        }
-        Ok(accounts)
+        let saved = self.retry(|channel, token| channel.snapshot(token))?;
+        saved.and_then(accounts_of).map_err(|error| {
+            let directory = std::env::temp_dir();
+            let message =
+                format!("cannot use a snapshot of etcd in {}: {error}", directory.display());
+            Refused::new(FAILURE, message)
+        })
+    }
+
+    fn has_accounts(&mut self) -> Result<bool, Refused> {
+        self.retry(|channel, token| {
+            let users = match channel.call::<AuthUsersResponse>(
+                "/etcdserverpb.Auth/UserList",
+                token,
+                &(),
+            ) {
+                // Release 0.3.0 of Plinth lists no users, and its snapshots have none.
+                Err(CallError::Status { code: UNIMPLEMENTED, .. }) => return Ok(false),
+                response => response?.users,
+            };
+            let roles =
+                channel.call::<AuthRolesResponse>("/etcdserverpb.Auth/RoleList", token, &())?.roles;
+            Ok(!users.is_empty() || !roles.is_empty())
+        })
     }
 
     /// Sends a read, which is safe to repeat.
@@ -123,10 +135,18 @@ impl Client {
         method: &str,
         request: &impl Message,
     ) -> Result<Response, Refused> {
+        self.retry(|channel, token| channel.call(method, token, request))
+    }
+
+    /// Repeats an attempt through elections, restarts and the expiry of its token.
+    fn retry<T>(
+        &mut self,
+        attempt: impl Fn(&mut Channel, Option<&str>) -> Result<T, CallError>,
+    ) -> Result<T, Refused> {
         let mut retries = 0;
         loop {
             let result = self.authenticate();
-            match result.and_then(|()| self.channel.call(method, self.token.as_deref(), request)) {
+            match result.and_then(|()| attempt(&mut self.channel, self.token.as_deref())) {
                 Ok(response) => {
                     self.has_connected = true;
                     return Ok(response);

@@ -110,10 +110,10 @@ impl Source for SnapshotFile {
     }
 
     fn is_protected(&self) -> bool {
-        self.snapshot.accounts().is_some()
+        self.snapshot.accounts().is_enabled
     }
 
     fn accounts(&mut self) -> Result<Accounts, Refused> {
-        Ok(self.snapshot.accounts().cloned().unwrap_or_default())
+        Ok(self.snapshot.accounts().clone())
     }
 }

@@ -41,5 +41,6 @@ pub(super) trait Source {
     /// Returns true if etcd's clients need credentials.
     fn is_protected(&self) -> bool;
 
+    /// Returns the users with the hashes of their passwords, the roles and the switch.
     fn accounts(&mut self) -> Result<Accounts, Refused>;
 }

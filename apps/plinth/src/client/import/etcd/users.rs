@@ -1,164 +1,131 @@
-//! Translates etcd's users and roles into `plinth users add` commands. No I/O.
+//! Translates the users and roles of a snapshot into the request of an import. No I/O.
 //!
-//! Operators paste the result into a shell, so all text from etcd is escaped, and no command grants more than etcd did.
+//! Whatever Plinth cannot hold is left out with a warning, so nobody gets more access than etcd gave.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use plinth_api::import::ImportedAccounts;
 use plinth_etcd::{RoleAccess, RolePermission};
 use plinth_etcd_snapshot::{Accounts, RoleRecord, UserRecord};
-use plinth_system_config::ANONYMOUS;
-use plinth_types::{Key, KeyRange, UserName};
+use plinth_system_config::{
+    Account, PasswordHash, ROOT_ROLE, RangeAccess, RangeGrant, Role, user_of_etcd_name,
+};
+use plinth_types::Key;
 
 use crate::client::escapes::escape;
 
-/// The most bytes of permissions that are translated. Users share roles, so a small file can stand for very many.
-const PERMISSION_BYTES: usize = 4 << 20;
-/// What a permission costs beside its keys.
-const PERMISSION_OVERHEAD: usize = 64;
+/// Returns the accounts, and a warning for each thing that is left out.
+pub(super) fn translate(accounts: Accounts) -> (ImportedAccounts, Vec<String>) {
+    let mut imported =
+        ImportedAccounts { enabled: accounts.is_enabled, ..ImportedAccounts::default() };
+    let mut warnings = Vec::new();
 
-/// Returns the lines of a shell script. Comments describe whatever has no equivalent.
-pub(super) fn commands(accounts: &Accounts) -> Vec<String> {
-    let by_name: BTreeMap<_, _> = accounts.roles.iter().map(|role| (&role.name, role)).collect();
-    let (mut lines, mut bytes) = (Vec::new(), 0);
-    for (done, user) in accounts.users.iter().enumerate() {
-        let roles: Vec<_> =
-            user.roles.iter().filter_map(|name| by_name.get(name).copied()).collect();
-
-        for permission in roles.iter().flat_map(|role| &role.permissions) {
-            bytes += PERMISSION_OVERHEAD + permission.key.len() + permission.range_end.len();
-            if bytes > PERMISSION_BYTES {
-                let left = accounts.users.len() - done;
-                lines.push(format!("# too many permissions to list; users left out: {left}"));
-                return lines;
-            }
-        }
-        lines.extend(user_commands(user, &roles));
-    }
-    lines
-}
-
-fn user_commands(user: &UserRecord, roles: &[&RoleRecord]) -> Vec<String> {
-    let name = escape(&user.name);
-    // The grants of `anonymous` would apply to callers without a token.
-    if name.parse::<UserName>().is_err() || name == ANONYMOUS {
-        return vec![format!("# the user {} needs another name in Plinth", quote(&name))];
-    }
-    let name = quote(&name);
-    if user.roles.iter().any(|role| role == b"root") {
-        return vec![format!("plinth users add {name} --administer")];
-    }
-
-    let (mut flags, mut comments) = (BTreeSet::new(), BTreeSet::new());
-    for permission in roles.iter().flat_map(|role| &role.permissions) {
-        let grants: &[&str] = match permission.access() {
-            RoleAccess::Read => &["--read", "--watch"],
-            RoleAccess::Write => &["--write"],
-            RoleAccess::ReadWrite => &["--read", "--watch", "--write"],
+    for RoleRecord { name, permissions } in accounts.roles {
+        let Ok(text) = std::str::from_utf8(&name) else {
+            warnings
+                .push(format!("leaving out the role {}, whose name is not UTF-8", escape(&name)));
+            continue;
         };
-        let Some(prefix) = prefix_of(permission).map(escape) else {
-            let (grants, keys) = (grants.join(" "), describe(permission));
-            comments.insert(format!("# {name} also needs {grants} on a prefix that covers {keys}"));
+        let mut grants: Vec<RangeGrant> = permissions.into_iter().filter_map(grant).collect();
+        grants.sort_by(|left, right| left.key.cmp(&right.key));
+        imported.roles.insert(text.to_owned(), Role { grants });
+    }
+
+    for UserRecord { name, password, roles, options } in accounts.users {
+        let shown = escape(&name);
+        let Some(user) = std::str::from_utf8(&name).ok().and_then(user_of_etcd_name) else {
+            warnings
+                .push(format!("leaving out the user {shown}, whose name is too long or not UTF-8"));
             continue;
         };
 
-        if prefix.contains('\\') {
-            flags.insert(" --escaped".to_owned());
+        let no_password = options.is_some_and(|it| it.no_password);
+        let hash = String::from_utf8_lossy(&password).parse::<PasswordHash>();
+        if let Err(error) = &hash
+            && !password.is_empty()
+        {
+            warnings.push(format!(
+                "leaving out the password of {shown}, which is not {}",
+                error.expected
+            ));
         }
-        let value = if prefix.is_empty() { prefix } else { format!("={}", quote(&prefix)) };
-        flags.extend(grants.iter().map(|grant| format!(" {grant}{value}")));
-    }
 
-    let flags: String = flags.into_iter().collect();
-    std::iter::once(format!("plinth users add {name}{flags}")).chain(comments).collect()
+        // etcd ignores a role that does not exist.
+        let roles = roles.into_iter().filter_map(|role| String::from_utf8(role).ok());
+        let roles =
+            roles.filter(|role| role == ROOT_ROLE || imported.roles.contains_key(role)).collect();
+        imported.users.insert(user, Account { roles, password: hash.ok(), no_password });
+    }
+    (imported, warnings)
 }
 
-/// Returns the prefix that has exactly the permission's keys.
-fn prefix_of(permission: &RolePermission) -> Option<&[u8]> {
-    match (&permission.key[..], &permission.range_end[..]) {
-        ([] | [0], [0]) => Some(&[]),
-        ([] | [0xff, ..], _) => None,
-        (key, end) => {
-            (KeyRange::of_prefix(&Key::from(key)).to == Some(Key::from(end))).then_some(key)
-        }
-    }
-}
-
-fn describe(permission: &RolePermission) -> String {
-    let key = quote(&escape(&permission.key));
-    match &permission.range_end[..] {
-        [] => format!("the key {key}"),
-        [0] => format!("the keys from {key} on"),
-        end => format!("the keys from {key} up to {}", quote(&escape(end))),
-    }
-}
-
-fn quote(text: &str) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/@:._+-".contains(&byte);
-    if !text.is_empty() && text.bytes().all(is_plain) {
-        return text.to_owned();
-    }
-    format!("'{}'", text.replace('\'', r"'\''"))
+/// etcd ignores a permission of an unknown type.
+fn grant(permission: RolePermission) -> Option<RangeGrant> {
+    let access = match RoleAccess::try_from(permission.access).ok()? {
+        RoleAccess::Read => RangeAccess::Read,
+        RoleAccess::Write => RangeAccess::Write,
+        RoleAccess::ReadWrite => RangeAccess::ReadWrite,
+    };
+    Some(RangeGrant { access, key: Key(permission.key), range_end: Key(permission.range_end) })
 }
 
 #[cfg(test)]
 mod tests {
+    use plinth_etcd::UserAddOptions;
+
     use super::*;
 
-    #[test]
-    fn shared_roles_do_not_multiply_the_work() {
-        let permissions = vec![RolePermission::default(); 20_000];
-        let user = UserRecord { name: "ann".into(), roles: vec!["wide".into()] };
-        let roles = vec![RoleRecord { name: "wide".into(), permissions }];
+    fn hash(cost: u32) -> String {
+        format!("$2a${cost}${}", "a".repeat(53))
+    }
 
-        let lines = commands(&Accounts { users: vec![user; 20_000], roles });
-        assert_eq!(lines.last().unwrap(), "# too many permissions to list; users left out: 19997");
+    fn user(name: &str, password: &str, roles: &[&str]) -> UserRecord {
+        let roles = roles.iter().map(|role| role.as_bytes().to_vec()).collect();
+        UserRecord { name: name.into(), password: password.into(), roles, options: None }
     }
 
     #[test]
-    fn commands_are_quoted_and_grant_no_more_than_the_roles() {
-        let role =
-            |name: &str, access: RoleAccess, key: &'static str, end: &'static str| RoleRecord {
-                name: name.into(),
-                permissions: vec![RolePermission {
-                    access: access.into(),
-                    key: key.into(),
-                    range_end: end.into(),
-                }],
-            };
-        let user = |name: &str, roles: &str| UserRecord {
-            name: name.into(),
-            roles: roles.split(' ').map(Vec::from).collect(),
+    fn hashes_roles_and_the_switch_are_kept() {
+        let permission = |access, key: &'static str| RolePermission {
+            access,
+            key: key.into(),
+            range_end: "z".into(),
         };
-        let accounts = Accounts {
-            roles: vec![
-                role("all", RoleAccess::Read, "\0", "\0"),
-                role("jobs", RoleAccess::Write, "jobs/", "jobs0"),
-                role("odd", RoleAccess::Write, "it's\n/", "it's\n0"),
-                role("key", RoleAccess::ReadWrite, "k", ""),
-                role("range", RoleAccess::Write, "a", "c"),
-            ],
+        let permissions = vec![permission(2, "b"), permission(0, "a"), permission(7, "c")];
+        let options = Some(UserAddOptions { no_password: true });
+        let (imported, warnings) = translate(Accounts {
+            is_enabled: true,
             users: vec![
-                user("ann", "all jobs"),
-                user("a|b", "odd"),
-                user("bob", "key range"),
-                user("ops", "jobs root"),
-                user("anonymous", "root"),
-                user("two\nlines", "all"),
+                user("anonymous", &hash(10), &["gone", "jobs", "root"]),
+                UserRecord { options, ..user("node", "", &[]) },
             ],
-        };
+            roles: vec![RoleRecord { name: "jobs".into(), permissions }],
+        });
+        assert!(imported.enabled && warnings.is_empty(), "{warnings:?}");
 
+        let grants = imported.roles["jobs"].grants.iter().map(|it| (it.access, it.key.clone()));
         assert_eq!(
-            commands(&accounts),
-            [
-                "plinth users add ann --read --watch --write=jobs/",
-                r"plinth users add 'a|b' --escaped --write='it'\''s\n/'",
-                "plinth users add bob",
-                "# bob also needs --read --watch --write on a prefix that covers the key k",
-                "# bob also needs --write on a prefix that covers the keys from a up to c",
-                "plinth users add ops --administer",
-                "# the user anonymous needs another name in Plinth",
-                r"# the user 'two\nlines' needs another name in Plinth",
-            ]
+            Vec::from_iter(grants),
+            [(RangeAccess::Read, Key::from("a")), (RangeAccess::ReadWrite, Key::from("b"))]
         );
+
+        let names = Vec::from_iter(imported.users.keys().map(|name| name.as_str().to_owned()));
+        assert_eq!(names, ["etcd+anonymous", "node"]);
+        let roles = ["jobs", "root"].map(str::to_owned).into();
+        let with_password = Account { roles, password: hash(10).parse().ok(), no_password: false };
+        let without = Account { no_password: true, ..Account::default() };
+        assert_eq!(Vec::from_iter(imported.users.into_values()), [with_password, without]);
+    }
+
+    #[test]
+    fn each_omission_has_a_warning_without_the_hash() {
+        let (imported, warnings) = translate(Accounts {
+            is_enabled: true,
+            users: vec![user(&"n".repeat(256), "", &[]), user("slow", &hash(31), &[])],
+            roles: vec![RoleRecord { name: vec![0xff], permissions: Vec::new() }],
+        });
+
+        assert!(imported.enabled && imported.roles.is_empty());
+        assert_eq!(Vec::from_iter(imported.users.into_values()), [Account::default()]);
+        assert_eq!(warnings.len(), 3);
+        assert!(warnings[2].contains("password of slow") && !warnings[2].contains("aaa"));
     }
 }

@@ -4,15 +4,19 @@ use std::time::Duration;
 
 use plinth_api::ErrorCode;
 use plinth_api::import::{
-    BeginImport, FinishImport, ImportBatch, ImportStep, SKIP_VERSIONS, SkipVersions,
+    AccountsOutcome, BeginImport, FinishImport, ImportBatch, ImportStep, ImportedAccounts,
+    SKIP_VERSIONS, SkipVersions,
 };
+use plinth_api::users::{CHANGE_ACCOUNTS, ChangeAccounts};
 use plinth_service::{Answer, Fails as _, Failure, Json, LED, Query, Routes};
 use plinth_types::Version;
 use serde::Deserialize;
 use utoipa_axum::routes;
 
-use crate::cluster::ImportFence;
+use crate::access::Principal;
+use crate::cluster::{CHANGE, ImportFence};
 use crate::core::import;
+use crate::core::import::accounts::Installation;
 use crate::core::import::{Importer, Phase, Position, version_floor};
 use crate::http::routes::admission::Admitted;
 use crate::http::routes::codes::{COMMIT, READ};
@@ -22,6 +26,8 @@ use crate::http::state::HttpGateway;
 const ORDER: Duration = Duration::from_secs(3);
 
 const FINISHED: &str = "the previous import had already finished, and its keys are now served";
+const IMPORT_BEGUN: &str =
+    "the cluster refuses requests for data until the import is repeated or abandoned";
 const NOTHING_TO_ABANDON: &str =
     "no unfinished import has stored keys, so the cluster keeps those that it has, and serves them";
 
@@ -35,7 +41,8 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
 
 /// Begins the import of an etcd. The cluster must have no continuous backup, and no keys but those of an unfinished import,
 /// which are deleted. Requests for keys and leases fail with `not_ready` until the import is finished or abandoned. If the
-/// cluster's version is not far above etcd's revision, a recovery raises it.
+/// cluster's version is not far above etcd's revision, a recovery raises it. etcd's users and roles are in force when
+/// the request returns.
 #[utoipa::path(post, path = "/v1/import", operation_id = "begin_import", tag = "import", request_body = BeginImport, responses((status = 200, body = ImportStep)))]
 async fn begin(admitted: Admitted, Json(request): Json<BeginImport>) -> Answer<ImportStep> {
     let scoped = admitted.authenticate(&()).await?;
@@ -45,10 +52,17 @@ async fn begin(admitted: Admitted, Json(request): Json<BeginImport>) -> Answer<I
 
     if request.dry_run {
         let position = Box::pin(steps.complete_previous()).await?;
-        steps.importer.check(&position).await?;
-        return Ok(Json(ImportStep { version: position.version }));
+        let accounts = Box::pin(steps.check(&position, &request)).await?;
+        return Ok(Json(ImportStep { version: position.version, accounts }));
     }
-    Ok(Json(ImportStep { version: Box::pin(steps.begin(&request)).await? }))
+
+    // The users come after the fence, so that a refused import changes nobody's access. They come before the keys, so that
+    // a gateway which learns of the fence's end also knows them, and a lost fence exposes nothing.
+    let mut step = ImportStep::at(Box::pin(steps.begin(&request)).await?);
+    if let Some(accounts) = &request.accounts {
+        step.accounts = Some(Box::pin(steps.install(accounts, scoped.principal())).await?);
+    }
+    Ok(Json(step))
 }
 
 /// Stores up to 1,000 keys and leases of the import in progress. Watchers do not see them.
@@ -63,7 +77,7 @@ async fn write(admitted: Admitted, Json(batch): Json<ImportBatch>) -> Answer<Imp
         steps.importer.check_fence(&Box::pin(steps.position()).await?)?;
     }
     let version = steps.importer.write(&batch.keys, &batch.leases).await?;
-    Ok(Json(ImportStep { version }))
+    Ok(Json(ImportStep::at(version)))
 }
 
 /// Finishes the import in progress, and serves its keys. Reads and watches cannot begin at an earlier version.
@@ -72,7 +86,7 @@ async fn finish(admitted: Admitted, Json(request): Json<FinishImport>) -> Answer
     let scoped = admitted.authenticate(&()).await?;
     let importer = import::importer(&scoped, &request.id).await?;
     let steps = Steps { gateway: admitted.gateway(), importer };
-    Ok(Json(ImportStep { version: Box::pin(steps.finish(request.revision)).await? }))
+    Ok(Json(ImportStep::at(Box::pin(steps.finish(request.revision)).await?)))
 }
 
 /// How an import is abandoned.
@@ -90,7 +104,7 @@ struct AbandonQuery {
 async fn abandon(admitted: Admitted, Query(query): Query<AbandonQuery>) -> Answer<ImportStep> {
     let scoped = admitted.authenticate(&()).await?;
     let steps = Steps { gateway: admitted.gateway(), importer: import::abandoner(&scoped).await? };
-    Ok(Json(ImportStep { version: Box::pin(steps.abandon(query.keep_keys)).await? }))
+    Ok(Json(ImportStep::at(Box::pin(steps.abandon(query.keep_keys)).await?)))
 }
 
 /// Orders the changes of the row and of the fence. A request may end after any of them, and be repeated.
@@ -116,6 +130,61 @@ impl Steps<'_> {
         Ok(position)
     }
 
+    /// Checks that the import could begin. A refusal has one line for each obstacle.
+    async fn check(
+        &self,
+        position: &Position,
+        request: &BeginImport,
+    ) -> Result<Option<AccountsOutcome>, Failure> {
+        let keys = self.importer.check(position).await;
+        let Some(accounts) = &request.accounts else { return keys.map(|()| None) };
+        let topology = self.gateway.gatekeeper().topology(self.gateway.config().deadline).await?;
+
+        match (keys, Installation::plan(accounts, &topology)) {
+            (Err(keys), Err(users)) if keys.0.code == ErrorCode::Unsatisfiable => {
+                let detail = format!("{}\n{}", keys.0.detail, users.0.detail);
+                Err(Failure::new(ErrorCode::Unsatisfiable, detail))
+            }
+            (keys, users) => keys.and(users).map(|it| Some(it.outcome())),
+        }
+    }
+
+    /// Installs the users and roles of an import that has begun. The caller keeps its own access: it is an administrator, and
+    /// no token or grant is removed.
+    async fn install(
+        &self,
+        accounts: &ImportedAccounts,
+        caller: &Principal,
+    ) -> Result<AccountsOutcome, Failure> {
+        let (gatekeeper, within) = (self.gateway.gatekeeper(), self.gateway.config().deadline);
+        loop {
+            let topology = gatekeeper.topology(within).await?;
+            let config = &topology.live.recorded.config;
+            let installation = Installation::plan(accounts, &topology).map_err(|failure| {
+                let detail = format!("{}\n{IMPORT_BEGUN}", failure.0.detail);
+                Failure::new(failure.0.code, detail)
+            })?;
+            let Some(change) = installation.change.clone() else {
+                return Ok(installation.outcome());
+            };
+            caller.may_change_accounts(&change, &config.users)?;
+
+            // The plan holds only for the users by which it was made.
+            let order = ChangeAccounts { change, access_checksum: Some(config.access_checksum()) };
+            let changed = self.gateway.coordinators().order(&CHANGE_ACCOUNTS, &order, CHANGE).await;
+            match changed.map(|it| it.body.config_version) {
+                Ok(version) => {
+                    self.gateway.backups().send_users(version).await;
+                    return Ok(installation.outcome());
+                }
+                Err(failure) if failure.0.code == ErrorCode::PreconditionFailed => {
+                    gatekeeper.until_version(config.config_version.next(), within).await?;
+                }
+                Err(failure) => return Err(failure),
+            }
+        }
+    }
+
     async fn begin(&self, request: &BeginImport) -> Result<Version, Failure> {
         let position = self.complete_previous().await?;
         let result = self.begin_at(&position, request).await;
@@ -134,7 +203,7 @@ impl Steps<'_> {
         if has_begun(first) && first.phase() == Phase::Filling {
             return Ok(first.version);
         }
-        self.importer.check(first).await?;
+        Box::pin(self.check(first, request)).await?;
 
         let fence = match &first.fence {
             Some(name) => name.clone(),

@@ -1,0 +1,298 @@
+//! Decides how the users and roles of an imported etcd join the cluster's. No I/O.
+//!
+//! | etcd's authentication | the cluster | result |
+//! |---|---|---|
+//! | on | lets `anonymous` use keys | refused, because the keys would be open |
+//! | on | open, and below the format level for roles | refused, for the same reason |
+//! | on | closed, and below that level | left out |
+//! | off | checks users, or is below that level | left out, because passwords that etcd ignored must not begin to work |
+//! | any | any other | installed |
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+
+use plinth_api::ErrorCode;
+use plinth_api::import::{AccountsOutcome, ImportedAccounts};
+use plinth_client::Topology;
+use plinth_service::Failure;
+use plinth_system_config::{
+    ANONYMOUS, Account, AccountChange, Feature, ROOT_ROLE, Role, Unsupported, User,
+};
+use plinth_types::UserName;
+
+/// The most names in one warning.
+const LISTED_NAMES: usize = 10;
+
+/// Returns the role that stands for a user's own grants in a snapshot, because etcd gives grants only to roles.
+pub(crate) fn own_role(user: &UserName) -> String {
+    format!("plinth:{user}")
+}
+
+/// The change that installs etcd's users and roles, unless they are left out.
+#[derive(Debug)]
+pub(crate) struct Installation {
+    pub(crate) change: Option<AccountChange>,
+    warnings: Vec<String>,
+}
+
+impl Installation {
+    /// Fails with `unsatisfiable` if the import must not begin.
+    pub(crate) fn plan(
+        imported: &ImportedAccounts,
+        topology: &Topology,
+    ) -> Result<Installation, Failure> {
+        let recorded = &topology.live.recorded;
+        let cluster = ClusterAccess {
+            users: &recorded.config.users,
+            roles: &recorded.config.roles,
+            checks_users: recorded.config.checks_users(),
+            is_open: recorded.config.is_open(),
+            unsupported: topology.live.require(Feature::Roles).err(),
+        };
+        let refused = |reason: String| {
+            let detail = format!(
+                "cannot import etcd's users: {reason}; to import only the keys, add --no-users"
+            );
+            Failure::new(ErrorCode::Unsatisfiable, detail)
+        };
+
+        let installation = cluster.merge(imported).map_err(refused)?;
+        if let Some(change) = &installation.change {
+            recorded.with_accounts(change).map_err(|error| refused(error.to_string()))?;
+        }
+        Ok(installation)
+    }
+
+    pub(crate) fn outcome(self) -> AccountsOutcome {
+        AccountsOutcome { installed: self.change.is_some(), warnings: self.warnings }
+    }
+
+    fn left_out(reason: impl Display) -> Installation {
+        let warning = format!(
+            "etcd's users and roles are left out, and its passwords will not work: {reason}"
+        );
+        Installation { change: None, warnings: vec![warning] }
+    }
+}
+
+/// The parts of the configuration that decide who has access.
+struct ClusterAccess<'a> {
+    users: &'a BTreeMap<UserName, User>,
+    roles: &'a BTreeMap<String, Role>,
+    checks_users: bool,
+    is_open: bool,
+    /// Present below the format level for roles.
+    unsupported: Option<Unsupported>,
+}
+
+impl ClusterAccess<'_> {
+    fn merge(&self, imported: &ImportedAccounts) -> Result<Installation, String> {
+        let serves_anonymous = self
+            .users
+            .iter()
+            .any(|(name, user)| name.as_str() == ANONYMOUS && !user.grants.is_empty());
+        if imported.enabled && serves_anonymous {
+            return Err(
+                "etcd requires credentials, but the user anonymous has grants here; revoke them"
+                    .to_owned(),
+            );
+        }
+        match &self.unsupported {
+            Some(level) if imported.enabled && self.is_open => {
+                return Err(format!("the keys would be open to anyone, because {level}"));
+            }
+            Some(level) => return Ok(Installation::left_out(level)),
+            None if !imported.enabled && self.checks_users => {
+                return Ok(Installation::left_out(
+                    "authentication is off in etcd, but on in this cluster",
+                ));
+            }
+            None => {}
+        }
+
+        let mut users = imported.users.clone();
+        for (name, account) in &mut users {
+            if let Some(user) = self.users.get(name) {
+                adapt_to_namesake(name, account, user)?;
+            }
+        }
+
+        let warnings = self.warnings(imported, &users);
+        let change = AccountChange::Install {
+            users,
+            roles: imported.roles.clone(),
+            enable: imported.enabled,
+        };
+        Ok(Installation { change: Some(change), warnings })
+    }
+
+    /// `accounts` are the imported users as they will be installed.
+    fn warnings(
+        &self,
+        imported: &ImportedAccounts,
+        accounts: &BTreeMap<UserName, Account>,
+    ) -> Vec<String> {
+        // Anyone can add a user to an open cluster, so the operator must see who keeps access.
+        let others = self
+            .users
+            .keys()
+            .filter(|name| name.as_str() != ANONYMOUS && !accounts.contains_key(*name));
+
+        // An earlier attempt of the same import leaves users that have nothing else.
+        let merged = accounts.iter().filter(|(name, account)| {
+            self.users.get(*name).is_some_and(|user| {
+                let is_same = user.roles == account.roles && user.password == account.password;
+                !is_same || !user.tokens.is_empty() || !user.grants.is_empty()
+            })
+        });
+        let replaced = imported
+            .roles
+            .iter()
+            .filter(|(name, role)| self.roles.get(*name).is_some_and(|old| old != *role));
+        let without_secret = accounts.iter().filter(|(name, account)| {
+            let has_token = self.users.get(*name).is_some_and(|user| !user.tokens.is_empty());
+            account.password.is_none() && !account.no_password && !has_token
+        });
+
+        let warnings = [
+            listed("these users of the cluster are not etcd's, and keep their access", others),
+            listed(
+                "these existing users get etcd's roles and passwords, and keep their tokens and grants",
+                merged.map(|(name, _)| name),
+            ),
+            listed(
+                "these existing roles are replaced",
+                replaced.map(|(name, _)| name.escape_debug()),
+            ),
+            listed(
+                "these users have no password, and need a certificate, `etcdctl user passwd` or `plinth users token`",
+                without_secret.map(|(name, _)| name),
+            ),
+        ];
+        warnings.into_iter().flatten().collect()
+    }
+}
+
+fn adapt_to_namesake(name: &UserName, account: &mut Account, user: &User) -> Result<(), String> {
+    if user.administers() && account.password.is_some() && !account.roles.contains(ROOT_ROLE) {
+        return Err(format!(
+            "the password of etcd's restricted user {name} would administer this cluster, where an administrator has that name; give the administrator another name"
+        ));
+    }
+
+    // A copy of the user's grants in a role would outlast their revocation.
+    if !user.grants.is_empty() {
+        account.roles.remove(&own_role(name));
+    }
+    // A snapshot of Plinth may withhold a password.
+    if account.password.is_none() && !account.no_password {
+        account.password.clone_from(&user.password);
+    }
+    Ok(())
+}
+
+/// Returns a warning with the first few names, unless there are none.
+fn listed(text: &str, mut names: impl Iterator<Item = impl Display>) -> Option<String> {
+    let mut shown: Vec<String> =
+        names.by_ref().take(LISTED_NAMES).map(|it| it.to_string()).collect();
+    let rest = names.count();
+    if rest > 0 {
+        shown.push(format!("and {rest} more"));
+    }
+    (!shown.is_empty()).then(|| format!("{text}: {}", shown.join(", ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use plinth_system_config::{Grant, PasswordHash, Permission};
+    use plinth_types::Key;
+
+    use super::*;
+
+    static NO_ROLES: BTreeMap<String, Role> = BTreeMap::new();
+
+    fn hash() -> Option<PasswordHash> {
+        format!("$2a$10${}", "a".repeat(53)).parse().ok()
+    }
+
+    fn etcd(enabled: bool, name: &str, role: &str) -> ImportedAccounts {
+        let account =
+            Account { roles: [role.to_owned()].into(), password: hash(), no_password: false };
+        ImportedAccounts {
+            users: [(name.parse().unwrap(), account)].into(),
+            roles: BTreeMap::new(),
+            enabled,
+        }
+    }
+
+    fn own_user(name: &str, permission: Permission) -> BTreeMap<UserName, User> {
+        let grants = [Grant { permission, prefix: Key::default() }].into();
+        [(name.parse().unwrap(), User { grants, ..User::default() })].into()
+    }
+
+    fn cluster(users: &BTreeMap<UserName, User>) -> ClusterAccess<'_> {
+        let is_open = users.is_empty();
+        ClusterAccess {
+            users,
+            roles: &NO_ROLES,
+            checks_users: !is_open,
+            is_open,
+            unsupported: None,
+        }
+    }
+
+    #[test]
+    fn an_empty_cluster_takes_the_users_and_the_switch() {
+        for enable in [true, false] {
+            let imported = etcd(enable, "root", ROOT_ROLE);
+            let Installation { change, warnings } =
+                cluster(&BTreeMap::new()).merge(&imported).unwrap();
+
+            let ImportedAccounts { users, roles, .. } = imported;
+            assert_eq!(change, Some(AccountChange::Install { users, roles, enable }));
+            assert!(warnings.is_empty(), "{warnings:?}");
+        }
+    }
+
+    #[test]
+    fn a_protected_etcd_never_becomes_open() {
+        let (protected, dormant) = (etcd(true, "root", ROOT_ROLE), etcd(false, "root", ROOT_ROLE));
+        let anonymous = own_user(ANONYMOUS, Permission::Read);
+        assert!(cluster(&anonymous).merge(&protected).unwrap_err().contains("anonymous"));
+
+        let (none, some) = (BTreeMap::new(), own_user("ann", Permission::Read));
+        let unsupported = || Feature::Roles.require(Feature::Roles.level() - 1).err();
+        let open = ClusterAccess { unsupported: unsupported(), ..cluster(&none) };
+        let closed = ClusterAccess { unsupported: unsupported(), ..cluster(&some) };
+        assert!(open.merge(&protected).unwrap_err().contains("plinth config raise"));
+        assert_eq!(open.merge(&dormant).unwrap().change, None);
+        assert_eq!(closed.merge(&protected).unwrap().change, None);
+    }
+
+    #[test]
+    fn passwords_that_etcd_ignored_do_not_open_a_closed_cluster() {
+        let users = own_user("ann", Permission::Read);
+        let outcome = cluster(&users).merge(&etcd(false, "root", ROOT_ROLE)).unwrap().outcome();
+        assert!(!outcome.installed && outcome.warnings[0].contains("left out"), "{outcome:?}");
+    }
+
+    #[test]
+    fn existing_users_are_reported_and_no_tenant_becomes_an_administrator() {
+        let users = own_user("ops", Permission::Administer);
+        let merge = |name: &str, role: &str| cluster(&users).merge(&etcd(true, name, role));
+
+        assert!(merge("ops", "tenant").unwrap_err().contains("would administer"));
+        assert!(merge("ops", ROOT_ROLE).unwrap().warnings[0].ends_with("tokens and grants: ops"));
+        assert!(merge("ann", "tenant").unwrap().warnings[0].ends_with("keep their access: ops"));
+    }
+
+    #[test]
+    fn a_clusters_own_snapshot_does_not_change_a_user_with_grants() {
+        let name: UserName = "ann".parse().unwrap();
+        let user = User { password: hash(), ..own_user("ann", Permission::Read)[&name].clone() };
+        let mut account = Account { roles: [own_role(&name)].into(), ..Account::default() };
+
+        adapt_to_namesake(&name, &mut account, &user).unwrap();
+        assert_eq!(account, Account { password: hash(), ..Account::default() });
+    }
+}
