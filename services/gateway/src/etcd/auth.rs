@@ -131,7 +131,7 @@ pub(super) async fn role_get(
     Ok(AuthRoleGetResponse { header: call.header(0), permissions })
 }
 
-fn permission(grant: &RangeGrant) -> RolePermission {
+pub(super) fn permission(grant: &RangeGrant) -> RolePermission {
     let access = match grant.access {
         RangeAccess::Read => RoleAccess::Read,
         RangeAccess::Write => RoleAccess::Write,

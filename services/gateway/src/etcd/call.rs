@@ -137,10 +137,9 @@ impl Call {
     /// Checks the credentials afresh, so that a stream notices a revoked token. A token takes precedence over a
     /// certificate, as in etcd.
     pub(super) async fn authenticate(&self) -> Result<Principal, Error> {
-        let (server, Inner { peer, token, identity, .. }) = (self.server(), &*self.0);
+        let (server, Inner { peer, identity, .. }) = (self.server(), &*self.0);
         let (gatekeeper, within) = (server.gateway.gatekeeper(), server.gateway.config().deadline);
-        let token = token.as_ref().map(HeaderValue::as_bytes);
-        let proven = match token.map(|it| it.strip_prefix(b"Bearer ").unwrap_or(it)) {
+        let proven = match self.token() {
             Some(token) if is_session(token) => {
                 gatekeeper.find_session(token, within).await?.map(|user| (Caller::User, Some(user)))
             }
@@ -254,6 +253,12 @@ impl Call {
 
     pub(super) fn access_guard(&self) -> &AccessGuard {
         &self.0.access_guard
+    }
+
+    /// Returns the token as the client sent it, which may be invalid.
+    pub(super) fn token(&self) -> Option<&[u8]> {
+        let token = self.0.token.as_ref()?.as_bytes();
+        Some(token.strip_prefix(b"Bearer ").unwrap_or(token))
     }
 
     pub(super) fn has_token(&self) -> bool {

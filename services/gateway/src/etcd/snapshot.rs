@@ -1,7 +1,9 @@
-//! Snapshot, which sends the keys and leases of one version as a file that etcd restores.
+//! Snapshot, which sends the keys and leases of one version, and the users, as a file that etcd restores.
 //!
 //! The gateway first reads everything into a sorted temporary file, and only then sends. The version must therefore stay
 //! in the history for one scan, however slow the client is. Dropping the call removes the file.
+
+mod accounts;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,14 +13,17 @@ use plinth_api::ErrorCode;
 use plinth_api::common::DiskSpace;
 use plinth_client::{Lease, LeaseId, RowPage, StoredClock};
 use plinth_etcd::{Code, KeyValue, SnapshotRequest, SnapshotResponse, Status};
-use plinth_etcd_snapshot::{Builder, Encoder, Scratch};
+use plinth_etcd_snapshot::{Accounts, Builder, Encoder, Scratch};
 use plinth_runtime::Runtime;
+use plinth_system_config::{ROOT_USER, user_of_etcd_name};
 use plinth_types::{KeyRange, KeyRow, Version};
 
+use self::accounts::Saver;
 use super::call::{Call, Effect, Responses};
 use super::convert::{etcd_key_range, etcd_key_value, etcd_revision};
 use super::error::Error;
 use super::patience::patiently;
+use crate::access::{Owner, Principal, is_session};
 use crate::core::engine::Scoped;
 use crate::core::import::unfinished_import;
 use crate::core::lease_ids::{etcd_lease_id, is_etcd_lease};
@@ -49,6 +54,10 @@ pub(super) async fn snapshot(
     let spool = Spool::new(&call, revision);
     let spool = Box::pin(copy_leases(&call, version, spool)).await?;
     let spool = Box::pin(copy_keys(&call, version, spool)).await?;
+
+    // Users come last, so that the file has any protection that was added during the scan.
+    let accounts = Box::pin(patiently(|| read_accounts(&call))).await?;
+    let spool = spool.add(move |builder| builder.add_accounts(&accounts)).await?;
     let (mut encoder, disk) = spool.finish().await?;
 
     Ok(Box::pin(async_stream::try_stream! {
@@ -85,6 +94,39 @@ async fn choose_version(call: &Call) -> Result<Version, Error> {
 
 fn import_error(detail: &str) -> Error {
     Status::new(Code::FailedPrecondition, format!("plinth: {detail}")).into()
+}
+
+async fn read_accounts(call: &Call) -> Result<Accounts, Error> {
+    // The principal must not be older than the configuration, or it could get hashes that it may no longer see.
+    let topology = call.topology().await?;
+    let principal = authorize(call).await?.principal().clone();
+    let saver = saver(call, &principal).await?;
+
+    let (server, config) = (call.server(), &topology.live.recorded.config);
+    let is_closed_here = server.requires_credentials || server.gateway.config().expects_users;
+    let (is_protected, now_ms) =
+        (is_closed_here || !config.is_open(), call.context().runtime().unix_ms());
+    Ok(accounts::translate(&config.users, &config.roles, is_protected, &saver, now_ms))
+}
+
+async fn saver(call: &Call, principal: &Principal) -> Result<Saver, Error> {
+    let name = match principal.owner().map(|owner| owner.name) {
+        Some(name) if name == Owner::ADMINISTRATOR.name => ROOT_USER.parse().ok(),
+        Some(name) => name.parse().ok(),
+        None => call.peer().certificate_name.as_deref().and_then(user_of_etcd_name),
+    };
+
+    // Only a Plinth token lasts. Besides, bcrypt would read little more of a JWT than its public header.
+    let token = call.token().filter(|token| {
+        principal.owner().is_some() && !is_session(token) && !plinth_jwt::is_jwt(token)
+    });
+    let mut token_hash = None;
+    if let Some(token) = token {
+        let (passwords, token) =
+            (call.server().gateway.gatekeeper().passwords(), String::from_utf8_lossy(token));
+        token_hash = Some(passwords.hash(call.peer().address.ip(), token.into_owned()).await?);
+    }
+    Ok(Saver { name, token_hash, administers: principal.reads_system_keys() })
 }
 
 async fn copy_keys(call: &Call, version: Version, mut spool: Spool) -> Result<Spool, Error> {

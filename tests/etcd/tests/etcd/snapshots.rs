@@ -49,7 +49,14 @@ fn every_node_of_a_protected_cluster_gives_snapshots_only_to_administrators() ->
 
         anonymous.with(&["--user", "operator", "--password", &operator]).run(&save)?;
         let etcd = Etcd::restore(&file)?;
-        assert_eq!(etcdctl(&etcd.url)?.run(&["get", "--from-key", "a"])?, "a\n1\nz\n2");
+        let restored = etcdctl(&etcd.url)?;
+        restored.fails(&["get", "a"], "user name is empty")?;
+
+        // The saver's token has become its password, and the reader's grant a role.
+        let as_operator = restored.with(&["--user", "operator", "--password", &operator]);
+        assert_eq!(as_operator.run(&["get", "--from-key", "a"])?, "a\n1\nz\n2");
+        as_operator.run(&["role", "get", "plinth:reader"])?;
+        assert!(as_operator.run(&["user", "get", "root"])?.contains("Roles: root"));
     }
     Ok(())
 }
@@ -105,15 +112,16 @@ fn a_snapshot_goes_to_etcd_and_back() -> Outcome {
 
     plinth.cli.run(&["delete", "--prefix", ""])?;
     damaged_files_store_nothing(&plinth, &file)?;
-    imports_warn_of_open_keys(&plinth, &etcd, &file)?;
+    dry_runs_report_users(&plinth, &etcd, &file)?;
+    an_import_keeps_the_protection(&plinth, &file)?;
     assert!(block_on(rows(&plinth.url()))? == changed, "the imported rows differ");
     let lease =
         etcdctl(&plinth.url())?.run(&["lease", "timetolive", "--keys", &format!("{lease:x}")])?;
     assert!(lease.contains("TTL(600s)") && lease.contains("k/leased"), "{lease}");
 
-    plinth.cli.run(&["users", "add", "ann"])?;
+    plinth.cli.run(&["users", "add", "bob"])?;
     eventually("a cluster with users gets no warning", || {
-        let message = plinth.cli.fails(&["import", &file], "already has keys")?;
+        let message = plinth.cli.fails(&["import", &file, "--no-users"], "already has keys")?;
         ensure!(
             !message.contains("open to anyone") && message.contains("leaving out 1 lease"),
             "{message}"
@@ -341,7 +349,7 @@ fn damaged_files_store_nothing(plinth: &Plinth, file: &str) -> Outcome {
     Ok(())
 }
 
-fn imports_warn_of_open_keys(plinth: &Plinth, etcd: &Etcd, file: &str) -> Outcome {
+fn dry_runs_report_users(plinth: &Plinth, etcd: &Etcd, file: &str) -> Outcome {
     let (password, compressed) = (format!("{file}.password"), format!("{file}.gz"));
     std::fs::write(&password, "secret")?;
     ensure!(Command::new("gzip").args(["-1", "--keep", file]).status()?.success());
@@ -355,17 +363,40 @@ fn imports_warn_of_open_keys(plinth: &Plinth, etcd: &Etcd, file: &str) -> Outcom
         "--etcd-password-file",
         &password,
     ];
-    for import in [&live[..], &["import", "--dry-run", &compressed], &["import", file]] {
-        let output = plinth.cli.command(import).output()?;
-        let warning = String::from_utf8(output.stderr)?;
-        assert!(output.status.success(), "{warning}{:?}", plinth.cli.run(&["status", "--json"]));
-        for part in [
-            "open to anyone",
-            "users add ann --read=k/ --watch=k/\n",
-            "users add root --administer\n",
-        ] {
-            assert!(warning.contains(part), "{import:?}: {warning}");
-        }
+    for import in [&live[..], &["import", "--dry-run", &compressed]] {
+        let (report, warnings) = outputs(plinth, import)?;
+        assert!(
+            report.contains("would import 2 users and 1 role, with authentication on"),
+            "{report}"
+        );
+        assert!(
+            !warnings.contains("open to anyone") && !warnings.contains("password"),
+            "{warnings}"
+        );
+
+        let (report, warnings) = outputs(plinth, &[import, &["--no-users"][..]].concat())?;
+        assert!(!report.contains("users") && warnings.contains("open to anyone"), "{warnings}");
     }
+    assert_eq!(etcdctl(&plinth.url())?.run(&["user", "list"])?, "");
     Ok(())
+}
+
+/// Returns the standard output and the standard error of a command that must succeed.
+fn outputs(plinth: &Plinth, arguments: &[&str]) -> anyhow::Result<(String, String)> {
+    let output = plinth.cli.command(arguments).output()?;
+    let warnings = String::from_utf8(output.stderr)?;
+    ensure!(output.status.success(), "{arguments:?}: {warnings}");
+    Ok((String::from_utf8(output.stdout)?, warnings))
+}
+
+/// Leaves the cluster open again.
+fn an_import_keeps_the_protection(plinth: &Plinth, file: &str) -> Outcome {
+    plinth.cli.run(&["import", file])?;
+    let anonymous = etcdctl(&plinth.url())?;
+    anonymous.fails(&["get", "k/20"], "user name is empty")?;
+
+    let ann = anonymous.with(&["--user=ann:secret"]);
+    assert_eq!(ann.run(&["get", "k/20"])?, "k/20\nnew");
+    ann.fails(&["put", "k/20", "mine"], "permission denied")?;
+    anonymous.with(&["--user=root:secret"]).run(&["auth", "disable"]).map(drop)
 }
