@@ -236,7 +236,7 @@ macro_rules! unchanged {
     )*};
 }
 
-unchanged!(bool, String);
+unchanged!(bool, u32, String);
 
 /// Maps each type to a decimal string.
 macro_rules! integers {

@@ -27,6 +27,7 @@ pub use messages::concurrency::*;
 pub use messages::health::*;
 pub use messages::kv::*;
 pub use messages::lease::*;
+pub use messages::maintenance::*;
 pub use messages::watch::*;
 pub use range_encoder::{RangeEncoder, RangeSize};
 pub use shape::{DEPTH_LIMIT, ELEMENT_LIMIT};

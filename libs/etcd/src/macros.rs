@@ -23,6 +23,9 @@ macro_rules! messages {
     (@kind int64 $tag:tt $($rest:tt)*) => {
         messages!(@add [int64, tag = $tag] [i64] [Plain] $($rest)*);
     };
+    (@kind uint32 $tag:tt $($rest:tt)*) => {
+        messages!(@add [uint32, tag = $tag] [u32] [Plain] $($rest)*);
+    };
     (@kind uint64 $tag:tt $($rest:tt)*) => {
         messages!(@add [uint64, tag = $tag] [u64] [Plain] $($rest)*);
     };

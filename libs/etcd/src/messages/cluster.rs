@@ -12,6 +12,16 @@ enumerations! {
         /// Clears an alarm.
         2 Deactivate = "DEACTIVATE",
     }
+
+    /// The cause of an alarm.
+    AlarmType {
+        /// Selects all alarms in a request.
+        0 Any = "NONE",
+        /// A disk is full.
+        1 NoSpace = "NOSPACE",
+        /// Data is damaged.
+        2 Corrupt = "CORRUPT",
+    }
 }
 
 messages! {
@@ -70,12 +80,24 @@ messages! {
     AlarmRequest {
         /// The operation.
         1 action: (enum AlarmAction),
+        /// The alarms that it applies to.
+        3 alarm: (enum AlarmType),
     }
 
-    /// The result of an [`AlarmRequest`], without alarms.
+    /// An alarm of one member.
+    AlarmMember {
+        /// The member's id.
+        1 member_id: uint64 as "memberID",
+        /// The cause.
+        2 alarm: (enum AlarmType),
+    }
+
+    /// The result of an [`AlarmRequest`].
     AlarmResponse {
         /// Carries no revision.
         1 header: ResponseHeader,
+        /// The alarms that were listed or changed.
+        2 alarms: [AlarmMember],
     }
 
     /// Asks a member to return free space to its file system.

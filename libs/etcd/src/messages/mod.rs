@@ -6,4 +6,5 @@ pub(crate) mod concurrency;
 pub(crate) mod health;
 pub(crate) mod kv;
 pub(crate) mod lease;
+pub(crate) mod maintenance;
 pub(crate) mod watch;
