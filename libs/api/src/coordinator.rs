@@ -547,6 +547,20 @@ pub struct Voter {
     pub stamp: Stamp,
 }
 
+/// Asks for the Raft leadership to move to a node.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct MoveLeader {
+    /// The node whose coordinator is to lead.
+    pub node: NodeId,
+}
+
+/// The progress of a move of the leadership.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct LeaderMove {
+    /// True if the node leads and will keep the leadership. Otherwise, repeat the request.
+    pub is_complete: bool,
+}
+
 /// A coordinator's request to register with the group. One that has lost its votes replaces the member of the same name
 /// with a new identity. One that has moved updates its address. One that is waiting to be added reports its new
 /// identity.
@@ -601,6 +615,8 @@ pub const CHOSEN: Endpoint<AcceptRequest, Accepted> = Endpoint::post("/v1/ballot
 pub const HEALTH: Endpoint<Nothing, ClusterHealth> = Endpoint::get("/v1/cluster/health");
 /// `GET /v1/voter`. Release 0.2.0 does not have it.
 pub const VOTER: Endpoint<Nothing, Voter> = Endpoint::get("/v1/voter");
+/// `PUT /v1/leader`. Releases before 0.4 lack it.
+pub const MOVE_LEADER: Endpoint<MoveLeader, LeaderMove> = Endpoint::put("/v1/leader");
 /// `GET /v1/config`.
 pub const CONFIG: Endpoint<Nothing, SystemConfig<ServiceRef>> = Endpoint::get("/v1/config");
 /// `GET /v1/members`.

@@ -208,6 +208,7 @@ impl Consensus {
             admission,
             contact: LeaderContact::new(),
             caught_up,
+            chosen_term: Arc::default(),
         };
         self.group.send_replace(Some(group.clone()));
 

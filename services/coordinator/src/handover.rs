@@ -1,17 +1,21 @@
 //! The coordinators' part in a planned stop: the leader leaves a stopping node, and tells that node when it may stop.
-//! The leader also leaves a node that is excluded or unreachable, or that runs the commit path.
+//! The leader also leaves a node that is excluded or unreachable, or that runs the commit path, and it gives way to a node
+//! that an operator chooses.
 //!
-//! The only state is the flag in the foreman's report, so a handover ends with that foreman, and any leader continues it.
+//! A stop's only state is the flag in the foreman's report, so a handover ends with that foreman, and any leader continues it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use plinth_api::ErrorCode;
+use plinth_api::coordinator::LeaderMove;
 use plinth_api::foreman::NodeReport;
 use plinth_api::handover::{Handover, has_role, nodes_to_vacate};
+use plinth_service::Failure;
 use plinth_types::{NodeId, ServiceRef};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
-use crate::config::{LEADER_LEASE, LEADER_POLL, TRANSFER_TIMEOUT};
+use crate::config::{LEADER_LEASE, LEADER_POLL, QUORUM_PATIENCE, TRANSFER_TIMEOUT};
 use crate::consensus::Group;
 use crate::node::Node;
 
@@ -111,6 +115,66 @@ pub(crate) async fn place_leadership(node: &Node, group: &Group) {
     }
 }
 
+/// Makes one attempt to move the leadership to `target`. The caller repeats it until the request reaches the new leader, which
+/// learns from it that it was chosen.
+///
+/// # Errors
+/// `invalid_request` if the node cannot lead, and `not_ready` if it may be able to soon.
+pub(crate) async fn move_leadership(
+    node: &Node,
+    group: &Group,
+    target: &NodeId,
+) -> Result<LeaderMove, Failure> {
+    // A leader that has just been deposed must not report success.
+    group.read().await?;
+    if node.env.context.service().node == *target {
+        group.mark_chosen();
+        return Ok(LeaderMove { is_complete: true });
+    }
+    check_successor(node, group, target)?;
+
+    let voters = group.members().into_iter().map(|member| member.service.node);
+    let others: BTreeSet<NodeId> = voters.filter(|voter| voter != target).collect();
+    if group.ask_successor(&others, 0).await {
+        node.env.context.runtime().mark("coordinator.moved_leadership_on_request");
+
+        // Another attempt would restart the election that is in progress.
+        let mut metrics = group.metrics();
+        let deposed = metrics.wait_for(|it| it.current_leader != Some(group.raft_id));
+        drop(timeout(TRANSFER_TIMEOUT, deposed).await);
+    }
+    Ok(LeaderMove { is_complete: false })
+}
+
+/// Refuses a node that cannot win an election, or that would give the leadership up again.
+fn check_successor(node: &Node, group: &Group, target: &NodeId) -> Result<(), Failure> {
+    let refuse = |code, reason: &str| Err(Failure::new(code, format!("{target} {reason}")));
+    let state = group.state();
+    let config = state.recorded.as_ref().map(|it| &it.config);
+
+    if !group.members().iter().any(|member| member.service.node == *target) {
+        return refuse(ErrorCode::InvalidRequest, "has no coordinator; see `plinth members`");
+    }
+    if config.is_some_and(|it| !it.node_state(target).is_in_use()) {
+        return refuse(ErrorCode::InvalidRequest, "is draining or removed");
+    }
+    if node.registry.nodes().iter().any(|it| it.node == *target && it.stopping) {
+        return refuse(ErrorCode::InvalidRequest, "is stopping");
+    }
+
+    // These also hold for the first seconds after a node's restart.
+    if config.is_some_and(|it| !it.next_coordinators.is_empty()) {
+        return refuse(ErrorCode::NotReady, "cannot lead while the coordinators are changing");
+    }
+    if !group.responding(QUORUM_PATIENCE).iter().any(|it| it.node == *target) {
+        return refuse(ErrorCode::NotReady, "does not respond to the leader");
+    }
+    if node.appointer.faults().excluded().contains(target) {
+        return refuse(ErrorCode::NotReady, "is excluded after a fault; see `plinth status`");
+    }
+    Ok(())
+}
+
 /// Returns true if another node's reports arrive. Raft keeps a leader that can call the others although nobody can call it,
 /// but no recovery succeeds under such a leader.
 pub(crate) fn hears_other_nodes(node: &Node) -> bool {
@@ -137,7 +201,10 @@ fn unfit_nodes(node: &Node, group: &Group) -> Option<BTreeSet<NodeId>> {
     let is_whole =
         excluded.is_empty() && group.responding(LEADER_LEASE).len() == group.members().len();
     let runs_director = state.ready_director().is_some_and(|it| runs(&it.service));
-    let shares_fate = is_whole && runs_director && runs(&config.layout.sequencer);
+
+    // An operator's choice outweighs that cost. The next recovery moves the director away instead.
+    let shares_fate =
+        is_whole && runs_director && runs(&config.layout.sequencer) && !group.is_chosen();
 
     // An excluded or unreachable leader leaves even during a recovery, which it may be holding up.
     if !shares_fate && !excluded.contains(own) && hears_other_nodes(node) {

@@ -6,6 +6,7 @@ mod config_change;
 mod coordinated_state;
 mod founding;
 mod health;
+mod leader;
 mod level;
 mod manual_recovery;
 mod members;
@@ -90,6 +91,7 @@ fn routes() -> Routes<Shared> {
         .administrator(routes!(members::add).fails(LED).fails(members::REFUSALS))
         .administrator(routes!(members::remove).fails(LED).fails(members::REFUSALS))
         .administrator(routes!(members::order).fails(LED).fails(members::REFUSALS))
+        .service(routes!(leader::move_leader).fails(LED))
         .observer(routes!(health::health))
         .service(routes!(voter::voter).fails(&[ErrorCode::NotReady]))
         .service(

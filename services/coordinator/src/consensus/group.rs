@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use openraft::ServerState;
@@ -42,6 +43,8 @@ pub(crate) struct Group {
     pub(crate) contact: LeaderContact,
     /// Set once the state includes everything that was committed before this run.
     pub(super) caught_up: Arc<OnceCell<()>>,
+    /// The last term in which an operator has chosen this coordinator as the leader; 0 if there is none.
+    pub(super) chosen_term: Arc<AtomicU64>,
 }
 
 impl Group {
@@ -122,6 +125,21 @@ impl Group {
         is_running
             && metrics.state == ServerState::Leader
             && metrics.current_leader == Some(self.raft_id)
+    }
+
+    /// Records that an operator wants this coordinator to lead. That holds until the term ends.
+    pub(crate) fn mark_chosen(&self) {
+        self.chosen_term.store(self.term(), Ordering::Relaxed);
+    }
+
+    /// Returns true if an operator has chosen this coordinator as the leader of the current term.
+    #[must_use]
+    pub(crate) fn is_chosen(&self) -> bool {
+        self.chosen_term.load(Ordering::Relaxed) == self.term()
+    }
+
+    fn term(&self) -> u64 {
+        self.metrics().borrow().vote.leader_id.term
     }
 
     /// Asks a voter that has the whole log and is not on an `unfit` node to stand for election at once (Ongaro's dissertation,

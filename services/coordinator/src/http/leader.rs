@@ -1,0 +1,35 @@
+//! An operator's choice of the leader.
+
+use axum::extract::State;
+use plinth_api::coordinator::{LeaderMove, MOVE_LEADER, MoveLeader};
+use plinth_service::Json;
+
+use super::{Forwarded, Served, Shared, served};
+use crate::consensus::Route;
+use crate::handover::move_leadership;
+
+/// `PUT /v1/leader`.
+#[utoipa::path(
+    put,
+    path = "/v1/leader",
+    tag = "raft",
+    summary = "Makes one attempt to move the leadership to a node, as forwarded by a gateway",
+    request_body = MoveLeader,
+    responses((status = 200, body = LeaderMove))
+)]
+pub(super) async fn move_leader(
+    State(node): State<Shared>,
+    Forwarded(forwarded): Forwarded,
+    Json(request): Json<MoveLeader>,
+) -> Served<LeaderMove> {
+    match node.consensus.route(forwarded)? {
+        Route::Local(group) => {
+            let progress = move_leadership(&node, &group, &request.node).await?;
+            Ok(served(node.env.context.service(), progress))
+        }
+        Route::Remote(leader) => {
+            let progress = node.consensus.forward(&leader, &MOVE_LEADER, &request).await?;
+            Ok(served(&leader.service, progress))
+        }
+    }
+}
