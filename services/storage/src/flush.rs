@@ -42,6 +42,7 @@ pub(crate) struct Flusher {
 pub(crate) struct FlushWrite {
     /// Each tag, and whether the byte limit left committed changes for its next flush.
     tags: Vec<(Tag, bool)>,
+    began: Instant,
     result: Result<(), StoreError>,
 }
 
@@ -149,12 +150,13 @@ impl Flusher {
         statistics.observe(&batch);
         let skips_sync = self.env.fault("storage.durable_before_sync");
         let durability = if skips_sync { Durability::Buffered } else { Durability::Synced };
+        let began = Instant::now();
         let write = self.env.store.write(batch, durability);
         self.writes.push(async move {
             if is_slow {
                 sleep(SLOW_FLUSH).await;
             }
-            FlushWrite { tags: flushed, result: write.await }
+            FlushWrite { tags: flushed, began, result: write.await }
         });
         Ok(())
     }
@@ -185,6 +187,7 @@ impl Flusher {
         }
         if write.result.is_ok() {
             self.env.clear_disk_full();
+            self.env.meters.time_flush(write.began.elapsed());
         }
         Ok(durable)
     }

@@ -1,11 +1,14 @@
 //! What a storage shows at `/metrics`.
 
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use futures::FutureExt as _;
 use plinth_service::Context;
 use plinth_store::EngineCounters;
-use plinth_telemetry::{Counter, CounterVec, Gauge, MetricError, Metrics};
+use plinth_telemetry::{
+    Counter, CounterVec, Gauge, Histogram, LATENCY_SECONDS, MetricError, Metrics,
+};
 
 use crate::large_values::ValueStore;
 use crate::stream::Stream;
@@ -20,6 +23,7 @@ struct Registered {
     damaged: Gauge,
     history_bytes: Gauge,
     converting: Gauge,
+    flush_seconds: Histogram,
 }
 
 impl Registered {
@@ -46,6 +50,11 @@ impl Registered {
                 "storage_config_damaged",
                 "1 while the kept configuration can't be read, else 0",
             )?,
+            flush_seconds: metrics.histogram(
+                "storage_flush_seconds",
+                "Time to write a group of commits to the engine and sync it",
+                &LATENCY_SECONDS,
+            )?,
         })
     }
 }
@@ -62,6 +71,12 @@ impl Meters {
         if let Some(metrics) = &self.0 {
             let result = if ok { "ok" } else { "refused" };
             Counter::inc(&metrics.reads.with_label_values(&[result]));
+        }
+    }
+
+    pub(crate) fn time_flush(&self, took: Duration) {
+        if let Some(metrics) = &self.0 {
+            metrics.flush_seconds.observe(took.as_secs_f64());
         }
     }
 
