@@ -11,6 +11,7 @@
 //! | `response_body` | reports how much of a response has been written |
 //! | `activity` | decides when a connection is idle, or its client has stopped reading |
 //! | `request_body` | drains a refused upload |
+//! | `upgrade` | hands a connection over to another protocol |
 //! | `cork`, `write_timeout` | batch the writes to a socket, and limit their time |
 
 mod accept;
@@ -22,9 +23,11 @@ mod request_body;
 mod response_body;
 #[cfg(test)]
 mod tests;
+mod upgrade;
 mod write_timeout;
 
 pub use accept::PortServer;
 pub use activity::{StallPolicy, Urgency};
 pub use port::{Handler, Handshake, Peer, Port, PortSettings};
 pub use request_body::RequestBody;
+pub use upgrade::Upgrade;

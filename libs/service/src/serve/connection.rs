@@ -23,6 +23,7 @@ use super::cork::Cork;
 use super::port::{Handler, Handshake, Peer, PortSettings};
 use super::request_body::RequestBody;
 use super::response_body::ResponseBody;
+use super::upgrade::Upgrade;
 use super::write_timeout::WriteTimeout;
 use crate::connections::Connections;
 
@@ -118,11 +119,12 @@ impl<H: Handler> Protocols<H> {
         let socket = Cork::new(WriteTimeout::new(stream, peer.address, STALL_LIMIT));
         let activity = Arc::new(Activity::default());
         let protocol = OnceLock::new();
-        let service = service_fn(|request: Request<Incoming>| {
+        let service = service_fn(|mut request: Request<Incoming>| {
             // hyper batches the writes of HTTP/1 itself, and such a connection may become a link that outlives this task.
             if protocol.set(request.version()).is_ok() && request.version() == Version::HTTP_2 {
                 socket.defer_flushes();
             }
+            Upgrade::prepare(&mut request, connections);
             self.respond(&peer, &activity, request)
         });
         let io = TokioIo::new(socket.clone());
