@@ -62,6 +62,12 @@ impl Metrics {
         Ok(Metrics { registry, labels: Arc::new(labels) })
     }
 
+    /// Returns an empty set without the prefix and the labels, for metrics whose names another program has defined.
+    #[must_use]
+    pub fn foreign() -> Self {
+        Metrics { registry: Registry::new(), labels: Arc::default() }
+    }
+
     fn options(&self, name: &str, help: &str) -> Opts {
         Opts::new(name, help).const_labels(HashMap::clone(&self.labels))
     }

@@ -21,6 +21,9 @@ const EXPORTERS: [(&str, &str); 4] = [
     ("apps/node/src/machine_metrics.rs", "[several](#processes-and-disks)"),
 ];
 
+/// The modules whose metrics have etcd's names, without a prefix.
+const ETCD_METRICS: &str = "services/gateway/src/etcd/metrics";
+
 /// Returns the table, sorted by name.
 pub(super) fn table(root: &Path) -> anyhow::Result<String> {
     let mut files = Vec::new();
@@ -52,8 +55,12 @@ fn rows(path: &str, text: &str) -> anyhow::Result<Vec<String>> {
             let kind = method.trim_end_matches("_vec");
             let labels: Vec<String> = labels.iter().map(|label| format!("`{label}`")).collect();
             let (labels, help) = (labels.join(", "), help.trim_end_matches('.'));
-            let service = exporter(path)?;
-            rows.push(format!("| `plinth_{name}` | {kind} | {labels} | {service} | {help}. |\n"));
+            let (prefix, service) = if path.starts_with(ETCD_METRICS) {
+                ("", "[etcd's port](#etcds-metrics)")
+            } else {
+                ("plinth_", exporter(path)?)
+            };
+            rows.push(format!("| `{prefix}{name}` | {kind} | {labels} | {service} | {help}. |\n"));
         }
     }
     Ok(rows)
@@ -110,6 +117,13 @@ mod tests {
             "| `plinth_t` | histogram | `x`, `y` | log | Time (s). |\n",
         ];
         assert_eq!(rows(PATH, code).unwrap(), expected);
+    }
+
+    #[test]
+    fn etcds_metrics_have_no_prefix() {
+        let path = format!("{ETCD_METRICS}/member.rs");
+        let rows = rows(&path, r#"m.gauge("etcd_a", "Help")"#).unwrap();
+        assert!(rows[0].starts_with("| `etcd_a` | gauge |  | [etcd's port]"), "{rows:?}");
     }
 
     #[test]
