@@ -7,7 +7,7 @@ use futures::stream::FuturesUnordered;
 use plinth_api::config::PatchQuery;
 use plinth_api::{Answered, CallError, Endpoint, ErrorCode, Nothing, Target, coordinator};
 use plinth_service::{Condition, Failure, KnownCoordinators, Peers};
-use plinth_types::Epoch;
+use plinth_types::{Epoch, ServiceRef};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::interval;
@@ -47,6 +47,18 @@ impl Coordinators {
         // A coordinator that is still starting reports epoch 0, and a gateway that has started with it knows no better.
         let epoch = epoch.max(Epoch(1));
         Ok(self.ask_until(&coordinator::STATUS, |status| status.body.epoch >= epoch).await?.body)
+    }
+
+    /// Returns Raft's leader and its term, if any coordinator that has heard of `epoch` knows one.
+    pub(super) async fn leader(&self, epoch: Epoch) -> Option<(ServiceRef, u64)> {
+        // A leader without a majority still names itself, and so does a follower whose leader does not respond. Both report
+        // a problem.
+        let is_led = |status: &Answered<coordinator::Status>| {
+            let status = &status.body;
+            status.epoch >= epoch && status.leader.is_some() && status.problem.is_none()
+        };
+        let status = self.ask_until(&coordinator::STATUS, is_led).await.ok().filter(is_led)?.body;
+        Some((status.leader?, status.term))
     }
 
     /// Returns the report of any coordinator that cannot start without a manual recovery.

@@ -72,7 +72,7 @@ pub(crate) struct Observation {
 
 /// How the director describes a shortcoming of a running epoch.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Shortcoming {
+pub(super) enum Shortcoming {
     Unavailable,
     Redundancy,
     Log,
@@ -83,7 +83,7 @@ enum Shortcoming {
 
 impl Shortcoming {
     /// Directors of all releases report these as sentences. Any other sentence is about a slow or partly connected node.
-    fn of(sentence: &str) -> Shortcoming {
+    pub(super) fn of(sentence: &str) -> Shortcoming {
         let has = |phrases: &[&str]| phrases.iter().any(|phrase| sentence.contains(phrase));
         if sentence.starts_with("shard ") {
             Shortcoming::Unavailable

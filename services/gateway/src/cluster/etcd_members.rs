@@ -1,20 +1,33 @@
-//! The cluster as etcd's clients see it: its members are the gateways that serve etcd's API.
+//! The cluster as etcd's clients see it.
+//!
+//! | etcd's term | meaning here |
+//! |---|---|
+//! | member | a gateway that serves etcd's API. It stands for its node. |
+//! | leader | the member on the node whose coordinator leads Raft, or the first running member if that node has none |
+//! | alarm | a full disk or a damaged replica on a member's node, as the director reports it |
+//!
+//! Each part is looked up when a client asks for it, and every step has a time limit. A gateway that is cut off looks
+//! nothing up and responds at once, since its clients need the other members most at that time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures::future::{join, join_all};
-use plinth_api::foreman::WorkerState;
-use plinth_api::{Endpoint, Nothing, Target, coordinator, shards};
-use plinth_types::{ServiceKind, ServiceRef};
+use futures::future::join_all;
+use plinth_api::foreman::{NodeReport, WorkerState};
+use plinth_api::shards::Shard;
+use plinth_api::{Endpoint, Nothing, Target, coordinator, director, shards};
+use plinth_etcd::AlarmType;
+use plinth_types::{NodeId, Pid, ServiceKind, ServiceRef};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::coordinators::ASK;
+use super::diagnosis::Shortcoming;
+use super::lookup::Lookup;
 use super::observer::Observer;
 
-/// How long a survey is reused. This bounds the load that clients can put on the control plane.
+/// How long the members, the sizes and the alarms are reused.
 const FRESH_FOR: Duration = Duration::from_secs(2);
 /// How long a gateway stays a member after the coordinators have stopped reporting it.
 const FORGET_AFTER: Duration = Duration::from_secs(300);
@@ -28,110 +41,316 @@ pub(crate) struct EtcdEndpoint {
     pub(crate) url: Option<String>,
 }
 
-/// The last known state of the cluster.
+/// The last known members. One that does not respond keeps its previous URL.
 #[derive(Clone, Default)]
 pub(crate) struct EtcdSurvey {
-    /// The URL of each gateway that serves etcd's API.
+    /// The URL of each member.
     pub(crate) urls: BTreeMap<ServiceRef, String>,
-    /// The approximate bytes of users' keys and values in one copy.
-    pub(crate) data_bytes: u64,
-}
-
-/// Caches the survey. Whatever does not respond keeps its previous state.
-#[derive(Default)]
-pub(crate) struct EtcdMembers(Mutex<Cache>);
-
-#[derive(Default)]
-struct Cache {
-    survey: EtcdSurvey,
-    taken_at: Option<Instant>,
+    /// The process of each gateway that the coordinators report as running.
+    pub(crate) processes: BTreeMap<ServiceRef, Pid>,
+    /// The report of this gateway's node.
+    pub(crate) own_node: Option<NodeReport>,
     /// The time since which each member has been missing from the coordinators' reports.
     missing_since: BTreeMap<ServiceRef, Instant>,
+}
+
+/// The leader, as this gateway has seen it.
+#[derive(Clone, Default)]
+pub(crate) struct EtcdLeader {
+    /// `None` if the coordinators have no leader, or this gateway is cut off.
+    pub(crate) member: Option<ServiceRef>,
+    /// The number of Raft terms in which this gateway has seen a leader.
+    pub(crate) changes: u64,
+    last_term: Option<u64>,
+}
+
+/// The approximate amount of users' data in one copy.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct DataSizes {
+    /// The bytes of all keys and values.
+    pub(crate) bytes: u64,
+    /// The part of `bytes` that has a copy on this gateway's node.
+    pub(crate) node_bytes: u64,
+    pub(crate) keys: u64,
+}
+
+/// A problem of one service's disk or data.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Alarm {
+    pub(crate) service: ServiceRef,
+    pub(crate) kind: AlarmType,
+}
+
+/// Caches the parts of the view.
+#[derive(Default)]
+pub(crate) struct EtcdMembers {
+    survey: Lookup<EtcdSurvey>,
+    leader: Lookup<EtcdLeader>,
+    sizes: Lookup<Option<DataSizes>>,
+    alarms: Lookup<Vec<Alarm>>,
 }
 
 /// The reported gateways, each with its response if it gave one.
 type Responses = BTreeMap<ServiceRef, Option<EtcdEndpoint>>;
 
 impl EtcdMembers {
-    /// Returns a recent survey. Concurrent callers share one, and every step of it has a time limit. A gateway that
-    /// is cut off returns its last survey, since its clients need the other members most at that time.
+    /// Returns a recent survey.
     pub(crate) async fn survey(&self, observer: &Observer, is_cut_off: bool) -> EtcdSurvey {
-        let mut cache = self.0.lock().await;
-        if !is_cut_off && cache.taken_at.is_none_or(|at| at.elapsed() >= FRESH_FOR) {
-            let (responses, bytes) = join(ask_gateways(observer), data_bytes(observer)).await;
-            cache.survey.data_bytes = bytes.unwrap_or(cache.survey.data_bytes);
-            if let Some(responses) = responses {
-                cache.record(responses);
-            }
-            cache.taken_at = Some(Instant::now());
+        if is_cut_off {
+            return self.survey.last();
         }
-        cache.survey.clone()
+        self.survey.get(FRESH_FOR, self.take_survey(observer)).await
+    }
+
+    async fn take_survey(&self, observer: &Observer) -> Option<EtcdSurvey> {
+        let nodes = observer.coordinators.ask(&coordinator::NODES).await.ok()?.body.nodes;
+        let gateways = gateways(&nodes);
+        let calls =
+            gateways.iter().map(|(gateway, pid)| ask_gateway(observer, gateway, pid.as_ref()));
+        let responses: Responses = join_all(calls).await.into_iter().collect();
+
+        let mut survey = self.survey.last();
+        survey.record(responses, &lost_voters(observer, &nodes));
+        survey.processes =
+            gateways.into_iter().filter_map(|(gateway, pid)| Some((gateway, pid?))).collect();
+        survey.own_node = nodes.into_iter().find(|it| it.node == observer.context.service().node);
+        Some(survey)
+    }
+
+    /// Returns the leader as of this call, so that all gateways show a completed move at once.
+    pub(crate) async fn leader(&self, observer: &Observer, is_cut_off: bool) -> EtcdLeader {
+        if is_cut_off {
+            return EtcdLeader { member: None, ..self.leader.last() };
+        }
+        self.leader.get(Duration::ZERO, async { Some(self.find_leader(observer).await) }).await
+    }
+
+    async fn find_leader(&self, observer: &Observer) -> EtcdLeader {
+        let last = self.leader.last();
+        let Some((leader, term)) = observer.coordinators.leader(observer.context.epoch()).await
+        else {
+            return EtcdLeader { member: None, ..last };
+        };
+
+        // The survey may be older than the gateway of a node that has just restarted.
+        let mut survey = self.survey(observer, false).await;
+        if survey.member_on(&leader.node).is_none() {
+            survey = self.survey.get(Duration::ZERO, self.take_survey(observer)).await;
+        }
+
+        // Gateways without a foreman are in no report, so each knows only itself.
+        let member = survey.leader(&leader.node).unwrap_or(observer.context.service());
+        EtcdLeader {
+            member: Some(member.clone()),
+            changes: last.changes + u64::from(last.last_term != Some(term)),
+            last_term: Some(term),
+        }
+    }
+
+    /// Returns recent sizes, or `None` if the director has never reported any.
+    pub(crate) async fn sizes(&self, observer: &Observer, is_cut_off: bool) -> Option<DataSizes> {
+        if is_cut_off {
+            return self.sizes.last();
+        }
+        let measure = async {
+            let listed = ask_director(observer, &shards::LIST).await?;
+            DataSizes::of(&listed.shards, &observer.context.service().node).map(Some)
+        };
+        self.sizes.get(FRESH_FOR, measure).await
+    }
+
+    /// Returns the recent alarms. They stay while no director responds.
+    pub(crate) async fn alarms(&self, observer: &Observer, is_cut_off: bool) -> Vec<Alarm> {
+        if is_cut_off {
+            return self.last_alarms();
+        }
+        let list = async {
+            let status = ask_director(observer, &director::STATUS).await?;
+            Some(status.degraded.iter().filter_map(|sentence| Alarm::parse(sentence)).collect())
+        };
+        self.alarms.get(FRESH_FOR, list).await
+    }
+
+    pub(crate) fn last_alarms(&self) -> Vec<Alarm> {
+        self.alarms.last()
     }
 }
 
-impl Cache {
-    fn record(&mut self, responses: Responses) {
+impl EtcdSurvey {
+    /// Returns the first running member on a node.
+    pub(crate) fn member_on(&self, node: &NodeId) -> Option<&ServiceRef> {
+        self.running().find(|member| member.node == *node)
+    }
+
+    /// Returns the member that leads while Raft's leader is on `node`. The result depends on the coordinators' reports
+    /// and not on this gateway's connections, so that all gateways agree.
+    fn leader(&self, node: &NodeId) -> Option<&ServiceRef> {
+        self.member_on(node).or_else(|| self.running().next())
+    }
+
+    fn running(&self) -> impl Iterator<Item = &ServiceRef> {
+        self.urls.keys().filter(|member| self.processes.contains_key(*member))
+    }
+
+    /// Applies the responses of one survey. As in etcd, a member on a node in `lost_voters` stays until an operator removes
+    /// that node's coordinator.
+    fn record(&mut self, responses: Responses, lost_voters: &BTreeSet<NodeId>) {
         // A coordinator that has just started or is cut off reports only some of the nodes.
-        self.missing_since.retain(|member, _| {
-            !responses.contains_key(member) && self.survey.urls.contains_key(member)
-        });
-        self.survey.urls.retain(|member, _| {
+        self.missing_since
+            .retain(|member, _| !responses.contains_key(member) && self.urls.contains_key(member));
+        self.urls.retain(|member, _| {
             responses.contains_key(member)
                 || self.missing_since.entry(member.clone()).or_insert_with(Instant::now).elapsed()
                     < FORGET_AFTER
+                || lost_voters.contains(&member.node)
         });
+
         for (gateway, response) in responses {
             match response.map(|endpoint| endpoint.url) {
-                Some(Some(url)) => drop(self.survey.urls.insert(gateway, url)),
-                Some(None) => drop(self.survey.urls.remove(&gateway)),
+                Some(Some(url)) => drop(self.urls.insert(gateway, url)),
+                Some(None) => drop(self.urls.remove(&gateway)),
                 None => {}
             }
         }
     }
 }
 
-async fn ask_gateways(observer: &Observer) -> Option<Responses> {
-    let nodes = observer.coordinators.ask(&coordinator::NODES).await.ok()?.body.nodes;
+impl DataSizes {
+    /// Adds up the measured shards. Returns `None` if there is none, as at the start of an epoch.
+    fn of(shards: &[Shard], node: &NodeId) -> Option<DataSizes> {
+        let mut sizes: Option<DataSizes> = None;
+        for shard in shards {
+            let Some(bytes) = shard.bytes else { continue };
+            let sizes = sizes.get_or_insert_default();
+            sizes.bytes += bytes;
+            sizes.node_bytes += if shard.nodes.contains(node) { bytes } else { 0 };
+            sizes.keys += shard.keys.unwrap_or(0);
+        }
+        sizes
+    }
+}
+
+impl Alarm {
+    /// Returns the alarm that one of the director's sentences amounts to, if any.
+    fn parse(sentence: &str) -> Option<Alarm> {
+        let kind = match Shortcoming::of(sentence) {
+            Shortcoming::Disk => AlarmType::NoSpace,
+            Shortcoming::Damage => AlarmType::Corrupt,
+            Shortcoming::Unavailable | Shortcoming::Redundancy | Shortcoming::Node => return None,
+        };
+        let service = sentence.split(' ').find(|word| word.contains('@'))?.parse().ok()?;
+        Some(Alarm { service, kind })
+    }
+}
+
+/// Returns the reported gateways, each with its process if it is running.
+fn gateways(nodes: &[NodeReport]) -> Vec<(ServiceRef, Option<Pid>)> {
     let workers =
         nodes.iter().flat_map(|node| node.workers.iter().map(move |worker| (node, worker)));
     let gateways = workers.filter(|(_, worker)| worker.name.kind == ServiceKind::Gateway);
-    let lookups = gateways.map(|(node, worker)| async move {
-        let mut response = None;
-        if let Some(pid) = worker.pid.as_ref().filter(|_| worker.state == WorkerState::Up) {
-            let (peers, target) = (observer.context.peers(), Target::from(pid));
-            response = peers.call(&target, &ETCD_ENDPOINT, &Nothing {}, None, ASK).await.ok();
-        }
-        (ServiceRef::new(worker.name, node.node.clone()), response)
+    let gateways = gateways.map(|(node, worker)| {
+        let pid = worker.pid.clone().filter(|_| worker.state == WorkerState::Up);
+        (ServiceRef::new(worker.name, node.node.clone()), pid)
     });
-    Some(join_all(lookups).await.into_iter().collect())
+    gateways.collect()
 }
 
-async fn data_bytes(observer: &Observer) -> Option<u64> {
+/// Returns the nodes that have a coordinator in the configuration, and do not report.
+fn lost_voters(observer: &Observer, nodes: &[NodeReport]) -> BTreeSet<NodeId> {
+    let Some(topology) = observer.readiness.topology() else { return BTreeSet::new() };
+    let voters = topology.live.recorded.config.coordinators.iter().map(|it| &it.service.node);
+    voters.filter(|voter| nodes.iter().all(|it| it.node != **voter)).cloned().collect()
+}
+
+async fn ask_gateway(
+    observer: &Observer,
+    gateway: &ServiceRef,
+    pid: Option<&Pid>,
+) -> (ServiceRef, Option<EtcdEndpoint>) {
+    let mut response = None;
+    if let Some(pid) = pid {
+        let (peers, target) = (observer.context.peers(), Target::from(pid));
+        response = peers.call(&target, &ETCD_ENDPOINT, &Nothing {}, None, ASK).await.ok();
+    }
+    (gateway.clone(), response)
+}
+
+async fn ask_director<T: DeserializeOwned>(
+    observer: &Observer,
+    endpoint: &Endpoint<Nothing, T>,
+) -> Option<T> {
     let status = observer.coordinators.status(observer.context.epoch()).await.ok()?;
     let director = Target::from(&status.director?.pid);
-    let listed =
-        observer.context.peers().call(&director, &shards::LIST, &Nothing {}, None, ASK).await;
-    Some(listed.ok()?.shards.iter().filter_map(|shard| shard.bytes).sum())
+    observer.context.peers().call(&director, endpoint, &Nothing {}, None, ASK).await.ok()
 }
 
 #[cfg(test)]
 mod tests {
+    use plinth_api::check::{DamageKind, ReplicaDamage};
+    use plinth_types::{KeyRange, StoreId, Tag};
+    use serde_json::json;
+
     use super::*;
 
+    fn gateway(node: &str) -> ServiceRef {
+        format!("gateway-1@{node}").parse().unwrap()
+    }
+
     #[tokio::test(start_paused = true)]
-    async fn a_member_is_forgotten_only_if_it_turns_the_port_off_or_stays_unreported() {
-        let mut cache = Cache::default();
-        let mut record = |responses: &[(&str, Option<Option<&str>>)]| {
+    async fn a_member_is_forgotten_if_it_turns_the_port_off_or_stays_unreported_without_a_vote() {
+        let mut survey = EtcdSurvey::default();
+        let mut record = |responses: &[(&str, Option<Option<&str>>)], lost_voter: &str| {
             let parse = |(node, response): &(&str, Option<Option<&str>>)| {
-                let response = response.map(|url| EtcdEndpoint { url: url.map(str::to_owned) });
-                (format!("gateway-1@{node}").parse().unwrap(), response)
+                (gateway(node), response.map(|url| EtcdEndpoint { url: url.map(str::to_owned) }))
             };
-            cache.record(responses.iter().map(parse).collect());
-            cache.survey.urls.values().cloned().collect::<String>()
+            let lost_voters = BTreeSet::from([gateway(lost_voter).node]);
+            survey.record(responses.iter().map(parse).collect(), &lost_voters);
+            survey.urls.values().cloned().collect::<String>()
         };
-        assert_eq!(record(&["a", "b", "c"].map(|node| (node, Some(Some(node))))), "abc");
-        assert_eq!(record(&[("a", None), ("b", Some(None))]), "ac");
+
+        let all = ["a", "b", "c", "d"].map(|node| (node, Some(Some(node))));
+        assert_eq!(record(&all, "other"), "abcd");
+        assert_eq!(record(&[("a", None), ("b", Some(None))], "d"), "acd");
         tokio::time::advance(FORGET_AFTER).await;
-        assert_eq!(record(&[("a", None)]), "a");
+        assert_eq!(record(&[("a", None)], "d"), "ad");
+        assert_eq!(record(&[("a", None)], "other"), "a");
+    }
+
+    #[test]
+    fn the_first_running_member_leads_if_the_leading_node_has_none() {
+        let pid =
+            json!({"node": "a", "os_pid": 1, "incarnation": "0000000000000001", "address": "a:1"});
+        let pid: Pid = serde_json::from_value(pid).unwrap();
+        let survey = EtcdSurvey {
+            urls: ["a", "b", "c"].map(|node| (gateway(node), String::new())).into(),
+            processes: ["b", "c", "d"].map(|node| (gateway(node), pid.clone())).into(),
+            ..EtcdSurvey::default()
+        };
+
+        // The gateway on a is down, and the one on d does not serve etcd's API.
+        for (node, member) in [("c", "c"), ("a", "b"), ("d", "b")] {
+            assert_eq!(survey.leader(&gateway(node).node), Some(&gateway(member)), "{node}");
+        }
+    }
+
+    #[test]
+    fn full_disks_and_damage_are_alarms() {
+        let service: ServiceRef = "storage-1@node-2".parse().unwrap();
+        let alarm = |kind| Some(Alarm { service: service.clone(), kind });
+
+        let full = "the disk of storage-1@node-2 has 10 MiB left, of which 64 MiB are a reserve";
+        assert_eq!(Alarm::parse(full), alarm(AlarmType::NoSpace));
+
+        let scrubbed = ReplicaDamage::of_store(service.clone(), StoreId(1), Tag(1));
+        assert_eq!(Alarm::parse(&scrubbed.to_string()), alarm(AlarmType::Corrupt));
+        for kind in [DamageKind::Unreadable, DamageKind::Differs, DamageKind::NoMajority] {
+            let damage = ReplicaDamage { kind, range: KeyRange::user_keys(), ..scrubbed.clone() };
+            assert_eq!(Alarm::parse(&damage.to_string()), alarm(AlarmType::Corrupt));
+        }
+
+        assert_eq!(
+            Alarm::parse("2 of 3 copies of tag 1 are available (storage-1@node-2 is not)"),
+            None
+        );
     }
 }

@@ -21,6 +21,8 @@ const CHECK: &str = "cluster";
 /// The time limit for each step of the probe.
 const WITHIN: Duration = Duration::from_secs(1);
 
+const NO_LAYOUT: &str = "the layout is not available";
+
 /// The most shards that one probe reads.
 const PROBED_SHARDS: usize = 8;
 
@@ -103,10 +105,15 @@ impl Readiness {
         result
     }
 
+    /// Returns the first failure among the other checks of `/readyz`, such as that of a planned stop.
+    pub(crate) fn other_checks(&self) -> Result<(), String> {
+        let mut checks = self.context.readiness().checks.into_iter();
+        let failing = checks.find(|check| !check.ok && check.name != CHECK);
+        failing.map_or(Ok(()), |check| Err(check.detail.unwrap_or(check.name)))
+    }
+
     async fn try_serving(&self) -> Result<(), String> {
-        let Some(topology) = self.database.topology() else {
-            return Err("the layout is not available".to_owned());
-        };
+        let topology = self.database.topology().ok_or(NO_LAYOUT)?;
         if !topology.live.accepting_commits {
             return Err(format!("epoch {} does not accept commits yet", topology.epoch()));
         }
@@ -114,6 +121,13 @@ impl Readiness {
         let version = version.map_err(|error| error.to_string())?;
         self.context.set_version(version);
         self.probed_version.fetch_max(version.0, Ordering::Relaxed);
+
+        self.reads_stale().await
+    }
+
+    /// Runs the part of the probe that needs only storages, and returns the obstacle if it fails.
+    pub(crate) async fn reads_stale(&self) -> Result<(), String> {
+        let topology = self.database.topology().ok_or(NO_LAYOUT)?;
 
         // One readable shard is enough, so that a lost one does not take every gateway out of service.
         let is_running = |(_, tag): &(KeyRange, Tag)| topology.storages(*tag).next().is_some();

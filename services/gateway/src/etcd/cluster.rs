@@ -1,27 +1,37 @@
-//! Status, MemberList, Alarm and Defragment. Every gateway that serves etcd's API is a member.
+//! Status, MemberList, MoveLeader, Alarm and Defragment. `cluster::etcd_members` defines members, the leader and alarms.
 
 use std::time::Duration;
 
+use futures::future::join3;
+use plinth_api::ErrorCode;
+use plinth_api::coordinator::{MOVE_LEADER, MoveLeader};
 use plinth_etcd::{
-    AlarmAction, AlarmRequest, AlarmResponse, Code, DefragmentRequest, DefragmentResponse, Member,
-    MemberListRequest, MemberListResponse, Status, StatusRequest, StatusResponse,
+    AlarmAction, AlarmMember, AlarmRequest, AlarmResponse, AlarmType, Code, DefragmentRequest,
+    DefragmentResponse, Member, MemberListRequest, MemberListResponse, MoveLeaderRequest,
+    MoveLeaderResponse, Status, StatusRequest, StatusResponse,
 };
 use plinth_service::Caller;
+use plinth_types::NodeId;
+use tokio::time::{Instant, sleep};
 
 use super::call::RAFT_TERM;
 use super::call::{Call, Effect};
 use super::convert::etcd_revision;
 use super::error::Error;
-use super::server::member_id;
-use crate::cluster::EtcdSurvey;
+use super::server::{Server, member_id};
+use crate::cluster::{Alarm, EtcdSurvey};
 use crate::core::import::has_unfinished_import;
 use crate::core::revisions::estimated_revision;
 use crate::errors::{failed, unfinished_import};
 
 /// The time limit for reading the revision, if that needs a storage. Status must respond while none does.
 const REVISION_TIMEOUT: Duration = Duration::from_secs(1);
+/// The longest time for which a move of the leadership is attempted.
+const MOVE_TIME: Duration = Duration::from_secs(10);
+/// The time limit of one attempt, which a follower may forward.
+const MOVE_ATTEMPT: Duration = Duration::from_secs(3);
+const MOVE_PAUSE: Duration = Duration::from_millis(100);
 
-/// A gateway that reaches the cluster calls itself the leader, since it accepts writes without forwarding them.
 pub(super) async fn status(call: &Call, _: StatusRequest) -> Result<StatusResponse, Error> {
     let admission = call.admit(Effect::Read).await?;
     let server = call.server();
@@ -44,13 +54,24 @@ pub(super) async fn status(call: &Call, _: StatusRequest) -> Result<StatusRespon
     if has_unfinished_import(&admission, version).await {
         status.errors.push(format!("plinth: {}", unfinished_import().0.detail));
     }
+
     let database = admission.database();
     let revision = database.last_change(version, REVISION_TIMEOUT).await;
     let revision = revision.unwrap_or_else(|_| estimated_revision(database, version));
-    let bytes = server.survey().await.data_bytes.cast_signed();
+
+    let (members, observer) = (&server.members, server.gateway.observer());
+    let (leader, sizes, alarms) =
+        join3(members.leader(observer, false), members.sizes(observer, false), alarms(server))
+            .await;
+    if leader.member.is_none() {
+        status.errors.push(Status::NO_LEADER.message.into_owned());
+    }
+    status.errors.extend(alarms.iter().map(describe));
+
+    let bytes = sizes.unwrap_or_default().bytes.cast_signed();
     Ok(StatusResponse {
         header: call.header(etcd_revision(revision)),
-        leader: server.member_id,
+        leader: leader.member.as_ref().map_or(0, member_id),
         raft_index: version.0,
         raft_applied_index: version.0,
         // `etcdctl endpoint status` divides by the size.
@@ -81,6 +102,59 @@ pub(super) async fn member_list(
     Ok(MemberListResponse { header: call.header(0), members: members.collect() })
 }
 
+/// Moves Raft's leadership to a member's node. Unlike in etcd, any member accepts the call.
+pub(super) async fn move_leader(
+    call: &Call,
+    request: MoveLeaderRequest,
+) -> Result<MoveLeaderResponse, Error> {
+    call.admit(Effect::Read).await?.principal().may_copy_everything()?;
+
+    let survey = call.server().survey().await;
+    let target = survey.urls.keys().find(|member| member_id(member) == request.target_id);
+    let target = target.ok_or(Status::BAD_LEADER_TRANSFEREE)?;
+    if let Some(first) = survey.member_on(&target.node).filter(|first| *first != target) {
+        return Err(bad_transferee(&format!("{first} stands for the node of {target}")));
+    }
+
+    move_leadership(call, target.node.clone()).await?;
+    Ok(MoveLeaderResponse { header: call.header(0) })
+}
+
+/// Repeats the request to the coordinators until the node leads. Another one may win an election in between.
+async fn move_leadership(call: &Call, node: NodeId) -> Result<(), Error> {
+    // Give up a little before the client does, so that it learns the obstacle.
+    let time = call.timeout().map_or(MOVE_TIME, |timeout| MOVE_TIME.min(timeout / 4 * 3));
+    let (deadline, request) = (Instant::now() + time, MoveLeader { node });
+
+    loop {
+        let coordinators = call.server().gateway.coordinators();
+        let obstacle = match coordinators.order(&MOVE_LEADER, &request, MOVE_ATTEMPT).await {
+            Ok(response) if response.body.is_complete => return Ok(()),
+            Ok(_) => format!("{} has not won an election", request.node),
+            Err(failure) if failure.0.code == ErrorCode::InvalidRequest => {
+                return Err(bad_transferee(&failure.0.detail));
+            }
+            Err(failure) if failure.0.code == ErrorCode::NotFound => {
+                let advice = "plinth: the leadership cannot be moved until all coordinators are upgraded; a node hands it over on SIGTERM";
+                return Err(Status::new(Code::Unimplemented, advice).into());
+            }
+            Err(failure) => failure.0.detail.clone(),
+        };
+
+        if Instant::now() >= deadline {
+            // After `Unavailable`, Go's client would try again and lose this text.
+            let message = format!("plinth: the leadership has not moved: {obstacle}");
+            return Err(Status::new(Code::FailedPrecondition, message).into());
+        }
+        sleep(MOVE_PAUSE).await;
+    }
+}
+
+fn bad_transferee(reason: &str) -> Error {
+    let Status { code, message } = Status::BAD_LEADER_TRANSFEREE;
+    Status::new(code, format!("{message}: {reason}")).into()
+}
+
 /// Storages free space by themselves. The call succeeds so that scheduled maintenance jobs keep working.
 pub(super) async fn defragment(
     call: &Call,
@@ -90,11 +164,48 @@ pub(super) async fn defragment(
     Ok(DefragmentResponse { header: call.header(0) })
 }
 
+/// The list needs no credentials, like the findings in `/metrics`.
 pub(super) async fn alarm(call: &Call, request: AlarmRequest) -> Result<AlarmResponse, Error> {
-    if request.action() == AlarmAction::Activate {
-        let advice =
-            "plinth: alarms cannot be raised; `plinth status` shows the cluster's problems";
-        return Err(Status::new(Code::Unimplemented, advice).into());
+    let mut alarms = match request.action() {
+        AlarmAction::Get => alarms(call.server()).await,
+        // An alarm ends with its cause, so there is never one to clear.
+        AlarmAction::Deactivate => Vec::new(),
+        AlarmAction::Activate => {
+            let advice =
+                "plinth: alarms cannot be raised; `plinth status` shows the cluster's problems";
+            return Err(Status::new(Code::Unimplemented, advice).into());
+        }
+    };
+
+    alarms.retain(|alarm| [AlarmType::Any, alarm.alarm()].contains(&request.alarm()));
+    Ok(AlarmResponse { header: call.header(0), alarms })
+}
+
+/// Returns each alarm once, with the member on its node. On a node without one, the id is derived from the service.
+async fn alarms(server: &Server) -> Vec<AlarmMember> {
+    let raised = server.members.alarms(server.gateway.observer(), server.is_cut_off()).await;
+    if raised.is_empty() {
+        return Vec::new();
     }
-    Ok(AlarmResponse { header: call.header(0) })
+
+    let (survey, mut alarms) = (server.survey().await, Vec::new());
+    for Alarm { service, kind } in raised {
+        let member = survey.urls.keys().find(|member| member.node == service.node);
+        let alarm =
+            AlarmMember { member_id: member_id(member.unwrap_or(&service)), alarm: kind as i32 };
+        if !alarms.contains(&alarm) {
+            alarms.push(alarm);
+        }
+    }
+    alarms
+}
+
+/// Formats an alarm as etcd does among a member's errors.
+fn describe(alarm: &AlarmMember) -> String {
+    let name = match alarm.alarm() {
+        AlarmType::Any => "NONE",
+        AlarmType::NoSpace => "NOSPACE",
+        AlarmType::Corrupt => "CORRUPT",
+    };
+    format!("memberID:{} alarm:{name} ", alarm.member_id)
 }
