@@ -1,40 +1,99 @@
 //! The version and the health checks, by plain HTTP and by gRPC. They need no credentials.
+//!
+//! `/livez` and `/readyz` run named checks, and respond in etcd's plain text. Release 0.3.0 responded there with the JSON of
+//! `/health`, which a client still gets if it asks for JSON.
 
+use std::time::Duration;
+
+use futures::future::join_all;
 use futures::{StreamExt as _, stream};
-use http::{StatusCode, Uri};
-use plinth_etcd::{Code, HealthCheckRequest, HealthCheckResponse, ServingStatus, Status};
+use http::request::Parts;
+use http::{HeaderValue, Response, StatusCode, Uri, header};
+use plinth_etcd::{
+    AlarmType, Code, HealthCheckRequest, HealthCheckResponse, ServingStatus, Status,
+};
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
 use super::call::{Call, Responses};
 use super::error::Error;
+use super::output::{Body, json_response};
 use super::server::Server;
 use crate::errors::unfinished_import;
 
 /// The route of [`check`], which is exempt from the limits on connections and calls.
 pub(super) const CHECK_ROUTE: &str = "/v3/health/check";
 
+/// How long a probe waits for fresh alarms before it uses the last ones. Probes commonly time out after a second.
+const ALARM_WAIT: Duration = Duration::from_millis(300);
+
+/// One check of `/livez` or `/readyz`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Check {
+    /// Passes without the cluster, because restarting a gateway that has lost it would not help.
+    Liveness,
+    /// Fails only at the members on a node with a damaged replica. The cluster keeps serving while it rebuilds that.
+    NoDamage,
+    StaleRead,
+    StrictRead,
+    /// Fails during a planned stop. No gateway is a learner, but a stopping one should get no clients either.
+    InService,
+}
+
+/// Each probe's path, and its checks with etcd's names.
+const PROBES: [(&str, &[(&str, Check)]); 2] = [
+    ("/livez", &[("serializable_read", Check::Liveness)]),
+    (
+        "/readyz",
+        &[
+            ("data_corruption", Check::NoDamage),
+            ("serializable_read", Check::StaleRead),
+            ("linearizable_read", Check::StrictRead),
+            ("non_learner", Check::InService),
+        ],
+    ),
+];
+
 /// Responds to a plain HTTP probe, or returns `None` for any other path.
-pub(super) async fn respond(server: &Server, uri: &Uri) -> Option<(StatusCode, Value)> {
+pub(super) async fn respond(server: &Server, request: &Parts) -> Option<Response<Body>> {
+    let uri = &request.uri;
+    let is_serializable = || parameter(uri, "serializable").any(|value| value == "true");
+
+    // The futures are boxed to keep that of every call small.
     let health = match uri.path() {
-        "/version" => return Some((StatusCode::OK, version(server))),
-        "/livez" => server.gateway.context().liveness(),
-        // Liveness probes ask this way. Restarting a gateway that has lost the cluster would not help.
-        "/health" if is_serializable(uri) => server.gateway.context().liveness(),
-        // Boxed to keep the future of every call small.
-        "/health" | "/readyz" => Box::pin(readiness(server)).await,
-        _ => return None,
+        "/version" => return Some(json_response(StatusCode::OK, &version(server))),
+        // Liveness probes ask this way.
+        "/health" if is_serializable() => server.gateway.context().liveness(),
+        "/health" => Box::pin(health(server)).await,
+        "/livez" if wants_json(request) => server.gateway.context().liveness(),
+        "/readyz" if wants_json(request) => Box::pin(health(server)).await,
+        _ => {
+            let checks = select_checks(uri)?;
+            let is_verbose = parameter(uri, "verbose").next().is_some();
+            return Some(Box::pin(run_checks(server, checks, is_verbose)).await);
+        }
     };
 
     Some(match health {
-        Ok(()) => (StatusCode::OK, json!({"health": "true", "reason": ""})),
+        Ok(()) => json_response(StatusCode::OK, &json!({"health": "true", "reason": ""})),
         Err(reason) => {
-            (StatusCode::SERVICE_UNAVAILABLE, json!({"health": "false", "reason": reason}))
+            let body = json!({"health": "false", "reason": reason});
+            json_response(StatusCode::SERVICE_UNAVAILABLE, &body)
         }
     })
 }
 
-fn is_serializable(uri: &Uri) -> bool {
-    uri.query().is_some_and(|query| query.split('&').any(|pair| pair == "serializable=true"))
+/// Returns the values of a query parameter. One without `=` has an empty value.
+fn parameter<'a>(uri: &'a Uri, name: &'a str) -> impl Iterator<Item = &'a str> {
+    let pairs = uri.query().unwrap_or_default().split('&');
+    let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+    pairs.filter(move |(key, _)| *key == name).map(|(_, value)| value)
+}
+
+/// Release 0.3.0 had no parameters on these paths, so a request with any is written for etcd.
+fn wants_json(request: &Parts) -> bool {
+    let accepted = request.headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
+    request.uri.query().is_none() && accepted.is_some_and(|it| it.starts_with("application/json"))
 }
 
 fn version(server: &Server) -> Value {
@@ -43,18 +102,104 @@ fn version(server: &Server) -> Value {
     json!({"etcdserver": version, "etcdcluster": format!("{series}.0")})
 }
 
-async fn readiness(server: &Server) -> Result<(), String> {
+async fn health(server: &Server) -> Result<(), String> {
+    Check::StrictRead.run(server).await?;
+    Check::InService.run(server).await
+}
+
+/// Returns the checks that a request selects, or `None` if its path is no probe's.
+fn select_checks(uri: &Uri) -> Option<Vec<(&'static str, Check)>> {
+    let (checks, rest) = PROBES
+        .iter()
+        .find_map(|(path, checks)| Some((*checks, uri.path().strip_prefix(*path)?)))?;
+    let mut checks = checks.iter().copied();
+
+    if rest.is_empty() {
+        let is_excluded = |name: &str| parameter(uri, "exclude").any(|excluded| excluded == name);
+        return Some(checks.filter(|(name, _)| !is_excluded(name)).collect());
+    }
+    let wanted = rest.strip_prefix('/')?;
+    checks.find(|(name, _)| *name == wanted).map(|check| vec![check])
+}
+
+async fn run_checks(
+    server: &Server,
+    checks: Vec<(&'static str, Check)>,
+    is_verbose: bool,
+) -> Response<Body> {
+    let (names, checks): (Vec<&str>, Vec<Check>) = checks.into_iter().unzip();
+    let results = join_all(checks.into_iter().map(|check| check.run(server))).await;
+    let (status, text) = report(&names, &results, is_verbose);
+
+    let mut response = Response::new(Body::Whole { data: Some(text.into()), has_trailers: false });
+    *response.status_mut() = status;
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    response
+}
+
+/// Returns the status and the text of a response. A failure always lists the checks.
+fn report(
+    names: &[&str],
+    results: &[Result<(), String>],
+    is_verbose: bool,
+) -> (StatusCode, String) {
+    let lines = names.iter().zip(results).map(|(name, result)| match result {
+        Ok(()) => format!("[+]{name} ok\n"),
+        Err(reason) => format!("[-]{name} failed: {reason}\n"),
+    });
+    let lines = lines.collect::<Vec<_>>().concat();
+
+    if results.iter().any(Result::is_err) {
+        (StatusCode::SERVICE_UNAVAILABLE, lines + "\n")
+    } else if is_verbose {
+        (StatusCode::OK, lines + "ok\n")
+    } else {
+        (StatusCode::OK, "ok\n".to_owned())
+    }
+}
+
+impl Check {
+    /// Returns the obstacle if the check fails.
+    async fn run(self, server: &Server) -> Result<(), String> {
+        let readiness = server.gateway.readiness();
+        match self {
+            Check::Liveness => server.gateway.context().liveness(),
+            Check::NoDamage => check_no_damage(server).await,
+            Check::StaleRead => {
+                check_keys_are_served(server)?;
+                readiness.reads_stale().await
+            }
+            Check::StrictRead => {
+                check_keys_are_served(server)?;
+                readiness.serves().await
+            }
+            Check::InService => readiness.other_checks(),
+        }
+    }
+}
+
+/// Fails if this port refuses requests for keys, although the gateway could read them.
+fn check_keys_are_served(server: &Server) -> Result<(), String> {
     server.check_format_level().map_err(|status| status.message)?;
-    server.gateway.readiness().serves().await?;
 
     // The native port stays ready during an import, or a load balancer would cut off the import itself.
     if server.gateway.readiness().topology().is_some_and(|it| it.backups().import().is_some()) {
         return Err(unfinished_import().0.detail);
     }
+    Ok(())
+}
 
-    // The native port's other checks apply here too, such as that of a planned stop.
-    let failing = server.gateway.context().readiness().checks.into_iter().find(|it| !it.ok);
-    failing.map_or(Ok(()), |check| Err(check.detail.unwrap_or(check.name)))
+async fn check_no_damage(server: &Server) -> Result<(), String> {
+    let alarms = server.members.alarms(server.gateway.observer(), server.is_cut_off());
+    let alarms = timeout(ALARM_WAIT, alarms).await.unwrap_or_else(|_| server.members.last_alarms());
+
+    let node = &server.gateway.context().service().node;
+    if alarms.iter().any(|alarm| alarm.kind == AlarmType::Corrupt && alarm.service.node == *node) {
+        return Err("alarm activated: CORRUPT".to_owned());
+    }
+    Ok(())
 }
 
 /// As in etcd, only the server as a whole has a status, and that does not depend on the cluster.
@@ -76,4 +221,41 @@ pub(super) async fn watch(
     let unknown = HealthCheckResponse { status: ServingStatus::ServiceUnknown as i32 };
     let response = check(&call, request).await.unwrap_or(unknown);
     Ok(stream::iter([Ok(response)]).chain(stream::pending()).boxed())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_path_and_the_exclusions_select_the_checks() {
+        let select = |uri: &str| {
+            let checks = select_checks(&uri.parse().unwrap())?;
+            Some(checks.into_iter().map(|(_, check)| check).collect::<Vec<_>>())
+        };
+
+        assert_eq!(select("/livez"), Some(vec![Check::Liveness]));
+        assert_eq!(select("/livez?exclude=serializable_read"), Some(Vec::new()));
+        assert_eq!(
+            select("/readyz?exclude=data_corruption&verbose&exclude=unknown&exclude=non_learner"),
+            Some(vec![Check::StaleRead, Check::StrictRead])
+        );
+        assert_eq!(select("/readyz/non_learner?exclude=non_learner"), Some(vec![Check::InService]));
+        for other in ["/livez/linearizable_read", "/readyz/", "/readyzz", "/v3/kv/range"] {
+            assert_eq!(select(other), None, "{other}");
+        }
+    }
+
+    #[test]
+    fn checks_are_listed_on_request_or_after_a_failure() {
+        let text = |results: &[Result<(), String>], is_verbose| {
+            let (status, text) = report(&["a", "b"], results, is_verbose);
+            format!("{} {text}", status.as_u16())
+        };
+
+        assert_eq!(text(&[Ok(()), Ok(())], false), "200 ok\n");
+        assert_eq!(text(&[Ok(()), Ok(())], true), "200 [+]a ok\n[+]b ok\nok\n");
+        let failing = [Ok(()), Err("why".to_owned())];
+        assert_eq!(text(&failing, false), "503 [+]a ok\n[-]b failed: why\n\n");
+    }
 }
