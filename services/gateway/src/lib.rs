@@ -98,7 +98,10 @@ async fn run(host: Host, mut config: Config, etcd: Option<EtcdPort>) -> Exit {
         .clone()
         .with_state(http::state::HttpGateway::start(gateway.clone()));
     let main = |shell: SharedShell| async move {
-        let etcd = etcd.map(|port| etcd::serve(&gateway, shell.clone(), port));
+        let etcd = match etcd.map(|port| etcd::serve(&gateway, shell.clone(), port)).transpose() {
+            Ok(etcd) => etcd,
+            Err(error) => return Exit::failure(format!("cannot register metrics: {error}")),
+        };
         let etcd_connections = etcd.as_ref().map(|etcd| etcd.connection_counter());
         let _usage =
             usage::UsageMetrics::export(&gateway, database.clone(), shell, etcd_connections)

@@ -7,6 +7,8 @@ use futures::StreamExt as _;
 use http_body_util::BodyExt as _;
 use plinth_etcd::{Code, Encoding, Message, Status, StreamDecoder};
 use plinth_service::{RequestBody, Share};
+use plinth_telemetry::Counter;
+use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::call::{Call, Requests};
@@ -18,7 +20,16 @@ const MESSAGE_TIME: Duration = Duration::from_secs(30);
 /// The unread body of a request.
 pub(super) struct Input {
     pub(super) encoding: Encoding,
-    pub(super) body: RequestBody,
+    pub(super) body: Source,
+    /// Counts the bytes that arrive.
+    pub(super) received: Counter,
+}
+
+/// The origin of a request's bytes.
+pub(super) enum Source {
+    Http(RequestBody),
+    /// The payloads of a WebSocket's messages.
+    WebSocket(mpsc::Receiver<Bytes>),
 }
 
 impl Input {
@@ -36,7 +47,9 @@ impl Input {
             Ok::<_, Error>(())
         };
         if let Err(error) = timeout(MESSAGE_TIME, receive).await.map_err(|_| too_slow())? {
-            self.body.refuse();
+            if let Source::Http(body) = self.body {
+                body.refuse();
+            }
             return Err(error);
         }
 
@@ -77,15 +90,21 @@ impl Input {
     }
 
     async fn next_chunk(&mut self) -> Result<Option<Bytes>, Status> {
-        match self.body.frame().await {
-            None => Ok(None),
-            // Trailers end the body.
-            Some(Ok(frame)) => Ok(frame.into_data().ok()),
-            Some(Err(error)) => Err(Status::new(
-                Code::Cancelled,
-                format!("plinth: cannot read the request: {error}"),
-            )),
-        }
+        let chunk = match &mut self.body {
+            Source::WebSocket(payloads) => payloads.recv().await,
+            Source::Http(body) => match body.frame().await {
+                None => None,
+                // Trailers end the body.
+                Some(Ok(frame)) => frame.into_data().ok(),
+                Some(Err(error)) => {
+                    let message = format!("plinth: cannot read the request: {error}");
+                    return Err(Status::new(Code::Cancelled, message));
+                }
+            },
+        };
+
+        self.received.inc_by(chunk.as_ref().map_or(0, Bytes::len) as u64);
+        Ok(chunk)
     }
 }
 

@@ -3,11 +3,13 @@
 //! | module | job |
 //! |---|---|
 //! | `port`, `authority` | give the shared HTTP server this port's limits and handshake |
-//! | `metrics` | serves `/metrics` |
+//! | `metrics` | serves `/metrics`, also under etcd's names |
+//! | `websocket` | turns a WebSocket into a request |
 //! | `dispatch` | finds a request's method, and runs it with its limits, metrics and trace |
 //! | `methods` | the table of methods |
 //! | `input`, `output` | turn bodies into messages and back; nothing else depends on gRPC or JSON |
 //! | `kv`, `lease`, `watch`, `lock`, `election`, `cluster`, `snapshot`, `auth`, `accounts`, `probes` | the handlers |
+//! | `hash` | the handlers that compare replicas |
 //! | `call` | a handler's view of its call; the only way to data |
 //! | `server` | the state that all calls share |
 //! | `convert`, `error`, `patience`, `turns` | map rows and errors, retry during recoveries, and queue contended Txns |
@@ -21,6 +23,7 @@ mod convert;
 mod dispatch;
 mod election;
 mod error;
+mod hash;
 mod input;
 mod kv;
 mod lease;
@@ -35,5 +38,6 @@ mod server;
 mod snapshot;
 mod turns;
 mod watch;
+mod websocket;
 
 pub(crate) use port::serve;

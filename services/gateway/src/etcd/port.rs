@@ -1,19 +1,24 @@
-//! Starts and stops the port, with the limits and the handshake that etcd's clients need.
+//! Starts and stops the port, with the limits and the handshake that etcd's clients need, and routes its requests.
 
+use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use futures::future::{Either, ready};
+use futures::future::{BoxFuture, Either, ready};
+use http::{Request, Response};
 use plinth_runtime::Stream;
-use plinth_service::{Port, PortServer, PortSettings, SharedShell};
+use plinth_service::{Handler, Peer, Port, PortServer, PortSettings, RequestBody, SharedShell};
+use plinth_telemetry::MetricError;
 use tokio::time::Instant;
 
 use super::authority::WithoutAuthority;
 use super::dispatch::Dispatcher;
-use super::metrics::WithMetrics;
+use super::metrics::EtcdMetrics;
+use super::output::Body;
 use super::server::Server;
+use super::websocket::WebSocket;
 use crate::config::{EtcdPort, Handshake};
 use crate::gateway::Gateway;
 
@@ -71,19 +76,52 @@ impl EtcdService {
     }
 }
 
+/// Responds to scrapes and to the handshakes of WebSockets, and passes other requests on.
+struct Router {
+    server: Arc<Server>,
+    metrics: Arc<EtcdMetrics>,
+    calls: Dispatcher,
+}
+
+impl Handler for Router {
+    type Body = Body;
+    type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+
+    fn respond(&self, peer: &Arc<Peer>, mut request: Request<RequestBody>) -> Self::Future {
+        if request.uri().path() == "/metrics" {
+            let (server, metrics) = (Arc::clone(&self.server), Arc::clone(&self.metrics));
+            let method = request.method().clone();
+            return Box::pin(async move { Ok(metrics.scrape(&server, &method).await) });
+        }
+
+        if let Some(socket) = WebSocket::requested(peer, &mut request) {
+            let (server, calls) = (Arc::clone(&self.server), self.calls.clone());
+            let response = socket.accept(server, calls, Arc::clone(peer), request.map(drop));
+            return Box::pin(ready(Ok(response)));
+        }
+        self.calls.respond(peer, request)
+    }
+}
+
 /// Starts serving etcd's API.
-pub(crate) fn serve(gateway: &Gateway, shell: SharedShell, port: EtcdPort) -> EtcdService {
+pub(crate) fn serve(
+    gateway: &Gateway,
+    shell: SharedShell,
+    port: EtcdPort,
+) -> Result<EtcdService, MetricError> {
+    let metrics = Arc::new(EtcdMetrics::new()?);
     tracing::info!(url = port.url, settings = ?gateway.config().etcd, "serving etcd's API");
-    let server = Server::start(gateway.clone(), shell.clone(), &port);
+    let server = Server::start(gateway.clone(), shell, &port);
 
     let port = Port {
         listener: port.listener,
         handshake: Some(handshake(port.handshake)),
         settings: settings(&server),
     };
-    let handler = WithMetrics { shell, calls: Dispatcher::new(Arc::clone(&server)) };
-    let port = PortServer::start(gateway.context(), port, handler);
-    EtcdService { server, port }
+    let calls = Dispatcher::new(Arc::clone(&server), Arc::clone(&metrics));
+    let router = Router { server: Arc::clone(&server), metrics, calls };
+    let port = PortServer::start(gateway.context(), port, router);
+    Ok(EtcdService { server, port })
 }
 
 fn settings(server: &Server) -> PortSettings {
