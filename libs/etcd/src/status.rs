@@ -64,6 +64,7 @@ impl Status {
         PASSWORD_TOO_LONG = Unknown, "bcrypt: password length exceeds 72 bytes";
 
         NO_LEADER = Unavailable, "etcdserver: no leader";
+        BAD_LEADER_TRANSFEREE = FailedPrecondition, "etcdserver: bad leader transferee";
         STOPPED = Unavailable, "etcdserver: server stopped";
         TIMEOUT = Unavailable, "etcdserver: request timed out";
         CORRUPT = DataLoss, "etcdserver: corrupt cluster";

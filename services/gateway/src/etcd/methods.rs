@@ -7,14 +7,23 @@ use super::call::Call;
 use super::error::Error;
 use super::input::Input;
 use super::output::Output;
-use super::{accounts, auth, cluster, election, kv, lease, lock, probes, snapshot, watch};
+use super::{accounts, auth, cluster, election, hash, kv, lease, lock, probes, snapshot, watch};
+
+/// The sides of a method that send many messages.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Shape {
+    Unary,
+    ServerStream,
+    Bidirectional,
+}
 
 /// A method of the API.
 pub(super) struct Method {
-    grpc_path: &'static str,
+    pub(super) grpc_path: &'static str,
+    pub(super) shape: Shape,
     /// The path in the JSON API, which also names the method in metrics, traces and logs.
     pub(super) route: &'static str,
-    /// True for streams, and for calls that wait for other clients.
+    /// True for streams, and for calls that wait for other clients or read all keys.
     pub(super) is_long: bool,
     pub(super) run: fn(Call, Input) -> BoxFuture<'static, Result<Output, Error>>,
 }
@@ -29,6 +38,7 @@ macro_rules! method {
     (@single $grpc:literal, $route:literal, $is_long:literal, $handler:path) => {
         Method {
             grpc_path: $grpc,
+            shape: Shape::Unary,
             route: $route,
             is_long: $is_long,
             run: |call, input| {
@@ -44,6 +54,7 @@ macro_rules! method {
     (encoding $grpc:literal, $route:literal, $handler:path) => {
         Method {
             grpc_path: $grpc,
+            shape: Shape::Unary,
             route: $route,
             is_long: false,
             run: |call, input| {
@@ -58,6 +69,7 @@ macro_rules! method {
     (server_stream $grpc:literal, $route:literal, $handler:path) => {
         Method {
             grpc_path: $grpc,
+            shape: Shape::ServerStream,
             route: $route,
             is_long: true,
             run: |call, input| {
@@ -73,6 +85,7 @@ macro_rules! method {
     (bidirectional $grpc:literal, $route:literal, $handler:path) => {
         Method {
             grpc_path: $grpc,
+            shape: Shape::Bidirectional,
             route: $route,
             is_long: true,
             run: |call, input| {
@@ -129,6 +142,9 @@ pub(super) const METHODS: &[Method] = &[
     method!(unary "/etcdserverpb.Auth/RoleRevokePermission", "/v3/auth/role/revoke", accounts::role_revoke_permission),
     method!(unary "/etcdserverpb.Maintenance/Defragment", "/v3/maintenance/defragment", cluster::defragment),
     method!(server_stream "/etcdserverpb.Maintenance/Snapshot", "/v3/maintenance/snapshot", snapshot::snapshot),
+    method!(waiting "/etcdserverpb.Maintenance/Hash", "/v3/maintenance/hash", hash::hash),
+    method!(waiting "/etcdserverpb.Maintenance/HashKV", "/v3/maintenance/hashkv", hash::hash_kv),
+    method!(unary "/etcdserverpb.Maintenance/MoveLeader", "/v3/maintenance/transfer-leadership", cluster::move_leader),
     method!(unary "/grpc.health.v1.Health/Check", "/v3/health/check", probes::check),
     method!(server_stream "/grpc.health.v1.Health/Watch", "/v3/health/watch", probes::watch),
 ];
@@ -138,8 +154,6 @@ pub(super) const METHODS: &[Method] = &[
 #[rustfmt::skip]
 const ALTERNATIVES: &[(&str, &str, &str)] = &[
     ("/etcdserverpb.Cluster/", "cluster/", "change the cluster with `plinth nodes` and `plinth members`"),
-    ("/etcdserverpb.Maintenance/Hash", "maintenance/hash", "compare replicas with `plinth check`"),
-    ("/etcdserverpb.Maintenance/MoveLeader", "maintenance/transfer-leadership", "every gateway accepts writes; empty a node with `plinth nodes drain`"),
     ("/etcdserverpb.Maintenance/Downgrade", "maintenance/downgrade", "the format level never goes down; `plinth config` shows it"),
 ];
 

@@ -33,7 +33,7 @@ pub(super) struct Server {
     pub(super) requires_credentials: bool,
     pub(super) cluster_id: u64,
     pub(super) member_id: u64,
-    members: EtcdMembers,
+    pub(super) members: EtcdMembers,
     pub(super) turns: Turns,
     /// Permits for short calls, including those whose request is still arriving.
     pub(super) calls: Arc<Semaphore>,
