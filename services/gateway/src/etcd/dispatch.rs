@@ -17,8 +17,9 @@ use tracing::Instrument as _;
 
 use super::call::{Call, Responses};
 use super::error::Error;
-use super::input::Input;
+use super::input::{Input, Source};
 use super::methods::{self, METHODS, Method};
+use super::metrics::EtcdMetrics;
 use super::output::{Body, Output, error_response, http_status, json_response};
 use super::server::Server;
 use super::{auth, probes};
@@ -32,6 +33,7 @@ const SHORT_CALL_LIMIT: Duration = Duration::from_secs(60);
 pub(super) struct Dispatcher {
     server: Arc<Server>,
     successes: Arc<[SuccessSeries]>,
+    metrics: Arc<EtcdMetrics>,
 }
 
 impl Handler for Dispatcher {
@@ -40,16 +42,20 @@ impl Handler for Dispatcher {
 
     fn respond(&self, peer: &Arc<Peer>, request: Request<RequestBody>) -> Self::Future {
         let (dispatcher, peer) = (self.clone(), Arc::clone(peer));
-        Box::pin(async move { Ok(dispatcher.dispatch(peer, request).await) })
+        Box::pin(async move { Ok(dispatcher.dispatch(peer, request.map(Source::Http)).await) })
     }
 }
 
 impl Dispatcher {
-    pub(super) fn new(server: Arc<Server>) -> Dispatcher {
-        Dispatcher { server, successes: METHODS.iter().map(|_| SuccessSeries::default()).collect() }
+    pub(super) fn new(server: Arc<Server>, metrics: Arc<EtcdMetrics>) -> Dispatcher {
+        Dispatcher { server, successes: METHODS.iter().map(|_| SuccessSeries::default()).collect(), metrics }
     }
 
-    async fn dispatch(self, peer: Arc<Peer>, request: Request<RequestBody>) -> Response<Body> {
+    pub(super) async fn dispatch(
+        self,
+        peer: Arc<Peer>,
+        request: Request<Source>,
+    ) -> Response<Body> {
         let started = Instant::now();
         let (head, body) = request.into_parts();
         let kind = head.headers.get(header::CONTENT_TYPE);
@@ -57,8 +63,8 @@ impl Dispatcher {
         let is_grpc = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
         let encoding = if is_grpc { Encoding::Grpc } else { Encoding::Json };
 
-        if let Some((status, body)) = probes::respond(&self.server, &head.uri).await {
-            return json_response(status, &body);
+        if let Some(response) = probes::respond(&self.server, &head).await {
+            return response;
         }
         let index = match methods::find(encoding, head.uri.path()) {
             Ok(index) => index,
@@ -76,9 +82,10 @@ impl Dispatcher {
         let call = Call::new(self.server, peer, method.route, &head.headers, timeout);
         let shell = &call.server().shell;
         let span = shell.span(&head, method.route);
-        let result =
-            run(method, &call, &head, Input { encoding, body }).instrument(span.clone()).await;
-        let result = result.map_err(|error| reported(&call, error));
+        let meter = self.metrics.calls.begin(index);
+        let input = Input { encoding, body, received: self.metrics.calls.received_bytes() };
+        let result = run(method, &call, &head, input).instrument(span.clone()).await;
+        let result = meter.observe(result.map_err(|error| reported(&call, error)));
 
         let status = result.as_ref().map_or_else(http_status, |_| StatusCode::OK);
         shell.count(method.route, &self.successes[index], status, started.elapsed());
