@@ -10,6 +10,7 @@ mod drill;
 mod dump;
 mod durations;
 mod environment;
+mod etcd_hints;
 mod gateway_limits;
 mod help;
 mod keys;
@@ -70,13 +71,15 @@ pub struct Cli {
 /// Parses the process's arguments, or exits with a usage error.
 pub(crate) fn parse() -> Cli {
     let command = help::grouped(Cli::command());
-    let variables = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
-    for warning in environment::misspelt(&command, variables) {
-        note!("plinth: warning: {warning}");
-    }
-    let command = environment::without_unset(command, &|name| std::env::var_os(name));
     let words = leading_flags::move_behind_command(&command, std::env::args_os().collect());
 
+    let variables = || std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    let misspelt = environment::misspelt(&command, variables());
+    for warning in [misspelt, etcd_hints::for_variables(&command, &words, variables())].concat() {
+        note!("plinth: warning: {warning}");
+    }
+
+    let command = environment::without_unset(command, &|name| std::env::var_os(name));
     let matches = command.try_get_matches_from(&words).unwrap_or_else(|error| exit(&error, &words));
     set_json_errors(has_json_flag(&matches));
     Cli::from_arg_matches(&matches).unwrap_or_else(|error| exit(&error, &words))
@@ -89,13 +92,23 @@ fn has_json_flag(matches: &ArgMatches) -> bool {
 
 /// Prints the help or a usage error. The command line did not parse, so its words are searched for `--json`.
 fn exit(error: &clap::Error, words: &[OsString]) -> ! {
-    let is_json = words.iter().take_while(|word| *word != "--").any(|word| word == "--json");
-    if !is_json || !error.use_stderr() {
+    if !error.use_stderr() {
         error.exit();
     }
+    let hints = etcd_hints::for_flags(&Cli::command(), words);
 
-    set_json_errors(true);
-    fail(USAGE, error.to_string().trim_start_matches("error: ").trim_end());
+    if words.iter().take_while(|word| *word != "--").any(|word| word == "--json") {
+        let mut lines = vec![error.to_string().trim_start_matches("error: ").trim_end().to_owned()];
+        lines.extend(hints);
+        set_json_errors(true);
+        fail(USAGE, &lines.join("\n"));
+    } else {
+        // There is nowhere to report a failure to print.
+        let _ = error.print();
+        for hint in hints {
+            note!("plinth: hint: {hint}");
+        }
+    }
     std::process::exit(USAGE.into())
 }
 
