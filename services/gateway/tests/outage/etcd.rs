@@ -1,5 +1,8 @@
 //! The limits of etcd's port. Connections are in memory and the clock is paused, so that time limits pass at once.
 
+mod monitoring;
+mod websocket;
+
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -192,8 +195,8 @@ async fn one_port_serves_grpc_and_json_and_counts_both() {
 
     let health = gateway.exchange("GET /health HTTP/1.0\r\n\r\n").await;
     assert!(health.contains(" 503 ") && health.contains(r#""health":"false""#), "{health}");
-    let (code, message) = client.call("/etcdserverpb.Maintenance/Hash").await;
-    assert!(code == Code::Unimplemented && message.contains("plinth check"), "{message}");
+    let (code, message) = client.call("/etcdserverpb.Maintenance/Downgrade").await;
+    assert!(code == Code::Unimplemented && message.contains("plinth config"), "{message}");
 }
 
 #[tokio::test(start_paused = true)]

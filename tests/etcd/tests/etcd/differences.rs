@@ -10,7 +10,6 @@ pub(crate) async fn administration_is_unimplemented(session: Session) -> Outcome
     let mut client = session.client;
     for ((code, message), advice) in [
         (refusal(client.member_remove(1).await), "plinth "),
-        (refusal(client.hash_kv(0).await), "plinth check"),
     ] {
         assert!(code == Code::Unimplemented && message.contains(advice), "{code:?}: {message}");
     }

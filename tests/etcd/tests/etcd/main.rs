@@ -20,6 +20,7 @@ mod kv;
 mod large_ranges;
 mod leases;
 mod programs;
+mod runbooks;
 mod security;
 mod shared_locks;
 mod snapshots;
@@ -62,6 +63,8 @@ fn conform(url: &str) -> Outcome {
         bursts::every_watch_of_a_burst_gets_a_response,
     ];
     run(url, &bursts)?;
+    runbooks::probes_respond_in_text(url)?;
+    runbooks::watches_work_over_websocket(url)?;
     commands::etcdctl_works(url)
 }
 

@@ -74,7 +74,7 @@ fn requests_keep_to_their_allocation_bounds() {
             count(client, "GET /livez").await;
         }
         // The share of the test's own client, of HTTP and of an idle cluster.
-        let baseline = count(&etcd, "GET /livez").await;
+        let baseline = count(&etcd, "GET /health?serializable=true").await;
         let mut are_kept = true;
         for (request, bound) in BOUNDS {
             let client = if request.contains("/v3/") { &etcd } else { &bed.anonymous };

@@ -10,6 +10,7 @@ mod busy_leases;
 mod busy_storages;
 mod client_rows;
 mod credentials;
+mod etcd_maintenance;
 mod events;
 mod harness;
 mod idle;
