@@ -7,7 +7,7 @@ use bytes::Bytes;
 use plinth_api::log::{Entry, Generation};
 use plinth_service::read_kept_config;
 use plinth_store::record::{self, RecordError};
-use plinth_store::{Batch, Direction, Store, StoreError, Table};
+use plinth_store::{Batch, Change, Direction, Store, StoreError, Table};
 use plinth_system_config::{DecodeError, Recorded};
 use plinth_types::{Epoch, Incarnation, Tag, Version};
 use serde::{Deserialize, Serialize};
@@ -168,6 +168,37 @@ pub fn batch(rows: &[Row]) -> Result<Batch, RecordError> {
         };
     }
     Ok(batch)
+}
+
+/// Returns the row that [`batch`] has turned into this change. The simulation uses it to follow a log's disk.
+///
+/// # Errors
+/// No row makes this change.
+pub fn row(change: &Change) -> Result<Row, RecordError> {
+    let version = |key: &[u8]| Some(Version(u64::from_be_bytes(key.try_into().ok()?)));
+    let unknown = || RecordError::Body(format!("no row makes the change {change:?}"));
+
+    Ok(match change {
+        Change::Put(table, _, value) if *table == ENTRIES => {
+            Row::Entry(Arc::new(entry_format::open(value)?))
+        }
+        Change::Put(_, key, value) => match &key[..] {
+            LOCK => Row::Lock(record::open(FORMAT, value)?),
+            STATE => Row::State(record::open(FORMAT, value)?),
+            CONFIG => Row::Config(value.clone()),
+            TORN => Row::Torn(true),
+            _ => return Err(unknown()),
+        },
+        Change::Delete(_, key) if &key[..] == TORN => Row::Torn(false),
+        Change::Delete(..) => return Err(unknown()),
+        Change::DeleteRange(_, from, to) => {
+            let after = version(&from[..]).ok_or_else(unknown)?.minus(1);
+            match version(&to[..]) {
+                Some(next) => Row::DropThrough { after, through: next.minus(1) },
+                None => Row::DropAbove(after),
+            }
+        }
+    })
 }
 
 /// Reads the kept configuration alone: it may be whole where the rest is damaged, and the rest where
