@@ -24,6 +24,7 @@ pub(crate) async fn late<T>(call: impl Future<Output = T>) -> T {
 /// The only proxy of an epoch does as one of several, which is no fault, or one of several as the only one.
 pub(crate) fn on_assignment(runtime: &Runtime, assignment: &mut Assignment) {
     assignment.unique_versions &= !runtime.fault("commit_proxy.shared_version");
+    assignment.majority |= runtime.fault("commit_proxy.assumes_majority");
     if assignment.is_only_proxy {
         assignment.is_only_proxy = !runtime.fault("commit_proxy.as_one_of_several");
     } else {
@@ -35,6 +36,7 @@ pub(crate) fn of_quorum(runtime: &Runtime) -> QuorumFaults {
     QuorumFaults {
         skips_first_log: runtime.fault("commit_proxy.skip_log"),
         counts_one_log: runtime.fault("commit_proxy.counts_one_log"),
+        ignores_tags: runtime.fault("commit_proxy.counts_all_logs"),
         is_unbounded: runtime.fault("commit_proxy.unbounded_pushes"),
     }
 }

@@ -83,6 +83,8 @@ pub(crate) struct QuorumFaults {
     pub(crate) skips_first_log: bool,
     /// One log's acknowledgement commits a batch.
     pub(crate) counts_one_log: bool,
+    /// A majority of all logs commits a batch, whichever tags they hold.
+    pub(crate) ignores_tags: bool,
     /// No log is ever skipped.
     pub(crate) is_unbounded: bool,
 }
@@ -212,8 +214,10 @@ impl Quorum {
     pub(crate) fn pop_committed(&mut self) -> Option<Work> {
         let oldest = self.pending.first_entry()?;
         let has_synced = |log: usize| self.logs[log].durable >= *oldest.key();
+        let synced = || (0..self.logs.len()).filter(|log| has_synced(*log)).count();
         let is_committed = self.quorums.cover_every_tag(has_synced)
-            || (self.faults.counts_one_log && (0..self.logs.len()).any(has_synced));
+            || (self.faults.counts_one_log && synced() > 0)
+            || (self.faults.ignores_tags && 2 * synced() > self.logs.len());
         is_committed.then(|| oldest.remove().batch)
     }
 

@@ -23,6 +23,10 @@ pub(crate) fn run(ctx: &EpochContext, locked: &Locked, floor: Version) -> Result
             locked.logs.iter().map(|log| log.answer.end).min().unwrap_or(versions.recovery);
         versions.recovery = lowest.max(versions.known_committed);
     }
+    if runtime.fault("director.recovers_to_highest_end") {
+        let ends = locked.logs.iter().map(|log| log.answer.end);
+        versions.recovery = ends.fold(versions.recovery, Version::max);
+    }
     if runtime.fault("director.forgets_first_version") {
         versions.first = versions.recovery.plus(VERSION_GAP);
     }
