@@ -28,12 +28,14 @@ use plinth_runtime::{Random, Runtime};
 use plinth_store::{DiskDelays, SimulatedDisk};
 
 pub use faults::{Faults, When};
-pub use network::{DROP_LARGE, DROP_REPLY, NO_INCOMING, NO_OUTGOING, UNRESPONSIVE};
+pub use network::{
+    CUT_CALLEE, CUT_CALLER, DROP_LARGE, DROP_REPLY, NO_INCOMING, NO_OUTGOING, UNRESPONSIVE,
+};
 pub use processor::{MessageCost, Processor};
 pub use trace::{Trace, TraceHash};
 pub use traffic::Traffic;
 
-use network::SimulatedNetwork;
+use network::{Listeners, SimulatedNetwork};
 use random::SeededRandom;
 use time::HostClock;
 
@@ -82,6 +84,7 @@ pub struct Simulation {
     traffic: Option<Traffic>,
     clocks: Arc<Mutex<BTreeMap<String, Arc<AtomicI64>>>>,
     processors: Arc<Mutex<BTreeMap<String, Processor>>>,
+    listeners: Listeners,
 }
 
 impl Simulation {
@@ -92,8 +95,8 @@ impl Simulation {
         let random = SeededRandom::new(seed, "faults", trace.clone());
         let faults = Arc::new(Faults::new(Arc::new(random), trace.clone()));
         let traffic = options.counts_requests.then(Traffic::default);
-        let (streams, clocks, processors) = Default::default();
-        Simulation { seed, options, trace, faults, streams, traffic, clocks, processors }
+        let (streams, clocks, processors, listeners) = Default::default();
+        Simulation { seed, options, trace, faults, streams, traffic, clocks, processors, listeners }
     }
 
     /// The number it is made of.
@@ -145,6 +148,7 @@ impl Simulation {
                 self.trace.clone(),
                 self.traffic.clone(),
                 processors.get(process).or_else(|| processors.get(host)).cloned(),
+                Arc::clone(&self.listeners),
             )),
             self.faults.at(process),
         )
@@ -230,6 +234,34 @@ mod tests {
             world.set_clock("a", -4_000);
             assert_eq!(read(), [6_000, 6_000, 10_000]);
             assert!(world.trace().dump().contains(" a: clock "));
+            Ok(())
+        });
+        sim.run().expect("it ends");
+    }
+
+    #[test]
+    fn a_cut_stops_only_the_requests_between_its_two_ends() {
+        use futures::FutureExt as _;
+        use tokio::io::AsyncWriteExt as _;
+
+        let world = Simulation::new(1, Options::default());
+        world.faults().switch_on_at("proxy", CUT_CALLER, When::Always);
+        world.faults().switch_on_at("log", CUT_CALLEE, When::Always);
+
+        let mut sim = world.sim();
+        sim.client("a", async move {
+            for (port, caller, callee, is_sent) in [
+                (1, "proxy", "log", false),
+                (2, "proxy", "resolver", true),
+                (3, "storage", "log", true),
+            ] {
+                let address = format!("a:{port}");
+                let [caller, callee] = [caller, callee].map(|it| world.runtime_of("a", it));
+                let mut listener = callee.network().bind(&address).await?;
+                let (mut stream, _accepted) =
+                    futures::try_join!(caller.network().connect(&address), listener.accept())?;
+                assert_eq!(stream.write_all(b"x").now_or_never().is_some(), is_sent, "{port}");
+            }
             Ok(())
         });
         sim.run().expect("it ends");

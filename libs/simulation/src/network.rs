@@ -1,9 +1,10 @@
 //! Turmoil's network behind the seam, with every connection and every byte in the trace.
 
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -35,6 +36,15 @@ pub const DROP_LARGE: &str = "network.drop_large";
 /// The most bytes that pass [`DROP_LARGE`] at once.
 const SMALL_PACKET: usize = 1_400;
 
+/// The fault point of a process whose requests do not reach any process with [`CUT_CALLEE`]. Together, the two points cut
+/// some processes off from others, and leave the rest of their hosts connected.
+pub const CUT_CALLER: &str = "network.cut_caller";
+/// The fault point of a process that gets no request from any process with [`CUT_CALLER`].
+pub const CUT_CALLEE: &str = "network.cut_callee";
+
+/// The fault points of the process that last listened at each address.
+pub(crate) type Listeners = Arc<Mutex<BTreeMap<SocketAddr, Arc<dyn Faults>>>>;
+
 /// The network as one process of a host sees it.
 pub(crate) struct SimulatedNetwork {
     host: String,
@@ -42,6 +52,7 @@ pub(crate) struct SimulatedNetwork {
     trace: Trace,
     traffic: Option<Traffic>,
     processor: Option<Processor>,
+    listeners: Listeners,
 }
 
 impl SimulatedNetwork {
@@ -51,8 +62,18 @@ impl SimulatedNetwork {
         trace: Trace,
         traffic: Option<Traffic>,
         processor: Option<Processor>,
+        listeners: Listeners,
     ) -> Self {
-        SimulatedNetwork { host: host.to_owned(), faults, trace, traffic, processor }
+        SimulatedNetwork { host: host.to_owned(), faults, trace, traffic, processor, listeners }
+    }
+
+    fn register_listener(&self, address: SocketAddr) {
+        let mut listeners = self.listeners.lock().unwrap_or_else(PoisonError::into_inner);
+        listeners.insert(address, Arc::clone(&self.faults));
+    }
+
+    fn listener_at(&self, address: SocketAddr) -> Option<Arc<dyn Faults>> {
+        self.listeners.lock().unwrap_or_else(PoisonError::into_inner).get(&address).cloned()
     }
 
     /// The address to bind and, if that is not what was asked for, the one that was: turmoil binds a
@@ -89,6 +110,7 @@ impl Network for SimulatedNetwork {
             let bound = inner.local_addr()?;
             let local = SocketAddr::new(asked_for.unwrap_or(bound.ip()), bound.port());
             self.trace.record(&self.host, "listen", &[local.to_string().as_bytes()]);
+            self.register_listener(local);
             let (host, trace) = (self.host.clone(), self.trace.clone());
             let (faults, processor) = (Arc::clone(&self.faults), self.processor.clone());
             Ok(Box::new(SimulatedListener { inner, local, host, faults, trace, processor })
@@ -109,7 +131,7 @@ impl Network for SimulatedNetwork {
             self.trace.record(&self.host, "connect", &[address.as_bytes(), outcome]);
             TracedStream::boxed(
                 stream?,
-                (Arc::clone(&self.faults), Side::Made),
+                (Arc::clone(&self.faults), Side::Made(self.listener_at(target))),
                 self.traffic.clone(),
                 self.processor.clone(),
                 &self.trace,
@@ -155,9 +177,9 @@ impl Accept for SimulatedListener {
 }
 
 /// How a process came by its end of a connection.
-#[derive(Clone, Copy, PartialEq, Eq)]
 enum Side {
-    Made,
+    /// The process has connected to a listener with these fault points.
+    Made(Option<Arc<dyn Faults>>),
     Accepted,
 }
 
@@ -224,7 +246,13 @@ impl TracedStream {
 
     /// Checks a fault point that affects only accepted connections.
     fn fires(&self, point: &'static str) -> bool {
-        self.side == Side::Accepted && self.faults.fires(point)
+        matches!(self.side, Side::Accepted) && self.faults.fires(point)
+    }
+
+    /// Returns true if this process's requests do not reach the other end.
+    fn is_cut(&self) -> bool {
+        let Side::Made(Some(callee)) = &self.side else { return false };
+        callee.fires(CUT_CALLEE) && self.faults.fires(CUT_CALLER)
     }
 }
 
@@ -276,7 +304,7 @@ impl AsyncWrite for TracedStream {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if self.fires(UNRESPONSIVE) {
+        if self.fires(UNRESPONSIVE) || self.is_cut() {
             // Nobody wakes the task: it is as if the answer were never ready.
             return Poll::Pending;
         }
