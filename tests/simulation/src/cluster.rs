@@ -16,9 +16,11 @@ use plinth_node::roster::World;
 use plinth_service::{Secret, Secrets, StateReads};
 use plinth_simulation::Simulation;
 use plinth_storage::records::{CONFIG, META, SYSTEM};
-use plinth_store::{Disk as _, DiskDelays, Image, SimulatedDisk};
+use plinth_store::{Disk, DiskDelays, Image, SimulatedDisk};
 use plinth_system_config::{Parameters, keys};
 use plinth_types::{ClusterId, NodeId, ServiceKind, ServiceName, ServiceRef, Zone};
+
+use crate::log_disks::LogDisks;
 
 /// Where the coordinators listen, each on its node.
 pub(crate) const COORDINATOR_PORT: u16 = 4500;
@@ -121,6 +123,8 @@ pub struct Cluster {
     protected: &'static [&'static str],
     secrets: Secrets,
     tuning: Tuning,
+    /// Follows the logs' writes, if the run checks them.
+    log_disks: Option<LogDisks>,
 }
 
 impl Cluster {
@@ -173,7 +177,13 @@ impl Cluster {
             protected,
             secrets,
             tuning,
+            log_disks: None,
         })
+    }
+
+    /// Reports every write of the logs to `log_disks`. Must be called before [`Cluster::power_on`].
+    pub(crate) fn watch_logs(&mut self, log_disks: LogDisks) {
+        self.log_disks = Some(log_disks);
     }
 
     /// The machines.
@@ -219,9 +229,10 @@ impl Cluster {
                 requires_credentials: self.protected.contains(&id.as_str()),
                 ..EtcdLaunch::plain(format!("{id}:{ETCD_PORT}"))
             };
+            let log_disks = self.log_disks.clone();
             sim.host(host, move || {
-                let worlds =
-                    worlds(world.clone(), disk.clone(), tuning.clone(), Arc::clone(&views));
+                let (views, log_disks) = (Arc::clone(&views), log_disks.clone());
+                let worlds = worlds(world.clone(), disk.clone(), tuning.clone(), views, log_disks);
                 let cluster = InProcess {
                     worlds: Arc::new(worlds),
                     cluster: Arc::clone(&file),
@@ -424,6 +435,7 @@ fn worlds(
     disk: SimulatedDisk,
     tuning: Tuning,
     views: Arc<Mutex<BTreeMap<ServiceRef, SimulatedDisk>>>,
+    log_disks: Option<LogDisks>,
 ) -> impl Fn(&ServiceRef) -> World + Send + Sync {
     let processes = AtomicU32::new(0);
     move |service| {
@@ -432,7 +444,12 @@ fn worlds(
         let view = disk.process();
         views.lock().unwrap_or_else(PoisonError::into_inner).insert(service.clone(), view.clone());
         let runtime = runtime.with_process_id(number);
-        World { runtime, disk: Arc::new(view), tuning: tuning.clone() }
+
+        let disk: Arc<dyn Disk> = match &log_disks {
+            Some(all) if service.kind() == ServiceKind::Log => all.watch(service, view),
+            _ => Arc::new(view),
+        };
+        World { runtime, disk, tuning: tuning.clone() }
     }
 }
 

@@ -10,6 +10,7 @@ use plinth_test_histories::model::Refusal;
 use plinth_types::{Epoch, Incarnation, NodeId, Version};
 
 use crate::invariants::history_is_kept::Threats;
+use crate::log_disks::LogDisks;
 use crate::user::{Fate, Gateway};
 
 /// A point in the users' order of events.
@@ -109,6 +110,8 @@ pub(crate) struct Record {
     pub(crate) threats: Threats,
     /// The directors of each epoch, as any coordinator ever named them.
     pub(crate) directors: BTreeMap<Epoch, BTreeMap<Incarnation, String>>,
+    /// What the logs have written and synced.
+    pub(crate) log_disks: LogDisks,
 }
 
 /// The record that all users share. A clone is the same one.
@@ -147,6 +150,10 @@ impl History {
         let began = self.moment();
         let value = Bytes::from(value);
         let fate = gateway.put(key, value.clone()).await;
+        if let Fate::Committed(version) = fate {
+            self.record().log_disks.acknowledged(version);
+        }
+
         let ended = self.moment();
         let key = key.to_owned();
         self.record().writes.push(Write { key, value, began, ended, fate: fate.clone() });

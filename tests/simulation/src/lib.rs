@@ -20,6 +20,7 @@ mod inspector;
 pub mod invariants;
 pub mod knobs;
 mod log;
+mod log_disks;
 pub mod marks;
 pub mod nemesis;
 mod operator;

@@ -84,16 +84,16 @@ pub fn run(seed: u64, setup: &Setup) -> anyhow::Result<(Report, Simulation)> {
     let mut sim = world.sim();
     let (mut shape, turned) = shape(&world, setup);
     let backup = setup.has_backup().then(|| Backup::new(&world, &mut shape.tuning, scenario));
+    let (history, weather, journal) = (History::default(), Weather::default(), Journal::default());
     let mut cluster = Cluster::new(&world, &shape)?;
+    cluster.watch_logs(history.record().log_disks.clone());
     cluster.power_on(&mut sim);
     let false_start = FalseStart::draw(&world, &cluster)
         .filter(|_| setup.controls.is_empty() && scenario.is_none());
     let (to_nemesis, directives) = mpsc::channel();
     let (stage, stages) = watch::channel(Stage::Starting);
     let stage = Arc::new(stage);
-    let (history, weather) = (History::default(), Weather::default());
     history.record().threats.limits_clears = history_is_kept::limits_clears(&shape.tuning);
-    let journal = Journal::default();
     let workloads = match scenario {
         Some(scenario) => scenario.workloads.clone(),
         None => Workloads::choose(&*world.random("workloads")).within(setup),
@@ -374,6 +374,7 @@ impl Seen {
     ) -> anyhow::Result<Report> {
         let alarm = replicas_are_identical::check_alarms(&self.world.faults().marks());
         self.findings.report_all(replicas_are_identical::NAME, alarm);
+        self.history.record().log_disks.report(&self.findings);
         let (faults, done) =
             nemesis.map_or_else(Default::default, |nemesis| (nemesis.counts, nemesis.account));
         let (reads, epochs) = {

@@ -2,6 +2,7 @@
 //! seen, and says what is wrong.
 
 pub mod acknowledged_is_kept;
+pub mod acknowledged_is_synced;
 pub mod config_identity;
 pub mod config_never_goes_back;
 pub mod dropped_is_durable;
@@ -12,8 +13,10 @@ pub mod history_is_kept;
 pub mod kept_is_recorded;
 pub mod layouts_follow_each_other;
 pub mod locks_never_go_back;
+pub mod logs_share_one_history;
 pub mod no_pid_is_stored;
 pub mod ready_is_stored;
+pub mod recovered_is_synced;
 pub mod registers_are_linearizable;
 pub mod replicas_are_identical;
 pub mod stored_config_is_recorded;
