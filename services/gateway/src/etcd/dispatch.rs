@@ -48,7 +48,11 @@ impl Handler for Dispatcher {
 
 impl Dispatcher {
     pub(super) fn new(server: Arc<Server>, metrics: Arc<EtcdMetrics>) -> Dispatcher {
-        Dispatcher { server, successes: METHODS.iter().map(|_| SuccessSeries::default()).collect(), metrics }
+        Dispatcher {
+            server,
+            successes: METHODS.iter().map(|_| SuccessSeries::default()).collect(),
+            metrics,
+        }
     }
 
     pub(super) async fn dispatch(

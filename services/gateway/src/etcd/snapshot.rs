@@ -102,10 +102,11 @@ async fn read_accounts(call: &Call) -> Result<Accounts, Error> {
     let principal = authorize(call).await?.principal().clone();
     let saver = saver(call, &principal).await?;
 
-    let (server, config) = (call.server(), &topology.live.recorded.config);
-    let is_closed_here = server.requires_credentials || server.gateway.config().expects_users;
-    let (is_protected, now_ms) =
-        (is_closed_here || !config.is_open(), call.context().runtime().unix_ms());
+    // A cluster that only requires certificates corresponds to etcd's `--client-cert-auth`, which no snapshot carries.
+    // Switching authentication on for it would lock out clients such as Kubernetes.
+    let config = &topology.live.recorded.config;
+    let is_protected = config.checks_users() || call.server().gateway.config().expects_users;
+    let now_ms = call.context().runtime().unix_ms();
     Ok(accounts::translate(&config.users, &config.roles, is_protected, &saver, now_ms))
 }
 

@@ -6,7 +6,7 @@
 //! | the grant `administer` | the role `root` |
 //! | a token | nothing, except that the saver's own becomes its password |
 //! | `anonymous`, an expired user, a watch grant, a limit | nothing |
-//! | any protection | authentication, with the user `root` |
+//! | checks of users | authentication, with the user `root` |
 
 use std::collections::BTreeMap;
 
