@@ -80,7 +80,14 @@ pub(super) fn better_log(sites: &Sites<'_>) -> Option<Relocation> {
     let crowd = zones.values().copied().max()?;
     let count = |node: &NodeId| zones.get(&sites.zone(node)).copied().unwrap_or(0);
 
-    let better = sites.usable().filter(|report| report.settled && crowd >= count(&report.node) + 2);
+    // With the majority, a recovery prefers a node without a log to a better zone.
+    let is_taken = |node: &NodeId| {
+        sites.recorded.config.parameters.majority_commit != 0
+            && logs.iter().any(|log| log.service.node == *node)
+    };
+    let better = sites.usable().filter(|report| {
+        report.settled && crowd >= count(&report.node) + 2 && !is_taken(&report.node)
+    });
     let candidates = better.filter_map(|report| Some((&report.node, log_on(sites, report)?)));
     let best = candidates
         .min_by_key(|(node, log)| (count(node), matches!(log, Relocation::Make(_)), *node));
