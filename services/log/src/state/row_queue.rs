@@ -56,6 +56,10 @@ impl RowQueue {
 
     /// Queues a row that a power cut may lose.
     pub(crate) fn push_lazily(&mut self, row: Row) {
+        // Pops keep queueing the state while the disk is full or hangs, and only the last one counts.
+        if matches!(row, Row::State(_)) {
+            self.rows.pop_if(|last| matches!(last, Row::State(_)));
+        }
         self.rows.push(row);
         self.sequence += 1;
     }
