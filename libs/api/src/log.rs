@@ -139,6 +139,8 @@ pub struct CatchUpRequest {
     pub after: Version,
     /// True if the director has named the called log as a survivor. Any other must have joined the generation.
     pub is_survivor: bool,
+    /// The approximate maximum size of the response, in bytes.
+    pub limit_bytes: u64,
 }
 
 /// The next entries for a log that is catching up.

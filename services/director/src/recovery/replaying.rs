@@ -23,7 +23,7 @@ use crate::epoch::plan::Plan;
 /// The first pause between two questions to the logs that are catching up. Most lack only one batch.
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
 /// How long those logs may make no progress.
-const CATCH_UP_SILENCE: Duration = Duration::from_secs(5);
+const CATCH_UP_SILENCE: Duration = Duration::from_secs(10);
 
 pub(crate) async fn run(
     ctx: &EpochContext,

@@ -97,8 +97,12 @@ impl Driver {
             return self.pause_catch_up();
         };
 
-        let limit = doubled(TIME_LIMITS, self.catching_up.timeouts);
+        // Smaller pages let a log behind a slow link advance before the director gives it up.
+        let timeouts = self.catching_up.timeouts;
+        let limit = doubled(TIME_LIMITS, timeouts);
+        let limit_bytes = self.limits.pull_bytes >> (2 * timeouts.min(3));
         let calls = requests.into_iter().map(|(pid, request)| {
+            let request = CatchUpRequest { limit_bytes, ..request };
             let peers = self.context.peers().clone();
             async move {
                 let (target, epoch) = (Target::from(&pid), Some(generation.epoch));
@@ -151,7 +155,8 @@ impl Driver {
             Ok(PageSource::Memory(page)) => answer(reply, Ok(page)),
             Ok(PageSource::Disk { after, through }) => {
                 let generation = self.machine.generation();
-                let read = self.fetch((after, through), self.limits.pull_bytes);
+                let read =
+                    self.fetch((after, through), self.limits.pull_bytes.min(request.limit_bytes));
                 let read = read.map(move |result| PageRead { request, reply, generation, result });
                 self.page_reads.push(read.boxed());
             }

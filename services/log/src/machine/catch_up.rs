@@ -120,7 +120,9 @@ impl Machine {
         for entry in self.entries.between(after, ceiling) {
             entries.push(Arc::as_ref(entry));
             bytes += entry_bytes(entry);
-            if bytes >= self.limits.pull_bytes || entries.len() >= self.limits.pull_entries {
+            if bytes >= self.limits.pull_bytes.min(request.limit_bytes)
+                || entries.len() >= self.limits.pull_entries
+            {
                 end = entry.version;
                 break;
             }

@@ -73,7 +73,8 @@ impl CatchUp {
             // A log without tags still needs to learn where the others end.
             if !tags.is_empty() || (left.is_empty() && requests.is_empty()) {
                 let is_survivor = source.is_survivor;
-                let request = CatchUpRequest { generation, tags, after, is_survivor };
+                let request =
+                    CatchUpRequest { generation, tags, after, is_survivor, limit_bytes: u64::MAX };
                 requests.push((source.pid.clone(), request));
             }
         }

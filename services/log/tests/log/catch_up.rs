@@ -225,6 +225,7 @@ fn only_a_member_of_the_generation_or_a_survivor_serves_pages() {
         tags: BOTH.to_vec(),
         after: last.prev,
         is_survivor,
+        limit_bytes: u64::MAX,
     };
     let end = |quorum: &Quorum, is_survivor| quorum.page(0, &request(is_survivor)).map(|it| it.end);
     let not_open = |locked| Err(Refusal::NotOpen { asked: Epoch(2), locked: Epoch(locked) });

@@ -129,7 +129,7 @@ fn add_logs(table: &mut Table) {
     let extent = json!({"tag": 8, "popped": "9", "bytes": 10});
     table.add(
         &log::CATCH_UP,
-        &[json!({"generation": generation, "tags": [2], "after": "3", "is_survivor": true})],
+        &[json!({"generation": generation, "tags": [2], "after": "3", "is_survivor": true, "limit_bytes": 4})],
         json!({"entries": [entry], "end": "6", "known_committed": "7", "tags": [extent]}),
     );
 }
