@@ -105,6 +105,14 @@ impl Node {
         if self.on { self.running.services() } else { Vec::new() }
     }
 
+    /// Returns the logs that have a directory here, whether or not they run.
+    pub(crate) fn stored_logs(&self) -> Vec<ServiceRef> {
+        let names = self.disk.list(&Path::new(DATA).join(self.id.as_str())).unwrap_or_default();
+        let names = names.iter().filter_map(|name| name.parse().ok());
+        let services = names.map(|name| ServiceRef::new(name, self.id.clone()));
+        services.filter(|service| service.kind() == ServiceKind::Log).collect()
+    }
+
     /// Where its gateway answers, `host:port`.
     #[must_use]
     pub fn gateway(&self) -> String {

@@ -8,7 +8,7 @@ use plinth_api::coordinator::RECOVERIES;
 use plinth_api::director::{self, LiveLayout};
 use plinth_api::events::{EVENTS, EventsQuery};
 use plinth_api::storage::{KeyValue, READ, RangeRead, ReadRequest, SHARD_CONFIG, ShardConfigQuery};
-use plinth_api::{CallError, Client, Endpoint, Nothing, Target};
+use plinth_api::{CallError, Client, Endpoint, Nothing, Target, log};
 use plinth_service::Transport;
 use plinth_system_config::Service;
 use plinth_test_histories::model::{Model, Refusal};
@@ -132,6 +132,9 @@ async fn inspect_inside(scene: &Scene, peers: &Client<Transport>) {
         scene.findings.report("convergence", format!("{error:#}"));
     }
     if let Err(error) = eventually(async || unhindered(scene, peers).await).await {
+        scene.findings.report("convergence", format!("{error:#}"));
+    }
+    if let Err(error) = eventually(async || logs_are_current(scene, peers).await).await {
         scene.findings.report("convergence", format!("{error:#}"));
     }
     // A probe that never passes would stop a rollout for ever.
@@ -266,9 +269,30 @@ fn complete(scene: &Scene, live: &LiveLayout) -> anyhow::Result<()> {
         let wanted = usize::try_from(copies)?;
         ensure!(team.members.len() == wanted && nodes.len() == wanted, "members: {team:?}");
         ensure!(team.joining.is_empty(), "somebody is still joining: {team:?}");
-        let nodes: BTreeSet<&NodeId> = layout.logs_of(tag).map(|log| &log.service.node).collect();
+
+        // An epoch that commits on a majority continues without a failed log, so the layout alone proves nothing.
+        let running = live.config.layout.logs_of(tag).filter_map(|log| log.service.pid());
+        let nodes: BTreeSet<&NodeId> = running.map(|pid| &pid.node).collect();
         let wanted = usize::try_from(parameters.log_copies())?;
-        ensure!(nodes.len() == wanted, "the logs of tag {tag} are on {nodes:?}");
+        ensure!(nodes.len() == wanted, "the logs of tag {tag} run on {nodes:?}");
+    }
+
+    // Each node is its own zone, so only the number of logs can rule the majority out.
+    let wants_majority = parameters.majority_commit != 0 && parameters.log_copies() >= 3;
+    ensure!(layout.majority == wants_majority, "majority is {}: {parameters:?}", layout.majority);
+    Ok(())
+}
+
+/// Every log of the layout has caught up with a read version.
+async fn logs_are_current(scene: &Scene, peers: &Client<Transport>) -> anyhow::Result<()> {
+    let gateway = scene.any_gateway();
+    let (version, _) = gateway.get("any/key").await?;
+    let live = gateway.ask(&LAYOUT).await?;
+
+    for entry in &live.config.layout.logs {
+        let pid = entry.service.pid().with_context(|| format!("{:?} has failed", entry.service))?;
+        let status = peers.call(&Target::from(pid), &log::STATUS, &Nothing {}, None, ASK).await?;
+        ensure!(status.open && status.end >= version, "{pid} lacks version {version}: {status:?}");
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! The rare paths that a campaign has to take. What it never takes, it has not tested.
 
 /// Every mark that is expected to be passed in some seed of a long campaign.
-pub const ALL: [&str; 127] = [
+pub const ALL: [&str; 134] = [
     "backup.expired",
     "backup.half_restore_undone",
     "backup.interrupted",
@@ -37,6 +37,7 @@ pub const ALL: [&str; 127] = [
     "coordinator.members.vote",
     "coordinator.recovered_by_operator",
     "coordinator.transferred_leadership",
+    "director.continues_without_log",
     "director.failed.accepting_commits",
     "director.failed.choosing_version",
     "director.failed.fully_recovered",
@@ -54,9 +55,12 @@ pub const ALL: [&str; 127] = [
     "director.layout_refused",
     "director.layout_was_stale",
     "director.leaves_draining_nodes",
+    "director.leaves_failed_log",
     "director.log_damaged",
+    "director.log_returned",
     "director.lost_recruit",
     "director.replaced.log",
+    "director.replaces_log",
     "director.reshapes",
     "director.retired_a_storage",
     "director.spreads_the_logs",
@@ -84,6 +88,7 @@ pub const ALL: [&str; 127] = [
     "director.teams.join",
     "director.teams.leave",
     "director.teams.orders",
+    "director.waits_for_catching_up",
     "gateway.etcd_contended",
     "gateway.etcd_range_in_pieces",
     "gateway.outcome_given_again",
@@ -91,6 +96,7 @@ pub const ALL: [&str; 127] = [
     "log.answers.damaged",
     "log.answers.disk_full",
     "log.answers.superseded",
+    "log.caught_up",
     "model.commit",
     "model.etcd_commit",
     "model.etcd_event",
@@ -128,5 +134,6 @@ pub const ALL: [&str; 127] = [
     "storage.resumes_below_floor",
     "storage.succession",
     "storage.swept",
+    "storage.switched_logs",
     "storage.waits_for_memory",
 ];

@@ -4,6 +4,7 @@
 
 mod directed;
 mod kinds;
+mod lags;
 mod losses;
 mod rollbacks;
 mod stalls;
@@ -16,7 +17,7 @@ use std::time::Duration;
 use plinth_api::handover::HANDOVER_TIMEOUT;
 use plinth_runtime::Random;
 use plinth_service::STOP_GRACE;
-use plinth_simulation::{DROP_REPLY, Simulation, UNRESPONSIVE, When};
+use plinth_simulation::{DROP_REPLY, NO_INCOMING, Simulation, UNRESPONSIVE, When};
 use plinth_store::{Disk as _, DiskDelays, Image, SimulatedDisk};
 use plinth_test_histories::Journal;
 use plinth_types::{NodeId, ServiceKind, ServiceRef};
@@ -29,7 +30,7 @@ use crate::scene::Weather;
 
 pub(crate) use self::directed::Directive;
 use self::kinds::{KINDS, Kind, ON_DEMAND};
-use self::rollbacks::is_too_early;
+use self::rollbacks::could_lose_commits;
 
 /// The names of all kinds of fault that a seed may choose.
 pub fn kinds() -> impl Iterator<Item = &'static str> {
@@ -59,6 +60,8 @@ enum Undo {
     Release(NodeId, NodeId),
     Latency(NodeId, NodeId),
     Point(&'static str, ServiceRef),
+    /// Not an end, but the delayed beginning of a log's pause, which lasts until the given time.
+    Pause(ServiceRef, Duration),
     Disk(NodeId),
     /// A foreman that may still be handing over.
     Handover(ServiceRef),
@@ -156,7 +159,15 @@ impl Nemesis {
 
     /// Leaves out what could take a majority of disks or of power together with a node that is lost.
     pub fn spare_majorities(&mut self) {
-        let kinds = [Kind::Kill, Kind::KillSeveral, Kind::Delay, Kind::DropReplies, Kind::SlowDisk];
+        let kinds = [
+            Kind::Kill,
+            Kind::KillSeveral,
+            Kind::Delay,
+            Kind::DropReplies,
+            Kind::SlowDisk,
+            Kind::LaggingLog,
+            Kind::CutLog,
+        ];
         self.kinds.retain(|kind| kinds.contains(kind));
     }
 
@@ -194,8 +205,9 @@ impl Nemesis {
     pub fn step(&mut self, sim: &mut Sim<'_>, cluster: &mut Cluster) {
         let now = sim.elapsed();
         let acknowledged = || commits(&self.history, &self.journal);
-        let is_due =
-            |(at, undo): &mut (Duration, Undo)| *at <= now && !is_too_early(undo, acknowledged);
+        let is_due = |(at, undo): &mut (Duration, Undo)| {
+            *at <= now && !could_lose_commits(undo, cluster, acknowledged)
+        };
         let due: Vec<Undo> = self.undo.extract_if(.., is_due).map(|(_, undo)| undo).collect();
         for undo in due {
             self.end(sim, cluster, undo);
@@ -215,14 +227,15 @@ impl Nemesis {
     pub fn heal(&mut self, sim: &mut Sim<'_>, cluster: &mut Cluster) {
         let acknowledged = commits(&self.history, &self.journal);
         for (_, undo) in std::mem::take(&mut self.undo) {
-            if is_too_early(&undo, || acknowledged) {
-                self.note(sim.elapsed(), "a log's disk stays as it is: it would lose too little");
+            if could_lose_commits(&undo, cluster, || acknowledged) {
+                self.note(sim.elapsed(), "a log's disk stays as it is: a loss could go unnoticed");
             } else {
                 self.end(sim, cluster, undo);
             }
         }
-        self.world.faults().switch_off(DROP_REPLY);
-        self.world.faults().switch_off(UNRESPONSIVE);
+        for point in [DROP_REPLY, UNRESPONSIVE, NO_INCOMING] {
+            self.world.faults().switch_off(point);
+        }
         let nodes = names(cluster);
         for (a, b) in pairs(&nodes) {
             sim.release(a.as_str(), b.as_str());
@@ -318,6 +331,9 @@ impl Nemesis {
                 Some(format!("{service} {what}, {for_a_while}"))
             }
             Kind::StalledStorage => self.stall_storage(&services, now),
+            Kind::LaggingLog => self.lag_log(cluster, now),
+            Kind::CutLog => self.cut_log(cluster, now),
+            Kind::PausedLog => self.interrupt_recovery(cluster, now),
             Kind::ClockStep => self.step_clock(&node, now),
             Kind::WipeLog => self.wipe_log(cluster, node),
             Kind::SlowDisk | Kind::FullDisk | Kind::FailedSync | Kind::CorruptBlock => {
@@ -552,6 +568,7 @@ impl Nemesis {
             Undo::Point(point, service) => {
                 self.world.faults().switch_off_at(&service.to_string(), point);
             }
+            Undo::Pause(log, until) => self.pause_log(&log, until),
             Undo::Disk(node) => cluster.set_disk(&node, DiskDelays::default(), false),
             Undo::RollBack(service, image, _) => {
                 self.put_back(cluster, &service, &image, sim.elapsed());

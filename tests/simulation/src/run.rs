@@ -11,7 +11,7 @@ use plinth_api::Target;
 use plinth_runtime::{Random, Scope};
 use plinth_service::{Secrets, Sender, Transport};
 use plinth_simulation::{Options, Simulation, When};
-use plinth_system_config::Parameters;
+use plinth_system_config::{Feature, Parameters};
 use plinth_test_histories::Journal;
 use plinth_types::{NodeId, ServiceRef};
 use tokio::sync::watch;
@@ -147,8 +147,16 @@ fn doomed(seed: u64, cluster: &Cluster) -> Option<NodeId> {
 /// Returns the seed's cluster, and the knobs that were turned.
 fn shape(world: &Simulation, setup: &Setup) -> (Shape, Vec<String>) {
     let mut shape = setup.shape.clone();
-    let turned =
+    let mut turned =
         if setup.knobs { knobs::turn(&*world.random("knobs"), &mut shape) } else { vec![] };
+
+    // A cluster of an older level gets the majority from its operator.
+    let has_majority = Feature::MajorityCommit.is_in(shape.tuning.first_level);
+    if has_majority && setup.scenario.is_none() && Setup::uses_majority(world.seed()) {
+        shape.parameters.majority_commit = 1;
+        turned.push("majority_commit = 1".to_owned());
+    }
+
     if setup.has_fixed_shards {
         shape.tuning.first_shards = workloads::random_shards(&*world.random("shards"));
     }

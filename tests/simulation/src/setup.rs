@@ -97,6 +97,13 @@ impl Setup {
         }
     }
 
+    /// Returns true for the three seeds in four whose cluster commits on a majority of the logs, if its format level allows.
+    #[must_use]
+    pub const fn uses_majority(seed: u64) -> bool {
+        // A remainder would be tied to those that choose the seed's setup and latency.
+        seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 62 != 0
+    }
+
     /// Returns the setup that runs a scenario.
     #[must_use]
     pub fn directed(scenario: Scenario) -> Setup {

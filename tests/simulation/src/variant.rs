@@ -10,8 +10,17 @@ use crate::setup::Setup;
 /// One seed in this many is a variant. It shares no factor with the moduli that choose a seed's latency and setup.
 const SHARE: u64 = 7;
 /// The faults beside a loss that an operator repairs. None of them destroys data.
-const HARMLESS: [&str; 7] =
-    ["kill", "kill several", "power loss", "cut", "delay", "drop replies", "slow disk"];
+const HARMLESS: [&str; 9] = [
+    "kill",
+    "kill several",
+    "power loss",
+    "cut",
+    "delay",
+    "drop replies",
+    "slow disk",
+    "lagging log",
+    "cut log",
+];
 
 /// What a seed is about, beside its random workloads and faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -22,7 +31,8 @@ pub enum Variant {
     TwoCopies,
     /// A shard loses every copy, and is abandoned.
     Abandon,
-    /// Every log is lost, and sometimes a shard too. A manual recovery continues from the storages.
+    /// Every log is lost, or all but one of a majority layout, and sometimes a shard too. A manual recovery continues from
+    /// the storages.
     LostLogs,
     /// Two of the config team's three storages are lost. A manual recovery continues with the third.
     LostConfigTeam,
@@ -119,6 +129,19 @@ fn with_spare_nodes(replication: u32) -> Setup {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_variant_has_seeds_with_and_without_the_majority() {
+        let majority = (1..=1_000).filter(|seed| Setup::uses_majority(*seed)).count();
+        assert!((740..=760).contains(&majority), "{majority}");
+
+        for variant in Variant::value_variants() {
+            let seeds = (1..=1_000).filter(|seed| Setup::of(*seed).variant == Some(*variant));
+            let (with, without): (Vec<u64>, Vec<u64>) =
+                seeds.partition(|seed| Setup::uses_majority(*seed));
+            assert!(!with.is_empty() && !without.is_empty(), "{variant}");
+        }
+    }
 
     #[test]
     fn a_thousand_seeds_draw_every_variant_a_dozen_times() {

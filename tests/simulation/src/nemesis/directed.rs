@@ -39,8 +39,8 @@ pub(crate) enum Directive {
     Lose(Vec<ServiceRef>),
     /// Restarts the nodes of those storages with the directories that were taken.
     Return,
-    /// Kills every log, and deletes its directory.
-    LoseLogs,
+    /// Kills every log but this one, and deletes its directory.
+    LoseLogs(Option<ServiceRef>),
     /// All nodes lose their power, the coordinators their disks, and the storages their copies of the configuration.
     LoseConfig,
     Heal,
@@ -83,7 +83,7 @@ impl Nemesis {
             }
             Directive::Lose(storages) => self.take_directories(cluster, storages),
             Directive::Return => self.return_directories(sim, cluster),
-            Directive::LoseLogs => lose_logs(cluster),
+            Directive::LoseLogs(survivor) => lose_logs(cluster, survivor.as_ref()),
             Directive::LoseConfig => self.lose_config(sim, cluster, self.later(now)),
             Directive::Corrupt(storages) => {
                 storages.iter().for_each(|storage| _ = self.corrupt_rows(cluster, storage));

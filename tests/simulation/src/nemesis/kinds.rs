@@ -1,7 +1,7 @@
 //! The kinds of what befalls machines and networks.
 
 /// Kinds of fault.
-pub(super) const KINDS: [Kind; 21] = [
+pub(super) const KINDS: [Kind; 24] = [
     Kind::Kill,
     Kind::KillSeveral,
     Kind::Stop,
@@ -23,6 +23,9 @@ pub(super) const KINDS: [Kind; 21] = [
     Kind::CorruptBlock,
     Kind::ClockStep,
     Kind::PlannedStop,
+    Kind::LaggingLog,
+    Kind::CutLog,
+    Kind::PausedLog,
 ];
 
 /// Kinds that only come where they are asked for by name.
@@ -71,6 +74,12 @@ pub(super) enum Kind {
     Unresponsive,
     /// A storage responds, but does not advance.
     StalledStorage,
+    /// A log restarts, and cannot reach the logs from which it would catch up.
+    LaggingLog,
+    /// No commit proxy reaches a log, but all other services do.
+    CutLog,
+    /// The commit proxies are killed, and a log pauses during the recovery.
+    PausedLog,
     /// A node's disk is slow.
     SlowDisk,
     /// A node's disk is full.
@@ -120,6 +129,9 @@ impl Kind {
             Kind::DropReplies => "drop replies",
             Kind::Unresponsive => "unresponsive",
             Kind::StalledStorage => "stalled storage",
+            Kind::LaggingLog => "lagging log",
+            Kind::CutLog => "cut log",
+            Kind::PausedLog => "paused log",
             Kind::SlowDisk => "slow disk",
             Kind::FullDisk => "full disk",
             Kind::FailedSync => "failed sync",

@@ -1,23 +1,17 @@
 //! Losses from which a cluster may not recover without an operator.
 
-use std::path::Path;
 use std::time::Duration;
 
-use plinth_store::Disk as _;
-use plinth_types::{ServiceKind, ServiceRef};
+use plinth_types::ServiceRef;
 use turmoil::Sim;
 
 use super::{Kind, Nemesis};
-use crate::cluster::{Cluster, DATA};
+use crate::cluster::{Cluster, Node};
 
-/// Kills every log and deletes its directory, also on nodes without power.
-pub(super) fn lose_logs(cluster: &Cluster) {
-    for node in cluster.nodes() {
-        let names = node.disk.list(&Path::new(DATA).join(node.id.as_str())).unwrap_or_default();
-        let services = names.iter().filter_map(|name| name.parse().ok());
-        let services = services.map(|name| ServiceRef::new(name, node.id.clone()));
-        services.filter(|it| it.kind() == ServiceKind::Log).for_each(|log| cluster.wipe(&log));
-    }
+/// Kills every log but `survivor` and deletes its directory, also on nodes without power.
+pub(super) fn lose_logs(cluster: &Cluster, survivor: Option<&ServiceRef>) {
+    let logs = cluster.nodes().iter().flat_map(Node::stored_logs);
+    logs.filter(|log| Some(log) != survivor).for_each(|log| cluster.wipe(&log));
 }
 
 impl Nemesis {

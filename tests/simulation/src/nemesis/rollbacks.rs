@@ -9,7 +9,7 @@ use plinth_types::{NodeId, ServiceKind, ServiceName, ServiceRef};
 use turmoil::Sim;
 
 use super::{Nemesis, Undo, names};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Node};
 use crate::run::commits;
 use crate::setup::PATIENT_MS;
 
@@ -20,11 +20,31 @@ const SLOW_FOREMEN: Duration = Duration::from_secs(7);
 /// next batches, and this is some commits of every user.
 const KNOWN_TO_OTHERS: u64 = 60;
 
-/// Whether a log's disk would go back by so little that the others may not know of anything it loses. Nothing
-/// could show the loss then, as docs/internals/repairs.md says.
-pub(super) fn is_too_early(undo: &Undo, acknowledged: impl FnOnce() -> u64) -> bool {
-    matches!(undo, Undo::RollBack(worker, _, before)
-        if worker.kind() == ServiceKind::Log && acknowledged() - before < KNOWN_TO_OTHERS)
+/// With the majority, no fault begins for this long after a log's disk is put back. A recovery replaces that log meanwhile.
+const REPAIR: Duration = Duration::from_secs(3);
+
+/// Returns true if putting a log's disk back now could lose commits by design. There are two such cases:
+///
+/// - It would go back by so little that no other log may know of the lost commits.
+/// - Commits wait for a majority, and another log is down. That one may have the only other copy of a commit.
+pub(super) fn could_lose_commits(
+    undo: &Undo,
+    cluster: &Cluster,
+    acknowledged: impl FnOnce() -> u64,
+) -> bool {
+    let Undo::RollBack(worker, _, before) = undo else { return false };
+    let lacks_a_log = |node: &Node| {
+        let running = node.services();
+        node.stored_logs().iter().any(|log| log != worker && !running.contains(log))
+    };
+
+    worker.kind() == ServiceKind::Log
+        && (acknowledged() - before < KNOWN_TO_OTHERS
+            || (uses_majority(cluster) && cluster.nodes().iter().any(lacks_a_log)))
+}
+
+fn uses_majority(cluster: &Cluster) -> bool {
+    cluster.parameters().majority_commit != 0
 }
 
 impl Nemesis {
@@ -69,6 +89,10 @@ impl Nemesis {
         if cluster.put_back(worker, image) {
             self.history.record().rolled_back.insert(worker.node.clone());
             self.note(now, &format!("{worker}'s disk is put back"));
+
+            if worker.kind() == ServiceKind::Log && uses_majority(cluster) {
+                self.quiet_until = self.quiet_until.max(now + REPAIR);
+            }
         }
     }
 

@@ -15,7 +15,7 @@ use plinth_api::coordinator::{self, RecoveryPlan};
 use plinth_api::shards::{self, AbandonShard, Boundaries, MoveShard, ShardsChanged};
 use plinth_api::{Client, Endpoint, Nothing, Target, storage};
 use plinth_system_config::{Recorded, Service};
-use plinth_types::{KeyRange, NodeId, ServiceRef, Tag, Version};
+use plinth_types::{KeyRange, NodeId, ServiceRef, StoreId, Tag, Version};
 use tokio::time::sleep;
 
 use super::ledger::{self, LANES, Ledger, Loss};
@@ -74,6 +74,8 @@ pub(super) async fn abandon_shard(shift: &Shift<'_>) -> anyhow::Result<()> {
 }
 
 /// Loses every log, and in some seeds every copy of the doomed shard. A manual recovery continues from the storages.
+///
+/// If commits wait for a majority, half of the seeds keep one log. It may lack commits, so the operator must abandon it too.
 pub(super) async fn lose_logs(shift: &Shift<'_>) -> anyhow::Result<()> {
     let scene = shift.scene;
     split(shift).await?;
@@ -84,8 +86,13 @@ pub(super) async fn lose_logs(shift: &Shift<'_>) -> anyhow::Result<()> {
         let (before, durable) = persist("ask the storages", async || durable(shift).await).await?;
         // The storages are unlikely to have flushed these writes.
         await_writes(shift, ledger).await?;
-        shift.note(format!("every log is lost, and {} storages", emptied.len()));
-        shift.order(Directive::LoseLogs);
+
+        let layout = &before.config.layout;
+        let survivor = layout.logs.get(scene.below(layout.logs.len())).map(|log| &log.service);
+        let survivor = survivor.filter(|_| layout.majority && scene.below(2) == 0);
+        let exception = survivor.map(|log| format!(" but {log}")).unwrap_or_default();
+        shift.note(format!("every log{exception} is lost, and {} storages", emptied.len()));
+        shift.order(Directive::LoseLogs(survivor.cloned()));
         shift.order(Directive::Lose(emptied));
         if scene.below(4) > 0 {
             // A storage that keeps running flushes all that it has pulled, which is nearly everything.
@@ -95,8 +102,13 @@ pub(super) async fn lose_logs(shift: &Shift<'_>) -> anyhow::Result<()> {
         sleep(TAKES_EFFECT).await;
         let at = scene.history.moment();
 
-        let announced = recover_without_logs(shift, &before, empties).await?;
+        let announced = recover_without_logs(shift, &before, survivor, empties).await?;
         let mut losses = [Loss::Nothing; 3];
+        if survivor.is_some() && announced.is_empty() {
+            // The layout had just come to wait for all logs, so one was enough.
+            return Ok(losses);
+        }
+
         for ((lane, durable), loss) in LANES.into_iter().zip(durable).zip(&mut losses) {
             *loss = match (kept_through(&announced, lane)?, empties && lane == DOOMED) {
                 (Some(kept), false) => Loss::Tail { durable: durable.max(kept), at },
@@ -228,6 +240,7 @@ async fn durable(shift: &Shift<'_>) -> anyhow::Result<(Recorded, [Version; 3])> 
 async fn recover_without_logs(
     shift: &Shift<'_>,
     before: &Recorded,
+    survivor: Option<&ServiceRef>,
     empties: bool,
 ) -> anyhow::Result<Vec<coordinator::Loss>> {
     let announced = RefCell::new(Vec::new());
@@ -240,17 +253,13 @@ async fn recover_without_logs(
                 && next.storage_teams.iter().all(|team| is_right(team.tag, team.members.is_empty()))
         })
     };
+    let lost = before.config.layout.logs.iter().filter(|log| Some(&log.service) != survivor);
+    let lost: Vec<StoreId> = lost.map(|log| log.store).collect();
+
     persist("recover without logs", async || {
         // A gateway may still show the epoch that has lost its logs.
-        let logs = &before.config.layout.logs;
         if let Ok(now) = shift.layout().await
-            && now
-                .recorded
-                .config
-                .layout
-                .logs
-                .iter()
-                .all(|it| logs.iter().all(|old| old.store != it.store))
+            && lost.iter().all(|store| !now.recorded.config.layout.names_store(*store))
         {
             return Ok(());
         }

@@ -1,4 +1,4 @@
-//! Raises the format level in random steps, up to the newest.
+//! Raises the format level in random steps, up to the newest, and then usually switches to the majority commit.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use http::HeaderValue;
 use plinth_api::config::{LevelRaised, PatchState, RAISE_LEVEL, RaiseLevel};
 use plinth_api::{Client, Target};
 use plinth_runtime::Scope;
-use plinth_system_config::{FORMAT_LEVEL, Parameters, Stamp, UNIQUE_VERSIONS_LEVEL, keys};
+use plinth_system_config::{FORMAT_LEVEL, Feature, Parameters, Stamp, UNIQUE_VERSIONS_LEVEL, keys};
 use tokio::time::sleep;
 
 use super::{CALL, Shift, persist};
@@ -45,6 +45,10 @@ pub(super) async fn raise(shift: &Shift<'_>, first: u32) -> anyhow::Result<()> {
         }
         level = next;
     }
+
+    if scene.below(4) > 0 {
+        persist("switch to the majority", async || switch_to_majority(shift).await).await?;
+    }
     shift.finish();
     scene.until(Stage::Healed).await;
     let last = persist("read the layout", async || shift.layout().await).await?.recorded.config;
@@ -67,6 +71,19 @@ async fn raise_to(shift: &Shift<'_>, level: u32) -> anyhow::Result<LevelRaised> 
         );
     }
     Ok(raised)
+}
+
+/// Sets `majority_commit`. Succeeds once a layout shows it, or if the coordinators have lost the level that allows it.
+async fn switch_to_majority(shift: &Shift<'_>) -> anyhow::Result<()> {
+    let config = shift.layout().await?.recorded.config;
+    if config.parameters.majority_commit != 0 || !config.supports(Feature::MajorityCommit) {
+        return Ok(());
+    }
+
+    shift.note("set majority_commit");
+    let change = [("majority_commit".to_owned(), 1)].into();
+    workloads::change_parameters(shift.scene, &shift.scene.any_gateway(), &config, change).await;
+    anyhow::bail!("majority_commit is not set")
 }
 
 /// Waits until each commit has its own version, and gives versionstamps today's meaning. The model needs both.

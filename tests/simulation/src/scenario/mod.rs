@@ -113,7 +113,10 @@ impl Scenario {
                 self.shape.tuning.first_shards =
                     ShardMap::of_users(starts.zip((1..).map(Tag)).collect());
             }
-            // It is not serialized while it has its default.
+            // These are not serialized while they have their defaults.
+            ["parameter", "majority_commit", value] => {
+                self.shape.parameters.majority_commit = value.parse()?;
+            }
             ["parameter", "history_ms", ms] => self.shape.parameters.history_ms = ms.parse()?,
             ["parameter", name, value] => {
                 let mut parameters = serde_json::to_value(&self.shape.parameters)?;

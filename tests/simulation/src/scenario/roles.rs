@@ -6,6 +6,7 @@
 //! | `log.2` | the second one |
 //! | `log@proxy`, `log@node-2` | the logs on the commit proxy's node, or on `node-2` |
 //! | `gateway!storage!director.1` | the first gateway on a node that has neither a storage nor the director |
+//! | `log!a` | the logs that are not on the node of the service that the script has named `a` |
 
 use std::collections::BTreeMap;
 
@@ -18,11 +19,14 @@ use plinth_types::{NodeId, ServiceKind, ServiceName, ServiceRef};
 pub(super) struct Roles(BTreeMap<String, Vec<ServiceRef>>);
 
 impl Roles {
-    /// `storage` is the team of the shard with the lowest keys. A node's name is a role that only its gateway has.
+    /// `storage` and `shard-log` are the team and the logs of the shard with the lowest keys. `first-storage` is each node's
+    /// `storage-1`, whether or not it exists yet. A node's name is a role that only its gateway has.
     pub(super) fn new(nodes: &[NodeId], status: &Status, state: &CoordinatedState) -> Roles {
         let mut roles = Roles::default();
         for node in nodes {
-            let gateway = ServiceRef::new(ServiceName::new(ServiceKind::Gateway, 1), node.clone());
+            let first = |kind| ServiceRef::new(ServiceName::new(kind, 1), node.clone());
+            let gateway = first(ServiceKind::Gateway);
+            roles.add("first-storage", [&first(ServiceKind::Storage)]);
             roles.add("gateway", [&gateway]);
             roles.add(node.as_str(), [&gateway]);
         }
@@ -35,12 +39,19 @@ impl Roles {
             roles.add("log", layout.logs.iter().map(|log| &log.service));
             let team = recorded.shards.tag_of(&[]).into_iter().flat_map(|tag| layout.team(tag));
             roles.add("storage", team.map(|member| &member.service));
+            let logs = recorded.shards.tag_of(&[]).into_iter().flat_map(|tag| layout.logs_of(tag));
+            roles.add("shard-log", logs.map(|log| &log.service));
         }
         roles
     }
 
     fn add<'a>(&mut self, role: &str, services: impl IntoIterator<Item = &'a ServiceRef>) {
         self.0.entry(role.to_owned()).or_default().extend(services.into_iter().cloned());
+    }
+
+    /// Adds a role that the script has defined, or replaces it.
+    pub(super) fn define(&mut self, role: &str, services: &[ServiceRef]) {
+        self.0.insert(role.to_owned(), services.to_vec());
     }
 
     /// Returns the selected services. Fails if there are none.

@@ -14,7 +14,7 @@ use plinth_api::coordinator::{COORDINATED_STATE, STATUS, Status};
 use plinth_api::shards::{self, Boundaries, MoveShard};
 use plinth_api::{Client, Nothing, Target};
 use plinth_simulation::{Simulation, When};
-use plinth_types::{Epoch, NodeId};
+use plinth_types::{Epoch, NodeId, ServiceRef};
 use tokio::time::{Instant, sleep};
 
 use super::roles::Roles;
@@ -40,6 +40,8 @@ pub(crate) struct Script {
     nemesis: Sender<Directive>,
     /// The roles as of the last step that waited for an epoch or a phase.
     roles: Roles,
+    /// The roles that the script has defined. They keep their services through recoveries.
+    names: BTreeMap<String, Vec<ServiceRef>>,
     /// The last epoch that a step saw ready.
     epoch: Epoch,
 }
@@ -57,6 +59,7 @@ impl Script {
             controls: controls.to_vec(),
             nemesis,
             roles: Roles::default(),
+            names: BTreeMap::new(),
             epoch: Epoch::ZERO,
         }
     }
@@ -101,6 +104,14 @@ impl Script {
                 retry(async || (passes() > before).then_some(()).context("it was not passed"))
                     .await?;
             }
+
+            // The script itself.
+            ["name", name, selector] => {
+                let services = self.roles.services(selector)?;
+                self.roles.define(name, &services);
+                self.names.insert(name.to_owned(), services);
+            }
+            ["check-logs"] => scene.history.record().log_disks.report(&scene.findings),
 
             // Fault points.
             ["controls"] => {
@@ -213,6 +224,9 @@ impl Script {
         .await?;
         let nodes: Vec<NodeId> = scene.gateways.iter().map(|(node, _)| node.clone()).collect();
         (self.roles, self.epoch) = (Roles::new(&nodes, &status, &state), status.ready_epoch);
+        for (name, services) in &self.names {
+            self.roles.define(name, services);
+        }
         Ok(())
     }
 }

@@ -21,7 +21,7 @@ const PAUSE: Duration = Duration::from_millis(2_500);
 const PATIENCE: Duration = Duration::from_secs(25);
 
 /// What is set, and to what.
-const CHOICES: [(&str, &[u64]); 14] = [
+const CHOICES: [(&str, &[u64]); 16] = [
     ("logs", &[2, 3, 4, 5]),
     ("replication", &[2, 3]),
     ("commit_proxies", &[1, 2, 3]),
@@ -33,6 +33,8 @@ const CHOICES: [(&str, &[u64]); 14] = [
     ("system_transaction_timeout_ms", &[5_000, 10_000]),
     ("window_versions", &[3_000_000, 5_000_000, 8_000_000]),
     ("storage_lost_ms", &[20_000, 30_000]),
+    ("majority_commit", &[0]),
+    ("majority_commit", &[1]),
     // These can't be.
     ("logs", &[0, 1_000]),
     ("replication", &[6, 7]),
@@ -120,7 +122,11 @@ fn after(before: &Parameters, asked: &BTreeMap<String, u64>) -> Option<Parameter
     let mut json = serde_json::to_value(before).ok()?;
     let fields = json.as_object_mut()?;
     for (name, value) in asked {
-        *fields.get_mut(name)? = (*value).into();
+        // The JSON omits some parameters while they have their defaults.
+        if before.all().iter().all(|known| known.name != name.as_str()) {
+            return None;
+        }
+        fields.insert(name.clone(), (*value).into());
     }
     let after: Parameters = serde_json::from_value(json).ok()?;
     // On no more than five nodes.

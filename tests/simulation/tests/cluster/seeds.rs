@@ -162,7 +162,9 @@ fn disks_that_go_back_are_found_out() {
     let mut outcomes = all_well(&campaign(), (RARE..).step_by(16).take(RARE_SEEDS));
 
     // Only two of these seeds may roll back a log, and one that goes back to an earlier epoch counts as stale, not as damaged.
-    for seed in (MORE_ROLLED_BACK_LOGS..).step_by(64).take(RARE_SEEDS) {
+    // With the majority, a shortened log is merely behind.
+    let more = (MORE_ROLLED_BACK_LOGS..).step_by(64).filter(|seed| !Setup::uses_majority(*seed));
+    for seed in more.take(RARE_SEEDS) {
         if passed(&outcomes, "director.log_damaged") > 0 {
             break;
         }

@@ -33,7 +33,7 @@ fn six_nodes_survive_two_failures_and_keep_their_sizes() {
     let mut testbed = Testbed::of_shape(1, ROUND_TRIP, &shape);
     let survivor = testbed.nodes().remove(5);
     let first = config(&mut testbed, &survivor);
-    assert_eq!(sizes(&first), [3, 2, 5]);
+    assert_eq!(sizes(&first), [4, 2, 5]);
 
     // A config team of three would have lost its majority with these two.
     let team = first.layout.config_team().iter();
