@@ -64,6 +64,9 @@ const LOST: [&str; 10] = [
     "lists",
     "replay",
 ];
+/// A recovery has discarded commits that the storages have on disk.
+const CUT_SHORT: [&str; 3] =
+    ["found by a service", "acknowledged_is_kept", "layouts_follow_each_other"];
 /// A transaction that has not read what it should have.
 const UNSERIALIZABLE: [&str; 7] =
     ["lists", "replay", "bank", "cycle", "pairs", "registers", "each id once"];
@@ -216,6 +219,46 @@ controls! {
             "storage.keep_void" by ["replicas_are_identical", "sideband", "acknowledged", "increment"];
         a_storage_that_takes_all_for_committed: "storage.take_all_for_committed" by ["found by a service"];
     }
+    slow_majority {
+        a_proxy_that_commits_on_one_log: "commit_proxy.counts_one_log" by ["acknowledged_is_synced"];
+    }
+    blackout_with_lagging_log {
+        a_director_that_recovers_to_the_lowest_end: "director.recovers_to_lowest_end" by LOST;
+    }
+    last_complete_log {
+        a_director_that_locks_only_one_log: "director.locks_one_log" by CUT_SHORT;
+        a_director_that_counts_a_wiped_log: "director.counts_logs_by_name" by CUT_SHORT;
+    }
+    interrupted_catch_up {
+        a_director_that_records_a_layout_without_its_quorum:
+            "director.records_before_quorum" by ["recovered_is_synced"];
+        a_log_that_clears_before_it_catches_up:
+            "log.clears_before_catching_up" by ["found by a service", "acknowledged_is_kept", "convergence"];
+        a_storage_that_flushes_what_one_log_has: "storage.take_all_for_committed" by ["found by a service"];
+    }
+    void_tail {
+        a_log_that_keeps_its_void_tail: "log.keeps_void_tail" by ["logs_share_one_history"];
+        a_log_that_catches_up_without_entries: "log.copy_nothing" by ["logs_share_one_history"];
+    }
+    isolated_proxy_with_a_log {
+        a_proxy_that_accepts_one_confirmation:
+            "commit_proxy.one_confirmation"
+            by ["sideband", "increment", "versions_follow_real_time", "real time", "model", "lists"];
+    }
+    five_logs {
+        a_proxy_that_commits_on_a_majority_of_all_logs:
+            "commit_proxy.counts_all_logs" by ["acknowledged_is_synced"];
+        a_director_that_recovers_to_the_highest_end_of_any_tag:
+            "director.recovers_to_highest_end" by ["convergence"];
+    }
+    logs_on_one_node {
+        a_proxy_that_takes_two_logs_on_one_node_for_a_majority:
+            "commit_proxy.assumes_majority" by ["acknowledged_is_synced"];
+    }
+    join_beside_failed_log {
+        a_director_that_hides_a_newcomer_from_one_log:
+            "director.changes_teams_at_a_quorum" by ["dropped_is_durable"];
+    }
     unknown_outcome {
         a_proxy_that_tells_a_conflict_where_nobody_knows:
             "commit_proxy.conflict_for_unknown"
@@ -316,6 +359,14 @@ controls! {
 fn watchers_get_an_error_if_no_replica_advances() {
     let campaign = campaign().with_scenario("stalled_team");
     assert_every_seed(&campaign, "failed", |report| report.violations.is_empty());
+}
+
+#[test]
+fn a_majority_survives_a_second_failure_and_interrupted_recoveries() {
+    for scenario in ["second_log_failure", "interrupted_recoveries"] {
+        let campaign = campaign().with_scenario(scenario);
+        assert_every_seed(&campaign, "failed", |report| report.violations.is_empty());
+    }
 }
 
 /// Scenarios choose their own workloads and faults. These bugs show that the random choices of ordinary seeds work too.
