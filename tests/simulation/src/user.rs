@@ -219,6 +219,21 @@ impl Gateway {
         self.ask(&STATUS).await
     }
 
+    /// Returns the value of a metric that has one series, from the service at this address.
+    ///
+    /// # Errors
+    /// There is no response, or no such metric.
+    pub async fn metric(&self, name: &str) -> anyhow::Result<f64> {
+        let response = self.request(Method::GET, "/metrics", Bytes::new()).await?;
+        let text = std::str::from_utf8(response.body())?;
+
+        let line = text.lines().find(|line| line.split(['{', ' ']).next() == Some(name));
+        match line.and_then(|line| line.rsplit_once(' ')) {
+            Some((_, value)) => Ok(value.parse()?),
+            None => anyhow::bail!("{} has no metric {name}: {text}", self.address),
+        }
+    }
+
     /// What a route without parameters answers.
     ///
     /// # Errors

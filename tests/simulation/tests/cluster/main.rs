@@ -12,6 +12,7 @@ mod hot_range;
 mod interruptions;
 mod joining;
 mod machines;
+mod majority;
 mod moves;
 mod overload;
 mod pauses;
@@ -23,6 +24,7 @@ mod seeds;
 mod sizes;
 mod start;
 mod testbed;
+mod trial;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

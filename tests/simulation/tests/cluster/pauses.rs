@@ -1,250 +1,31 @@
-//! Bounds the pause in commits when one node fails, for each role of that node and each kind of fault.
+//! Bounds the pause in commits when one node fails, for each role of that node and each kind of fault. Commits wait for all logs
+//! here, as in an upgraded cluster; `majority.rs` has the bounds of new ones.
 //!
 //! Every trial has a new cluster, and a writer that uses the gateway of a healthy node. Each bound has a control in which the
 //! director lingers in every phase. Further controls withhold the nodes' faults from each new director.
 
-use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
-use std::rc::Rc;
 use std::time::Duration;
 
-use plinth_api::coordinator::{RECOVERIES, Recovery};
-use plinth_api::director::LiveLayout;
-use plinth_api::{Endpoint, Nothing};
-use plinth_runtime::Scope;
 use plinth_simulation::{DROP_LARGE, When};
 use plinth_store::DiskDelays;
-use plinth_test_simulation::{Fate, Shape, User};
-use plinth_types::{Epoch, NodeId, ServiceKind};
-use tokio::time::sleep;
+use plinth_types::{NodeId, ServiceKind};
 
-use crate::testbed::Testbed;
+use crate::trial::{Fault, NEAR, RECOVERY, Role, Trial, bound, ms};
 
-const LAYOUT: Endpoint<Nothing, LiveLayout> = Endpoint::get("/v1/layout");
 const FORGETS: &str = "coordinator.forgets_faults";
 const KEEPS_TIMEOUTS: &str = "director.keeps_timeouts";
 const LINGERS: &str = "director.lingers";
 const NO_ECHOES: &str = "director.sends_no_echoes";
 
-const NEAR: Duration = ms(2);
 const FAR: Duration = ms(70);
-/// The round trips of appointment, recovery and the client's retry, and those that an election adds. There is no target for
-/// distant nodes: these are today's counts with a little room, and only guard against regressions.
-const ROUND_TRIPS: u32 = 50;
-const ELECTION_ROUND_TRIPS: u32 = 6;
-
-/// The target for the pause after a node is killed.
-const RECOVERY: Duration = ms(300);
-/// What the target allows in addition, to notice a silent node.
-const SILENCE: Duration = ms(500);
-/// The longest time until the coordinators notice the loss of their leader.
-const ELECTION: Duration = ms(600);
-/// TCP stops sending after this time without an acknowledgement. Until then, a deaf node's heartbeats arrive.
-const RETRANSMISSION: Duration = ms(200);
-/// The default of `peer_timeout_ms`, and the director's question to the peer.
-const PEER_TIMEOUT: Duration = ms(1_100);
-
-const fn ms(count: u64) -> Duration {
-    Duration::from_millis(count)
-}
-
-/// The role of the node that fails.
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum Role {
-    /// The coordinators' leader.
-    Leader,
-    /// The director, and below six nodes also the sequencer, the resolver and the commit proxy.
-    Director,
-    /// The commit proxy, in a cluster of six.
-    Proxy,
-    /// A log, and none of the above.
-    Log,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum Fault {
-    Killed,
-    /// The machine closes its connections and then falls silent, as a deleted container does.
-    Vanishes,
-    Frozen,
-    /// The node sends, but receives nothing.
-    Deaf,
-    /// The node cannot reach the director's node. The director's node cannot reach the leader's.
-    Cut,
-    /// The node cannot reach that of a log, while the director reaches both.
-    CutFromLog,
-}
 
 const SILENT: [Fault; 3] = [Fault::Frozen, Fault::Deaf, Fault::Cut];
 const ALL: [Fault; 4] = [Fault::Killed, Fault::Frozen, Fault::Deaf, Fault::Cut];
 const SMALL: [Role; 3] = [Role::Log, Role::Director, Role::Leader];
 const PROXY_FAULTS: [Fault; 6] =
     [Fault::Killed, Fault::Vanishes, Fault::Frozen, Fault::Deaf, Fault::Cut, Fault::CutFromLog];
-
-/// Returns the longest acceptable pause. The first two cases are the targets, and the others miss them.
-fn bound(role: Role, fault: Fault, round_trip: Duration) -> Duration {
-    let detection = match (role, fault) {
-        (Role::Director | Role::Proxy | Role::Log, Fault::Killed) => Duration::ZERO,
-        (Role::Director | Role::Proxy | Role::Log, Fault::Vanishes | Fault::Frozen)
-        | (_, Fault::Cut) => SILENCE,
-
-        // Every commit waits for the log on the leader's node, so that node's loss costs an election and then a recovery.
-        (Role::Leader, Fault::Killed | Fault::Vanishes | Fault::Frozen) => ELECTION,
-        // The heartbeats continue for a while, or for good.
-        (_, Fault::Deaf) => SILENCE + RETRANSMISSION,
-        (_, Fault::CutFromLog) => PEER_TIMEOUT,
-    };
-    let round_trips = ROUND_TRIPS + if role == Role::Leader { ELECTION_ROUND_TRIPS } else { 0 };
-    detection + RECOVERY + round_trips * (round_trip - NEAR)
-}
-
-/// A cluster with a writer, and the node that is to fail.
-struct Trial {
-    testbed: Testbed,
-    victim: NodeId,
-    /// The other end of a cut.
-    peer: NodeId,
-    /// A node with a log, which neither leads nor has the director.
-    log_node: NodeId,
-    /// The node whose gateway the writer uses.
-    entry: NodeId,
-    first_epoch: Epoch,
-    /// The times of the writer's commits.
-    commits: Rc<RefCell<Vec<Duration>>>,
-}
-
-impl Trial {
-    fn start(nodes: u32, round_trip: Duration, role: Role, control: Option<&str>) -> Trial {
-        let mut testbed = Testbed::of_shape(1, round_trip, &Shape { nodes, ..Shape::default() });
-        let first = testbed.nodes().remove(0);
-        let leader = testbed.leadership(&first).node;
-        let live = testbed.as_user(&first, async |gateway| gateway.ask(&LAYOUT).await);
-        let layout = live.expect("a layout").recorded.config.layout;
-
-        let director = layout.director.node.clone();
-        assert_ne!(director, leader);
-        if nodes < 6 {
-            let mut stateless = layout.services().filter(|(kind, _)| !kind.is_durable());
-            assert!(stateless.all(|(_, service)| service.node == director), "{layout:?}");
-        }
-
-        let mut logs = layout.logs.iter().map(|log| log.service.node.clone());
-        let log_node = logs.find(|node| *node != leader && *node != director).expect("a third");
-        let victim = match role {
-            Role::Leader => leader.clone(),
-            Role::Director => director.clone(),
-            Role::Proxy => layout.commit_proxies[0].node.clone(),
-            Role::Log => log_node.clone(),
-        };
-        let peer = if victim == director { leader } else { director };
-        let entry = testbed.other_than(&victim).into_iter().find(|node| *node != peer);
-        let entry = entry.expect("a third node");
-
-        if let Some(control) = control {
-            testbed.world.faults().switch_on(control, When::Always);
-        }
-        let commits = start_writer(&mut testbed, &entry);
-        testbed.pass(ms(500) + 10 * round_trip);
-        assert!(!commits.borrow().is_empty(), "the writer has not started");
-        Trial { testbed, victim, peer, log_node, entry, first_epoch: layout.epoch, commits }
-    }
-
-    /// Holds back all packets between the victim and the other nodes, or lets them pass again.
-    fn set_frozen(&mut self, is_frozen: bool) {
-        for other in self.testbed.other_than(&self.victim) {
-            if is_frozen {
-                self.testbed.sim.hold(self.victim.as_str(), other.as_str());
-            } else {
-                self.testbed.sim.release(self.victim.as_str(), other.as_str());
-            }
-        }
-    }
-
-    fn inject(&mut self, fault: Fault) {
-        let (testbed, victim) = (&mut self.testbed, &self.victim);
-        match fault {
-            Fault::Killed => assert!(testbed.cluster.kill_node(&mut testbed.sim, victim)),
-            Fault::Vanishes => assert!(testbed.cluster.power_loss(&mut testbed.sim, victim, false)),
-            Fault::Frozen => self.set_frozen(true),
-            Fault::Deaf => {
-                for other in testbed.other_than(victim) {
-                    testbed.sim.partition_oneway(other.as_str(), victim.as_str());
-                }
-                testbed.pass(RETRANSMISSION);
-                self.set_frozen(true);
-            }
-            Fault::Cut => testbed.sim.hold(victim.as_str(), self.peer.as_str()),
-            Fault::CutFromLog => testbed.sim.hold(victim.as_str(), self.log_node.as_str()),
-        }
-    }
-
-    /// Returns the gaps between commits, longest first. The last one lasts until now.
-    fn pauses(&self) -> Vec<Duration> {
-        let mut times = self.commits.borrow().clone();
-        times.push(self.testbed.sim.elapsed());
-
-        let gaps = times.windows(2).map(|pair| pair[1].saturating_sub(pair[0]));
-        let mut pauses: Vec<Duration> = gaps.collect();
-        pauses.sort_unstable_by(|a, b| b.cmp(a));
-        pauses
-    }
-
-    /// Returns the recoveries since the trial began, oldest first.
-    fn recoveries(&mut self) -> Vec<Recovery> {
-        self.testbed.leadership(&self.entry);
-        let all = self.testbed.as_user(&self.entry, async |gateway| gateway.ask(&RECOVERIES).await);
-        let all = all.expect("the recoveries").recoveries;
-        all.into_iter().rev().filter(|recovery| recovery.epoch > self.first_epoch).collect()
-    }
-
-    /// Describes the longest pauses and every recovery.
-    fn account(&mut self) -> String {
-        let pauses = self.pauses();
-        let mut text = format!("{}: pauses of {:?}\n", self.victim, &pauses[..pauses.len().min(4)]);
-        for Recovery { epoch, director, cause, duration_ms, phases, .. } in self.recoveries() {
-            let phases =
-                phases.iter().map(|it| format!("{} {}", it.name, it.duration_ms.unwrap_or(0)));
-            let phases = phases.collect::<Vec<_>>().join(", ");
-            writeln!(text, "    epoch {epoch}, {director}, {duration_ms} ms ({phases}): {cause}")
-                .expect("a string");
-        }
-        text
-    }
-
-    /// Returns the causes of the findings that say that commits avoid the victim.
-    fn impairments(&mut self) -> Vec<String> {
-        let status = self.testbed.as_user(&self.entry, async |gateway| gateway.status().await);
-        let findings = status.expect("a status").findings.into_iter();
-        let found =
-            findings.filter(|it| it.kind == "node_impaired" && it.nodes.contains(&self.victim));
-        found.map(|finding| finding.cause).collect()
-    }
-}
-
-/// Writes values that need more than one packet, one after the other.
-fn start_writer(testbed: &mut Testbed, node: &NodeId) -> Rc<RefCell<Vec<Duration>>> {
-    let commits = Rc::new(RefCell::new(Vec::new()));
-    let (runtime, times) = (testbed.world.runtime("writer"), Rc::clone(&commits));
-    let address = testbed.cluster.node(node).expect("a node").gateway();
-
-    testbed.sim.host("writer", move || {
-        let (scope, guard) = Scope::new();
-        let gateway = User::new(runtime.clone(), scope).gateway(&address);
-        let times = Rc::clone(&times);
-        async move {
-            let _guard = guard;
-            loop {
-                if matches!(gateway.put("key", vec![b'v'; 2_000]).await, Fate::Committed(_)) {
-                    times.borrow_mut().push(turmoil::sim_elapsed().expect("a host"));
-                }
-                sleep(ms(20)).await;
-            }
-        }
-    });
-    testbed.sim.set_link_latency("writer", node.as_str(), Duration::ZERO);
-    commits
-}
 
 /// Runs a trial for each role and fault. Without a control, each pause must keep its bound; with one, each must exceed it.
 fn check(
