@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .DELETE_ON_ERROR:
 .PHONY: help setup setup-test setup-full up down build test test-full test-slow test-long check fix deny sim soak test-power test-compose test-image test-upgrade \
-  test-kubernetes test-helm test-connections test-snapshot test-large bench cost profile scale release package test-package
+  test-kubernetes test-helm test-alerts test-connections test-snapshot test-large bench cost profile scale release package test-package
 
 # Set-up puts nextest there if the machine has none.
 export PATH := $(CURDIR)/target/tools/bin:$(PATH)
@@ -144,6 +144,11 @@ test-kubernetes: setup-full ## run a Kubernetes control plane
 test-helm: setup-full ## restart, empty, scale and restore the Helm chart on a real kubelet
 	$(if $(EXECUTABLE),,$(BUILD))
 	tools/test-helm $(or $(EXECUTABLE),$(PLINTH)) $(TRIALS)
+
+test-alerts: setup-full ## raise etcd's alerts in a real Prometheus
+	$(BUILD)
+	@tools/prometheus --version >/dev/null
+	tools/isolate $(PYTHON) -m alerts $(PLINTH) $(if $(RULES),--rules $(RULES))
 
 CONNECTIONS ?= 10000
 TTL ?= 60

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from .cluster import Cluster
-from .processes import Process, memory_bytes, process_tree, running
+from .processes import Process, kill_trees, memory_bytes, process_tree, running
 
 READY_SECONDS = 180
 
@@ -41,6 +41,10 @@ class Nodes:
 
     def stop(self, node: int) -> None:
         self._lifetimes[node].close()
+
+    def kill(self, node: int) -> None:
+        kill_trees([self._foremen[node]])
+        self.stop(node)
 
     def await_ready(self) -> None:
         self.cluster.wait_until_ready(READY_SECONDS)
