@@ -9,7 +9,7 @@
 use futures::{StreamExt as _, stream};
 use plinth_api::storage::{READ_RANGE_ROWS, RangeContent, RangeRead, RangeRowsRequest};
 use plinth_api::{ErrorCode, Target};
-use plinth_client::Topology;
+use plinth_client::{LatestChange, Topology};
 use plinth_etcd::{HashKvRequest, HashKvResponse, HashRequest, HashResponse, Status};
 use plinth_service::Failure;
 use plinth_system_config::Service;
@@ -37,18 +37,22 @@ pub(super) async fn hash(call: &Call, _: HashRequest) -> Result<HashResponse, Er
 
 pub(super) async fn hash_kv(call: &Call, request: HashKvRequest) -> Result<HashKvResponse, Error> {
     let scoped = authorize(call).await?;
-    let latest = scoped.read_version().await?;
+    let LatestChange { version: latest, last_change } = scoped.latest_change().await?;
     let floor = compaction_floor(&scoped, latest).await?;
     let topology = scoped.topology().await?;
     drop(scoped);
 
-    let version = requested_version(request.revision).unwrap_or(latest);
-    if version > latest {
+    let requested = requested_version(request.revision);
+    if requested.is_some_and(|it| it > latest) {
         return Err(Status::FUTURE_REVISION.into());
     }
-    if version < floor {
+    if requested.is_some_and(|it| it < floor) {
         return Err(Status::COMPACTED.into());
     }
+
+    // The history of a quiet cluster may no longer reach back to its last change.
+    let revision = requested.unwrap_or(last_change);
+    let version = if revision >= last_change { latest } else { revision };
 
     // The shards may change meanwhile. That costs only concurrency, since each page is routed again.
     let shards = topology.live.recorded.shards.user_shards();
@@ -60,10 +64,10 @@ pub(super) async fn hash_kv(call: &Call, request: HashKvRequest) -> Result<HashK
     }
 
     Ok(HashKvResponse {
-        header: call.header(etcd_revision(latest)),
+        header: call.header(etcd_revision(last_change)),
         hash,
         compact_revision: if floor == Version::ZERO { -1 } else { etcd_revision(floor) },
-        hash_revision: etcd_revision(version),
+        hash_revision: etcd_revision(revision),
     })
 }
 
