@@ -236,7 +236,10 @@ impl Alarm {
         let kind = match Shortcoming::of(sentence) {
             Shortcoming::Disk => AlarmType::NoSpace,
             Shortcoming::Damage => AlarmType::Corrupt,
-            Shortcoming::Unavailable | Shortcoming::Redundancy | Shortcoming::Node => return None,
+            Shortcoming::Unavailable
+            | Shortcoming::Redundancy
+            | Shortcoming::Node
+            | Shortcoming::Log => return None,
         };
         let service = sentence.split(' ').find(|word| word.contains('@'))?.parse().ok()?;
         Some(Alarm { service, kind })

@@ -20,7 +20,7 @@ use super::error::Error;
 use super::input::{Input, Source};
 use super::methods::{self, METHODS, Method};
 use super::metrics::EtcdMetrics;
-use super::output::{Body, Output, error_response, http_status, json_response};
+use super::output::{Body, Output, error_response, http_status};
 use super::server::Server;
 use super::{auth, probes};
 use crate::activity::RequestLabel;
