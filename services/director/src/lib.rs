@@ -1,21 +1,22 @@
 //! The director: recovers the cluster into one epoch, and watches over that epoch until it ends.
 //!
 //! A director stands by until a coordinator appoints it (`PUT /v1/appointment`). It serves one epoch and repairs nothing in
-//! place: whatever fails, it reports why and exits, and the next epoch begins with another director.
+//! place: if the epoch can no longer commit, or needs other logs, it reports why and exits. The next epoch has another director.
 //!
 //! # A recovery with a silent node
 //!
-//! Epoch 7 has a log and a storage on each of the nodes A, B and C. Then C freezes.
+//! Epoch 7 has a log and a storage on each of the nodes A, B and C, and commits on a majority of the logs. Its director,
+//! sequencer, resolver and commit proxy are on C. Then C freezes.
 //!
 //! | step | module |
 //! |---|---|
-//! | No commit succeeds, because each needs C's log. After `failure_timeout_ms` without a heartbeat from that log, the director of epoch 7 ends its epoch. | `recovery::monitoring` |
-//! | Nothing else on C has sent a heartbeat either, so the director excludes C. It reports that to every coordinator and exits. Their leader appoints a standby on A or B for epoch 8, and passes the exclusion on. | `watchdog`, `epoch::health` |
+//! | The coordinators' leader misses the director's heartbeats. It appoints a standby on A or B for epoch 8, and passes on that C is excluded. | `http`, `epoch::health` |
 //! | The new director reads the layout of epoch 7 linearizably. | `recovery::reading_layout` |
-//! | It locks the logs on A and B. They hold every tag, so it does not wait for C. Epoch 7 can acknowledge nothing more. | `recovery::locking` |
-//! | Every acknowledged commit is on every log, so the lower of the two ends is the recovery version. | `recovery::choosing_version` |
-//! | It keeps both logs, and finds a third log, a sequencer, a resolver and a commit proxy on A and B. It asks nothing of C, whose storage keeps its place in the teams. | `recovery::recruiting` |
-//! | The kept logs discard what is above the recovery version, and the new log copies what they still hold. | `recovery::replaying` |
+//! | It locks the logs on A and B. C's log alone is no quorum, so epoch 7 can acknowledge nothing more, and nothing waits for C. | `recovery::locking` |
+//! | Every acknowledged commit is on at least one of the two, so the higher end is the recovery version. | `recovery::choosing_version` |
+//! | It keeps both logs, and finds the other services on A and B. It asks nothing of C, whose storage keeps its place in the teams. | `recovery::recruiting` |
+//! | A tag gets at most one log on each node. That leaves two, so epoch 8 waits for all logs. | `epoch::log_plan` |
+//! | The logs join the epoch, and the one with the lower end catches up to the recovery version. | `recovery::replaying` |
 //! | The other services join the epoch, closed to clients. | `recovery::starting_transaction_system` |
 //! | The coordinators record the layout by compare-and-set. Logs and storages keep a copy. | `recovery::recording_layout` |
 //! | The director begins to watch every component. | `recovery::monitoring` |
@@ -24,7 +25,20 @@
 //! | The last phase ends when C's storage has caught up, or has been replaced. | `recovery::fully_recovered` |
 //!
 //! `watchdog` now tests C every second. Once C has passed its tests for a while, `distributor` ends epoch 8 by choice, so that
-//! epoch 9 has a log on each node again.
+//! epoch 9 has a log on each node again, and commits on a majority.
+//!
+//! # A failed log
+//!
+//! In epoch 9 the director is on A, and C's log dies.
+//!
+//! | step | module |
+//! |---|---|
+//! | The logs on A and B are a quorum of every tag, so the director only notes the failure, and commits continue. A second failure would end the epoch. | `recovery::monitoring`, `epoch::failed_logs` |
+//! | Had C's whole node failed, it would be excluded. | `watchdog` |
+//! | A log that was only silent could still catch up within the epoch. This one has ended, so it is given up. | `distributor::teams::log_repair` |
+//! | A change of the configuration needs only a quorum. If it changes a storage team, every log must keep it, so it ends the epoch. | `config_commit::record` |
+//! | Once the restarted log or a replacement stands by, the director ends the epoch by choice. | `distributor::driver` |
+//! | That log joins epoch 10 at once, and catches up after the pause. | `epoch::log_plan`, `recovery::replaying` |
 //!
 //! # Layers
 //!
@@ -36,7 +50,7 @@
 //! | `recovery` | one module for each phase, which asserts its invariant; `handover` ends the epoch for a planned stop |
 //! | `checker` | compares the replicas of each team, and estimates the size of the data |
 //! | `historian` | stores the gateways' findings in the history of events, and trims the history |
-//! | `distributor` | replaces storages; splits, merges and moves shards |
+//! | `distributor` | replaces storages and failed logs; splits, merges and moves shards |
 //! | `ratekeeper` | reports the storages' progress and free space to the commit proxies |
 //! | `watchdog` | excludes the nodes that end or slow down epochs, and tests them until they can return |
 //! | `config_commit` | changes the configuration within the epoch, each change durable before the next |
@@ -47,6 +61,7 @@
 //! | `Live` | the recorded layout, with the process of each service |
 //! | `ChangeQueue` | the requested changes of the configuration |
 //! | `NodeHealth` | the nodes' faults |
+//! | `FailedLogs` | the logs that the epoch commits without |
 //! | `CheckState` | the replica check |
 //! | `Progress` | everything that the status shows |
 //! | `Coordinators` | the coordinator to call first |
@@ -55,14 +70,16 @@
 //! the workers that it has started.
 //!
 //! Decisions are pure: which logs count and when they are enough (`recovery::locking::machine`), the versions
-//! (`recovery::choosing_version`), where each service runs (`recovery::recruiting::placement`), what each service is told
-//! (`epoch::plan`), and when the system transaction is proved (`config_commit::proof`).
+//! (`recovery::choosing_version`), where each service runs (`recovery::recruiting::placement`), which log holds which tag
+//! (`epoch::log_plan`), what each service is told (`epoch::plan`), and when the system transaction is proved
+//! (`config_commit::proof`).
 //!
 //! # Rules
 //!
 //! - A director never continues with a layout that it could not record, and never counts a log by its name alone.
 //! - Silence is never a response. If a service is missing that the recovery needs, it waits, and the status says why.
-//! - The loss of a storage, gateway, foreman or coordinator does not end an epoch.
+//! - The loss of a storage, gateway, foreman or coordinator does not end an epoch. Nor does that of a log, if the others
+//!   are a quorum of every tag.
 
 mod checker;
 mod config;

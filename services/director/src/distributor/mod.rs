@@ -17,14 +17,14 @@
 //! | Node 3 returns. No layout names its storage any more, so its foreman removes the directory. | `teams::cleanup`, `foremen` | |
 //!
 //! Drains and moves use the same two changes. Logs and shard boundaries cannot change within an epoch, so the distributor
-//! ends the epoch for them.
+//! ends the epoch for them. Each round begins by looking for a failed or missing log (`teams::log_repair`).
 //!
 //! # Layers
 //!
 //! | modules | own |
 //! |---|---|
 //! | `driver`; `http` | the order of a round; the routes for shards |
-//! | `observation` | `Observer`: each storage's silence, and what the logs keep for it |
+//! | `observation` | `Observer`: each storage's silence, what the logs keep for it, and the logs' progress |
 //! | `assignments`; `foremen`; `meter`; `activity`; `resizing` | the storages' assignments; failed requests for workers; sizes and loads; pops; automatic sizes that are due |
 //! | [`teams`] | the decisions, and the argument for their safety |
 //!

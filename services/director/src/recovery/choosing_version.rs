@@ -151,7 +151,7 @@ mod tests {
         ) {
             let set = locked(&ends);
             let versions = choose(&set, Version(floor)).unwrap();
-            // An acknowledged version is on every log.
+            // This layout waits for all logs, so an acknowledged version is on each.
             prop_assert!(ends.iter().all(|(end, _)| versions.recovery.0 <= *end));
             prop_assert!(ends.iter().all(|(_, known)| *known <= versions.recovery.0));
             let previous = set.recorded.unwrap().config.layout.first_version;

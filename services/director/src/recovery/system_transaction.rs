@@ -3,7 +3,7 @@
 //!
 //! First the readiness check: every component is there, answers, and is in this epoch. Then the
 //! transaction, through a commit proxy like any other commit: sequencer → commit proxy → resolver →
-//! every log → storage. It is the first of its epoch and alone in its version. It has succeeded when
+//! logs → storage. It is the first of its epoch and alone in its version. It has succeeded when
 //! the commit is acknowledged *and* its proof is complete ([`crate::config_commit::persist`]). A failure or
 //! a timeout ends the director; only for storages that are not there at all it waits, stalled. **Keeps: the configuration is
 //! durable in storage before any client commit of the epoch** (invariant 6), so that the loss of

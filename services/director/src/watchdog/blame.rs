@@ -1,4 +1,4 @@
-//! Decides which node is at fault when an epoch ends. Commits wait meanwhile, so only quick questions are asked.
+//! Decides which node is at fault when an epoch ends or a log fails. Commits may be waiting, so only quick questions are asked.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::epoch::standby::{Contact, contact};
 /// How long the foreman of a dead process has to respond or refuse. Either takes only a round trip or two.
 const FOREMAN_LIMIT: Duration = Duration::from_millis(250);
 
-/// Records the fault of the node that has ended the epoch, if a node has.
+/// Records the fault of the node that has caused this failure, if a node has.
 pub(crate) async fn blame(ctx: &EpochContext, fatal: &Fatal) {
     match fatal.evidence.as_deref() {
         None => {}

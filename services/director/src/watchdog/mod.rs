@@ -1,7 +1,8 @@
 //! Supplies the evidence about the nodes' health, and keeps the coordinators informed of it.
 //!
-//! [`blame()`] names the node that has ended an epoch. While an epoch lasts, tasks look for slow disks and lost packets, and
-//! test the excluded nodes. The rules are in [`plinth_api::node_faults`].
+//! [`blame()`] names the node that has ended an epoch, or whose log has failed. While an epoch lasts, tasks test the excluded
+//! nodes and look for lost packets, and for slow disks if commits wait for all logs.
+//! The rules are in [`plinth_api::node_faults`].
 
 mod blame;
 mod packets;

@@ -1,6 +1,6 @@
 //! Finds a node that loses large packets, as behind a wrong MTU.
 //!
-//! Such a node's heartbeats still arrive. A log there fails the next large commit, but a commit proxy or a coordinator would
+//! Such a node's heartbeats still arrive. A log there fails the next large push, but a commit proxy or a coordinator would
 //! only leave its callers waiting. The test is that small requests overtake a large one, which a node that is merely slow or
 //! distant does not cause.
 

@@ -1,5 +1,5 @@
-//! A layout without logs: an operator has given them up (`plinth recover`), since no undamaged one of them
-//! can be had that holds some tag. What the storages have on disk is then all that there is.
+//! A layout without logs: an operator has given them up (`plinth recover`), because too few undamaged
+//! logs of some tag are left. What the storages have on disk is then all that there is.
 //!
 //! The layout names the storages that go on, and they have the same: a storage that is behind was left out,
 //! and is given a copy. The configuration's own tag is rewritten as a whole by the system transaction, so
