@@ -24,7 +24,8 @@ pub use self::startup::Starting;
 use crate::{Process, Remains, cluster_command, eventually, executable, processes_of, signal};
 pub use crate::{coordinator_ports, free_port};
 
-/// The kinds of service whose failure ends the epoch.
+/// The kinds of service whose failure ends the epoch. Once a majority of the logs commits, a failed one ends it only when it or
+/// a replacement stands by.
 pub const MONITORED: [&str; 5] = ["sequencer", "commit-proxy", "resolver", "log", "director"];
 
 /// Items asked of a range at a time.

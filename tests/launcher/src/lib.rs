@@ -22,7 +22,7 @@ use anyhow::ensure;
 pub use environment::{client, client_trusting, executable, rounds};
 pub use etcd::EtcdCluster;
 pub use ports::{adjacent_ports, coordinator_ports, free_port};
-pub use process::{Process, signal};
+pub use process::{Frozen, Process, signal};
 pub use remains::{Remains, has_ended, processes_of};
 pub use terminal::Terminal;
 pub use waiting::{PATIENCE, eventually};

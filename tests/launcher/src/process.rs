@@ -133,6 +133,42 @@ impl Drop for Process {
     }
 }
 
+/// Suspended processes, which the caller has started. Dropping this resumes them, so a failed test leaves none frozen.
+#[must_use]
+pub struct Frozen(Vec<u32>);
+
+impl Frozen {
+    /// Sends SIGSTOP to each process.
+    ///
+    /// # Errors
+    /// One of them does not exist.
+    pub fn new(os_pids: &[u32]) -> anyhow::Result<Frozen> {
+        let mut frozen = Frozen(Vec::new());
+        for os_pid in os_pids {
+            signal(*os_pid, Signal::STOP)?;
+            frozen.0.push(*os_pid);
+        }
+        Ok(frozen)
+    }
+
+    /// Kills the processes without resuming them.
+    pub fn kill(mut self) {
+        for os_pid in self.0.drain(..) {
+            // The end of a foreman sends SIGHUP to its suspended workers, which may be gone already.
+            let _ = signal(os_pid, Signal::KILL);
+        }
+    }
+}
+
+impl Drop for Frozen {
+    fn drop(&mut self) {
+        for os_pid in &self.0 {
+            // The process may have been killed meanwhile.
+            let _ = signal(*os_pid, Signal::CONT);
+        }
+    }
+}
+
 /// Reads a pipe to its end on a thread, so that the process never blocks on its output.
 fn drain(
     pipe: impl Read + Send + 'static,

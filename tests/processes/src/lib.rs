@@ -19,8 +19,8 @@ use anyhow::ensure;
 pub use added::Added;
 pub use plinth_test_launcher::cluster::{self, Cluster, Ready, has_kind};
 pub use plinth_test_launcher::{
-    PATIENCE, Remains, client, client_trusting, eventually, executable, has_ended, processes_of,
-    rounds, signal,
+    Frozen, PATIENCE, Remains, client, client_trusting, eventually, executable, has_ended,
+    processes_of, rounds, signal,
 };
 
 /// The Python that has what the tests need, as `tools/setup full` installs it.

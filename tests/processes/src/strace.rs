@@ -6,51 +6,52 @@ use std::io::{BufRead as _, BufReader};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
 use rustix::process::Signal;
 
 use crate::{eventually, signal};
 
-/// How much of what is read and written is shown, in bytes: enough for a request's line and an
-/// answer of Raft's.
-const SHOWN: &str = "1024";
+/// How much of what is read and written is shown, in bytes. A log that is behind writes many small batches at once.
+const SHOWN: &str = "8192";
 const CALLS: &str =
     "trace=read,readv,recvfrom,recvmsg,write,writev,pwrite64,sendto,sendmsg,fsync,fdatasync";
 
-/// A tracer attached to a process.
+/// A tracer attached to some processes.
 pub struct Strace {
     child: Child,
     output: tempfile::NamedTempFile,
 }
 
 impl Strace {
-    /// Attaches to a process and all its threads.
+    /// Attaches to processes and all their threads. The record has the calls of all of them in one order.
     ///
     /// # Errors
     /// `strace` is missing, or the system does not permit it.
-    pub fn attach(os_pid: u32) -> anyhow::Result<Strace> {
+    pub fn attach(os_pids: &[u32]) -> anyhow::Result<Strace> {
         let output = tempfile::NamedTempFile::new()?;
         let mut child = Command::new("strace")
             .args(["-f", "-tt", "-y", "-s", SHOWN, "-e", CALLS, "-e", "signal=none", "-o"])
             .arg(output.path())
-            .args(["-p", &os_pid.to_string()])
+            .args(os_pids.iter().map(|os_pid| format!("-p{os_pid}")))
             .stdin(Stdio::null())
             .stderr(Stdio::piped())
             .spawn()
             .context("strace can't be started: `tools/setup test` installs it")?;
         let mut said = BufReader::new(child.stderr.take().context("no standard error")?).lines();
-        match said.next() {
-            Some(Ok(line)) if line.contains("attached") => {}
-            other => {
-                let _ = child.wait();
-                bail!(
-                    "strace can't attach to process {os_pid} ({other:?}): this test needs the right to trace (ptrace)"
-                );
-            }
+        let tracer = Strace { child, output };
+
+        // It reports each process before any new thread.
+        for os_pid in os_pids {
+            let line = said.next();
+            ensure!(
+                matches!(&line, Some(Ok(line)) if line.contains("attached")),
+                "strace can't attach to process {os_pid} ({line:?}): this test needs the right to trace (ptrace)"
+            );
         }
+
         // It says something about every thread that comes; unread, the pipe would fill up.
         std::thread::spawn(move || said.for_each(drop));
-        Ok(Strace { child, output })
+        Ok(tracer)
     }
 
     /// Detaches, and tells what was seen.
@@ -112,7 +113,7 @@ pub struct Exchange {
     answered: usize,
 }
 
-/// What was seen of a process.
+/// The calls of the traced processes.
 #[derive(Clone, Debug)]
 pub struct Record(Vec<Call>);
 

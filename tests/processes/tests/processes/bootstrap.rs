@@ -185,7 +185,7 @@ fn configurations_that_cannot_be_read_on_any_storage_are_rebuilt_from_the_logs()
     epoch = cluster.ready_above(epoch)?;
     let config: SystemConfig<ServiceRef> = cluster.get_json("/v1/config")?;
     let workers = cluster.stores()?;
-    // If one node stops before the others, they begin a recovery. Logs that it has locked cannot show that their
+    // If one node stops before the others, they begin a recovery. Logs that have joined it cannot show that their
     // configuration is the newest, and the next start rightly waits for an operator.
     for coordinator in cluster.of_kind("coordinator")? {
         signal(coordinator.os_pid, Signal::STOP)?;

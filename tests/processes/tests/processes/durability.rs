@@ -10,9 +10,12 @@ use plinth_test_processes::{Cluster, eventually, signal};
 use rustix::process::Signal;
 
 use crate::Outcome;
+use crate::majority::{has_majority, require_all_logs};
 
 /// As many serial commits are watched.
 const COMMITS: usize = 20;
+/// A majority of three logs.
+const QUORUM: usize = 2;
 
 fn check(who: &str, directory: &Path, exchanges: &[Exchange]) -> Outcome {
     // As the system names it, whatever links lead there.
@@ -24,13 +27,48 @@ fn check(who: &str, directory: &Path, exchanges: &[Exchange]) -> Outcome {
     Ok(())
 }
 
+/// One tracer follows the commit proxy and the logs, so their calls are in one order (invariant 4).
+#[test]
+fn a_quorum_of_logs_syncs_each_commit_before_the_proxy_acknowledges_it() -> Outcome {
+    let directory = tempfile::tempdir()?;
+    let cluster = Cluster::start(directory.path())?;
+    let (logs, proxy) = (cluster.of_kind("log")?, cluster.serving("commit-proxy")?);
+    ensure!(logs.len() == 3 && has_majority(&cluster)?, "{logs:?}");
+
+    let keys: Vec<String> = (0..COMMITS).map(|number| format!("key-{number:02}")).collect();
+    let traced: Vec<u32> = logs.iter().map(|log| log.os_pid).chain([proxy.pid.os_pid]).collect();
+    let tracer = Strace::attach(&traced)?;
+    for key in &keys {
+        cluster.put(cluster.gateway()?, key, "durable")?;
+    }
+    // The tracer may detach before it has recorded the last response.
+    cluster.put(cluster.gateway()?, "last", "not checked")?;
+    let record = tracer.finish()?;
+
+    let (commits, root) = (record.exchanges("POST /v1/commits"), directory.path().canonicalize()?);
+    for key in &keys {
+        let commit = commits.iter().rfind(|commit| commit.request.contains(key.as_str()));
+        let commit = commit.with_context(|| format!("the commit of {key} was not seen"))?;
+
+        let files = record.durable_before(commit, key);
+        let holders = logs.iter().filter(|log| {
+            let own = root.join(log.node.as_str()).join(&log.service);
+            files.iter().any(|file| file.starts_with(&own))
+        });
+        ensure!(holders.count() >= QUORUM, "{key} is synced only in {files:?}: {commit:#?}");
+    }
+    cluster.stop()
+}
+
 #[test]
 fn logs_sync_every_push_and_every_lock_before_they_answer() -> Outcome {
     let directory = tempfile::tempdir()?;
     let cluster = Cluster::start(directory.path())?;
+    // With the majority, a slow log may be skipped, or have a batch from another log before its push arrives.
+    require_all_logs(&cluster)?;
     let logs = cluster.of_kind("log")?;
     ensure!(logs.len() == 3, "{logs:?}");
-    let tracers = logs.iter().map(|log| Strace::attach(log.os_pid));
+    let tracers = logs.iter().map(|log| Strace::attach(&[log.os_pid]));
     let tracers = tracers.collect::<anyhow::Result<Vec<_>>>()?;
     for number in 0..COMMITS {
         cluster.put(cluster.gateway()?, &format!("key-{number}"), "durable")?;
@@ -66,7 +104,7 @@ fn coordinators_sync_every_vote_before_they_give_it() -> Outcome {
     let leader = coordinators.iter().find(|row| row.role == "leader").context("no leader")?;
     let others: Vec<_> = coordinators.iter().filter(|row| row.os_pid != leader.os_pid).collect();
     ensure!(others.len() == 2, "{coordinators:?}");
-    let tracers = others.iter().map(|other| Strace::attach(other.os_pid));
+    let tracers = others.iter().map(|other| Strace::attach(&[other.os_pid]));
     let tracers = tracers.collect::<anyhow::Result<Vec<_>>>()?;
     // Frozen and not killed: one that is started again at once goes on leading without a vote.
     signal(leader.os_pid, Signal::STOP)?;

@@ -7,18 +7,17 @@ use anyhow::{Context as _, ensure};
 use plinth_api::coordinator::Recoveries;
 use plinth_api::{ErrorCode, Problem};
 use plinth_test_processes::cluster::{Cluster, MONITORED, free_port, has_kind, reference};
-use plinth_test_processes::{eventually, executable, signal};
-use plinth_types::ServiceRef;
+use plinth_test_processes::{Frozen, eventually, executable, signal};
 use rustix::process::Signal;
 
 use crate::Outcome;
+use crate::majority::{has_caught_up, is_reported, require_all_logs};
 
-/// Whether a recovery names who has caused it.
-fn caused_by(cluster: &Cluster, who: &ServiceRef) -> Outcome {
+/// Checks that the cause of some recovery has these words.
+pub(crate) fn caused_by(cluster: &Cluster, words: &str) -> Outcome {
     let recoveries: Recoveries = cluster.get_json("/v1/recoveries")?;
-    let names = |cause: &str| cause.contains(&who.to_string());
-    let is_named = recoveries.recoveries.iter().any(|recovery| names(&recovery.cause));
-    ensure!(is_named, "no recovery names {who}: {recoveries:?}");
+    let is_named = recoveries.recoveries.iter().any(|recovery| recovery.cause.contains(words));
+    ensure!(is_named, "no recovery names {words:?}: {recoveries:?}");
     Ok(())
 }
 
@@ -37,7 +36,9 @@ fn each_monitored_component_killed_ends_the_epoch_and_loses_nothing() -> Outcome
         cluster.kill(victim.pid.os_pid)?;
         epoch = cluster.ready_above(epoch).with_context(|| format!("{kind} killed"))?;
         ensure!(cluster.get(cluster.gateway()?, kind)?.as_deref() == Some(value.as_str()));
-        caused_by(&cluster, &victim.service)?;
+        // Commits continue without a log, so its epoch ends by plan, after its restart.
+        let cause = if kind == "log" { format!("{who} failed, and ") } else { who.clone() };
+        caused_by(&cluster, &cause)?;
         // The killed process is started again, for this or a later epoch.
         eventually("the process is back", || {
             let now = cluster.process(|row| reference(row) == who)?;
@@ -86,23 +87,48 @@ fn each_monitored_component_frozen_ends_the_epoch_and_loses_nothing() -> Outcome
     let directory = tempfile::tempdir()?;
     let cluster = Cluster::start(directory.path())?;
     let mut epoch = cluster.epoch()?;
-    for kind in MONITORED {
-        let value = format!("before the {kind} is frozen");
-        cluster.put(cluster.gateway()?, kind, &value)?;
-        let victim = cluster.serving(kind)?;
-        signal(victim.pid.os_pid, Signal::STOP)?;
-        let outcome = (|| {
-            epoch = cluster.ready_above(epoch)?;
-            let read = eventually("a read", || cluster.get(cluster.gateway()?, kind))?;
-            ensure!(read.as_deref() == Some(value.as_str()), "{read:?}");
-            cluster.put(cluster.gateway()?, kind, "after")?;
-            caused_by(&cluster, &victim.service)
-        })();
-        // Whatever came of it: nothing stays frozen.
-        signal(victim.pid.os_pid, Signal::CONT)?;
-        outcome.with_context(|| format!("{kind} frozen"))?;
+    // The next test freezes a log.
+    for kind in MONITORED.into_iter().filter(|kind| *kind != "log") {
+        epoch = freeze_until_next_epoch(&cluster, kind, epoch)
+            .with_context(|| format!("{kind} frozen"))?;
     }
     cluster.stop()
+}
+
+#[test]
+fn a_frozen_log_ends_the_epoch_only_if_commits_wait_for_all_logs() -> Outcome {
+    let directory = tempfile::tempdir()?;
+    let cluster = Cluster::start(directory.path())?;
+    let (epoch, log) = (cluster.epoch()?, cluster.serving("log")?);
+    let service = log.service.to_string();
+
+    let frozen = Frozen::new(&[log.pid.os_pid])?;
+    cluster.put(cluster.gateway()?, "missed", "by one log")?;
+    is_reported(&cluster, &service, &["it is behind the other logs", "it makes no progress"])?;
+    drop(frozen);
+    has_caught_up(&cluster, &service)?;
+    ensure!(cluster.epoch()? == epoch, "an epoch has ended");
+
+    let epoch = require_all_logs(&cluster)?;
+    freeze_until_next_epoch(&cluster, "log", epoch)?;
+    ensure!(cluster.get(cluster.gateway()?, "missed")?.as_deref() == Some("by one log"));
+    cluster.stop()
+}
+
+/// Freezes a component of `epoch`, and checks the epoch that follows. Returns that epoch.
+fn freeze_until_next_epoch(cluster: &Cluster, kind: &str, epoch: u64) -> anyhow::Result<u64> {
+    let value = format!("before the {kind} is frozen");
+    cluster.put(cluster.gateway()?, kind, &value)?;
+    let victim = cluster.serving(kind)?;
+
+    let _frozen = Frozen::new(&[victim.pid.os_pid])?;
+    let next = cluster.ready_above(epoch)?;
+
+    let read = eventually("a read", || cluster.get(cluster.gateway()?, kind))?;
+    ensure!(read.as_deref() == Some(value.as_str()), "{read:?}");
+    cluster.put(cluster.gateway()?, kind, "after")?;
+    caused_by(cluster, &victim.service.to_string())?;
+    Ok(next)
 }
 
 /// What an epoch goes on without.

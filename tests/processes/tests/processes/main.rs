@@ -31,6 +31,7 @@ mod join;
 mod keys;
 mod kills;
 mod links;
+mod majority;
 mod manual;
 mod members;
 mod metrics;

@@ -62,6 +62,7 @@ fn shaped(
         let nodes: BTreeSet<_> = team.members.iter().map(|one| &one.service.node).collect();
         let found = (layout.logs.len(), layout.commit_proxies.len(), nodes.len());
         ensure!(found == (logs, proxies, copies), "{found:?}");
+        ensure!(layout.majority == (logs >= 3), "only three logs have a minority: {layout:?}");
         ensure!(team.members.len() == copies && team.joining.is_empty(), "{team:?}");
         ensure!(live.accepting_commits, "not ready");
         Ok(live)
@@ -123,6 +124,7 @@ fn what_was_changed_is_in_force_after_kill_9_of_everything() -> Outcome {
         rejoin_grace_ms: 150,
         automatic_config_team: 1,
         history_ms: 600_000,
+        majority_commit: 1,
         ..Parameters::default()
     };
     ensure!(config(&cluster)?.parameters == wanted);
@@ -159,6 +161,7 @@ fn what_was_changed_is_in_force_after_kill_9_of_everything() -> Outcome {
         rejoin_grace_ms: 150,
         automatic_config_team: 1,
         history_ms: 600_000,
+        majority_commit: 1,
         ..Parameters::default()
     };
     ensure!(config(&cluster)?.parameters == wanted);

@@ -236,16 +236,17 @@ fn by_node<'s>(services: impl Iterator<Item = &'s ServiceRef>) -> Vec<usize> {
     counts
 }
 
-/// Whether the copies and the logs of each tag are spread over nodes like this, with nobody joining, and
-/// the status has this word for it.
+/// Checks that each tag has these numbers of copies on its nodes, one log on each of them, and nobody joining, and that
+/// status reports this health. Commits wait for a majority of three logs, and for both of two.
 fn is_spread(cluster: &Cluster, counts: &[usize], health: &str) -> Outcome {
     let recorded = layout(cluster)?.recorded.config.layout;
     for team in &recorded.storage_teams {
         let members = by_node(team.members.iter().map(|member| &member.service));
         ensure!(members == counts && team.joining.is_empty(), "{team:?}");
         let logs = by_node(recorded.logs_of(team.tag).map(|log| &log.service));
-        ensure!(logs == counts, "logs of {}: {logs:?}", team.tag);
+        ensure!(logs == vec![1; counts.len()], "logs of {}: {logs:?}", team.tag);
     }
+    ensure!(recorded.majority == (counts.len() == 3), "{recorded:?}");
     let status = cluster.status()?;
     ensure!(status.health == health, "{status:?}");
     Ok(())

@@ -62,7 +62,14 @@ fn nothing_acknowledged_is_lost_whatever_is_killed() -> Outcome {
     }
     println!("{acts} acts, {epoch} epochs");
     ensure!(acts > 0 && epoch > 1, "nothing happened");
-    let replicas = replicas(&cluster)?;
+    check_ledgers(&cluster, &ledgers)?;
+    same_configuration_everywhere(&cluster)?;
+    cluster.stop()
+}
+
+/// Checks that all storages have the same keys, and that these agree with the ledger of each writer, counted from 0.
+pub(crate) fn check_ledgers(cluster: &Cluster, ledgers: &[Ledger]) -> Outcome {
+    let replicas = replicas(cluster)?;
     let [(_, first), others @ ..] = replicas.as_slice() else { anyhow::bail!("no replica") };
     for (storage, other) in others {
         ensure!(other == first, "{storage} differs from {}", replicas[0].0);
@@ -71,8 +78,7 @@ fn nothing_acknowledged_is_lost_whatever_is_killed() -> Outcome {
         let differences = check(ledger, writer, first)?;
         ensure!(differences.is_empty(), "writer {writer}: {differences:#?}");
     }
-    same_configuration_everywhere(&cluster)?;
-    cluster.stop()
+    Ok(())
 }
 
 type Replica = BTreeMap<String, Vec<u8>>;

@@ -14,6 +14,7 @@ use plinth_test_processes::{Cluster, eventually, signal};
 use rustix::process::Signal;
 
 use crate::Outcome;
+use crate::majority::require_all_logs;
 
 /// What all spans of a trace must be like, whatever it is about.
 fn check_spans(trace: &Trace, processes: &[ProcessRow]) -> Outcome {
@@ -166,9 +167,10 @@ fn a_recovery_after_a_killed_process_shows_no_errors() -> Outcome {
     let directory = tempfile::tempdir()?;
     let cluster = Cluster::start_with(directory.path(), &["--otlp", receiver.url()])?;
 
-    // A recovery probes the dead proxy, and tries to lock the dead log.
-    for kind in ["commit-proxy", "log"] {
-        let before = cluster.epoch()?;
+    // A recovery probes the dead proxy. With the majority it begins after the log's restart, and otherwise it tries to lock
+    // the dead log.
+    for (kind, is_majority) in [("commit-proxy", true), ("log", true), ("log", false)] {
+        let before = if is_majority { cluster.epoch()? } else { require_all_logs(&cluster)? };
         cluster.kill(cluster.serving(kind)?.pid.os_pid)?;
         let epoch = cluster.ready_above(before)?;
 
