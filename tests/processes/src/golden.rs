@@ -18,6 +18,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use crate::Frozen;
 use crate::cluster::Cluster;
 
 /// The coordinators' ports: they are on the coordinators' disks. Below what the system gives to
@@ -154,7 +155,7 @@ pub fn make(archive: &Path) -> anyhow::Result<()> {
     for key in ["round-0/00", "overwritten", "counter", "leased"] {
         tags.insert(key.to_owned(), tag(&cluster, key)?);
     }
-    let expected = Expected {
+    let mut expected = Expected {
         release: env!("CARGO_PKG_VERSION").to_owned(),
         config: config(&cluster)?,
         stores: cluster.stores()?,
@@ -166,13 +167,31 @@ pub fn make(archive: &Path) -> anyhow::Result<()> {
         owners: owners(&cluster)?,
     };
     ensure!(!expected.changes.is_empty() && !expected.holders.is_empty());
-    cluster.kill_all()?;
+    ensure!(expected.config.layout.majority, "commits wait for all logs");
+    kill_with_log_behind(cluster, &mut expected.values)?;
     without_output(&directory)?;
     std::fs::write(work.path().join(EXPECTED), serde_json::to_vec_pretty(&expected)?)?;
     let archive = archive.to_str().context("a path that is no text")?;
     let owner = ["--owner=0", "--group=0", "--numeric-owner", "--sort=name"];
     // Most of a journal's segment is not written yet.
     tar(&[&owner[..], &["--sparse", "-czf", archive, CLUSTER, EXPECTED]].concat(), work.path())
+}
+
+/// Writes keys that only two of the three logs get, and kills everything before the third can catch up.
+fn kill_with_log_behind(
+    cluster: Cluster,
+    values: &mut BTreeMap<String, Option<String>>,
+) -> anyhow::Result<()> {
+    let log = Frozen::new(&[cluster.serving("log")?.pid.os_pid])?;
+    for number in 0..5 {
+        let (key, value) = (format!("on-two-logs/{number}"), format!("value {number}"));
+        cluster.put(cluster.gateway()?, &key, &value)?;
+        values.insert(key, Some(value));
+    }
+
+    // The end of `plinth up` would resume the log, which has the pushes in its socket.
+    log.kill();
+    cluster.kill_all()
 }
 
 /// Deletes the key `expired`, and lets that change pass from the history into its summary.

@@ -123,7 +123,7 @@ fn every_golden_directory_starts_with_its_data_and_configuration() -> Outcome {
     for known in [
         "level-1", "level-3", "level-4", "journal", "level-5", "level-6", "level-7", "level-8",
         "level-9", "level-10", "level-11", "level-12", "level-13", "level-14", "level-15",
-        "level-16", "level-17", "level-18",
+        "level-16", "level-17", "level-18", "level-20",
     ] {
         ensure!(archives.contains_key(known), "{known} is missing: {archives:?}");
     }
@@ -148,6 +148,8 @@ fn every_golden_directory_starts_with_its_data_and_configuration() -> Outcome {
             ensure!(config.issuers == expected.config.issuers, "{config:#?}");
             ensure!(config.roles == expected.config.roles, "{config:#?}");
             ensure!(config.authentication == expected.config.authentication, "{config:#?}");
+            // An upgraded cluster keeps waiting for all logs.
+            ensure!(config.layout.majority == (level >= 20), "{config:#?}");
             // It is the operator who raises it.
             ensure!(config.format_level == level && level <= FORMAT_LEVEL, "{config:#?}");
             ensure!(cluster.stores()? == expected.stores, "other logs or storages");
@@ -384,7 +386,7 @@ fn a_directory_of_level_1_is_raised_to_the_newest_level_and_takes_an_order_that_
     ensure!(config.format_level == FORMAT_LEVEL, "{config:#?}");
     // The old level's meaning of versionstamps has become a parameter.
     let parameters = Parameters { legacy_versionstamps: 1, ..expected.config.parameters.clone() };
-    ensure!(config.parameters == parameters, "{config:#?}");
+    ensure!(config.parameters == parameters && !config.layout.majority, "{config:#?}");
     let listed = ordered(&cluster, "node-3")?.context("the order is forgotten")?;
     ensure!(listed.standing == NodeState::Draining, "{listed:?}");
     is_complete(&cluster, &expected)?;
