@@ -367,28 +367,46 @@ fn cut_off_node(stack: &Stack, journal: &Journal, cut: &str, gateway: &str) -> O
     let theirs: Vec<Container> = theirs.filter(|one| node(one.service()) == cut).collect();
     ensure!(theirs.len() >= 4, "{cut} has {} containers", theirs.len());
     commits_continue(journal)?;
-    // The loss of a node ends the epoch only if the node has a part in it.
-    let before = eventually("the node has a log", || {
-        let epoch = stack.ready_at(gateway, 0)?.epoch.0;
-        let logs = durable(stack, ServiceKind::Log)?;
-        ensure!(logs.iter().any(|log| log.contains(&format!("@{cut} "))), "{logs:?}");
-        Ok(epoch)
+
+    // Commits continue without the node's log and storage. Any other role of the node ends the epoch.
+    let (_, live) = wait_for_all_logs(stack, gateway)?;
+    let layout = live.recorded.config.layout;
+    let is_needed =
+        layout.services().any(|(kind, service)| !kind.is_durable() && service.node.as_str() == cut);
+    let before = layout.epoch.0;
+    let above = if is_needed { before } else { before - 1 };
+
+    let after = cut_off(stack, journal, &[(theirs, "backbone")], gateway, above, |status| {
+        ensure!(status.health == "degraded", "the cut is not noticed: {}", status.health);
+        Ok(())
     })?;
-    cut_off(stack, journal, &[(theirs, "backbone")], gateway, before, |_| Ok(()))
+    println!("  {cut}: epoch {before} → {after}");
+    ensure!(is_needed || after == before, "epoch {before} has ended");
+    Ok(())
+}
+
+/// Waits until each node has a log that has caught up, and returns the status and the layout of that epoch.
+///
+/// Seconds after a node has returned, its log may rejoin in a new epoch, which the other director runs.
+fn wait_for_all_logs(stack: &Stack, gateway: &str) -> anyhow::Result<(ClusterStatus, LiveLayout)> {
+    eventually("each node has a current log", || {
+        let live: LiveLayout = stack.get("/v1/layout")?;
+        let layout = &live.recorded.config.layout;
+        ensure!(layout.majority, "commits wait for all of {:?}", layout.logs);
+
+        let status = stack.ready_at(gateway, 0)?;
+        ensure!(status.health == "ready", "{:?}", status.problems);
+        ensure!(status.epoch == layout.epoch, "the epoch has changed");
+        Ok((status, live))
+    })
 }
 
 fn cut_off_director_and_leader(stack: &Stack, journal: &Journal, gateway: &str) -> Outcome {
     commits_continue(journal)?;
-    // Seconds after a node has returned, the cluster spreads its logs again in a new epoch, which the other director
-    // runs. Wait for that, or the director that is cut off may be exiting already.
     let (director, leader) = eventually("director and leader are known", || {
-        let status = stack.ready_at(gateway, 0)?;
-        let logs = durable(stack, ServiceKind::Log)?;
-        let has_log = |node: &str| logs.iter().any(|log| log.contains(&format!("@{node} ")));
-        ensure!(["node-1", "node-2", "node-3"].into_iter().all(has_log), "{logs:?}");
-        let latest = stack.ready_at(gateway, 0)?;
-        ensure!(latest.epoch == status.epoch, "the epoch has changed");
-        let status = latest.coordinator.context("no coordinator answers")?;
+        // Otherwise the director that is cut off may be exiting already.
+        let (status, _) = wait_for_all_logs(stack, gateway)?;
+        let status = status.coordinator.context("no coordinator answers")?;
         status.director.zip(status.leader).context("no director or no leader")
     })?;
     let mut cuts = Vec::new();
@@ -399,11 +417,13 @@ fn cut_off_director_and_leader(stack: &Stack, journal: &Journal, gateway: &str) 
         cuts.push((vec![container], "backbone"));
     }
     // Checked during the cut: once it is reconnected, the former leader may be elected again.
-    cut_off(stack, journal, &cuts, gateway, director.epoch.0, |status| {
+    let after = cut_off(stack, journal, &cuts, gateway, director.epoch.0, |status| {
         let successor = status.coordinator.as_ref().and_then(|status| status.leader.as_ref());
         ensure!(successor.is_some_and(|it| *it != leader), "the leader is {successor:?}");
         Ok(())
-    })
+    })?;
+    println!("  director and leader: epoch {} → {after}", director.epoch);
+    Ok(())
 }
 
 fn commits_continue(journal: &Journal) -> Outcome {
@@ -416,7 +436,7 @@ fn commits_continue(journal: &Journal) -> Outcome {
 }
 
 /// Disconnects containers until `gateway` reports a ready epoch above `before` with a status that passes `check`, and
-/// users have committed in it. Then reconnects them.
+/// users have committed since. Then reconnects them, and returns the last epoch of the cut.
 fn cut_off(
     stack: &Stack,
     journal: &Journal,
@@ -424,15 +444,14 @@ fn cut_off(
     gateway: &str,
     before: u64,
     check: impl Fn(&ClusterStatus) -> Outcome,
-) -> Outcome {
+) -> anyhow::Result<u64> {
     for (containers, name) in cuts {
         stack.cut(containers, &network(name))?;
     }
-    let after = eventually("the cluster recovers without them", || {
-        let status = stack.ready_at(gateway, before)?;
-        check(&status).map(|()| status.epoch)
-    })?;
+    eventually("the cluster serves without them", || check(&stack.ready_at(gateway, before)?))?;
     commits_continue(journal)?;
+    let after = stack.ready_at(gateway, before)?.epoch.0;
+
     for (containers, name) in cuts {
         stack.reconnect(containers, &network(name))?;
     }
@@ -440,8 +459,7 @@ fn cut_off(
     for url in stack.gateways()?.values() {
         stack.ready_at(url, before)?;
     }
-    println!("  epoch {before} → {after}");
-    Ok(())
+    Ok(after)
 }
 
 /// Writes a key and reads it back. What was not acknowledged is written again.
