@@ -47,6 +47,10 @@ const VICTIMS: [(&str, &str, &str); 10] = [
     ("gateway, not the client's", "gateway", "serving"),
 ];
 
+/// The nodes that are killed whole, each with the role of one of its processes. Raft's leader costs an election, which commits do
+/// not wait for. The director costs a recovery, and so corresponds to etcd's leader.
+const NODES: [(&str, &str); 2] = [("leader", "leader"), ("director", "active")];
+
 /// One process killed.
 struct Outage {
     gap_ms: f64,
@@ -156,7 +160,9 @@ pub(crate) async fn run(bench: &Bench) -> anyhow::Result<Value> {
     if let Some(etcd) = &bench.etcd {
         all.extend(etcd_gaps(bench, etcd).await.context("etcd")?);
     }
-    all.push(node_gaps(bench).await.context("a node of plinth")?);
+    for (name, role) in NODES {
+        all.push(node_gaps(bench, name, role).await.context("a node of plinth")?);
+    }
     all.extend(plinth_gaps(bench).await.context("plinth")?);
     println!("{}", show(&all));
     let kinds: Vec<Value> = all.iter().filter_map(Gaps::json).collect();
@@ -188,21 +194,20 @@ async fn commits(driving: &Driving, count: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Kills every process of the leading coordinator's node, which corresponds to killing etcd's leader.
-async fn node_gaps(bench: &Bench) -> anyhow::Result<Gaps> {
-    eprintln!("bench: plinth: kill -9 of the leader's node, {} times", bench.extent.kills);
-    let mut gaps = Gaps::new("plinth: the leader's whole node".to_owned());
+/// Kills every process of the node that has a process with this role.
+async fn node_gaps(bench: &Bench, name: &str, role: &str) -> anyhow::Result<Gaps> {
+    eprintln!("bench: plinth: kill -9 of the {name}'s node, {} times", bench.extent.kills);
+    let mut gaps = Gaps::new(format!("plinth: the {name}'s whole node"));
     for _ in 0..bench.extent.kills {
-        // A new cluster has a log on every node, so each kill needs both an election and a recovery.
         let directory = bench.fresh("failures-plinth-node")?;
         let mut plinth = Plinth::start(&bench.plinth, &directory)?;
         plinth.settled().await?;
         sleep(START_GRACE).await;
 
         let rows = plinth.settled().await?;
-        let leader = rows.iter().find(|row| row.role == "leader").context("no leader")?;
-        let (victims, survivors): (Vec<_>, Vec<_>) =
-            rows.iter().partition(|row| row.node == leader.node);
+        let holder = rows.iter().find(|row| row.role == role);
+        let node = &holder.with_context(|| format!("no {name}"))?.node;
+        let (victims, survivors): (Vec<_>, Vec<_>) = rows.iter().partition(|row| row.node == *node);
         let gateway = survivors.iter().find(|row| plinth.urls().contains(&row.url));
         let mut driving = begin(bench, Protocol::Plinth, &gateway.context("no gateway")?.url)?;
         commits(&driving, STEADY).await?;
@@ -249,14 +254,18 @@ async fn plinth_gaps(bench: &Bench) -> anyhow::Result<Vec<Gaps>> {
             let Some(victim) = victims.get(turn % victims.len().max(1)) else {
                 bail!("no {kind} is {role}");
             };
-            let before = plinth.recoveries().await?.first().map(|recovery| recovery.epoch);
+            let before = plinth.recoveries().await?.first().map(|recovery| recovery.epoch.0);
             driving.reset();
             let killed_unix_ms = bench.world.unix_ms();
             signal(victim.os_pid, Signal::KILL)?;
             replaced(&mut plinth, victim.os_pid).await.context(name)?;
+            if kind == "log" {
+                // Commits continue at first, and pause only for the planned recovery that takes the log back.
+                recovery_after(&plinth, before).await.context(name)?;
+            }
             commits(&driving, STEADY).await.context(name)?;
             let recoveries = plinth.recoveries().await?.into_iter();
-            let since = recoveries.take_while(|recovery| Some(recovery.epoch) > before);
+            let since = recoveries.take_while(|recovery| Some(recovery.epoch.0) > before);
             let mut since: Vec<Recovered> =
                 since.map(|recovery| recovered(recovery, killed_unix_ms)).collect();
             since.reverse();
@@ -275,6 +284,18 @@ fn recovered(recovery: Recovery, killed_unix_ms: u64) -> Recovered {
     let noticed = recovery.started_unix_ms.saturating_sub(killed_unix_ms);
     let noticed_ms = Duration::from_millis(noticed).as_secs_f64() * 1e3;
     Recovered { noticed_ms, recovery }
+}
+
+/// Waits until an epoch above `before` has become ready.
+async fn recovery_after(plinth: &Plinth, before: Option<u64>) -> anyhow::Result<()> {
+    let deadline = Instant::now() + PATIENCE;
+    while plinth.recoveries().await?.first().map(|recovery| recovery.epoch.0) <= before {
+        if Instant::now() >= deadline {
+            bail!("no recovery within {} s", PATIENCE.as_secs());
+        }
+        sleep(LOOK).await;
+    }
+    Ok(())
 }
 
 /// Waits until the cluster is settled without that process.
