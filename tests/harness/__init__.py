@@ -15,7 +15,7 @@ from .checks import CheckError, require, wait_for
 from .cluster import Cluster
 from .network import Response, StatusError, connect, exchange, free_port, request
 from .nodes import Nodes
-from .processes import kill_trees, running, spawn
+from .processes import frozen, kill_trees, running, spawn
 
 __all__ = [
     "CheckError",
@@ -26,6 +26,7 @@ __all__ = [
     "connect",
     "exchange",
     "free_port",
+    "frozen",
     "kill_trees",
     "request",
     "require",

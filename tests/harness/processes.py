@@ -4,7 +4,7 @@ import contextlib
 import os
 import signal
 import subprocess
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from .checks import wait_for
@@ -77,6 +77,24 @@ def memory_bytes(pid: int, figure: str) -> int:
         return int(Path(f"/proc/{pid}/status").read_text().split(f"{figure}:")[1].split()[0]) * 1024
     except (OSError, IndexError):
         return 0
+
+
+@contextlib.contextmanager
+def frozen(find_pids: Callable[[], Iterable[int]]) -> Iterator[None]:
+    """Suspends processes during a block. Their ports still accept connections, but nothing responds."""
+
+    def send(number: signal.Signals) -> None:
+        for pid in find_pids():
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, number)
+
+    try:
+        # A process may have forked during the first pass.
+        for _ in range(2):
+            send(signal.SIGSTOP)
+        yield
+    finally:
+        send(signal.SIGCONT)
 
 
 def kill_trees(processes: Collection[Process]) -> None:

@@ -1,8 +1,9 @@
 """Upgrades three nodes one after the other under load, rolls them back, and upgrades them again.
 
 The previous release founds the cluster and starts a backup. Each release must read all that the other has stored, and
-nothing acknowledged may be lost or applied twice. Then the format level is raised, after which the previous release
-must refuse the data and leave it intact. Each release also restores the backup that both have written.
+nothing acknowledged may be lost or applied twice. Then the format level is raised and commits switch to a majority of
+the logs, after which the previous release must refuse the data and leave it intact. Each release also restores the
+backup that both have written.
 """
 
 import argparse
@@ -15,6 +16,7 @@ from pathlib import Path
 
 from harness import CheckError, require, wait_for
 
+from . import majority
 from .cluster import NODES, Cluster
 from .contents import Contents, verify_values
 from .load import PREFIXES, TRANSACTIONS, Load, differences, transaction
@@ -72,6 +74,19 @@ def roll(cluster: Cluster, load: Load, executable: Path, name: str) -> None:
         print(f"node-{node + 1} runs the {name} release")
 
 
+def raise_level(cluster: Cluster, load: Load) -> None:
+    old_level = level(cluster)
+
+    # A node reports the level of its workers some moments after they have started.
+    wait_for("the format level can be raised", lambda: cluster.attempt("config", "raise").returncode == 0)
+    require(level(cluster) > old_level, "the previous release already has the newest format level")
+
+    # Some features begin only with an epoch, so the change may cause a recovery.
+    load.advance()
+    cluster.wait_until_ready()
+    print(f"the format level is raised to {level(cluster)}")
+
+
 def check_refusal(cluster: Cluster, old: Path) -> None:
     """Starts the previous release on the data of a raised level, and then the new one again."""
     new = cluster.executable
@@ -103,7 +118,7 @@ def upgrade(cluster: Cluster, new: Path, backup: str) -> list[Backup]:
     cluster.wait_until_ready()
     cluster.run("backup", "start", backup)
     wait_for_backup(cluster, 0)
-    contents, user, old_level = Contents(cluster), User(cluster), level(cluster)
+    contents, user = Contents(cluster), User(cluster)
 
     load = Load(cluster)
     try:
@@ -115,12 +130,11 @@ def upgrade(cluster: Cluster, new: Path, backup: str) -> list[Backup]:
             contents.change()
         early = back_up(cluster, load, contents, user, old, backup)
 
-        # A node reports the level of its workers some moments after they have started.
         load.start()
-        wait_for("the format level can be raised", lambda: cluster.attempt("config", "raise").returncode == 0)
-        load.advance()
-        require(level(cluster) > old_level, "the previous release already has the newest format level")
-        print(f"the format level is raised to {level(cluster)}")
+        majority.check_refusal(cluster)
+        raise_level(cluster, load)
+        majority.switch_on(cluster, load)
+        majority.freeze_follower(cluster, load)
         user.verify()
         user.replace()
         contents.change()

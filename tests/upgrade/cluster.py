@@ -1,16 +1,20 @@
 """A cluster on loopback whose nodes can run different executables."""
 
+import contextlib
 import http.client
 import json
 import subprocess
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import harness
+from harness.processes import process_tree
 
 NODES = range(3)
 TIMEOUT_SECONDS = 120
+NO_RESPONSE = {"code": "no_response", "retryable": True}
 
 
 class Cluster(harness.Cluster):
@@ -20,6 +24,7 @@ class Cluster(harness.Cluster):
         """Creates the cluster's files, and starts no node."""
         super().__init__(executable, directory, len(NODES), gateway_port=4700, command_timeout=TIMEOUT_SECONDS)
         self.foremen: dict[int, subprocess.Popen[bytes]] = {}
+        self.frozen_node: int | None = None
         self.init(*flags)
         self.admin_token = (directory / "admin-token").read_text().strip()
 
@@ -41,6 +46,16 @@ class Cluster(harness.Cluster):
     def kill(self, node: int) -> None:
         harness.kill_trees([self.foremen.pop(node)])
 
+    @contextlib.contextmanager
+    def frozen(self, node: int) -> Iterator[None]:
+        """Suspends a node during a block. New requests to it fail at once, instead of waiting for their timeout."""
+        self.frozen_node = node
+        try:
+            with harness.frozen(lambda: process_tree(self.foremen[node].pid)):
+                yield
+        finally:
+            self.frozen_node = None
+
     def crash(self) -> None:
         """Kills every process at one moment."""
         try:
@@ -51,13 +66,16 @@ class Cluster(harness.Cluster):
 
     def request(self, node: int, path: str, body: object = None, token: str | None = None) -> dict[str, Any]:
         """Sends a GET, or a POST with a body, by default as the administrator. A problem has a `code`."""
+        if node == self.frozen_node:
+            return dict(NO_RESPONSE)
+
         method, text = ("POST", json.dumps(body)) if body else ("GET", None)
         headers = {"Accept": "application/json", "Content-Type": "application/json"}
         headers["Authorization"] = f"Bearer {token or self.admin_token}"
         try:
             return dict(harness.request(self.gateway_port + node, method, path, text, headers, timeout=20).json())
         except (OSError, http.client.HTTPException):
-            return {"code": "no_response", "retryable": True}
+            return dict(NO_RESPONSE)
 
     def insist(self, node: int, path: str, body: object = None, token: str | None = None) -> dict[str, Any]:
         """Retries a request until it succeeds."""

@@ -1,14 +1,12 @@
 """Clusters that serve etcd's API: Plinth, and etcd itself, which shows that the trials expect only what etcd does."""
 
 import contextlib
-import os
-import signal
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from harness import Cluster, Nodes, request, require, running, wait_for
+from harness import Cluster, Nodes, frozen, request, require, running, wait_for
 from harness.network import LOOPBACK
 from harness.processes import Process
 from harness.real_etcd import PORT, RealEtcd
@@ -47,21 +45,8 @@ class Store(ABC):
     def urls_without(self, node: int) -> list[str]:
         return self.urls[:node] + self.urls[node + 1 :]
 
-    @contextlib.contextmanager
-    def frozen(self, node: int) -> Iterator[None]:
-        """Suspends a node during a block. Its ports still accept connections, but nothing responds."""
-        try:
-            # A process may have forked during the first pass.
-            for _ in range(2):
-                self._signal(node, signal.SIGSTOP)
-            yield
-        finally:
-            self._signal(node, signal.SIGCONT)
-
-    def _signal(self, node: int, number: signal.Signals) -> None:
-        for pid in self.pids(node):
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, number)
+    def frozen(self, node: int) -> contextlib.AbstractContextManager[None]:
+        return frozen(lambda: self.pids(node))
 
 
 class PlinthStore(Store):
