@@ -117,7 +117,7 @@ test-power: setup ## cut the power below a real file system
 	@$(PYTHON) -m unittest --quiet power.test_rules
 	@for filesystem in $(FILESYSTEM); do \
 	  $(PYTHON) -m power $(PLINTH) $(POWER) --rounds $(ROUNDS) \
-	    --filesystem $$filesystem $(if $(SEED),--seed $(SEED)) $(if $(LIMIT),--limit $(LIMIT)) \
+	    --filesystem $$filesystem $(if $(SEED),--seed $(SEED)) $(if $(LIMIT),--limit $(LIMIT)) $(if $(ONLY),--only $(ONLY)) \
 	    $(if $(REBUILD_MB),--only rebuild --filler-mb $(REBUILD_MB)) || exit; \
 	done
 

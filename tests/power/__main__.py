@@ -6,6 +6,10 @@ that was acknowledged and nothing else. A disk may lose any of the 4 KiB blocks 
 flushed, and may hold any of what they held since. So a round costs a start, and no second load. In some
 recordings a storage is wiped first. The power is then cut during its rebuild, and the replicas must agree afterwards.
 
+In the other recordings, one log is frozen for a while, so that commits reach only the other two. The power may be cut
+then, or while that log catches up. In half of those rounds one node also loses its whole disk. Every acknowledged
+commit must survive even that.
+
 Needs root, loop devices, FUSE and a C compiler, and runs in namespaces of its own: no port, process or mount of the
 machine is touched, and nothing is left when it ends.
 """
@@ -28,7 +32,7 @@ from .disk import FORMAT
 from .trial import Options, Trial
 
 ISOLATED = "PLINTH_POWER_ISOLATED"
-PHASES = ["load", "recovery", "rebuild", "first"]
+PHASES = ["load", "lag", "recovery", "rebuild", "first"]
 SIOCSIFFLAGS, IFF_UP = 0x8914, 1
 
 

@@ -1,4 +1,8 @@
-"""Whether what a cluster holds after a power cut is what it may hold."""
+"""Whether what a cluster holds after a power cut is what it may hold.
+
+Every acknowledged commit must survive. A log that lags and one lost disk excuse nothing, even together: the commit
+was on two disks of three.
+"""
 
 from collections.abc import Iterable, Sequence
 
@@ -29,6 +33,11 @@ def split(rows: State, ranges: Sequence[Range]) -> tuple[dict[str, State], list[
         else:
             strangers.append(key)
     return by_range, strangers
+
+
+def acknowledged(ranges: Sequence[Range], start: float, end: float) -> int:
+    """Returns the number of requests that were sent from `start` on, and acknowledged before `end`."""
+    return sum(start <= change.sent and change.acknowledged < end for one in ranges for change in one.changes)
 
 
 def wrong(rows: State, ranges: Sequence[Range], cut: float) -> list[str]:

@@ -74,6 +74,36 @@ class Cluster(harness.Cluster):
             shutil.rmtree(path)
         os.sync()
 
+    def wipe_node(self, name: str) -> None:
+        """Durably removes all that a node has stored. The cluster must not be running."""
+        shutil.rmtree(self.directory / name)
+        os.sync()
+
+    def await_redundancy(self) -> list[str]:
+        """Waits until commits need only a majority of the logs, and any node may be lost. Returns the layout's logs."""
+        layout: Json = {}
+
+        def is_redundant() -> bool:
+            nonlocal layout
+            have_rejoined = all(
+                harness.request(self.gateway_port + node, "GET", "/rejoined").status == 200
+                for node in range(self.nodes)
+            )
+            is_healthy = have_rejoined and self.request("GET", "/v1/cluster/health")[1]["healthy"]
+            layout = self.request("GET", "/v1/config")[1]["layout"]
+            return bool(is_healthy and layout.get("majority")) and self.has_all_replicas()
+
+        harness.wait_for("the cluster can lose any node", is_redundant, READY_WITHIN, ignoring=UNANSWERED)
+        return [log["service"] for log in layout["logs"]]
+
+    def frozen(self, service: str) -> contextlib.AbstractContextManager[None]:
+        """Suspends a worker such as log-1@node-2 during a block."""
+        name, node = service.split("@")
+        # The cluster knows only the ids of its own namespace, so look for the worker's directory among the arguments.
+        pids = list(self.find_processes([str(self.directory / node / name)]))
+        harness.require(pids, f"{service} has no process")
+        return harness.frozen(lambda: pids)
+
     def time_rebuild(self) -> tuple[float, float]:
         """Waits for the rebuild of the wiped storage. Returns the times of its start and its end."""
 

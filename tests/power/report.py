@@ -13,11 +13,14 @@ class Round:
 
     number: int
     filesystem: str
-    cut_during: str  # load, recovery, rebuild, first: the start of a new cluster
+    cut_during: str  # load, lag, recovery, rebuild, first: the start of a new cluster
     loss: str
     blocks_lost: int
     blocks_written: int
     acknowledged: int = 0  # requests since the last cut
+    lagging_log: str | None = None
+    missed: int = 0  # of those requests, the ones that were acknowledged while that log was frozen
+    lost_node: str | None = None  # whose whole disk is lost too
     ready_s: float | None = None
     keys: int = 0
     complaints: list[str] = field(default_factory=list)
@@ -28,6 +31,11 @@ class Round:
     def line(self) -> str:
         disk = f"{self.blocks_lost} of {self.blocks_written} unflushed blocks lost"
         what = f"round {self.number}: {self.filesystem}, cut during {self.cut_during}, {disk}"
+        if self.lagging_log:
+            what += f", {self.lagging_log} missed {self.missed} requests"
+        if self.lost_node:
+            what += f", the disk of {self.lost_node} is lost"
+
         ready = "not ready" if self.ready_s is None else f"ready after {self.ready_s:.2f} s"
         if self.failure:
             details = "".join(f"\n    {detail}" for detail in [*self.details[:8], *self.complaints[:8]])
@@ -54,4 +62,5 @@ class Report:
         kinds = ", ".join(f"{count} {kind}" for kind, count in Counter(r.cut_during for r in self.rounds).items())
         times = [one.ready_s for one in self.rounds if one.ready_s is not None]
         ready = f"ready after {statistics.median(times):.2f} s (median), {max(times):.2f} s (worst)" if times else ""
-        return f"{len(self.rounds)} rounds ({kinds}), {self.failures()} failed; {ready}"
+        losses = f"{sum(one.lost_node is not None for one in self.rounds)} with a lost disk"
+        return f"{len(self.rounds)} rounds ({kinds}; {losses}), {self.failures()} failed; {ready}"

@@ -3,9 +3,11 @@
 import random
 import tempfile
 import unittest
+from collections import Counter
 from pathlib import Path
 
 from .check import wrong
+from .lag import Lag
 from .trace import BLOCK, EVENT, FLUSH, Loss, Trace
 from .workload import Change, Range
 
@@ -81,6 +83,41 @@ class Contents(unittest.TestCase):
         self.assertTrue(self.wrong(self.old, 2.5), "lost")
         self.assertTrue(self.wrong({"p/x/old": "0", "p/x/a": "1"}, 1.5), "half of a transaction")
         self.assertTrue(self.wrong(self.old | {"p/y/a": "1"}, 0.5), "written by nobody")
+
+
+class LaggingLog(unittest.TestCase):
+    """A client writes a, b and c. The log is frozen before b, and resumes before c is acknowledged."""
+
+    def setUp(self) -> None:
+        changes = [Change([f"p/x/{key}"], key, sent, sent + 1) for key, sent in (("a", 1), ("b", 3), ("c", 5))]
+        self.ranges = [Range("p/x/", {}, changes)]
+        self.lag = Lag("log-1@node-2", frozen=2.5, resumed=5.5)
+
+    def wrong(self, keys: str, cut: float) -> list[str]:
+        return wrong({f"p/x/{key}": key for key in keys}, self.ranges, cut)
+
+    def test_a_commit_that_the_log_has_missed_must_survive(self) -> None:
+        # The log's own end is all that a recovery from the lowest end, or from that log alone, would keep.
+        self.assertEqual(self.lag.missed(self.ranges, 4.5), 1)
+        self.assertEqual(self.wrong("a", 4.5), ["p/x/b is missing"])
+        self.assertFalse(self.wrong("ab", 4.5))
+
+    def test_catching_up_must_leave_no_gap(self) -> None:
+        self.assertTrue(self.wrong("ac", 5.75))
+        self.assertEqual(self.wrong("ac", 7), ["p/x/b is missing"])
+        self.assertFalse(self.wrong("abc", 7))
+
+    def test_a_commit_in_flight_may_go_with_the_only_disk_that_has_it(self) -> None:
+        self.assertFalse(self.wrong("a", 3.5) or self.wrong("ab", 3.5))
+
+    def test_only_requests_within_the_freeze_count_as_missed(self) -> None:
+        self.assertEqual([self.lag.missed(self.ranges, cut) for cut in (3.5, 4.5, 7)], [0, 1, 1])
+
+    def test_any_one_disk_may_be_lost_but_mostly_one_with_the_missed_commits(self) -> None:
+        dice, nodes = random.Random(1), ["node-1", "node-2", "node-3"]
+        lost = Counter(self.lag.choose_lost_node(nodes, dice) for _ in range(1000))
+        self.assertEqual(set(lost), {None, *nodes})
+        self.assertLess(2 * lost["node-2"], min(lost["node-1"], lost["node-3"]))
 
 
 if __name__ == "__main__":

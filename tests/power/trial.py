@@ -8,9 +8,12 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
+from harness import require
+
 from . import check
 from .cluster import Cluster, UnreadableError
 from .disk import Disk
+from .lag import Lag
 from .report import Report, Round
 from .trace import Loss, Trace
 from .workload import END, PREFIX, Range, State, load
@@ -20,10 +23,15 @@ FLUSH_MICROSECONDS = [0, 500, 2_000, 5_000]
 NEW_DISKS = 0.25
 # The share of the other recordings in which a node has lost its storage, which is rebuilt under the load.
 REBUILDS = 0.4
+# The shares of the rounds that cut the power under load, and of those that do so while a log lags.
+LOAD_CUTS = 0.75
+LAG_CUTS = 0.6
 # Of what earlier recordings have written so many ranges stay.
 KEPT_RANGES = 10
 # Of so many failures the disk is kept.
 KEPT_FAILURES = 5
+# The file beside a kept disk that names the node to wipe before the start.
+LOST_NODE = "lost-node"
 
 
 @dataclass(frozen=True)
@@ -51,11 +59,16 @@ class Recording:
     ready: float
     ended: float
     rebuild: tuple[float, float] | None  # the start and the end of the copy to a new storage
+    lag: Lag | None  # it ends the recording
 
     def phase(self, kind: str) -> tuple[float, float]:
         if self.rebuild and kind == "rebuild":
             return self.rebuild
-        return (self.ready, self.ended) if kind == "load" else (self.began, self.ready)
+        if self.lag and kind == "lag":
+            return self.lag.frozen, self.ended
+        if kind == "load":
+            return self.ready, self.lag.frozen if self.lag else self.ended
+        return self.began, self.ready
 
 
 class Trial:
@@ -122,34 +135,57 @@ class Trial:
             name = f"{len(self.report.rounds):04}"
             ranges = ranges + load(self.cluster, name, self.options.seconds * self.dice.uniform(0.5, 1.5), self.dice)
             rebuild = timing.result() if timing else None
+
+        lag = self.record_lag(name, ranges) if not rebuilds and only in (None, "lag") else None
         ended = time.monotonic()
         self.off()
 
         # It is what it was written last until a round goes on from another state.
         self.ranges = None
-        return Recording(Trace(trace), ranges, "first" if is_new else "recovery", began, ready, ended, rebuild)
+        return Recording(Trace(trace), ranges, "first" if is_new else "recovery", began, ready, ended, rebuild, lag)
+
+    def record_lag(self, name: str, ranges: list[Range]) -> Lag:
+        """Has clients write while one log is frozen, and then while it catches up. Adds their ranges."""
+        # An earlier cut may have left a repair unfinished. The loss of a disk would then be a second failure.
+        log = self.dice.choice(self.cluster.await_redundancy())
+
+        with self.cluster.frozen(log):
+            frozen = time.monotonic()
+            ranges += load(self.cluster, f"{name}-lag", self.options.seconds / 2, self.dice)
+            lag = Lag(log, frozen, time.monotonic())
+        ranges += load(self.cluster, f"{name}-catch-up", self.options.seconds / 6, self.dice)
+
+        require(lag.missed(ranges, lag.resumed), f"nothing was acknowledged while {log} was frozen")
+        return lag
 
     def off(self) -> None:
         self.cluster.kill()
         self.disk.off()
 
+    def choose_phase(self, recording: Recording) -> str:
+        only = self.options.only
+        if recording.rebuild:
+            return "rebuild"
+        if only:
+            return only if only in ("load", "lag") else recording.start
+        if self.dice.random() >= LOAD_CUTS:
+            return recording.start
+        return "lag" if self.dice.random() < LAG_CUTS else "load"
+
     def round(self, recording: Recording, goes_on: bool) -> None:
         """Starts the cluster on a state that the disk may have been left in. The next recording goes on from there, or
         else the disk is put back."""
-        trace = recording.trace
-        kind = "load" if self.options.only == "load" else recording.start
-        if not self.options.only and self.dice.random() < 0.65:
-            kind = "load"
-        if recording.rebuild:
-            kind = "rebuild"
+        trace, kind = recording.trace, self.choose_phase(recording)
         moments = trace.moments(*recording.phase(kind))
         # Much is lost only where much was not flushed, which is rare.
         moment = max(self.dice.choices(moments, k=self.dice.choice([1, 4])), key=trace.since_flush)
         cut, loss = trace.cut_time(moment), Loss.choose(self.dice)
         state, lost, written = trace.cut(moment, loss, self.dice)
         one = Round(len(self.report.rounds) + 1, self.options.filesystem, kind, loss.kind, lost, written)
-        changes = [change for own in recording.ranges for change in own.changes]
-        one.acknowledged = sum(change.acknowledged < cut for change in changes)
+        one.acknowledged = check.acknowledged(recording.ranges, recording.began, cut)
+        if recording.lag and kind == "lag":
+            one.lagging_log, one.missed = recording.lag.log, recording.lag.missed(recording.ranges, cut)
+            one.lost_node = recording.lag.choose_lost_node(self.cluster.names, self.dice)
 
         before = self.disk.patch(trace, state)
         found = self.start(one, recording.ranges, cut)
@@ -168,6 +204,8 @@ class Trial:
         """Starts the cluster and looks at all that it holds. Answers that, if it is right."""
         self.disk.on(self.work / "trace", self.flush_time())
         try:
+            if one.lost_node:
+                self.cluster.wipe_node(one.lost_node)
             one.ready_s = self.cluster.start()
             if one.ready_s is None:
                 one.failure, one.details = "it does not become ready", self.cluster.log.read_text().splitlines()[-3:]
@@ -177,7 +215,7 @@ class Trial:
             if one.details:
                 one.failure = f"{len(one.details)} keys are lost or invented"
                 return None
-            if one.cut_during == "rebuild" and (failure := self.cluster.verify_replicas()):
+            if (one.cut_during == "rebuild" or one.lost_node) and (failure := self.cluster.verify_replicas()):
                 one.failure = failure
                 return None
             return check.split(rows, ranges)[0] if self.serves(one) else None
@@ -206,6 +244,8 @@ class Trial:
         shutil.copy(self.cluster.log, kept)
         for path in self.cluster.directory.glob("node-*/*.log"):
             shutil.copy(path, kept / f"{path.parent.name}-{path.name}")
+        if one.lost_node:
+            (kept / LOST_NODE).write_text(one.lost_node)
         one.kept = str(kept)
 
     def keep(self, one: Round) -> None:
@@ -217,4 +257,6 @@ class Trial:
         """Starts the cluster on a disk that was kept, and leaves it running."""
         self.disk.restore(kept / "disk.img")
         self.disk.on(self.work / "trace", 0)
+        if (kept / LOST_NODE).exists():
+            self.cluster.wipe_node((kept / LOST_NODE).read_text())
         return self.cluster.start()
