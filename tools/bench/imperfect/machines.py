@@ -58,6 +58,7 @@ class Machines:
 
     def __init__(self, cgroup: Path, disks: Path, logs: Path) -> None:
         self._cgroup, self._disks, self._logs = cgroup, disks, logs
+        self.killed: set[int] = set()  # the nodes that are down
         (cgroup / "clients/cgroup.procs").write_text("0")
 
         # A real disk's stalls would be a second fault.
@@ -91,6 +92,7 @@ class Machines:
         join_cgroup = ["sh", "-c", 'echo 0 >"$0" && exec "$@"', str(self._cgroup / f"{node}/cgroup.procs")]
         wrapped = [*join_cgroup, "nsenter", f"--net={self._network(node)}", *command]
         spawn(wrapped, self._logs / f"node-{node + 1}.log", {"PATH": os.environ["PATH"]})
+        self.killed.discard(node)
 
     def freeze(self, node: int) -> None:
         # A process may have forked during the first pass.
@@ -101,6 +103,7 @@ class Machines:
         # No process of a machine that loses power reacts to the end of another.
         self.freeze(node)
         self._signal(node, signal.SIGKILL)
+        self.killed.add(node)
 
     def _signal(self, node: int, number: signal.Signals) -> None:
         for pid in map(int, (self._cgroup / f"{node}/cgroup.procs").read_text().split()):

@@ -11,9 +11,10 @@ from .figures import Figures, Targets
 
 LEGEND = """\
 Times are in milliseconds. A pause is the time between two successful puts, and pauses are those above half a second.
-Recoveries are elections for etcd. Goodput is the share of the capacity that completes in time."""
-COLUMNS = ["row", "system", "longest pause", "pauses", "recoveries", "put p50", "put p99", "get p99", "renewal gap"]
-COLUMNS += ["failed", "goodput", "verdict", "notes"]
+Recoveries are elections for etcd. The return lasts from the end of the fault until every node takes part again. Goodput
+is the share of the capacity that completes in time."""
+COLUMNS = ["row", "system", "longest pause", "pauses", "recoveries", "pause at return", "healthy put p50", "put p50"]
+COLUMNS += ["put p99", "get p99", "renewal gap", "failed", "goodput", "verdict", "notes"]
 
 
 class Report:
@@ -38,11 +39,13 @@ class Report:
         self._violated += system == "plinth" and bool(outcome.violations)
 
         problems = "; ".join(outcome.violations + missed)
-        times = outcome.put_p50, outcome.put_p99, outcome.get_p99, outcome.renewal_gap
+        times = outcome.put_p99, outcome.get_p99, outcome.renewal_gap
         cells = [
             f"{outcome.pause * 1000:,.0f}",
             str(outcome.pauses),
             str(outcome.recoveries),
+            "" if outcome.return_pause is None else f"{outcome.return_pause * 1000:,.0f}",
+            *(f"{seconds * 1000:,.1f}" for seconds in (outcome.healthy_put_p50, outcome.put_p50)),
             *(f"{seconds * 1000:,.0f}" for seconds in times),
             f"{outcome.failed} of {outcome.requests}",
             "" if outcome.goodput is None else f"{outcome.goodput:.0%}",

@@ -3,6 +3,7 @@
 import asyncio
 import dataclasses
 import itertools
+import math
 import multiprocessing
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import ProcessPoolExecutor
@@ -17,7 +18,7 @@ from .systems import ENDPOINTS, System
 
 T = TypeVar("T")
 
-# The nodes of Raft's leader and of Plinth's director, and the remaining one.
+# The nodes of Raft's leader and of Plinth's director, and the one with neither. An epoch needs only the director's.
 ROLES = "leader", "director", "third"
 # Each node's share of a processor beside a burst. One Python process can overload nodes this small.
 SMALL_NODE = 0.2
@@ -73,6 +74,10 @@ async def deafen(stage: Stage) -> None:
     await stage.drop_packets(sent_to(stage.victims[0]))
 
 
+async def isolate(stage: Stage) -> None:
+    await stage.drop_packets(sent_by(stage.victims[0]), sent_to(stage.victims[0]))
+
+
 async def cut(stage: Stage) -> None:
     await stage.drop_packets(*(f"{sent_by(a)} {sent_to(b)}" for a, b in itertools.permutations(stage.victims)))
 
@@ -97,11 +102,10 @@ async def flap(stage: Stage) -> None:
 
 
 async def flap_link(stage: Stage) -> None:
-    (node,) = stage.victims
     for cycle in range(max(1, round(stage.seconds / 5))):
         if cycle:
             await asyncio.sleep(3)
-        await stage.drop_packets(sent_by(node), sent_to(node))
+        await isolate(stage)
         await asyncio.sleep(2)
         await stage.drop_packets()
 
@@ -158,15 +162,24 @@ class Scenario:
     has_tls: bool = False  # between the services, in such a row
 
 
-def on_each(name: str, scenario: Scenario, victims: int = 1) -> dict[str, Scenario]:
-    """Returns a row for each choice of victims."""
-    choices = itertools.combinations(ROLES, victims)
-    return {"-".join([name, *roles]): dataclasses.replace(scenario, victims=roles) for roles in choices}
+RETURN_PAUSE = 0.25
+UNNOTICED = Targets(pause=0.1, recoveries=0, slowdown=1.5, return_pause=RETURN_PAUSE)
 
 
-SILENCE = Targets(pause=0.8)
-ONE_PAUSE = Targets(pause=1.5, pauses=1)
+def on_each(name: str, scenario: Scenario, victims: int = 1, elsewhere: Targets = UNNOTICED) -> dict[str, Scenario]:
+    """Returns a row for each choice of victims. The scenario's own targets apply if the director is among them."""
+    rows = {}
+    for roles in itertools.combinations(ROLES, victims):
+        targets = scenario.targets if "director" in roles else elsewhere
+        rows["-".join([name, *roles])] = dataclasses.replace(scenario, victims=roles, targets=targets)
+    return rows
+
+
+SILENCE = Targets(pause=0.8, return_pause=RETURN_PAUSE)
+ONE_PAUSE = Targets(pause=1.5, pauses=1, return_pause=RETURN_PAUSE)
+# A node that keeps failing is on probation for minutes, so no row awaits its return.
 FLAPPING = Targets(recoveries=3)
+UNNOTICED_FLAPPING = dataclasses.replace(UNNOTICED, return_pause=math.inf)
 BUSY = Targets(recoveries=0, renewal_gap=2)
 UNDISTURBED = dataclasses.replace(BUSY, pause=2, lock_gap=2)
 SLOW_START = Scenario(nothing, 180, Targets(first_commit=120), start_share=0.04)
@@ -174,14 +187,16 @@ SLOW_START = Scenario(nothing, 180, Targets(first_commit=120), start_share=0.04)
 # Plinth first reconsiders a bad node after 5 s, so a fault lasts long enough for a second recovery to show.
 SCENARIOS = {
     "healthy": Scenario(nothing, 4, Targets(recoveries=0)),
-    **on_each("kill", Scenario(kill, 8, Targets(pause=0.3))),
+    **on_each("kill", Scenario(kill, 8, Targets(pause=0.3, return_pause=RETURN_PAUSE))),
     **on_each("freeze", Scenario(freeze, 8, SILENCE)),
     **on_each("deaf", Scenario(deafen, 8, SILENCE)),
+    **on_each("isolated", Scenario(isolate, 8, SILENCE)),
     **on_each("cut", Scenario(cut, 8, SILENCE), victims=2),
     **on_each("starved", Scenario(starve, 15, ONE_PAUSE)),
     **on_each("mtu", Scenario(drop_large_packets, 15, ONE_PAUSE, value_bytes=2000)),
-    **on_each("flap", Scenario(flap, 60, FLAPPING)),
-    **on_each("link-flaps", Scenario(flap_link, 60, FLAPPING)),
+    # Each return of a restarted log begins an epoch, whose director may then be on the flapping node.
+    **on_each("flap", Scenario(flap, 60, FLAPPING), elsewhere=FLAPPING),
+    **on_each("link-flaps", Scenario(flap_link, 60, FLAPPING), elsewhere=UNNOTICED_FLAPPING),
     # A queue that never refuses anything completes its requests in time for the first 7.5 s.
     "overload": Scenario(
         overload, 16, dataclasses.replace(BUSY, goodput=0.7), prepare=measure_capacity, puts_per_second=10

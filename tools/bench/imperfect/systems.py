@@ -47,8 +47,12 @@ class System(abc.ABC):
         """Returns the command that starts or restarts a node."""
 
     @abc.abstractmethod
+    async def require_whole(self) -> None:
+        """Fails unless every node takes part in the cluster."""
+
+    @abc.abstractmethod
     async def leaders(self) -> tuple[int, int | None]:
-        """Returns the nodes of Raft's leader and of the director, if there is one. Fails unless all nodes are ready."""
+        """Returns the different nodes of Raft's leader and of the director, if there is one. Needs a whole cluster."""
 
     @abc.abstractmethod
     async def term(self, node: int) -> int:
@@ -69,25 +73,39 @@ class Plinth(System):
     def command(self, node: int) -> Command:
         return [*self._cluster.node_command(node, self._disks / self._cluster.names[node]), *self._flags]
 
-    async def leaders(self) -> tuple[int, int | None]:
+    async def require_whole(self) -> None:
+        # A log that is missing or behind makes the cluster degraded.
         for node in NODES:
-            status = await self._status(node)
+            status = await self._get(node, "/v1/status")
             require(status.get("health") == "ready", f"the cluster is not ready: {status.get('problems')}")
 
-        services = status["coordinator"]["leader"], status["coordinator"]["director"]["service"]
-        leader, director = (self._cluster.names.index(service.split("@")[1]) for service in services)
-        return leader, director
+    async def leaders(self) -> tuple[int, int | None]:
+        await self.require_whole()
+        leader = ((await self._get(0, "/v1/status")).get("coordinator") or {}).get("leader", "")
+        layout = (await self._get(0, "/v1/config")).get("layout")
+        require(leader and layout, "there is no leader, or no layout")
+
+        # The targets differ by whether a node has a service without which the epoch ends.
+        resolvers = (resolver["service"] for resolver in layout["resolvers"])
+        needed = [layout["director"], layout["sequencer"], *layout["commit_proxies"], *resolvers]
+        director = self._node_of(layout["director"])
+        require(set(map(self._node_of, needed)) == {director}, f"these are not on one node: {needed}")
+        require(self._node_of(leader) != director, f"{leader} leads on the director's node")
+        return self._node_of(leader), director
 
     async def term(self, node: int) -> int:
-        epoch = (await self._status(node)).get("epoch")
+        epoch = (await self._get(node, "/v1/status")).get("epoch")
         require(epoch, "the status has no epoch")
         return int(epoch)
 
-    async def _status(self, node: int) -> Any:
+    def _node_of(self, service: str) -> int:
+        return self._cluster.names.index(service.split("@")[1])
+
+    async def _get(self, node: int, path: str) -> Any:
         token = (self._cluster.directory / "admin-token").read_text().strip()
         headers = {"Accept": "application/json", "Authorization": f"Bearer {token}"}
         port = self._cluster.gateway_port + node
-        return (await asyncio.to_thread(request, port, "GET", "/v1/status", headers=headers, host=HOSTS[node])).json()
+        return (await asyncio.to_thread(request, port, "GET", path, headers=headers, host=HOSTS[node])).json()
 
 
 class Etcd(System):
@@ -96,6 +114,11 @@ class Etcd(System):
 
     def command(self, node: int) -> Command:
         return self._members[node].command()
+
+    async def require_whole(self) -> None:
+        # A member serves a linearizable read only once it has caught up.
+        for node in NODES:
+            await call_once(node, etcd.RANGE, etcd.span(b"any"))
 
     async def leaders(self) -> tuple[int, int | None]:
         leaders = [node for node in NODES if etcd.is_leader(await call_once(node, etcd.STATUS, b""))]

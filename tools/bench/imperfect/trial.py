@@ -11,17 +11,23 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from harness import CheckError, etcd, require
+from harness import CheckError, require
 
 from .figures import Figures
 from .ledger import Ledger
 from .machines import NODES, Machines, cgroups
 from .scenarios import ROLES, SCENARIOS, Stage
-from .systems import ENDPOINTS, SYSTEMS, Plinth, System, call_once, retry
+from .systems import ENDPOINTS, SYSTEMS, Plinth, System, retry
 
 # The time that a trial may take beyond its fault, in seconds.
-SPARE_SECONDS = 240
+SPARE_SECONDS = 300
 WARM_UP_SECONDS = 0.5
+# The time before the fault in which the healthy median is measured.
+HEALTHY_SECONDS = 2
+# How long the cluster may take to become whole after the repair, if the row has a target for that, and otherwise.
+RETURN_SECONDS, SHORT_RETURN_SECONDS = 60, 5
+# Frequent requests for the status would disturb the puts.
+STATUS_PAUSE = 0.5
 
 
 @dataclass(frozen=True)
@@ -63,9 +69,23 @@ async def set_stage(trial: Trial, machines: Machines, system: System) -> Stage:
     nodes = dict(zip(ROLES, [leader, *followers], strict=True))
     victims = [nodes[role] for role in SCENARIOS[trial.scenario].victims]
     entry = next(node for node in reversed(nodes.values()) if node not in victims)
+    return Stage(machines, system, victims, entry, trial.seconds)
 
-    notes = ["the director is on the leader's node"] if director == leader else []
-    return Stage(machines, system, victims, entry, trial.seconds, notes=notes)
+
+async def bring_back(machines: Machines, system: System, seconds: float) -> bool:
+    """Ends every fault, and restarts killed nodes. Returns true if every node takes part again within the time."""
+    await asyncio.to_thread(machines.repair)
+    for node in sorted(machines.killed):
+        machines.start(node, system.command(node))
+
+    try:
+        await retry(system.require_whole, seconds, STATUS_PAUSE)
+    except (OSError, CheckError):
+        return False
+
+    # A cluster that has not noticed the fault is whole at once, although its node still has a backlog to work off.
+    await asyncio.sleep(1)
+    return True
 
 
 async def run(trial: Trial, machines: Machines, system: System) -> Figures:
@@ -77,41 +97,62 @@ async def run(trial: Trial, machines: Machines, system: System) -> Figures:
         await ledger.start(scenario.puts_per_second)
         await asyncio.sleep(WARM_UP_SECONDS)
         first_term = await retry(lambda: system.term(stage.entry))
+        healthy = time.monotonic()
+        await asyncio.sleep(HEALTHY_SECONDS)
 
         began = time.monotonic()
         await asyncio.gather(scenario.fault(stage), asyncio.sleep(trial.seconds))
-        figures = await ledger.stop(began, time.monotonic())
+        ended = time.monotonic()
+        await ledger.settle(ended)
 
-        # The repair may cause a recovery of its own, so count them first.
-        figures.recoveries = await retry(lambda: system.term(stage.entry)) - first_term
-        require(figures.recoveries >= 0, "the epoch or term has gone back")
-        machines.repair()
-        figures.violations = await ledger.audit()
+        # The return may cause a recovery of its own, so count them first.
+        recoveries = await retry(lambda: system.term(stage.entry)) - first_term
+        require(recoveries >= 0, "the epoch or term has gone back")
 
+        repaired = time.monotonic()
+        limit = RETURN_SECONDS if scenario.targets.awaits_return else SHORT_RETURN_SECONDS
+        is_whole = await bring_back(machines, system, limit)
+        returned = time.monotonic()
+        await ledger.stop()
+        violations = await ledger.audit(ENDPOINTS)
+
+    figures = ledger.figures(began, ended)
+    figures.healthy_put_p50 = ledger.figures(healthy, began).put_p50
+    figures.return_pause = ledger.figures(repaired, returned).pause if is_whole else None
+    figures.recoveries, figures.violations = recoveries, violations
     figures.goodput, figures.lock_gap = stage.goodput, stage.lock_gap
-    figures.notes += stage.notes
+    figures.notes += stage.notes + [f"not whole {limit} s after the repair"] * (not is_whole)
     return figures
 
 
 async def run_start(trial: Trial, machines: Machines, system: System) -> Figures:
-    """Starts the cluster on limited nodes, and measures the time until a put succeeds."""
-    began = time.monotonic()
+    """Starts the cluster on limited nodes, and measures the time until a put succeeds. That put begins the ledger."""
+    scenario, began = SCENARIOS[trial.scenario], time.monotonic()
     for node in NODES:
-        machines.limit_processor(node, SCENARIOS[trial.scenario].start_share)
+        machines.limit_processor(node, scenario.start_share)
         machines.start(node, system.command(node))
 
-    try:
-        # Frequent attempts would use up the node's share.
-        await retry(lambda: call_once(0, etcd.PUT, etcd.put(b"first", b"")), trial.seconds, pause=1)
-        outcome = "first commit"
-    except (OSError, CheckError) as error:
-        outcome = f"no commit ({str(error)[:100]})"
-    seconds = time.monotonic() - began
+    async with asyncio.TaskGroup() as tasks:
+        ledger = Ledger(ENDPOINTS[0], tasks, scenario.value_bytes)
+        try:
+            # Frequent attempts would use up the node's share.
+            await ledger.put_first(trial.seconds, pause=1)
+            outcome = "first commit"
+        except CheckError as error:
+            outcome = f"no commit ({error})"
+        seconds = time.monotonic() - began
 
-    # Without the limit, the status arrives before further epochs can begin.
-    machines.repair()
-    epochs = await retry(lambda: system.term(0))
-    return Figures(first_commit=seconds, epochs=epochs, notes=[f"{outcome} after {seconds:.1f} s, in epoch {epochs}"])
+        # Without the limit, the status arrives before further epochs can begin.
+        machines.repair()
+        epochs = await retry(lambda: system.term(0))
+
+        await ledger.start(scenario.puts_per_second)
+        await bring_back(machines, system, SHORT_RETURN_SECONDS)
+        await ledger.stop()
+        violations = await ledger.audit(ENDPOINTS)
+
+    notes = [f"{outcome} after {seconds:.1f} s, in epoch {epochs}"]
+    return Figures(first_commit=seconds, epochs=epochs, violations=violations, notes=notes)
 
 
 def main() -> None:
