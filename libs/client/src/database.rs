@@ -6,7 +6,7 @@ use std::time::Duration;
 use plinth_runtime::{Runtime, Scope, ScopeGuard};
 use plinth_service::{KnownCoordinators, Peers};
 use plinth_system_config::Feature;
-use plinth_types::{KeyRange, LARGE_VALUE_LIMIT, VALUE_LIMIT};
+use plinth_types::{KeyRange, LARGE_VALUE_LIMIT, NodeId, VALUE_LIMIT};
 use tokio::sync::watch;
 
 use crate::key_reads::KeyReads;
@@ -49,7 +49,12 @@ impl Database {
         Database::kept_by(None, runtime, scope, peers, coordinators.into())
     }
 
-    /// The same, with what ends its scope after the last clone.
+    /// Names the cluster's node on which this client runs. Watches then prefer that node's replicas while they are healthy.
+    pub fn set_node(&self, node: NodeId) {
+        self.shared.replicas.set_node(node);
+    }
+
+    /// As [`Database::new`], with what ends its scope after the last clone.
     pub(crate) fn kept_by(
         connection: Option<ScopeGuard>,
         runtime: &Runtime,

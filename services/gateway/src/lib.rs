@@ -84,6 +84,7 @@ async fn run(host: Host, mut config: Config, etcd: Option<EtcdPort>) -> Exit {
         context.peers().clone(),
         config.coordinators.clone(),
     );
+    database.set_node(context.service().node.clone());
     let gateway = match gateway::Gateway::start(
         context.clone(),
         database.clone(),

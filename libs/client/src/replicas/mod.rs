@@ -26,13 +26,13 @@ mod probes;
 mod table;
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use plinth_api::storage::PARTIAL_HISTORY;
 use plinth_api::{CallError, ErrorCode, Problem, Target};
 use plinth_runtime::{Runtime, Scope};
-use plinth_types::{Pid, Tag, Version};
+use plinth_types::{NodeId, Pid, Tag, Version};
 use tokio::time::Instant;
 
 use self::outages::Outages;
@@ -73,6 +73,8 @@ pub(crate) struct Replicas {
     runtime: Runtime,
     /// A random number that breaks ties, so that clients differ in their choice among equal replicas.
     affinity: usize,
+    /// The node on which this client runs, if it is part of the cluster.
+    node: OnceLock<NodeId>,
     table: Arc<Table>,
     outages: Outages,
 }
@@ -101,7 +103,12 @@ impl Replicas {
             follow_layout(followed.clone(), Arc::clone(&table), outages.clone(), key_reads.clone());
         drop(scope.spawn("following the storages", following));
 
-        Replicas { runtime: runtime.clone(), affinity: (affinity % 1_024) as usize, table, outages }
+        let (affinity, node) = ((affinity % 1_024) as usize, OnceLock::new());
+        Replicas { runtime: runtime.clone(), affinity, node, table, outages }
+    }
+
+    pub(crate) fn set_node(&self, node: NodeId) {
+        self.node.get_or_init(|| node);
     }
 
     /// Returns the running storages of a shard, the best for a watch first.
@@ -111,7 +118,9 @@ impl Replicas {
         tag: Tag,
         preference: Preference,
     ) -> Vec<&'a Pid> {
-        self.ranked_for(topology, tag, preference, None)
+        // Only a probe reveals that a watch's replica has frozen. At its own node's, no other node's fault delays a watch.
+        let own = topology.storages(tag).position(|pid| Some(&pid.node) == self.node.get());
+        self.ranked_for(topology, tag, own.map_or(preference, Preference::Spread), None)
     }
 
     fn ranked_for<'a>(

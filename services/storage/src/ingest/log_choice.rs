@@ -2,7 +2,7 @@
 //!
 //! A puller stays with a log until that fails. If commits wait for only a majority, a log may also be silently behind. Once a
 //! request has waited for a version for some milliseconds, the puller therefore asks the other logs too, and stays with the
-//! one that responds first.
+//! one that responds first. It returns to its first choice once that is as fast again.
 
 use std::future::pending;
 use std::time::Duration;
@@ -23,6 +23,8 @@ use crate::transfer::TransferLimit;
 /// are all busy or distant does not double their work.
 const LEAST_DELAY: Duration = Duration::from_millis(10);
 const MAX_DELAY: Duration = Duration::from_millis(160);
+/// The time between two attempts to return to the first log.
+const RETURN_PERIOD: Duration = Duration::from_millis(500);
 /// A version that no log has supplied in this time may not exist, and causes no further pulls.
 const FORGET_AFTER: Duration = Duration::from_secs(2);
 
@@ -80,6 +82,8 @@ pub(super) struct LogChoice {
     routes: Vec<LogRoute>,
     time_limits: Vec<TransferLimit>,
     current: usize,
+    /// When the current log was chosen, or last compared with the first.
+    last_change: Instant,
     /// `None` if no log can be behind.
     demand: Option<Demand>,
 }
@@ -89,7 +93,7 @@ impl LogChoice {
         assert!(!routes.is_empty(), "a tag has a log");
         let time_limits = vec![TransferLimit::default(); routes.len()];
         let demand = awaited.map(|awaited| Demand { awaited, oldest: None, delay: LEAST_DELAY });
-        LogChoice { routes, time_limits, current: 0, demand }
+        LogChoice { routes, time_limits, current: 0, last_change: Instant::now(), demand }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -117,6 +121,21 @@ impl LogChoice {
         let own = routes[current].pull(context, query.clone(), is_lazy, usual, time_limit);
         let Some(demand) = &mut self.demand else { return own.await };
 
+        // Watches wait for no particular version, so they notice a silent log late. The first choice is normally on this node.
+        let tries_first = current != 0 && self.last_change.elapsed() >= RETURN_PERIOD;
+        let first = async {
+            if tries_first {
+                let mut time_limit = TransferLimit::default();
+                let pull = routes[0].pull(context, query.clone(), is_lazy, usual, &mut time_limit);
+                if let Ok(answer) = Box::pin(pull).await
+                    && answer.end > query.after
+                {
+                    return answer;
+                }
+            }
+            pending().await
+        };
+
         let mut has_asked_others = false;
         let other = async {
             demand.until_overdue(query.after).await;
@@ -143,11 +162,15 @@ impl LogChoice {
 
         let (index, result) = tokio::select! {
             biased;
+            answer = first => (0, Ok(answer)),
             result = own => (current, result),
             (index, answer) = other => (index, Ok(answer)),
         };
         if has_asked_others {
             demand.asked_others(index != current);
+        }
+        if tries_first || index != current {
+            self.last_change = Instant::now();
         }
         if index != current {
             context.runtime().mark("storage.switched_logs");
