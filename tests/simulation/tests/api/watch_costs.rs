@@ -217,6 +217,68 @@ fn a_watch_with_previous_values_that_began_right_after_a_write_resumes() {
     });
 }
 
+/// The events of a large deletion cannot be rebuilt, so the watch must not be created at its revision.
+#[test]
+fn a_watch_that_began_right_after_a_large_deletion_resumes() {
+    let mut shape = Shape::default();
+    shape.parameters.history_ms = 1_000;
+    simulate(&shape, Some("storage.short_history"), async |bed| {
+        let client = bed.anonymous.etcd();
+        let responses_from = async |start| {
+            let request = Watch { keys: 0..KEYS, start, prev_kv: false }.request();
+            let reply = client.listening(SECOND).send(&format!("POST /v3/watch {request}")).await;
+            let parse = |line| serde_json::from_str::<Value>(line).expect("JSON")["result"].take();
+            Vec::from_iter(reply.body.lines().map(parse))
+        };
+
+        write_all(&client).await;
+        let range = json!({"key": key(0), "range_end": key(KEYS)});
+        let deleted = client.send(&format!("POST /v3/kv/deleterange {range}")).await.json();
+        let created = number(&responses_from(0).await[0]["header"]["revision"]);
+        assert!(created > number(&deleted["header"]["revision"]), "{created} after {deleted}");
+
+        for _ in 0..15 {
+            let busy = format!("PUT /v1/keys/busy {}", "v".repeat(1_000));
+            bed.anonymous.send(&busy).await.json();
+            sleep(SECOND).await;
+        }
+        let written = write_all(&client).await;
+
+        let resumed = Watch { keys: 0..KEYS, start: created, prev_kv: false };
+        resumed.check(responses_from(created).await.iter(), &[written]);
+    });
+}
+
+#[test]
+fn ten_thousand_new_watches_share_their_probes() {
+    const WATCHES: usize = 10_000;
+    simulate(&Shape::default(), None, async |bed| {
+        let client = bed.anonymous.etcd();
+        let written = write_all(&client).await;
+
+        let watch = |it| Watch { keys: it..it + 1, start: 0, prev_kv: false }.request();
+        let creates: String = (0..WATCHES).map(watch).collect();
+        let before = requests(bed, "_changes");
+        let reply = client.listening(15 * SECOND).send(&format!("POST /v3/watch {creates}")).await;
+
+        // Only the watches of the written keys are created at a later version.
+        let parse = |line| serde_json::from_str::<Value>(line).expect("JSON")["result"].take();
+        let responses = Vec::from_iter(reply.body.lines().map(parse));
+        assert_eq!(responses.len(), WATCHES);
+        for (index, response) in responses.iter().enumerate() {
+            let created = number(&response["header"]["revision"]);
+            assert!(
+                if index < KEYS { created > written } else { created == written },
+                "{response}"
+            );
+        }
+
+        let cost = requests(bed, "_changes") - before;
+        println!("{WATCHES} watches made {cost} requests");
+        assert!(cost < WATCHES as u64 / 5, "{WATCHES} watches made {cost} requests");
+    });
+}
+
 #[test]
 fn watches_with_previous_values_share_their_probes_and_miss_no_write_meanwhile() {
     simulate(&Shape::default(), None, async |bed| {

@@ -210,7 +210,7 @@ impl Opener<'_> {
 }
 
 fn needs_quiet_revision(request: &WatchCreateRequest) -> bool {
-    request.prev_kv && request.start_revision == 0
+    request.start_revision == 0
 }
 
 /// Returns the ranges of the new watches that need a [`quiet_revision`].
@@ -227,9 +227,9 @@ fn ranges_to_probe(requests: &[Result<WatchRequest, Error>]) -> BTreeSet<KeyRang
 /// Returns the current revision if it has no event in `range`. Otherwise returns a later version that is equivalent as the
 /// beginning of a watch, if one exists or follows at once.
 ///
-/// Go's client resumes a watch that has had no event *at* the revision of its creation. If that is the revision of a
-/// write, the resumed watch asks for the replaced row, which expires with the history. An event without it would pass
-/// for a creation, so the watch would have to be cancelled as compacted.
+/// Go's client resumes a watch that has had no event *at* the revision of its creation. If that revision has changed
+/// its keys, the resumed watch asks for those events, which expire with the history. Replaced rows, large deletions and
+/// changes of many keys cannot be rebuilt, so the watch would have to be cancelled as compacted.
 async fn quiet_revision(
     scoped: &Scoped<'_>,
     group: &WatchGroup,
