@@ -44,7 +44,7 @@ pub(super) fn fingerprint(config: &Config) -> u64 {
     let mut json = serde_json::to_vec(&(&config.users, &config.issuers)).unwrap_or_default();
 
     // Every other fingerprint must equal that of release 0.3.0, whose gateways share the row during an upgrade.
-    if config.users.is_empty() && !config.is_open() {
+    if !config.checks_users() && !config.is_open() {
         json.extend_from_slice(b"closed");
     }
     if !config.roles.is_empty() || !config.authentication.is_automatic() {
@@ -231,5 +231,20 @@ mod tests {
         assert_eq!(history.destinations.len(), 2);
         let bare = Location { url: on_site.url.clone(), ..Location::default() };
         assert_eq!(history.inherit(bare).endpoint, on_site.endpoint);
+    }
+
+    #[test]
+    fn requiring_credentials_changes_the_fingerprint_unless_users_are_checked() {
+        let mut config = sample();
+        assert!(!config.users.is_empty());
+
+        for are_checked in [true, false] {
+            config.users.values_mut().for_each(|user| user.from_etcd = !are_checked);
+            let [open, closed] = [0, 1].map(|value| {
+                config.parameters.require_credentials = value;
+                fingerprint(&config)
+            });
+            assert_eq!(open == closed, are_checked);
+        }
     }
 }
