@@ -9,8 +9,8 @@ use plinth_api::users::TOKEN_PREFIX;
 use plinth_client::{Database, Topology};
 use plinth_runtime::Runtime;
 use plinth_service::{BearerToken, Failure, KnownUser, Proof};
-use plinth_system_config::{Authentication, Rights, Stamp, TokenHash};
-use plinth_types::UserName;
+use plinth_system_config::{Authentication, Grant, Permission, Rights, Stamp, TokenHash, User};
+use plinth_types::{Key, UserName};
 use sha2::{Digest as _, Sha256};
 
 use super::sessions;
@@ -19,20 +19,27 @@ use super::signed_tokens::SignedTokens;
 /// The users of a configuration.
 struct Table {
     of: Stamp,
+    /// True if this gateway serves callers without credentials, and lets them manage users.
+    is_open: bool,
     by_token: BTreeMap<TokenHash, UserName>,
     /// Filled at each user's first request, because merging the roles of all users could stall every request.
     by_name: BTreeMap<UserName, OnceLock<KnownUser>>,
 }
 
 impl Table {
-    fn new(topology: &Topology) -> Table {
+    fn new(topology: &Topology, is_closed_here: bool) -> Table {
         let config = &topology.live.recorded.config;
         let (mut by_token, mut by_name) = (BTreeMap::new(), BTreeMap::new());
         for (name, user) in &config.users {
             by_token.extend(user.tokens.iter().map(|hash| (*hash, name.clone())));
             by_name.insert(name.clone(), OnceLock::new());
         }
-        Table { of: config.stamp(), by_token, by_name }
+        Table {
+            of: config.stamp(),
+            is_open: config.is_open() && !is_closed_here,
+            by_token,
+            by_name,
+        }
     }
 
     /// Returns a user of `topology`, from which this table was made.
@@ -42,9 +49,10 @@ impl Table {
         let user = config.users.get(name)?;
 
         let known = self.by_name.get(name)?.get_or_init(|| {
-            let mut rights = Rights::of(user, &config.roles);
-            // A token then allows no less than its absence. Its holder keeps its identity, and so its idempotency keys.
-            rights.is_root |= config.authentication == Authentication::Off;
+            let rights = match config.authentication {
+                Authentication::Off => unchecked_rights(user, self.is_open),
+                Authentication::Automatic | Authentication::On => Rights::of(user, &config.roles),
+            };
             let (user, rights) = (Arc::new(user.clone()), Arc::new(rights));
             KnownUser { name: name.clone(), user, rights, proof: Proof::Name }
         });
@@ -52,15 +60,31 @@ impl Table {
     }
 }
 
+/// Returns a user's rights while authentication is switched off. The user keeps its identity, and so its idempotency keys.
+///
+/// In an open cluster, a token allows no less than its absence. In a closed one it allows all keys, but not the management
+/// of users, by which its holder could keep that access after authentication is switched on again.
+fn unchecked_rights(user: &User, is_open: bool) -> Rights {
+    let grants = [Permission::Read, Permission::Write, Permission::Watch]
+        .map(|permission| Grant { permission, prefix: Key::default() });
+    let with_all_keys = User { grants: grants.into(), ..User::default() };
+
+    let mut rights = Rights::of(&with_all_keys, &BTreeMap::new());
+    rights.is_root = is_open || user.is_root();
+    rights
+}
+
 /// An index of the current configuration's users, and the keys of its issuers.
 pub(crate) struct Users {
     table: Mutex<Option<Arc<Table>>>,
+    /// True if this gateway refuses anonymous callers whatever the configuration says.
+    is_closed_here: bool,
     pub(super) signed: SignedTokens,
 }
 
 impl Users {
-    pub(super) fn new(signed: SignedTokens) -> Users {
-        Users { table: Mutex::default(), signed }
+    pub(super) fn new(signed: SignedTokens, is_closed_here: bool) -> Users {
+        Users { table: Mutex::default(), is_closed_here, signed }
     }
 
     fn table(&self, topology: &Topology) -> Arc<Table> {
@@ -68,7 +92,7 @@ impl Users {
         let stamp = topology.live.recorded.config.stamp();
         match &*held {
             Some(table) if table.of == stamp => Arc::clone(table),
-            _ => Arc::clone(held.insert(Arc::new(Table::new(topology)))),
+            _ => Arc::clone(held.insert(Arc::new(Table::new(topology, self.is_closed_here)))),
         }
     }
 

@@ -96,7 +96,8 @@ impl Gatekeeper {
         }
 
         let signed = SignedTokens::start(context.scope(), database.layouts(), config.download_jwks);
-        let users = Arc::new(Users::new(signed.clone()));
+        let users =
+            Arc::new(Users::new(signed.clone(), requires_credentials || config.expects_users));
         let runtime = context.runtime().clone();
         context.on_refused_token(move |token| signed.refresh_for(token, runtime.unix_ms()));
         let usage = Usage::start(context.scope(), database.clone());

@@ -233,6 +233,26 @@ fn only_root_opens_a_cluster_with_plinths_users() -> Result<(), String> {
 }
 
 #[test]
+fn with_the_switch_off_a_token_manages_users_only_in_an_open_cluster() -> Result<(), String> {
+    simulate(7, None, async |bed| {
+        const LIST: &str = "POST /v3/auth/user/list {}";
+        let user = bed.add_user("billing", "billing/", &["read"]).await.etcd();
+        bed.service.send(r#"PUT /v1/authentication {"enabled": false}"#).await.json();
+        user.until(200, LIST).await;
+
+        let require = r#"PATCH /v1/config {"parameters": {"require_credentials": 1}}"#;
+        bed.service.with("if-match", "*").until(200, require).await;
+        user.until(403, LIST).await;
+        let promotion = r#"POST /v3/auth/user/grant {"user": "billing", "role": "root"}"#;
+        assert_eq!(user.send(promotion).await.status, 403);
+
+        user.until(200, r#"POST /v3/kv/put {"key": "YQ=="}"#).await;
+        user.until(200, READ).await;
+        Ok(())
+    })
+}
+
+#[test]
 fn a_flood_of_wrong_passwords_is_slowed_and_delays_nobody_else() -> Result<(), String> {
     simulate(6, None, async |bed| {
         let (root, anonymous) = (set_up(bed).await, bed.anonymous.etcd());
