@@ -46,6 +46,9 @@ use crate::config::Config;
 const USERS_MISSING: &str = "this node runs with --users-file, but its cluster has no users, so it refuses anonymous callers: \
     add the file's users with `plinth users apply`, or restart the node without the flag to serve everyone";
 
+const NO_SECRET: &str = "authentication would protect nothing, because the cluster has no secret and any caller can pass for \
+    one of its services; restart the nodes with --secret-file and --admin-token-file";
+
 /// A longer password is refused at once, so that waiting logins hold little memory. bcrypt reads only 72 bytes.
 const MAX_PASSWORD_BYTES: usize = 1_024;
 
@@ -124,6 +127,11 @@ impl Gatekeeper {
 
     pub(crate) fn passwords(&self) -> &Passwords {
         &self.passwords
+    }
+
+    /// Checks that switching authentication on would protect anything, and returns the reason if not.
+    pub(crate) fn check_can_protect(&self) -> Result<(), &'static str> {
+        if self.secrets.cluster.is_some() { Ok(()) } else { Err(NO_SECRET) }
     }
 
     /// Checks the password of the user whom etcd's clients call `name`.

@@ -28,6 +28,9 @@ const PASSWORD_BYTES: usize = 72;
 type Changed = Result<AuthChangeResponse, Error>;
 
 pub(super) async fn enable(call: &Call, _: AuthEmptyRequest) -> Changed {
+    let protection = call.server().gateway.gatekeeper().check_can_protect();
+    protection.map_err(|why| Status::new(Code::FailedPrecondition, format!("plinth: {why}")))?;
+
     Manager::of(call).await?.apply(AccountChange::Enable { needs_root: true }).await
 }
 

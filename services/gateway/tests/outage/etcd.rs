@@ -163,6 +163,13 @@ async fn status(response: Response<Incoming>) -> (Code, String) {
 }
 
 #[tokio::test(start_paused = true)]
+async fn authentication_cannot_be_enabled_without_a_cluster_secret() {
+    let gateway = Gateway::start("url").await;
+    let (code, message) = gateway.client().await.call("/etcdserverpb.Auth/AuthEnable").await;
+    assert!(code == Code::FailedPrecondition && message.contains("--secret-file"), "{message}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn one_port_serves_grpc_and_json_and_counts_both() {
     let gateway = Gateway::start("http://here:2379").await;
     let client = gateway.client().await;

@@ -2,7 +2,7 @@
 //!
 //! | etcd's authentication | the cluster | result |
 //! |---|---|---|
-//! | on | lets `anonymous` use keys | refused, because the keys would be open |
+//! | on | has no secret, or lets `anonymous` use keys | refused, because the keys would be open |
 //! | on | open, and below the format level for roles | refused, for the same reason |
 //! | on | closed, and below that level | left out |
 //! | off | checks users, or is below that level | left out, because passwords that etcd ignored must not begin to work |
@@ -19,6 +19,8 @@ use plinth_system_config::{
     ANONYMOUS, Account, AccountChange, Feature, ROOT_ROLE, Role, Unsupported, User,
 };
 use plinth_types::UserName;
+
+use crate::access::Gatekeeper;
 
 /// The most names in one warning.
 const LISTED_NAMES: usize = 10;
@@ -40,6 +42,7 @@ impl Installation {
     pub(crate) fn plan(
         imported: &ImportedAccounts,
         topology: &Topology,
+        gatekeeper: &Gatekeeper,
     ) -> Result<Installation, Failure> {
         let recorded = &topology.live.recorded;
         let cluster = ClusterAccess {
@@ -47,6 +50,7 @@ impl Installation {
             roles: &recorded.config.roles,
             checks_users: recorded.config.checks_users(),
             is_open: recorded.config.is_open(),
+            can_protect: gatekeeper.check_can_protect(),
             unsupported: topology.live.require(Feature::Roles).err(),
         };
         let refused = |reason: String| {
@@ -81,12 +85,18 @@ struct ClusterAccess<'a> {
     roles: &'a BTreeMap<String, Role>,
     checks_users: bool,
     is_open: bool,
+    /// See [`Gatekeeper::check_can_protect`].
+    can_protect: Result<(), &'static str>,
     /// Present below the format level for roles.
     unsupported: Option<Unsupported>,
 }
 
 impl ClusterAccess<'_> {
     fn merge(&self, imported: &ImportedAccounts) -> Result<Installation, String> {
+        if imported.enabled {
+            self.can_protect?;
+        }
+
         let serves_anonymous = self
             .users
             .iter()
@@ -237,6 +247,7 @@ mod tests {
             roles: &NO_ROLES,
             checks_users: !is_open,
             is_open,
+            can_protect: Ok(()),
             unsupported: None,
         }
     }
@@ -261,6 +272,10 @@ mod tests {
         assert!(cluster(&anonymous).merge(&protected).unwrap_err().contains("anonymous"));
 
         let (none, some) = (BTreeMap::new(), own_user("ann", Permission::Read));
+        let without_secret = ClusterAccess { can_protect: Err("no secret"), ..cluster(&none) };
+        assert_eq!(without_secret.merge(&protected).unwrap_err(), "no secret");
+        assert!(without_secret.merge(&dormant).unwrap().change.is_some());
+
         let unsupported = || Feature::Roles.require(Feature::Roles.level() - 1).err();
         let open = ClusterAccess { unsupported: unsupported(), ..cluster(&none) };
         let closed = ClusterAccess { unsupported: unsupported(), ..cluster(&some) };

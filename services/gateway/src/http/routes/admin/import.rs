@@ -138,9 +138,10 @@ impl Steps<'_> {
     ) -> Result<Option<AccountsOutcome>, Failure> {
         let keys = self.importer.check(position).await;
         let Some(accounts) = &request.accounts else { return keys.map(|()| None) };
-        let topology = self.gateway.gatekeeper().topology(self.gateway.config().deadline).await?;
+        let gatekeeper = self.gateway.gatekeeper();
+        let topology = gatekeeper.topology(self.gateway.config().deadline).await?;
 
-        match (keys, Installation::plan(accounts, &topology)) {
+        match (keys, Installation::plan(accounts, &topology, gatekeeper)) {
             (Err(keys), Err(users)) if keys.0.code == ErrorCode::Unsatisfiable => {
                 let detail = format!("{}\n{}", keys.0.detail, users.0.detail);
                 Err(Failure::new(ErrorCode::Unsatisfiable, detail))
@@ -160,10 +161,11 @@ impl Steps<'_> {
         loop {
             let topology = gatekeeper.topology(within).await?;
             let config = &topology.live.recorded.config;
-            let installation = Installation::plan(accounts, &topology).map_err(|failure| {
-                let detail = format!("{}\n{IMPORT_BEGUN}", failure.0.detail);
-                Failure::new(failure.0.code, detail)
-            })?;
+            let installation =
+                Installation::plan(accounts, &topology, gatekeeper).map_err(|failure| {
+                    let detail = format!("{}\n{IMPORT_BEGUN}", failure.0.detail);
+                    Failure::new(failure.0.code, detail)
+                })?;
             let Some(change) = installation.change.clone() else {
                 return Ok(installation.outcome());
             };

@@ -59,6 +59,11 @@ async fn switch(
     State(gateway): State<HttpGateway>,
     Json(position): Json<AuthenticationSwitch>,
 ) -> Answer<AuthenticationSwitch> {
+    if position.enabled {
+        let protection = gateway.gatekeeper().check_can_protect();
+        protection.map_err(|why| Failure::new(ErrorCode::Unsatisfiable, why))?;
+    }
+
     // Below this level, the coordinators and the director may not know the request.
     let supported = gateway.started().await?.live.require(Feature::Roles);
     supported.map_err(|error| refused(&UserError::Level(error)))?;
