@@ -194,8 +194,10 @@ fn adapt_to_namesake(name: &UserName, account: &mut Account, user: &User) -> Res
     if !user.grants.is_empty() {
         account.roles.remove(&own_role(name));
     }
-    // A snapshot of Plinth may withhold a password.
-    if account.password.is_none() && !account.no_password {
+
+    // A snapshot of Plinth may withhold a password. The namesake's then remains, unless it would gain a role.
+    let gains_nothing = user.is_root() || account.roles.is_subset(&user.roles);
+    if account.password.is_none() && !account.no_password && gains_nothing {
         account.password.clone_from(&user.password);
     }
     Ok(())
@@ -309,5 +311,20 @@ mod tests {
 
         adapt_to_namesake(&name, &mut account, &user).unwrap();
         assert_eq!(account, Account { password: hash(), ..Account::default() });
+    }
+
+    #[test]
+    fn a_namesakes_password_remains_only_if_it_gains_no_role() {
+        let name: UserName = "root".parse().unwrap();
+        for (old_role, new_role, remains) in
+            [("tenant", ROOT_ROLE, false), ("tenant", "tenant", true), (ROOT_ROLE, "tenant", true)]
+        {
+            let user =
+                User { password: hash(), roles: [old_role.to_owned()].into(), ..User::default() };
+            let mut account = Account { roles: [new_role.to_owned()].into(), ..Account::default() };
+
+            adapt_to_namesake(&name, &mut account, &user).unwrap();
+            assert_eq!(account.password.is_some(), remains, "{old_role} becomes {new_role}");
+        }
     }
 }
