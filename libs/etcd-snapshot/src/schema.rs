@@ -111,6 +111,10 @@ pub struct UserRecord {
     /// The options with which it was added. Users from before etcd 3.4 have none.
     #[prost(message, optional, tag = 4)]
     pub options: Option<UserAddOptions>,
+    /// True if `password` is the hash of the Plinth token with which this user saved a snapshot. etcd ignores this field,
+    /// and drops it when the password changes.
+    #[prost(bool, tag = 1000)]
+    pub password_is_token: bool,
 }
 
 /// A role.

@@ -242,6 +242,7 @@ fn users_roles_and_the_switch_are_read_back() {
         password: b"hash".to_vec(),
         roles: vec![name(0)],
         options: Some(UserAddOptions { no_password: number.is_multiple_of(2) }),
+        password_is_token: number == 1,
     };
     let permission = RolePermission { access: 2, key: "a".into(), range_end: "b".into() };
     let role = |number| RoleRecord { name: name(number), permissions: vec![permission.clone()] };

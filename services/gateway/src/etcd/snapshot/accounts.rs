@@ -4,7 +4,7 @@
 //! |---|---|
 //! | a user's read and write grants | a role of its own |
 //! | the grant `administer` | the role `root` |
-//! | a token | nothing, except that the saver's own becomes its password |
+//! | a token | nothing, except that the saver's own becomes its password, with a mark for imports |
 //! | `anonymous`, an expired user, a watch grant, a limit | nothing |
 //! | checks of users | authentication, with the user `root` |
 
@@ -59,7 +59,10 @@ pub(super) fn translate(
 
     Accounts {
         is_enabled: is_protected,
-        users: users.into_iter().filter_map(|(name, user)| user_record(&name, user)).collect(),
+        users: users
+            .into_iter()
+            .filter_map(|(name, user)| user_record(&name, user, saver))
+            .collect(),
         roles: roles.into_iter().map(|(name, role)| role_record(name, &role)).collect(),
     }
 }
@@ -123,8 +126,10 @@ fn add_managers(users: &mut BTreeMap<UserName, User>, saver: &Saver) {
     }
 }
 
-fn user_record(name: &UserName, user: User) -> Option<UserRecord> {
+fn user_record(name: &UserName, user: User, saver: &Saver) -> Option<UserRecord> {
     Some(UserRecord {
+        // The token's hash has a new salt, so no other password equals it.
+        password_is_token: user.password.is_some() && user.password == saver.token_hash,
         name: etcd_name(name)?.into_bytes(),
         password: user.password.map(String::from).unwrap_or_default().into_bytes(),
         roles: user.roles.into_iter().map(String::into_bytes).collect(),
@@ -211,6 +216,17 @@ mod tests {
             describe(&save(&users, true, &saver("ops", "t", true))),
             ["ops t root", "root - root"]
         );
+    }
+
+    #[test]
+    fn only_a_password_that_is_a_token_is_marked() {
+        let users = [("ann", user("", &[], &[])), ("root", user("r", &["root"], &[]))];
+        let marks = |saver: Saver| {
+            Vec::from_iter(save(&users, true, &saver).users.iter().map(|it| it.password_is_token))
+        };
+        assert_eq!(marks(saver("ann", "t", true)), [true, false]);
+        assert_eq!(marks(saver("root", "t", true)), [false, false]);
+        assert_eq!(marks(saver("root", "", true)), [false, false]);
     }
 
     #[test]

@@ -29,13 +29,22 @@ pub(super) fn translate(accounts: Accounts) -> (ImportedAccounts, Vec<String>) {
         imported.roles.insert(text.to_owned(), Role { grants });
     }
 
-    for UserRecord { name, password, roles, options } in accounts.users {
+    for UserRecord { name, mut password, roles, options, password_is_token } in accounts.users {
         let shown = escape(&name);
         let Some(user) = std::str::from_utf8(&name).ok().and_then(user_of_etcd_name) else {
             warnings
                 .push(format!("leaving out the user {shown}, whose name is too long or not UTF-8"));
             continue;
         };
+
+        // As a password, the token would outlast its rotation. The importing administrator can always log in as root.
+        if password_is_token {
+            warnings.push(format!(
+                "leaving out the password of {shown}, which is the Plinth token that saved a snapshot; a current token \
+                 works as the password"
+            ));
+            password.clear();
+        }
 
         let no_password = options.is_some_and(|it| it.no_password);
         let hash = String::from_utf8_lossy(&password).parse::<PasswordHash>();
@@ -79,7 +88,7 @@ mod tests {
 
     fn user(name: &str, password: &str, roles: &[&str]) -> UserRecord {
         let roles = roles.iter().map(|role| role.as_bytes().to_vec()).collect();
-        UserRecord { name: name.into(), password: password.into(), roles, options: None }
+        UserRecord { name: name.into(), password: password.into(), roles, ..UserRecord::default() }
     }
 
     #[test]
@@ -127,5 +136,16 @@ mod tests {
         assert_eq!(Vec::from_iter(imported.users.into_values()), [Account::default()]);
         assert_eq!(warnings.len(), 3);
         assert!(warnings[2].contains("password of slow") && !warnings[2].contains("aaa"));
+    }
+
+    #[test]
+    fn the_savers_token_does_not_become_a_password() {
+        let saver = UserRecord { password_is_token: true, ..user("root", &hash(10), &["root"]) };
+        let (imported, warnings) =
+            translate(Accounts { is_enabled: true, users: vec![saver], roles: Vec::new() });
+
+        let expected = Account { roles: [ROOT_ROLE.to_owned()].into(), ..Account::default() };
+        assert_eq!(Vec::from_iter(imported.users.into_values()), [expected]);
+        assert!(matches!(&warnings[..], [it] if it.contains("password of root")), "{warnings:?}");
     }
 }
