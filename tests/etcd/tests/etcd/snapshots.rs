@@ -119,7 +119,7 @@ fn a_snapshot_goes_to_etcd_and_back() -> Outcome {
         etcdctl(&plinth.url())?.run(&["lease", "timetolive", "--keys", &format!("{lease:x}")])?;
     assert!(lease.contains("TTL(600s)") && lease.contains("k/leased"), "{lease}");
 
-    plinth.cli.run(&["users", "add", "bob"])?;
+    a_reader_imports_only_into_a_closed_cluster(&plinth, &etcd, &file)?;
     eventually("a cluster with users gets no warning", || {
         let message = plinth.cli.fails(&["import", &file, "--no-users"], "already has keys")?;
         ensure!(
@@ -378,6 +378,24 @@ fn dry_runs_report_users(plinth: &Plinth, etcd: &Etcd, file: &str) -> Outcome {
         assert!(!report.contains("users") && warnings.contains("open to anyone"), "{warnings}");
     }
     assert_eq!(etcdctl(&plinth.url())?.run(&["user", "list"])?, "");
+    Ok(())
+}
+
+/// Closes the cluster, which must have keys.
+fn a_reader_imports_only_into_a_closed_cluster(
+    plinth: &Plinth,
+    etcd: &Etcd,
+    file: &str,
+) -> Outcome {
+    let password = format!("{file}.password");
+    let reader = plinth.cli.with(&["--etcd-user=ann", "--etcd-password-file", &password]);
+    let import = ["import", "--from-etcd", &etcd.url, "--prefix", "k/", "--dry-run"];
+    reader.fails(&import, "the keys would be open to anyone")?;
+
+    plinth.cli.run(&["users", "add", "bob"])?;
+    let message =
+        eventually("the cluster is closed", || reader.fails(&import, "etcd's data fits"))?;
+    assert!(message.contains("users and roles are NOT imported"), "{message}");
     Ok(())
 }
 

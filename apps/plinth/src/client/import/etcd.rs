@@ -23,6 +23,7 @@ use plinth_api::users::Users;
 use plinth_client::check_imported_key;
 use plinth_etcd::KeyValue;
 use plinth_runtime::Runtime;
+use plinth_system_config::ANONYMOUS;
 use plinth_types::{Key, Value, Version};
 use reqwest::Method;
 use serde::Serialize;
@@ -95,9 +96,9 @@ fn prefix(args: &ImportArgs) -> Result<Vec<u8>, Stop> {
 
 fn import(args: &ImportArgs, source: &mut dyn Source) -> Result<(), Refused> {
     let pool = GatewayPool::new(&args.common.ask)?;
-    let accounts =
-        read_accounts(args, source).map_err(|error| with_advice(error, NOTHING_IMPORTED))?;
-    let mut target = Target { pool, id: new_name(), accounts, outcome: None };
+    let mut target = Target { pool, id: new_name(), accounts: None, outcome: None };
+    target.accounts = read_accounts(args, source, &target)
+        .map_err(|error| with_advice(error, NOTHING_IMPORTED))?;
     let floor = version_floor(args, source);
     warn_if_age_is_unknown(args, source);
     warn_if_unprotected(source, &target).map_err(|error| with_advice(error, NOTHING_IMPORTED))?;
@@ -141,10 +142,11 @@ fn warn_if_age_is_unknown(args: &ImportArgs, source: &dyn Source) {
     }
 }
 
-/// Returns etcd's users and roles, unless it has none or they are not wanted.
+/// Returns etcd's users and roles, unless it has none, denies them, or they are not wanted.
 fn read_accounts(
     args: &ImportArgs,
     source: &mut dyn Source,
+    target: &Target<'_>,
 ) -> Result<Option<ImportedAccounts>, Refused> {
     if args.no_users {
         return Ok(None);
@@ -153,6 +155,10 @@ fn read_accounts(
         let message = format!("cannot read etcd's users: {error}\n{NO_USERS}");
         error.reworded(message)
     })?;
+    let Some(accounts) = accounts else {
+        target.omit_accounts("only etcd's role root may read them", true)?;
+        return Ok(None);
+    };
 
     let (accounts, warnings) = users::translate(accounts);
     for warning in warnings {
@@ -384,8 +390,30 @@ struct Target<'a> {
 }
 
 impl Target<'_> {
+    /// Returns true if callers without credentials may use any keys.
     fn is_open(&self) -> Result<bool, Refused> {
-        Ok(self.pool.send("/v1/users", &Sent::Nothing)?.read::<Users>()?.is_open())
+        let listed: Users = self.pool.send("/v1/users", &Sent::Nothing)?.read()?;
+        let serves_anonymous =
+            listed.users.iter().any(|it| it.name.as_str() == ANONYMOUS && !it.grants.is_empty());
+        Ok(listed.is_open() || serves_anonymous)
+    }
+
+    /// Warns that the import continues without etcd's users, as in release 0.3.0. Fails instead if etcd has authentication
+    /// on, and the keys would be open here.
+    fn omit_accounts(&self, reason: &str, is_enabled: bool) -> Result<(), Refused> {
+        if is_enabled && self.is_open()? {
+            let message = format!(
+                "cannot import etcd's users, because {reason}; without them, the keys would be open to anyone\n\
+                 hint: first close the cluster with `plinth users add`, or accept that with --no-users"
+            );
+            return Err(Refused::new(FAILURE, message));
+        }
+
+        note!(
+            "plinth: warning: etcd's users and roles are NOT imported, and its passwords will not work, because \
+             {reason}\n{NO_USERS}, without this warning"
+        );
+        Ok(())
     }
 
     /// Returns etcd's users and roles, unless the cluster leaves them out.
@@ -395,17 +423,19 @@ impl Target<'_> {
 
     /// Also prints the warnings about users that an earlier call has not.
     fn begin(&mut self, revision: Version, dry_run: bool) -> Result<(), Refused> {
-        let request =
+        let mut request =
             BeginImport { id: self.id.clone(), revision, dry_run, accounts: self.accounts.clone() };
-        let step = self.send("/v1/import", &request).map_err(|error| {
-            if !error.is(ErrorCode::InvalidRequest) || !error.message.contains("unknown field") {
-                return error;
-            }
-            with_advice(
-                error,
-                &format!("gateways of release 0.3.0 cannot import users\n{NO_USERS}"),
-            )
-        })?;
+        let mut response = self.send("/v1/import", &request);
+
+        let is_unknown = response.as_ref().is_err_and(|error| {
+            error.is(ErrorCode::InvalidRequest) && error.message.contains("unknown field")
+        });
+        if is_unknown && let Some(accounts) = request.accounts.take() {
+            self.omit_accounts("gateways of release 0.3.0 do not accept them", accounts.enabled)?;
+            self.accounts = None;
+            response = self.send("/v1/import", &request);
+        }
+        let step = response?;
 
         let printed = self.outcome.take().unwrap_or_default().warnings;
         for warning in step.accounts.iter().flat_map(|it| &it.warnings) {

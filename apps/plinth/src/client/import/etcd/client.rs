@@ -26,6 +26,7 @@ const PAGE_KEYS: usize = 500;
 const RETRIES: u32 = 10;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
+const PERMISSION_DENIED: u32 = 7;
 const UNIMPLEMENTED: u32 = 12;
 const UNAVAILABLE: u32 = 14;
 const UNAUTHENTICATED: u32 = 16;
@@ -97,14 +98,16 @@ impl Client {
         )
     }
 
-    /// Returns the users and roles, which needs the role `root`. Only a snapshot has the hashes of their passwords.
-    pub(super) fn accounts(&mut self) -> Result<Accounts, Refused> {
-        if !self.has_accounts()? {
-            return Ok(Accounts::default());
+    /// Returns the users and roles, or `None` without the role `root`. Only a snapshot has the hashes of their passwords.
+    pub(super) fn accounts(&mut self) -> Result<Option<Accounts>, Refused> {
+        match self.has_accounts()? {
+            None => return Ok(None),
+            Some(false) => return Ok(Some(Accounts::default())),
+            Some(true) => {}
         }
 
         let saved = self.retry(|channel, token| channel.snapshot(token))?;
-        saved.and_then(accounts_of).map_err(|error| {
+        saved.and_then(accounts_of).map(Some).map_err(|error| {
             let directory = std::env::temp_dir();
             let message =
                 format!("cannot use a snapshot of etcd in {}: {error}", directory.display());
@@ -112,7 +115,8 @@ impl Client {
         })
     }
 
-    fn has_accounts(&mut self) -> Result<bool, Refused> {
+    /// Returns `None` if the caller may not list the users.
+    fn has_accounts(&mut self) -> Result<Option<bool>, Refused> {
         self.retry(|channel, token| {
             let users = match channel.call::<AuthUsersResponse>(
                 "/etcdserverpb.Auth/UserList",
@@ -120,12 +124,13 @@ impl Client {
                 &(),
             ) {
                 // Release 0.3.0 of Plinth lists no users, and its snapshots have none.
-                Err(CallError::Status { code: UNIMPLEMENTED, .. }) => return Ok(false),
+                Err(CallError::Status { code: UNIMPLEMENTED, .. }) => return Ok(Some(false)),
+                Err(CallError::Status { code: PERMISSION_DENIED, .. }) => return Ok(None),
                 response => response?.users,
             };
             let roles =
                 channel.call::<AuthRolesResponse>("/etcdserverpb.Auth/RoleList", token, &())?.roles;
-            Ok(!users.is_empty() || !roles.is_empty())
+            Ok(Some(!users.is_empty() || !roles.is_empty()))
         })
     }
 

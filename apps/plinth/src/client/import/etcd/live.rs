@@ -100,7 +100,7 @@ impl Source for LiveEtcd {
         self.has_credentials
     }
 
-    fn accounts(&mut self) -> Result<Accounts, Refused> {
+    fn accounts(&mut self) -> Result<Option<Accounts>, Refused> {
         self.client.accounts()
     }
 }

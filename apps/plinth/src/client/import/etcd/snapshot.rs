@@ -113,7 +113,7 @@ impl Source for SnapshotFile {
         self.snapshot.accounts().is_enabled
     }
 
-    fn accounts(&mut self) -> Result<Accounts, Refused> {
-        Ok(self.snapshot.accounts().clone())
+    fn accounts(&mut self) -> Result<Option<Accounts>, Refused> {
+        Ok(Some(self.snapshot.accounts().clone()))
     }
 }

@@ -41,6 +41,7 @@ pub(super) trait Source {
     /// Returns true if etcd's clients need credentials.
     fn is_protected(&self) -> bool;
 
-    /// Returns the users with the hashes of their passwords, the roles and the switch.
-    fn accounts(&mut self) -> Result<Accounts, Refused>;
+    /// Returns the users with the hashes of their passwords, the roles and the switch. Returns `None` if etcd has
+    /// authentication on, and denies them to this caller.
+    fn accounts(&mut self) -> Result<Option<Accounts>, Refused>;
 }
