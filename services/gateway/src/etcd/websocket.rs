@@ -34,6 +34,7 @@ use super::input::Source;
 use super::methods::{self, METHODS, Shape};
 use super::output::Body;
 use super::server::Server;
+use crate::access::is_session;
 use frames::{Frame, Incoming, NORMAL_CLOSURE, Opcode, PROTOCOL_ERROR};
 
 /// The constant of the handshake, from RFC 6455.
@@ -137,8 +138,14 @@ async fn check_origin(server: &Server, headers: &mut HeaderMap) {
     // administrator's. Only a user's token shows that the page is trusted.
     let Some(token) = headers.get(header::AUTHORIZATION).cloned() else { return };
     let token = token.as_bytes();
-    let identity = server.shell.identify(token.strip_prefix(b"Bearer ").unwrap_or(token)).await;
-    if !matches!(identity, Ok((_, Some(_)))) {
+    let token = token.strip_prefix(b"Bearer ").unwrap_or(token);
+    let has_user = if is_session(token) {
+        let (gatekeeper, within) = (server.gateway.gatekeeper(), server.gateway.config().deadline);
+        matches!(gatekeeper.find_session(token, within).await, Ok(Some(_)))
+    } else {
+        matches!(server.shell.identify(token).await, Ok((_, Some(_))))
+    };
+    if !has_user {
         headers.remove(header::AUTHORIZATION);
     }
 }

@@ -34,9 +34,38 @@ assert json.loads(socket.recv())["result"]["canceled"]
 socket.close()
 "#;
 
+/// Logs in as `root`, and watches as a web page would, before and after authentication is switched off.
+const PAGE: &str = r#"
+import http.client, json, sys
+import websocket
+
+def post(path, body, headers):
+    connection = http.client.HTTPConnection(sys.argv[1], timeout=60)
+    connection.request("POST", path, json.dumps(body), headers)
+    return json.load(connection.getresponse())
+
+def watch(token):
+    options = {"origin": "http://page.example", "header": [f"Authorization: {token}"]}
+    socket = websocket.create_connection(f"ws://{sys.argv[1]}/v3/watch", timeout=60, http_no_proxy=["*"], **options)
+    socket.send(json.dumps({"create_request": {"key": "YQ=="}}))
+    return socket.recv()
+
+token = post("/v3/auth/authenticate", {"name": "root", "password": "secret"}, {})["token"]
+created = json.loads(watch(token))["result"]
+assert created["created"] and not created.get("canceled"), created
+assert "a web page may not use" in watch(token + "A")
+
+assert "header" in post("/v3/auth/disable", {}, {"Authorization": token})
+assert "a web page may not use" in watch(token)
+"#;
+
 pub(crate) fn watches_work_over_websocket(url: &str) -> Outcome {
+    run_script(WATCHER, url)
+}
+
+fn run_script(script: &str, url: &str) -> Outcome {
     let output = Command::new(python()?)
-        .args(["-B", "-c", WATCHER, url.trim_start_matches("http://")])
+        .args(["-B", "-c", script, url.trim_start_matches("http://")])
         .env("no_proxy", "*")
         .output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -97,4 +126,14 @@ fn etcdctl_moves_the_leader_and_compares_the_members() -> Outcome {
     assert_eq!(etcdctl.run(&["alarm", "list"])?, "");
     etcdctl.run(&["alarm", "disarm"])?;
     Ok(())
+}
+
+#[test]
+fn a_web_page_watches_with_a_valid_session() -> Outcome {
+    let plinth = Plinth::dev()?;
+    let etcdctl = etcdctl(&plinth.url())?;
+    for command in ["user add root:secret", "user grant-role root root", "auth enable"] {
+        etcdctl.run(&Vec::from_iter(command.split(' ')))?;
+    }
+    run_script(PAGE, &plinth.url())
 }
