@@ -21,6 +21,10 @@ use crate::output::{USAGE, listing, note, say};
 const SWITCHED_OFF: &str =
     "plinth: warning: authentication is off, so no grants are checked; run `plinth users enable`";
 
+/// Anyone can add such users to an open cluster, so the operator must see who keeps access.
+const ROLES_TAKE_EFFECT: &str = "authentication begins, so these users from etcd's API can log in and use their roles; \
+    remove any that you do not know";
+
 /// Shows users or changes one, and prints what became of it.
 pub(crate) fn users(args: &UsersArgs) -> ExitCode {
     match act(&args.ask, args.action.as_ref().unwrap_or(&UserAction::List)) {
@@ -125,7 +129,7 @@ fn act(args: &AskArgs, action: &UserAction) -> Result<(), Refused> {
             };
             let added: UserToken = send(args, Method::POST, "/v1/users", &new)?;
             told(args, &added)?;
-            warn_if_switched_off(args);
+            warn_after_adding(args, name);
             Ok(())
         }
         UserAction::Token { name, keep_last } => {
@@ -177,12 +181,29 @@ fn switch(args: &AskArgs, enabled: bool) -> Result<(), Refused> {
     Ok(())
 }
 
-/// Whoever adds a user expects the cluster to be closed afterwards.
-fn warn_if_switched_off(args: &AskArgs) {
-    let listed =
-        exchange(args, "/v1/users", &Sent::Nothing, ANSWER).and_then(|it| it.read::<Users>());
-    if listed.is_ok_and(|it| it.authentication == Authentication::Off) {
+fn list(args: &AskArgs) -> Result<Users, Refused> {
+    exchange(args, "/v1/users", &Sent::Nothing, ANSWER)?.read()
+}
+
+/// Whoever adds a user expects the cluster to be closed to all others afterwards.
+fn warn_after_adding(args: &AskArgs, added: &UserName) {
+    let Ok(mut listed) = list(args) else { return };
+
+    // The gateway may not know the new user yet.
+    listed.users.retain(|user| user.name != *added);
+    if listed.authentication == Authentication::Off {
         note!("{SWITCHED_OFF}");
+    } else if !listed.are_checked() {
+        let with_roles = listed.users.iter().filter(|user| !user.roles.is_empty());
+        warn_about_users(ROLES_TAKE_EFFECT, with_roles.map(|user| &user.name));
+    }
+}
+
+/// Prints a warning with the names, unless there are none.
+fn warn_about_users<'a>(text: &str, names: impl Iterator<Item = &'a UserName>) {
+    let names: Vec<&str> = names.map(UserName::as_str).collect();
+    if !names.is_empty() {
+        note!("plinth: warning: {text}: {}", names.join(", "));
     }
 }
 

@@ -137,3 +137,34 @@ fn a_web_page_watches_with_a_valid_session() -> Outcome {
     }
     run_script(PAGE, &plinth.url())
 }
+
+#[test]
+fn closing_a_cluster_names_the_users_from_etcds_api() -> Outcome {
+    let (plinth, directory) = (Plinth::dev()?, tempfile::tempdir()?);
+    let anonymous = etcdctl(&plinth.url())?;
+    for command in ["user add app:old", "user add stranger:secret", "user grant-role stranger root"]
+    {
+        anonymous.run(&Vec::from_iter(command.split(' ')))?;
+    }
+    let warnings = |arguments: &[&str]| {
+        let output = plinth.cli.command(arguments).output()?;
+        let text = String::from_utf8(output.stderr)?;
+        ensure!(output.status.success(), "{arguments:?}: {text}");
+        anyhow::Ok(text)
+    };
+
+    // The file's only user exists already, so adding it cannot close the cluster.
+    let file = directory.path().join("users.json").display().to_string();
+    std::fs::write(&file, r#"{"app": {"read": ["app/"]}}"#)?;
+    let applied = warnings(&["users", "apply", &file])?;
+    assert!(applied.contains("do not know: stranger\n"), "{applied}");
+    assert!(applied.contains("user passwd`: app\n"), "{applied}");
+    eventually("the cluster is closed", || anonymous.fails(&["get", "a"], "user name is empty"))?;
+
+    anonymous.with(&["--user=stranger:secret"]).run(&["auth", "disable"])?;
+    let first = warnings(&["users", "add", "first"])?;
+    assert!(first.contains("do not know: stranger\n"), "{first}");
+    eventually("the cluster is closed", || anonymous.fails(&["get", "a"], "user name is empty"))?;
+    assert!(!warnings(&["users", "add", "second"])?.contains("stranger"));
+    Ok(())
+}

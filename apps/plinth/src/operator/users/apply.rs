@@ -6,17 +6,18 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use plinth_api::users::NewUser;
+use plinth_api::users::{AuthenticationSwitch, NewUser};
 use plinth_node::cluster_file::token_hash;
 use plinth_system_config::{Authentication, User};
+use plinth_types::UserName;
 use reqwest::Method;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::json;
 use tokio::time::Instant;
 
-use self::plan::{Action, Step, Users, plan};
-use super::SWITCHED_OFF;
+use self::plan::{Action, Step, Users, closing_step, plan};
+use super::{ROLES_TAKE_EFFECT, SWITCHED_OFF, list, warn_about_users};
 use crate::cli::AskArgs;
 use crate::connection::request::{Refused, Sent, exchange, insist};
 use crate::connection::token;
@@ -29,6 +30,8 @@ use crate::signals::on_interrupt;
 const TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const REPEAT: &str = "repeat the command to finish";
+const PASSWORDS_REMAIN: &str = "these users came from etcd's API, and their passwords get the file's grants; change any \
+    that you did not set with `etcdctl user passwd`";
 
 /// The users in `/v1/config`, which comes from the coordinators. A gateway's own list may lag.
 #[derive(Deserialize)]
@@ -56,12 +59,23 @@ pub(super) fn apply(args: &AskArgs, file: &Path, prune: bool) -> Result<(), Refu
     let deadline = Instant::now() + TIMEOUT;
     let mut removed = BTreeSet::new();
     let mut refused: Option<(Step, Refused)> = None;
+    let mut has_warned = false;
     let mut is_switched_off;
     loop {
         let current = configuration(args)?;
         is_switched_off = current.authentication == Authentication::Off;
-        let steps = plan(&current.users, &declared, prune, caller)
+        let mut steps = plan(&current.users, &declared, prune, caller)
             .map_err(|why| Refused::new(FAILURE, format!("{}: {why}", file.display())))?;
+        if current.authentication.is_automatic()
+            && let Some(step) = closing_step(&current.users, &declared)
+        {
+            steps.insert(0, step);
+        }
+
+        // Warn before the first change, because the repetition of an interrupted run finds the cluster closed.
+        if !std::mem::replace(&mut has_warned, true) {
+            warn_about_etcd_users(args, &current, &declared, prune);
+        }
         let removals = steps.iter().filter(|(_, action)| *action == Action::Remove);
         removed.extend(removals.map(|(name, _)| name.clone()));
 
@@ -105,6 +119,28 @@ fn configuration(args: &AskArgs) -> Result<Configuration, Refused> {
     Ok(configuration)
 }
 
+/// Names the users from etcd's API whose passwords gain access. Anyone may have added them while the cluster was open.
+fn warn_about_etcd_users(args: &AskArgs, current: &Configuration, declared: &Users, prune: bool) {
+    let Configuration { users, authentication, .. } = current;
+    let is_unchecked = authentication.is_automatic() && users.values().all(|user| user.from_etcd);
+    if is_unchecked && !declared.is_empty() {
+        let remaining = users.iter().filter(|(name, _)| !prune || declared.contains_key(*name));
+        let with_roles = remaining.filter(|(_, user)| !user.roles.is_empty());
+        warn_about_users(ROLES_TAKE_EFFECT, with_roles.map(|(name, _)| name));
+    }
+
+    let is_namesake = |name: &&UserName| users.get(*name).is_some_and(|user| user.from_etcd);
+    let mut namesakes = Vec::from_iter(declared.keys().filter(is_namesake));
+    if namesakes.is_empty() {
+        return;
+    }
+
+    // Only the gateway's list shows who has a password. If it is unavailable or lags, assume one.
+    let listed = list(args).map(|it| it.users).unwrap_or_default();
+    namesakes.retain(|name| !listed.iter().any(|it| it.name == **name && !it.has_password));
+    warn_about_users(PASSWORDS_REMAIN, namesakes.into_iter());
+}
+
 fn unfinished(error: Refused) -> Refused {
     let message = format!("{error}\nhint: the file may be partly applied; {REPEAT}");
     error.reworded(message)
@@ -113,6 +149,9 @@ fn unfinished(error: Refused) -> Refused {
 fn execute(args: &AskArgs, (name, action): &Step, all: &Declarations) -> Result<(), Refused> {
     let (path, token_path) = (format!("/v1/users/{name}"), format!("/v1/users/{name}/token"));
     let response = match action {
+        Action::Enable => {
+            send(args, Method::PUT, "/v1/authentication", &AuthenticationSwitch { enabled: true })
+        }
         Action::Add => {
             let User { grants, requests_per_second, storage_bytes, .. } = all[name].user();
             let (name, expires_unix_ms) = (name.clone(), None);

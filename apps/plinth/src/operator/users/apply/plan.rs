@@ -18,6 +18,8 @@ pub(super) type Users = BTreeMap<UserName, User>;
 /// One request, for one user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Action {
+    /// Switches authentication on, which this user does not do because it came from etcd's API.
+    Enable,
     /// Adds the user with its declared grants and limits, and a token that nobody knows.
     Add,
     /// Replaces the user's tokens by the declared one.
@@ -96,6 +98,13 @@ pub(super) fn plan(
     }
 }
 
+/// Returns the step that must precede the [`plan`] in a cluster whose switch is automatic, if no user would close it.
+pub(super) fn closing_step(current: &Users, declared: &Users) -> Option<Step> {
+    let stays_open = current.values().all(|user| user.from_etcd)
+        && declared.keys().all(|name| current.contains_key(name));
+    declared.keys().next().filter(|_| stays_open).map(|name| (name.clone(), Action::Enable))
+}
+
 fn amendment(current: &User, declared: &User) -> Option<Amendment> {
     let is_equal = current.grants == declared.grants
         && current.requests_per_second == declared.requests_per_second
@@ -119,6 +128,7 @@ fn with_own_exit_last(
         Action::SetToken => declared.is_none_or(|it| !it.tokens.contains(&token)),
         Action::Amend(_) => declared.is_none_or(|it| !it.administers()),
         Action::Add | Action::ReleaseTokens | Action::Remove => true,
+        Action::Enable => false,
     };
 
     let (exits, mut steps): (Vec<Step>, Vec<Step>) =
@@ -174,6 +184,7 @@ mod tests {
     /// Takes a step as the cluster would. The tokens that nobody knows are left out.
     fn take(users: &mut Users, declared: &Users, (name, action): &Step) {
         match action {
+            Action::Enable => panic!("only `closing_step` switches authentication on"),
             Action::Add => {
                 let user = User { tokens: Vec::new(), ..declared[name].clone() };
                 assert_eq!(users.insert(name.clone(), user), None);
@@ -247,5 +258,21 @@ mod tests {
         let (old, new) = (set(&["old"], Some("1")), set(&["new"], Some("1")));
         let error = plan(&old, &new, true, Some(token_hash(b"1"))).unwrap_err();
         assert!(error.contains("runs as old") && error.contains("--admin-token-file"), "{error}");
+    }
+
+    #[test]
+    fn the_switch_is_needed_only_if_no_user_closes_the_cluster() {
+        let set = |names: &[&str]| -> Users {
+            let user = |name: &str| User { from_etcd: name == "etcds", ..User::default() };
+            names.iter().map(|name| (name.parse().unwrap(), user(name))).collect()
+        };
+        let is_needed = |current: &[&str], declared: &[&str]| {
+            closing_step(&set(current), &set(declared)).is_some()
+        };
+
+        assert!(is_needed(&["etcds"], &["etcds"]));
+        assert!(!is_needed(&["etcds"], &[]));
+        assert!(!is_needed(&["etcds"], &["etcds", "own"]));
+        assert!(!is_needed(&["etcds", "own"], &["etcds"]));
     }
 }
