@@ -58,7 +58,7 @@ async fn commit_version(
     Ok(Json(given))
 }
 
-/// Records a batch that every log has acknowledged, and returns the latest committed version.
+/// Records a batch that a quorum of the logs has acknowledged, and returns the latest committed version.
 #[utoipa::path(post, path = "/v1/committed_versions", tag = "sequencer", request_body = BatchReport,
     responses((status = 200, body = CommittedVersion)))]
 async fn report(
@@ -70,8 +70,8 @@ async fn report(
     Ok(Json(CommittedVersion { version }))
 }
 
-/// Returns the latest committed version. It is valid as a read version only after every log has confirmed, since the
-/// request began, that it still serves the epoch.
+/// Returns the latest committed version. It is valid as a read version only after a quorum of the logs has confirmed,
+/// since the request began, that it still serves the epoch.
 #[utoipa::path(get, path = "/v1/read_version", tag = "sequencer", params(ReadVersionQuery),
     responses((status = 200, body = LatestCommit)))]
 async fn read_version(
