@@ -182,7 +182,7 @@ impl Call {
         }
     }
 
-    /// Writes the call to the audit log as a successful administrative act.
+    /// Writes the call to the audit log as an administrative act that was accepted.
     pub(super) fn audit_act(&self) {
         self.audit_status(StatusCode::OK);
     }

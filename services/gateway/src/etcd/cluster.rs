@@ -116,6 +116,8 @@ pub(super) async fn move_leader(
         return Err(bad_transferee(&format!("{first} stands for the node of {target}")));
     }
 
+    // The leadership may move even if the call fails or its client leaves.
+    call.audit_act();
     move_leadership(call, target.node.clone()).await?;
     Ok(MoveLeaderResponse { header: call.header(0) })
 }

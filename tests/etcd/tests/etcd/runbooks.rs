@@ -114,6 +114,19 @@ fn etcdctl_moves_the_leader_and_compares_the_members() -> Outcome {
         assert_eq!(endpoints(&etcdctl, "status", "/Status/leader")?, [id; 3]);
     }
     etcdctl.fails(&["move-leader", "7"], "bad leader transferee")?;
+    eventually("the moves are audited", || {
+        let mut logs = String::new();
+        for node in ["node-1", "node-2", "node-3"] {
+            logs += &std::fs::read_to_string(
+                plinth.cluster.directory().join(node).join("foreman-1.log"),
+            )?;
+        }
+        let is_entry = |line: &str| {
+            line.contains("administrative act") && line.contains("transfer-leadership")
+        };
+        ensure!(logs.lines().any(is_entry), "no entry in the audit log");
+        Ok(())
+    })?;
 
     let mut seen = BTreeSet::new();
     for value in ["1", "2"] {
