@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{bail, ensure};
+use anyhow::ensure;
 use etcd_client::{
     Client, Compare, CompareOp, DeleteOptions, Error, GetOptions, LeaseGrantOptions,
     LeaseTimeToLiveOptions, Permission, PermissionType, PutOptions, RoleRevokePermissionOptions,
@@ -322,17 +322,15 @@ async fn compare_random_steps(urls: [&str; 2], seed: u64) -> Outcome {
     let (mut etcd, mut plinth) =
         (Callers::connect(urls[0]).await?, Callers::connect(urls[1]).await?);
     let (mut script, mut history) = (Script::new(seed), Vec::new());
-    let (mut served, mut denied) = (0, 0);
+    let (mut served, mut denied, mut differences) = (0, 0, 0);
 
     for _ in 0..STEPS {
         let (caller, step) = script.next_step();
         let (expected, actual) = (etcd.take(caller, step).await?, plinth.take(caller, step).await?);
         history.push(format!("{caller}: {step:?} -> {expected:?}"));
         if actual != expected {
-            bail!(
-                "{}\nPlinth returned {actual:?} for the last step of seed {seed}",
-                history.join("\n")
-            );
+            history.push(format!("    DIFFERENCE: Plinth returned {actual:?}"));
+            differences += 1;
         }
 
         if matches!(step, Step::Keys(_)) && caller != "root" {
@@ -342,6 +340,7 @@ async fn compare_random_steps(urls: [&str; 2], seed: u64) -> Outcome {
         }
         script.observe(caller, step, &expected);
     }
+    ensure!(differences == 0, "{}\nseed {seed}: {differences} steps differ", history.join("\n"));
     ensure!(
         served >= 5 && denied >= 5,
         "seed {seed} tests too little: {served} served, {denied} denied"

@@ -29,11 +29,14 @@ pub(super) async fn watch(
     call: Call,
     requests: Requests<WatchRequest>,
 ) -> Result<WatchStream, Error> {
-    drop(patiently(|| call.admit(Effect::Read)).await?);
-    Ok(WatchStream(requests))
+    match patiently(|| call.admit(Effect::Read)).await {
+        Err(error) if error.refusal().is_none() => Err(error),
+        // As in etcd, a caller without valid credentials is refused each watch, rather than the stream.
+        _ => Ok(WatchStream(requests)),
+    }
 }
 
-/// An admitted stream. Its driver encodes the responses, so that no event waits outside the budget of unsent bytes.
+/// An open stream. Its driver encodes the responses, so that no event waits outside the budget of unsent bytes.
 pub(super) struct WatchStream(Requests<WatchRequest>);
 
 impl Streamed for WatchStream {
