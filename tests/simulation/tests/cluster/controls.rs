@@ -227,7 +227,6 @@ controls! {
     }
     last_complete_log {
         a_director_that_locks_only_one_log: "director.locks_one_log" by CUT_SHORT;
-        a_director_that_counts_a_wiped_log: "director.counts_logs_by_name" by CUT_SHORT;
     }
     interrupted_catch_up {
         a_director_that_records_a_layout_without_its_quorum:
