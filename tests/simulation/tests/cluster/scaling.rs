@@ -239,7 +239,8 @@ fn cluster_grows_one_node_at_a_time() {
         let is_noticed = status.notices.iter().any(|notice| notice.kind == "single_copy");
         assert!(status.health == "ready" && is_noticed == (kept.len() == 2), "{status:?}");
         assert!(health.healthy, "{health:?}");
-        assert_eq!(health.may_lose_for_data, Some(if kept.len() == 3 { 2 } else { 0 }));
+        // The latest commits may be on only two of three logs.
+        assert_eq!(health.may_lose_for_data, Some(u32::from(kept.len() == 3)));
     }
     trial.assert_copies_on(&[1, 2, 3]);
     trial.assert_ledger_without_founder();
