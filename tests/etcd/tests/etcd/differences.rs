@@ -8,9 +8,8 @@ use crate::cases::{Session, assert_refused, refusal};
 
 pub(crate) async fn administration_is_unimplemented(session: Session) -> Outcome {
     let mut client = session.client;
-    for ((code, message), advice) in [(refusal(client.member_remove(1).await), "plinth ")] {
-        assert!(code == Code::Unimplemented && message.contains(advice), "{code:?}: {message}");
-    }
+    let (code, message) = refusal(client.member_remove(1).await);
+    assert!(code == Code::Unimplemented && message.contains("plinth "), "{code:?}: {message}");
     Ok(())
 }
 
