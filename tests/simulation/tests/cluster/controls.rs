@@ -122,7 +122,7 @@ controls! {
             "storage.watch_uncommitted" by ["model: real time", "model: read"];
     }
     local_logs {
-        a_proxy_that_skips_a_log: "commit_proxy.skip_log" by ["replicas_are_identical"];
+        a_proxy_that_skips_a_log: "commit_proxy.skip_log" by ["acknowledged_is_synced"];
     }
     lagging_storages {
         a_storage_that_reads_too_early:
