@@ -35,7 +35,8 @@ fn sizes_grow_with_the_nodes_that_report() {
     for node in &mut by_hand.0 {
         node.runs = std::mem::take(&mut node.makes).into_iter().map(|kind| (kind, 1)).collect();
     }
-    assert_eq!(sizes(&cluster(3).resized(&by_hand)), [3, 1, 5], "no foreman could replace a log");
+    // A majority needs four logs to survive the two failures that a config team of five does.
+    assert_eq!(sizes(&cluster(3).resized(&by_hand)), [4, 1, 5], "no foreman could replace a log");
 }
 
 #[test]
