@@ -42,8 +42,7 @@ pub(crate) struct LogRecruit {
 pub(super) struct TagRules<'a> {
     /// The number of logs for each tag.
     pub(super) copies: usize,
-    /// True if an even spread comes before keeping tags where they are. Otherwise added logs would get only the tags of later
-    /// splits.
+    /// True if tags move to new logs for an even spread. Otherwise added logs would get only the tags of later splits.
     pub(super) evens_out: bool,
     /// True if a tag gets fewer logs rather than two on one node.
     pub(super) one_per_node: bool,
@@ -53,6 +52,8 @@ pub(super) struct TagRules<'a> {
 
 /// Gives every tag its logs: those that have it stay, and further ones are spread over zones and evenly over logs. The result
 /// is in the order of `logs`.
+///
+/// A kept log gains a tag with data only if no other log can take it, or if that spreads the tag over more zones.
 pub(super) fn assign_tags(logs: &[LogRecruit], tags: &[Tag], rules: TagRules<'_>) -> Vec<Vec<Tag>> {
     let mut assigned: Vec<Vec<Tag>> = vec![Vec::new(); logs.len()];
     for tag in tags {
@@ -64,9 +65,10 @@ pub(super) fn assign_tags(logs: &[LogRecruit], tags: &[Tag], rules: TagRules<'_>
             let best = left.iter().copied().min_by_key(|&index| {
                 let (log, load) = (&logs[index], assigned[index].len());
                 let in_zone = zones.get(&log.zone).copied().unwrap_or(0);
-                let merges = has_data && !log.holds.is_empty();
+                let is_added = !log.holds.contains(tag);
+                let merges = is_added && has_data && !log.holds.is_empty();
                 let evenness = rules.evens_out.then_some(load);
-                (in_zone, evenness, !log.holds.contains(tag), merges, load, log.store)
+                (in_zone, merges, evenness, is_added, load, log.store)
             });
             let Some(best) = best else { break };
 

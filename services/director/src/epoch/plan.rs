@@ -213,7 +213,7 @@ impl Plan {
         let tags = tags_of(&recorded);
         let new_tags: Vec<Tag> = tags.difference(&old_tags).copied().collect();
 
-        // A log copies each tag that it gains before the epoch can begin, so tags move only while they hold little.
+        // The recovery may have to wait until a new log has copied its tags, so they move only while they hold little.
         let is_light =
             survivors.iter().all(|it| log::bytes_of(&it.answer.tags) < 2 * HEAVY_BACKLOG_BYTES);
         let has_grown =

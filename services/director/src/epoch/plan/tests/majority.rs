@@ -148,3 +148,16 @@ fn a_dead_logs_tags_go_to_the_new_log_and_not_to_a_kept_one() {
     assert!(plan.layout().majority && copies(&plan).iter().all(Vec::is_empty));
     assert_eq!(keeps(&plan), [None, None, None, Some(vec![])]);
 }
+
+#[test]
+fn added_logs_take_tags_without_making_a_kept_log_merge() {
+    let holds: [&[u32]; 6] = [&[0, 1], &[0, 1], &[0], &[1], &[2], &[]];
+    let logs: Vec<LogRecruit> =
+        (1_u128..).zip(holds).map(|(store, holds)| own_node(store, holds)).collect();
+    let rules = TagRules { copies: 3, evens_out: true, one_per_node: true, new_tags: &[] };
+    let assigned = assign_tags(&logs, &[Tag(0), Tag(1)], rules);
+
+    // Log 5 has the least to do, but would have to merge.
+    let [zero, one] = [Tag(0), Tag(1)];
+    assert_eq!(assigned, [vec![zero, one], vec![zero], vec![zero], vec![one], vec![], vec![one]]);
+}
