@@ -18,6 +18,7 @@ use super::assignments::Acknowledged;
 use super::foremen::Foremen;
 use super::observation::{Observation, Observer, copies};
 use super::resizing::Resizing;
+use super::teams::cleanup::SpareLogs;
 use super::teams::log_repair::LogTrouble;
 use super::teams::{
     self, Change, Drain, LogSpread, Relocation, Step, View, balance, cleanup, listing, log_repair,
@@ -38,6 +39,7 @@ struct Distributor {
     resizing: Resizing,
     log_spread: LogSpread,
     drain: Drain,
+    spare_logs: SpareLogs,
     /// The stuck logs whose nodes have been excluded for it.
     stuck_logs: BTreeSet<ServiceRef>,
 }
@@ -67,6 +69,7 @@ pub(crate) fn start(
         resizing: Resizing::default(),
         log_spread: LogSpread::default(),
         drain: Drain::default(),
+        spare_logs: SpareLogs::default(),
         stuck_logs: BTreeSet::new(),
     };
     let task = async move {
@@ -217,9 +220,12 @@ impl Distributor {
         if change.begins_epoch() { Err(Fatal::planned(what)) } else { Ok(true) }
     }
 
-    /// Removes one storage that the layout no longer names. Its foreman verifies that at the coordinators.
+    /// Removes one storage or log that the layout does not name. Its foreman verifies that at the coordinators.
     async fn remove_leftover(&mut self, observed: &Observation) {
+        let (troubles, now) = (&observed.log_troubles, Instant::now());
         let mut leftovers = cleanup::leftovers(&observed.view());
+        leftovers.extend(self.spare_logs.next(&observed.view().sites, troubles, now));
+
         // A deliberate fault, as of a director whose layout is an old one: foremen must not obey.
         if self.ctx.service.runtime().fault("director.retires_members") {
             leftovers.extend(observed.plan.members());

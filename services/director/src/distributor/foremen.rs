@@ -20,7 +20,7 @@ pub(super) struct Foremen {
     backoffs: BTreeMap<NodeId, Instant>,
     /// Damaged logs, which are treated as absent.
     damaged: BTreeSet<Incarnation>,
-    /// Storages whose removal was ordered. They are never recruited.
+    /// Workers whose removal was ordered. Such a storage never joins a team.
     retired: BTreeSet<StoreId>,
 }
 
@@ -92,7 +92,7 @@ impl Foremen {
         false
     }
 
-    /// Removes a storage and its directory.
+    /// Removes a storage or log, and its directory.
     pub(super) async fn retire(
         &mut self,
         ctx: &EpochContext,
@@ -112,7 +112,7 @@ impl Foremen {
         };
         match retired.await {
             Ok(_) => {
-                ctx.mark("director.retired_a_storage");
+                ctx.mark(format_args!("director.retired_a_{}", service.kind()));
                 tracing::info!(%service, %store, "is removed: no layout names it any more");
             }
             Err(error) => {

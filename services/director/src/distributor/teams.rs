@@ -7,7 +7,7 @@
 //! | this one; `listing` | the priority of the decisions; their description for operators |
 //! | `balance`, `load`, `service_shard` | which splits, merges and moves are ordered |
 //! | `newcomers`, `history`, `copy_progress` | when a copy is complete or is given up; [`CopyTracker`] |
-//! | `moves`; `cleanup` | when an ordered move starts or is withdrawn, and [`MoveTracker`]; what can be deleted |
+//! | `moves`; `cleanup` | when an ordered move starts or is withdrawn, and [`MoveTracker`]; what can be deleted, and [`cleanup::SpareLogs`] |
 //! | `log_repair` | which logs have failed, and their replacements |
 //! | `repair`, `damage`; `drain`; `zones` | which members must be replaced; [`Drain`]; [`LogSpread`] |
 //! | `placement` | the node and the storage for a copy |
@@ -41,6 +41,9 @@
 //!
 //! A directory is removed only if no layout names its storage and that storage *has data*. Only blank storages and those
 //! of the layout join a team, so even a deposed director cannot remove a storage that is being recruited.
+//!
+//! A log outside the layout can be recruited only by a later epoch. Its foreman removes it only if there is no such epoch
+//! once the log's process has ended.
 
 pub(crate) mod balance;
 mod change;

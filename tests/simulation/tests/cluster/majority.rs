@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use plinth_api::coordinator::Recovery;
+use plinth_api::coordinator::{NODES, Recovery};
 use plinth_api::storage::{self, ReadRequest};
 use plinth_api::{Nothing, Target, log};
 use plinth_simulation::{NO_INCOMING, When};
@@ -454,4 +454,32 @@ fn smallest_backlog(trial: &mut Trial) -> u64 {
 fn a_new_log_copies_its_backlog_outside_the_pause() {
     let [majority, all_logs] = [1, 0].map(pause_to_replace_log);
     assert!(majority <= PLANNED_PAUSE && all_logs > PLANNED_PAUSE, "{majority:?}, {all_logs:?}");
+}
+
+/// Returns the number of logs that the foremen report, whether or not they run.
+fn count_logs(testbed: &mut Testbed, through: &NodeId) -> usize {
+    let nodes = testbed.as_user(through, async |gateway| gateway.ask(&NODES).await);
+    let reports = nodes.expect("the nodes' reports").nodes;
+    let workers = reports.iter().flat_map(|report| &report.workers);
+    workers.filter(|worker| worker.name.kind == ServiceKind::Log).count()
+}
+
+#[test]
+fn a_log_that_no_epoch_needs_is_removed() {
+    let mut testbed = Testbed::of_shape(1, NEAR, &three_nodes());
+    let node = testbed.nodes().remove(0);
+
+    // The foreman restarts the wiped log, and the director starts a replacement beside it. The recovery takes only one.
+    assert!(testbed.cluster.wipe_log(&node).is_some());
+    testbed.pass(TROUBLE_TIME);
+    assert!(count_logs(&mut testbed, &node) > 3);
+    let epoch = testbed.leadership(&node).epoch;
+
+    let deadline = testbed.sim.elapsed() + ms(90_000);
+    while count_logs(&mut testbed, &node) > 3 {
+        assert!(testbed.sim.elapsed() < deadline, "the spare log remains");
+        testbed.pass(ms(2_000));
+    }
+    testbed.time_to_commit(&node);
+    assert_eq!(testbed.leadership(&node).epoch, epoch);
 }

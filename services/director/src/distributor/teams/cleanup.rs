@@ -1,14 +1,21 @@
-//! Finds what is no longer needed: retired tags, copies that have left a storage, and storages that have left the layout.
+//! Finds what is no longer needed: retired tags, copies that have left a storage, and storages and logs outside the layout.
 //! No data is deleted while its team lacks a copy.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use plinth_system_config::{Feature, NodeState};
 use plinth_types::{ServiceKind, ServiceRef, StoreId, Tag};
+use tokio::time::Instant;
 
 use super::change::Change;
+use super::log_repair::LogTroubles;
 use super::repair;
+use super::sites::Sites;
 use super::view::{Team, View};
+
+/// How long a log outside the layout is kept. One that was started for the next epoch is recruited well before that.
+const SPARE_LOG_LIFETIME: Duration = Duration::from_secs(60);
 
 /// Removes the retired tags whose members have all begun their children.
 ///
@@ -95,4 +102,60 @@ pub(crate) fn leftovers(view: &View<'_>) -> Vec<(StoreId, ServiceRef)> {
         }
     }
     leftovers
+}
+
+/// Decides when a log outside the layout is removed.
+///
+/// Such a log was replaced, or was started as a replacement that the recovery did not need. Nobody pops its entries, so it
+/// would keep its memory and disk space forever.
+#[derive(Default)]
+pub(crate) struct SpareLogs {
+    /// When each log was first seen to be spare.
+    since: BTreeMap<StoreId, Instant>,
+}
+
+impl SpareLogs {
+    /// Returns a log that has been spare for [`SPARE_LOG_LIFETIME`], and restarts its wait.
+    pub(crate) fn next(
+        &mut self,
+        sites: &Sites<'_>,
+        troubles: &LogTroubles,
+        now: Instant,
+    ) -> Option<(StoreId, ServiceRef)> {
+        // A failed log or a drain may be waiting for these logs, and a log that is behind may catch up from one.
+        let mut services = sites.recorded.config.layout.services();
+        let is_settled = troubles.is_empty() && services.all(|(_, it)| sites.is_usable(&it.node));
+        let spare = if is_settled { spare_logs(sites) } else { BTreeMap::new() };
+
+        self.since.retain(|store, _| spare.contains_key(store));
+        for store in spare.keys() {
+            self.since.entry(*store).or_insert(now);
+        }
+
+        let due = spare.into_iter().find(|(it, _)| now - self.since[it] >= SPARE_LOG_LIFETIME)?;
+        self.since.remove(&due.0);
+        Some(due)
+    }
+}
+
+/// Returns the logs outside the layout that their foremen can remove.
+fn spare_logs(sites: &Sites<'_>) -> BTreeMap<StoreId, ServiceRef> {
+    let (config, mut spare) = (&sites.recorded.config, BTreeMap::new());
+    for report in sites.registry.nodes() {
+        // The disk of an excluded node is tested through its logs.
+        let node = &report.node;
+        let is_removed = config.node_state(node) == NodeState::Removed;
+        if is_removed || sites.excluded.contains(node) || sites.unable.contains(node) {
+            continue;
+        }
+
+        for worker in &report.workers {
+            let Some(store) = worker.store else { continue };
+            let is_removable = worker.name.kind == ServiceKind::Log && !worker.announced;
+            if is_removable && !config.layout.names_store(store) {
+                spare.insert(store, ServiceRef::new(worker.name, node.clone()));
+            }
+        }
+    }
+    spare
 }

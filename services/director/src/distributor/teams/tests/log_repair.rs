@@ -6,6 +6,7 @@ use plinth_types::Pid;
 use tokio::time::Instant;
 
 use super::*;
+use crate::distributor::teams::cleanup::SpareLogs;
 use crate::distributor::teams::log_repair::{
     LogTracker, LogTrouble, LogTroubles, describe, given_up, missing_log,
 };
@@ -212,4 +213,32 @@ fn a_layout_with_too_few_logs_gets_another_if_that_need_not_copy_much() {
 
     scene.recorded.config.parameters.majority_commit = 0;
     assert_eq!(missing(&scene, &none, true), None);
+}
+
+/// Returns the log that is removed after a minute in this scene, once the third node also has the log `spare`.
+fn removed(mut scene: Scene, spare: Worker, troubles: &LogTroubles) -> Option<StoreId> {
+    scene.reports[2].workers.push(spare);
+    let (mut logs, start) = (SpareLogs::default(), Instant::now());
+    let mut next = |seconds: u64| {
+        let now = start + Duration::from_secs(seconds);
+        scene.look(|view| logs.next(&view.sites, troubles, now)).map(|(store, _)| store)
+    };
+
+    assert_eq!((next(0), next(59)), (None, None));
+    let due = next(60);
+    assert_eq!(next(61), None, "a stale report causes no second request");
+    due
+}
+
+#[test]
+fn a_log_outside_the_layout_is_removed_unless_it_may_be_needed() {
+    let none = LogTroubles::new();
+    assert_eq!(removed(with_logs(), log(2, 9), &none), Some(StoreId(9)));
+
+    assert_eq!(removed(with_logs(), log(2, 9), &third(LogTrouble::Behind)), None);
+    assert_eq!(removed(with_logs(), Worker { announced: true, ..log(2, 9) }, &none), None);
+
+    let mut excluded = with_logs();
+    excluded.excluded.insert(service(THIRD).node);
+    assert_eq!(removed(excluded, log(2, 9), &none), None);
 }
