@@ -106,6 +106,10 @@ impl Driver {
         self.note_damage(&ready);
         let result = ready.and_then(|()| self.machine.take_up(assignment, copied));
         if result.is_ok() {
+            if self.context.runtime().fault("log.drops_old_tags") {
+                self.machine.drop_old_tags();
+            }
+
             // Such a push may have been truncated, and the new epoch's versions must not acknowledge it.
             let locked = assignment.epoch;
             for push in std::mem::take(&mut self.pushes).into_values().flatten() {

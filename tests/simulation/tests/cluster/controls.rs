@@ -250,6 +250,9 @@ controls! {
         a_director_that_recovers_to_the_highest_end_of_any_tag:
             "director.recovers_to_highest_end" by ["convergence"];
     }
+    interrupted_tag_move {
+        a_log_that_drops_its_old_tags_early: "log.drops_old_tags" by ["convergence"];
+    }
     logs_on_one_node {
         a_proxy_that_takes_two_logs_on_one_node_for_a_majority:
             "commit_proxy.assumes_majority" by ["acknowledged_is_synced"];
