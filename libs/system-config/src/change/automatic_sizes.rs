@@ -56,6 +56,11 @@ type Sizes = [u32; 4];
 /// The sizes of a cluster that is founded on one node.
 const SINGLE: Sizes = [1; 4];
 
+/// Returns the number of nodes whose foreman can start a worker of this kind.
+fn makers(supply: &Supply, kind: ServiceKind) -> usize {
+    supply.0.iter().filter(|node| node.makes.contains(&kind)).count()
+}
+
 /// Returns the smallest sizes for the nodes that report.
 fn least(supply: &Supply) -> Sizes {
     // A second node changes nothing. A config team of two needs both members and cannot shrink again, and with a team of one,
@@ -68,10 +73,10 @@ fn least(supply: &Supply) -> Sizes {
     };
 
     // Workers that were started by hand do not count: after a failure, a foreman must be able to make up the number.
-    let makers = |kind| supply.0.iter().filter(|node| node.makes.contains(&kind)).count();
+    let (logs, proxies) =
+        (makers(supply, ServiceKind::Log), makers(supply, ServiceKind::CommitProxy));
     // One node stays spare, so that a lost member can be replaced.
     let storages = supply.0.iter().filter(|it| it.room(ServiceKind::Storage) > 0);
-    let (logs, proxies) = (makers(ServiceKind::Log), makers(ServiceKind::CommitProxy));
     [replication, pipeline(logs).0, pipeline(proxies).1, team(storages.map(|it| &it.zone), 1)]
 }
 
@@ -108,7 +113,11 @@ impl Parameters {
     #[must_use]
     pub fn sized_for(&self, supply: &Supply) -> Parameters {
         let least @ [_, logs, proxies, team] = least(supply);
-        self.bounded(least, [u32::MAX, logs.max(FULL_SIZE), proxies, team.max(SMALL_TEAM)])
+        let most = [u32::MAX, logs.max(FULL_SIZE), proxies, team.max(SMALL_TEAM)];
+
+        let mut next = self.bounded(least, most);
+        next.cover_majority(supply);
+        next
     }
 
     /// Moves each automatic size into its bounds. If they cross, `most` holds, because it does not depend on failures.
@@ -125,13 +134,26 @@ impl Parameters {
         // Each copy needs a log, so a fixed number of logs limits the growth.
         next.cover_replication();
         next.replication = next.replication.min(next.logs.max(self.replication));
+
+        // The logs that a majority needs stay, whichever nodes report.
+        next.logs = next.logs.max(self.logs.min(next.wanted_log_copies()));
         next
     }
 
-    /// Raises an automatic number of logs to the number that should hold each tag.
+    /// Raises an automatic number of logs to the number of copies.
     pub(crate) fn cover_replication(&mut self) {
         if self.automatic_logs != 0 {
-            self.logs = self.logs.max(self.wanted_log_copies());
+            self.logs = self.logs.max(self.replication);
+        }
+    }
+
+    /// Raises an automatic number of logs to the number that a majority needs, if foremen can start each on its own node.
+    ///
+    /// A recovery waits until it has every log. Without those foremen, commits therefore wait for all of fewer logs instead.
+    pub(crate) fn cover_majority(&mut self, supply: &Supply) {
+        let wanted = self.wanted_log_copies();
+        if self.automatic_logs != 0 && makers(supply, ServiceKind::Log) >= wanted as usize {
+            self.logs = self.logs.max(wanted);
         }
     }
 
@@ -210,6 +232,9 @@ impl Recorded {
         hosts.retain(|node, _| config.node_state(node).is_in_use());
 
         let most = [u32::MAX, logs, proxies, team(hosts.into_values(), 0)];
-        config.parameters.bounded(least(&config.usable(supply)), most)
+        let usable = config.usable(supply);
+        let mut next = config.parameters.bounded(least(&usable), most);
+        next.cover_majority(&usable);
+        next
     }
 }

@@ -205,6 +205,7 @@ impl Recorded {
         }
         after.fix_named_sizes(before, changes);
         after.cover_replication();
+        after.cover_majority(&self.config.usable(supply));
         // What is wrong with other parameters was so before.
         let known = before.problems();
         let problems = after.problems().into_iter().filter(|problem| !known.contains(problem));

@@ -35,8 +35,29 @@ fn sizes_grow_with_the_nodes_that_report() {
     for node in &mut by_hand.0 {
         node.runs = std::mem::take(&mut node.makes).into_iter().map(|kind| (kind, 1)).collect();
     }
-    // A majority needs four logs to survive the two failures that a config team of five does.
-    assert_eq!(sizes(&cluster(3).resized(&by_hand)), [4, 1, 5], "no foreman could replace a log");
+    assert_eq!(sizes(&cluster(3).resized(&by_hand)), [3, 1, 5], "no foreman could replace a log");
+}
+
+#[test]
+fn majority_gets_a_fourth_log_only_if_foremen_can_start_it() {
+    let mut by_hand = nodes(6);
+    for (position, node) in by_hand.0.iter_mut().enumerate() {
+        node.makes.remove(&ServiceKind::Log);
+        node.runs.insert(ServiceKind::Log, u64::from(position < 3));
+    }
+    assert_eq!(sizes(&Parameters::of_new_cluster().sized_for(&by_hand)), [3, 2, 5]);
+
+    let mut upgraded = cluster(6);
+    (upgraded.config.parameters.majority_commit, upgraded.config.parameters.logs) = (0, 3);
+    for (supply, logs) in [(by_hand, 3), (nodes(6), 4)] {
+        assert_eq!(upgraded.resized(&supply).logs, 3);
+
+        let switch = upgraded.propose(&changes(&[("majority_commit", 1)]), &supply).unwrap();
+        let switched = upgraded.with_parameters(switch.parameters);
+        assert_eq!(switched.config.parameters.logs, logs);
+        assert_eq!(switched.resized(&supply).logs, logs);
+        assert_eq!(switched.resized(&nodes(0)).logs, logs, "failures shrink nothing");
+    }
 }
 
 #[test]

@@ -18,15 +18,16 @@ pub(super) fn parameters(ctx: &EpochContext, nodes: &Registry, locked: &Locked) 
         return recorded.config.parameters.clone();
     }
     let supply = Supply(nodes.nodes().map(NodeReport::supply).collect());
-    let mut parameters = ctx.initial.parameters.sized_for(&supply);
+    let mut parameters = ctx.initial.parameters.clone();
+    if !Feature::MajorityCommit.is_in(ctx.initial.format_level) {
+        parameters.majority_commit = 0;
+    }
+    let mut parameters = parameters.sized_for(&supply);
 
     // A protected gateway sets this too, but only after the others have begun to serve anonymous callers.
     let is_protected = supply.0.iter().any(|node| node.requires_credentials);
     if is_protected && Feature::RequiredCredentials.is_in(ctx.initial.format_level) {
         parameters.require_credentials = 1;
-    }
-    if !Feature::MajorityCommit.is_in(ctx.initial.format_level) {
-        parameters.majority_commit = 0;
     }
     parameters
 }
