@@ -235,6 +235,10 @@ controls! {
             "log.clears_before_catching_up" by ["found by a service", "acknowledged_is_kept", "convergence"];
         a_storage_that_flushes_what_one_log_has: "storage.take_all_for_committed" by ["found by a service"];
     }
+    unrecorded_recovery_version {
+        a_storage_that_flushes_the_recovery_version_early:
+            "storage.take_all_for_committed" by ["found by a service"];
+    }
     void_tail {
         a_log_that_keeps_its_void_tail: "log.keeps_void_tail" by ["logs_share_one_history"];
         a_log_that_catches_up_without_entries: "log.copy_nothing" by ["logs_share_one_history"];
