@@ -32,8 +32,11 @@ const ALARM_WAIT: Duration = Duration::from_millis(300);
 enum Check {
     /// Passes without the cluster, because restarting a gateway that has lost it would not help.
     Liveness,
-    /// Fails only at the members on a node with a damaged replica. The cluster keeps serving while it rebuilds that.
+    /// Fails at the members on a node with a damaged replica.
     NoDamage,
+    /// Fails only if such a member cannot read either. etcd's alarm stops all service, but a gateway keeps serving, and a load
+    /// balancer must keep using it.
+    NoFatalDamage,
     StaleRead,
     StrictRead,
     /// Fails during a planned stop. No gateway is a learner, but a stopping one should get no clients either.
@@ -46,7 +49,7 @@ const PROBES: [(&str, &[(&str, Check)]); 2] = [
     (
         "/readyz",
         &[
-            ("data_corruption", Check::NoDamage),
+            ("data_corruption", Check::NoFatalDamage),
             ("serializable_read", Check::StaleRead),
             ("linearizable_read", Check::StrictRead),
             ("non_learner", Check::InService),
@@ -118,8 +121,11 @@ fn select_checks(uri: &Uri) -> Option<Vec<(&'static str, Check)>> {
         let is_excluded = |name: &str| parameter(uri, "exclude").any(|excluded| excluded == name);
         return Some(checks.filter(|(name, _)| !is_excluded(name)).collect());
     }
+
+    // Whoever asks for damage alone wants to know of any.
     let wanted = rest.strip_prefix('/')?;
-    checks.find(|(name, _)| *name == wanted).map(|check| vec![check])
+    let (name, check) = checks.find(|(name, _)| *name == wanted)?;
+    Some(vec![(name, if check == Check::NoFatalDamage { Check::NoDamage } else { check })])
 }
 
 async fn run_checks(
@@ -167,6 +173,10 @@ impl Check {
         match self {
             Check::Liveness => server.gateway.context().liveness(),
             Check::NoDamage => check_no_damage(server).await,
+            Check::NoFatalDamage => match check_no_damage(server).await {
+                Ok(()) => Ok(()),
+                Err(alarm) => readiness.reads_stale().await.map_err(|_| alarm),
+            },
             Check::StaleRead => {
                 check_keys_are_served(server)?;
                 readiness.reads_stale().await
@@ -241,6 +251,7 @@ mod tests {
             Some(vec![Check::StaleRead, Check::StrictRead])
         );
         assert_eq!(select("/readyz/non_learner?exclude=non_learner"), Some(vec![Check::InService]));
+        assert_eq!(select("/readyz/data_corruption"), Some(vec![Check::NoDamage]));
         for other in ["/livez/linearizable_read", "/readyz/", "/readyzz", "/v3/kv/range"] {
             assert_eq!(select(other), None, "{other}");
         }

@@ -200,9 +200,11 @@ fn a_damaged_replica_changes_its_members_hash_and_raises_an_alarm() -> Result<()
         let errors = etcd.send(STATUS).await.json()["errors"].to_string();
         assert!(errors.contains(&format!("memberID:{} alarm:CORRUPT", ids[1])), "{errors}");
 
-        let reply = etcd.at(1).until(503, "GET /readyz").await;
+        let reply = etcd.at(1).until(503, "GET /readyz/data_corruption").await;
         assert!(reply.body.contains("[-]data_corruption failed: alarm activated"), "{reply:?}");
-        for probe in ["GET /readyz?exclude=data_corruption", "GET /health"] {
+
+        // The gateway still serves, so a load balancer must keep it.
+        for probe in ["GET /readyz", "GET /health"] {
             etcd.at(1).until(200, probe).await;
         }
         Ok(())
