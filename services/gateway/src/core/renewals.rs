@@ -1,7 +1,10 @@
 //! Collects the renewals of many callers into one commit.
 //!
 //! A caller gets its response after that commit, which also starts the new TTL. A batch takes only the common case: a
-//! lease that is missing, or whose batch conflicts, is left to its caller, so that it cannot hold up the others.
+//! lease that is missing, or whose batch conflicts with the end of a lease, is left to its caller, so that it cannot hold up
+//! the others.
+//!
+//! Renewals of one lease conflict with each other. The loser does not try again, but [adopts](renewed_between) the winner's.
 //!
 //! A renewal replaces the lease's record, so it normally reads that first. A storage can be busy for seconds, as with the
 //! deletion of 100,000 keys. The gateway then uses the record that it wrote last, and the commit checks that it is unchanged.
@@ -17,7 +20,7 @@ use plinth_api::ErrorCode;
 use plinth_client::{ClientError, Database, Lease, LeaseId, Transaction, Ttl};
 use plinth_runtime::Scope;
 use plinth_service::Failure;
-use plinth_types::{VERSIONS_PER_SECOND, Version};
+use plinth_types::{Key, VERSIONS_PER_SECOND, Version};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -52,12 +55,19 @@ struct Request {
     /// The time until which the request may wait for others.
     due: Instant,
     wants_revision: bool,
+    /// The renewals by others that serve this request too.
+    adopted: Renewed,
     response: oneshot::Sender<Outcome>,
 }
 
 impl Request {
     fn select(&self, renewed: &Renewed) -> Vec<Option<Renewal>> {
-        self.ids.iter().map(|id| renewed.get(id).copied()).collect()
+        self.ids.iter().map(|id| renewed.get(id).or(self.adopted.get(id)).copied()).collect()
+    }
+
+    /// Returns the leases that still need a commit.
+    fn pending(&self) -> impl Iterator<Item = LeaseId> {
+        self.ids.iter().copied().filter(|id| !self.adopted.contains_key(id))
     }
 
     fn respond(self, outcome: Outcome) {
@@ -106,7 +116,7 @@ impl Renewals {
         let stopping = || Failure::new(ErrorCode::NotReady, "the gateway is stopping");
         let (response, result) = oneshot::channel();
         let due = Instant::now() + delay.unwrap_or_default();
-        let request = Request { ids, due, wants_revision, response };
+        let request = Request { ids, due, wants_revision, adopted: Renewed::new(), response };
         if delay.is_some() {
             self.queue.send(request).await.map_err(|_| stopping())?;
         } else {
@@ -156,7 +166,15 @@ impl Renewer {
         let result = loop {
             let is_cached = cached.is_some();
             let transaction = cached.take().unwrap_or_else(|| self.database.begin(left()));
-            match self.attempt(&transaction, &mut batch, is_patient).await {
+
+            // This waits during a recovery. A holder that has died meanwhile must not get another TTL.
+            let version = match transaction.read_version().await {
+                Ok(version) => version,
+                Err(error) => break Err(failed(error)),
+            };
+            batch.retain(|request| !request.response.is_closed());
+
+            match self.attempt(&transaction, &batch, is_patient).await {
                 Ok(Some(renewed)) if is_cached && renewed.is_empty() => {}
                 Ok(Some(renewed)) => break Ok(Some(renewed)),
                 Ok(None) => match self.renew_known(&mut batch, left()).await {
@@ -165,7 +183,14 @@ impl Renewer {
                     Err(error) => break Err(failed(error)),
                 },
                 Err(ClientError::Conflict | ClientError::TooOld) if is_cached => {}
-                Err(ClientError::Conflict | ClientError::TooOld) => break Ok(None),
+                // Each repetition has fewer leases than the one before.
+                Err(ClientError::Conflict) => match self.adopt(&mut batch, version, left()).await {
+                    Ok(true) if batch.is_empty() => return,
+                    Ok(true) => {}
+                    Ok(false) | Err(ClientError::TooOld) => break Ok(None),
+                    Err(error) => break Err(failed(error)),
+                },
+                Err(ClientError::TooOld) => break Ok(None),
                 Err(error) => break Err(failed(error)),
             }
         };
@@ -184,13 +209,9 @@ impl Renewer {
     async fn attempt(
         &self,
         transaction: &Transaction,
-        batch: &mut Vec<Request>,
+        batch: &[Request],
         is_patient: bool,
     ) -> Result<Option<Renewed>, ClientError> {
-        // This waits during a recovery. A holder that has died meanwhile must not get another TTL.
-        transaction.read_version().await?;
-        batch.retain(|request| !request.response.is_closed());
-
         let ids = ids_of(batch);
         let may_give_up = !is_patient && self.known().has_any(&ids);
         let ttls = tokio::select! {
@@ -199,6 +220,33 @@ impl Renewer {
             () = sleep(SLOW_READ), if may_give_up => return Ok(None),
         };
         self.commit(transaction, ttls, wants_revision(batch)).await.map(Some)
+    }
+
+    /// Adopts the renewals that have committed after the batch's read version `since`, and responds to the requests that need
+    /// no others. Returns false if there are none.
+    async fn adopt(
+        &self,
+        batch: &mut Vec<Request>,
+        since: Version,
+        within: Duration,
+    ) -> Result<bool, ClientError> {
+        let (database, ids) = (&self.database, Vec::from_iter(ids_of(batch)));
+        let read = async {
+            let latest = database.read_version(within).await?;
+            renewed_between(database, &ids, since, latest, within).await
+        };
+        let (leases, revision) = Box::pin(with_revision(database, within, read)).await?;
+
+        for request in batch.iter_mut() {
+            for id in &request.ids {
+                if let Some(&Lease { ttl, renewed }) = leases.get(id) {
+                    let version = renewed.version;
+                    request.adopted.insert(*id, Renewal { ttl, version, revision });
+                }
+            }
+        }
+        respond_to_complete(batch, &Renewed::new());
+        Ok(!leases.is_empty())
     }
 
     /// Renews leases without reading them, and responds to the requests that need no others.
@@ -230,10 +278,7 @@ impl Renewer {
             }
         }
 
-        for request in batch.extract_if(.., |it| it.ids.iter().all(|id| renewed.contains_key(id))) {
-            let outcome = Ok(Some(request.select(&renewed)));
-            request.respond(outcome);
-        }
+        respond_to_complete(batch, &renewed);
         result
     }
 
@@ -261,8 +306,44 @@ impl Renewer {
     }
 }
 
+/// Returns those of the leases that are open at `latest`, and were renewed after `since`.
+///
+/// If `since` is a read version that was requested after a renewal arrived, such a lease needs no commit for that renewal: its
+/// TTL begins once a later version is known to be committed, and so after the holder sent its request. Nothing is written, so
+/// no lease can be revived.
+pub(crate) async fn renewed_between(
+    database: &Database,
+    ids: &[LeaseId],
+    since: Version,
+    latest: Version,
+    within: Duration,
+) -> Result<BTreeMap<LeaseId, Lease>, ClientError> {
+    let mut leases = BTreeMap::new();
+    if latest <= since {
+        return Ok(leases);
+    }
+
+    let keys: Vec<Key> = ids.iter().copied().map(Lease::record_key).collect();
+    let records = database.get_many_raw(&keys, latest, within).await?;
+    for (id, record) in ids.iter().zip(records) {
+        let lease = record.as_ref().and_then(Lease::from_value);
+        if let Some(lease) = lease.filter(|it| it.renewed.version > since) {
+            leases.insert(*id, lease);
+        }
+    }
+    Ok(leases)
+}
+
+/// Responds to the requests that need no leases but these, and removes them from the batch.
+fn respond_to_complete(batch: &mut Vec<Request>, renewed: &Renewed) {
+    for request in batch.extract_if(.., |it| it.pending().all(|id| renewed.contains_key(&id))) {
+        let outcome = Ok(Some(request.select(renewed)));
+        request.respond(outcome);
+    }
+}
+
 fn ids_of(batch: &[Request]) -> BTreeSet<LeaseId> {
-    batch.iter().flat_map(|it| it.ids.iter().copied()).collect()
+    batch.iter().flat_map(Request::pending).collect()
 }
 
 fn wants_revision(batch: &[Request]) -> bool {

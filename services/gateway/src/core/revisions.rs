@@ -22,7 +22,7 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most searches for one read. Each may get only as far as the oldest version of one shard.
 const SEARCHES: usize = 8;
 
-/// Runs a commit that changes no user's key, and meanwhile gets the current revision. That is `None` if it is late.
+/// Runs a commit or read that changes no user's key, and meanwhile gets the current revision. That is `None` if it is late.
 pub(crate) async fn with_revision<T>(
     database: &Database,
     within: Duration,

@@ -249,6 +249,35 @@ fn leased_puts_and_renewals_do_not_delay_revocation() {
 }
 
 #[test]
+fn renewals_of_a_shared_lease_do_not_starve_and_each_starts_the_ttl() {
+    check(&[], async |bed| {
+        let mut holder = Holder::new(bed, TTL).await?;
+        let last_sent = Cell::new(holder.renewed);
+        let renew = async |number: usize| {
+            let client = holder.client.at(number % 3);
+            for _ in 0..30 {
+                let sent = Instant::now();
+                last_sent.set(sent);
+                let reply = match number % 2 {
+                    0 => client.etcd().send(r#"POST /v3/lease/keepalive {"ID": 7}"#).await,
+                    _ => holder.write(Load::Renewals, number).await,
+                };
+                ensure!(
+                    reply.status == 200 && reply.body.to_lowercase().contains("ttl"),
+                    "{reply:?}"
+                );
+                ensure!(sent.elapsed() < SECOND, "a renewal took {:?}", sent.elapsed());
+            }
+            Ok(())
+        };
+        try_join_all((0..WRITERS).map(renew)).await?;
+
+        holder.renewed = last_sent.get();
+        holder.end(End::Expiry).await
+    });
+}
+
+#[test]
 fn closing_needs_no_new_format_level() {
     let result = run(Feature::LeasedClears.level() - 1, 1, None, async |bed| {
         ends_beside(bed, Load::LeasedPuts, &[End::Expiry, End::EtcdRevoke]).await

@@ -184,20 +184,18 @@ fn headers_name_only_writes_and_never_go_back_beside_several_proxies() {
     simulate(&shape, async |bed| {
         // The service shard is created first, so that no recovery leaves the outcome of a put unknown.
         bed.service.until_json("GET /v1/shards", |it| it["service_shard"].is_object()).await;
+        call(&bed.anonymous, "lease/grant", json!({"ID": 7, "TTL": 600})).await;
         let first = put(&bed.anonymous, A).await;
 
         let (highest, headers) = (Cell::new(first), RefCell::new(BTreeSet::new()));
         let writes = RefCell::new(BTreeSet::from([first]));
         let work = async |gateway: usize| {
-            // Renewals of one lease at several gateways conflict, and can back off for longer than a client here listens.
-            let (client, lease) = (bed.anonymous.at(gateway % 3), gateway + 1);
-            call(&client, "lease/grant", json!({"ID": lease, "TTL": 600})).await;
-
+            let client = bed.anonymous.at(gateway % 3);
             for _ in 0..60 {
                 let (path, request) = match bed.below(5) {
                     0 => ("kv/put", json!({"key": if gateway < 3 { A } else { Z }})),
                     1 => ("lease/grant", json!({"TTL": 600})),
-                    2 => ("lease/keepalive", json!({"ID": lease})),
+                    2 => ("lease/keepalive", json!({"ID": 7})),
                     _ => ("kv/range", json!({"key": A})),
                 };
                 let floor = highest.get();

@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use plinth_api::ErrorCode;
@@ -19,7 +20,7 @@ use plinth_etcd::{
 };
 use plinth_service::Failure;
 use plinth_system_config::Permission;
-use plinth_types::{Key, KeyRange};
+use plinth_types::{Key, KeyRange, Version};
 
 use crate::access::Owner;
 use crate::core::engine::Scoped;
@@ -27,7 +28,7 @@ use crate::core::lease_ids::{etcd_lease_id, stored_lease_id};
 use crate::core::leases::revoke_lease;
 use crate::core::memory::Reservation;
 use crate::core::reader::Reader;
-use crate::core::renewals::Renewal;
+use crate::core::renewals::{Renewal, renewed_between};
 use crate::core::revisions::{estimated_revision, with_revision};
 use crate::errors::BodyError;
 use crate::etcd::convert::header;
@@ -137,15 +138,18 @@ pub(super) async fn renew_alone(
     let own: BTreeSet<LeaseId> =
         ids.iter().map(|id| stored_lease_id(scoped.principal().etcd_lease_owner(), *id)).collect();
 
+    let first_version = OnceLock::new();
     let renewed = database.run(within, async |transaction: Transaction| {
-        let revision = database.last_change(transaction.read_version().await?, within).await?;
+        let version = transaction.read_version().await?;
+        let since: Version = *first_version.get_or_init(|| version);
+        let revision = database.last_change(version, within).await?;
         let open = transaction.renew_open_leases(&own).await?;
         let mut ttls =
             Vec::from_iter(open.iter().map(|(id, ttl)| (etcd_lease_id(*id), seconds(*ttl))));
 
         let rest = own.iter().filter(|id| !open.contains_key(id));
         let rest: Vec<i64> = rest.copied().map(etcd_lease_id).collect();
-        let renewals = rest.iter().map(|id| renew(scoped, &transaction, *id));
+        let renewals = rest.iter().map(|id| renew(scoped, &transaction, *id, since));
         for (id, result) in rest.iter().zip(futures::future::join_all(renewals).await) {
             // Before the commit, a conflict can only mean that the lease's keys are being removed.
             if !matches!(result, Err(ClientError::Conflict)) {
@@ -160,19 +164,27 @@ pub(super) async fn renew_alone(
     Ok(ttls.into_iter().map(respond).collect())
 }
 
+/// Renews a lease of any owner. `since` is the read version of the request's first attempt.
 async fn renew(
     scoped: &Scoped<'_>,
     transaction: &Transaction,
     id: i64,
+    since: Version,
 ) -> Result<Option<Ttl>, ClientError> {
     if let Some(ttl) =
         transaction.renew_lease(stored_lease_id(scoped.principal().etcd_lease_owner(), id)).await?
     {
         return Ok(Some(ttl));
     }
-    match find_foreign_lease(scoped, transaction, id).await? {
-        Some(stored) => transaction.renew_lease(stored).await,
-        None => Ok(None),
+    let Some(stored) = find_foreign_lease(scoped, transaction, id).await? else { return Ok(None) };
+
+    // An earlier attempt may have lost against another holder's renewal.
+    let (ids, latest) = ([stored], transaction.read_version().await?);
+    let renewed =
+        renewed_between(scoped.database(), &ids, since, latest, scoped.deadline()).await?;
+    match renewed.get(&stored) {
+        Some(lease) => Ok(Some(lease.ttl)),
+        None => transaction.renew_lease(stored).await,
     }
 }
 

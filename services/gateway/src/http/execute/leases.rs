@@ -71,7 +71,7 @@ pub(crate) async fn renew_lease(scoped: &Scoped<'_>, id: LeaseId) -> Result<Leas
         return Ok(LeaseAnswer { lease: id, ttl, version });
     }
 
-    // The renewal has conflicted, or the lease is ending.
+    // The lease is missing or ending, or a recovery has come in between.
     let left = scoped.deadline().saturating_sub(began.elapsed());
     let renewed = scoped.database().run(left, async |transaction: Transaction| {
         let ttl = transaction.renew_lease(id).await?.ok_or_else(|| ended(id))?;
