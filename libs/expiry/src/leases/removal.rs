@@ -229,6 +229,13 @@ impl<'a, C: Cluster> Removal<'a, C> {
         {
             let keys: Vec<Key> = attached.iter().map(|entry| entry.key.clone()).collect();
             headers = self.cluster.rows(self.version, &keys, 0, self.deadline).await?;
+
+            // A commit that removes no key would advance etcd's revision without an event. So conflict with another removal
+            // of one key, and with its move to another lease. Neither can happen twice.
+            if let Some(witness) = attached.last() {
+                self.commit.reads.push(KeyRange::single(&witness.row()));
+                self.commit.reads.push(KeyRange::single(&witness.key.lease_row()));
+            }
         }
 
         for list in attached.chunk_by(|a, b| a.id == b.id) {

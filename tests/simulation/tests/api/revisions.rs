@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use plinth_backup::MemoryBucket;
 use plinth_system_config::{Feature, ShardMap};
 use plinth_test_simulation::Shape;
@@ -211,6 +211,67 @@ fn headers_name_only_writes_and_never_go_back_beside_several_proxies() {
 
         let (headers, writes) = (headers.into_inner(), writes.into_inner());
         assert!(headers.len() > 10 && headers.is_subset(&writes), "{headers:?}, {writes:?}");
+    });
+}
+
+/// Returns the revisions of all events from `start` on.
+async fn event_revisions(client: &Client, start: u64) -> BTreeSet<u64> {
+    let seen = watch_from(client, start).await.into_iter();
+    seen.filter(|(kind, _)| *kind == "event").map(|(_, revision)| revision).collect()
+}
+
+/// Runs `test` while six clients repeat a request.
+async fn beside<T>(bed: &Testbed, request: &str, test: impl Future<Output = T>) -> T {
+    let is_done = Cell::new(false);
+    let repeat = async |client: usize| {
+        while !is_done.get() {
+            bed.anonymous.etcd().at(client % 3).send(request).await;
+        }
+    };
+    let test = async {
+        sleep(SECOND / 10).await;
+        let result = test.await;
+        is_done.set(true);
+        result
+    };
+    join(join_all((0..6).map(repeat)), test).await.1
+}
+
+#[test]
+fn deletes_that_race_for_a_busy_key_leave_no_revision_without_an_event() {
+    simulate(&Shape::default(), async |bed| {
+        let client = &bed.anonymous;
+        let write = format!("POST /v3/kv/put {}", json!({"key": A}));
+
+        for _ in 0..4 {
+            let delete = async |gateway: usize| {
+                header(&client.at(gateway % 3), "kv/deleterange", json!({"key": A})).await
+            };
+            let start = put(client, A).await;
+            let headers = beside(bed, &write, join_all((0..8).map(delete))).await;
+            let events = event_revisions(client, start).await;
+            assert!(headers.iter().all(|it| events.contains(it)), "{headers:?}, {events:?}");
+        }
+    });
+}
+
+#[test]
+fn revocations_that_race_for_a_busy_lease_leave_no_revision_without_an_event() {
+    simulate(&Shape::default(), async |bed| {
+        let client = &bed.anonymous;
+        let renewal = r#"POST /v3/lease/keepalive {"ID": 7}"#;
+
+        for _ in 0..4 {
+            let revoke = async |gateway: usize| {
+                client.etcd().at(gateway % 3).send(r#"POST /v3/lease/revoke {"ID": 7}"#).await
+            };
+            call(client, "lease/grant", json!({"ID": 7, "TTL": 600})).await;
+            let leased = header(client, "kv/put", json!({"key": A, "lease": 7})).await;
+            beside(bed, renewal, join_all((0..6).map(revoke))).await;
+
+            let events = event_revisions(client, leased + 1).await;
+            assert_eq!(events, BTreeSet::from([current_revision(client).await]));
+        }
     });
 }
 

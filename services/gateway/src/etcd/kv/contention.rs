@@ -2,7 +2,7 @@
 
 use plinth_client::{KeyReservation, Transaction, timeline};
 use plinth_etcd::{Status, TxnRequest};
-use plinth_system_config::Permission;
+use plinth_system_config::{Feature, Permission};
 use plinth_types::{Key, KeyRange, RangeSet};
 use tokio::time::{Instant, timeout_at};
 
@@ -11,6 +11,10 @@ use super::validate::Footprint;
 use crate::core::engine::Scoped;
 use crate::etcd::error::Error;
 use crate::etcd::turns::{Turn, Turns};
+
+/// The number of contended attempts that fail if their deletes might find nothing. Later ones may commit without an event, so
+/// that a Txn finishes while others keep deleting and creating its keys.
+const ATTEMPTS_WITH_EVENT: u32 = 8;
 
 /// How an attempt treats concurrent writers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,6 +43,8 @@ pub(super) struct Contender<'a> {
     reserves: bool,
     /// True once an attempt at the latest version has been repeated because that version was too old.
     has_repeated: bool,
+    /// The number of attempts that have failed since the Txn took its turn.
+    contended_attempts: u32,
 }
 
 impl<'a> Contender<'a> {
@@ -56,6 +62,7 @@ impl<'a> Contender<'a> {
             turn: None,
             reserves: false,
             has_repeated: false,
+            contended_attempts: 0,
         }
     }
 
@@ -67,6 +74,14 @@ impl<'a> Contender<'a> {
         } else {
             self.stage.min(Stage::Contended)
         }
+    }
+
+    /// Returns true if the next attempt may commit only if it changes a key.
+    pub(super) fn needs_event(&self) -> bool {
+        // Below this level, revisions without an event are normal.
+        self.stage >= Stage::Contended
+            && self.contended_attempts < ATTEMPTS_WITH_EVENT
+            && self.scoped.database().supports(Feature::LastChange)
     }
 
     /// Waits for the Txns that are already queued for the keys.
@@ -143,6 +158,7 @@ impl<'a> Contender<'a> {
                     turn.record_conflict();
                 }
                 self.reserves = has_lost;
+                self.contended_attempts += 1;
             }
         }
         Ok(())

@@ -79,6 +79,7 @@ impl<'a, 'r> Plan<'a, 'r> {
         transaction: Transaction,
         request: &'r TxnRequest,
         stage: Stage,
+        needs_event: bool,
         delivery: Delivery,
     ) -> Result<Plan<'a, 'r>, Error> {
         let began = Instant::now();
@@ -122,6 +123,9 @@ impl<'a, 'r> Plan<'a, 'r> {
         plan.steps = steps;
         if delivery == Delivery::InPieces {
             Box::pin(plan.check_deleted_rows_are_kept()).await?;
+        }
+        if needs_event && began.elapsed() < CHECKED_TIME {
+            plan.guard_event()?;
         }
         plan.buffer_writes()?;
 
@@ -269,6 +273,21 @@ impl<'a, 'r> Plan<'a, 'r> {
     fn guard(&mut self, range: &KeyRange) -> Result<(), ClientError> {
         self.checked.extend(range.as_single().cloned());
         self.transaction.add_read_conflict(range)
+    }
+
+    /// Makes a Txn that only deletes conflict with the removal of one of its keys. It would otherwise advance the revision
+    /// without an event if others removed all of them first.
+    fn guard_event(&self) -> Result<(), ClientError> {
+        let mut witness = None;
+        for step in &self.steps {
+            match step {
+                Step::Put { .. } => return Ok(()),
+                // The consumers of a queue remove its first keys.
+                Step::Delete(deletion) => witness = deletion.found.kvs.last().or(witness),
+                Step::Branch { .. } | Step::Range { .. } => {}
+            }
+        }
+        witness.map_or(Ok(()), |kv| self.transaction.add_removal_conflict(&Key(kv.key.clone())))
     }
 
     /// Returns true if a lease is open. The commit then conflicts with its end, but not with its renewals.

@@ -119,7 +119,9 @@ async fn decide<'a, 'r>(
         let reservation = contender.reserve(&transaction, request).await?;
 
         let (stage, mut has_lost) = (contender.stage(reservation.as_ref()), false);
-        let mut result = Plan::new(scoped, transaction.clone(), request, stage, delivery).await;
+        let needs_event = contender.needs_event();
+        let mut result =
+            Plan::new(scoped, transaction.clone(), request, stage, needs_event, delivery).await;
         // The commit has time of its own, since one that is cut short has an unknown outcome.
         if result.as_ref().is_ok_and(Plan::writes)
             && let Err(error) = transaction.commit_within(scoped.deadline()).await
