@@ -15,8 +15,8 @@ use crate::access::Gatekeeper;
 use crate::activity::Recorder;
 use crate::cluster::{
     Coordinators, EventCache, ForemanContact, Observer, Readiness, RejoinProbe, ReleaseCache,
-    ResourceRecorder, StallClock, export_diagnosis, keep_requiring_credentials, report_findings,
-    start_backups,
+    ResourceRecorder, StallClock, export_diagnosis, follow_recorded_users,
+    keep_requiring_credentials, report_findings, start_backups,
 };
 use crate::config::{Config, EtcdPort};
 use crate::core::admission::WriteGate;
@@ -78,6 +78,7 @@ impl Gateway {
         });
         export_diagnosis(&observer);
         report_findings(&observer);
+        follow_recorded_users(&observer, gatekeeper.known_config());
         if is_closed {
             keep_requiring_credentials(&observer);
         }

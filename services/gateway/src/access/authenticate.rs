@@ -6,13 +6,14 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use plinth_api::ErrorCode;
 use plinth_api::users::TOKEN_PREFIX;
-use plinth_client::{Database, Topology};
+use plinth_client::Topology;
 use plinth_runtime::Runtime;
 use plinth_service::{BearerToken, Failure, KnownUser, Proof};
 use plinth_system_config::{Authentication, Grant, Permission, Rights, Stamp, TokenHash, User};
 use plinth_types::{Key, UserName};
 use sha2::{Digest as _, Sha256};
 
+use super::known_config::KnownConfig;
 use super::sessions;
 use super::signed_tokens::SignedTokens;
 
@@ -99,14 +100,16 @@ impl Users {
     /// Returns the user of a valid token.
     pub(crate) fn find(
         &self,
-        database: &Database,
+        config: &KnownConfig,
         token: &[u8],
+        now: u64,
     ) -> Result<Option<KnownUser>, Failure> {
         if token.starts_with(TOKEN_PREFIX.as_bytes()) {
-            let topology = database.topology().ok_or_else(unknown)?;
-            Ok(self.find_hash(&topology, &token_hash(token), database.unix_ms()))
+            let topology = config.topology().ok_or_else(unknown)?;
+            Ok(self.find_hash(&topology, &token_hash(token), now))
         } else if plinth_jwt::is_jwt(token) {
-            self.find_signed(database, BearerToken(token.into())).map(Some)
+            let topology = config.topology().ok_or_else(unknown)?;
+            self.find_signed(&topology, BearerToken(token.into()), now).map(Some)
         } else {
             Ok(None)
         }
@@ -115,13 +118,12 @@ impl Users {
     /// Returns the user of a JWT, according to the issuer's current keys and mappings.
     pub(super) fn find_signed(
         &self,
-        database: &Database,
+        topology: &Topology,
         token: BearerToken,
+        now: u64,
     ) -> Result<KnownUser, Failure> {
-        let topology = database.topology().ok_or_else(unknown)?;
-        let now = database.unix_ms();
         let name = self.signed.authenticate(&token.0, now)?;
-        let cause = match self.table(&topology).get(&topology, &name, Proof::SignedToken(token)) {
+        let cause = match self.table(topology).get(topology, &name, Proof::SignedToken(token)) {
             Some(known) if is_current(&known, now) => return Ok(known),
             Some(_) => format!("the user {name} has expired"),
             None => format!("there is no user {name}; add the user, or map the subject to another"),

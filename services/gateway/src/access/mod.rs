@@ -5,6 +5,7 @@
 
 mod authenticate;
 mod guard;
+mod known_config;
 mod owner;
 mod passwords;
 mod principal;
@@ -30,6 +31,7 @@ pub(crate) use authenticate::new_token;
 pub use authenticate::token_hash;
 use authenticate::{Users, unknown};
 pub(crate) use guard::AccessGuard;
+pub(crate) use known_config::KnownConfig;
 pub(crate) use owner::Owner;
 use passwords::Passwords;
 pub(crate) use principal::Principal;
@@ -74,6 +76,7 @@ pub(crate) struct Credentials {
 pub(crate) struct Gatekeeper {
     runtime: Runtime,
     database: Database,
+    config: KnownConfig,
     users: Arc<Users>,
     usage: Arc<Usage>,
     rates: RateLimiter,
@@ -98,19 +101,21 @@ impl Gatekeeper {
             warn_while_open(context, &database);
         }
 
-        let signed = SignedTokens::start(context.scope(), database.layouts(), config.download_jwks);
+        let known = KnownConfig::new(database.layouts());
+        let signed = SignedTokens::start(context.scope(), known.clone(), config.download_jwks);
         let users =
             Arc::new(Users::new(signed.clone(), requires_credentials || config.expects_users));
         let runtime = context.runtime().clone();
         context.on_refused_token(move |token| signed.refresh_for(token, runtime.unix_ms()));
         let usage = Usage::start(context.scope(), database.clone());
         context.know_users({
-            let (users, database) = (Arc::clone(&users), database.clone());
-            move |token| users.find(&database, token)
+            let (users, known, database) = (Arc::clone(&users), known.clone(), database.clone());
+            move |token| users.find(&known, token, database.unix_ms())
         });
         Gatekeeper {
             runtime: context.runtime().clone(),
             database,
+            config: known,
             users,
             usage,
             rates: RateLimiter::default(),
@@ -119,6 +124,10 @@ impl Gatekeeper {
             requires_credentials,
             expects_users: config.expects_users,
         }
+    }
+
+    pub(crate) fn known_config(&self) -> KnownConfig {
+        self.config.clone()
     }
 
     pub(crate) fn signed_tokens(&self) -> &SignedTokens {
@@ -144,7 +153,7 @@ impl Gatekeeper {
         name: &str,
         password: String,
     ) -> Result<Login, Failure> {
-        let topology = self.database.topology().ok_or_else(unknown)?;
+        let topology = self.config.topology().ok_or_else(unknown)?;
         let (config, now) = (&topology.live.recorded.config, self.database.unix_ms());
         let cluster = config.cluster_id;
 
@@ -216,7 +225,7 @@ impl Gatekeeper {
                 let topology = self.topology(within).await?;
                 Role::User(self.users.by_name(&topology, name).ok_or_else(unknown)?)
             }
-            (None, Caller::User | Caller::Anonymous, _) => match self.database.topology() {
+            (None, Caller::User | Caller::Anonymous, _) => match self.config.topology() {
                 Some(topology) => self.anonymous(&topology)?,
                 None if self.runtime.fault("gateway.open_while_starting") => Role::Open,
                 None => self.anonymous(&*self.topology(within).await?)?,
@@ -252,7 +261,7 @@ impl Gatekeeper {
     }
 
     async fn principal(&self, role: Role, within: Duration) -> Result<Principal, Failure> {
-        let fence = match self.database.topology() {
+        let fence = match self.config.topology() {
             Some(topology) => fence(&topology)?,
             None if matches!(role, Role::Open) => Fence::None,
             None => self.topology(within).await.map_or(Ok(Fence::Unknown), |it| fence(&it))?,
@@ -286,7 +295,7 @@ impl Gatekeeper {
             Role::User(known) => Some(known),
         };
         let (topology, now) =
-            (self.database.topology().ok_or_else(unknown)?, self.database.unix_ms());
+            (self.config.topology().ok_or_else(unknown)?, self.database.unix_ms());
 
         let role = match (known.map(|it| (it, &it.proof)), principal.certificate_name()) {
             (Some((_, Proof::Token(hash))), _) => {
@@ -299,7 +308,7 @@ impl Gatekeeper {
                 Role::User(self.users.find_hash(&topology, hash, now).ok_or_else(revoked)?)
             }
             (Some((_, Proof::SignedToken(token))), _) => {
-                Role::User(self.users.find_signed(&self.database, token.clone())?)
+                Role::User(self.users.find_signed(&topology, token.clone(), now)?)
             }
             (Some((known, Proof::Session)), _) if topology.live.recorded.config.checks_users() => {
                 let credential = sessions::credential(&known.user);
@@ -348,14 +357,13 @@ impl Gatekeeper {
 
     /// Returns the topology, which lists the users. A gateway that has just started waits up to `within` for it.
     pub(crate) async fn topology(&self, within: Duration) -> Result<Arc<Topology>, Failure> {
-        if let Some(topology) = self.database.topology() {
+        if let Some(topology) = self.config.topology() {
             return Ok(topology);
         }
-        let mut layouts = self.database.layouts();
         // Boxed to keep the future of every request small.
-        let known = Box::pin(timeout(within, layouts.wait_for(Option::is_some))).await;
-        let known = known.ok().and_then(|known| known.ok()?.clone());
-        known.ok_or_else(unknown)
+        Box::pin(timeout(within, self.config.until_version(ConfigVersion::default())))
+            .await
+            .map_err(|_| unknown())
     }
 
     /// Waits until this gateway has the configuration with this number, or a later one.
@@ -364,12 +372,7 @@ impl Gatekeeper {
         version: ConfigVersion,
         within: Duration,
     ) -> Result<(), Failure> {
-        let mut layouts = self.database.layouts();
-        let arrival = layouts.wait_for(|now| {
-            now.as_ref().is_some_and(|it| it.live.recorded.config.config_version >= version)
-        });
-        let has_arrived = matches!(timeout(within, arrival).await, Ok(Ok(_)));
-        if has_arrived { Ok(()) } else { Err(unknown()) }
+        timeout(within, self.config.until_version(version)).await.map(drop).map_err(|_| unknown())
     }
 }
 

@@ -12,15 +12,15 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use plinth_api::ErrorCode;
 use plinth_api::issuers::KeyReport;
-use plinth_client::Topology;
 use plinth_jwt::{IssuerKeys, KeyError, KeyRing, KeySet, TokenError};
 use plinth_runtime::Scope;
 use plinth_service::Failure;
 use plinth_system_config::{JwksSource, Stamp};
 use plinth_types::UserName;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
+use super::known_config::KnownConfig;
 use crate::config::DownloadJwks;
 
 /// The longest time for which a key stays valid after its provider has withdrawn it.
@@ -48,7 +48,7 @@ struct State {
 #[derive(Clone)]
 pub(crate) struct SignedTokens {
     state: Arc<RwLock<State>>,
-    layouts: watch::Receiver<Option<Arc<Topology>>>,
+    config: KnownConfig,
     scope: Scope,
     download: DownloadJwks,
 }
@@ -57,20 +57,16 @@ impl SignedTokens {
     /// Starts following the configuration, so that keys are fetched before the first token arrives.
     pub(crate) fn start(
         scope: &Scope,
-        mut layouts: watch::Receiver<Option<Arc<Topology>>>,
+        config: KnownConfig,
         download: DownloadJwks,
     ) -> SignedTokens {
-        let tokens = SignedTokens {
-            state: Arc::default(),
-            layouts: layouts.clone(),
-            scope: scope.clone(),
-            download,
-        };
+        let mut changes = config.changes();
+        let tokens = SignedTokens { state: Arc::default(), config, scope: scope.clone(), download };
         let follower = tokens.clone();
         scope.spawn("issuers", async move {
-            follower.configure();
-            while layouts.changed().await.is_ok() {
+            loop {
                 follower.configure();
+                changes.next().await;
             }
         });
         tokens
@@ -149,7 +145,7 @@ impl SignedTokens {
     /// must not be checked against the old issuers.
     fn current(&self) -> RwLockReadGuard<'_, State> {
         let read = || self.state.read().unwrap_or_else(PoisonError::into_inner);
-        let stamp = self.layouts.borrow().as_ref().map(|it| it.live.recorded.config.stamp());
+        let stamp = self.config.peek().map(|it| it.live.recorded.config.stamp());
         if read().stamp != stamp {
             self.configure();
         }
@@ -163,7 +159,7 @@ impl SignedTokens {
     fn configure(&self) {
         // Read the topology under the lock, so that concurrent callers can't apply an older one last.
         let mut state = self.write();
-        let Some(topology) = self.layouts.borrow().clone() else { return };
+        let Some(topology) = self.config.peek() else { return };
         let config = &topology.live.recorded.config;
         state.stamp = Some(config.stamp());
         state.ring.configure(&config.issuers);
@@ -224,6 +220,7 @@ pub(crate) fn key_report(configured: &KeySet, fetched: Option<&KeySet>) -> KeyRe
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
+    use tokio::sync::watch;
     use tokio::time::sleep;
 
     use super::*;
@@ -233,7 +230,7 @@ mod tests {
         static FETCHES: AtomicUsize = AtomicUsize::new(0);
         let fetches = || FETCHES.load(Ordering::Relaxed);
         let (scope, _guard) = Scope::new();
-        let tokens = SignedTokens::start(&scope, watch::channel(None).1, |_| {
+        let tokens = SignedTokens::start(&scope, KnownConfig::new(watch::channel(None).1), |_| {
             FETCHES.fetch_add(1, Ordering::Relaxed);
             std::future::ready(Ok(br#"{"keys": []}"#.to_vec())).boxed()
         });

@@ -7,7 +7,7 @@ use futures::stream::FuturesUnordered;
 use plinth_api::config::PatchQuery;
 use plinth_api::{Answered, CallError, Endpoint, ErrorCode, Nothing, Target, coordinator};
 use plinth_service::{Condition, Failure, KnownCoordinators, Peers};
-use plinth_types::{Epoch, ServiceRef};
+use plinth_types::{ConfigVersion, Epoch, ServiceRef};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::interval;
@@ -47,6 +47,18 @@ impl Coordinators {
         // A coordinator that is still starting reports epoch 0, and a gateway that has started with it knows no better.
         let epoch = epoch.max(Epoch(1));
         Ok(self.ask_until(&coordinator::STATUS, |status| status.body.epoch >= epoch).await?.body)
+    }
+
+    /// Returns the number of the recorded configuration. `known` is the caller's.
+    pub(super) async fn config_version(
+        &self,
+        known: ConfigVersion,
+    ) -> Result<ConfigVersion, Failure> {
+        // A coordinator that is cut off from its leader reports an old number, and that no epoch is ready.
+        let is_current = |status: &Answered<coordinator::Status>| {
+            status.body.ready || status.body.config_version > known
+        };
+        Ok(self.ask_until(&coordinator::STATUS, is_current).await?.body.config_version)
     }
 
     /// Returns Raft's leader and its term, if any coordinator that has heard of `epoch` knows one.
