@@ -53,6 +53,8 @@ fn conform(url: &str) -> Outcome {
         concurrency::observers_follow_an_election,
         bad_input::oversized_and_malformed_messages_are_refused,
     ];
+    // This comes first, because the others leave leases that expire with their keys.
+    run(url, &cases![watches::lists_and_progress_have_the_revision_of_the_last_write])?;
     run(url, &concurrent)?;
     // These need a server that nobody else writes to, or affect all keys.
     run(url, &cases![watches::progress_reaches_the_latest_revision_on_an_idle_server])?;

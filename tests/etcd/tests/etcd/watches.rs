@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use etcd_client::{DeleteOptions, Txn, TxnOp, WatchFilterType, WatchOptions};
+use etcd_client::{DeleteOptions, GetOptions, Txn, TxnOp, WatchFilterType, WatchOptions};
 use tokio::time::timeout;
 
 use crate::Outcome;
@@ -106,6 +106,48 @@ pub(crate) async fn progress_reaches_the_latest_revision_on_an_idle_server(
         }
         let expected = if key == Some(session.key("a")) { "a=1" } else { "" };
         assert_eq!(session.show_events(&seen), expected, "progress follows all earlier events");
+    }
+    Ok(())
+}
+
+/// Kubernetes labels a list, and the bookmark that ends a watch's initial events, with a header's revision. It expects
+/// that to be the revision of the last write, to whichever key.
+pub(crate) async fn lists_and_progress_have_the_revision_of_the_last_write(
+    session: Session,
+) -> Outcome {
+    let mut kv = session.client.kv_client();
+    let mut stream = session.watch(WatchOptions::new()).await?;
+    session.put("a", "1").await?;
+    let second = session.put("b", "2").await?;
+    assert_eq!(session.show_events(&events(&mut stream, 2).await?), "a=1 b=2");
+    let last = revision(kv.put("elsewhere", "1", None).await?.header());
+
+    // Neither of these changes a key.
+    session.grant(600).await?;
+    kv.delete(session.key("missing"), None).await?;
+
+    for at in [0, second, last] {
+        let options = GetOptions::new().with_prefix().with_limit(1).with_revision(at);
+        let page = kv.get(session.key(""), Some(options)).await?;
+        assert_eq!((revision(page.header()), page.count()), (last, 2), "at {at}");
+    }
+
+    // etcd ignores the request while the watch is catching up.
+    let progress = loop {
+        stream.request_progress().await?;
+        if let Ok(response) = timeout(PROGRESS_INTERVAL, next(&mut stream)).await {
+            break response?;
+        }
+    };
+    assert_eq!(revision(progress.header()), last);
+
+    // The compactor watches its key from a header's revision, and a cache from the one after it.
+    for start in [last, last + 1] {
+        let mut stream = session.watch(WatchOptions::new().with_start_revision(start)).await?;
+        if start == last {
+            session.put("c", "3").await?;
+        }
+        assert_eq!(session.show_events(&events(&mut stream, 1).await?), "c=3", "from {start}");
     }
     Ok(())
 }
