@@ -107,8 +107,8 @@ pub struct Assignment {
     /// True if the epoch commits on a majority of each tag's logs, so that this log may fall behind.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub majority: bool,
-    /// If present, the log joins the epoch at once and then catches up from `sources`, instead of copying first. It keeps its
-    /// data of these tags, and discards the rest.
+    /// If present, the log joins the epoch with the end that it has, and then catches up from `sources`. It keeps its data of
+    /// these tags, discards the rest, and copies only up to that end.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keeps: Option<Vec<Tag>>,
     /// The logs to catch up from, in order of preference.

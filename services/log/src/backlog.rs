@@ -103,6 +103,11 @@ impl Sizes {
         self.0.remove(&tag);
     }
 
+    /// Replaces a tag's sizes with those in `other`.
+    pub(crate) fn replace(&mut self, tag: Tag, mut other: Sizes) {
+        self.0.insert(tag, other.0.remove(&tag).unwrap_or_default());
+    }
+
     /// Everything above this version has been dropped.
     pub fn drop_above(&mut self, version: Version) {
         for chunks in self.0.values_mut() {

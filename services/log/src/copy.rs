@@ -4,8 +4,9 @@
 //! |---|---|---|
 //! | is new, or belongs to an obsolete layout | everything, written to disk page by page | one page |
 //! | missed the last batches of its generation | those batches | what was in flight |
-//! | is kept, and is given another tag | that tag, merged into its own entries | all of both |
+//! | is kept, and is given another tag | that tag, merged into its own entries page by page | one page |
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use plinth_api::log::{Assignment, Entry, Generation, PULL, PullQuery, STATUS};
@@ -23,7 +24,7 @@ use crate::machine::{Copied, Holdings, copies_everything, entry_bytes, merge_by_
 const PAGE_BYTES: u64 = 8 << 20;
 /// How long the first attempt at a request may take. A connection that is stuck is replaced after this time.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// How long a source may be silent. It answers nobody while it reads back what it has to merge a copy with.
+/// How long a source may be silent.
 const SILENCE: Duration = Duration::from_secs(5);
 
 /// What a step of a copy has brought.
@@ -34,7 +35,23 @@ pub(crate) enum Progress {
         is_first: bool,
         rest: Box<Copier>,
     },
+    /// Entries for [`crate::machine::Machine::merge_page`], and the copy to continue once they are written.
+    Merge {
+        entries: VecDeque<Entry>,
+        rest: Box<Copier>,
+    },
     Done(Vec<Copied>),
+}
+
+/// What the log does with the entries before the copy is complete.
+#[derive(Clone, Copy)]
+enum Paging {
+    /// They stay in memory, because the log's own data is needed until then.
+    None,
+    /// They overwrite the log's own data.
+    Stage { is_first: bool },
+    /// Those up to this version are merged into the log's own entries.
+    Merge { through: Version },
 }
 
 /// The copy of one tag.
@@ -45,19 +62,21 @@ struct Cursor {
     copied: Copied,
 }
 
-/// Copies every tag that an assignment names a source for, up to the recovery version.
+/// Copies every tag that an assignment names a source for, up to the recovery version. A merge ends where the log does, which
+/// then catches up if it is behind.
 pub(crate) struct Copier {
     context: Context,
     limits: Limits,
     generation: Generation,
     cursors: Vec<Cursor>,
-    /// Whether the log may overwrite its own data before the copy is complete.
-    may_stage: bool,
-    has_staged: bool,
+    /// The last version to copy.
+    end: Version,
+    paging: Paging,
 }
 
 impl Copier {
-    /// Asks the sources what they have, and takes the first step.
+    /// Asks the sources what they have, and takes the first step. `merges_through` is from
+    /// [`crate::machine::Machine::merges_through`].
     ///
     /// # Errors
     /// A source does not answer, or lacks what it should have.
@@ -66,11 +85,14 @@ impl Copier {
         limits: Limits,
         assignment: Assignment,
         own: Holdings,
+        merges_through: Option<Version>,
     ) -> Result<Progress, Problem> {
         let generation = assignment.generation;
         let own_epoch = own.generation.map(|own| own.epoch);
         let (mut cursors, mut is_obsolete) = (Vec::new(), own_epoch.is_none());
-        let mut is_prefix = own_epoch.is_some() && own.end < generation.recovery_version;
+        let mut is_prefix = merges_through.is_none()
+            && own_epoch.is_some()
+            && own.end < generation.recovery_version;
         for source in &assignment.copy {
             let status = ask(&context, &source.pid, &STATUS, &Nothing {}, generation.epoch).await?;
             // A log keeps only recorded configurations, so a layout without this log has been recorded.
@@ -82,8 +104,8 @@ impl Copier {
                 let extent = status.tags.iter().find(|extent| extent.tag == tag);
                 let popped = extent.ok_or_else(|| lacks(&source.pid, tag))?.popped;
                 is_prefix &= own.tags.contains(&tag) && popped <= own.end;
-                let (after, known_committed, entries) = Default::default();
-                let copied = Copied { tag, popped, after, known_committed, entries };
+                let (after, known_committed, entries, sizes) = Default::default();
+                let copied = Copied { tag, popped, after, known_committed, entries, sizes };
                 cursors.push(Cursor { source: source.pid.clone(), position: popped, copied });
             }
         }
@@ -93,10 +115,14 @@ impl Copier {
                 (cursor.position, cursor.copied.after) = (own.end, own.end);
             }
         }
+
         let may_stage = is_obsolete && !is_prefix && copies_everything(&assignment);
-        Box::new(Copier { context, limits, generation, cursors, may_stage, has_staged: false })
-            .step()
-            .await
+        let (end, paging) = match merges_through {
+            Some(through) => (own.end.min(generation.recovery_version), Paging::Merge { through }),
+            None if may_stage => (generation.recovery_version, Paging::Stage { is_first: true }),
+            None => (generation.recovery_version, Paging::None),
+        };
+        Box::new(Copier { context, limits, generation, cursors, end, paging }).step().await
     }
 
     /// Copies until the end, or until a page is to be written.
@@ -104,11 +130,11 @@ impl Copier {
     /// # Errors
     /// As [`Copier::start`].
     pub(crate) async fn step(mut self: Box<Self>) -> Result<Progress, Problem> {
-        let Generation { epoch, recovery_version, .. } = self.generation;
+        let (epoch, end) = (self.generation.epoch, self.end);
         let mut bytes = 0;
         // The tag that is furthest behind goes first, so that all advance together.
         while let Some(cursor) = self.cursors.iter_mut().min_by_key(|cursor| cursor.position)
-            && cursor.position < recovery_version
+            && cursor.position < end
         {
             let (tag, after, limit_bytes) =
                 (cursor.copied.tag, cursor.position, self.limits.pull_bytes);
@@ -129,33 +155,54 @@ impl Copier {
                 cursor.copied.known_committed.max(answer.known_committed);
             bytes += answer.entries.iter().map(entry_bytes).sum::<u64>();
             let entries = answer.entries.into_iter();
-            cursor.copied.entries.extend(entries.filter(|entry| entry.version <= recovery_version));
-            if self.may_stage && bytes > self.limits.memory_bytes.min(PAGE_BYTES) {
-                let entries = self.take_page();
+            cursor.copied.entries.extend(entries.filter(|entry| entry.version <= end));
+
+            if bytes <= self.limits.memory_bytes.min(PAGE_BYTES) {
+                continue;
+            }
+            if let Paging::Stage { is_first } = self.paging {
+                let entries = self.take_staged();
                 if !entries.is_empty() {
-                    let is_first = !std::mem::replace(&mut self.has_staged, true);
+                    self.paging = Paging::Stage { is_first: false };
                     return Ok(Progress::Page { entries, is_first, rest: self });
                 }
+            } else if let Some(entries) = self.take_merged() {
+                return Ok(Progress::Merge { entries, rest: self });
             }
+        }
+
+        if let Some(entries) = self.take_merged() {
+            return Ok(Progress::Merge { entries, rest: self });
         }
         Ok(Progress::Done(self.cursors.into_iter().map(|cursor| cursor.copied).collect()))
     }
 
     /// Takes the entries that are complete for every tag and committed. Later ones stay in memory, because a recovery
     /// may still truncate them.
-    fn take_page(&mut self) -> Vec<Entry> {
-        let complete = self.cursors.iter().map(|cursor| cursor.position).min();
+    fn take_staged(&mut self) -> Vec<Entry> {
         let committed = self.cursors.iter().map(|cursor| cursor.copied.known_committed).max();
-        let through = complete.min(committed).unwrap_or_default();
-        let taken = self.cursors.iter_mut().flat_map(|cursor| {
-            let entries = &mut cursor.copied.entries;
-            entries.drain(..entries.partition_point(|entry| entry.version <= through))
-        });
-        let page = merge_by_version(taken);
+        let page = self.take_page(committed.unwrap_or_default());
         if let Some(last) = page.last() {
             self.cursors.iter_mut().for_each(|cursor| cursor.copied.after = last.version);
         }
         page
+    }
+
+    /// Takes the entries that can be merged now, if there are any.
+    fn take_merged(&mut self) -> Option<VecDeque<Entry>> {
+        let Paging::Merge { through } = self.paging else { return None };
+        Some(VecDeque::from(self.take_page(through))).filter(|page| !page.is_empty())
+    }
+
+    /// Takes the entries up to `limit` that are complete for every tag.
+    fn take_page(&mut self, limit: Version) -> Vec<Entry> {
+        let through = self.cursors.iter().map(|cursor| cursor.position).fold(limit, Version::min);
+        let taken = self.cursors.iter_mut().flat_map(|cursor| {
+            let Copied { entries, sizes, .. } = &mut cursor.copied;
+            let count = entries.partition_point(|entry| entry.version <= through);
+            entries.drain(..count).inspect(move |entry| sizes.add(entry))
+        });
+        merge_by_version(taken)
     }
 }
 

@@ -36,7 +36,7 @@
 //! | Each log syncs the lock, and only then reports its end. It has discarded its waiting entries, and refuses epoch 7's pushes and pages. | `state::generations` |
 //! | A truncates 110. C keeps its data, and joins although it ends below RV. D was not in the previous layout, and so starts empty. | `machine::take_up` |
 //! | C and D catch up as across a gap. The director has named B as a *survivor*, which serves pages up to RV even if it never joins. | `machine::catch_up` |
-//! | A log that gains a tag, or is new in a layout that waits for all logs, instead copies its data before it joins. | `copy`, `driver::assignment` |
+//! | A log that gains a tag, or is new in a layout that waits for all logs, copies that data before it joins, page by page. | `copy`, `driver::assignment`, `machine::merge` |
 //! | Once a quorum of every tag has reached RV, the director records the layout and has the logs keep it. Storages that it does not name stop counting. | `machine::members` |
 //! | The first push leads from RV to the generation's first version. Once that is committed, the logs drop the tags that only the previous layout gave them. | `machine::pushes`, `machine::pops` |
 //!

@@ -13,6 +13,7 @@
 mod catch_up;
 mod compaction;
 mod members;
+mod merge;
 mod pops;
 mod pulls;
 mod pushes;
@@ -60,6 +61,8 @@ pub struct Machine {
     rows: RowQueue,
     /// True if the log dropped a damaged end when it started, and has not reached a recovery version since.
     torn_end: bool,
+    /// True until this process reaches a recovery version. Until then, its disk may have lost synced writes.
+    is_restarted: bool,
     /// True if anything was pushed or popped since [`Machine::check_garbage`].
     may_have_garbage: bool,
 }
@@ -86,6 +89,7 @@ impl Machine {
             config: KeptConfig::new(found.config, found.config_damage),
             rows: RowQueue::default(),
             torn_end: found.torn_end,
+            is_restarted: true,
             may_have_garbage: false,
         };
 
@@ -251,7 +255,7 @@ impl Machine {
             config: self.config.recorded().cloned(),
             config_damaged: self.config.damage().is_some(),
             torn_end: self.torn_end,
-            restarted: self.generations.is_restarted(),
+            restarted: self.is_restarted,
         })
     }
 

@@ -6,7 +6,7 @@
 //! | has its tags, but has fallen behind | by catching up, which the recovery awaits only if a quorum needs this log |
 //! | is new, in a layout that commits on a majority | likewise, from the beginning |
 //! | is new, in a layout that waits for all logs | by a copy, before the epoch begins |
-//! | is kept, and gains a tag | likewise, of all its tags if it is behind. This merges the copy in memory, and so is the last resort |
+//! | is kept, and gains a tag | likewise, up to its own end. It rewrites its entries during the pause, so this is the last resort |
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -101,8 +101,8 @@ pub(super) fn allows_majority(
 pub(super) enum Replay {
     /// The log copies these tags before it joins the epoch.
     Copy(Vec<CopySource>),
-    /// The log joins at once, keeps its data of these tags, and catches up.
-    CatchUp { keeps: Vec<Tag> },
+    /// The log keeps its data of the tags `keeps`, copies the tags of `gains` up to its own end, joins, and then catches up.
+    CatchUp { keeps: Vec<Tag>, gains: Vec<CopySource> },
 }
 
 /// The previous layout, and what the recovery has found of it.
@@ -134,17 +134,18 @@ impl Succession<'_> {
         // Without the majority, even the end of a log without tags can decide the next recovery version.
         let is_dispensable = before.is_none_or(|old| self.previous.majority && old.tags.is_empty());
         if may_lag && is_dispensable {
-            return Ok(Replay::CatchUp { keeps: Vec::new() });
+            return Ok(Replay::CatchUp { keeps: Vec::new(), gains: Vec::new() });
         }
 
         let is_complete = !self.previous.majority
             || self.complete_survivors().any(|survivor| survivor.answer.store == log.store);
-        if is_complete {
-            needed.retain(|tag| !log.holds.contains(tag));
-        } else if !log.holds.is_empty() && needed.iter().all(|tag| log.holds.contains(tag)) {
-            return Ok(Replay::CatchUp { keeps: log.holds.clone() });
+        needed.retain(|tag| !log.holds.contains(tag));
+        let sources = self.copy_sources(needed)?;
+        if is_complete || log.holds.is_empty() {
+            Ok(Replay::Copy(sources))
+        } else {
+            Ok(Replay::CatchUp { keeps: log.holds.clone(), gains: sources })
         }
-        self.copy_sources(needed).map(Replay::Copy)
     }
 
     fn complete_survivors(&self) -> impl Iterator<Item = &LockedLog> {

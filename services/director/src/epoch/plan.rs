@@ -329,7 +329,7 @@ impl Plan {
         let assignments = logs.map(|(position, (log, entry))| {
             let (copy, keeps) = match self.replays.get(&log.store).cloned() {
                 Some(Replay::Copy(sources)) => (sources, None),
-                Some(Replay::CatchUp { keeps }) => (Vec::new(), Some(keeps)),
+                Some(Replay::CatchUp { keeps, gains }) => (gains, Some(keeps)),
                 None => (Vec::new(), None),
             };
             let tags = entry.tags.iter().map(|&tag| TagMembers { tag, members: members(tag) });

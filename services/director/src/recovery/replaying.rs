@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures::future::{join_all, try_join_all};
 use plinth_api::Nothing;
 use plinth_api::log::{ASSIGN, Assignment, LOCK, LockRequest, STATUS, bytes_of};
+use plinth_system_config::Feature;
 use plinth_telemetry::untraced;
 use plinth_types::Version;
 use tokio::time::{Instant, sleep};
@@ -83,10 +84,11 @@ async fn await_quorums(ctx: &EpochContext, plan: &Plan) -> Result<(), Fatal> {
 
 /// Returns the time for which a log may be silent in this phase.
 ///
-/// A kept log that gains a tag merges the copy with its own entries, and does not respond meanwhile. Under
+/// A kept log of release 0.3.0 that gains a tag merges the copy in one step, and does not respond meanwhile. Under
 /// `--one-process`, that can stall its node's other services too.
 pub(crate) fn merge_time(plan: &Plan, locked: &[LockedLog]) -> Duration {
-    if plan.has_merging_log() { copy_time(locked) } else { Duration::ZERO }
+    let has_old_logs = !plan.recorded.config.supports(Feature::MajorityCommit);
+    if has_old_logs && plan.has_merging_log() { copy_time(locked) } else { Duration::ZERO }
 }
 
 /// Returns the time that a log may need to copy all that another one holds.

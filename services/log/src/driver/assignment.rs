@@ -56,7 +56,9 @@ impl Driver {
             Some(_) | None => {
                 self.context.set_state("copying");
                 let (context, own) = (self.context.clone(), self.machine.holdings());
-                let step = Copier::start(context, self.limits, assignment.clone(), own).boxed();
+                let through = self.machine.merges_through(&assignment);
+                let step =
+                    Copier::start(context, self.limits, assignment.clone(), own, through).boxed();
                 self.copying = Some(Copying { assignment, replies: vec![reply], step });
             }
         }
@@ -75,6 +77,25 @@ impl Driver {
                 let step = async move {
                     written.await?;
                     rest.step().await
+                };
+                self.copying = Some(Copying { assignment, replies, step: step.boxed() });
+            }
+            Ok(Progress::Merge { mut entries, rest }) => {
+                self.context.runtime().mark("log.merged_page");
+                if self.context.runtime().fault("log.copy_nothing") {
+                    entries.clear();
+                }
+                let disk = OnDisk(&*self.store);
+                let merged = self.machine.merge_page(&assignment, &mut entries, &disk);
+                self.note_damage(&merged);
+
+                let written = self.when_durable(merged);
+                let step = async move {
+                    written.await?;
+                    match entries.is_empty() {
+                        true => rest.step().await,
+                        false => Ok(Progress::Merge { entries, rest }),
+                    }
                 };
                 self.copying = Some(Copying { assignment, replies, step: step.boxed() });
             }
@@ -99,12 +120,7 @@ impl Driver {
         copied: Vec<Copied>,
         replies: Vec<Reply<Nothing>>,
     ) {
-        let ready = match self.machine.merges(assignment, &copied) {
-            true => self.machine.take_back(&OnDisk(&*self.store)),
-            false => Ok(()),
-        };
-        self.note_damage(&ready);
-        let result = ready.and_then(|()| self.machine.take_up(assignment, copied));
+        let result = self.machine.take_up(assignment, copied);
         if result.is_ok() {
             if self.context.runtime().fault("log.drops_old_tags") {
                 self.machine.drop_old_tags();

@@ -1,7 +1,5 @@
 //! What pullers get, from memory and from disk.
 
-use std::sync::Arc;
-
 use plinth_api::log::{Entry, PullAnswer, PullQuery, TagMutations};
 use plinth_types::{Tag, Version};
 
@@ -176,22 +174,6 @@ impl Machine {
             known_committed: self.known_committed().min(self.readable()),
             generation: self.generation(),
         }
-    }
-
-    /// Takes everything that was spilled into memory again. It is spilled anew with the next write.
-    ///
-    /// # Errors
-    /// It can't be read.
-    pub fn take_back(&mut self, spilled: &dyn Spilled) -> Result<(), Refusal> {
-        let (mut after, through) = (Version::ZERO, self.spilled());
-        while let Some(entry) = spilled.next(after, through)? {
-            after = entry.version;
-            self.entries.insert(Arc::new(entry));
-        }
-
-        self.entries.remove_spilled(through);
-        self.positions.reset_spilled();
-        Ok(())
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use plinth_api::log::{Assignment, Entry, Generation, LockRequest};
 use plinth_types::{Tag, Version};
 
-use super::Machine;
+use super::{Machine, Sizes};
 use crate::records::Row;
 use crate::refusal::Refusal;
 use crate::state::catch_up::CatchUp;
@@ -34,8 +34,11 @@ pub struct Copied {
     pub after: Version,
     /// The newest known committed version of the other log.
     pub known_committed: Version,
-    /// The entries above `popped` and `after`, at least up to RV, with this tag's mutations only.
+    /// The entries above `popped` and `after`, at least up to RV, with this tag's mutations only. Those that
+    /// [`Machine::merge_page`] has merged are left out.
     pub entries: Vec<Entry>,
+    /// The sizes of the entries that [`Machine::merge_page`] has merged.
+    pub sizes: Sizes,
 }
 
 /// What a log has before it copies, which decides how much it must copy.
@@ -153,14 +156,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Whether [`Machine::take_up`] would merge these copies into the log's own entries, which must then be in memory.
-    #[must_use]
-    pub fn merges(&self, assignment: &Assignment, copied: &[Copied]) -> bool {
-        !copied.is_empty() && !continues(copied) && !self.is_obsolete(assignment)
-    }
-
     /// Whether its entries come from an epoch whose end it missed, or from a copy that was interrupted.
-    fn is_obsolete(&self, assignment: &Assignment) -> bool {
+    pub(super) fn is_obsolete(&self, assignment: &Assignment) -> bool {
         self.end() < assignment.generation.recovery_version
             || !assignment.given_up.is_empty()
             || (self.generation().is_none() && self.end() > Version::ZERO)
@@ -194,7 +191,6 @@ impl Machine {
     }
 
     /// Takes up an epoch, with the copies that it asked for. Durable with what is queued now.
-    /// Nothing may be spilled if [`Machine::merges`].
     ///
     /// # Errors
     /// As [`Machine::assign`]; a later epoch may have locked the log while it copied.
@@ -206,6 +202,7 @@ impl Machine {
         let recovery_version = assignment.generation.recovery_version;
         if let Some(tags) = &assignment.keeps {
             self.keep_prefix(tags, recovery_version);
+            self.finish_merge(copied, recovery_version);
         } else if continues(&copied) {
             self.truncate(recovery_version);
             self.extend(copied, recovery_version);
@@ -215,8 +212,8 @@ impl Machine {
                 self.clear();
             }
             self.truncate(recovery_version);
-            self.merge(copied, recovery_version);
             self.positions.advance_end(recovery_version);
+            self.finish_merge(copied, recovery_version);
         }
 
         for extent in &assignment.given_up {
@@ -235,10 +232,13 @@ impl Machine {
         self.rewrite_state();
     }
 
-    /// Queues the state with a new end. A torn end is repaired once the log reaches the recovery version.
+    /// Queues the state with a new end. Whatever a restart has lost is back once the log reaches the recovery version.
     pub(super) fn queue_end(&mut self) {
-        if !self.lacks_recovered() && std::mem::take(&mut self.torn_end) {
-            self.rows.push(Row::Torn(false));
+        if !self.lacks_recovered() {
+            self.is_restarted = false;
+            if std::mem::take(&mut self.torn_end) {
+                self.rows.push(Row::Torn(false));
+            }
         }
         self.rewrite_state();
     }
@@ -269,52 +269,6 @@ impl Machine {
         for entry in merge_by_version(entries.filter(|entry| entry.version <= recovery_version)) {
             self.store_entry(entry);
         }
-    }
-
-    /// Puts copies in the place of what was held of their tags.
-    fn merge(&mut self, copied: Vec<Copied>, recovery_version: Version) {
-        if copied.is_empty() {
-            return;
-        }
-
-        // The copies may bring back versions that this log has dropped.
-        self.positions.reset_dropped();
-        let tags: BTreeSet<Tag> = copied.iter().map(|copy| copy.tag).collect();
-        let mut changed: BTreeMap<Version, Entry> = BTreeMap::new();
-        for own in self.entries.iter() {
-            if own.messages.iter().any(|message| tags.contains(&message.tag)) {
-                let mut entry = own.clone();
-                entry.messages.retain(|message| !tags.contains(&message.tag));
-                changed.insert(entry.version, entry);
-            }
-        }
-
-        for copy in copied {
-            self.tags.insert(copy.tag, copy.popped);
-            self.positions.advance_known_committed(copy.known_committed.min(recovery_version));
-            for entry in copy.entries {
-                if entry.version > recovery_version || entry.version <= copy.popped {
-                    continue;
-                }
-                let mine = changed.entry(entry.version).or_insert_with(|| {
-                    match self.entries.get(entry.version) {
-                        Some(own) => own.clone(),
-                        None => Entry { messages: Vec::new(), ..entry.clone() },
-                    }
-                });
-                mine.messages
-                    .extend(entry.messages.into_iter().filter(|message| message.tag == copy.tag));
-                mine.messages.sort_by_key(|message| message.tag);
-            }
-        }
-
-        for entry in changed.into_values().map(Arc::new) {
-            self.entries.insert(Arc::clone(&entry));
-            self.rows.push(Row::Entry(entry));
-        }
-
-        // Entries have come in between others, and sizes are counted in order.
-        self.tags.recount(self.entries.iter());
     }
 }
 

@@ -15,14 +15,12 @@ pub(crate) struct Generations {
     /// Oldest first.
     joined: Vec<Generation>,
     is_open: bool,
-    /// True until this process joins an epoch.
-    is_restarted: bool,
 }
 
 impl Generations {
     /// Returns the closed state of a log that has just read its disk.
     pub(crate) const fn new(lock: Option<Lock>, joined: Vec<Generation>) -> Generations {
-        Generations { lock, joined, is_open: false, is_restarted: true }
+        Generations { lock, joined, is_open: false }
     }
 
     /// Returns the epoch that has locked the log, or 0 before the first.
@@ -41,10 +39,6 @@ impl Generations {
     /// Returns the newest generation if the log is open.
     pub(crate) fn open(&self) -> Option<Generation> {
         self.newest().filter(|_| self.is_open)
-    }
-
-    pub(crate) const fn is_restarted(&self) -> bool {
-        self.is_restarted
     }
 
     /// Returns the open generation, or refuses unless it is this epoch's.
@@ -88,7 +82,7 @@ impl Generations {
         );
         self.joined.retain(|old| old.epoch < generation.epoch);
         self.joined.push(generation);
-        (self.is_open, self.is_restarted) = (true, false);
+        self.is_open = true;
     }
 
     /// Forgets every generation, but keeps the lock.

@@ -79,9 +79,9 @@ impl Tags {
         self.sizes.add(entry);
     }
 
-    /// Counts all entries again, oldest first.
-    pub(crate) fn recount<'e>(&mut self, entries: impl Iterator<Item = &'e Entry>) {
-        self.sizes = Sizes::of(entries, &self.records);
+    /// Takes the sizes of a tag's entries from its copy.
+    pub(crate) fn replace_sizes(&mut self, tag: Tag, sizes: Sizes) {
+        self.sizes.replace(tag, sizes);
     }
 
     /// Forgets the entries above a recovery version.

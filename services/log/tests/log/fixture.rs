@@ -1,10 +1,14 @@
 //! A machine with a disk of plain rows.
 
+use std::collections::VecDeque;
+
 use plinth_api::log::{
     Assignment, Entry, Generation, LockAnswer, LockRequest, PopRequest, PullAnswer, PullQuery,
     TagMembers, TagMutations,
 };
-use plinth_log::machine::{AssignStep, Copied, Machine, Mark, Pushed, Sizes, Spilled};
+use plinth_log::machine::{
+    AssignStep, Copied, Machine, Mark, Pushed, Sizes, Spilled, merge_by_version,
+};
 use plinth_log::records::{Found, Row};
 use plinth_log::{Limits, Refusal};
 use plinth_system_config::{Recorded, decode_stored};
@@ -199,16 +203,36 @@ impl Log {
     pub(crate) fn take_up_with(
         &mut self,
         assignment: &Assignment,
-        copied: Vec<Copied>,
+        mut copied: Vec<Copied>,
     ) -> Result<(), Refusal> {
         if self.machine.assign(assignment)? == AssignStep::Copy {
-            if self.machine.merges(assignment, &copied) {
-                self.machine.take_back(&self.disk)?;
-            }
+            self.merge_pages(assignment, &mut copied)?;
             self.machine.take_up(assignment, copied)?;
         }
         self.sync();
         Ok(())
+    }
+
+    /// Merges the part of the copies that must precede [`Machine::take_up`]. Returns the number of writes.
+    pub(crate) fn merge_pages(
+        &mut self,
+        assignment: &Assignment,
+        copied: &mut [Copied],
+    ) -> Result<usize, Refusal> {
+        let through = self.machine.merges_through(assignment).unwrap_or_default();
+        let mut taken = Vec::new();
+        for Copied { entries, sizes, .. } in copied {
+            let early = entries.extract_if(.., |entry| entry.version <= through);
+            taken.extend(early.inspect(|entry| sizes.add(entry)));
+        }
+
+        let (mut page, mut writes) = (VecDeque::from(merge_by_version(taken)), 0);
+        while !page.is_empty() {
+            self.machine.merge_page(assignment, &mut page, &self.disk)?;
+            self.sync();
+            writes += 1;
+        }
+        Ok(writes)
     }
 
     /// Appends an entry after the newest one and answers its version.

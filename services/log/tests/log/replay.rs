@@ -1,7 +1,7 @@
 //! Copies: a log that lacks data takes it from those that have it.
 
 use plinth_api::log::{Assignment, CopySource, TagExtent, TagMembers};
-use plinth_log::machine::Copied;
+use plinth_log::machine::{Copied, Sizes};
 use plinth_log::{Limits, Refusal};
 use plinth_types::{NodeId, Pid, Tag, Version};
 
@@ -30,6 +30,7 @@ fn copy(from: &Log, tag: Tag, popped: Version) -> Copied {
         after: Version::ZERO,
         known_committed: answer.known_committed,
         entries: answer.entries,
+        sizes: Sizes::default(),
     }
 }
 
@@ -114,6 +115,7 @@ fn a_kept_log_takes_only_the_tag_that_it_lacks() {
         after: Version::ZERO,
         known_committed: first,
         entries,
+        sizes: Sizes::default(),
     };
     kept.take_up_with(&assignment, vec![copied]).unwrap();
     for _ in 0..2 {
@@ -126,28 +128,127 @@ fn a_kept_log_takes_only_the_tag_that_it_lacks() {
     }
 }
 
-/// Other logs catch up from a log as soon as it has joined, which is before its merged entries are on disk.
-#[test]
-fn merged_entries_stay_in_memory_until_they_are_written() {
-    let third = Tag(3);
+const GAINED: Tag = Tag(3);
+
+/// Returns a log that keeps no committed entry in memory, a log with [`GAINED`], and the versions of their `count` batches.
+fn spilled_and_source(count: usize) -> (Log, Log, Vec<Version>) {
     let mut kept = Log::of_epoch_1_with(Limits { memory_bytes: 0, ..Limits::default() });
-    let mut other = holding(third);
-    let all: Vec<Version> = (0..3).map(|_| other.append(&[third])).collect();
+    let mut other = holding(GAINED);
+    let all: Vec<Version> = (0..count).map(|_| other.append(&[GAINED])).collect();
     for _ in &all {
         kept.append(&[USER]);
     }
+    (kept, other, all)
+}
 
-    // The lock's write is still in flight when the log merges.
-    let mut assignment = copying(2, all[2], &[third]);
-    assignment.tags.push(TagMembers { tag: third, members: MEMBERS.to_vec() });
-    kept.machine.assign(&assignment).unwrap();
+fn gaining(epoch: u64, recovery_version: Version) -> Assignment {
+    let mut assignment = copying(epoch, recovery_version, &[GAINED]);
+    assignment.tags.push(TagMembers { tag: GAINED, members: MEMBERS.to_vec() });
+    assignment
+}
+
+/// Returns a copy of all entries that a log has on disk.
+fn whole_copy(from: &Log) -> Copied {
+    Copied { entries: from.disk.0.entries.clone(), ..copy(from, GAINED, Version::ZERO) }
+}
+
+/// Returns the versions of a tag's entries, from as many pulls as they need.
+fn all_versions(log: &Log, tag: Tag) -> Vec<Version> {
+    let (mut found, mut after) = (Vec::new(), Version::ZERO);
+    while after < log.machine.end() {
+        let answer = log.pull(tag, log.machine.locked().0, after).unwrap();
+        found.extend(versions(&answer));
+        after = answer.end;
+    }
+    found
+}
+
+#[test]
+fn a_backlog_is_merged_in_several_writes_and_stays_on_disk() {
+    let (mut kept, other, all) = spilled_and_source(1_500);
+    kept.lock(2).unwrap();
+    let (assignment, mut copied) = (gaining(2, all[1_499]), [whole_copy(&other)]);
+    let in_memory = kept.machine.status().queue_bytes;
+
+    assert_eq!(kept.merge_pages(&assignment, &mut copied).unwrap(), 2);
+    assert_eq!(kept.machine.status().queue_bytes, in_memory);
+    assert_eq!(copied[0].entries.len(), 1, "only the uncommitted entry remains");
+
+    kept.take_up_with(&assignment, copied.into()).unwrap();
+    for _ in 0..2 {
+        assert_eq!(all_versions(&kept, USER), all);
+        assert_eq!(all_versions(&kept, GAINED), all);
+        kept.crash(0);
+    }
+}
+
+#[test]
+fn an_interrupted_merge_changes_nothing_that_a_recovery_counts_on_and_can_be_repeated() {
+    let (mut kept, other, all) = spilled_and_source(5);
+    let before = kept.lock(2).unwrap();
+    kept.merge_pages(&gaining(2, all[4]), &mut [whole_copy(&other)]).unwrap();
+    kept.crash(0);
+
+    let after = kept.lock(3).unwrap();
+    assert_eq!(
+        (after.end, after.generation, after.tags),
+        (before.end, before.generation, before.tags)
+    );
+    assert_eq!(all_versions(&kept, USER), all);
+    assert!(matches!(kept.pull(GAINED, 3, Version::ZERO), Err(Refusal::UnknownTag(GAINED))));
+
+    kept.take_up_with(&gaining(3, all[4]), vec![whole_copy(&other)]).unwrap();
+    assert_eq!(all_versions(&kept, GAINED), all);
+    assert!(kept.disk.0.entries.iter().all(|entry| entry.messages.len() == 2));
+}
+
+#[test]
+fn a_lagging_log_merges_only_up_to_its_own_end() {
+    let (mut kept, mut other, all) = spilled_and_source(3);
+    let recovery_version = other.append(&[GAINED]);
+    kept.lock(2).unwrap();
+
+    let keeps = Some(vec![Tag::SYSTEM, USER]);
+    let assignment = Assignment { keeps, majority: true, ..gaining(2, recovery_version) };
+    kept.take_up_with(&assignment, vec![whole_copy(&other)]).unwrap();
+
+    assert!(kept.machine.lacks_recovered());
+    assert_eq!(all_versions(&kept, USER), all);
+    assert_eq!(all_versions(&kept, GAINED), all);
+}
+
+/// Other logs catch up from a log as soon as it has joined, which is before the last merged entries are on disk.
+#[test]
+fn merged_entries_stay_in_memory_until_they_are_written() {
+    let (mut kept, other, all) = spilled_and_source(3);
+    let assignment = gaining(2, all[2]);
+    let mut copied = [Copied { known_committed: all[2], ..whole_copy(&other) }];
+    kept.merge_pages(&assignment, &mut copied).unwrap();
+
+    // An earlier write is still in flight when the log joins.
+    kept.machine.rewrite_state();
     let (rows, mark) = kept.machine.take_rows().unwrap();
-    kept.machine.take_back(&kept.disk).unwrap();
-    kept.machine.take_up(&assignment, vec![copy(&other, third, Version::ZERO)]).unwrap();
+    kept.machine.take_up(&assignment, copied.into()).unwrap();
     kept.disk.write(&rows);
     kept.machine.synced(mark);
 
-    assert_eq!(versions(&kept.pull(third, 2, Version::ZERO).unwrap()), all);
+    assert_eq!(all_versions(&kept, GAINED), all);
+}
+
+/// If the recovery is interrupted, the next one must still doubt this log's end.
+#[test]
+fn a_log_counts_as_restarted_until_it_reaches_a_recovery_version() {
+    let mut log = Log::of_epoch_1();
+    let end = log.append(&[USER]);
+    log.crash(0);
+
+    let keeps = Some(vec![Tag::SYSTEM, USER]);
+    let behind = Assignment { keeps, majority: true, ..assignment(2, end.plus(10)) };
+    log.take_up_with(&behind, vec![]).unwrap();
+    assert!(log.lock(3).unwrap().restarted);
+
+    log.take_up(3, end).unwrap();
+    assert!(!log.lock(4).unwrap().restarted);
 }
 
 /// A store that holds many deleted ranges, each of which covers those before it, takes a second to read
@@ -178,6 +279,7 @@ fn what_is_dropped_is_deleted_once_and_so_is_what_a_copy_brings_back() {
         after: Version::ZERO,
         known_committed: end,
         entries,
+        sizes: Sizes::default(),
     };
     kept.take_up_with(&assignment, vec![copied]).unwrap();
     assert_eq!(kept.disk.0.entries.len(), 4);

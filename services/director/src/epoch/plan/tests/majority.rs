@@ -116,6 +116,19 @@ fn a_kept_log_that_gains_a_tag_merges_a_copy() {
     assert_eq!(keeps(&plan), [None, None, None]);
 }
 
+#[test]
+fn a_lagging_log_that_gains_a_tag_copies_only_that_one_and_then_catches_up() {
+    let mut previous = previous(true);
+    previous.config.layout.logs[2].tags = vec![Tag(0)];
+    let survivors = [survivor(1, &[0, 1]), survivor(2, &[0, 1]), lagging(3, &[0])];
+    let logs = vec![own_node(1, &[0, 1]), own_node(2, &[0, 1]), own_node(3, &[0])];
+    let plan = draw_up(&previous, &survivors, logs);
+
+    assert_eq!(copies(&plan), [vec![], vec![], vec![(1, vec![1])]]);
+    assert_eq!(keeps(&plan), [None, None, Some(vec![Tag(0)])]);
+    assert!(plan.catches_up(StoreId(3)));
+}
+
 /// Until the new layout is recorded, the log may be needed as a holder of the previous one.
 #[test]
 fn a_previous_log_that_holds_nothing_gets_its_tags_back_by_a_copy() {
