@@ -1,12 +1,13 @@
 //! Supplies the evidence about the nodes' health, and keeps the coordinators informed of it.
 //!
 //! [`blame()`] names the node that has ended an epoch, or whose log has failed. While an epoch lasts, tasks test the excluded
-//! nodes and look for lost packets, and for slow disks if commits wait for all logs.
+//! nodes and look for lost packets, for starved nodes, and for slow disks if commits wait for all logs.
 //! The rules are in [`plinth_api::node_faults`].
 
 mod blame;
 mod packets;
 mod probation;
+mod processors;
 mod syncs;
 
 use std::sync::Arc;
@@ -17,26 +18,33 @@ use plinth_api::handover::has_role;
 use plinth_api::node_faults::{FaultsReport, REPORT_FAULTS};
 use plinth_system_config::NodeState;
 use plinth_types::NodeId;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
+use self::processors::{Throttling, is_far_behind};
 use self::syncs::Syncs;
 use crate::config::PROBE_LIMIT;
 use crate::config_commit::CurrentPlan;
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::Fatal;
-use crate::epoch::health::slow_sync;
+use crate::epoch::health::{slow_sync, starved};
 use crate::epoch::plan::Plan;
 
 pub(crate) use self::blame::blame;
 
 const PERIOD: Duration = Duration::from_secs(1);
 const PACKETS_PERIOD: Duration = Duration::from_millis(500);
+const PROCESSORS_PERIOD: Duration = Duration::from_millis(250);
 
 /// Starts the tasks that run until the epoch ends.
 pub(crate) fn start(ctx: &EpochContext, current: &CurrentPlan) {
     let scope = ctx.service.scope();
     drop(scope.spawn("watchdog", patrol(ctx.clone(), current.clone())));
     drop(scope.spawn("testing packets", watch_packets(ctx.clone(), current.clone())));
+
+    // A simulated node has no machine to measure.
+    if ctx.service.runtime().is_real() {
+        drop(scope.spawn("watching processors", watch_processors(ctx.clone(), current.clone())));
+    }
 }
 
 /// Starts to report the nodes' faults. A leader that is elected during the recovery needs them too.
@@ -74,18 +82,41 @@ async fn watch_packets(ctx: EpochContext, current: CurrentPlan) {
     }
 }
 
-/// Excludes an impaired node. Returns true if the epoch should end, because it depends on the node and the next one would not.
-fn should_leave(ctx: &EpochContext, plan: &Plan, node: &NodeId, reason: String) -> bool {
+async fn watch_processors(ctx: EpochContext, current: CurrentPlan) {
+    let mut throttling = Throttling::default();
+    loop {
+        sleep(ctx.service.runtime().until_tick(PROCESSORS_PERIOD)).await;
+        let (plan, nodes) = (Arc::clone(&current.borrow()), ctx.nodes());
+        let own = throttling.measure(Instant::now(), plinth_os::cpu_quota());
+        let own = own.map(|figures| (&ctx.service.service().node, figures));
+        let reported = nodes.nodes().filter_map(|report| Some((&report.node, report.resources?)));
+
+        for (node, figures) in own.into_iter().chain(reported) {
+            if is_far_behind(&nodes, node, figures)
+                && depends_on(&plan, node)
+                && should_leave(&ctx, &plan, node, starved(figures.cpu_wait_percent))
+            {
+                return ctx.fail(Fatal::new(format!("{node} is short of processor time")));
+            }
+        }
+    }
+}
+
+/// Returns true if the epoch's commits wait for a service on this node.
+fn depends_on(plan: &Plan, node: &NodeId) -> bool {
     let layout = plan.layout();
-    let is_needed = if layout.majority {
+    if layout.majority {
         layout.services().any(|(kind, service)| !kind.is_durable() && service.node == *node)
     } else {
         has_role(layout, node)
-    };
+    }
+}
 
+/// Excludes an impaired node. Returns true if the epoch should end, because it depends on the node and the next one would not.
+fn should_leave(ctx: &EpochContext, plan: &Plan, node: &NodeId, reason: String) -> bool {
     // A node that was recruited in spite of its exclusion had no replacement, and the next epoch would have none.
     ctx.health.exclude_once(node, reason)
-        && is_needed
+        && depends_on(plan, node)
         && ctx.health.avoided(&ctx.nodes()).contains(node)
 }
 

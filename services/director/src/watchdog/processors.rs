@@ -1,0 +1,109 @@
+//! Finds a node that starves the commit path of processor time, while the other nodes have plenty.
+//!
+//! Heartbeats need little time, so such a node may never miss one. An overloaded node waits for its processors too, but its
+//! load would follow the roles to any other. A node is therefore left only if each of the others could give many times what
+//! it gets.
+
+use plinth_api::resources::NodeResources;
+use plinth_os::CpuQuota;
+use plinth_types::NodeId;
+use tokio::time::Instant;
+
+use crate::epoch::registry::Registry;
+
+/// The share of the time for which the node must wait.
+const WAIT_PERCENT: u32 = 80;
+/// The share below which another node is at ease. Nodes on one busy machine all exceed it.
+const EASE_PERCENT: u32 = 20;
+/// How many times the node's processor time each of the others must offer.
+const ADVANTAGE: u32 = 8;
+
+/// Returns true if a node with these figures is far worse off than all others that report.
+pub(super) fn is_far_behind(nodes: &Registry, node: &NodeId, own: NodeResources) -> bool {
+    let is_better = |other: NodeResources| {
+        other.cpu_wait_percent < EASE_PERCENT
+            && other.cpu_limit_millicores >= ADVANTAGE * own.cpu_millicores
+    };
+    let mut others = nodes.nodes().filter(|report| report.node != *node).peekable();
+    own.cpu_wait_percent >= WAIT_PERCENT
+        && others.peek().is_some()
+        && others.all(|report| report.resources.is_some_and(is_better))
+}
+
+/// Follows the quota of the director's own container.
+///
+/// The foremen's reports cover every cause of starvation, but are up to 5 s old. A shorter measurement could not tell one slow
+/// node from a load that has just reached all of them. Only throttling is known at once to be this node's own problem.
+#[derive(Default)]
+pub(super) struct Throttling {
+    previous: Option<(Instant, CpuQuota)>,
+}
+
+impl Throttling {
+    /// Returns the figures since the previous call, if there was a quota at both.
+    pub(super) fn measure(
+        &mut self,
+        now: Instant,
+        quota: Option<CpuQuota>,
+    ) -> Option<NodeResources> {
+        let previous = std::mem::replace(&mut self.previous, quota.map(|quota| (now, quota)));
+        let ((then, before), quota) = previous.zip(quota)?;
+
+        let throttled = quota.throttled.saturating_sub(before.throttled);
+        let share = throttled.div_duration_f64(now - then);
+        Some(NodeResources {
+            cpu_millicores: quota.millicores,
+            cpu_wait_percent: ((share * 1e2) as u32).min(100),
+            ..NodeResources::default()
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use plinth_api::foreman::NodeReport;
+
+    use super::*;
+    use crate::samples::node;
+
+    /// Each pair has a node's millicores, and the share of the time for which it waits.
+    fn is_left(own: (u32, u32), others: &[Option<(u32, u32)>]) -> bool {
+        let figures = |(millicores, cpu_wait_percent)| NodeResources {
+            cpu_millicores: millicores,
+            cpu_limit_millicores: millicores,
+            cpu_wait_percent,
+            ..NodeResources::default()
+        };
+        let reports = ["node-2", "node-3"].into_iter().zip(others).map(|(name, other)| {
+            NodeReport { resources: other.map(figures), ..node(name, name, &[]) }
+        });
+        is_far_behind(&Registry::new(reports.collect()), &"node-1".parse().unwrap(), figures(own))
+    }
+
+    #[test]
+    fn a_node_is_left_only_if_all_others_are_far_better() {
+        let ample = Some((2_000, 5));
+        assert!(is_left((30, 95), &[ample, ample]));
+
+        assert!(!is_left((30, 10), &[ample, ample]), "it is only idle");
+        assert!(!is_left((200, 95), &[Some((200, 5)); 2]), "the load would follow");
+        assert!(!is_left((30, 95), &[ample, Some((2_000, 60))]), "the whole machine is busy");
+        assert!(!is_left((30, 95), &[ample, None]), "one node's figures are unknown");
+        assert!(!is_left((30, 95), &[]), "there is no other node");
+    }
+
+    #[test]
+    fn throttling_is_measured_between_two_readings_of_a_quota() {
+        let (start, mut throttling) = (Instant::now(), Throttling::default());
+        let mut read = |at_ms, throttled_ms: Option<u64>| {
+            let quota = |ms| CpuQuota { millicores: 30, throttled: Duration::from_millis(ms) };
+            let now = start + Duration::from_millis(at_ms);
+            throttling.measure(now, throttled_ms.map(quota)).map(|it| it.cpu_wait_percent)
+        };
+
+        assert_eq!([read(0, None), read(200, Some(5_000))], [None, None]);
+        assert_eq!([read(400, Some(5_100)), read(600, Some(5_500))], [Some(50), Some(100)]);
+    }
+}
