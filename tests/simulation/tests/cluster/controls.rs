@@ -257,6 +257,9 @@ controls! {
     interrupted_tag_move {
         a_log_that_drops_its_old_tags_early: "log.drops_old_tags" by ["convergence"];
     }
+    fewer_logs {
+        a_log_that_merges_nothing: "log.copy_nothing" by ["logs_share_one_history"];
+    }
     logs_on_one_node {
         a_proxy_that_takes_two_logs_on_one_node_for_a_majority:
             "commit_proxy.assumes_majority" by ["acknowledged_is_synced"];
