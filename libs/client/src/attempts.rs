@@ -9,8 +9,9 @@ use plinth_types::Epoch;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
+use crate::error::ClientError;
 use crate::timeline::{self, Stage};
-use crate::{ClientError, Followed, Topology};
+use crate::topology::{Followed, Topology};
 
 /// Between two attempts.
 const PAUSE: Duration = Duration::from_millis(5);

@@ -9,8 +9,8 @@ use plinth_service::{Peers, Secret, Secrets, Sender, Transport};
 use plinth_types::{ServiceKind, ServiceName};
 use tokio::time::sleep;
 
-use crate::Database;
 use crate::attempts::Deadline;
+use crate::database::Database;
 
 /// How long one gateway or coordinator is waited for before the next is asked.
 const ASK: Duration = Duration::from_secs(1);

@@ -9,10 +9,11 @@ use plinth_system_config::Feature;
 use plinth_types::{KeyRange, LARGE_VALUE_LIMIT, NodeId, VALUE_LIMIT};
 use tokio::sync::watch;
 
-use crate::key_reads::KeyReads;
-use crate::read_versions::ReadVersions;
+use crate::error::ClientError;
 use crate::replicas::Replicas;
-use crate::{ClientError, Followed, Topology, follow};
+use crate::replicas::key_batches::KeyReads;
+use crate::topology::{Followed, Topology, follow};
+use crate::versions::ReadVersions;
 
 /// A cluster, as a client sees it. Cheap to clone.
 #[derive(Clone)]

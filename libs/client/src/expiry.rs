@@ -11,10 +11,11 @@ use plinth_types::{Key, KeyRange, Row, Value, Version, Versionstamp};
 use tokio::time::Instant;
 
 use crate::attempts::Deadline;
-use crate::commit::Commit;
-use crate::rows::Projection;
+use crate::commits::Commit;
+use crate::database::Database;
+use crate::error::ClientError;
+use crate::reads::options::Projection;
 use crate::timeline::{self, Stage};
-use crate::{ClientError, Database};
 
 /// Removes the records of idempotency ids and the markers of commit attempts, one round at a time.
 pub type Forgetting = outcomes::Forgetting<Database>;

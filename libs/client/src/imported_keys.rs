@@ -3,7 +3,7 @@
 use plinth_api::import::{ImportedKey, REVISION_LIMIT};
 use plinth_types::{KEY_LIMIT, Key, LARGE_VALUE_LIMIT, Version};
 
-use crate::LEASED_KEY_LIMIT;
+use crate::transaction::LEASED_KEY_LIMIT;
 
 /// The most bytes of a key that an error shows.
 const SHOWN_BYTES: usize = 100;

@@ -4,7 +4,8 @@ use plinth_api::storage::OLDEST_VERSION;
 use plinth_api::{ErrorCode, Problem};
 use plinth_types::Version;
 
-use crate::{ClientError, Topology};
+use crate::error::ClientError;
+use crate::topology::Topology;
 
 /// Refuses a version from before the cluster was restored. It belongs to the original, or shows a partial restore.
 pub(crate) fn check_origin(topology: &Topology, version: Version) -> Result<(), ClientError> {

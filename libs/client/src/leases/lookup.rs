@@ -7,7 +7,8 @@ use plinth_expiry::leases::rows::{self, Lease};
 use plinth_types::{Key, KeyRange, Version};
 
 use crate::attempts::Deadline;
-use crate::{ClientError, Database};
+use crate::database::Database;
+use crate::error::ClientError;
 
 /// Records read by one request.
 const PAGE: usize = 5_000;

@@ -8,7 +8,8 @@ use plinth_expiry::leases::{Leftover, Revocation, remove_keys, revoke};
 use tokio::time::sleep;
 
 use crate::attempts::Deadline;
-use crate::{ClientError, Database};
+use crate::database::Database;
+use crate::error::ClientError;
 
 /// The longest pause before a revocation retries after a conflict.
 const RETRY: Duration = Duration::from_millis(10);

@@ -5,7 +5,7 @@ use plinth_api::leases::{LeaseId, Ttl};
 use plinth_expiry::leases::rows::{self, Due, Lease};
 use plinth_types::{KEY_LIMIT, Key, Mutation, Row, Value, Versionstamp};
 
-use crate::RawCommit;
+use crate::commits::raw::RawCommit;
 
 impl RawCommit {
     /// Grants a lease, which begins with the commit.

@@ -19,6 +19,7 @@
 
 mod health;
 mod hedging;
+pub(crate) mod key_batches;
 #[cfg(test)]
 mod load_tests;
 mod outages;
@@ -35,15 +36,16 @@ use plinth_runtime::{Runtime, Scope};
 use plinth_types::{NodeId, Pid, Tag, Version};
 use tokio::time::Instant;
 
+use self::key_batches::KeyReads;
 use self::outages::Outages;
 use self::probes::Prober;
 use self::table::Table;
 pub(crate) use self::table::{Preference, ReadSize};
 use crate::attempts::Attempt;
-use crate::key_reads::KeyReads;
-use crate::read_versions::ReadVersions;
+use crate::error::ClientError;
 use crate::timeline::{self, Stage};
-use crate::{ClientError, Followed, Topology};
+use crate::topology::{Followed, Topology};
+use crate::versions::ReadVersions;
 
 /// The longest that one peer may take before another one is tried.
 pub(crate) const PEER: Duration = Duration::from_millis(1_500);

@@ -8,7 +8,7 @@ use plinth_system_config::Service;
 use plinth_types::{Pid, ServiceRef, Tag};
 use tokio::time::Instant;
 
-use crate::Topology;
+use crate::topology::Topology;
 
 /// How long a wait for a replica that is behind is remembered. No new one begins until then.
 const MEMORY: Duration = Duration::from_secs(600);

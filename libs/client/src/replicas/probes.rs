@@ -18,9 +18,9 @@ use super::PEER;
 use super::health::ProbeTimes;
 use super::hedging::is_replicas_fault;
 use super::table::{Preference, Table};
-use crate::key_reads::{KeyRead, KeyReads};
-use crate::read_versions::ReadVersions;
-use crate::{Followed, Topology};
+use crate::replicas::key_batches::{KeyRead, KeyReads};
+use crate::topology::{Followed, Topology};
+use crate::versions::ReadVersions;
 
 /// The interval between probes of a suspect, and of a replica at which watches wait.
 pub(super) const INTERVAL: Duration = Duration::from_millis(250);

@@ -14,7 +14,7 @@ use plinth_types::{Key, KeyRange};
 use tokio::sync::oneshot;
 
 use super::Transaction;
-use crate::ClientError;
+use crate::error::ClientError;
 use crate::timeline::{self, Stage};
 
 /// A proxy grants or refuses a reservation within a second.

@@ -4,7 +4,7 @@ use plinth_api::{ErrorCode, Problem};
 use plinth_types::{AtomicOp, Key, Value};
 
 use super::Transaction;
-use crate::ClientError;
+use crate::error::ClientError;
 
 impl Transaction {
     /// Adds to a counter, wrapping around on overflow. The key is not read, so additions never conflict.

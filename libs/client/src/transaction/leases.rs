@@ -15,7 +15,9 @@ use plinth_types::{KEY_LIMIT, Key, KeyRange, Mutation, Value, Versionstamp};
 use tokio::time::sleep;
 
 use super::{State, Transaction, limit};
-use crate::{ClientError, Isolation, RangeOptions};
+use crate::error::ClientError;
+use crate::transaction::Isolation;
+use crate::transaction::range_progress::RangeOptions;
 
 /// The longest key that can have a lease, in bytes. The rows that refer to it add a prefix.
 pub const LEASED_KEY_LIMIT: usize = KEY_LIMIT - 100;

@@ -5,8 +5,8 @@ use plinth_expiry::outcomes::id_of_expiry;
 use plinth_types::{KeyRange, Mutation, Value, Versionstamp};
 
 use super::{Transaction, limit};
-use crate::ClientError;
-use crate::idempotency::{IdempotencyId, Outcome, OutcomeRecord, expiry_of};
+use crate::error::ClientError;
+use crate::transaction::idempotency::{IdempotencyId, Outcome, OutcomeRecord, expiry_of};
 
 impl Transaction {
     /// Returns the versionstamp and outcome of the transaction that was committed with `id`, if any.

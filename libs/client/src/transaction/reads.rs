@@ -6,11 +6,12 @@ use plinth_api::storage::KeyValue;
 use plinth_types::{Key, KeyRange, Row, SYSTEM_KEYSPACE, Value, Version};
 
 use super::{Isolation, Transaction};
-use crate::overlay::Known;
-use crate::range_progress::RangeProgress;
-use crate::range_reads::RangeReader;
-use crate::rows::Projection;
-use crate::{ClientError, KeySelector, RangeOptions, RangeResult, RowOptions, RowPage};
+use crate::error::ClientError;
+use crate::reads::options::{Projection, RowOptions, RowPage};
+use crate::reads::ranges::RangeReader;
+use crate::transaction::overlay::Known;
+use crate::transaction::range_progress::{RangeOptions, RangeProgress, RangeResult};
+use crate::transaction::selector::KeySelector;
 
 impl Transaction {
     /// A key's value.

@@ -10,10 +10,13 @@ use plinth_types::{Key, KeyRange, Row, Tag, Version};
 use tokio::time::Instant;
 
 use crate::attempts::{Attempt, Attempts, Deadline};
+use crate::compat;
+use crate::database::Database;
+use crate::error::ClientError;
 use crate::origin::check_origin;
+use crate::reads::options::{Projection, RowOptions, RowPage};
 use crate::replicas::{PEER, Preference, ReadSize, no_storage, recent_attempt};
-use crate::rows::Projection;
-use crate::{ClientError, Database, RowOptions, RowPage, Topology, compat};
+use crate::topology::Topology;
 
 /// Rows that are requested at a time.
 const CHUNK: usize = 1_000;

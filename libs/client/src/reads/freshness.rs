@@ -10,10 +10,12 @@ use futures::future::maybe_done;
 use plinth_types::{Key, Value, Version};
 
 use crate::attempts::{Attempt, Attempts, Deadline, retry_read};
-use crate::point_reads::At;
+use crate::database::Database;
+use crate::error::ClientError;
+use crate::reads::keys::At;
+use crate::reads::options::{Projection, RowRead};
 use crate::replicas::PEER;
-use crate::rows::Projection;
-use crate::{ClientError, Database, RowRead, Topology};
+use crate::topology::Topology;
 
 /// How old a version may be that a snapshot is read at.
 const SNAPSHOT_AGE: Duration = Duration::from_secs(1);

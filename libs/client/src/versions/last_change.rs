@@ -17,7 +17,9 @@ use plinth_system_config::Feature;
 use plinth_types::{Key, LAST_CHANGE_KEY, Version};
 
 use crate::attempts::Deadline;
-use crate::{ClientError, Database, Topology};
+use crate::database::Database;
+use crate::error::ClientError;
+use crate::topology::Topology;
 
 /// The number of spans that are remembered. A request may look up its version after thousands of others have begun.
 const SPANS: usize = 4_096;

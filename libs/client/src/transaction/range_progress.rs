@@ -3,8 +3,10 @@
 use plinth_api::storage::KeyValue;
 use plinth_types::{KeyRange, KeyRow};
 
-use crate::overlay::{Overlay, PIECES};
-use crate::{ClientError, Isolation, RowOptions, RowPage};
+use crate::error::ClientError;
+use crate::reads::options::{RowOptions, RowPage};
+use crate::transaction::Isolation;
+use crate::transaction::overlay::{Overlay, PIECES};
 
 /// How much of a range is read, and how.
 #[derive(Clone, Copy, Debug)]

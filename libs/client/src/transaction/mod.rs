@@ -2,9 +2,14 @@
 
 mod contention;
 mod counters;
+pub(crate) mod idempotency;
 mod leases;
 mod outcomes;
+mod overlay;
+pub(crate) mod range_progress;
 mod reads;
+pub(crate) mod run;
+pub(crate) mod selector;
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -16,10 +21,11 @@ use plinth_types::{
     TRANSACTION_PARTS, VALUE_LIMIT, Value, Version, Versionstamp,
 };
 
+use self::overlay::Overlay;
 use crate::attempts::Deadline;
-use crate::commit::Commit;
-use crate::overlay::Overlay;
-use crate::{ClientError, Database};
+use crate::commits::Commit;
+use crate::database::Database;
+use crate::error::ClientError;
 
 pub use contention::KeyReservation;
 pub use leases::{ENDED_LEASE_WAIT, LEASED_KEY_LIMIT};

@@ -7,6 +7,9 @@
 //! first one can come after the second is decided: where the second conflicts or is too old, so is
 //! whatever of the first arrives later.
 
+mod fence;
+pub(crate) mod raw;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,8 +20,10 @@ use plinth_types::{CommitAttempt, Epoch, Key, KeyRange, Mutation, Value, Version
 use tokio::time::{Instant, timeout};
 
 use crate::attempts::{Attempt, Attempts, Deadline, retry};
+use crate::database::Database;
+use crate::error::ClientError;
 use crate::timeline::{self, Stage};
-use crate::{ClientError, Database, Topology, fence};
+use crate::topology::Topology;
 
 /// How long the proxy of an epoch that is over may take to say what became of a commit.
 const LAST_WORD: Duration = Duration::from_millis(200);

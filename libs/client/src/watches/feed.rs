@@ -30,9 +30,12 @@ use plinth_types::{KeyRange, Pid, Tag, VERSIONS_PER_SECOND, Version};
 use tokio::time::{sleep, timeout};
 
 use crate::attempts::{Attempt, Attempts, Deadline};
+use crate::compat;
+use crate::database::Database;
+use crate::error::ClientError;
 use crate::origin::check_origin;
 use crate::replicas::{Preference, no_storage};
-use crate::{ClientError, Database, Topology, compat};
+use crate::topology::Topology;
 
 /// Shards that are asked for their changes at a time.
 const CONCURRENT_SHARDS: usize = 32;

@@ -5,8 +5,10 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use crate::attempts::Deadline;
+use crate::database::Database;
+use crate::error::{ClientError, TransactionError};
 use crate::timeline::{self, Stage};
-use crate::{ClientError, Database, Transaction, TransactionError};
+use crate::transaction::Transaction;
 
 /// The longest that a transaction waits before it is run again for the second time; it doubles each
 /// time.

@@ -19,7 +19,7 @@ use plinth_expiry::outcomes;
 use plinth_types::{Key, KeyRange, Value, Versionstamp};
 use serde::{Deserialize, Serialize};
 
-use crate::ClientError;
+use crate::error::ClientError;
 
 /// The longest idempotency id, in bytes.
 pub const ID_LIMIT: usize = 256;

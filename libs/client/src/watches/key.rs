@@ -13,8 +13,12 @@ use plinth_types::{Key, Pid, Row, Tag, Version};
 use tokio::time::{Instant, sleep_until};
 
 use crate::attempts::{Attempt, Attempts, Deadline, retry_read};
+use crate::database::Database;
+use crate::error::ClientError;
+use crate::reads::freshness::{Freshness, Read};
+use crate::reads::options::RowRead;
 use crate::replicas::Preference;
-use crate::{ClientError, Database, Freshness, Read, RowRead, Topology};
+use crate::topology::Topology;
 
 /// The longest that one storage is asked to wait; then another one may be.
 const POLL: Duration = Duration::from_secs(10);

@@ -10,10 +10,13 @@ use plinth_api::storage::READ_BATCH_KEYS;
 use plinth_types::{Key, Row, Tag, Value, Version};
 
 use crate::attempts::{Attempt, Attempts, Deadline};
-use crate::key_reads::{KeyRead, RowsAt};
+use crate::compat;
+use crate::database::Database;
+use crate::error::ClientError;
+use crate::reads::options::{Projection, RowRead};
+use crate::replicas::key_batches::{KeyRead, RowsAt};
 use crate::replicas::{PEER, Preference, ReadSize, recent_attempt};
-use crate::rows::Projection;
-use crate::{ClientError, Database, RowRead, Topology, compat};
+use crate::topology::Topology;
 
 /// Requests that one read of many keys has in flight.
 const CONCURRENT_REQUESTS: usize = 64;

@@ -2,6 +2,8 @@
 //! round serves them all. A round serves only who asked before it was sent, so that what it answers
 //! is not older than the question.
 
+pub(crate) mod last_change;
+
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -14,10 +16,10 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
+use self::last_change::Spans;
 use crate::batching::collect;
-use crate::last_change::Spans;
 use crate::timeline::{self, Stage};
-use crate::{Followed, Topology};
+use crate::topology::{Followed, Topology};
 
 /// Waiting readers, at most. More wait in line for a place.
 const QUEUE: usize = 4_096;

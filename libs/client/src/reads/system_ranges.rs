@@ -8,8 +8,10 @@ use plinth_expiry::Chunk;
 use plinth_types::{Epoch, KeyRange, Tag, Version};
 
 use crate::attempts::{Attempt, Attempts, Deadline};
+use crate::database::Database;
+use crate::error::ClientError;
 use crate::replicas::{PEER, Preference, ReadSize, recent_attempt};
-use crate::{ClientError, Database, Topology};
+use crate::topology::Topology;
 
 impl Database {
     /// Returns up to `limit` of the first keys of a range at a version, from one shard.

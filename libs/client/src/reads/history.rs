@@ -7,8 +7,12 @@ use plinth_api::{ErrorCode, Problem};
 use plinth_types::{Key, KeyRange, KeyRow, Version};
 
 use crate::attempts::Deadline;
-use crate::range_reads::RangeReader;
-use crate::{ClientError, Database, RangeOptions, Read, RowOptions, RowPage, VersionedRead};
+use crate::database::Database;
+use crate::error::ClientError;
+use crate::reads::freshness::{Read, VersionedRead};
+use crate::reads::options::{RowOptions, RowPage};
+use crate::reads::ranges::RangeReader;
+use crate::transaction::range_progress::RangeOptions;
 
 impl From<RowPage> for PastRows {
     fn from(RowPage { rows, rest }: RowPage) -> PastRows {

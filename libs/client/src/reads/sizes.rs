@@ -7,8 +7,9 @@ use plinth_api::storage::{SIZE, SizeRequest};
 use plinth_types::{KeyRange, Version};
 
 use crate::attempts::{Attempts, Deadline};
+use crate::database::Database;
+use crate::error::ClientError;
 use crate::replicas::{PEER, Preference, ReadSize, no_storage};
-use crate::{ClientError, Database};
 
 /// How much the first part of a range has.
 #[derive(Clone, Debug, PartialEq, Eq)]

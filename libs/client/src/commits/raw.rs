@@ -8,9 +8,11 @@ use plinth_runtime::Scope;
 use plinth_types::{Key, KeyRange, Mutation, Value, Version};
 
 use crate::attempts::Deadline;
-use crate::commit::Commit;
-use crate::range_reads::RangeReader;
-use crate::{ClientError, Database, RowOptions, RowPage};
+use crate::commits::Commit;
+use crate::database::Database;
+use crate::error::ClientError;
+use crate::reads::options::{RowOptions, RowPage};
+use crate::reads::ranges::RangeReader;
 
 /// A commit of rows as they are stored.
 #[derive(Clone, Debug, Default)]

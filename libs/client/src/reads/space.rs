@@ -18,8 +18,8 @@ use tokio::time::{Instant, sleep};
 use crate::attempts::{Attempts, Deadline};
 use crate::database::Database;
 use crate::error::ClientError;
+use crate::reads::options::RowOptions;
 use crate::replicas::{PEER, Preference, ReadSize, no_storage};
-use crate::rows::RowOptions;
 use crate::topology::Topology;
 
 /// The keys that are counted, divided among the prefix's shards.

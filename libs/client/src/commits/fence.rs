@@ -11,7 +11,8 @@ use plinth_api::{ErrorCode, Problem};
 use plinth_system_config::backup::Backups;
 use plinth_types::Mutation;
 
-use crate::{ClientError, Database};
+use crate::database::Database;
+use crate::error::ClientError;
 
 impl Database {
     /// Returns a handle whose transactions fail to commit with `not_ready` during an import of etcd, or if they write the

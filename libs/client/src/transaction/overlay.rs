@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use plinth_types::{AtomicOp, Key, KeyRange, KeyRow, RangeSet, Row, Value};
 
-use crate::ClientError;
+use crate::error::ClientError;
 
 /// So many conflict ranges at most stand for one range that was read.
 pub(crate) const PIECES: usize = 100;

@@ -2,7 +2,8 @@
 
 use plinth_types::{KeyRange, KeyRow, Row, Version};
 
-use crate::{Isolation, RangeOptions};
+use crate::transaction::Isolation;
+use crate::transaction::range_progress::RangeOptions;
 
 /// How much of a range's rows is read, and how.
 #[derive(Clone, Copy, Debug)]
