@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use plinth_api::{CallError, ErrorCode};
+use plinth_runtime::Runtime;
 use plinth_types::Epoch;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -13,6 +14,8 @@ use crate::error::ClientError;
 use crate::timeline::{self, Stage};
 use crate::topology::{Followed, Topology};
 
+/// The longest that one peer may take before another one is tried.
+pub(crate) const PEER: Duration = Duration::from_millis(1_500);
 /// Between two attempts.
 const PAUSE: Duration = Duration::from_millis(5);
 /// The longest pause between two attempts.
@@ -208,4 +211,10 @@ pub(crate) fn retry_read<T>(error: CallError) -> Result<Attempt<T>, ClientError>
         }
         other => Ok(Attempt::Again(other.to_string())),
     }
+}
+
+/// Returns a random time up to `maximum`.
+pub(crate) fn jitter(runtime: &Runtime, maximum: Duration) -> Duration {
+    let maximum = u64::try_from(maximum.as_micros()).unwrap_or(u64::MAX);
+    Duration::from_micros(runtime.random_u64() % maximum.saturating_add(1))
 }

@@ -10,7 +10,6 @@ use plinth_types::{ServiceKind, ServiceName};
 use tokio::time::sleep;
 
 use crate::attempts::Deadline;
-use crate::database::Database;
 
 /// How long one gateway or coordinator is waited for before the next is asked.
 const ASK: Duration = Duration::from_secs(1);
@@ -36,35 +35,24 @@ pub enum ConnectError {
     Refused(String),
 }
 
-impl Database {
-    /// Connects to a cluster from a program that is no part of it. `urls` point to any gateways or
-    /// coordinators, `http://host:port`; they tell who the coordinators are, and are not needed
-    /// after that: the layout reports later changes. The program talks to proxies and
-    /// storages itself, so it must reach them, and prove itself by the cluster's `secret`; one
-    /// without it goes through a gateway's HTTP.
-    ///
-    /// The connection lasts as long as the database or one of its clones.
-    ///
-    /// # Errors
-    /// [`ConnectError::Refused`] where the secret is missing or not the cluster's;
-    /// [`ConnectError::Unreachable`] after `within`.
-    pub async fn connect(
-        runtime: &Runtime,
-        urls: &[impl AsRef<str>],
-        secret: Option<Secret>,
-        within: Duration,
-    ) -> Result<Database, ConnectError> {
-        let (scope, guard) = Scope::new();
-        let secrets = Secrets { cluster: secret, administrator: None };
-        let sender = Sender { service: None, secrets };
-        let peers = Peers::new(Transport::new(runtime.clone(), scope.clone(), &sender));
-        let contacts: Vec<Target> = urls.iter().map(|url| Target::address(url.as_ref())).collect();
-        let coordinators = coordinators(&peers, &contacts, within).await?;
-        for coordinator in &coordinators {
-            may_enter(&peers, coordinator).await?;
-        }
-        Ok(Database::kept_by(Some(guard), runtime, &scope, peers, coordinators.into()))
+/// Returns the connections of a program that is no service of the cluster. Their tasks live in `scope`.
+pub(crate) fn outside_peers(runtime: &Runtime, scope: &Scope, secret: Option<Secret>) -> Peers {
+    let secrets = Secrets { cluster: secret, administrator: None };
+    let sender = Sender { service: None, secrets };
+    Peers::new(Transport::new(runtime.clone(), scope.clone(), &sender))
+}
+
+/// Returns the cluster's coordinators, unless one of them refuses this program.
+pub(crate) async fn enter(
+    peers: &Peers,
+    contacts: &[Target],
+    within: Duration,
+) -> Result<Vec<Target>, ConnectError> {
+    let coordinators = coordinators(peers, contacts, within).await?;
+    for coordinator in &coordinators {
+        may_enter(peers, coordinator).await?;
     }
+    Ok(coordinators)
 }
 
 /// Asks one contact after the other who the coordinators are.

@@ -43,16 +43,9 @@ impl LeaseExpiry {
 
 /// Takes part in expiring leases for as long as the scope lives. Every gateway calls this.
 pub fn expire_leases(scope: &Scope, database: Database) -> LeaseExpiry {
-    let expiry = database.shared.expiry.clone();
+    let expiry = database.leases().expiry().clone();
     plinth_expiry::expire_leases(scope, database, &expiry);
     LeaseExpiry(expiry)
-}
-
-impl Database {
-    /// Saves the lease clock if the cluster is idle. A process that runs [`expire_leases`] calls this before it exits.
-    pub async fn save_lease_clock_before_exit(&self) {
-        self.shared.expiry.save_before_exit().await;
-    }
 }
 
 /// Removes expired records of idempotency ids for as long as the scope lives. Every gateway calls this.
@@ -68,7 +61,7 @@ impl Cluster for Database {
     }
 
     fn runtime(&self) -> &Runtime {
-        &self.shared.runtime
+        &self.env().runtime
     }
 
     fn with_config<T>(&self, look: impl FnOnce(&Recorded) -> T) -> Option<T> {
@@ -96,7 +89,7 @@ impl Cluster for Database {
     }
 
     async fn read_version(&self, deadline: Instant) -> Result<Version, ClientError> {
-        self.read_version_by(Deadline::at(deadline)).await
+        self.versions().latest(Deadline::at(deadline)).await
     }
 
     async fn values(
@@ -105,7 +98,7 @@ impl Cluster for Database {
         keys: &[Key],
         deadline: Instant,
     ) -> Result<Vec<Option<Value>>, ClientError> {
-        self.get_many_at(version, keys, Deadline::at(deadline)).await
+        self.reads().keys.values(version, keys, Deadline::at(deadline)).await
     }
 
     async fn rows(
@@ -115,7 +108,8 @@ impl Cluster for Database {
         value_limit: u32,
         deadline: Instant,
     ) -> Result<Vec<Option<Row>>, ClientError> {
-        self.read_keys(version, keys, Projection::row(value_limit), Deadline::at(deadline)).await
+        let deadline = Deadline::at(deadline);
+        self.reads().keys.rows(version, keys, Projection::row(value_limit), deadline).await
     }
 
     async fn chunk(
@@ -125,7 +119,7 @@ impl Cluster for Database {
         limit: usize,
         deadline: Instant,
     ) -> Result<Chunk, ClientError> {
-        self.chunk_at(version, range, limit, Deadline::at(deadline)).boxed().await
+        self.reads().system.chunk(version, range, limit, Deadline::at(deadline)).boxed().await
     }
 
     async fn ranges(
@@ -134,7 +128,7 @@ impl Cluster for Database {
         ranges: Vec<RangeRead>,
         deadline: Instant,
     ) -> Result<Vec<RangeAnswer>, ClientError> {
-        self.ranges_at(version, ranges, Deadline::at(deadline)).boxed().await
+        self.reads().system.ranges(version, ranges, Deadline::at(deadline)).boxed().await
     }
 
     async fn commit(
@@ -153,6 +147,6 @@ impl Cluster for Database {
             is_marked: is_repeatable,
             ..Commit::default()
         };
-        Ok(self.commit_once(commit, Deadline::at(deadline)).boxed().await?.versionstamp())
+        Ok(self.commits().commit(commit, Deadline::at(deadline)).boxed().await?.versionstamp())
     }
 }

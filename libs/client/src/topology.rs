@@ -52,12 +52,12 @@ impl Topology {
         &self.live.recorded.config.backups
     }
 
-    /// The commit proxy that the random number `lot` selects: each client keeps to one, and all of them
+    /// The commit proxy that the random number `affinity` selects: each client keeps to one, and all of them
     /// have their share. None where none runs.
     #[must_use]
-    pub fn commit_proxy(&self, lot: u64) -> Option<&Pid> {
+    pub fn commit_proxy(&self, affinity: u64) -> Option<&Pid> {
         let count = u64::try_from(self.commit_proxies().count()).unwrap_or(u64::MAX).max(1);
-        self.commit_proxies().nth(usize::try_from(lot % count).unwrap_or(0))
+        self.commit_proxies().nth(usize::try_from(affinity % count).unwrap_or(0))
     }
 
     /// Returns the running commit proxies, in the same order for every client.

@@ -11,17 +11,7 @@ use plinth_api::{ErrorCode, Problem};
 use plinth_system_config::backup::Backups;
 use plinth_types::Mutation;
 
-use crate::database::Database;
 use crate::error::ClientError;
-
-impl Database {
-    /// Returns a handle whose transactions fail to commit with `not_ready` during an import of etcd, or if they write the
-    /// target of a restore in progress.
-    #[must_use]
-    pub fn obeying_fences(self) -> Database {
-        Database { obeys_fences: true, ..self }
-    }
-}
 
 /// Refuses mutations that the restore or import in progress forbids.
 pub(crate) fn check(backups: &Backups, mutations: &[Mutation]) -> Result<(), ClientError> {

@@ -8,39 +8,32 @@
 //! whatever of the first arrives later.
 
 mod fence;
+mod marker;
 pub(crate) mod raw;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_api::commit_proxy::{COMMIT, CommitRequest, Committed, StampPart, StampPlace};
+use plinth_api::commit_proxy::{COMMIT, CommitRequest, Committed, StampPlace};
 use plinth_api::{ErrorCode, Target};
-use plinth_types::{CommitAttempt, Epoch, Key, KeyRange, Mutation, Value, Version, Versionstamp};
+use plinth_types::{CommitAttempt, Epoch, Key, KeyRange, Mutation, Version, Versionstamp};
 use tokio::time::{Instant, timeout};
 
+use self::marker::Marker;
 use crate::attempts::{Attempt, Attempts, Deadline, retry};
-use crate::database::Database;
+use crate::env::Env;
 use crate::error::ClientError;
+use crate::reads::Reads;
 use crate::timeline::{self, Stage};
 use crate::topology::Topology;
+use crate::versions::ReadVersions;
 
 /// How long the proxy of an epoch that is over may take to say what became of a commit.
 const LAST_WORD: Duration = Duration::from_millis(200);
 /// How old the read version of a blind write may be. The marker is new, so any version will do that
 /// resolvers still remember.
 const BLIND_AGE: Duration = Duration::from_secs(2);
-
-/// Rows that are looked through for a marker at a time.
-const ROWS: usize = 1_000;
-
-/// What tells later whether a commit took effect.
-struct Marker {
-    attempt: CommitAttempt,
-    key: Key,
-    /// The commit has a later version than this one, if it has any.
-    since: Version,
-}
 
 /// What is to be committed.
 #[derive(Clone, Debug, Default)]
@@ -77,20 +70,16 @@ impl From<Commit> for CommitRequest {
     }
 }
 
-impl Database {
-    /// Commits blind writes, once: mutations that depend on nothing read. A commit whose fate is
-    /// not known is settled by another attempt.
-    ///
-    /// # Errors
-    /// [`ClientError::Unavailable`] at the deadline; [`ClientError::CommitUnknownResult`] if an
-    /// attempt's fate is not known even then.
-    pub async fn write(
-        &self,
-        mutations: Vec<Mutation>,
-        within: Duration,
-    ) -> Result<Committed, ClientError> {
-        let commit = Commit { mutations, obeys_fences: self.obeys_fences, ..Commit::default() };
-        self.commit_once(commit, Deadline::after(within)).await
+/// Sends commits to this client's commit proxy, and settles those whose response is lost.
+pub(crate) struct Commits {
+    env: Env,
+    versions: ReadVersions,
+    reads: Arc<Reads>,
+}
+
+impl Commits {
+    pub(crate) fn new(env: &Env, versions: &ReadVersions, reads: &Arc<Reads>) -> Commits {
+        Commits { env: env.clone(), versions: versions.clone(), reads: Arc::clone(reads) }
     }
 
     /// Commits, and tries again until it is known what became of it.
@@ -99,7 +88,7 @@ impl Database {
     /// [`ClientError::CommitUnknownResult`] only if that can't be told before the deadline;
     /// [`ClientError::CommitInDoubt`] where the commit is marked by its caller, who is to look at
     /// the mark.
-    pub(crate) async fn commit_once(
+    pub(crate) async fn commit(
         &self,
         commit: Commit,
         deadline: Deadline,
@@ -110,7 +99,7 @@ impl Database {
         let mut marker: Option<Marker> = None;
         let mut unknown: Option<String> = None;
         let mut fresh = false;
-        let mut attempts = Attempts::new(&self.shared.followed, deadline);
+        let mut attempts = Attempts::new(&self.env.followed, deadline);
         loop {
             let (topology, left) = attempts.next().await.map_err(|error| {
                 attempts.explain(unknown.take().map_or(error, ClientError::CommitUnknownResult))
@@ -140,7 +129,7 @@ impl Database {
             let sent = Instant::now();
             let error = match self.try_commit(&topology, &request, left, &mut attempts).await {
                 Ok(Attempt::Done(committed)) => {
-                    self.shared.read_versions.learn(request.epoch, committed.version, sent);
+                    self.versions.learn(request.epoch, committed.version, sent);
                     return Ok(committed);
                 }
                 Ok(Attempt::Again(why)) => {
@@ -148,7 +137,7 @@ impl Database {
                     continue;
                 }
                 Err(ClientError::CommitUnknownResult(_))
-                    if self.shared.runtime.fault("client.conflict_for_unknown") =>
+                    if self.env.runtime.fault("client.conflict_for_unknown") =>
                 {
                     return Err(ClientError::Conflict);
                 }
@@ -180,14 +169,13 @@ impl Database {
 
     /// Puts a key of its own into a commit, by which it can be told later whether it took effect.
     fn mark(&self, request: &mut CommitRequest) -> Marker {
-        let read = request.read_version.unwrap_or_default();
-        let marker = mark(request, read, CommitAttempt(self.shared.runtime.random_u128()));
-        if self.shared.runtime.fault("client.mark_not_read") {
+        let attempt = CommitAttempt(self.env.runtime.random_u128());
+        let newest = self.versions.recent(request.epoch, BLIND_AGE).unwrap_or_default();
+        let marker = Marker::add_to(request, attempt, newest);
+        if self.env.runtime.fault("client.mark_not_read") {
             request.reads.pop();
         }
-        // No commit gets a version below those that are committed already.
-        let newest = self.shared.read_versions.recent(request.epoch, BLIND_AGE).unwrap_or_default();
-        Marker { since: read.max(newest), ..marker }
+        marker
     }
 
     /// A version that a blind write may say it read at, and whether it was asked for to that end.
@@ -197,15 +185,14 @@ impl Database {
         fresh: bool,
         left: Duration,
     ) -> Result<Attempt<(Version, bool)>, ClientError> {
-        if let Some(version) =
-            self.shared.read_versions.recent(topology.epoch(), BLIND_AGE).filter(|_| !fresh)
+        if let Some(version) = self.versions.recent(topology.epoch(), BLIND_AGE).filter(|_| !fresh)
         {
             return Ok(Attempt::Done((version, false)));
         }
         if fresh {
-            self.shared.runtime.mark("client.blind_write_again");
+            self.env.runtime.mark("client.blind_write_again");
         }
-        Ok(match self.try_read_version(topology, left).await? {
+        Ok(match self.versions.try_latest(topology, left).await? {
             Attempt::Done(version) => Attempt::Done((version, true)),
             Attempt::Again(why) => Attempt::Again(why),
         })
@@ -220,11 +207,11 @@ impl Database {
         // Whatever keeps the marker from being read, the commit may have taken effect.
         let late = |error: ClientError| ClientError::CommitUnknownResult(error.to_string());
         loop {
-            let version = self.read_version_by(deadline).await.map_err(late)?;
-            match self.find_marker(marker, version, deadline).await {
+            let version = self.versions.latest(deadline).await.map_err(late)?;
+            match marker.find(&self.reads, version, deadline).await {
                 Ok(stamp) => {
                     if stamp.is_some() {
-                        self.shared.runtime.mark("client.unknown_commit_found");
+                        self.env.runtime.mark("client.unknown_commit_found");
                     }
                     return Ok(
                         stamp.map(|Versionstamp { version, index }| Committed { version, index })
@@ -237,28 +224,6 @@ impl Database {
         }
     }
 
-    /// Looks for a marker at a version: in its own row, then in those of the batches that can have it.
-    async fn find_marker(
-        &self,
-        marker: &Marker,
-        version: Version,
-        deadline: Deadline,
-    ) -> Result<Option<Versionstamp>, ClientError> {
-        if let Some(value) = self.get_at(version, &marker.key, deadline).await? {
-            return Ok(Versionstamp::from_prefix(value.as_bytes()));
-        }
-        let mut rest = Some(CommitAttempt::rows(marker.since, version.plus(1)));
-        while let Some(range) = rest {
-            let chunk = self.chunk_at(version, &range, ROWS, deadline).await?;
-            let mut found = chunk.items.iter();
-            if let Some(stamp) = found.find_map(|row| marker.attempt.find(&row.key, &row.value)) {
-                return Ok(Some(stamp));
-            }
-            rest = chunk.rest;
-        }
-        Ok(None)
-    }
-
     async fn try_commit(
         &self,
         topology: &Topology,
@@ -267,18 +232,18 @@ impl Database {
         attempts: &mut Attempts<'_>,
     ) -> Result<Attempt<Committed>, ClientError> {
         let _stage = timeline::enter(attempts.unless_throttled(Stage::Commit));
-        let Some(proxy) = topology.commit_proxy(self.shared.lot) else {
+        let Some(proxy) = topology.commit_proxy(self.env.affinity) else {
             return Ok(Attempt::Again("no commit proxy runs".to_owned()));
         };
         let target = Target::from(proxy);
         let epoch = request.epoch;
         let call =
-            async { self.shared.peers.call(&target, &COMMIT, request, Some(epoch), left).await };
+            async { self.env.peers.call(&target, &COMMIT, request, Some(epoch), left).await };
         let over = async {
-            self.shared.followed.superseded(epoch).await;
+            self.env.followed.superseded(epoch).await;
 
             // Once the next epoch is open, a retry settles the commit sooner than a proxy that waits for a silent log.
-            let mut newest = self.shared.followed.watch();
+            let mut newest = self.env.followed.watch();
             let open =
                 newest.wait_for(|it| it.as_ref().is_some_and(|it| it.live.accepting_commits));
             drop(timeout(LAST_WORD, open).await);
@@ -330,16 +295,4 @@ fn note_conflict(request: &CommitRequest) {
     if let Some(key) = key.filter(|_| !request.begins) {
         timeline::note_contention(key);
     }
-}
-
-/// Gives a commit a marker, which its versionstamp is written to.
-fn mark(request: &mut CommitRequest, since: Version, attempt: CommitAttempt) -> Marker {
-    let key = attempt.key(since);
-    let mutation = u32::try_from(request.mutations.len()).unwrap_or(u32::MAX);
-    request.reads.push(KeyRange::single(&key));
-    request.stamps.push(StampPlace { mutation, part: StampPart::Value, offset: 0 });
-    let value = Value::from(vec![0; Versionstamp::LENGTH]);
-    request.mutations.push(Mutation::Set { key: key.clone(), value });
-    request.has_attempt = true;
-    Marker { attempt, key, since }
 }

@@ -1,18 +1,9 @@
-//! Access to rows as they are stored, for backups and restores.
+//! The commits of restores and imports, which write rows as they are stored, with their leases.
 
-use std::time::Duration;
-
-use plinth_api::commit_proxy::StampPlace;
-use plinth_api::storage::PastRows;
-use plinth_runtime::Scope;
-use plinth_types::{Key, KeyRange, Mutation, Value, Version};
-
-use crate::attempts::Deadline;
-use crate::commits::Commit;
-use crate::database::Database;
-use crate::error::ClientError;
-use crate::reads::options::{RowOptions, RowPage};
-use crate::reads::ranges::RangeReader;
+use plinth_api::commit_proxy::{StampPart, StampPlace};
+use plinth_api::leases::{LeaseId, Ttl};
+use plinth_expiry::leases::rows::{self, Due, Lease};
+use plinth_types::{KEY_LIMIT, Key, KeyRange, Mutation, Row, Value, Versionstamp};
 
 /// A commit of rows as they are stored.
 #[derive(Clone, Debug, Default)]
@@ -24,108 +15,57 @@ pub struct RawCommit {
     pub(crate) stamps: Vec<StampPlace>,
 }
 
-impl Database {
-    /// Returns a client that is also served while the whole cluster is being restored. Its tasks live in `scope`.
-    #[must_use]
-    pub fn for_restore(&self, scope: &Scope) -> Database {
-        let mut followed = self.shared.followed.clone();
-        followed.is_restorer = true;
-        Database::following(followed, None, &self.shared.runtime, scope, self.shared.peers.clone())
+impl RawCommit {
+    /// Grants a lease, which begins with the commit.
+    pub fn grant_lease(&mut self, id: LeaseId, ttl: Ttl) {
+        self.resume_lease(id, ttl, ttl);
     }
 
-    /// Returns up to `limit` of the first rows of a range at a recent version, with the versions that wrote them. The range
-    /// must have either only users' keys or only system keys.
-    ///
-    /// # Errors
-    /// As [`Database::range_as_of`] and [`Transaction::get_range`](crate::Transaction::get_range).
-    pub async fn scan(
-        &self,
-        range: &KeyRange,
-        version: Version,
-        limit: usize,
-        within: Duration,
-    ) -> Result<PastRows, ClientError> {
-        self.scan_rows(range, version, limit, within).await.map(PastRows::from)
-    }
-
-    /// As [`Database::scan`], with whole rows. The result has at most about 4 MiB.
-    ///
-    /// # Errors
-    /// As [`Database::scan`].
-    pub async fn scan_rows(
-        &self,
-        range: &KeyRange,
-        version: Version,
-        limit: usize,
-        within: Duration,
-    ) -> Result<RowPage, ClientError> {
-        if range.is_empty() {
-            return Ok(RowPage::default());
+    /// Grants a lease that lasts for `remaining`, and for `ttl` after each renewal. If they differ, it needs format
+    /// level 13.
+    pub fn resume_lease(&mut self, id: LeaseId, ttl: Ttl, remaining: Ttl) {
+        let lease = Lease { ttl: remaining, renewed: Versionstamp::default() };
+        let mut record = lease.to_value().as_bytes().to_vec();
+        if ttl != remaining {
+            record.extend(ttl.seconds().to_be_bytes());
         }
-        let reader = match range.from.is_system() {
-            true => RangeReader {
-                with_headers: false,
-                ..self.range_reader(version, Deadline::after(within))
-            },
-            false => self.history_reader(range, version, within).await?,
-        };
-        reader.chunk(range, RowOptions { limit, ..RowOptions::default() }).await
+        self.mutations.push(rows::lower_least_ttl(remaining));
+        for (key, value, part, offset) in [
+            (rows::record_key(id), record.into(), StampPart::Value, 0),
+            (Due { id, lease }.key(), Value::default(), StampPart::Key, Due::STAMP_OFFSET as u32),
+        ] {
+            self.stamps.push(StampPlace { mutation: self.mutations.len() as u32, part, offset });
+            self.mutations.push(Mutation::Set { key, value });
+        }
     }
 
-    /// Returns the value of any key at a recent version.
-    ///
-    /// # Errors
-    /// As [`Transaction::get`](crate::Transaction::get).
-    pub async fn get_raw(
-        &self,
-        key: &Key,
-        version: Version,
-        within: Duration,
-    ) -> Result<Option<Value>, ClientError> {
-        self.get_at(version, key, Deadline::after(within)).await
+    /// Sets a key. If it gets a lease, the commit must grant that lease or conflict with its end.
+    pub fn set(&mut self, key: Key, value: Value, lease: Option<LeaseId>) {
+        self.mutations.push(Mutation::Set { key: key.clone(), value });
+        // The lease must follow the value, because setting a key drops its lease.
+        self.attach(&key, lease);
     }
 
-    /// Returns the values of any keys at a recent version.
-    ///
-    /// # Errors
-    /// As [`Transaction::get`](crate::Transaction::get).
-    pub async fn get_many_raw(
-        &self,
-        keys: &[Key],
-        version: Version,
-        within: Duration,
-    ) -> Result<Vec<Option<Value>>, ClientError> {
-        self.get_many_at(version, keys, Deadline::after(within)).await
+    /// Writes a row with its header, as [`Mutation::restore`] does, and makes the key's lease agree with it. If the row
+    /// has a lease, the commit must grant that lease or conflict with its end.
+    pub fn restore_row(&mut self, key: Key, row: Row) {
+        let lease = row.lease;
+        self.mutations.push(Mutation::restore(key.clone(), row));
+
+        // The longest keys cannot have a lease row, and a commit that names one is refused.
+        let lease_row = key.lease_row();
+        if lease.is_none() && lease_row.0.len() <= KEY_LIMIT {
+            self.mutations.push(Mutation::Clear { key: lease_row });
+        }
+        self.attach(&key, lease);
     }
 
-    /// Commits `mutations` unless one of `reads` was written after `version`. The mutations must write one of these keys,
-    /// so that a repeated attempt conflicts with the first.
-    ///
-    /// # Errors
-    /// As [`Transaction::commit`](crate::Transaction::commit). After [`ClientError::CommitInDoubt`], read that key.
-    pub async fn commit_raw(
-        &self,
-        version: Version,
-        reads: Vec<KeyRange>,
-        mutations: Vec<Mutation>,
-        within: Duration,
-    ) -> Result<Version, ClientError> {
-        self.commit_rows(version, RawCommit { reads, mutations, stamps: Vec::new() }, within).await
-    }
-
-    /// As [`Database::commit_raw`], for a commit that may also grant leases.
-    ///
-    /// # Errors
-    /// As [`Database::commit_raw`].
-    pub async fn commit_rows(
-        &self,
-        version: Version,
-        RawCommit { reads, mutations, stamps }: RawCommit,
-        within: Duration,
-    ) -> Result<Version, ClientError> {
-        let read_version = Some(version);
-        let commit =
-            Commit { read_version, reads, mutations, stamps, is_marked: true, ..Commit::default() };
-        Ok(self.commit_once(commit, Deadline::after(within)).await?.version)
+    fn attach(&mut self, key: &Key, lease: Option<LeaseId>) {
+        if let Some(id) = lease {
+            self.mutations.extend([
+                Mutation::Set { key: rows::listing_key(id, key), value: Value::default() },
+                Mutation::Set { key: key.lease_row(), value: id.to_value() },
+            ]);
+        }
     }
 }

@@ -1,6 +1,7 @@
-//! Reads of single keys at a version, divided by shard.
+//! Reads single keys at a version, divided by shard.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -9,13 +10,13 @@ use plinth_api::Target;
 use plinth_api::storage::READ_BATCH_KEYS;
 use plinth_types::{Key, Row, Tag, Value, Version};
 
-use crate::attempts::{Attempt, Attempts, Deadline};
+use crate::attempts::{Attempt, Attempts, Deadline, PEER};
 use crate::compat;
-use crate::database::Database;
+use crate::env::Env;
 use crate::error::ClientError;
 use crate::reads::options::{Projection, RowRead};
 use crate::replicas::key_batches::{KeyRead, RowsAt};
-use crate::replicas::{PEER, Preference, ReadSize, recent_attempt};
+use crate::replicas::{Preference, ReadSize, Replicas, recent_attempt};
 use crate::topology::Topology;
 
 /// Requests that one read of many keys has in flight.
@@ -23,59 +24,57 @@ const CONCURRENT_REQUESTS: usize = 64;
 
 /// The version that keys are read at.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum At {
+pub(super) enum At {
     Version(Version),
     /// The newest version that the storage knows to be committed.
     Newest,
 }
 
-impl Database {
-    /// Returns the rows of keys at a recent version, in order. Values of more than `value_limit` bytes are left out.
-    ///
-    /// # Errors
-    /// As [`Transaction::get`](crate::Transaction::get).
-    pub async fn rows_at(
-        &self,
-        keys: &[Key],
-        version: Version,
-        value_limit: u32,
-        within: Duration,
-    ) -> Result<Vec<Option<Row>>, ClientError> {
-        self.read_keys(version, keys, Projection::row(value_limit), Deadline::after(within)).await
+/// Reads keys at a given version. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct KeyReader {
+    env: Env,
+    replicas: Arc<Replicas>,
+}
+
+impl KeyReader {
+    pub(super) fn new(env: &Env, replicas: &Arc<Replicas>) -> KeyReader {
+        KeyReader { env: env.clone(), replicas: Arc::clone(replicas) }
     }
 
     /// Returns a key's value at a version.
-    pub(crate) async fn get_at(
+    pub(crate) async fn value(
         &self,
         version: Version,
         key: &Key,
         deadline: Deadline,
     ) -> Result<Option<Value>, ClientError> {
-        Ok(self.read_key(version, key, Projection::VALUE, deadline).await?.map(|row| row.value))
+        Ok(self.row(version, key, Projection::VALUE, deadline).await?.map(|row| row.value))
     }
 
     /// Returns the values of keys at a version, in order.
-    pub(crate) async fn get_many_at(
+    pub(crate) async fn values(
         &self,
         version: Version,
         keys: &[Key],
         deadline: Deadline,
     ) -> Result<Vec<Option<Value>>, ClientError> {
-        let rows = self.read_keys(version, keys, Projection::VALUE, deadline).await?;
+        let rows = self.rows(version, keys, Projection::VALUE, deadline).await?;
         Ok(rows.into_iter().map(|row| row.map(|row| row.value)).collect())
     }
 
-    pub(crate) async fn read_key(
+    /// Returns a key's row at a version.
+    pub(crate) async fn row(
         &self,
         version: Version,
         key: &Key,
         projection: Projection,
         deadline: Deadline,
     ) -> Result<Option<Row>, ClientError> {
-        let mut attempts = Attempts::new(&self.shared.followed, deadline);
+        let mut attempts = Attempts::new(&self.env.followed, deadline);
         loop {
             let (topology, left) = attempts.next().await?;
-            match self.try_key(&topology, key, projection, At::Version(version), left).await? {
+            match self.try_row(&topology, key, projection, At::Version(version), left).await? {
                 Attempt::Done(read) => return Ok(read.row),
                 Attempt::Again(why) => attempts.failed(why),
             }
@@ -83,7 +82,7 @@ impl Database {
     }
 
     /// Reads the rows of keys, in order. The storages of all shards are asked concurrently.
-    pub(crate) fn read_keys<'a>(
+    pub(crate) fn rows<'a>(
         &'a self,
         version: Version,
         keys: &'a [Key],
@@ -92,11 +91,11 @@ impl Database {
     ) -> BoxFuture<'a, Result<Vec<Option<Row>>, ClientError>> {
         let read = async move {
             if let [key] = keys {
-                return Ok(vec![self.read_key(version, key, projection, deadline).await?]);
+                return Ok(vec![self.row(version, key, projection, deadline).await?]);
             }
             let mut rows = vec![None; keys.len()];
             let mut missing: Vec<(usize, Key)> = keys.iter().cloned().enumerate().collect();
-            let mut attempts = Attempts::new(&self.shared.followed, deadline);
+            let mut attempts = Attempts::new(&self.env.followed, deadline);
             while !missing.is_empty() {
                 let (topology, left) = attempts.next().await?;
                 let topology = &*topology;
@@ -107,7 +106,7 @@ impl Database {
                     let keys = group.iter().map(|(_, key)| key.clone()).collect();
                     (
                         group,
-                        self.try_keys(topology, keys, projection, At::Version(version), left).await,
+                        self.try_rows(topology, keys, projection, At::Version(version), left).await,
                     )
                 };
                 let requests: Vec<_> = groups.into_iter().map(|group| ask(group).boxed()).collect();
@@ -137,7 +136,7 @@ impl Database {
     }
 
     /// Makes one attempt to read a key.
-    pub(crate) async fn try_key(
+    pub(super) async fn try_row(
         &self,
         topology: &Topology,
         key: &Key,
@@ -145,7 +144,7 @@ impl Database {
         at: At,
         left: Duration,
     ) -> Result<Attempt<RowRead>, ClientError> {
-        Ok(match self.try_keys(topology, vec![key.clone()], projection, at, left).await? {
+        Ok(match self.try_rows(topology, vec![key.clone()], projection, at, left).await? {
             Attempt::Done((version, mut rows)) => {
                 Attempt::Done(RowRead { version, row: rows.pop().flatten() })
             }
@@ -154,7 +153,7 @@ impl Database {
     }
 
     /// Makes one attempt to read keys of one shard that fit in a request. Returns the rows of one or more of the first.
-    async fn try_keys(
+    async fn try_rows(
         &self,
         topology: &Topology,
         mut keys: Vec<Key>,
@@ -183,8 +182,8 @@ impl Database {
         let (epoch, is_legacy) = (topology.epoch(), !topology.serves_rows());
         let value_limit = projection.value_limit;
         let read = KeyRead { epoch, is_legacy, tag, version, newest, keys, value_limit };
-        let ask = |storage: Target| self.shared.key_reads.get(storage, &read, left.min(PEER));
-        let result = self.shared.replicas.race(topology, tag, preference, size, ask).await;
+        let ask = |storage: Target| self.replicas.batches().get(storage, &read, left.min(PEER));
+        let result = self.replicas.race(topology, tag, preference, size, ask).await;
         Ok(match recent_attempt(tag, result)? {
             Attempt::Done((version, mut rows)) if is_legacy => {
                 if has_version_rows {

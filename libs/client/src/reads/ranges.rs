@@ -1,5 +1,6 @@
-//! Reads and counts the rows of a range at a version.
+//! Reads and counts the rows of a range at a version: a recent one in the storages' windows, or an older one in their history.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, ready};
@@ -9,14 +10,16 @@ use plinth_api::{CallError, ErrorCode, Problem, Target};
 use plinth_types::{Key, KeyRange, Row, Tag, Version};
 use tokio::time::Instant;
 
-use crate::attempts::{Attempt, Attempts, Deadline};
+use crate::attempts::{Attempt, Attempts, Deadline, PEER};
 use crate::compat;
-use crate::database::Database;
+use crate::env::Env;
 use crate::error::ClientError;
 use crate::origin::check_origin;
+use crate::reads::keys::KeyReader;
 use crate::reads::options::{Projection, RowOptions, RowPage};
-use crate::replicas::{PEER, Preference, ReadSize, no_storage, recent_attempt};
+use crate::replicas::{Preference, ReadSize, Replicas, no_storage, recent_attempt};
 use crate::topology::Topology;
+use crate::versions::ReadVersions;
 
 /// Rows that are requested at a time.
 const CHUNK: usize = 1_000;
@@ -25,10 +28,94 @@ const COUNTED_SHARDS: usize = 8;
 /// The time after which a read from the history returns what it has. Any number of keys may be younger than the version.
 const SEARCH: Duration = Duration::from_secs(1);
 
-/// A read of ranges at one version.
+/// Reads ranges at a given version. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct RangeReader {
+    env: Env,
+    versions: ReadVersions,
+    replicas: Arc<Replicas>,
+    keys: KeyReader,
+}
+
+impl RangeReader {
+    pub(super) fn new(
+        env: &Env,
+        versions: &ReadVersions,
+        replicas: &Arc<Replicas>,
+        keys: &KeyReader,
+    ) -> RangeReader {
+        RangeReader {
+            env: env.clone(),
+            versions: versions.clone(),
+            replicas: Arc::clone(replicas),
+            keys: keys.clone(),
+        }
+    }
+
+    /// Returns a view of a recent version.
+    pub(crate) const fn at(&self, version: Version, deadline: Deadline) -> RangeView<'_> {
+        RangeView { reader: self, version, is_past: false, with_headers: true, deadline }
+    }
+
+    /// Returns a view of a version in the history, if `range` can be read there.
+    pub(crate) async fn past(
+        &self,
+        range: &KeyRange,
+        version: Version,
+        within: Duration,
+    ) -> Result<RangeView<'_>, ClientError> {
+        let deadline = Deadline::after(within);
+        if !range.is_empty() && !KeyRange::user_keys().covers(range) {
+            return Err(refused(
+                ErrorCode::InvalidRequest,
+                "system keys have no history".to_owned(),
+            ));
+        }
+        self.check_committed(version, deadline).await?;
+        Ok(RangeView { is_past: true, ..self.at(version, deadline) })
+    }
+
+    /// Returns one response's rows of a range, from the history unless they are system keys.
+    pub(crate) async fn scan(
+        &self,
+        range: &KeyRange,
+        version: Version,
+        limit: usize,
+        within: Duration,
+    ) -> Result<RowPage, ClientError> {
+        if range.is_empty() {
+            return Ok(RowPage::default());
+        }
+        let view = match range.from.is_system() {
+            true => RangeView { with_headers: false, ..self.at(version, Deadline::after(within)) },
+            false => self.past(range, version, within).await?,
+        };
+        view.chunk(range, RowOptions { limit, ..RowOptions::default() }).await
+    }
+
+    /// Refuses a version that later commits could still change.
+    async fn check_committed(
+        &self,
+        version: Version,
+        deadline: Deadline,
+    ) -> Result<(), ClientError> {
+        let cached = self.versions.cached(Duration::MAX);
+        if cached.is_some_and(|cached| version <= cached) {
+            return Ok(());
+        }
+        let latest = self.versions.latest(deadline).await?;
+        if version > latest {
+            let detail = format!("version {version} is newer than the cluster's latest, {latest}");
+            return Err(refused(ErrorCode::InvalidRequest, detail));
+        }
+        Ok(())
+    }
+}
+
+/// The ranges as they are at one version.
 #[derive(Clone, Copy)]
-pub(crate) struct RangeReader<'a> {
-    pub(crate) database: &'a Database,
+pub(crate) struct RangeView<'a> {
+    pub(crate) reader: &'a RangeReader,
     pub(crate) version: Version,
     /// Reads from the history instead of the window.
     pub(crate) is_past: bool,
@@ -37,44 +124,7 @@ pub(crate) struct RangeReader<'a> {
     pub(crate) deadline: Deadline,
 }
 
-impl Database {
-    /// Returns the first rows of a range at a recent version. `rest` is `None` unless a limit was reached.
-    ///
-    /// # Errors
-    /// As [`Transaction::get`](crate::Transaction::get).
-    pub async fn range_rows_at(
-        &self,
-        range: &KeyRange,
-        version: Version,
-        options: RowOptions,
-        within: Duration,
-    ) -> Result<RowPage, ClientError> {
-        self.range_reader(version, Deadline::after(within)).page(range, options).await
-    }
-
-    /// Returns the number of keys in a range at a recent version. From format level 13 on, the storages count them.
-    ///
-    /// # Errors
-    /// As [`Transaction::get`](crate::Transaction::get).
-    pub async fn count_at(
-        &self,
-        range: &KeyRange,
-        version: Version,
-        within: Duration,
-    ) -> Result<u64, ClientError> {
-        self.range_reader(version, Deadline::after(within)).count(range).await
-    }
-
-    pub(crate) const fn range_reader(
-        &self,
-        version: Version,
-        deadline: Deadline,
-    ) -> RangeReader<'_> {
-        RangeReader { database: self, version, is_past: false, with_headers: true, deadline }
-    }
-}
-
-impl<'a> RangeReader<'a> {
+impl<'a> RangeView<'a> {
     /// Reads up to the limits. A read from the history may end earlier.
     pub(crate) async fn page(
         self,
@@ -102,7 +152,7 @@ impl<'a> RangeReader<'a> {
     /// Counts several shards at once, because a storage reads every row that it counts.
     pub(crate) async fn count(self, range: &KeyRange) -> Result<u64, ClientError> {
         // The layout may be stale. That costs only parallelism, since each part is routed again.
-        let topology = self.database.topology().filter(|_| !range.is_empty());
+        let topology = self.reader.env.topology().filter(|_| !range.is_empty());
         let shards = topology.iter().flat_map(|it| it.live.recorded.shards.within(range));
         let parts = divide(range, shards.skip(1).map(|(shard, _)| shard.from));
         stream::iter(parts)
@@ -141,8 +191,9 @@ impl<'a> RangeReader<'a> {
         if is_legacy && self.with_headers && !self.is_past {
             let keys: Vec<Key> = rows.iter().map(|row| row.key.clone()).collect();
             let headers = self
-                .database
-                .read_keys(self.version, &keys, Projection::row(0), self.deadline)
+                .reader
+                .keys
+                .rows(self.version, &keys, Projection::row(0), self.deadline)
                 .await?;
             for (item, header) in rows.iter_mut().zip(headers) {
                 let Some(Row { changed, created, count, lease, .. }) = header else { continue };
@@ -160,9 +211,9 @@ impl<'a> RangeReader<'a> {
         limit_bytes: u32,
         content: RangeContent,
     ) -> BoxFuture<'a, Result<(RangeRows, bool), ClientError>> {
-        let RangeReader { database, version, is_past, deadline, .. } = self;
+        let RangeView { reader, version, is_past, deadline, .. } = self;
         let work = async move {
-            let mut attempts = Attempts::new(&database.shared.followed, deadline);
+            let mut attempts = Attempts::new(&reader.env.followed, deadline);
             let mut time_limit = PEER;
             loop {
                 let (topology, left) = attempts.next().await?;
@@ -180,7 +231,7 @@ impl<'a> RangeReader<'a> {
                     self.ask_history(&topology, tag, &request, limit).await?
                 } else {
                     let ask = |storage| self.ask(&topology, storage, &request, limit);
-                    let replicas = &database.shared.replicas;
+                    let replicas = &reader.replicas;
                     let race =
                         replicas.race(&topology, tag, Preference::Fastest, ReadSize::Large, ask);
                     recent_attempt(tag, race.await)?
@@ -211,7 +262,7 @@ impl<'a> RangeReader<'a> {
         limit: Duration,
     ) -> Result<Attempt<RangeRows>, ClientError> {
         check_origin(topology, self.version)?;
-        let replicas = &self.database.shared.replicas;
+        let replicas = &self.reader.replicas;
         let ask = |storage| self.ask(topology, storage, request, limit);
         let race = replicas.race(topology, tag, Preference::Fastest, ReadSize::Large, ask);
         let errors = match race.await {
@@ -254,13 +305,17 @@ impl<'a> RangeReader<'a> {
         request: &RangeRowsRequest,
         limit: Duration,
     ) -> Result<RangeRows, CallError> {
-        let peers = &self.database.shared.peers;
+        let peers = &self.reader.env.peers;
         if topology.serves_rows() {
             peers.call(&storage, &READ_RANGE_ROWS, request, Some(request.epoch), limit).await
         } else {
             compat::read_range(peers, &storage, request, limit).await
         }
     }
+}
+
+fn refused(code: ErrorCode, detail: String) -> ClientError {
+    ClientError::Refused(Box::new(Problem::new(code, detail)))
 }
 
 /// Divides a range at ascending keys inside it.

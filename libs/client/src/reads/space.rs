@@ -1,9 +1,10 @@
-//! Measures a prefix and its folders with a bounded amount of work.
+//! Measures ranges, and prefixes with their folders, with a bounded amount of work.
 //!
-//! The first keys of the prefix in each shard are counted, so a small prefix is exact. The remainder is estimated from
+//! The first keys of a prefix in each shard are counted, so a small prefix is exact. The remainder is estimated from
 //! the sample that each storage keeps in memory.
 
 use std::cmp::Reverse;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{FutureExt as _, StreamExt as _, stream};
@@ -12,15 +13,18 @@ use plinth_api::space::{
     ESTIMATE_FOLDERS, FolderEstimateRequest, FolderQuery, FolderUsage, KeyUsage, RangeUsage,
     SpaceUsage, UnmeasuredRange,
 };
-use plinth_types::{KeyRange, KeyRow, Tag};
+use plinth_api::storage::{SIZE, SizeRequest};
+use plinth_types::{KeyRange, KeyRow, Tag, Version};
 use tokio::time::{Instant, sleep};
 
-use crate::attempts::{Attempts, Deadline};
-use crate::database::Database;
+use crate::attempts::{Attempts, Deadline, PEER};
+use crate::env::Env;
 use crate::error::ClientError;
 use crate::reads::options::RowOptions;
-use crate::replicas::{PEER, Preference, ReadSize, no_storage};
+use crate::reads::ranges::RangeReader;
+use crate::replicas::{Preference, ReadSize, Replicas, no_storage};
 use crate::topology::Topology;
+use crate::versions::ReadVersions;
 
 /// The keys that are counted, divided among the prefix's shards.
 const COUNTED_KEYS: usize = 20_000;
@@ -35,6 +39,17 @@ const COUNT_TIME: Duration = Duration::from_secs(3);
 const SAMPLE_WAIT: Duration = Duration::from_secs(2);
 const SAMPLE_POLL: Duration = Duration::from_millis(100);
 
+/// How much the first part of a range has.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SizedPart {
+    /// Keys with a value.
+    pub keys: u64,
+    /// Bytes of keys and values.
+    pub bytes: u64,
+    /// What is not counted yet; none where that was all.
+    pub rest: Option<KeyRange>,
+}
+
 /// The result for a range within one shard.
 enum Part {
     Counted(RangeUsage),
@@ -44,7 +59,7 @@ enum Part {
 
 /// One measurement in progress.
 struct Survey<'a> {
-    database: &'a Database,
+    meter: &'a SpaceMeter,
     topology: &'a Topology,
     query: &'a FolderQuery,
     keys_per_shard: usize,
@@ -52,23 +67,77 @@ struct Survey<'a> {
     deadline: Deadline,
 }
 
-impl Database {
-    /// Returns the size of a prefix of users' keys, and of its largest folders. Shards are read at different versions.
-    /// A shard that does not respond is reported in the result.
-    ///
-    /// # Errors
-    /// The cluster is unavailable.
-    pub async fn space_usage(
+/// Measures ranges and prefixes.
+pub(crate) struct SpaceMeter {
+    env: Env,
+    versions: ReadVersions,
+    replicas: Arc<Replicas>,
+    ranges: RangeReader,
+}
+
+impl SpaceMeter {
+    pub(super) fn new(
+        env: &Env,
+        versions: &ReadVersions,
+        replicas: &Arc<Replicas>,
+        ranges: &RangeReader,
+    ) -> SpaceMeter {
+        SpaceMeter {
+            env: env.clone(),
+            versions: versions.clone(),
+            replicas: Arc::clone(replicas),
+            ranges: ranges.clone(),
+        }
+    }
+
+    /// Has one storage count the first part of a range.
+    pub(crate) async fn size_from(
+        &self,
+        range: &KeyRange,
+        within: Duration,
+    ) -> Result<SizedPart, ClientError> {
+        let mut attempts = Attempts::new(&self.env.followed, Deadline::after(within));
+        loop {
+            let (topology, left) = attempts.next().await?;
+            let Some((part, tag)) = topology.live.recorded.shards.within(range).next() else {
+                let key = range.from.clone();
+                return Err(ClientError::NoStorage { key, version: Version::ZERO });
+            };
+            let epoch = topology.epoch();
+            let request = SizeRequest { epoch, range: part.clone() };
+            let (peers, limit) = (&self.env.peers, left.min(PEER));
+            let ask = async |storage: Target| {
+                peers.call(&storage, &SIZE, &request, Some(epoch), limit).await
+            };
+
+            let replicas = &self.replicas;
+            match replicas.race(&topology, tag, Preference::Fastest, ReadSize::Large, ask).await {
+                Ok(size) => {
+                    let from = size.next.or(part.to);
+                    let rest = from.map(|from| KeyRange { from, to: range.to.clone() });
+                    let rest = rest.filter(|rest| !rest.is_empty());
+                    return Ok(SizedPart { keys: size.keys, bytes: size.bytes, rest });
+                }
+                Err(errors) => {
+                    attempts
+                        .failed(errors.last().map_or_else(|| no_storage(tag), ToString::to_string));
+                }
+            }
+        }
+    }
+
+    /// Measures a prefix and its largest folders.
+    pub(crate) async fn usage(
         &self,
         query: &FolderQuery,
         within: Duration,
     ) -> Result<SpaceUsage, ClientError> {
         let deadline = Deadline::after(within);
-        self.read_version(within).await?;
-        let (topology, _) = Attempts::new(&self.shared.followed, deadline).next().await?;
+        self.versions.latest(Deadline::after(within)).await?;
+        let (topology, _) = Attempts::new(&self.env.followed, deadline).next().await?;
         let shards = topology.within(&KeyRange::of_prefix(&query.prefix));
         let survey = Survey {
-            database: self,
+            meter: self,
             topology: &topology,
             query,
             keys_per_shard: (COUNTED_KEYS / shards.len().max(1)).max(MIN_COUNTED_KEYS),
@@ -115,8 +184,9 @@ impl Survey<'_> {
             value_limit: 0,
             ..RowOptions::default()
         };
-        let version = self.database.read_version(within).await?;
-        let page = self.database.range_rows_at(range, version, options, within).await?;
+        let version = self.meter.versions.latest(Deadline::after(within)).await?;
+        let page =
+            self.meter.ranges.at(version, Deadline::after(within)).page(range, options).await?;
 
         let mut usage = RangeUsage::default();
         for KeyRow { key, row } in &page.rows {
@@ -135,14 +205,14 @@ impl Survey<'_> {
     }
 
     async fn estimate(&self, range: KeyRange, tag: Tag) -> Result<RangeUsage, String> {
-        let (database, epoch) = (self.database, self.topology.epoch());
+        let (meter, epoch) = (self.meter, self.topology.epoch());
         let request = FolderEstimateRequest { epoch, range, query: self.query.clone() };
         let ask = async |storage: Target| {
-            let (peers, limit) = (&database.shared.peers, self.deadline.left().min(PEER));
+            let (peers, limit) = (&meter.env.peers, self.deadline.left().min(PEER));
             peers.call(&storage, &ESTIMATE_FOLDERS, &request, Some(epoch), limit).await
         };
 
-        let replicas = &database.shared.replicas;
+        let replicas = &meter.replicas;
         loop {
             // Each storage has another sample. Preferring the same one keeps the figures steady.
             let race =

@@ -1,5 +1,6 @@
 //! Reads of ranges as plain values, for the system's own small rows.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_api::Target;
@@ -7,22 +8,32 @@ use plinth_api::storage::{READ, RangeAnswer, RangeRead, ReadAnswer, ReadRequest}
 use plinth_expiry::Chunk;
 use plinth_types::{Epoch, KeyRange, Tag, Version};
 
-use crate::attempts::{Attempt, Attempts, Deadline};
-use crate::database::Database;
+use crate::attempts::{Attempt, Attempts, Deadline, PEER};
+use crate::env::Env;
 use crate::error::ClientError;
-use crate::replicas::{PEER, Preference, ReadSize, recent_attempt};
+use crate::replicas::{Preference, ReadSize, Replicas, recent_attempt};
 use crate::topology::Topology;
 
-impl Database {
+/// Reads the system's rows, which need neither headers nor a limit on their bytes.
+pub(crate) struct SystemRangeReader {
+    env: Env,
+    replicas: Arc<Replicas>,
+}
+
+impl SystemRangeReader {
+    pub(super) fn new(env: &Env, replicas: &Arc<Replicas>) -> SystemRangeReader {
+        SystemRangeReader { env: env.clone(), replicas: Arc::clone(replicas) }
+    }
+
     /// Returns up to `limit` of the first keys of a range at a version, from one shard.
-    pub(crate) async fn chunk_at(
+    pub(crate) async fn chunk(
         &self,
         version: Version,
         range: &KeyRange,
         limit: usize,
         deadline: Deadline,
     ) -> Result<Chunk, ClientError> {
-        let mut attempts = Attempts::new(&self.shared.followed, deadline);
+        let mut attempts = Attempts::new(&self.env.followed, deadline);
         let limit = u32::try_from(limit).unwrap_or(u32::MAX);
         loop {
             let (topology, left) = attempts.next().await?;
@@ -49,7 +60,7 @@ impl Database {
     }
 
     /// Reads several ranges at a version with one request. All of them must lie in one shard.
-    pub(crate) async fn ranges_at(
+    pub(crate) async fn ranges(
         &self,
         version: Version,
         ranges: Vec<RangeRead>,
@@ -60,7 +71,7 @@ impl Database {
         };
         let mut request =
             ReadRequest { epoch: Epoch::ZERO, version, newest: false, keys: Vec::new(), ranges };
-        let mut attempts = Attempts::new(&self.shared.followed, deadline);
+        let mut attempts = Attempts::new(&self.env.followed, deadline);
         loop {
             let (topology, left) = attempts.next().await?;
             let Some(tag) = topology.tag_of(key.as_bytes()) else {
@@ -85,12 +96,11 @@ impl Database {
         request: &ReadRequest,
         left: Duration,
     ) -> Result<Attempt<ReadAnswer>, ClientError> {
-        let (peers, limit) = (&self.shared.peers, left.min(PEER));
+        let (peers, limit) = (&self.env.peers, left.min(PEER));
         let ask = async |storage: Target| {
             peers.call(&storage, &READ, request, Some(request.epoch), limit).await
         };
-        let race =
-            self.shared.replicas.race(topology, tag, Preference::Fastest, ReadSize::Large, ask);
+        let race = self.replicas.race(topology, tag, Preference::Fastest, ReadSize::Large, ask);
         recent_attempt(tag, race.await)
     }
 }

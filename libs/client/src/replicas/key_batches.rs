@@ -55,15 +55,15 @@ struct Request {
 
 /// Asks storages on behalf of many. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct KeyReads {
+pub(crate) struct KeyBatches {
     scope: Scope,
     peers: Peers,
     queues: Arc<Mutex<BTreeMap<Target, mpsc::Sender<Request>>>>,
 }
 
-impl KeyReads {
-    pub(crate) fn new(scope: &Scope, peers: Peers) -> KeyReads {
-        KeyReads { scope: scope.clone(), peers, queues: Arc::default() }
+impl KeyBatches {
+    pub(super) fn new(scope: &Scope, peers: Peers) -> KeyBatches {
+        KeyBatches { scope: scope.clone(), peers, queues: Arc::default() }
     }
 
     /// Asks one storage.
@@ -93,7 +93,7 @@ impl KeyReads {
     }
 
     /// Asks one storage in a request of its own, which waits for the version if necessary.
-    pub(crate) async fn get_alone(
+    pub(super) async fn get_alone(
         &self,
         storage: &Target,
         read: &KeyRead,
@@ -110,7 +110,7 @@ impl KeyReads {
     }
 
     /// Forgets storages that are in no layout any more.
-    pub(crate) fn keep_only(&self, storages: &BTreeSet<Target>) {
+    pub(super) fn keep_only(&self, storages: &BTreeSet<Target>) {
         let mut queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
         queues.retain(|storage, _| storages.contains(storage));
     }

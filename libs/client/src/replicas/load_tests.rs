@@ -11,10 +11,10 @@ use plinth_types::{Incarnation, Pid, Tag};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::PEER;
 use super::hedging::race;
 use super::probes::{INTERVAL, Probe};
 use super::table::{Preference, ReadSize, Table};
+use crate::attempts::PEER;
 
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
@@ -181,7 +181,7 @@ impl Cluster {
     }
 }
 
-/// Returns a gateway's queue for a storage, and the task that serves it. As in `key_reads`, one request is in flight, and
+/// Returns a gateway's queue for a storage, and the task that serves it. As in `key_batches`, one request is in flight, and
 /// the next one takes all reads that have collected meanwhile.
 fn batcher(storage: &Storage) -> (mpsc::UnboundedSender<oneshot::Sender<()>>, impl Future) {
     let (queue, mut waiting) = mpsc::unbounded_channel::<oneshot::Sender<()>>();

@@ -15,7 +15,8 @@
 //! Health only orders the replicas. A request that the others cannot serve still reaches a suspect. So does a read that would
 //! otherwise queue for longer than a hedge takes, provided that a probe has found the suspect current.
 //!
-//! `outages` answers another question: whether a replica that is down or behind is still worth waiting for.
+//! `outages` answers another question: whether a replica that is down or behind is still worth waiting for. `key_batches` holds
+//! the queue of reads for each storage, and sends those that have collected in one request.
 
 mod health;
 mod hedging;
@@ -28,7 +29,6 @@ mod table;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use plinth_api::storage::PARTIAL_HISTORY;
 use plinth_api::{CallError, ErrorCode, Problem, Target};
@@ -36,19 +36,17 @@ use plinth_runtime::{Runtime, Scope};
 use plinth_types::{NodeId, Pid, Tag, Version};
 use tokio::time::Instant;
 
-use self::key_batches::KeyReads;
+use self::key_batches::KeyBatches;
 use self::outages::Outages;
 use self::probes::Prober;
 use self::table::Table;
 pub(crate) use self::table::{Preference, ReadSize};
 use crate::attempts::Attempt;
+use crate::env::Env;
 use crate::error::ClientError;
 use crate::timeline::{self, Stage};
 use crate::topology::{Followed, Topology};
 use crate::versions::ReadVersions;
-
-/// The longest that one peer may take before another one is tried.
-pub(crate) const PEER: Duration = Duration::from_millis(1_500);
 
 /// Returns the reason for a read of a shard whose storages are all down.
 pub(crate) fn no_storage(tag: Tag) -> String {
@@ -79,34 +77,38 @@ pub(crate) struct Replicas {
     node: OnceLock<NodeId>,
     table: Arc<Table>,
     outages: Outages,
+    batches: KeyBatches,
 }
 
 impl Replicas {
     /// Starts the tasks that follow the layout and send probes. They live in `scope`.
-    pub(crate) fn start(
-        runtime: &Runtime,
-        scope: &Scope,
-        followed: &Followed,
-        read_versions: &ReadVersions,
-        key_reads: &KeyReads,
-        affinity: u64,
-    ) -> Replicas {
+    pub(crate) fn start(env: &Env, scope: &Scope, read_versions: &ReadVersions) -> Replicas {
+        let batches = KeyBatches::new(scope, env.peers.clone());
         let (table, to_probe) = Table::new();
         let (table, outages) = (Arc::new(table), Outages::default());
 
         let prober = Prober {
             table: Arc::clone(&table),
-            followed: followed.clone(),
+            followed: env.followed.clone(),
             read_versions: read_versions.clone(),
-            key_reads: key_reads.clone(),
+            batches: batches.clone(),
         };
         drop(scope.spawn("probing storages", prober.run(to_probe)));
-        let following =
-            follow_layout(followed.clone(), Arc::clone(&table), outages.clone(), key_reads.clone());
+        let following = follow_layout(
+            env.followed.clone(),
+            Arc::clone(&table),
+            outages.clone(),
+            batches.clone(),
+        );
         drop(scope.spawn("following the storages", following));
 
-        let (affinity, node) = ((affinity % 1_024) as usize, OnceLock::new());
-        Replicas { runtime: runtime.clone(), affinity, node, table, outages }
+        let (affinity, node) = ((env.affinity % 1_024) as usize, OnceLock::new());
+        Replicas { runtime: env.runtime.clone(), affinity, node, table, outages, batches }
+    }
+
+    /// Returns the storages' queues for reads of keys.
+    pub(crate) fn batches(&self) -> &KeyBatches {
+        &self.batches
     }
 
     pub(crate) fn set_node(&self, node: NodeId) {
@@ -229,7 +231,12 @@ impl Replicas {
 }
 
 /// Times the outages in the layout, and forgets the storages that have left it.
-async fn follow_layout(followed: Followed, table: Arc<Table>, outages: Outages, reads: KeyReads) {
+async fn follow_layout(
+    followed: Followed,
+    table: Arc<Table>,
+    outages: Outages,
+    batches: KeyBatches,
+) {
     let mut layouts = followed.watch();
     layouts.mark_changed();
     while layouts.changed().await.is_ok() {
@@ -239,6 +246,6 @@ async fn follow_layout(followed: Followed, table: Arc<Table>, outages: Outages, 
         let storages = topology.all_storages();
         let running: BTreeSet<_> = storages.iter().filter_map(|it| it.incarnation).collect();
         table.retain(|incarnation| running.contains(&incarnation));
-        reads.keep_only(&storages);
+        batches.keep_only(&storages);
     }
 }

@@ -14,11 +14,11 @@ use plinth_types::{Pid, Tag};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::PEER;
 use super::health::ProbeTimes;
 use super::hedging::is_replicas_fault;
+use super::key_batches::{KeyBatches, KeyRead};
 use super::table::{Preference, Table};
-use crate::replicas::key_batches::{KeyRead, KeyReads};
+use crate::attempts::PEER;
 use crate::topology::{Followed, Topology};
 use crate::versions::ReadVersions;
 
@@ -32,7 +32,7 @@ pub(super) struct Prober {
     pub(super) table: Arc<Table>,
     pub(super) followed: Followed,
     pub(super) read_versions: ReadVersions,
-    pub(super) key_reads: KeyReads,
+    pub(super) batches: KeyBatches,
 }
 
 impl Prober {
@@ -61,9 +61,9 @@ impl Prober {
                 return self.table.retain(|incarnation| incarnation != replica.incarnation);
             };
 
-            let (key_reads, read) = (&self.key_reads, &read);
+            let (batches, read) = (&self.batches, &read);
             let ask = move |target: Target| async move {
-                key_reads.get_alone(&target, read, Instant::now() + PEER).await.map(drop)
+                batches.get_alone(&target, read, Instant::now() + PEER).await.map(drop)
             };
             let team = topology.storages(read.tag).collect();
             Probe { table: &self.table, tag: read.tag, team, ask }.run(&replica).await;

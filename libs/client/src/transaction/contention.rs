@@ -55,7 +55,7 @@ impl Transaction {
     ) -> Result<KeyReservation, ClientError> {
         let _stage = timeline::enter(Stage::Conflicts);
         let database = &self.database;
-        let (id, peers) = (database.shared.runtime.random_u64(), database.shared.peers.clone());
+        let (id, peers) = (database.env().runtime.random_u64(), database.env().peers.clone());
         self.add_read_conflict(&KeyRange::single(&reservation_key(id)))?;
 
         for list in [&mut ranges, &mut writes] {

@@ -16,8 +16,7 @@ use tokio::time::sleep;
 
 use super::{State, Transaction, limit};
 use crate::error::ClientError;
-use crate::transaction::Isolation;
-use crate::transaction::range_progress::RangeOptions;
+use crate::reads::options::{Isolation, RangeOptions};
 
 /// The longest key that can have a lease, in bytes. The rows that refer to it add a prefix.
 pub const LEASED_KEY_LIMIT: usize = KEY_LIMIT - 100;
@@ -44,7 +43,7 @@ impl Transaction {
 
     async fn lease_record(&self, id: LeaseId) -> Result<Option<Value>, ClientError> {
         let (version, key) = (self.read_version().await?, rows::record_key(id));
-        let value = self.database.get_at(version, &key, self.deadline).await?;
+        let value = self.database.reads().keys.value(version, &key, self.deadline).await?;
         self.state(|state| state.has_read([KeyRange::single(&key)]))?;
         if value.is_none() {
             self.confirm_ended(&[id]).boxed().await?;
@@ -63,7 +62,7 @@ impl Transaction {
     ) -> Result<Option<LeaseId>, ClientError> {
         let version = self.read_version().await?;
         let keys: Vec<Key> = ids.iter().copied().map(rows::record_key).collect();
-        let records = self.database.get_many_at(version, &keys, self.deadline).await?;
+        let records = self.database.reads().keys.values(version, &keys, self.deadline).await?;
 
         let first = ids.iter().zip(records).find_map(|(id, record)| record.map(|_| *id));
         if isolation == Isolation::Serializable {
@@ -89,7 +88,7 @@ impl Transaction {
     /// Returns a random id for a new lease.
     #[must_use]
     pub fn new_lease(&self) -> LeaseId {
-        LeaseId(self.database.shared.runtime.random_u128())
+        LeaseId(self.database.env().runtime.random_u128())
     }
 
     /// Grants a lease, which begins with the commit.
@@ -169,7 +168,7 @@ impl Transaction {
     ) -> Result<BTreeMap<LeaseId, Ttl>, ClientError> {
         let version = self.read_version().await?;
         let keys: Vec<Key> = ids.iter().copied().map(rows::record_key).collect();
-        let records = self.database.get_many_at(version, &keys, self.deadline).await?;
+        let records = self.database.reads().keys.values(version, &keys, self.deadline).await?;
 
         self.state(|state| {
             state.has_read(keys.iter().map(KeyRange::single))?;

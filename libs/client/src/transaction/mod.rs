@@ -30,16 +30,6 @@ use crate::error::ClientError;
 pub use contention::KeyReservation;
 pub use leases::{ENDED_LEASE_WAIT, LEASED_KEY_LIMIT};
 
-/// Whether what is read conflicts with concurrent writes to it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Isolation {
-    /// It does: the transaction is only committed if it would read the same then.
-    #[default]
-    Serializable,
-    /// It does not. It is still of the transaction's one version.
-    Snapshot,
-}
-
 /// A transaction. A clone is the same transaction; its reads may be made at the same time.
 #[derive(Clone)]
 pub struct Transaction {
@@ -114,7 +104,7 @@ impl Transaction {
         if let Some(version) = self.state(|state| state.may_go_on().map(|()| state.read_version))? {
             return Ok(version);
         }
-        let version = self.database.read_version_by(self.deadline).await?;
+        let version = self.database.versions().latest(self.deadline).await?;
         // Of several reads that began together, one decides.
         Ok(self.state(|state| *state.read_version.get_or_insert(version)))
     }
@@ -280,7 +270,7 @@ impl Transaction {
         if commit.mutations.is_empty() && commit.writes.is_empty() {
             return Ok(());
         }
-        let committed = self.database.commit_once(commit, deadline).await?;
+        let committed = self.database.commits().commit(commit, deadline).await?;
         self.state(|state| state.committed = Some(committed));
         Ok(())
     }

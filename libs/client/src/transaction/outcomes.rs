@@ -31,9 +31,10 @@ impl Transaction {
     ) -> Result<[Option<OutcomeRecord>; N], ClientError> {
         let keys = ids.map(IdempotencyId::key);
         let version = self.read_version().await?;
-        let reads = keys.each_ref().map(|key| self.database.get_at(version, key, self.deadline));
+        let reader = &self.database.reads().keys;
+        let reads = keys.each_ref().map(|key| reader.value(version, key, self.deadline));
         let values = futures::future::try_join_all(reads).await?;
-        let conflicts = !self.database.shared.runtime.fault("client.id_not_read");
+        let conflicts = !self.database.env().runtime.fault("client.id_not_read");
         self.state(|state| {
             state.has_read(keys.iter().filter(|_| conflicts).map(KeyRange::single))?;
             state.has_looked_up = true;
@@ -73,7 +74,7 @@ impl Transaction {
         outcome: &Outcome,
         is_copy: bool,
     ) -> Result<(), ClientError> {
-        let now = self.database.shared.runtime.unix_ms();
+        let now = self.database.env().runtime.unix_ms();
         let value = outcome.to_value(now, is_copy).map_err(|_| ClientError::Ended)?;
         limit("what the idempotency id stands for", value.0.len(), self.database.value_limit())?;
         self.state(|state| {

@@ -4,33 +4,8 @@ use plinth_api::storage::KeyValue;
 use plinth_types::{KeyRange, KeyRow};
 
 use crate::error::ClientError;
-use crate::reads::options::{RowOptions, RowPage};
-use crate::transaction::Isolation;
+use crate::reads::options::{Isolation, RowOptions, RowPage};
 use crate::transaction::overlay::{Overlay, PIECES};
-
-/// How much of a range is read, and how.
-#[derive(Clone, Copy, Debug)]
-pub struct RangeOptions {
-    /// At most so many keys; at least 1.
-    pub limit: usize,
-    /// About so many bytes of keys and values, but at least one key.
-    pub limit_bytes: usize,
-    /// From the end of the range.
-    pub reverse: bool,
-    /// Whether it conflicts.
-    pub isolation: Isolation,
-}
-
-impl Default for RangeOptions {
-    fn default() -> Self {
-        RangeOptions {
-            limit: usize::MAX,
-            limit_bytes: usize::MAX,
-            reverse: false,
-            isolation: Isolation::Serializable,
-        }
-    }
-}
 
 /// What was read of a range.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

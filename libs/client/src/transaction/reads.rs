@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use plinth_api::storage::KeyValue;
 use plinth_types::{Key, KeyRange, Row, SYSTEM_KEYSPACE, Value, Version};
 
-use super::{Isolation, Transaction};
+use super::Transaction;
 use crate::error::ClientError;
-use crate::reads::options::{Projection, RowOptions, RowPage};
-use crate::reads::ranges::RangeReader;
+use crate::reads::options::{Isolation, Projection, RangeOptions, RowOptions, RowPage};
+use crate::reads::ranges::RangeView;
 use crate::transaction::overlay::Known;
-use crate::transaction::range_progress::{RangeOptions, RangeProgress, RangeResult};
+use crate::transaction::range_progress::{RangeProgress, RangeResult};
 use crate::transaction::selector::KeySelector;
 
 impl Transaction {
@@ -61,7 +61,8 @@ impl Transaction {
         let mut stored = None;
         if matches!(known, Known::Base(_)) {
             let version = self.read_version().await?;
-            stored = self.database.read_key(version, key, projection, self.deadline).await?;
+            stored =
+                self.database.reads().keys.row(version, key, projection, self.deadline).await?;
             let reads = (isolation == Isolation::Serializable).then(|| KeyRange::single(key));
             self.state(|state| state.has_read(reads))?;
         }
@@ -109,8 +110,8 @@ impl Transaction {
             Ok::<_, ClientError>(keys.iter().map(|key| !is_unwritten(key)).collect())
         })?;
         let version = self.read_version().await?;
-        let rows =
-            self.database.read_keys(version, keys, Projection::row(0), self.deadline).await?;
+        let reader = &self.database.reads().keys;
+        let rows = reader.rows(version, keys, Projection::row(0), self.deadline).await?;
         self.state(|state| state.has_read(keys.iter().map(KeyRange::single)))?;
         Ok(rows
             .into_iter()
@@ -150,7 +151,8 @@ impl Transaction {
                 continue;
             }
             let version = self.read_version().await?;
-            let rows = self.database.read_keys(version, &keys, projection, self.deadline).await?;
+            let rows =
+                self.database.reads().keys.rows(version, &keys, projection, self.deadline).await?;
             let reads = keys.iter().filter(|_| isolation == Isolation::Serializable);
             self.state(|state| state.has_read(reads.map(KeyRange::single)))?;
             stored.extend(keys.into_iter().zip(rows));
@@ -206,7 +208,7 @@ impl Transaction {
     /// # Errors
     /// As [`Transaction::get_range`].
     pub async fn count(&self, range: &KeyRange, isolation: Isolation) -> Result<u64, ClientError> {
-        let count = self.range_reader(range).await?.count(range).await?;
+        let count = self.range_view(range).await?.count(range).await?;
         let conflicts = isolation == Isolation::Serializable && !range.is_empty();
         self.state(|state| state.has_read(conflicts.then(|| range.clone())))?;
         Ok(count)
@@ -218,18 +220,18 @@ impl Transaction {
         options: RowOptions,
         with_headers: bool,
     ) -> Result<RangeProgress, ClientError> {
-        let reader = RangeReader { with_headers, ..self.range_reader(range).await? };
+        let view = RangeView { with_headers, ..self.range_view(range).await? };
         let mut progress = RangeProgress::new(range, options);
         while let Some((rest, options)) = self.state(|state| progress.next(state.own())) {
-            let chunk = reader.chunk(&rest, options).await?;
+            let chunk = view.chunk(&rest, options).await?;
             self.state(|state| progress.add(state.own(), rest, chunk))?;
         }
         self.state(|state| state.has_read(progress.take_conflicts()))?;
         Ok(progress)
     }
 
-    /// Checks that the transaction may read a range, and returns a reader at its read version.
-    async fn range_reader(&self, range: &KeyRange) -> Result<RangeReader<'_>, ClientError> {
+    /// Checks that the transaction may read a range, and returns a view at its read version.
+    async fn range_view(&self, range: &KeyRange) -> Result<RangeView<'_>, ClientError> {
         self.state(|state| {
             state.may_go_on()?;
             state.may_read(range)
@@ -237,7 +239,7 @@ impl Transaction {
         if range.to.as_ref().is_some_and(|to| *to < range.from) {
             return Err(ClientError::InvertedRange);
         }
-        Ok(self.database.range_reader(self.read_version().await?, self.deadline))
+        Ok(self.database.reads().ranges.at(self.read_version().await?, self.deadline))
     }
 
     /// The key that a selector names.
@@ -255,7 +257,7 @@ impl Transaction {
             KeyRange::user_keys()
         };
         let (range, reverse, mut number) = selector.search(&all);
-        number += usize::from(self.database.shared.runtime.fault("client.selector_off_by_one"));
+        number += usize::from(self.database.env().runtime.fault("client.selector_off_by_one"));
         let options = RowOptions {
             limit: number,
             reverse,

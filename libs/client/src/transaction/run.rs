@@ -1,14 +1,16 @@
 //! Begins transactions, and runs them again until they commit.
+//!
+//! These methods of [`Database`] are here because a [`Transaction`] is built on a database, and not the other way round.
 
 use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::attempts::Deadline;
+use super::Transaction;
+use crate::attempts::{Deadline, jitter};
 use crate::database::Database;
 use crate::error::{ClientError, TransactionError};
 use crate::timeline::{self, Stage};
-use crate::transaction::Transaction;
 
 /// The longest that a transaction waits before it is run again for the second time; it doubles each
 /// time.
@@ -31,6 +33,7 @@ pub enum FirstRead {
     Cached,
 }
 
+/// # Transactions
 impl Database {
     /// A transaction, which must have been committed after `within`.
     #[must_use]
@@ -42,7 +45,7 @@ impl Database {
     /// [`FirstRead::Cached`], its reads are valid only if it commits.
     #[must_use]
     pub fn begin_cached(&self, within: Duration) -> Option<Transaction> {
-        let version = self.shared.read_versions.recent(self.topology()?.epoch(), CACHED_AGE)?;
+        let version = self.versions().cached(CACHED_AGE)?;
         let transaction = self.begin(within);
         transaction.use_cached(version);
         Some(transaction)
@@ -88,9 +91,7 @@ impl Database {
         let mut is_starved = false;
         let mut cached = match first_read {
             FirstRead::Latest => None,
-            FirstRead::Cached => self.topology().and_then(|topology| {
-                self.shared.read_versions.recent(topology.epoch(), CACHED_AGE)
-            }),
+            FirstRead::Cached => self.versions().cached(CACHED_AGE),
         };
         loop {
             let transaction = Transaction::new(self.clone(), deadline);
@@ -125,7 +126,7 @@ impl Database {
             is_starved = matches!(error.client_error(), Some(ClientError::Conflict))
                 && deadline.left() < within / 2;
             let again = error.client_error().is_some_and(ClientError::is_retryable);
-            let wait = self.jitter(backoff);
+            let wait = jitter(&self.env().runtime, backoff);
             if !again || wait >= deadline.left() {
                 let unknown = |why| E::from(ClientError::CommitUnknownResult(why));
                 return Err(doubt.map_or(error, unknown));

@@ -2,25 +2,30 @@
 //! round serves them all. A round serves only who asked before it was sent, so that what it answers
 //! is not older than the question.
 
-pub(crate) mod last_change;
+mod spans;
 
+use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use plinth_api::commit_proxy::{READ_VERSION, ReadVersion, ReadVersionRequest};
 use plinth_api::{CallError, ErrorCode, Problem, Target};
 use plinth_runtime::Scope;
-use plinth_service::Peers;
 use plinth_types::{Epoch, Version};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
-use self::last_change::Spans;
+use self::spans::Spans;
+use crate::attempts::{Attempt, Attempts, Deadline, PEER, retry_read};
 use crate::batching::collect;
+use crate::env::Env;
+use crate::error::ClientError;
 use crate::timeline::{self, Stage};
-use crate::topology::{Followed, Topology};
+use crate::topology::Topology;
 
+/// How old a version may be that a snapshot is read at.
+pub(crate) const SNAPSHOT_AGE: Duration = Duration::from_secs(1);
 /// Waiting readers, at most. More wait in line for a place.
 const QUEUE: usize = 4_096;
 
@@ -47,33 +52,71 @@ struct Learnt {
     is_steady: bool,
 }
 
-/// Asks for read versions on behalf of many.
+/// Asks for read versions on behalf of many, and remembers the newest version that is known to be committed. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct ReadVersions {
+    env: Env,
     requests: mpsc::Sender<Request>,
     newest: Arc<Mutex<Option<Learnt>>>,
     /// The last change up to each recent read version.
-    pub(crate) spans: Spans,
+    spans: Spans,
 }
 
 impl ReadVersions {
-    /// Asks the commit proxy that the random number `lot` selects ([`Topology::commit_proxy`]).
-    pub(crate) fn new(scope: &Scope, peers: Peers, followed: Followed, lot: u64) -> ReadVersions {
+    /// Starts the task that asks this client's commit proxy. It lives in `scope`.
+    pub(crate) fn start(env: &Env, scope: &Scope) -> ReadVersions {
         let (requests, mut queue) = mpsc::channel::<Request>(QUEUE);
-        let versions = ReadVersions { requests, newest: Arc::default(), spans: Spans::default() };
+        let versions = ReadVersions {
+            env: env.clone(),
+            requests,
+            newest: Arc::default(),
+            spans: Spans::default(),
+        };
         let (learning, spans) = (Arc::clone(&versions.newest), versions.spans.clone());
+        let env = env.clone();
+
         drop(scope.spawn("read versions", async move {
             let mut waiting = Vec::new();
             // Requests left over from the last round go first in the next one.
             while collect(&mut queue, &mut waiting, QUEUE).await {
                 let sent = Instant::now();
-                let served = serve(&peers, &followed, lot, &spans, &mut waiting).await;
+                let served = serve(&env, &spans, &mut waiting).await;
                 if let Some((epoch, version)) = served {
                     learn(&learning, epoch, version, sent, true);
                 }
             }
         }));
         versions
+    }
+
+    /// Returns a version that covers every commit acknowledged before the call.
+    pub(crate) async fn latest(&self, deadline: Deadline) -> Result<Version, ClientError> {
+        let mut attempts = Attempts::new(&self.env.followed, deadline);
+        loop {
+            let (topology, left) = attempts.next().await?;
+            match self.try_latest(&topology, left).await? {
+                Attempt::Done(version) => return Ok(version),
+                Attempt::Again(why) => attempts.failed(why),
+            }
+        }
+    }
+
+    /// Makes one attempt at [`ReadVersions::latest`].
+    pub(crate) async fn try_latest(
+        &self,
+        topology: &Arc<Topology>,
+        left: Duration,
+    ) -> Result<Attempt<Version>, ClientError> {
+        if self.env.runtime.fault("client.old_read_version")
+            && let Some(version) = self.recent(topology.epoch(), SNAPSHOT_AGE)
+        {
+            return Ok(Attempt::Done(version));
+        }
+        match self.join_round(topology, left.min(PEER)).await {
+            Some(Ok(version)) => Ok(Attempt::Done(version)),
+            Some(Err(error)) => retry_read(error),
+            None => Ok(Attempt::Again("no commit proxy runs".to_owned())),
+        }
     }
 
     /// Notes the version of a commit that was sent at `sent`.
@@ -88,6 +131,11 @@ impl ReadVersions {
         (of == epoch && at.elapsed() <= age).then_some(version)
     }
 
+    /// As [`ReadVersions::recent`], for the current epoch.
+    pub(crate) fn cached(&self, age: Duration) -> Option<Version> {
+        self.recent(self.env.topology()?.epoch(), age)
+    }
+
     /// Returns a committed version of an epoch that covers every commit acknowledged more than `age` ago.
     pub(crate) fn no_staler_than(&self, epoch: Epoch, age: Duration) -> Option<Version> {
         let newest = *self.newest.lock().unwrap_or_else(PoisonError::into_inner);
@@ -100,9 +148,24 @@ impl ReadVersions {
         newest.filter(|it| it.epoch == epoch && it.is_steady).map(|it| it.version)
     }
 
+    /// Notes that no user's key has changed after `start`, up to `through`.
+    pub(crate) fn learn_span(&self, start: Version, through: Version) {
+        self.spans.insert(start, through);
+    }
+
+    /// Returns the last known span that begins at or before a version. It may also end before that version.
+    pub(crate) fn nearest_span(&self, version: Version) -> Option<RangeInclusive<Version>> {
+        self.spans.nearest_in_history(&self.env.followed, version)
+    }
+
+    /// Returns the span that contains a version, if it is known.
+    pub(crate) fn unchanged_span(&self, version: Version) -> Option<RangeInclusive<Version>> {
+        self.nearest_span(version).filter(|span| span.contains(&version))
+    }
+
     /// A version to read at, in the epoch of `topology`. None where no proxy of it runs or the
     /// service ends.
-    pub(crate) async fn get(&self, topology: &Arc<Topology>, limit: Duration) -> Option<Answer> {
+    async fn join_round(&self, topology: &Arc<Topology>, limit: Duration) -> Option<Answer> {
         let _stage = timeline::enter(Stage::ReadVersion);
         let (answer, answered) = oneshot::channel();
         let topology = Arc::clone(topology);
@@ -130,13 +193,7 @@ fn learn(
 
 /// One round: everybody who waits gets what a proxy of the newest topology says. Where that lets
 /// only some begin, the others are left for the next round.
-async fn serve(
-    peers: &Peers,
-    followed: &Followed,
-    lot: u64,
-    spans: &Spans,
-    waiting: &mut Vec<Request>,
-) -> Option<(Epoch, Version)> {
+async fn serve(env: &Env, spans: &Spans, waiting: &mut Vec<Request>) -> Option<(Epoch, Version)> {
     let now = Instant::now();
     let (waits, late): (Vec<_>, Vec<_>) = waiting
         .drain(..)
@@ -152,7 +209,7 @@ async fn serve(
         newest.map(|request| (Arc::clone(&request.topology), request.span.clone()))?;
     let until = waiting.iter().map(|request| request.until).max().unwrap_or(now);
     let limit = until.saturating_duration_since(now);
-    let Some(proxy) = topology.commit_proxy(lot) else {
+    let Some(proxy) = topology.commit_proxy(env.affinity) else {
         waiting.clear();
         return None;
     };
@@ -160,12 +217,12 @@ async fn serve(
     let count = u32::try_from(waiting.len()).unwrap_or(u32::MAX);
     let request = ReadVersionRequest { epoch, count };
     let target = Target::from(proxy);
-    let call = async { peers.call(&target, &READ_VERSION, &request, Some(epoch), limit).await };
+    let call = async { env.peers.call(&target, &READ_VERSION, &request, Some(epoch), limit).await };
     let answer = tokio::select! {
         biased;
         answer = call.instrument(span) => answer,
         // Nobody waits for a proxy that can't answer any more.
-        () = followed.superseded(epoch) => {
+        () = env.followed.superseded(epoch) => {
             let detail = format!("epoch {epoch} is over");
             Err(CallError::Problem(Box::new(Problem::new(ErrorCode::StaleEpoch, detail))))
         }

@@ -7,9 +7,9 @@
 //! so another one is asked. This keeps invariant 15 when a storage responds but no longer follows the logs. One that
 //! does not respond at all is found by the probes of `replicas`.
 //!
-//! A storage applies a batch before it learns that the batch is committed. [`Database::prompt_row_changes`] fetches the changes
-//! then, and holds them until a commit proxy has confirmed them. Both must be of one epoch: a later epoch's versions are
-//! higher than those that its recovery has discarded.
+//! A storage applies a batch before it learns that the batch is committed. With [`Witness::Proxy`], the feed fetches the
+//! changes then, and holds them until a commit proxy has confirmed them. Both must be of one epoch: a later epoch's versions
+//! are higher than those that its recovery has discarded.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -21,8 +21,8 @@ use futures::{FutureExt as _, StreamExt as _, stream};
 use plinth_api::commit_proxy::AWAIT_COMMIT;
 use plinth_api::sequencer::CommittedRequest;
 use plinth_api::storage::{
-    APPLIED_CHANGES, ChangeFilter, ChangesAnswer, ChangesRequest, FILTERED_CHANGES,
-    FilteredChangesRequest, ROW_CHANGES, RowChanges,
+    APPLIED_CHANGES, ChangeFilter, ChangesRequest, FILTERED_CHANGES, FilteredChangesRequest,
+    ROW_CHANGES, RowChanges,
 };
 use plinth_api::{CallError, ErrorCode, Problem, Target};
 use plinth_system_config::{Feature, Service};
@@ -31,11 +31,12 @@ use tokio::time::{sleep, timeout};
 
 use crate::attempts::{Attempt, Attempts, Deadline};
 use crate::compat;
-use crate::database::Database;
+use crate::env::Env;
 use crate::error::ClientError;
 use crate::origin::check_origin;
-use crate::replicas::{Preference, no_storage};
+use crate::replicas::{Preference, Replicas, no_storage};
 use crate::topology::Topology;
+use crate::versions::ReadVersions;
 
 /// Shards that are asked for their changes at a time.
 const CONCURRENT_SHARDS: usize = 32;
@@ -54,103 +55,27 @@ const CONFIRMATION: Duration = Duration::from_millis(500);
 
 /// The source of the knowledge that changes are committed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Witness {
+pub(crate) enum Witness {
+    /// The storage that sends them, which learns of a commit with the next batch.
     Storage,
+    /// A commit proxy, which costs a request but knows at once.
     Proxy,
 }
 
-impl Database {
-    /// The committed changes of ranges after a version, in order, once there are some. Where nothing changes within
-    /// `wait` there are none in the answer, and its version says how far that is known. With no time to wait, what is
-    /// there is answered at once. On a quiet cluster that version reaches the read version.
-    ///
-    /// It goes on across epochs, and may be asked of any storage: each keeps the changes of the last `history_ms` on disk.
-    /// `after` may be older than that if the ranges have had no change that has expired. The changes of one version are in
-    /// the order of their keys.
-    ///
-    /// ```no_run
-    /// # use std::time::Duration;
-    /// # use plinth_client::{ClientError, Database, KeyRange};
-    /// # async fn example(database: Database) -> Result<(), ClientError> {
-    /// let (wait, within) = (Duration::from_secs(30), Duration::from_secs(5));
-    /// let ranges = [KeyRange::of_prefix(&"jobs/".into())];
-    /// let mut position = database.read_version(within).await?;
-    /// loop {
-    ///     let answer = database.changes(&ranges, position, wait, within).await?;
-    ///     for change in answer.changes {
-    ///         println!("{} = {:?}", change.key, change.value);
-    ///     }
-    ///     position = answer.version;
-    /// }
-    /// # }
-    /// ```
-    ///
-    /// # Errors
-    /// [`ClientError::Refused`] with `history_gone` if no storage keeps all of the changes any more, or if `after` is
-    /// newer than the cluster's latest version;
-    /// [`ClientError::Unavailable`] where none that is current has answered within `within`, or if the one that may
-    /// have the changes is down.
-    pub async fn changes(
-        &self,
-        ranges: &[KeyRange],
-        after: Version,
-        wait: Duration,
-        within: Duration,
-    ) -> Result<ChangesAnswer, ClientError> {
-        self.row_changes(ranges, after, wait, within).await.map(ChangesAnswer::from)
+/// Fetches the changes of ranges.
+pub(crate) struct ChangeFeed {
+    env: Env,
+    versions: ReadVersions,
+    replicas: Arc<Replicas>,
+}
+
+impl ChangeFeed {
+    pub(super) fn new(env: &Env, versions: &ReadVersions, replicas: &Arc<Replicas>) -> ChangeFeed {
+        ChangeFeed { env: env.clone(), versions: versions.clone(), replicas: Arc::clone(replicas) }
     }
 
-    /// As [`Database::changes`], with the whole new and replaced rows. Below format level 13 a replaced row has no version.
-    ///
-    /// # Errors
-    /// As [`Database::changes`].
-    pub async fn row_changes(
-        &self,
-        ranges: &[KeyRange],
-        after: Version,
-        wait: Duration,
-        within: Duration,
-    ) -> Result<RowChanges, ClientError> {
-        self.committed_changes(ranges, after, wait, within, Witness::Storage, None).await
-    }
-
-    /// As [`Database::row_changes`], but returns a change about when its writer gets the response, instead of a batch later.
-    /// That can cost a request to each commit proxy. Below format level 16 there is no difference.
-    ///
-    /// # Errors
-    /// As [`Database::changes`].
-    pub async fn prompt_row_changes(
-        &self,
-        ranges: &[KeyRange],
-        after: Version,
-        wait: Duration,
-        within: Duration,
-    ) -> Result<RowChanges, ClientError> {
-        self.committed_changes(ranges, after, wait, within, Witness::Proxy, None).await
-    }
-
-    /// As [`Database::prompt_row_changes`] without a wait. With a filter, the result may lack the changes that it omits, so
-    /// their expiry is no error. Changes at the version after `after` may then also have lost their previous rows.
-    ///
-    /// # Errors
-    /// As [`Database::changes`].
-    pub async fn filtered_row_changes(
-        &self,
-        ranges: &[KeyRange],
-        after: Version,
-        filter: Option<ChangeFilter>,
-        within: Duration,
-    ) -> Result<RowChanges, ClientError> {
-        self.committed_changes(ranges, after, Duration::ZERO, within, Witness::Proxy, filter).await
-    }
-
-    /// Returns the newest read or commit version that this client has got in the current epoch. It may be of any age.
-    #[must_use]
-    pub fn last_seen_version(&self) -> Option<Version> {
-        self.shared.read_versions.recent(self.topology()?.epoch(), Duration::MAX)
-    }
-
-    async fn committed_changes(
+    /// Returns the committed changes of ranges after a version, and waits up to `wait` for the first.
+    pub(crate) async fn changes(
         &self,
         ranges: &[KeyRange],
         after: Version,
@@ -160,7 +85,7 @@ impl Database {
         filter: Option<ChangeFilter>,
     ) -> Result<RowChanges, ClientError> {
         let deadline = Deadline::after(wait + within);
-        let mut attempts = Attempts::new(&self.shared.followed, deadline);
+        let mut attempts = Attempts::new(&self.env.followed, deadline);
         let mut position = after;
         loop {
             let (topology, left) = attempts.next().await?;
@@ -178,7 +103,7 @@ impl Database {
             }
             let wait = deadline.left().saturating_sub(within).min(POLL);
             let poll = Poll {
-                database: self,
+                feed: self,
                 topology: &topology,
                 after: position,
                 read_version,
@@ -186,7 +111,7 @@ impl Database {
                 filter,
                 deadline: Deadline::after(deadline.left().min(wait + within)),
             };
-            let mut news = self.shared.followed.watch();
+            let mut news = self.env.followed.watch();
             let over = news.wait_for(|newest| {
                 newest.as_ref().is_some_and(|newest| newest.epoch() > topology.epoch())
             });
@@ -212,7 +137,7 @@ impl Database {
                 Attempt::Done(mut answer) => {
                     // Key order is the only one that does not depend on the shards. The sort is stable, so each key's
                     // changes stay in order. A removed range comes before the keys in it, whose last changes then hold.
-                    if !self.shared.runtime.fault("client.feed_unordered") {
+                    if !self.env.runtime.fault("client.feed_unordered") {
                         answer
                             .changes
                             .sort_by(|a, b| (a.version, &a.key).cmp(&(b.version, &b.key)));
@@ -234,11 +159,11 @@ impl Database {
     ) -> Result<Attempt<Version>, ClientError> {
         // On a busy cluster the position is usually a little ahead of the cached version.
         let is_plausible = |cached: &Version| after <= cached.plus(VERSIONS_PER_SECOND);
-        let cached = self.shared.read_versions.recent(topology.epoch(), CACHED_AGE);
+        let cached = self.versions.recent(topology.epoch(), CACHED_AGE);
         if let Some(cached) = cached.filter(|it| !wait.is_zero() && is_plausible(it)) {
             return Ok(Attempt::Done(cached));
         }
-        match self.try_read_version(topology, left).await? {
+        match self.versions.try_latest(topology, left).await? {
             Attempt::Done(latest) if latest < after => Err(ahead(after, latest)),
             attempt => Ok(attempt),
         }
@@ -248,7 +173,7 @@ impl Database {
 /// One attempt at the changes after a version.
 #[derive(Clone, Copy)]
 struct Poll<'a> {
-    database: &'a Database,
+    feed: &'a ChangeFeed,
     topology: &'a Topology,
     after: Version,
     /// The version that shards without changes are to reach.
@@ -266,18 +191,18 @@ type Parts = BTreeMap<Tag, Vec<KeyRange>>;
 impl Poll<'_> {
     /// Returns a committed version that covers the changes of a response, or its version if it has none.
     async fn confirm(self, applied: &RowChanges, wait: Duration) -> Option<Version> {
-        let (shared, epoch) = (&self.database.shared, self.topology.epoch());
+        let (feed, epoch) = (self.feed, self.topology.epoch());
 
         // A caller that does not wait needs only the read version, and must not be held up by other keys' commits.
         let quiet =
             if wait.is_zero() { applied.version.min(self.read_version) } else { applied.version };
         let version = applied.changes.last().map_or(quiet, |change| change.version);
-        if shared.runtime.fault("client.feed_unconfirmed") {
+        if feed.env.runtime.fault("client.feed_unconfirmed") {
             return Some(applied.version);
         }
 
         // The poll's read version proves nothing, because it may come from a later epoch.
-        let seen = shared.read_versions.recent(epoch, Duration::MAX).unwrap_or_default();
+        let seen = feed.versions.recent(epoch, Duration::MAX).unwrap_or_default();
         if version <= seen.max(self.after) {
             return Some(seen.max(self.after));
         }
@@ -290,7 +215,7 @@ impl Poll<'_> {
             let target = Target::from(pid);
             // The call is dropped before its own time limit, which could close a link that commits are using.
             calls.push(async move {
-                shared.peers.call(&target, &AWAIT_COMMIT, request, Some(epoch), POLL).await
+                feed.env.peers.call(&target, &AWAIT_COMMIT, request, Some(epoch), POLL).await
             });
         }
 
@@ -384,7 +309,7 @@ impl Poll<'_> {
             };
             *newest = answer.changes.last().map(|change| change.version).max(*newest);
             if let Some(mut others) = merged.take() {
-                if self.database.shared.runtime.fault("client.feed_ahead") {
+                if self.feed.env.runtime.fault("client.feed_ahead") {
                     let newest = answer.version.max(others.version);
                     (answer.version, others.version) = (newest, newest);
                 }
@@ -404,9 +329,8 @@ impl Poll<'_> {
     /// Asks the replicas of one shard in turn, until one is current. They keep different amounts of history, so all must lack
     /// it before it is gone.
     async fn ask(self, tag: Tag, ranges: &[KeyRange], wait: Duration) -> Outcome {
-        let (shared, wait) = (&self.database.shared, Deadline::after(wait));
-        let mut unasked =
-            shared.replicas.ranked(self.topology, tag, Preference::Fastest).into_iter();
+        let (feed, wait) = (self.feed, Deadline::after(wait));
+        let mut unasked = feed.replicas.ranked(self.topology, tag, Preference::Fastest).into_iter();
         let mut in_flight = FuturesUnordered::new();
         let (mut refusals, mut failure, mut furthest) = (Vec::new(), None, None);
         loop {
@@ -417,7 +341,7 @@ impl Poll<'_> {
             );
             let is_silent = async move {
                 match next {
-                    Some(replica) => shared.replicas.until_silent(replica).await,
+                    Some(replica) => feed.replicas.until_silent(replica).await,
                     None => pending().await,
                 }
             };
@@ -432,8 +356,8 @@ impl Poll<'_> {
                 Some(None) => break,
                 None => {
                     // A director that is cut off would otherwise be believed until every replica has timed out.
-                    shared.followed.doubt();
-                    next.inspect(|late| shared.replicas.record_lag(late, tag));
+                    feed.env.followed.doubt();
+                    next.inspect(|late| feed.replicas.record_lag(late, tag));
                     continue;
                 }
             };
@@ -441,8 +365,8 @@ impl Poll<'_> {
             match result {
                 Ok(answer) if !self.is_behind(&answer) => return Ok(Attempt::Done(answer)),
                 Ok(answer) => {
-                    shared.runtime.mark("client.feed_replica_behind");
-                    shared.replicas.record_lag(replica, tag);
+                    feed.env.runtime.mark("client.feed_replica_behind");
+                    feed.replicas.record_lag(replica, tag);
                     if !answer.changes.is_empty() {
                         return Ok(Attempt::Done(answer));
                     }
@@ -452,8 +376,8 @@ impl Poll<'_> {
                     refusals.push(*problem)
                 }
                 Err(error) => {
-                    shared.followed.doubt();
-                    shared.replicas.record_error(replica, tag, &error);
+                    feed.env.followed.doubt();
+                    feed.replicas.record_error(replica, tag, &error);
                     failure = Some(error.to_string());
                 }
             }
@@ -475,7 +399,7 @@ impl Poll<'_> {
             });
             return Ok(Attempt::Again(stalled.or(failure).unwrap_or_else(|| no_storage(tag))));
         }
-        Err(shared.replicas.history_error(self.topology, tag, refusals, furthest.is_some()))
+        Err(feed.replicas.history_error(self.topology, tag, refusals, furthest.is_some()))
     }
 
     /// Returns true if a replica has sent all that it has, and lacks commits that it should have by now.
@@ -484,7 +408,7 @@ impl Poll<'_> {
         let tolerance = if answer.changes.is_empty() { 0 } else { TOLERATED_LAG };
         !answer.more
             && answer.version.plus(tolerance) < self.read_version
-            && !self.database.shared.runtime.fault("client.feed_trusts_stalled_replica")
+            && !self.feed.env.runtime.fault("client.feed_trusts_stalled_replica")
     }
 
     async fn call(
@@ -499,7 +423,7 @@ impl Poll<'_> {
         let request =
             ChangesRequest { epoch, ranges: ranges.to_vec(), after, read_version, wait_ms };
 
-        let (peers, limit) = (&self.database.shared.peers, self.deadline.left().max(wait + GRACE));
+        let (peers, limit) = (&self.feed.env.peers, self.deadline.left().max(wait + GRACE));
         let endpoint = if self.witness == Witness::Proxy { APPLIED_CHANGES } else { ROW_CHANGES };
         let result = match self.topology.serves_rows() {
             true => peers.call(&target, &endpoint, &request, Some(epoch), limit).await,

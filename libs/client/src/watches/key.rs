@@ -1,8 +1,9 @@
-//! Watches: waiting for a key to change.
+//! Waits for one key to change.
 //!
 //! A storage that stands still reports no change, just like one whose key is quiet. The client therefore also reads the
 //! key's header every few seconds, which only a current replica can serve.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_api::storage::{
@@ -13,11 +14,11 @@ use plinth_types::{Key, Pid, Row, Tag, Version};
 use tokio::time::{Instant, sleep_until};
 
 use crate::attempts::{Attempt, Attempts, Deadline, retry_read};
-use crate::database::Database;
+use crate::env::Env;
 use crate::error::ClientError;
-use crate::reads::freshness::{Freshness, Read};
-use crate::reads::options::RowRead;
-use crate::replicas::Preference;
+use crate::reads::Reads;
+use crate::reads::options::{Projection, RowRead};
+use crate::replicas::{Preference, Replicas};
 use crate::topology::Topology;
 
 /// The longest that one storage is asked to wait; then another one may be.
@@ -40,47 +41,20 @@ struct Checks {
     confirmed: Instant,
 }
 
-impl Database {
-    /// Waits until a key has another value than was seen, and that value is committed. A value that
-    /// changes and changes back may go by unseen. Answers what the key has then; none if nothing
-    /// has changed in time.
-    ///
-    /// A watch survives epochs: it begins again at the new one's storages.
-    ///
-    /// ```no_run
-    /// # use std::time::Duration;
-    /// # use plinth_client::{ClientError, Database, Key};
-    /// # async fn example(database: Database) -> Result<(), ClientError> {
-    /// let (key, within) = (Key::from("leader"), Duration::from_secs(30));
-    /// let mut seen = database.get(&key, within).await?;
-    /// while seen.value.is_some() {
-    ///     seen = database.watch(&key, &seen, within).await?.unwrap_or(seen);
-    /// }
-    /// println!("there is no leader");
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    /// [`ClientError::Refused`] where the cluster will never serve it. [`ClientError::Unavailable`] if the key could not
-    /// be read during the last 10 s of the wait, so that it may have changed. A shorter wait does not detect that.
-    pub async fn watch(
-        &self,
-        key: &Key,
-        seen: &Read,
-        within: Duration,
-    ) -> Result<Option<Read>, ClientError> {
-        let row = seen.value.clone().map(|value| Row::new(value, None));
-        let seen = RowRead { version: seen.version, row };
-        let next = self.watch_row(key, &seen, u32::MAX, within).await?;
-        Ok(next.map(|RowRead { version, row }| Read { version, value: row.map(|row| row.value) }))
+/// Watches single keys.
+pub(crate) struct KeyWatcher {
+    env: Env,
+    replicas: Arc<Replicas>,
+    reads: Arc<Reads>,
+}
+
+impl KeyWatcher {
+    pub(super) fn new(env: &Env, replicas: &Arc<Replicas>, reads: &Arc<Reads>) -> KeyWatcher {
+        KeyWatcher { env: env.clone(), replicas: Arc::clone(replicas), reads: Arc::clone(reads) }
     }
 
-    /// As [`Database::watch`], but returns the key's row. From format level 13 on, a value of more than `value_limit`
-    /// bytes is left out. If that of `seen` is, any later write ends the watch; this needs level 13 and a user's key.
-    ///
-    /// # Errors
-    /// As [`Database::watch`].
-    pub async fn watch_row(
+    /// Waits until a key differs from `seen`, and returns its row. Returns `None` if it has not changed in time.
+    pub(crate) async fn watch(
         &self,
         key: &Key,
         seen: &RowRead,
@@ -88,7 +62,7 @@ impl Database {
         within: Duration,
     ) -> Result<Option<RowRead>, ClientError> {
         let deadline = Deadline::after(within);
-        let mut attempts = Attempts::new(&self.shared.followed, deadline);
+        let mut attempts = Attempts::new(&self.env.followed, deadline);
         let mut from = seen.version;
         let mut failures = 0_usize;
         let mut checks = Checks { finished: Instant::now(), confirmed: Instant::now() };
@@ -119,7 +93,7 @@ impl Database {
             let target = Target::from(replica);
             let has_rows = topology.serves_rows();
             let call = self.ask_to_watch(&target, request.clone(), has_rows, wait + GRACE);
-            let mut news = self.shared.followed.watch();
+            let mut news = self.env.followed.watch();
             let over = news.wait_for(|newest| {
                 newest.as_ref().is_some_and(|topology| topology.epoch() > epoch)
             });
@@ -129,12 +103,12 @@ impl Database {
                 answer = call => answer,
                 // A storage that has not heard of the epoch might wait on in the last one.
                 _ = over => continue,
-                () = self.shared.replicas.until_silent(replica) => {
+                () = self.replicas.until_silent(replica) => {
                     failures = 0;
                     continue;
                 }
                 missed = Box::pin(self.until_missed_change(&request, interval, &mut checks)) => {
-                    self.shared.replicas.record_lag(replica, tag);
+                    self.replicas.record_lag(replica, tag);
                     Ok(missed)
                 }
             };
@@ -166,7 +140,7 @@ impl Database {
     ) -> Option<(&'a Pid, Tag)> {
         let tag = topology.tag_of(key.as_bytes())?;
         let spread = Preference::Spread(usize::from(key.as_bytes().last().copied().unwrap_or(0)));
-        let replicas = self.shared.replicas.ranked(topology, tag, spread);
+        let replicas = self.replicas.ranked(topology, tag, spread);
         Some((replicas[failures.checked_rem(replicas.len())?], tag))
     }
 
@@ -195,11 +169,12 @@ impl Database {
         request: &RowWatchRequest,
         unchanged_at: Version,
     ) -> Option<RowWatchAnswer> {
-        if self.shared.runtime.fault("client.feed_trusts_stalled_replica") {
+        if self.env.runtime.fault("client.feed_trusts_stalled_replica") {
             return None;
         }
         let read = |value_limit| {
-            self.get_row(&request.key, Freshness::Strict, value_limit, CHECK_INTERVAL)
+            let deadline = Deadline::after(CHECK_INTERVAL);
+            self.reads.fresh.strict(&request.key, Projection::row(value_limit), deadline)
         };
 
         // The value may be large, so it is read only if the header does not rule out a change.
@@ -226,7 +201,7 @@ impl Database {
         has_rows: bool,
         limit: Duration,
     ) -> Result<RowWatchAnswer, CallError> {
-        let (peers, epoch) = (&self.shared.peers, request.epoch);
+        let (peers, epoch) = (&self.env.peers, request.epoch);
         if has_rows {
             return peers.call(storage, &WATCH_ROW, &request, Some(epoch), limit).await;
         }
