@@ -1,15 +1,11 @@
-//! The client of a cluster: transactions.
+//! The client of a cluster: transactions, reads, watches and leases.
 //!
-//! [`Database`] knows where everything is by following the director's live layout. A
-//! [`Transaction`] reads at one version, which it asks a commit proxy for when it first needs one
-//! (one request serves all that wait), from whichever replica answers; it keeps what it writes to
-//! itself, and reads it, until it commits. [`Database::run`] runs one until it is committed.
+//! A [`Database`] follows the director's layout, and sends its requests directly to commit proxies and storages. A
+//! [`Transaction`] reads at one version, and keeps its writes until it commits. [`Database::run`] repeats one that conflicts.
+//! Failed requests are retried until a deadline, in the next epoch if necessary.
 //!
-//! What fails on the way is tried again until a deadline, in the next epoch if need be. Whatever
-//! becomes of a commit's answer, the commit takes effect once: see [`idempotency`](IdempotencyId).
-//!
-//! A program that is no part of the cluster begins with [`Database::connect`]; what it needs beside
-//! is given out again here, so that it depends on this crate alone. `examples/rust` has some.
+//! A program outside the cluster begins with [`Database::connect`]. The types that it needs are re-exported here, so that it
+//! depends on this crate alone. `examples/rust` has some such programs.
 //!
 //! ```no_run
 //! use std::path::Path;
@@ -36,6 +32,51 @@
 //! println!("{:?}", database.get(&"greeting".into(), WITHIN).await?.value);
 //! # Ok(()) }
 //! ```
+//!
+//! # A transaction whose commit loses its response
+//!
+//! The example above renames a key. Suppose that the commit proxy dies after the commit is durable, but before it responds.
+//!
+//! | step | module | request |
+//! |---|---|---|
+//! | `run` begins a transaction, which has no read version yet. | `transaction::run` | |
+//! | `get` does not find the key among the transaction's own writes, so it needs a read version. It joins the next round, in which one request serves all waiting callers. A round that is already in flight could miss an acknowledged commit. | `transaction::reads`, `versions` | a read version, from this client's commit proxy |
+//! | The layout gives the key's shard. Its replicas are ranked, and the read joins the queue of the best one. If that one is late, the next is asked as well. | `reads::keys`, `replicas` | the rows of all queued keys, from a storage |
+//! | The transaction notes the key as a read conflict. `set` and `clear` add mutations, which its later reads would see. | `transaction`, `transaction::overlay` | |
+//! | The commit gets a marker: a random system key, which it both reads and writes. At most one attempt with that marker can commit. | `commits`, `commits::marker` | the commit, to the same proxy |
+//! | The connection breaks, so the outcome is unknown. The client doubts its layout, and retries until the next epoch accepts commits. | `attempts`, `topology` | the director, from a coordinator; the layout, from the director |
+//! | The same commit is sent again, with the same read version. It is refused as too old or as conflicting. From now on, a delayed first attempt would be refused too. | `commits` | the commit, to a new proxy |
+//! | The client looks for the marker at a new read version, and finds the first attempt's versionstamp. `run` succeeds. | `commits::marker` | a read version; the marker's rows |
+//!
+//! If the marker is absent, nothing was committed, and `run` calls the closure again after a random pause. If the deadline comes
+//! before the marker is read, the result is [`ClientError::CommitUnknownResult`]. To settle even that case later, a caller
+//! commits with an [`IdempotencyId`], whose record takes the marker's place.
+//!
+//! # Layers
+//!
+//! Each layer imports only from those below it.
+//!
+//! | modules | own |
+//! |---|---|
+//! | `expiry`, `imported_keys` | nothing: they run the daemons of `plinth_expiry` on a database, and check an import's keys |
+//! | `transaction` | `Transaction`: one read version, its conflict ranges, and the writes that are not yet committed |
+//! | `database` | nothing: `Database` connects the owners, and delegates its public methods to them |
+//! | `commits`; `watches`; `leases` | `Commits`: each commit's attempts and marker; `Watches`: the requests that wait at storages; `Leases`: this process's reading of the lease clock |
+//! | `reads` | `Reads`: one reader for each kind of read, as listed in that module |
+//! | `replicas` | `Replicas`: the storages' health, outages and queues of reads |
+//! | `versions` | `ReadVersions`: the rounds, the newest committed version, and the last change up to each recent version |
+//! | `env`, `connection`, `origin`, `compat`, `batching` | `Env`: the runtime, the connections and the layout; helpers for connecting, restored clusters, earlier releases and batches |
+//! | `attempts` | `Attempts`: one request's deadline, pauses and last failure |
+//! | `topology`, `timeline`, `error` | `Followed`: the newest layout; the time that a request spends in each stage; the errors |
+//!
+//! # Invariants
+//!
+//! The numbers are those of `ARCHITECTURE.md`.
+//!
+//! - A strictly serializable read uses a version that was requested after the read began. A read at a cached version counts
+//!   only once a proxy or the transaction's commit has confirmed it (8).
+//! - A commit keeps its read version and marker while any attempt's outcome is unknown, so it takes effect at most once.
+//! - A watch leaves a replica that is silent or behind, and fails if none is current (15).
 
 mod attempts;
 mod batching;
