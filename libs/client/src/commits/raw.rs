@@ -1,11 +1,19 @@
-//! Writes leases and leased keys in the commits of restores and imports.
+//! The commits of restores and imports, which write rows as they are stored, with their leases.
 
 use plinth_api::commit_proxy::{StampPart, StampPlace};
 use plinth_api::leases::{LeaseId, Ttl};
 use plinth_expiry::leases::rows::{self, Due, Lease};
-use plinth_types::{KEY_LIMIT, Key, Mutation, Row, Value, Versionstamp};
+use plinth_types::{KEY_LIMIT, Key, KeyRange, Mutation, Row, Value, Versionstamp};
 
-use crate::RawCommit;
+/// A commit of rows as they are stored.
+#[derive(Clone, Debug, Default)]
+pub struct RawCommit {
+    /// The ranges that it conflicts with.
+    pub reads: Vec<KeyRange>,
+    /// Its mutations. Only append to them, because versionstamps refer to them by position.
+    pub mutations: Vec<Mutation>,
+    pub(crate) stamps: Vec<StampPlace>,
+}
 
 impl RawCommit {
     /// Grants a lease, which begins with the commit.
