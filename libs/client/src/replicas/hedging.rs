@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
-use plinth_api::{CallError, ErrorCode, Target};
+use plinth_api::{CallError, ErrorCode, Problem, Target};
 use plinth_types::Pid;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -62,10 +62,14 @@ impl Drop for ReadInFlight<'_> {
 }
 
 /// Returns the first successful response of the replicas in `ranked`, or else the errors of all of them.
+///
+/// `superseded` completes once the read's epoch is over. If a replica has refused by then, the others are no longer awaited:
+/// the recovery has probably made the version too old, and a silent replica would take the whole time limit to say so.
 pub(super) async fn race<T: Send, F: Future<Output = Result<T, CallError>> + Send>(
     table: &Table,
     ranked: &[&Pid],
     size: ReadSize,
+    superseded: impl Future<Output = ()>,
     ask: impl Fn(Target) -> F,
 ) -> Result<T, Vec<CallError>> {
     let Some(first) = ranked.first().copied() else { return Err(Vec::new()) };
@@ -84,6 +88,7 @@ pub(super) async fn race<T: Send, F: Future<Output = Result<T, CallError>> + Sen
 
     let (mut reads, mut calls) = (vec![read], FuturesUnordered::from_iter([call]));
     let (mut errors, mut pause) = (Vec::new(), Duration::ZERO);
+    let mut superseded = pin!(superseded);
     loop {
         // A late read stays in flight, because a large one takes equally long at every replica.
         let is_due = async move {
@@ -106,6 +111,10 @@ pub(super) async fn race<T: Send, F: Future<Output = Result<T, CallError>> + Sen
                 None => return Err(errors),
             },
             () = is_due, if reads.len() < ranked.len() => false,
+            () = &mut superseded, if reads.len() == ranked.len() && !errors.is_empty() => {
+                errors.push(Problem::new(ErrorCode::StaleEpoch, "the epoch is over").into());
+                return Err(errors);
+            }
         };
 
         // Replacing a failed read duplicates no work, so only a hedge needs the budget.
@@ -137,10 +146,10 @@ fn settle(reads: Vec<ReadInFlight<'_>>, winner: usize) {
 
 #[cfg(test)]
 mod tests {
+    use std::future::pending;
     use std::sync::atomic::{AtomicU32, Ordering};
 
     use futures::future::join_all;
-    use plinth_api::Problem;
 
     use super::*;
     use crate::replicas::table::Preference;
@@ -157,7 +166,7 @@ mod tests {
             let time = times[target.address.parse::<usize>().unwrap()];
             sleep(Duration::from_millis(time)).map(Ok)
         };
-        race(table, &ranked, ReadSize::Small, ask).await.unwrap();
+        race(table, &ranked, ReadSize::Small, pending(), ask).await.unwrap();
         began.elapsed().as_millis()
     }
 
@@ -201,8 +210,30 @@ mod tests {
                 requests.fetch_add(1, Ordering::Relaxed);
                 sleep(Duration::from_millis(60)).map(Ok)
             };
-            race(&table, &team.each_ref(), size, ask).await.unwrap();
+            race(&table, &team.each_ref(), size, pending(), ask).await.unwrap();
             assert_eq!(requests.load(Ordering::Relaxed), expected);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_recovery_ends_the_wait_for_a_frozen_replica_only_if_another_has_refused() {
+        for (is_refused, expected_ms) in [(true, 500), (false, 900)] {
+            let ((table, team, _to_probe), began) = (team_at([1, 2, 3]), Instant::now());
+            let ask = |target: Target| async move {
+                if target.address == "2" {
+                    sleep(Duration::from_millis(FROZEN)).await;
+                } else if is_refused {
+                    return Err(Problem::new(ErrorCode::TransactionTooOld, "refused").into());
+                }
+                sleep(Duration::from_millis(900)).await;
+                Ok(())
+            };
+            let superseded = sleep(Duration::from_millis(500));
+            let result = race(&table, &team.each_ref(), ReadSize::Small, superseded, ask).await;
+
+            let last_error = result.err().and_then(|errors| errors.last()?.code());
+            assert_eq!(last_error, is_refused.then_some(ErrorCode::StaleEpoch));
+            assert_eq!(began.elapsed(), Duration::from_millis(expected_ms));
         }
     }
 
@@ -217,7 +248,7 @@ mod tests {
                 let refuses = target.address.parse::<usize>().unwrap() < refusing;
                 ready(if refuses { Err(Problem::new(code, "refused").into()) } else { Ok(()) })
             };
-            let result = race(&table, &team.each_ref(), ReadSize::Small, ask).await;
+            let result = race(&table, &team.each_ref(), ReadSize::Small, pending(), ask).await;
 
             assert_eq!(result.err().map(|errors| errors.len()), (refusing == 3).then_some(3));
             assert_eq!(began.elapsed(), Duration::ZERO);

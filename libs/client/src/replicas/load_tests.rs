@@ -138,7 +138,7 @@ impl Cluster {
                 let (mut ranked, began) = (self.team(tag), Instant::now());
                 ranked.rotate_left(affinity % 3);
                 table.rank(&mut ranked, tag, Preference::Fastest, Some(ReadSize::Small));
-                race(&table, &ranked, ReadSize::Small, ask).await.unwrap();
+                race(&table, &ranked, ReadSize::Small, std::future::pending(), ask).await.unwrap();
                 self.latencies.borrow_mut().push(began.elapsed());
             }
         };

@@ -71,6 +71,7 @@ pub(crate) fn recent_attempt<T>(
 /// One client's knowledge of the storages.
 pub(crate) struct Replicas {
     runtime: Runtime,
+    followed: Followed,
     /// A random number that breaks ties, so that clients differ in their choice among equal replicas.
     affinity: usize,
     /// The node on which this client runs, if it is part of the cluster.
@@ -103,7 +104,8 @@ impl Replicas {
         drop(scope.spawn("following the storages", following));
 
         let (affinity, node) = ((env.affinity % 1_024) as usize, OnceLock::new());
-        Replicas { runtime: env.runtime.clone(), affinity, node, table, outages, batches }
+        let (runtime, followed) = (env.runtime.clone(), env.followed.clone());
+        Replicas { runtime, followed, affinity, node, table, outages, batches }
     }
 
     /// Returns the storages' queues for reads of keys.
@@ -168,7 +170,8 @@ impl Replicas {
     ) -> Result<T, Vec<CallError>> {
         let _stage = timeline::enter(Stage::Read);
         let ranked = self.ranked_for(topology, tag, preference, Some(size));
-        hedging::race(&self.table, &ranked, size, ask).await
+        let superseded = self.followed.superseded(topology.epoch());
+        hedging::race(&self.table, &ranked, size, superseded, ask).await
     }
 
     /// Has a replica probed while a watch waits there. Returns once it is silent although another replica responds, or has
