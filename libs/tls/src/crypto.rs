@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use rustls::RootCertStore;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
+use rustls::{NamedGroup, RootCertStore};
 
 use crate::error::CredentialsError;
 
@@ -15,6 +15,16 @@ use crate::error::CredentialsError;
 )]
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
+}
+
+/// Returns the provider for a node's calls to other nodes. It does not offer the key exchange P-384.
+///
+/// A rustls server chooses P-384 whenever it is offered, in any order, and ring has no fast code for it. That takes a fifth of a
+/// small node's processor time during its start. X25519 is as strong as the P-256 keys of the certificates.
+pub(crate) fn node_provider() -> Arc<CryptoProvider> {
+    let mut provider = Arc::unwrap_or_clone(provider());
+    provider.kx_groups.retain(|group| group.name() != NamedGroup::secp384r1);
+    Arc::new(provider)
 }
 
 /// The authorities that a text in PEM names, at least one.

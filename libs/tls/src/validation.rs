@@ -16,7 +16,7 @@ use rustls::{CertificateError, ClientConfig, Error, ServerConfig};
 
 use crate::CLUSTER_NAME;
 use crate::certificate::{CertificateInfo, exceeded_authority, first_to_expire, format_time};
-use crate::crypto::{provider, roots};
+use crate::crypto::{node_provider, provider, roots};
 use crate::error::CredentialsError;
 use crate::files::PemFiles;
 use crate::verifier::ClusterVerifier;
@@ -82,7 +82,8 @@ impl Identity {
         let inner = inner.map_err(|error| authorities(&error))?;
         let shared = ServerName::try_from(CLUSTER_NAME).map_err(|error| authorities(&error))?;
         let server_verifier = Arc::new(ClusterVerifier { inner, shared });
-        let client = ClientConfig::builder_with_provider(provider())
+        let client_provider = if role == Role::Node { node_provider() } else { provider() };
+        let client = ClientConfig::builder_with_provider(client_provider)
             .with_safe_default_protocol_versions()?
             .dangerous()
             .with_custom_certificate_verifier(server_verifier.clone())

@@ -8,8 +8,9 @@ use std::time::Duration;
 use plinth_runtime::{Listener, Runtime, Stream};
 use plinth_tls::{
     Authority, CA_FILE, CERTIFICATE_FILE, Callers, ClientConfig, Credentials, CredentialsError,
-    Issued, KEY_FILE, Plaintext, Role, TlsNetwork, Trust, UserAcceptor,
+    Issued, KEY_FILE, PemFiles, Plaintext, Role, TlsNetwork, Trust, UserAcceptor,
 };
+use rustls::{HandshakeKind, NamedGroup};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::sleep;
 use tokio_rustls::TlsConnector;
@@ -76,6 +77,30 @@ async fn nodes_of_a_cluster_talk_whatever_their_addresses_are() {
     // The certificate does not name 127.0.0.1.
     let (told, heard) = talk(&node, &node).await;
     assert_eq!((told.unwrap(), heard.unwrap()), ("good day".to_owned(), "hello".to_owned()));
+}
+
+#[tokio::test]
+async fn nodes_use_the_cheapest_key_exchange() {
+    let directory = tempfile::tempdir().unwrap();
+    equip(directory.path(), &authority());
+    let files = PemFiles::read(directory.path()).unwrap();
+    let credentials =
+        Credentials::new(directory.path(), files, Role::Node, Callers::Services).unwrap();
+    let connector = TlsConnector::from(std::sync::Arc::new(credentials.client_config()));
+    let acceptor = UserAcceptor::new(credentials, Plaintext::Refused, None).unwrap();
+
+    let (ours, theirs) = tokio::io::duplex(1 << 16);
+    let connect = connector.connect("localhost".try_into().unwrap(), ours);
+    let (connected, _accepted) = tokio::join!(connect, acceptor.accept(Box::new(theirs)));
+
+    let stream = connected.unwrap();
+    let (_, session) = stream.get_ref();
+    assert_eq!(session.negotiated_key_exchange_group().unwrap().name(), NamedGroup::X25519);
+    assert_eq!(
+        session.handshake_kind(),
+        Some(HandshakeKind::Full),
+        "it takes no further round trip"
+    );
 }
 
 #[tokio::test]
