@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::task::JoinError;
 
 pub use neighbours::{Listed, Neighbours};
-pub use network::{Accept, Io, Listener, Network, Stream};
+pub use network::{Accept, Handshaking, Io, Listener, Network, Stream};
 pub use scope::{Scope, ScopeGuard, TaskFailure};
 
 /// A source of random numbers. The real one is the operating system's.

@@ -1,5 +1,6 @@
 //! The network seam: byte streams between named endpoints.
 
+use std::future::ready;
 use std::io;
 use std::net::SocketAddr;
 
@@ -12,6 +13,9 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
 /// One connection.
 pub type Stream = Box<dyn Io>;
+
+/// A connection that the peer's machine has accepted. It is usable once the peer's process has completed the handshake.
+pub type Handshaking<'a> = BoxFuture<'a, io::Result<Stream>>;
 
 /// A socket that accepts connections.
 pub trait Accept: Send {
@@ -37,4 +41,12 @@ pub trait Network: Send + Sync {
     fn bind<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Listener>>;
     /// Connects to `host:port`, resolving the host afresh. The caller bounds the time.
     fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Stream>>;
+    /// Connects in two steps, so that the caller can tell an unreachable machine from a slow process.
+    fn begin_connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Handshaking<'a>>> {
+        Box::pin(async move {
+            let stream = self.connect(address).await?;
+            let complete: Handshaking<'a> = Box::pin(ready(Ok(stream)));
+            Ok(complete)
+        })
+    }
 }

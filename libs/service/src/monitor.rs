@@ -168,7 +168,7 @@ async fn open(
     let began = Instant::now();
     let answer = context.transport().open(request).await.map_err(|error| match error {
         TransportError::Timeout { .. } => MonitorEnd::Silent { after: silence },
-        // A handshake that is still in flight shows a slow process, not a dead one.
+        // A connection that is neither made nor refused does not show that the process is dead.
         TransportError::Connect { .. } if began.elapsed() >= silence => {
             MonitorEnd::Silent { after: silence }
         }

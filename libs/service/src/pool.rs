@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::{TrySendError, http1};
 use hyper_util::rt::TokioIo;
-use plinth_runtime::{Runtime, Scope};
+use plinth_runtime::{Runtime, Scope, Stream};
 use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::time::{Instant, timeout};
 
@@ -63,9 +63,16 @@ pub(crate) struct Pool {
 struct Idle {
     /// The connection that was used last is the last one.
     peers: BTreeMap<String, Vec<Parked>>,
-    /// Handshakes that are under way.
-    handshakes: BTreeMap<String, usize>,
+    handshakes: BTreeMap<String, Handshakes>,
     swept: Option<Instant>,
+}
+
+/// The attempts to connect to one peer that are in flight.
+#[derive(Default)]
+struct Handshakes {
+    all: usize,
+    /// The attempts that the peer's machine has accepted, and that wait for its process.
+    accepted: usize,
 }
 
 struct Parked {
@@ -104,6 +111,10 @@ impl Pool {
         Pool { runtime, scope, idle: Arc::default(), news: Arc::default(), late_requests }
     }
 
+    fn lock(&self) -> MutexGuard<'_, Idle> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Sends a request, and waits for the head of its response.
     ///
     /// Dropping the future closes the connection, which cancels the request at the peer. With `may_continue` and TLS, the
@@ -140,8 +151,9 @@ impl Pool {
 
         let finish = async move {
             let (Ok(mut response), connection) = exchange.await else { return };
-            // An error may come from another process than the intended one, and an upgrade ends HTTP.
-            if !response.status().is_success() {
+            // A client error may come from another process than the intended one, and an upgrade ends HTTP. A server error
+            // is the usual response of a service that is still starting.
+            if !response.status().is_success() && !response.status().is_server_error() {
                 return;
             }
             while let Some(frame) = response.body_mut().frame().await {
@@ -157,62 +169,93 @@ impl Pool {
         });
     }
 
-    /// A connection to `peer` on which a request can be sent now: a kept one, else a new one.
+    /// Returns the first connection to `peer` on which a request can be sent: a kept one, or else a new one.
     pub(crate) async fn connection(&self, peer: &str) -> Result<Connection, String> {
+        let mut handshake = None;
         loop {
+            let news = self.news.notified();
             while let Some(mut kept) = self.take(peer) {
                 if kept.ready().await.is_ok() {
                     return Ok(kept);
                 }
             }
+
             if self.runtime.network().scheme() == "http" {
-                return self.connect(peer).await;
+                let stream = self.runtime.network().connect(peer).await;
+                return self.speak_http(stream.map_err(|e| e.to_string())?).await;
             }
-            let news = self.news.notified();
-            if self.begins_handshake(peer) {
-                return self.connect_aside(peer).await;
+
+            if handshake.is_none() && self.begins_handshake(peer) {
+                handshake = Some(self.connect_aside(peer));
             }
-            news.await;
+            let Some(own) = &mut handshake else {
+                news.await;
+                continue;
+            };
+
+            // A slow peer finishes an earlier request or handshake sooner than this one, which then serves a later caller.
+            tokio::select! {
+                biased;
+                made = own => return made.unwrap_or_else(|_| Err("the service ends".to_owned())),
+                () = news => {}
+            }
         }
+    }
+
+    /// Returns true if the machine of `peer` has accepted a connection, and its process has yet to complete the handshake.
+    pub(crate) fn awaits_handshake(&self, peer: &str) -> bool {
+        self.lock().handshakes.get(peer).is_some_and(|handshakes| handshakes.accepted > 0)
     }
 
     /// Connects with a handshake that is finished even if its caller gives up: some wait for 50 ms, which a busy machine
     /// may not do it in, and each would begin again.
-    async fn connect_aside(&self, peer: &str) -> Result<Connection, String> {
+    fn connect_aside(&self, peer: &str) -> oneshot::Receiver<Result<Connection, String>> {
         let (done, connection) = oneshot::channel();
         let (pool, peer) = (self.clone(), peer.to_owned());
-        drop(self.scope.spawn("handshake", async move {
-            let made = timeout(HANDSHAKE, pool.connect(&peer)).await;
+        self.spawn("handshake", async move {
+            let mut is_accepted = false;
+            let made = timeout(HANDSHAKE, pool.shake_hands(&peer, &mut is_accepted)).await;
             let made = made.unwrap_or_else(|_| Err("the handshake takes too long".to_owned()));
-            pool.ends_handshake(&peer);
+            pool.ends_handshake(&peer, is_accepted);
+
             if let Err(Ok(unclaimed)) = done.send(made) {
                 pool.park(&peer, unclaimed);
             }
             pool.news.notify_waiters();
-        }));
-        connection.await.unwrap_or_else(|_| Err("the service ends".to_owned()))
+        });
+        connection
+    }
+
+    async fn shake_hands(&self, peer: &str, is_accepted: &mut bool) -> Result<Connection, String> {
+        let handshake = self.runtime.network().begin_connect(peer).await;
+        let handshake = handshake.map_err(|e| e.to_string())?;
+        self.lock().handshakes.entry(peer.to_owned()).or_default().accepted += 1;
+        *is_accepted = true;
+
+        let stream = handshake.await.map_err(|e| e.to_string())?;
+        self.speak_http(stream).await
     }
 
     fn begins_handshake(&self, peer: &str) -> bool {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-        let under_way = idle.handshakes.entry(peer.to_owned()).or_default();
-        let may = *under_way < HANDSHAKES;
-        *under_way += usize::from(may);
+        let mut idle = self.lock();
+        let handshakes = idle.handshakes.entry(peer.to_owned()).or_default();
+        let may = handshakes.all < HANDSHAKES;
+        handshakes.all += usize::from(may);
         may
     }
 
-    fn ends_handshake(&self, peer: &str) {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(under_way) = idle.handshakes.get_mut(peer) {
-            *under_way -= 1;
-            if *under_way == 0 {
+    fn ends_handshake(&self, peer: &str, was_accepted: bool) {
+        let mut idle = self.lock();
+        if let Some(handshakes) = idle.handshakes.get_mut(peer) {
+            handshakes.all -= 1;
+            handshakes.accepted -= usize::from(was_accepted);
+            if handshakes.all == 0 {
                 idle.handshakes.remove(peer);
             }
         }
     }
 
-    async fn connect(&self, peer: &str) -> Result<Connection, String> {
-        let stream = self.runtime.network().connect(peer).await.map_err(|e| e.to_string())?;
+    async fn speak_http(&self, stream: Stream) -> Result<Connection, String> {
         let (mut connection, driver) =
             http1::handshake(TokioIo::new(stream)).await.map_err(|e| detail(&e))?;
         let driver = async move {
@@ -236,7 +279,7 @@ impl Pool {
     /// Keeps a connection whose answer has been read to its end.
     pub(crate) fn park(&self, peer: &str, connection: Connection) {
         let now = Instant::now();
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.lock();
         let kept = idle.peers.entry(peer.to_owned()).or_default();
         if kept.len() < IDLE_PER_PEER {
             kept.push(Parked { connection, since: now });
@@ -253,7 +296,7 @@ impl Pool {
     }
 
     fn take(&self, peer: &str) -> Option<Connection> {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.lock();
         let kept = idle.peers.get_mut(peer)?;
         while let Some(parked) = kept.pop() {
             if parked.is_usable() {

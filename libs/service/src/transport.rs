@@ -187,7 +187,7 @@ impl Transport {
         for _ in 0..SEND_ATTEMPTS {
             let connection = timeout_at(limit.deadline, self.pool.connection(peer))
                 .await
-                .map_err(|_| refused(format!("no connection within {} ms", limit.as_ms())))?
+                .map_err(|_| self.still_connecting(peer, "connection", limit))?
                 .map_err(refused)?;
 
             // A user's program cancels a request, such as one that waits for a lock, by closing its connection.
@@ -204,6 +204,20 @@ impl Transport {
             }
         }
         Err(refused("connections end as soon as they are made".to_owned()))
+    }
+
+    /// Returns the error of a call whose time has passed before it had a connection or a link.
+    ///
+    /// Services take a failed connection for a dead process, and only a timeout makes them wait longer the next time. Without
+    /// TLS, a slow process causes a timeout, because its machine accepts the connection. A slow handshake must do the same.
+    /// A user's program gains more from knowing that its request was never sent.
+    fn still_connecting(&self, peer: &str, what: &str, limit: Limit) -> TransportError {
+        if self.identity.from.is_some() && self.pool.awaits_handshake(peer) {
+            return limit.timeout(peer);
+        }
+
+        let detail = format!("no {what} within {} ms", limit.as_ms());
+        TransportError::Connect { peer: peer.to_owned(), detail }
     }
 
     /// Adds the headers that every request bears, and begins its span.
@@ -315,10 +329,7 @@ impl Transport {
             {
                 Ok(Ok(link)) => Way::Link(link?),
                 Ok(Err(error)) => return Some(Err(error)),
-                Err(_) => {
-                    let detail = format!("no link within {} ms", limit.as_ms());
-                    return Some(Err(TransportError::Connect { peer: peer.clone(), detail }));
-                }
+                Err(_) => return Some(Err(self.still_connecting(peer, "link", limit))),
             },
         };
         let send = async |traceparent: &str| match way {

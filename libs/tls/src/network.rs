@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use plinth_runtime::{Accept, Listener, Network, Stream};
+use plinth_runtime::{Accept, Handshaking, Listener, Network, Stream};
 use rustls::InvalidMessage;
 use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -38,6 +38,18 @@ impl TlsNetwork {
     ) -> TlsNetwork {
         TlsNetwork { plain, credentials: Arc::new(credentials), plaintext }
     }
+
+    async fn shake_hands(&self, address: &str, stream: Stream) -> io::Result<Stream> {
+        let (_, client) = self.credentials.configs();
+        let name = server_name(address)?;
+        match TlsConnector::from(client).connect(name, stream).await {
+            Ok(stream) => Ok(Box::new(stream) as Stream),
+            Err(error) if self.plaintext == Plaintext::Both && is_plain(&error) => {
+                self.plain.connect(address).await
+            }
+            Err(error) => Err(error),
+        }
+    }
 }
 
 impl std::fmt::Debug for TlsNetwork {
@@ -61,19 +73,15 @@ impl Network for TlsNetwork {
     }
 
     fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
-        async move {
+        async move { self.begin_connect(address).await?.await }.boxed()
+    }
+
+    fn begin_connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Handshaking<'a>>> {
+        Box::pin(async move {
             let stream = timeout(CONNECT_TIMEOUT, self.plain.connect(address)).await??;
-            let (_, client) = self.credentials.configs();
-            let name = server_name(address)?;
-            match TlsConnector::from(client).connect(name, stream).await {
-                Ok(stream) => Ok(Box::new(stream) as Stream),
-                Err(error) if self.plaintext == Plaintext::Both && is_plain(&error) => {
-                    self.plain.connect(address).await
-                }
-                Err(error) => Err(error),
-            }
-        }
-        .boxed()
+            let handshake: Handshaking<'a> = Box::pin(self.shake_hands(address, stream));
+            Ok(handshake)
+        })
     }
 }
 

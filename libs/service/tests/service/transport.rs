@@ -1,5 +1,6 @@
 //! Calls to peers: what can go wrong, told apart.
 
+use std::future::{pending, ready};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,7 +11,7 @@ use futures::future::BoxFuture;
 use http::Request;
 use plinth_api::common::INFO;
 use plinth_api::{ErrorCode, Nothing, Problem, Target, TimeLimit, TransportError};
-use plinth_runtime::{Listener, Network, Runtime, Scope, ScopeGuard, Stream};
+use plinth_runtime::{Handshaking, Listener, Network, Runtime, Scope, ScopeGuard, Stream};
 use plinth_service::{Secrets, Sender, Transport};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::sync::mpsc;
@@ -235,8 +236,12 @@ async fn a_command_sends_the_administrators_token_and_no_secret() {
     assert_eq!(command.get(hosted.url("/v1/for/administrator")).await.status(), 200);
 }
 
-/// A network that claims to use TLS.
-struct Encrypted(Arc<dyn Network>);
+/// A network that claims to use TLS. Only its first handshakes ever finish.
+struct Encrypted {
+    plain: Arc<dyn Network>,
+    quick_handshakes: usize,
+    begun: AtomicUsize,
+}
 
 impl Network for Encrypted {
     fn scheme(&self) -> &'static str {
@@ -244,26 +249,51 @@ impl Network for Encrypted {
     }
 
     fn bind<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Listener>> {
-        self.0.bind(address)
+        self.plain.bind(address)
     }
 
     fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
-        self.0.connect(address)
+        Box::pin(async move { self.begin_connect(address).await?.await })
+    }
+
+    fn begin_connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Handshaking<'a>>> {
+        if address == UNREACHABLE {
+            return Box::pin(pending());
+        }
+
+        let is_quick = self.begun.fetch_add(1, Ordering::SeqCst) < self.quick_handshakes;
+        let handshake: Handshaking<'a> =
+            if is_quick { self.plain.connect(address) } else { Box::pin(pending()) };
+        Box::pin(ready(Ok(handshake)))
     }
 }
 
+/// The address of a machine that neither accepts nor refuses connections on an [`Encrypted`] network.
+const UNREACHABLE: &str = "unreachable:1";
+
+fn encrypted(sender: &Sender, quick_handshakes: usize) -> (Transport, ScopeGuard) {
+    let runtime = Runtime::real().with_network(|plain| {
+        let network = Encrypted { plain, quick_handshakes, begun: AtomicUsize::new(0) };
+        Arc::new(network) as Arc<dyn Network>
+    });
+    let (scope, life) = Scope::new();
+    (Transport::new(runtime, scope, sender), life)
+}
+
+fn service() -> Sender {
+    Sender { service: Some("log-1@node-1".parse().unwrap()), ..Sender::default() }
+}
+
+async fn get(transport: &Transport, address: &str, limit: Duration) -> Result<(), TransportError> {
+    let request = Request::get(format!("http://{address}/")).extension(TimeLimit(limit));
+    transport.clone().oneshot(request.body(Bytes::new()).unwrap()).await.map(drop)
+}
+
 /// Gives up on a request, lets its response arrive, and returns true if the connection then carries another request.
-async fn keeps_connection_after_giving_up(sender: &Sender) -> bool {
+async fn keeps_connection_after_giving_up(sender: &Sender, status: &str) -> bool {
     let mut listener = Runtime::real().network().bind("127.0.0.1:0").await.unwrap();
-    let url = format!("http://{}/", listener.local_addr().unwrap());
-    let runtime =
-        Runtime::real().with_network(|plain| Arc::new(Encrypted(plain)) as Arc<dyn Network>);
-    let (scope, _life) = Scope::new();
-    let transport = Transport::new(runtime, scope, sender);
-    let get = |limit| {
-        let request = Request::get(url.as_str()).extension(TimeLimit(limit));
-        transport.clone().oneshot(request.body(Bytes::new()).unwrap())
-    };
+    let address = listener.local_addr().unwrap().to_string();
+    let (transport, _life) = encrypted(sender, 1);
 
     let receive = async {
         let mut stream = BufReader::new(listener.accept().await.unwrap().0);
@@ -271,23 +301,48 @@ async fn keeps_connection_after_giving_up(sender: &Sender) -> bool {
         stream
     };
     let mut stream = tokio::select! {
-        result = get(PATIENCE) => panic!("{result:?}"),
+        result = get(&transport, &address, PATIENCE) => panic!("{result:?}"),
         stream = receive => stream,
     };
 
     // The write fails if the caller has closed the connection, and so does the read below.
-    let _ = stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n{}").await;
-    // Requests use other connections until the late response has been read. Nobody accepts those.
-    let keep_asking = async { while get(Duration::from_millis(50)).await.is_err() {} };
+    let response = format!("HTTP/1.1 {status}\r\ncontent-length: 2\r\n\r\n{{}}");
+    let _ = stream.write_all(response.as_bytes()).await;
+
+    // This request begins a handshake that never finishes, and must take the kept connection instead.
     tokio::select! {
         head = request_head(&mut stream) => head.is_ok(),
-        () = keep_asking => panic!("nobody has responded"),
+        result = get(&transport, &address, PATIENCE) => panic!("{result:?}"),
     }
 }
 
 #[tokio::test]
 async fn a_service_keeps_its_tls_connection_when_it_gives_up_and_a_user_does_not() {
-    let service = Sender { service: Some("log-1@node-1".parse().unwrap()), ..Sender::default() };
-    assert!(within(keeps_connection_after_giving_up(&service)).await);
-    assert!(!within(keeps_connection_after_giving_up(&Sender::default())).await);
+    for (sender, status, is_kept) in [
+        (service(), "200 OK", true),
+        (service(), "503 Service Unavailable", true),
+        (service(), "404 Not Found", false),
+        (Sender::default(), "200 OK", false),
+    ] {
+        let kept = within(keeps_connection_after_giving_up(&sender, status)).await;
+        assert_eq!(kept, is_kept, "{status}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_handshake_is_a_timeout_for_a_service() {
+    for (sender, address, is_timeout) in [
+        (service(), "slow:1", true),
+        (service(), UNREACHABLE, false),
+        (Sender::default(), "slow:1", false),
+    ] {
+        let (transport, _life) = encrypted(&sender, 0);
+
+        // The later calls find the most handshakes that a peer may have, and begin none of their own.
+        for _ in 0..6 {
+            let error = get(&transport, address, Duration::from_secs(1)).await.unwrap_err();
+            assert_eq!(matches!(error, TransportError::Timeout { .. }), is_timeout, "{error:?}");
+            assert_eq!(matches!(error, TransportError::Connect { .. }), !is_timeout, "{error:?}");
+        }
+    }
 }
