@@ -85,6 +85,14 @@ impl NodeHealth {
         self.lock().count_timeout(node);
     }
 
+    /// Records that these nodes, which have just been excluded, have missed the same time limit. Several nodes at once show
+    /// slow machines, and the timeouts grow before they end an epoch. One alone is only left out.
+    pub(crate) fn count_common_timeout(&self, late: &BTreeSet<NodeId>) {
+        if late.len() > 1 {
+            late.iter().for_each(|node| self.count_timeout(node));
+        }
+    }
+
     /// Returns a configured timeout, lengthened after false alarms.
     pub(super) fn timeout_ms(&self, configured_ms: u64, nodes: &Registry) -> u64 {
         self.lock().timeout_ms(configured_ms, nodes.nodes().count(), self.origin.elapsed())
@@ -139,6 +147,24 @@ impl NodeHealth {
 mod tests {
     use super::*;
     use crate::samples::node;
+
+    #[test]
+    fn timeouts_grow_only_if_several_nodes_are_late_at_once() {
+        let names = ["node-1", "node-2", "node-3"];
+        let nodes = Registry::new(names.iter().map(|name| node(name, name, &[])).collect());
+        let timeout_after = |count: usize| {
+            let health = NodeHealth::new();
+            let late: BTreeSet<NodeId> =
+                names[..count].iter().map(|name| name.parse().unwrap()).collect();
+            for node in &late {
+                health.exclude(node, "its foreman did not respond".to_owned());
+            }
+
+            health.count_common_timeout(&late);
+            health.timeout_ms(400, &nodes)
+        };
+        assert_eq!([1, 2, 3].map(timeout_after), [400, 800, 1_600]);
+    }
 
     #[test]
     fn a_node_is_starved_only_if_the_others_are_not() {

@@ -121,6 +121,7 @@ impl Foremen {
         let requests: Vec<_> = requests.collect();
         let results: Vec<_> = stream::iter(requests).buffered(PROBES).collect().await;
 
+        let mut late = BTreeSet::new();
         for (service, result) in results {
             let failed = match result {
                 Ok(worker)
@@ -144,6 +145,7 @@ impl Foremen {
                     let is_stopping = nodes.node(&service.node).is_some_and(|it| it.stopping);
                     if matches!(error, CallError::Transport(_)) && !is_stopping {
                         ctx.health.exclude(&service.node, "its foreman did not respond".to_owned());
+                        late.extend(error.is_late().then(|| service.node.clone()));
                     }
                     error.to_string()
                 }
@@ -152,6 +154,8 @@ impl Foremen {
             let why = format!("{service} could not be started: {failed}");
             self.pause(service.node, MAKE_PAUSE, why);
         }
+
+        ctx.health.count_common_timeout(&late);
         Ok(())
     }
 }
