@@ -90,6 +90,11 @@ async fn report(
     let (mut silent_since, mut refused_since) = (None, None);
     // One that is named no more is left alone.
     while targets.borrow().contains(&coordinator) {
+        if context.runtime().fault("foreman.stops_reporting") {
+            sleep_until(Instant::now() + REPORT_EVERY).await;
+            continue;
+        }
+
         let mut report = snapshot.borrow_and_update().report.clone();
         // The snapshot changes only with the workers, so the certificate is added here.
         report.certificate = context.certificate();

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use plinth_api::commit_proxy::Peer;
 use plinth_api::log::{CatchUpSource, CopySource, LockAnswer};
 use plinth_system_config::{Layout, Parameters};
-use plinth_types::{Pid, ServiceRef, StoreId, Tag, Version, Zone};
+use plinth_types::{NodeId, Pid, ServiceRef, StoreId, Tag, Version, Zone};
 
 /// An undamaged log that is locked at this epoch.
 #[derive(Clone, Debug)]
@@ -53,10 +53,13 @@ pub(super) struct TagRules<'a> {
 /// Gives every tag its logs: those that have it stay, and further ones are spread over zones and evenly over logs. The result
 /// is in the order of `logs`.
 ///
-/// A kept log gains a tag with data only if no other log can take it, or if that spreads the tag over more zones.
+/// A kept log gains a tag with data only if no other log can take it, or if that spreads the tag over more zones or to a second
+/// node.
 pub(super) fn assign_tags(logs: &[LogRecruit], tags: &[Tag], rules: TagRules<'_>) -> Vec<Vec<Tag>> {
     let mut assigned: Vec<Vec<Tag>> = vec![Vec::new(); logs.len()];
+    let node = |index: usize| &logs[index].peer.service.node;
     for tag in tags {
+        let mut nodes: BTreeSet<&NodeId> = BTreeSet::new();
         let mut zones: BTreeMap<&Zone, usize> = BTreeMap::new();
         let mut left: Vec<usize> = (0..logs.len()).collect();
         let has_data = !rules.new_tags.contains(tag);
@@ -68,11 +71,12 @@ pub(super) fn assign_tags(logs: &[LogRecruit], tags: &[Tag], rules: TagRules<'_>
                 let is_added = !log.holds.contains(tag);
                 let merges = is_added && has_data && !log.holds.is_empty();
                 let evenness = rules.evens_out.then_some(load);
-                (in_zone, merges, evenness, is_added, load, log.store)
+                let is_only_node = nodes.len() == 1 && nodes.contains(node(index));
+                (in_zone, is_only_node, merges, evenness, is_added, load, log.store)
             });
             let Some(best) = best else { break };
 
-            let node = |index: usize| &logs[index].peer.service.node;
+            nodes.insert(node(best));
             left.retain(|&index| {
                 index != best && !(rules.one_per_node && node(index) == node(best))
             });

@@ -92,13 +92,19 @@ impl Registry {
         self.nodes.values()
     }
 
+    /// Returns the last reports of the nodes that no longer report.
+    pub(crate) fn expired(&self) -> impl Iterator<Item = &NodeReport> {
+        self.expired.values()
+    }
+
     pub(crate) fn node(&self, node: &NodeId) -> Option<&NodeReport> {
         self.nodes.get(node)
     }
 
     /// What a node fails together with. One that nobody knows is its own zone.
     pub(crate) fn zone(&self, node: &NodeId) -> Zone {
-        self.node(node).map_or_else(|| Zone::of_node(node), |report| report.zone.clone())
+        let report = self.node(node).or_else(|| self.expired.get(node));
+        report.map_or_else(|| Zone::of_node(node), |report| report.zone.clone())
     }
 
     /// Whether the node has reported, and all that it may bring is there.
@@ -170,6 +176,7 @@ mod tests {
 
         let silent = Registry::new(vec![report.clone()]).with_reports(Vec::new());
         assert_eq!(silent.find(&log, STORE), WorkerStatus::Unknown);
+        assert_eq!(silent.zone(&log.node), report.zone);
 
         let confirmed = silent.with_orphans(silent.possible_orphans()).with_reports(Vec::new());
         assert_eq!(confirmed.find(&log, STORE), WorkerStatus::Up(&process));

@@ -595,6 +595,9 @@ async fn the_workers_of_a_hung_foreman_still_count_in_a_recovery() {
     let members = live.config.layout.config_team().iter();
     let are_up: Vec<bool> = members.map(|it| matches!(it.service, Service::Up(_))).collect();
     assert_eq!(are_up, [true, false, true]);
+
+    let logs: Vec<_> = live.recorded.config.layout.logs.iter().map(|log| &log.service).collect();
+    assert!(logs.contains(&&service("log-1@node-3")), "{logs:?}");
 }
 
 #[tokio::test]

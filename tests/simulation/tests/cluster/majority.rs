@@ -270,6 +270,38 @@ fn losing_the_directors_node_pauses_no_longer_than_with_all_logs() {
     assert!(misses.is_empty(), "{misses:?}");
 }
 
+#[test]
+fn a_log_whose_foreman_is_silent_keeps_commits_on_two_nodes() {
+    for shape in [three_nodes(), Shape::default()] {
+        let mut trial = Trial::of_shape(&shape, NEAR, Role::Director, None);
+        let (silent, healthy) = (trial.entry.clone(), trial.peer.clone());
+
+        let faults = trial.testbed.world.faults();
+        faults.switch_on_at(silent.as_str(), "foreman.stops_reporting", When::Always);
+        let deadline = trial.testbed.sim.elapsed() + PATIENCE;
+        loop {
+            let nodes = trial.testbed.as_user(&healthy, async |gateway| gateway.ask(&NODES).await);
+            if nodes.expect("the nodes' reports").nodes.iter().all(|it| it.node != silent) {
+                break;
+            }
+            assert!(trial.testbed.sim.elapsed() < deadline, "the report does not expire");
+            trial.testbed.pass(ms(500));
+        }
+
+        trial.inject(Fault::Killed);
+        trial.testbed.time_to_commit(&healthy);
+        trial.testbed.leadership(&healthy);
+
+        let layout = live_layout(&mut trial.testbed, &healthy).recorded.config.layout;
+        assert!(!layout.majority, "{layout:?}");
+        for team in &layout.storage_teams {
+            for node in [&silent, &healthy] {
+                assert!(layout.logs_of(team.tag).any(|it| it.service.node == *node), "{layout:?}");
+            }
+        }
+    }
+}
+
 /// Writes a value through a node's gateway, and returns the commit's version.
 fn put(testbed: &mut Testbed, through: &NodeId, key: &'static str, bytes: usize) -> Version {
     let fate = testbed.as_user(through, async move |it| it.put(key, vec![b'v'; bytes]).await);

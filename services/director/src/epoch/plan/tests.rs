@@ -69,6 +69,17 @@ fn survivor(store: u128, tags: &[u32]) -> LockedLog {
     }
 }
 
+#[test]
+fn a_tag_is_on_two_nodes_even_within_one_zone() {
+    let logs = [
+        log(1, "log-1@node-1", "a", &[1]),
+        log(2, "log-2@node-1", "a", &[1]),
+        log(3, "log-1@node-2", "a", &[]),
+    ];
+    let assigned = assign_tags(&logs, &[Tag(1)], TagRules { copies: 2, ..TagRules::default() });
+    assert_eq!(assigned, [vec![Tag(1)], vec![], vec![Tag(1)]]);
+}
+
 fn copies(plan: &Plan) -> Vec<Vec<(u64, Vec<u32>)>> {
     let of = |source: &log::CopySource| {
         (source.pid.incarnation.0, source.tags.iter().map(|tag| tag.0).collect())

@@ -13,6 +13,7 @@ use plinth_types::{NodeId, ServiceKind, ServiceName, ServiceRef};
 use tokio::time::{Instant, sleep};
 
 use super::placement::{Candidate, Placement, Site};
+use super::probes::orphaned_logs;
 use crate::config::{MAKE_LIMIT, MAKE_PAUSE, PROBE_LIMIT, PROBES, RECRUIT_SILENCE, STUCK_PAUSE};
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::{Fatal, is_superseded};
@@ -66,7 +67,7 @@ impl Foremen {
         self.unable.values().map(|(_, reason)| reason.as_str())
     }
 
-    /// Describes the nodes that may get workers: all that report and have not been removed.
+    /// Describes the nodes that may get seats: all that report or still have a running log, unless they have been removed.
     pub(super) fn sites(&self, ctx: &EpochContext, nodes: &Registry, locked: &Locked) -> Vec<Site> {
         let node_state = |node: &NodeId| {
             locked
@@ -87,7 +88,8 @@ impl Foremen {
                 worker.state == WorkerState::Up || (locked.recorded.is_some() && is_storage(worker))
             };
             let up = report.workers.iter().filter(is_taken);
-            let is_able = self.unable.get(&report.node).is_none_or(|(until, _)| *until <= now);
+            let is_able = nodes.node(&report.node).is_some()
+                && self.unable.get(&report.node).is_none_or(|(until, _)| *until <= now);
             Site {
                 node: report.node.clone(),
                 zone: report.zone.clone(),
@@ -100,8 +102,9 @@ impl Foremen {
             }
         };
 
-        let nodes = nodes.nodes().filter(|report| node_state(&report.node) != NodeState::Removed);
-        nodes.map(site).collect()
+        let silent = nodes.expired().filter(|it| !orphaned_logs(nodes, locked, it).is_empty());
+        let reports = nodes.nodes().chain(silent);
+        reports.filter(|report| node_state(&report.node) != NodeState::Removed).map(site).collect()
     }
 
     /// Starts the workers that the placement lacks, concurrently. A node that fails to start one is paused.

@@ -21,6 +21,8 @@
 //! - A process left over from an earlier epoch never counts as a member of this one until it is assigned again, by its
 //!   incarnation.
 //! - A log gets a seat only once it is locked, which shows that its disk works.
+//! - A running log can get a seat even if its foreman is silent.
+//! - The logs are on at least two nodes if possible. A cluster of three or more nodes waits until it is possible.
 
 mod foremen;
 mod placement;

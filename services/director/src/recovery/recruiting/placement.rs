@@ -3,7 +3,8 @@
 //! What is healthy is kept; a vacancy goes to a worker that stands by, else to one that a foreman
 //! makes. Copies are spread over zones before anything else, but a lack of zones is never a reason
 //! to refuse: it is told as degraded, and undone by the next recovery that has the zones. Whatever is on
-//! a node that is being drained is left, as long as another node can have it.
+//! a node that is being drained is left, as long as another node can have it. Nothing outranks a second
+//! node for the logs.
 //!
 //! The same input always gives the same seats, and a worker that was made for a seat takes exactly
 //! that seat when it is placed again.
@@ -62,6 +63,8 @@ pub(crate) struct Wanted {
     pub(crate) keeps_logs: bool,
     /// Whether a tag has at most one log on each node, so that a second log there adds no copy.
     pub(crate) separates_logs: bool,
+    /// Whether it is better to wait than to put all logs on one node.
+    pub(crate) needs_two_log_nodes: bool,
 }
 
 /// The worker that takes a place.
@@ -112,7 +115,7 @@ impl Placement {
 /// logs would otherwise end up on one node, as when another node fails during a handover.
 ///
 /// # Errors
-/// As [`place`].
+/// As [`place`], or the logs need two nodes and only one can have any.
 pub(crate) fn place_without(
     vacated: &BTreeSet<NodeId>,
     wanted: Wanted,
@@ -138,7 +141,14 @@ pub(crate) fn place_without(
         return Ok(with_vacated);
     }
     let with_all = place_avoiding(&|_| false)?;
-    Ok(if is_spread(&with_all) { with_all } else { with_vacated })
+    if is_spread(&with_all) {
+        return Ok(with_all);
+    }
+
+    if wanted.needs_two_log_nodes {
+        return Err("only one node can run a log, and commits must be stored on two".to_owned());
+    }
+    Ok(with_vacated)
 }
 
 /// Places everything that the epoch wants.
@@ -192,6 +202,8 @@ struct Seating<'a> {
     can_leave: bool,
     keeps_logs: bool,
     separates_logs: bool,
+    /// Whether these are logs, and each tag has several.
+    replicates_logs: bool,
     sites: &'a [Site],
     candidates: Vec<&'a Candidate>,
     seats: Vec<Seat>,
@@ -207,6 +219,8 @@ struct Seating<'a> {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     avoided: bool,
+    /// Whether all logs so far are on its node, so that commits would still be on only one.
+    is_only_node: bool,
     /// Whether it would copy much before the epoch can begin.
     copies_much: bool,
     /// Whether its node is being drained, and there are enough others.
@@ -258,6 +272,7 @@ impl<'a> Seating<'a> {
             can_leave,
             keeps_logs,
             separates_logs: wanted.separates_logs && kind == ServiceKind::Log,
+            replicates_logs: wanted.replication >= 2 && kind == ServiceKind::Log,
             sites,
             candidates,
             seats,
@@ -273,6 +288,9 @@ impl<'a> Seating<'a> {
         let shares_node = self.separates_logs && self.by_node.contains_key(&site.node);
         Rank {
             avoided: site.avoided && self.kind != ServiceKind::Storage,
+            is_only_node: self.replicates_logs
+                && self.by_node.len() == 1
+                && self.by_node.contains_key(&site.node),
             leaves: site.draining && self.can_leave,
             copies_much: self.keeps_logs && (choice != Choice::Kept || shares_node),
             shares_node,
@@ -349,6 +367,7 @@ mod tests {
         replication: 3,
         keeps_logs: false,
         separates_logs: false,
+        needs_two_log_nodes: false,
     };
     const WORKERS: [ServiceKind; 5] = [
         ServiceKind::Log,
@@ -465,6 +484,35 @@ mod tests {
 
         let placement = place_without(&BTreeSet::new(), WANTED, &sites, &candidates[..2]).unwrap();
         assert!(names(&placement, ServiceKind::Log).contains(&"log-1@node-1".to_owned()));
+    }
+
+    #[test]
+    fn no_preference_puts_all_logs_on_one_node() {
+        let kept =
+            ["log-1@node-1", "log-2@node-1", "log-3@node-1"].map(|log| candidate(log, &[0, 1]));
+        for (zone, keeps_logs, draining) in
+            [("a", false, false), ("b", true, false), ("a", false, true)]
+        {
+            let sites = [site("node-1", "a"), Site { draining, ..site("node-2", zone) }];
+            let placement = place(Wanted { keeps_logs, ..WANTED }, &sites, &kept).unwrap();
+            let logs = ["log-1@node-1", "make log-1@node-2", "log-2@node-1"];
+            assert_eq!(names(&placement, ServiceKind::Log), logs);
+        }
+    }
+
+    #[test]
+    fn a_recovery_waits_for_a_second_node_only_if_the_logs_need_one() {
+        let (mut sites, (_, candidates)) = (sites(), draining());
+        sites.pop();
+        sites[1].makes.clear();
+        let is_placed = |needs_two_log_nodes, candidates: &[Candidate]| {
+            let wanted = Wanted { needs_two_log_nodes, ..WANTED };
+            place_without(&BTreeSet::new(), wanted, &sites, candidates).is_ok()
+        };
+
+        assert!(is_placed(true, &candidates[..2]));
+        assert!(!is_placed(true, &candidates[..1]));
+        assert!(is_placed(false, &candidates[..1]));
     }
 
     #[test]

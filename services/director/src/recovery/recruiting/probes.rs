@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use plinth_api::common::INFO;
-use plinth_api::foreman::{Worker, WorkerState};
+use plinth_api::foreman::{NodeReport, Worker, WorkerState};
 use plinth_api::{Nothing, Target, storage};
 use plinth_telemetry::untraced;
 use plinth_types::{Epoch, Incarnation, ServiceKind, ServiceRef, StoreId, Version};
@@ -15,7 +15,7 @@ use super::placement::{Candidate, Wanted};
 use crate::config::{PROBE_LIMIT, PROBES, SUSPECT_PROBE_LIMIT};
 use crate::epoch::context::EpochContext;
 use crate::epoch::health::slow_sync;
-use crate::epoch::registry::Registry;
+use crate::epoch::registry::{Registry, WorkerStatus};
 use crate::epoch::standby::{Standby, says};
 use crate::recovery::locking::Locked;
 
@@ -76,12 +76,19 @@ impl Probes {
                 running.insert(ServiceRef::new(worker.name, report.node.clone()), worker.clone());
             }
         }
+        for report in nodes.expired() {
+            for worker in orphaned_logs(nodes, locked, report) {
+                running.insert(ServiceRef::new(worker.name, report.node.clone()), worker.clone());
+            }
+        }
         for (service, worker) in made {
             running.entry(service.clone()).or_insert_with(|| worker.clone());
         }
         if !self.includes_avoided {
             let avoided = ctx.health.avoided(nodes);
-            running.retain(|service, _| !avoided.contains(&service.node));
+            running.retain(|service, worker| {
+                is_locked(locked, worker) || !avoided.contains(&service.node)
+            });
         }
 
         let damaged: BTreeSet<StoreId> =
@@ -126,6 +133,24 @@ impl Probes {
         }
         candidates
     }
+}
+
+/// Returns the logs in an expired report that are still running: they are locked, or have just responded.
+pub(super) fn orphaned_logs<'a>(
+    nodes: &Registry,
+    locked: &Locked,
+    report: &'a NodeReport,
+) -> Vec<&'a Worker> {
+    let responds = |worker: &Worker| {
+        let service = ServiceRef::new(worker.name, report.node.clone());
+        worker.store.is_some_and(|store| matches!(nodes.find(&service, store), WorkerStatus::Up(_)))
+    };
+    let logs = report.workers.iter().filter(|worker| worker.name.kind == ServiceKind::Log);
+    logs.filter(|log| is_locked(locked, log) || responds(log)).collect()
+}
+
+fn is_locked(locked: &Locked, worker: &Worker) -> bool {
+    locked.logs.iter().any(|log| Some(log.answer.store) == worker.store)
 }
 
 /// The result of probing one worker.

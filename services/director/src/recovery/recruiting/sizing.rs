@@ -1,5 +1,7 @@
 //! Decides how many workers of each kind the new epoch needs.
 
+use std::collections::BTreeSet;
+
 use plinth_api::foreman::NodeReport;
 use plinth_api::log;
 use plinth_system_config::{Feature, Parameters, Recorded, ShardMap, Supply};
@@ -57,10 +59,43 @@ pub(super) fn wanted(ctx: &EpochContext, parameters: &Parameters, locked: &Locke
             .iter()
             .any(|log| log::bytes_of(&log.answer.tags) >= 2 * HEAVY_BACKLOG_BYTES),
         separates_logs: parameters.majority_commit != 0,
+        needs_two_log_nodes: locked.recorded.as_ref().is_some_and(needs_two_log_nodes),
     }
+}
+
+/// Returns true if the cluster must wait rather than acknowledge commits from a single node.
+///
+/// A config team on three nodes needs two of them for any recovery, so no failure that the cluster otherwise survives leaves
+/// only one node. A manual recovery shrinks that team or abandons the logs, and may then continue on one.
+fn needs_two_log_nodes(recorded: &Recorded) -> bool {
+    let (parameters, layout) = (&recorded.config.parameters, &recorded.config.layout);
+    let config_nodes: BTreeSet<_> =
+        layout.config_team().iter().map(|member| &member.service.node).collect();
+    let log_nodes: BTreeSet<_> = layout.logs.iter().map(|log| &log.service.node).collect();
+
+    parameters.replication >= 2 && config_nodes.len() >= 3 && log_nodes.len() >= 2
 }
 
 /// Returns true if a tag starts again empty, because an operator has declared its data lost.
 fn lacks_a_team(recorded: &Recorded) -> bool {
     recorded.config.layout.storage_teams.iter().any(|team| team.members.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::samples::recorded;
+
+    #[test]
+    fn a_manual_recovery_may_continue_on_one_node() {
+        assert!(needs_two_log_nodes(&recorded()));
+
+        let mut without_logs = recorded();
+        without_logs.config.layout.logs.clear();
+        assert!(!needs_two_log_nodes(&without_logs));
+
+        let mut without_members = recorded();
+        without_members.config.layout.storage_teams[0].members.truncate(1);
+        assert!(!needs_two_log_nodes(&without_members));
+    }
 }
