@@ -220,6 +220,7 @@ fn abandon_logs(layout: &mut Layout<ServiceRef>) -> Vec<String> {
     let mut risks: Vec<String> = abandoned.collect();
 
     if std::mem::take(&mut layout.majority) {
+        risks.push("the remaining logs may have been behind for any length of time, and cannot tell how many acknowledged commits they lack".to_owned());
         risks.push("locking a minority of the logs does not stop the old commit proxy: if it still runs with the other logs, as behind a partition, it acknowledges commits that will be lost; make sure that the missing nodes are stopped".to_owned());
     }
     risks
@@ -253,7 +254,9 @@ pub(super) fn change(
             surviving.insert(tag, *version);
             kept.push(format!("tag {tag} as of version {version}"));
             let lost = match newest > *version {
-                true => format!("; commits up to version {newest} are known to exist"),
+                true => format!(
+                    "; commits up to version {newest} are known to exist, and there may be many more"
+                ),
                 false => String::new(),
             };
             risks.push(format!(
@@ -390,8 +393,11 @@ mod tests {
         let forced = plan(950, 800).unwrap();
         let layout = &forced.recorded.config.layout;
         assert_eq!((layout.majority, layout.recovery_version), (false, Version(990)));
-        for words in ["up to version 990 are known to exist", "does not stop the old commit proxy"]
-        {
+        for words in [
+            "up to version 990 are known to exist, and there may be many more",
+            "behind for any length of time",
+            "does not stop the old commit proxy",
+        ] {
             assert!(forced.risks.iter().any(|it| it.contains(words)), "{:?}", forced.risks);
         }
     }
