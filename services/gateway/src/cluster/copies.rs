@@ -179,8 +179,7 @@ impl CopySurvey {
         let wanted = config.parameters.log_copies() as usize;
         let counts = self.recorded().current_teams().map(|it| layout.logs_of(it.tag).count());
         if let Some(count) = counts.min().filter(|count| *count < wanted) {
-            sentences
-                .push(format!("commits are on only {count} of {wanted} logs, for lack of nodes"));
+            sentences.push(format!("commits are on only {count} of {wanted} logs"));
         }
         sentences
     }

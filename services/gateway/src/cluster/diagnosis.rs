@@ -54,6 +54,8 @@ pub(crate) struct Observation {
     pub(crate) unverified: Option<String>,
     /// The report of a coordinator that waits for a manual recovery.
     pub(crate) request_for_operator: Option<String>,
+    /// True if the gateway has seen no ready epoch for longer than an election takes.
+    pub(crate) is_outage_long: bool,
     /// True if no epoch has been ready for some time, and no coordinator can confirm a leader.
     pub(crate) is_leaderless: bool,
     /// Problems with identity providers.
@@ -170,7 +172,10 @@ impl Observation {
     }
 
     fn is_recovery_routine(&self) -> bool {
-        self.census().and_then(|it| it.recovering_ms).is_some_and(|ms| ms < ROUTINE_MS)
+        // A coordinator that has just lost its leader knows of no recovery yet, so only the gateway can time the outage.
+        self.census().is_some_and(|census| {
+            census.recovering_ms.map_or(!self.is_outage_long, |ms| ms < ROUTINE_MS)
+        })
     }
 
     /// Adds the faults that the coordinators cannot see, because the services still run or their last reports have not expired.
@@ -609,6 +614,9 @@ self.finding("shard_unavailable", CRITICAL, shards.join("; "))
             Some(advice) => advice,
             None if lacking.iter().any(|sentence| sentence.contains(" is not)")) => {
                 "check the storage that is named; if it is lost, start a node in another zone"
+            }
+            None if lacking.iter().any(|sentence| sentence.contains(FEW_LOGS)) => {
+                "wait for a log to be added, once a node without one has stayed healthy for a while; if there is no such node, add one"
             }
             None => "if this persists, start a node in another zone",
         };

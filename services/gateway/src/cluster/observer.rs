@@ -110,6 +110,7 @@ impl Observer {
             surveyed: Vec::new(),
             unverified: None,
             request_for_operator: None,
+            is_outage_long: false,
             is_leaderless: false,
             issuers: (self.issuers)(),
             backups,
@@ -122,8 +123,10 @@ impl Observer {
             topology: self.readiness.topology(),
         };
 
+        seen.is_outage_long = self.stall.observe(seen.is_epoch_ready());
+
         // A coordinator's status can name a leader that is long gone. Only a request that needs a majority shows the truth.
-        if self.stall.observe(seen.is_epoch_ready()) && seen.may_be_leaderless() {
+        if seen.is_outage_long && seen.may_be_leaderless() {
             let response = self.coordinators.ask(&coordinator::RECOVERIES).await;
             seen.is_leaderless = response.is_err_and(|it| it.0.code == ErrorCode::NoQuorum);
         }

@@ -99,7 +99,7 @@ pub(crate) fn describe(sites: &Sites<'_>, troubles: &LogTroubles) -> Vec<String>
     let wanted = config.parameters.log_copies() as usize;
     let counts = sites.recorded.current_teams().map(|it| config.layout.logs_of(it.tag).count());
     if let Some(count) = counts.min().filter(|count| *count < wanted) {
-        problems.push(format!("commits are on only {count} of {wanted} logs, for lack of nodes"));
+        problems.push(format!("commits are on only {count} of {wanted} logs"));
     }
     problems
 }

@@ -50,6 +50,7 @@ fn healthy() -> Observation {
         surveyed: Vec::new(),
         unverified: None,
         request_for_operator: None,
+        is_outage_long: false,
         is_leaderless: false,
         issuers: Vec::new(),
         slow_requests: None,
@@ -115,6 +116,13 @@ fn recover(seen: &mut Observation, ms: u64) {
     seen.probe = None;
 }
 
+fn lose_leader(seen: &mut Observation) {
+    let coordinator = seen.coordinator.as_mut().unwrap();
+    coordinator.ready = false;
+    coordinator.problem = Some("the coordinators have no leader".to_owned());
+    seen.probe = None;
+}
+
 /// A name, a change to a healthy cluster, the expected health, each finding as `severity kind nodes`, and a phrase of
 /// the first problem.
 type Situation =
@@ -159,10 +167,10 @@ const SITUATIONS: &[Situation] = &[
     ),
     (
         "too few logs",
-        |seen| degrade(seen, "commits are on only 2 of 3 logs, for lack of nodes"),
+        |seen| degrade(seen, "commits are on only 2 of 3 logs"),
         "degraded",
         &["warning under_replicated"],
-        "on only 2 of 3 logs",
+        "on only 2 of 3 logs; the data survives fewer failures than configured; wait for a log",
     ),
     (
         "spare node down",
@@ -394,6 +402,17 @@ const SITUATIONS: &[Situation] = &[
         "recovering",
         &["critical recovery_stalled node-3"],
         "see `plinth recover`; commits are not accepted",
+    ),
+    ("election", lose_leader, "recovering", &["info recovering"], "commits wait for the recovery"),
+    (
+        "long election",
+        |seen| {
+            lose_leader(seen);
+            seen.is_outage_long = true;
+        },
+        "recovering",
+        &["critical recovery_stalled"],
+        "the coordinators have no leader; commits are not accepted",
     ),
     (
         "stale leader",

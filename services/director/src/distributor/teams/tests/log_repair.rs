@@ -200,7 +200,7 @@ fn a_layout_with_too_few_logs_gets_another_if_that_need_not_copy_much() {
     scene.recorded.config.layout.majority = false;
     assert_eq!(
         scene.look(|view| describe(&view.sites, &none)),
-        ["commits are on only 2 of 3 logs, for lack of nodes"]
+        ["commits are on only 2 of 3 logs"]
     );
 
     // The next layout has the majority, so its new log catches up after the pause.
