@@ -192,6 +192,27 @@ impl Observation {
 
         health.reasons.extend(reasons.into_iter().map(str::to_owned));
         health.healthy &= health.reasons.is_empty();
+
+        if let Some(spare) = self.spare_logs() {
+            health.may_lose_for_availability =
+                health.may_lose_for_availability.map(|it| it.min(spare));
+        }
+    }
+
+    /// Returns how many more logs may fail, if some have stopped working. The coordinators count a frozen log as running.
+    fn spare_logs(&self) -> Option<u32> {
+        let layout = &self.topology.as_ref()?.live.recorded.config.layout;
+        let lagging = self.sentences().filter_map(|it| it.split_once(LACKS_COMMITS));
+        let stuck: Vec<ServiceRef> = lagging
+            .filter(|(_, reason)| *reason != BEHIND)
+            .filter_map(|(log, _)| log.parse().ok())
+            .collect();
+        if stuck.is_empty() {
+            return None;
+        }
+
+        let is_working = |log: usize| !stuck.contains(&layout.logs[log].service);
+        u32::try_from(layout.log_quorums().spare_logs(is_working)).ok()
     }
 
     /// Returns the status without the releases, the nodes' figures and the notice about the format level.
@@ -447,7 +468,9 @@ impl Observation {
         let mut action = None;
         let cause = match &coordinator.director {
             Some(director) if coordinator.ready_epoch == coordinator.epoch => {
-                if self.director.is_some() {
+                if let Some(problem) = coordinator.problem.as_ref().filter(|_| !coordinator.ready) {
+                    format!("the coordinators cannot confirm epoch {}: {problem}", director.epoch)
+                } else if self.director.is_some() {
                     format!("epoch {} is about to accept commits", director.epoch)
                 } else {
                     // The coordinators replace a dead director within seconds, but not one that only this node misses.

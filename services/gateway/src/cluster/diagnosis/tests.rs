@@ -403,7 +403,7 @@ const SITUATIONS: &[Situation] = &[
         &["critical recovery_stalled node-3"],
         "see `plinth recover`; commits are not accepted",
     ),
-    ("election", lose_leader, "recovering", &["info recovering"], "commits wait for the recovery"),
+    ("election", lose_leader, "recovering", &["info recovering"], "cannot confirm epoch 7"),
     (
         "long election",
         |seen| {
