@@ -54,6 +54,8 @@ pub(crate) struct Observation {
     pub(crate) unverified: Option<String>,
     /// The report of a coordinator that waits for a manual recovery.
     pub(crate) request_for_operator: Option<String>,
+    /// True if the gateway has seen no ready epoch for longer than an election takes.
+    pub(crate) is_outage_long: bool,
     /// True if no epoch has been ready for some time, and no coordinator can confirm a leader.
     pub(crate) is_leaderless: bool,
     /// Problems with identity providers.
@@ -170,7 +172,10 @@ impl Observation {
     }
 
     fn is_recovery_routine(&self) -> bool {
-        self.census().and_then(|it| it.recovering_ms).is_some_and(|ms| ms < ROUTINE_MS)
+        // A coordinator that has just lost its leader knows of no recovery yet, so only the gateway can time the outage.
+        self.census().is_some_and(|census| {
+            census.recovering_ms.map_or(!self.is_outage_long, |ms| ms < ROUTINE_MS)
+        })
     }
 
     /// Adds the faults that the coordinators cannot see, because the services still run or their last reports have not expired.
@@ -187,6 +192,27 @@ impl Observation {
 
         health.reasons.extend(reasons.into_iter().map(str::to_owned));
         health.healthy &= health.reasons.is_empty();
+
+        if let Some(spare) = self.spare_logs() {
+            health.may_lose_for_availability =
+                health.may_lose_for_availability.map(|it| it.min(spare));
+        }
+    }
+
+    /// Returns how many more logs may fail, if some have stopped working. The coordinators count a frozen log as running.
+    fn spare_logs(&self) -> Option<u32> {
+        let layout = &self.topology.as_ref()?.live.recorded.config.layout;
+        let lagging = self.sentences().filter_map(|it| it.split_once(LACKS_COMMITS));
+        let stuck: Vec<ServiceRef> = lagging
+            .filter(|(_, reason)| *reason != BEHIND)
+            .filter_map(|(log, _)| log.parse().ok())
+            .collect();
+        if stuck.is_empty() {
+            return None;
+        }
+
+        let is_working = |log: usize| !stuck.contains(&layout.logs[log].service);
+        u32::try_from(layout.log_quorums().spare_logs(is_working)).ok()
     }
 
     /// Returns the status without the releases, the nodes' figures and the notice about the format level.
@@ -442,7 +468,9 @@ impl Observation {
         let mut action = None;
         let cause = match &coordinator.director {
             Some(director) if coordinator.ready_epoch == coordinator.epoch => {
-                if self.director.is_some() {
+                if let Some(problem) = coordinator.problem.as_ref().filter(|_| !coordinator.ready) {
+                    format!("the coordinators cannot confirm epoch {}: {problem}", director.epoch)
+                } else if self.director.is_some() {
                     format!("epoch {} is about to accept commits", director.epoch)
                 } else {
                     // The coordinators replace a dead director within seconds, but not one that only this node misses.
@@ -609,6 +637,9 @@ self.finding("shard_unavailable", CRITICAL, shards.join("; "))
             Some(advice) => advice,
             None if lacking.iter().any(|sentence| sentence.contains(" is not)")) => {
                 "check the storage that is named; if it is lost, start a node in another zone"
+            }
+            None if lacking.iter().any(|sentence| sentence.contains(FEW_LOGS)) => {
+                "wait for a log to be added, once a node without one has stayed healthy for a while; if there is no such node, add one"
             }
             None => "if this persists, start a node in another zone",
         };
