@@ -241,10 +241,11 @@ impl Distributor {
     async fn repair_logs(&mut self, observed: &Observation) -> Option<Fatal> {
         let (troubles, layout) = (&observed.log_troubles, observed.plan.layout());
 
-        // The next recovery would otherwise wait for such a log, or recruit it again.
+        // The next recovery would otherwise wait for such a log, or recruit it again. If the log has fallen silent, its node has
+        // been blamed already, and a second exclusion would count as a relapse.
         let stuck = troubles.iter().filter(|(_, trouble)| **trouble == LogTrouble::Stuck);
         for (log, _) in stuck {
-            if self.stuck_logs.insert(log.clone()) {
+            if self.stuck_logs.insert(log.clone()) && !self.ctx.failed_logs.contains(log) {
                 self.ctx.health.exclude_once(&log.node, format!("{log} made no progress"));
                 return None;
             }

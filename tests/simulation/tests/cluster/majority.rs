@@ -8,7 +8,7 @@ use std::time::Duration;
 use plinth_api::coordinator::{NODES, Recovery};
 use plinth_api::storage::{self, ReadRequest};
 use plinth_api::{Nothing, Target, log};
-use plinth_simulation::{NO_INCOMING, When};
+use plinth_simulation::{NO_INCOMING, UNRESPONSIVE, When};
 use plinth_store::DiskDelays;
 use plinth_system_config::Parameters;
 use plinth_test_simulation::{Fate, Shape};
@@ -514,4 +514,19 @@ fn a_log_that_no_epoch_needs_is_removed() {
     }
     testbed.time_to_commit(&node);
     assert_eq!(testbed.leadership(&node).epoch, epoch);
+}
+
+/// Its node is readmitted meanwhile, and must not count as failing again.
+#[test]
+fn a_hung_log_is_replaced_soon_after_it_is_given_up() {
+    let mut trial = Trial::of_shape(&three_nodes(), NEAR, Role::Log, None);
+    let victim = trial.victim.clone();
+    let (log, _) = find_service(&mut trial, ServiceKind::Log, &victim);
+
+    trial.testbed.world.faults().switch_on_at(&log.to_string(), UNRESPONSIVE, When::Always);
+    trial.testbed.pass(TROUBLE_TIME + RETURN_TIME);
+
+    let logs = live_layout(&mut trial.testbed, &trial.entry).recorded.config.layout.logs;
+    let on_victim = logs.iter().filter(|it| it.service.node == victim && it.service != log);
+    assert_eq!(on_victim.count(), 1, "{logs:?}\n{}", trial.account());
 }
