@@ -12,6 +12,7 @@ use plinth_service::{BearerToken, Failure, KnownUser, Proof};
 use plinth_system_config::{Authentication, Grant, Permission, Rights, Stamp, TokenHash, User};
 use plinth_types::{Key, UserName};
 use sha2::{Digest as _, Sha256};
+use tokio::time::Instant;
 
 use super::known_config::KnownConfig;
 use super::sessions;
@@ -104,11 +105,14 @@ impl Users {
         token: &[u8],
         now: u64,
     ) -> Result<Option<KnownUser>, Failure> {
+        // After this refusal, the server waits until the configuration is fresh, and asks again.
+        let fresh = || config.topology().filter(|_| config.is_fresh_at(Instant::now()));
+
         if token.starts_with(TOKEN_PREFIX.as_bytes()) {
-            let topology = config.topology().ok_or_else(unknown)?;
+            let topology = fresh().ok_or_else(unknown)?;
             Ok(self.find_hash(&topology, &token_hash(token), now))
         } else if plinth_jwt::is_jwt(token) {
-            let topology = config.topology().ok_or_else(unknown)?;
+            let topology = fresh().ok_or_else(unknown)?;
             self.find_signed(&topology, BearerToken(token.into()), now).map(Some)
         } else {
             Ok(None)

@@ -2,14 +2,31 @@
 //!
 //! It normally arrives from the director, with the layout. A gateway that is cut off from the director may still reach the
 //! storages and a proxy, so it also [asks the coordinators](crate::cluster::follow_recorded_users). The newer of the two counts.
+//!
+//! The configuration is *fresh* for a second from the start of each comparison with the coordinators. A comparison that fails
+//! counts too, so that an outage delays no request. Freshness thus lapses only if the gateway itself has not run, as when it
+//! was frozen. Decisions then wait for the next comparison.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use plinth_client::Topology;
 use plinth_system_config::SystemConfig;
 use plinth_types::{ConfigVersion, ServiceRef};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+/// How long the configuration is fresh, from the start of a comparison.
+const FRESH_FOR: Duration = Duration::from_secs(1);
+
+/// The last finished comparison with the coordinators.
+struct LastComparison {
+    origin: Instant,
+    /// Its start, in milliseconds after `origin`.
+    began_ms: AtomicU64,
+    finished: Notify,
+}
 
 /// The newest configuration from either source. Clones share it.
 #[derive(Clone)]
@@ -18,11 +35,55 @@ pub(crate) struct KnownConfig {
     /// A layout in which the recorded configuration is replaced by a later one from the coordinators.
     amended: watch::Sender<Option<Arc<Topology>>>,
     is_used: Arc<AtomicBool>,
+    comparison: Arc<LastComparison>,
 }
 
 impl KnownConfig {
     pub(super) fn new(layouts: watch::Receiver<Option<Arc<Topology>>>) -> KnownConfig {
-        KnownConfig { layouts, amended: watch::Sender::new(None), is_used: Arc::default() }
+        let comparison = Arc::new(LastComparison {
+            origin: Instant::now(),
+            began_ms: AtomicU64::new(0),
+            finished: Notify::new(),
+        });
+        KnownConfig {
+            layouts,
+            amended: watch::Sender::new(None),
+            is_used: Arc::default(),
+            comparison,
+        }
+    }
+
+    /// Returns true if the configuration may decide a request that arrived at `time`.
+    pub(crate) fn is_fresh_at(&self, time: Instant) -> bool {
+        let began = Duration::from_millis(self.comparison.began_ms.load(Ordering::Acquire));
+        time < self.comparison.origin + began + FRESH_FOR
+    }
+
+    /// Returns at once if the configuration is fresh, and otherwise after the next comparison, which has a time limit.
+    pub(super) async fn until_fresh(&self) {
+        let now = Instant::now();
+        if !self.is_fresh_at(now) {
+            // Boxed to keep the future of every request small.
+            Box::pin(self.until_fresh_at(now)).await;
+        }
+    }
+
+    async fn until_fresh_at(&self, time: Instant) {
+        loop {
+            // Subscribe before the check, so that no comparison ends unnoticed in between.
+            let finished = self.comparison.finished.notified();
+            if self.is_fresh_at(time) {
+                return;
+            }
+            finished.await;
+        }
+    }
+
+    /// Records that the comparison that started at `began` has succeeded, failed or run out of time.
+    pub(crate) fn note_comparison(&self, began: Instant) {
+        let began_ms = began.duration_since(self.comparison.origin).as_millis();
+        self.comparison.began_ms.store(u64::try_from(began_ms).unwrap_or(0), Ordering::Release);
+        self.comparison.finished.notify_waiters();
     }
 
     /// Returns a topology with the newest recorded configuration, for a decision about a caller.

@@ -19,6 +19,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use plinth_api::ErrorCode;
 use plinth_client::{Database, Topology};
 use plinth_runtime::Runtime;
@@ -106,7 +107,19 @@ impl Gatekeeper {
         let users =
             Arc::new(Users::new(signed.clone(), requires_credentials || config.expects_users));
         let runtime = context.runtime().clone();
-        context.on_refused_token(move |token| signed.refresh_for(token, runtime.unix_ms()));
+        context.on_refused_token({
+            let known = known.clone();
+            move |token| {
+                let (known, keys) = (known.clone(), signed.refresh_for(token, runtime.unix_ms()));
+                let refreshed = async move {
+                    known.until_fresh().await;
+                    if let Some(keys) = keys {
+                        keys.await;
+                    }
+                };
+                Some(refreshed.boxed())
+            }
+        });
         let usage = Usage::start(context.scope(), database.clone());
         context.know_users({
             let (users, known, database) = (Arc::clone(&users), known.clone(), database.clone());
@@ -159,20 +172,25 @@ impl Gatekeeper {
 
         // While users are not checked, anyone may have added one. Its password must not pass `require_credentials`.
         let name = user_of_etcd_name(name).filter(|_| config.checks_users());
-        let known = name.and_then(|name| self.users.find_name(&topology, &name, now));
-        let Some(KnownUser { name, user, .. }) = known else { return Ok(Login::Refused) };
+        let Some(name) = name.filter(|_| password.len() <= MAX_PASSWORD_BYTES) else {
+            return Ok(Login::Refused);
+        };
+        let user = self.users.find_name(&topology, &name, now).map(|known| known.user);
         drop(topology);
 
         // If the password changes meanwhile, the session begins with the old credential, and is never accepted.
-        match &user.password {
-            None if user.no_password => Ok(Login::NoPasswordUser),
-            Some(hash) if password.len() <= MAX_PASSWORD_BYTES => {
+        match user.as_deref().map(|user| (user, user.password.as_ref())) {
+            Some((user, None)) if user.no_password => Ok(Login::NoPasswordUser),
+            Some((user, Some(hash))) => {
                 Ok(match self.passwords.check(from, &name, hash, password).await? {
-                    true => Login::Session(sessions::issue(&self.secrets, cluster, &name, &user)),
+                    true => Login::Session(sessions::issue(&self.secrets, cluster, &name, user)),
                     false => Login::Refused,
                 })
             }
-            _ => Ok(Login::Refused),
+            Some((_, None)) | None => {
+                self.passwords.refuse(from, &name, password).await?;
+                Ok(Login::Refused)
+            }
         }
     }
 
@@ -225,13 +243,22 @@ impl Gatekeeper {
                 let topology = self.topology(within).await?;
                 Role::User(self.users.by_name(&topology, name).ok_or_else(unknown)?)
             }
-            (None, Caller::User | Caller::Anonymous, _) => match self.config.topology() {
-                Some(topology) => self.anonymous(&topology)?,
-                None if self.runtime.fault("gateway.open_while_starting") => Role::Open,
-                None => self.anonymous(&*self.topology(within).await?)?,
-            },
+            (None, Caller::User | Caller::Anonymous, _) => {
+                self.config.until_fresh().await;
+                match self.config.topology() {
+                    Some(topology) => self.anonymous(&topology)?,
+                    None if self.runtime.fault("gateway.open_while_starting") => Role::Open,
+                    None => self.anonymous(&*self.topology(within).await?)?,
+                }
+            }
         };
         self.principal(role, within).await
+    }
+
+    /// Returns a principal without grants, for a call that needs no credentials.
+    pub(crate) async fn without_grants(&self, within: Duration) -> Result<Principal, Failure> {
+        let name: UserName = ANONYMOUS.parse().map_err(|_| unknown())?;
+        self.principal(Role::User(KnownUser::unproven(name)), within).await
     }
 
     /// Returns the principal for the common name of a verified client certificate. While the cluster does not check
@@ -285,6 +312,11 @@ impl Gatekeeper {
             return Err(Failure::new(ErrorCode::Overloaded, detail));
         }
         Ok(())
+    }
+
+    /// Waits until the users are recent enough for [`Gatekeeper::refresh`]. Only a gateway that has been paused waits.
+    pub(crate) async fn until_fresh(&self) {
+        self.config.until_fresh().await;
     }
 
     /// Returns the principal with its current grants, for a watch or request that outlives changes to users.
@@ -357,6 +389,7 @@ impl Gatekeeper {
 
     /// Returns the topology, which lists the users. A gateway that has just started waits up to `within` for it.
     pub(crate) async fn topology(&self, within: Duration) -> Result<Arc<Topology>, Failure> {
+        self.config.until_fresh().await;
         if let Some(topology) = self.config.topology() {
             return Ok(topology);
         }

@@ -101,8 +101,7 @@ impl Passwords {
         password: String,
     ) -> Result<PasswordHash, Failure> {
         let address = self.addresses.join(from, WAITING_PER_ADDRESS)?;
-        let cost = if self.runtime.is_real() { COST } else { SIMULATED_COST };
-        let salt = self.runtime.random_u128().to_be_bytes();
+        let (cost, salt) = (self.cost(), self.runtime.random_u128().to_be_bytes());
 
         let parts =
             self.work(&address, move || bcrypt::hash_with_salt(password, cost, salt).ok()).await;
@@ -148,6 +147,28 @@ impl Passwords {
         }
         *attempts = Attempts { due: before, accepted: Some(digest) };
         Ok(true)
+    }
+
+    /// Treats a login for a name without a password like a wrong password, so that its duration does not show which users
+    /// exist.
+    ///
+    /// # Errors
+    /// `overloaded` if too many requests of the address are waiting.
+    pub(super) async fn refuse(
+        &self,
+        from: IpAddr,
+        user: &UserName,
+        password: String,
+    ) -> Result<(), Failure> {
+        // The salt and the digest are all zeros.
+        let decoy: PasswordHash = format!("$2a${:02}${}", self.cost(), ".".repeat(53))
+            .parse()
+            .map_err(|_| Failure::new(ErrorCode::Internal, "cannot check the password"))?;
+        self.check(from, user, &decoy, password).await.map(drop)
+    }
+
+    fn cost(&self) -> u32 {
+        if self.runtime.is_real() { COST } else { SIMULATED_COST }
     }
 
     /// Runs a hash on another thread, once it is the address's turn and a worker is free.

@@ -144,6 +144,14 @@ impl Principal {
         }
     }
 
+    /// Requires the right to compact, which is a write grant on `guard`. As in etcd, a user of etcd's needs none.
+    pub(crate) fn may_compact(&self, guard: &KeyRange) -> Result<(), Failure> {
+        match &self.role {
+            Role::User(known) if known.user.from_etcd => self.check_no_import(),
+            _ => self.may(Permission::Write, guard),
+        }
+    }
+
     /// Fails while an import has not finished.
     pub(crate) fn check_no_import(&self) -> Result<(), Failure> {
         if matches!(self.fence, Fence::Importing) { Err(unfinished_import()) } else { Ok(()) }
@@ -354,6 +362,13 @@ mod tests {
         tenant.may_somewhere(Permission::Write).unwrap();
         assert!(own.etcd_lease_owner().is_some());
         own.may_somewhere(Permission::Write).unwrap_err();
+    }
+
+    #[test]
+    fn only_etcds_users_compact_without_a_grant() {
+        let guard = KeyRange::single(&"guard".into());
+        let callers = [with_role("tenant"), writer(&["guard"]), writer(&["other"])];
+        assert_eq!(callers.map(|it| it.may_compact(&guard).is_ok()), [true, true, false]);
     }
 
     #[test]

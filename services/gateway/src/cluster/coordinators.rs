@@ -54,11 +54,32 @@ impl Coordinators {
         &self,
         known: ConfigVersion,
     ) -> Result<ConfigVersion, Failure> {
-        // A coordinator that is cut off from its leader reports an old number, and that no epoch is ready.
+        // A coordinator that is cut off from its leader reports an old number, and a problem or that no epoch is ready.
         let is_current = |status: &Answered<coordinator::Status>| {
-            status.body.ready || status.body.config_version > known
+            let status = &status.body;
+            (status.ready && status.problem.is_none()) || status.config_version > known
         };
         Ok(self.ask_until(&coordinator::STATUS, is_current).await?.body.config_version)
+    }
+
+    /// Asks all coordinators for that number, and returns the highest of the first majority, or else of all that respond.
+    pub(super) async fn config_version_of_majority(&self) -> ConfigVersion {
+        let (named, _) = self.known.likely();
+        let (endpoint, request) = (coordinator::STATUS, Nothing {});
+        let mut asked = FuturesUnordered::new();
+        for target in &named {
+            asked.push(self.peers.answered(target, &endpoint, &request, ASK));
+        }
+
+        let (mut highest, mut responses) = (ConfigVersion::default(), 0);
+        while responses <= named.len() / 2 {
+            let Some(response) = asked.next().await else { break };
+            if let Ok(status) = response {
+                highest = highest.max(status.body.config_version);
+                responses += 1;
+            }
+        }
+        highest
     }
 
     /// Returns Raft's leader and its term, if any coordinator that has heard of `epoch` knows one.
@@ -84,7 +105,8 @@ impl Coordinators {
         request(&self.ask_until(&coordinator::STATUS, |it| request(it).is_some()).await.ok()?)
     }
 
-    async fn ask_until<T: DeserializeOwned>(
+    /// Returns the first response to a hedged query that satisfies `is_current`, or else the first of any kind.
+    pub(super) async fn ask_until<T: DeserializeOwned>(
         &self,
         endpoint: &Endpoint<Nothing, T>,
         is_current: impl Fn(&Answered<T>) -> bool,

@@ -231,6 +231,25 @@ impl DataSizes {
 }
 
 impl Alarm {
+    /// Returns true if the cluster refuses writes because of the full disks among `alarms`. As the director does, it tolerates
+    /// one such node for each shard, unless that has the only copy.
+    pub(crate) fn stop_writes(alarms: &[Alarm], observer: &Observer) -> bool {
+        let Some(topology) = observer.readiness.topology() else { return false };
+        let config = &topology.live.recorded.config;
+        let full = alarms.iter().filter(|alarm| alarm.kind == AlarmType::NoSpace);
+        let full: BTreeSet<&NodeId> = full.map(|alarm| &alarm.service.node).collect();
+
+        let tolerated = usize::from(config.parameters.replication > 1);
+        if !topology.live.recorded.shards.is_split() {
+            return full.len() > tolerated;
+        }
+        config.layout.storage_teams.iter().any(|team| {
+            let storages = team.members.iter().filter(|it| full.contains(&it.service.node));
+            let logs = config.layout.logs_of(team.tag).filter(|it| full.contains(&it.service.node));
+            storages.count().max(logs.count()) > tolerated
+        })
+    }
+
     /// Returns the alarm that one of the director's sentences amounts to, if any.
     fn parse(sentence: &str) -> Option<Alarm> {
         let kind = match Shortcoming::of(sentence) {

@@ -6,6 +6,7 @@ use plinth_etcd::{
     AuthStatusRequest, AuthStatusResponse, AuthUsersResponse, AuthenticateRequest,
     AuthenticateResponse, RoleAccess, RolePermission, Status,
 };
+use plinth_service::Failure;
 use plinth_system_config::{ROOT_USER, RangeAccess, RangeGrant, etcd_name, user_of_etcd_name};
 
 use super::call::Call;
@@ -38,6 +39,13 @@ pub(super) async fn authenticate(
         }
         Err(failure) => return Err(failure.into()),
     };
+
+    if !call.may_use_password() {
+        let detail =
+            "this gateway runs with --etcd-client-ca, so a password needs a client certificate";
+        let cause = cause.unwrap_or_else(|| Failure::new(ErrorCode::Unauthenticated, detail));
+        return Err(Error::caused(Status::AUTH_FAILED, cause));
+    }
 
     let gatekeeper = call.server().gateway.gatekeeper();
     let status = match gatekeeper.log_in(call.peer().address.ip(), &name, password).await? {

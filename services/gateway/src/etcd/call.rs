@@ -107,6 +107,22 @@ impl Call {
         Ok(Admission { scoped, _permit: permit, _write: write })
     }
 
+    /// As [`Call::admit`], for a call that reveals no more than `/metrics`. As in etcd, it needs no user while users are
+    /// checked, unless the port requires credentials.
+    pub(super) async fn admit_monitor(&self) -> Result<Admission<'_>, Error> {
+        let (server, gateway) = (self.server(), &self.server().gateway);
+        let checks_users =
+            gateway.readiness().topology().is_some_and(|it| it.live.recorded.config.checks_users());
+        if !checks_users || server.requires_credentials || self.has_token() {
+            return self.admit(Effect::Read).await;
+        }
+
+        let permit = gateway.request_permit().ok_or(Status::TOO_MANY_REQUESTS)?;
+        let principal = gateway.gatekeeper().without_grants(gateway.config().deadline).await?;
+        server.check_format_level()?;
+        Ok(Admission { scoped: gateway.engine().scoped(principal), _permit: permit, _write: None })
+    }
+
     /// As [`Call::admit`], for a step that waits in a bounded queue of its own.
     pub(super) async fn admit_without_permit(
         &self,
@@ -140,6 +156,7 @@ impl Call {
         let (server, Inner { peer, identity, .. }) = (self.server(), &*self.0);
         let (gatekeeper, within) = (server.gateway.gatekeeper(), server.gateway.config().deadline);
         let proven = match self.token() {
+            Some(token) if is_session(token) && !self.may_use_password() => None,
             Some(token) if is_session(token) => {
                 gatekeeper.find_session(token, within).await?.map(|user| (Caller::User, Some(user)))
             }
@@ -168,6 +185,12 @@ impl Call {
             }
             (result, _) => Ok(result?),
         }
+    }
+
+    /// Returns false if the port has an authority for clients, and the caller has no certificate. etcd then requires both, so
+    /// a password that was moved from there must not be enough.
+    pub(super) fn may_use_password(&self) -> bool {
+        !self.server().requires_credentials || self.peer().certificate_name.is_some()
     }
 
     /// Notes the name with which the caller logs in, for the audit log.

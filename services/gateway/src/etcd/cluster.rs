@@ -33,7 +33,7 @@ const MOVE_ATTEMPT: Duration = Duration::from_secs(3);
 const MOVE_PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) async fn status(call: &Call, _: StatusRequest) -> Result<StatusResponse, Error> {
-    let admission = call.admit(Effect::Read).await?;
+    let admission = call.admit_monitor().await?;
     let server = call.server();
     let mut status = StatusResponse {
         header: call.header(0),
@@ -169,6 +169,9 @@ pub(super) async fn defragment(
 /// The list needs no credentials, like the findings in `/metrics`.
 pub(super) async fn alarm(call: &Call, request: AlarmRequest) -> Result<AlarmResponse, Error> {
     let mut alarms = match request.action() {
+        AlarmAction::Get if call.server().health_checks.finish(call.peer().address) => {
+            alarms_that_stop_writes(call.server()).await
+        }
         AlarmAction::Get => alarms(call.server()).await,
         // An alarm ends with its cause, so there is never one to clear.
         AlarmAction::Deactivate => Vec::new(),
@@ -181,6 +184,14 @@ pub(super) async fn alarm(call: &Call, request: AlarmRequest) -> Result<AlarmRes
 
     alarms.retain(|alarm| [AlarmType::Any, alarm.alarm()].contains(&request.alarm()));
     Ok(AlarmResponse { header: call.header(0), alarms })
+}
+
+/// Returns the full disks while the cluster refuses writes, and no alarm otherwise.
+async fn alarms_that_stop_writes(server: &Server) -> Vec<AlarmMember> {
+    let mut alarms = alarms(server).await;
+    let stops_writes = Alarm::stop_writes(&server.members.last_alarms(), server.gateway.observer());
+    alarms.retain(|alarm| stops_writes && alarm.alarm() == AlarmType::NoSpace);
+    alarms
 }
 
 /// Returns each alarm once, with the member on its node. On a node without one, the id is derived from the service.

@@ -24,6 +24,7 @@ mod dispatch;
 mod election;
 mod error;
 mod hash;
+mod health_checks;
 mod input;
 mod kv;
 mod lease;

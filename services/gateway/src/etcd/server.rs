@@ -13,6 +13,7 @@ use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use super::health_checks::HealthChecks;
 use super::turns::Turns;
 use crate::cluster::{EtcdMembers, EtcdSurvey};
 use crate::config::{EtcdConfig, EtcdPort};
@@ -34,6 +35,7 @@ pub(super) struct Server {
     pub(super) cluster_id: u64,
     pub(super) member_id: u64,
     pub(super) members: EtcdMembers,
+    pub(super) health_checks: HealthChecks,
     pub(super) turns: Turns,
     /// Permits for short calls, including those whose request is still arriving.
     pub(super) calls: Arc<Semaphore>,
@@ -70,6 +72,7 @@ impl Server {
             cluster_id: context.cluster().map_or(1, |cluster| short_id(&cluster.to_string())),
             member_id: member_id(context.service()),
             members: EtcdMembers::default(),
+            health_checks: HealthChecks::default(),
             turns: Turns::default(),
             calls: Arc::new(Semaphore::new(2 * config.requests)),
             streams: Arc::new(Semaphore::new(config.etcd.streams)),

@@ -152,6 +152,16 @@ fn a_client_certificate_names_a_user() -> Outcome {
     let by_password = anonymous.with(&["--user", "kube", "--password", &token]);
     assert_eq!(by_password.run(&["get", "kube/a"])?, "kube/a\n1");
 
+    // Unlike a token, a password needs a certificate too, as in etcd. The certificate's name does not matter.
+    let administrator = plinth.cluster.directory().join("admin-token");
+    let administrator = std::fs::read_to_string(administrator)?;
+    let root = anonymous.with(&["--user", "root", "--password", administrator.trim()]);
+    root.run(&["user", "add", "app:secret"])?;
+    let login = ["--user", "app:secret", "user", "get", "app"];
+    with(trusted.issue("stranger")?).run(&login)?;
+    anonymous.fails(&login, "invalid user ID or password")?;
+    plinth.cli.run(&["users", "remove", "app"])?;
+
     // The Go client retries a refused handshake until its timeout. In TLS 1.3 it writes before the server has judged its
     // certificate, so it reports either the alert or the closed connection.
     for (files, cause) in [

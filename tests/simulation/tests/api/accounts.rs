@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use futures::future::{join, join_all};
+use futures::future::{join, join_all, join3};
+use plinth_simulation::When;
 use plinth_test_simulation::Shape;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -15,6 +16,9 @@ const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];
 // These use the key `a`.
 const READ: &str = r#"POST /v3/kv/range {"key": "YQ=="}"#;
 const WATCH: &str = r#"POST /v3/watch {"create_request": {"key": "YQ=="}}"#;
+/// This read and the watch need only storages, so they do not depend on where the proxy runs.
+const STALE_READ: &str = r#"POST /v3/kv/range {"key": "YQ==", "serializable": true}"#;
+const PUT: &str = r#"POST /v3/kv/put {"key": "YQ==", "value": "c2VjcmV0"}"#;
 const GRANT: &str = r#"POST /v3/auth/role/grant {"name": "reader", "perm": {"key": "YQ=="}}"#;
 const REVOKE: &str = r#"POST /v3/auth/role/revoke {"role": "reader", "key": "YQ=="}"#;
 const DISABLE: &str = "POST /v3/auth/disable {}";
@@ -146,10 +150,6 @@ fn a_revoked_grant_or_changed_password_is_refused_at_every_gateway() -> Result<(
 #[test]
 fn a_gateway_that_is_cut_off_only_from_the_director_obeys_changes_within_a_second()
 -> Result<(), String> {
-    // These need only storages, so they do not depend on where the proxy runs.
-    const STALE_READ: &str = r#"POST /v3/kv/range {"key": "YQ==", "serializable": true}"#;
-    const PUT: &str = r#"POST /v3/kv/put {"key": "YQ==", "value": "c2VjcmV0"}"#;
-
     simulate_on(&Shape { nodes: 4, joining: 1, ..Shape::default() }, 8, None, async |bed| {
         // The fourth node joins a running epoch, so it has no role, and its partition causes no recovery.
         let (root, ann) = (set_up(bed).await, log_in(bed, "ann", "first").await.at(3));
@@ -182,6 +182,75 @@ fn a_gateway_that_is_cut_off_only_from_the_director_obeys_changes_within_a_secon
 
         let after = coordinator.send("GET /v1/status").await.json();
         assert_eq!(after["epoch"], before["epoch"], "a new director has ended the cut");
+        Ok(())
+    })
+}
+
+/// Takes access away while a gateway learns nothing, as if it were frozen. Requests and an event are waiting when it resumes.
+fn revoke_during_a_pause(control: Option<&str>) -> Result<(), String> {
+    const PAUSED: &str = "gateway.comparisons_paused";
+
+    simulate_on(&Shape { nodes: 4, joining: 1, ..Shape::default() }, 8, control, async |bed| {
+        let (root, ann) = (set_up(bed).await, log_in(bed, "ann", "first").await.at(3));
+        bed.power(4).await;
+        ann.until(200, READ).await;
+        let billing = bed.add_user("billing", "", &["read"]).await.at(3);
+        billing.etcd().until(200, READ).await;
+
+        let status = bed.service.coordinator().until(200, "GET /v1/status").await.json();
+        let director = status["director"]["service"].as_str().expect("a director");
+        let node = NODES.into_iter().find(|it| director.ends_with(*it)).expect("its node");
+
+        let revoke = async {
+            sleep(SECOND).await;
+            turmoil::partition("node-4", node);
+            bed.world.faults().switch_on_at("gateway-1@node-4", PAUSED, When::Always);
+            sleep(SECOND).await;
+            assert!(bed.world.faults().fired(PAUSED) > 0, "the gateway has not paused");
+
+            root.send(REVOKE).await.json();
+            root.send(r#"POST /v3/auth/user/delete {"name": "billing"}"#).await.json();
+            sleep(SECOND).await;
+            root.send(PUT).await.json();
+
+            let resume = async {
+                sleep(SECOND / 2).await;
+                bed.world.faults().switch_off(PAUSED);
+            };
+            join3(ann.send(STALE_READ), billing.send("GET /v1/keys/a"), resume).await
+        };
+        let (watch, (by_session, by_token, ())) =
+            join(ann.listening(8 * SECOND).send(WATCH), revoke).await;
+
+        anyhow::ensure!(by_session.status == 403, "not refused: {by_session:?}");
+        anyhow::ensure!(by_token.status == 401, "not refused: {by_token:?}");
+        assert!(watch.body.contains("created") && !watch.body.contains("c2VjcmV0"), "{watch:?}");
+        Ok(())
+    })
+}
+
+#[test]
+fn a_gateway_that_was_paused_learns_the_users_before_it_serves() -> Result<(), String> {
+    revoke_during_a_pause(None)
+}
+
+#[test]
+fn a_gateway_that_trusts_its_users_after_a_pause_is_found() {
+    let error = revoke_during_a_pause(Some("gateway.fresh_after_pause")).expect_err("the control");
+    assert!(error.contains("not refused"), "{error}");
+}
+
+#[test]
+fn monitoring_needs_no_user_and_etcds_users_compact() -> Result<(), String> {
+    simulate(9, None, async |bed| {
+        let (root, anonymous) = (set_up(bed).await, bed.anonymous.etcd());
+        anonymous.send("POST /v3/maintenance/status {}").await.json();
+        assert_eq!(anonymous.send("POST /v3/lease/leases {}").await.status, 400);
+
+        let revision = root.send(PUT).await.json()["header"]["revision"].clone();
+        let compact = format!("POST /v3/kv/compaction {}", json!({"revision": revision}));
+        assert_eq!(anonymous.send(&compact).await.status, 400);
+        log_in(bed, "ann", "first").await.send(&compact).await.json();
         Ok(())
     })
 }
@@ -300,18 +369,22 @@ fn with_the_switch_off_a_token_manages_users_only_in_an_open_cluster() -> Result
 fn a_flood_of_wrong_passwords_is_slowed_and_delays_nobody_else() -> Result<(), String> {
     simulate(6, None, async |bed| {
         let (root, anonymous) = (set_up(bed).await, bed.anonymous.etcd());
-        let (began, guess) = (Instant::now(), login("ann", "guess"));
-        let flood = join_all((0..20).map(|_| anonymous.send(&guess)));
-        let others = async {
-            sleep(SECOND).await;
-            root.send(READ).await.json();
-            log_in(bed, "root", "top").await;
-            assert!(began.elapsed() < 2 * SECOND);
-        };
 
-        let (replies, ()) = join(flood, others).await;
-        assert!(replies.iter().all(|it| it.body.contains("invalid user ID")), "{replies:?}");
-        assert!(began.elapsed() >= 14 * SECOND);
+        // A name that no user has must not be told from one that exists.
+        for name in ["ann", "nobody"] {
+            let (began, guess) = (Instant::now(), login(name, "guess"));
+            let flood = join_all((0..20).map(|_| anonymous.send(&guess)));
+            let others = async {
+                sleep(SECOND).await;
+                root.send(READ).await.json();
+                log_in(bed, "root", "top").await;
+                assert!(began.elapsed() < 2 * SECOND);
+            };
+
+            let (replies, ()) = join(flood, others).await;
+            assert!(replies.iter().all(|it| it.body.contains("invalid user ID")), "{replies:?}");
+            assert!(began.elapsed() >= 14 * SECOND, "{name}");
+        }
         Ok(())
     })
 }

@@ -52,6 +52,11 @@ impl WatchPermits {
 }
 
 impl WatchPermit {
+    /// Waits until [`WatchPermit::check`] can be relied on, which takes time only after a pause of the gateway.
+    pub(crate) async fn until_fresh(&self) {
+        self.gatekeeper.until_fresh().await;
+    }
+
     /// Fails if the caller's token or grant is no longer valid. Call it after waiting, before returning data.
     pub(crate) fn check(&self) -> Result<(), Failure> {
         self.gatekeeper.refresh(&self.principal)?.may(Permission::Watch, &self.range)

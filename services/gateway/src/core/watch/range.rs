@@ -157,6 +157,8 @@ impl RangeWatch {
                 }
             }
         }
+
+        self.permit.until_fresh().await;
         self.check_valid()?;
         Ok(self.pending.is_some())
     }

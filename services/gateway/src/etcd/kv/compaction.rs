@@ -3,7 +3,6 @@
 use plinth_client::{ClientError, LatestChange};
 use plinth_etcd::{CompactionRequest, CompactionResponse, Status};
 use plinth_service::Failure;
-use plinth_system_config::Permission;
 use plinth_types::{COMPACTED_KEY, Key, KeyRange, Mutation, Version};
 use tokio::time::Instant;
 
@@ -12,15 +11,15 @@ use crate::errors::failed;
 use crate::etcd::convert::header;
 use crate::etcd::error::Error;
 
-/// The floor affects all users, so raising it needs a write grant on this key. Kubernetes' compactor has one, because it
-/// keeps its state there.
+/// The floor affects all users, so Plinth's own users need a write grant on this key to raise it. Kubernetes' compactor has
+/// one, because it keeps its state there.
 const GUARD_KEY: &str = "compact_rev_key";
 
 pub(crate) async fn run(
     scoped: &Scoped<'_>,
     request: CompactionRequest,
 ) -> Result<CompactionResponse, Error> {
-    scoped.principal().may(Permission::Write, &KeyRange::single(&GUARD_KEY.into()))?;
+    scoped.principal().may_compact(&KeyRange::single(&GUARD_KEY.into()))?;
     let wanted = Version(u64::try_from(request.revision).map_err(|_| Status::COMPACTED)?);
     let (database, within) = (scoped.database(), scoped.deadline());
     let (began, key) = (Instant::now(), Key::from_static(COMPACTED_KEY));

@@ -29,6 +29,8 @@ pub(crate) async fn range(
     encoding: Encoding,
     request: RangeRequest,
 ) -> Result<Output, Error> {
+    call.server().health_checks.note_read(call.peer().address, &request.key);
+
     let scoped = call.admit(Effect::Read).await?;
     let mut reader = Reader::new(&scoped).await?;
     let (mut first, unfinished) =

@@ -73,6 +73,7 @@ impl KeyWatch {
             self.reservation.shrink_to(0);
             let presenter = Presenter::of(&self.database);
             let read = self.read(end.saturating_duration_since(Instant::now())).await;
+            self.permit.until_fresh().await;
             self.permit.check()?;
             let (RowRead { version, row }, is_woken) = read?;
             // System keys have no version to compare instead of the value.
