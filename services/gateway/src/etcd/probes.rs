@@ -19,7 +19,6 @@ use super::call::{Call, Responses};
 use super::error::Error;
 use super::output::{Body, json_response};
 use super::server::Server;
-use crate::cluster::Alarm;
 use crate::errors::unfinished_import;
 
 /// The route of [`check`], which is exempt from the limits on connections and calls.
@@ -68,10 +67,7 @@ pub(super) async fn respond(server: &Server, request: &Parts) -> Option<Response
         "/version" => return Some(json_response(StatusCode::OK, &version(server))),
         // Liveness probes ask this way.
         "/health" if is_serializable() => server.gateway.context().liveness(),
-        "/health" if parameter(uri, "exclude").any(|alarm| alarm == "NOSPACE") => {
-            Box::pin(health(server)).await
-        }
-        "/health" => Box::pin(health_with_space(server)).await,
+        "/health" => Box::pin(health(server)).await,
         "/livez" if wants_json(request) => server.gateway.context().liveness(),
         "/readyz" if wants_json(request) => Box::pin(health(server)).await,
         _ => {
@@ -112,16 +108,6 @@ fn version(server: &Server) -> Value {
 async fn health(server: &Server) -> Result<(), String> {
     Check::StrictRead.run(server).await?;
     Check::InService.run(server).await
-}
-
-/// Also fails while full disks stop writes, with etcd's reason.
-async fn health_with_space(server: &Server) -> Result<(), String> {
-    health(server).await?;
-
-    if Alarm::stop_writes(&recent_alarms(server).await, server.gateway.observer()) {
-        return Err("ALARM NOSPACE".to_owned());
-    }
-    Ok(())
 }
 
 /// Returns the checks that a request selects, or `None` if its path is no probe's.
@@ -215,13 +201,9 @@ fn check_keys_are_served(server: &Server) -> Result<(), String> {
     Ok(())
 }
 
-async fn recent_alarms(server: &Server) -> Vec<Alarm> {
-    let alarms = server.members.alarms(server.gateway.observer(), server.is_cut_off());
-    timeout(ALARM_WAIT, alarms).await.unwrap_or_else(|_| server.members.last_alarms())
-}
-
 async fn check_no_damage(server: &Server) -> Result<(), String> {
-    let alarms = recent_alarms(server).await;
+    let alarms = server.members.alarms(server.gateway.observer(), server.is_cut_off());
+    let alarms = timeout(ALARM_WAIT, alarms).await.unwrap_or_else(|_| server.members.last_alarms());
 
     let node = &server.gateway.context().service().node;
     if alarms.iter().any(|alarm| alarm.kind == AlarmType::Corrupt && alarm.service.node == *node) {
