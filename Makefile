@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .DELETE_ON_ERROR:
 .PHONY: help setup setup-test setup-full up down build test test-full test-slow test-long check fix deny sim soak test-power test-compose test-image test-upgrade \
-  test-kubernetes test-helm test-alerts test-connections test-snapshot test-large bench cost profile scale release package test-package
+  test-kubernetes test-helm test-alerts test-connections test-snapshot test-large test-model bench cost profile scale release package test-package
 
 # Set-up puts nextest there if the machine has none.
 export PATH := $(CURDIR)/target/tools/bin:$(PATH)
@@ -101,6 +101,10 @@ SEEDS ?= 1000
 sim: setup ## simulate clusters under faults
 	$(BUILD) --bin simulate
 	target/full/simulate campaign --seeds $(SEEDS) --record $(RECORD) $(if $(FIRST),--first $(FIRST)) $(if $(VARIANT),--variant $(VARIANT))
+
+test-model: ## search every state of a small model of commits and recoveries
+	@tools/setup model
+	tests/model/check $(ONLY)
 
 SECONDS ?= 600
 soak: build ## kill, freeze and wipe real processes
