@@ -54,13 +54,15 @@
 #define clears_before_catching_up 12
 #define clears_late_log 13
 #define drops_old_tags 14
-#define joins_twice 15
-#define copies_stale_log 16
-#define pulls_stale_log 17
-#define flushes_recovery_version 18
-#define flushes_one_log 19
+#define joins_before_merging 15
+#define merges_into_void_tail 16
+#define joins_twice 17
+#define copies_stale_log 18
+#define pulls_stale_log 19
+#define flushes_recovery_version 20
+#define flushes_one_log 21
 /* Not a fault: shows that the search gets as far as a commit of the last epoch beside a log that is still empty. */
-#define reaches_the_end 20
+#define reaches_the_end 22
 
 hidden byte variant;
 #define BROKEN(name) (variant == name)
@@ -112,7 +114,7 @@ byte acknowledged;
 
 /* Temporary values, which are not part of the state and last for one step. */
 hidden byte each, other, tag, past, copies, count, counted, needed, covered, version, highest, chain;
-hidden byte before, holds, kept, through, copied, source, sources[2], is_ok, is_late, is_void, has_changed, swapped;
+hidden byte before, holds, kept, through, copied, source, sources[2], is_ok, is_late, is_prefix, is_void, has_changed, swapped;
 
 /* The properties. Spin reports a violation by the name. */
 hidden byte acknowledged_survives, reads_follow_real_time, log_has_the_history, any_quorum_recovers, log_can_catch_up;
@@ -266,11 +268,11 @@ inline find_sources(e, only_survivors) {
   }
 }
 
-/* Log i keeps only the tags `kept`, and only up to the version `through`. */
+/* Log i keeps only the tags `kept`, and only up to the version `through`. The entries of other tags may stay as garbage. */
 inline truncate(i) {
   logs[i].tags = logs[i].tags & kept;
   logs[i].last = MIN(logs[i].last, through);
-  EACH(tag, TAGS) { logs[i].data[tag] = (HAS(logs[i].tags, tag) -> logs[i].data[tag] & UPTO(logs[i].last) : 0) }
+  EACH(tag, TAGS) { logs[i].data[tag] = logs[i].data[tag] & UPTO(logs[i].last) }
 }
 
 /* Log i joins epoch e. The cases are those of Succession::replay in services/director/src/epoch/log_plan.rs, and their effects
@@ -280,55 +282,54 @@ inline join(i, e) {
   before = SEAT(previous[e], i);
   is_late = !is_majority[previous[e]] && logs[i].last < rv[e];
   holds = (is_late -> 0 : before & logs[i].tags);
-  needed = SEAT(e, i) | (BROKEN(drops_old_tags) -> 0 : before);
-  is_ok = 1;
+  needed = (SEAT(e, i) | before) & ~holds;
 
+  /* Each case decides what the log keeps, and up to which version it copies the `needed` tags before it joins. */
+  through = rv[e];
   if
   :: is_majority[e] && (before == 0 || (is_late && BROKEN(clears_late_log))) ->
      /* A log outside the previous layout starts empty, and catches up. */
-     kept = needed; through = (BROKEN(keeps_void_tail) -> rv[e] : 0);
-     truncate(i)
+     kept = SEAT(e, i); needed = 0;
+     through = (BROKEN(keeps_void_tail) -> through : 0);
+     copied = MIN(logs[i].last, through)
 
   :: else ->
      if
-     :: is_majority[previous[e]] && !IS_SURVIVOR(i, e) && holds != 0 && (needed & ~holds) == 0 ->
-        /* A log that is behind keeps its data, and catches up. */
-        kept = needed; through = (BROKEN(clears_before_catching_up) -> 0 : rv[e]);
-        truncate(i)
+     :: is_majority[previous[e]] && !IS_SURVIVOR(i, e) && holds != 0 ->
+        /* A log that may be behind keeps its data, copies any gained tag up to its own end, and catches up. */
+        kept = holds;
+        needed = (BROKEN(joins_before_merging) -> 0 : needed);
+        through = (BROKEN(clears_before_catching_up) -> 0 : through);
+        copied = MIN(logs[i].last, through)
 
      :: else ->
-        /* Any other log copies what it lacks from the survivors, and joins atomically with the copy. */
-        copied = (!is_majority[previous[e]] || IS_SURVIVOR(i, e) -> needed & ~holds : needed);
-        needed = copied; version = rv[e];
-        find_sources(e, true);
-        if
-        :: is_ok ->
-           /* A log of the sources' generation copies only the rest of its tags (copy.rs). */
-           version = 0;
-           if
-           :: logs[i].last < rv[e] && logs[i].joined >= previous[e] && (copied & ~SEAT(logs[i].joined, i)) == 0 ->
-              version = logs[i].last
-           :: else
-           fi;
-           kept = (logs[i].last < rv[e] -> copied : (BROKEN(drops_old_tags) -> SEAT(e, i) : EVERY_TAG)); through = rv[e];
-           truncate(i);
-           EACH(tag, TAGS) {
-             if
-             :: HAS(copied, tag) ->
-                logs[i].data[tag] = (logs[i].data[tag] & UPTO(version)) | BETWEEN(logs[sources[tag]].data[tag], version, rv[e])
-             :: else
-             fi
-           }
-           logs[i].tags = logs[i].tags | copied; logs[i].last = rv[e]
-        :: else
-        fi
+        /* Any other log copies up to RV. If it ends below that, its own entries may be void, unless it is of the sources'
+         * generation (copy.rs). */
+        kept = (logs[i].last < rv[e] -> needed : EVERY_TAG);
+        is_prefix = logs[i].joined >= previous[e] && (needed & ~SEAT(logs[i].joined, i)) == 0;
+        through = (logs[i].last >= rv[e] || is_prefix || BROKEN(merges_into_void_tail) -> through : 0);
+        copied = rv[e]
      fi
   fi;
 
+  version = rv[e];
+  find_sources(e, true);
   if
   :: is_ok ->
+     kept = (BROKEN(drops_old_tags) -> SEAT(e, i) : kept);
+     truncate(i);
+
+     /* A copy adds to the log's entries, and removes none (merge.rs). A log that ends below it copies only the rest. */
+     through = (logs[i].last < copied -> logs[i].last : 0);
+     EACH(tag, TAGS) {
+       if
+       :: HAS(needed, tag) -> logs[i].data[tag] = logs[i].data[tag] | BETWEEN(logs[sources[tag]].data[tag], through, copied)
+       :: else
+       fi
+     }
+
      logs[i].is_survivor = IS_SURVIVOR(i, e);
-     logs[i].tags = logs[i].tags | SEAT(e, i); logs[i].lock = e; logs[i].joined = e;
+     logs[i].tags = logs[i].tags | needed | SEAT(e, i); logs[i].last = copied; logs[i].lock = e; logs[i].joined = e;
      has_changed = 1
   :: else
   fi
