@@ -18,7 +18,9 @@ use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use crate::config::Limits;
-use crate::machine::{Copied, Holdings, copies_everything, entry_bytes, merge_by_version};
+use crate::machine::{
+    Copied, Holdings, copies_everything, entry_bytes, merge_by_version, starts_over,
+};
 
 /// A copy is written to disk whenever this many bytes have arrived.
 const PAGE_BYTES: u64 = 8 << 20;
@@ -89,10 +91,10 @@ impl Copier {
     ) -> Result<Progress, Problem> {
         let generation = assignment.generation;
         let own_epoch = own.generation.map(|own| own.epoch);
-        let (mut cursors, mut is_obsolete) = (Vec::new(), own_epoch.is_none());
-        let mut is_prefix = merges_through.is_none()
-            && own_epoch.is_some()
-            && own.end < generation.recovery_version;
+        let mut cursors = Vec::new();
+        let mut is_obsolete = own_epoch.is_none() || starts_over(&assignment);
+        let mut is_prefix =
+            !is_obsolete && merges_through.is_none() && own.end < generation.recovery_version;
         for source in &assignment.copy {
             let status = ask(&context, &source.pid, &STATUS, &Nothing {}, generation.epoch).await?;
             // A log keeps only recorded configurations, so a layout without this log has been recorded.

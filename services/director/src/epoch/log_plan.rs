@@ -105,6 +105,8 @@ pub(super) fn allows_majority(
 pub(super) enum Replay {
     /// The log copies these tags before it joins the epoch.
     Copy(Vec<CopySource>),
+    /// Likewise for a log outside the previous layout. It first discards its entries, which may be void or given up.
+    StartOver(Vec<CopySource>),
     /// The log keeps its data of the tags `keeps`, copies the tags of `gains` up to its own end, joins, and then catches up.
     CatchUp { keeps: Vec<Tag>, gains: Vec<CopySource> },
 }
@@ -145,7 +147,9 @@ impl Succession<'_> {
             || self.complete_survivors().any(|survivor| survivor.answer.store == log.store);
         needed.retain(|tag| !log.holds.contains(tag));
         let sources = self.copy_sources(needed)?;
-        if is_complete || log.holds.is_empty() {
+        if before.is_none() && !sources.is_empty() {
+            Ok(Replay::StartOver(sources))
+        } else if is_complete || log.holds.is_empty() {
             Ok(Replay::Copy(sources))
         } else {
             Ok(Replay::CatchUp { keeps: log.holds.clone(), gains: sources })

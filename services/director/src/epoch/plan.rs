@@ -329,6 +329,7 @@ impl Plan {
         let assignments = logs.map(|(position, (log, entry))| {
             let (copy, keeps) = match self.replays.get(&log.store).cloned() {
                 Some(Replay::Copy(sources)) => (sources, None),
+                Some(Replay::StartOver(sources)) => (sources, Some(Vec::new())),
                 Some(Replay::CatchUp { keeps, gains }) => (gains, Some(keeps)),
                 None => (Vec::new(), None),
             };

@@ -20,6 +20,7 @@ use std::sync::Arc;
 use plinth_api::log::{Assignment, Entry};
 use plinth_types::Version;
 
+use super::take_up::kept_prefix;
 use super::{AssignStep, Copied, Machine, Spilled, entry_bytes, merge_by_version};
 use crate::records::Row;
 use crate::refusal::Refusal;
@@ -36,7 +37,7 @@ impl Machine {
     pub fn merges_through(&self, assignment: &Assignment) -> Option<Version> {
         // A closed log learns of no further commits, so it spills nothing above this version before it joins.
         let committed = self.known_committed().min(self.end()).max(self.spilled());
-        (assignment.keeps.is_some() || !self.is_obsolete(assignment)).then_some(committed)
+        (kept_prefix(assignment).is_some() || !self.is_obsolete(assignment)).then_some(committed)
     }
 
     /// Merges one or more of the first entries of a page, and removes them from it. The rows that this queues must be written

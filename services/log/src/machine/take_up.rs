@@ -75,6 +75,16 @@ pub(crate) fn copies_everything(assignment: &Assignment) -> bool {
         .all(|it| copied.contains(&it.tag) || assignment.new_tags.contains(&it.tag))
 }
 
+/// Returns true if the log must discard all that it has, and copy its tags up to the recovery version.
+pub(crate) fn starts_over(assignment: &Assignment) -> bool {
+    assignment.keeps.as_ref().is_some_and(Vec::is_empty) && !assignment.copy.is_empty()
+}
+
+/// Returns the tags that the log keeps, if it joins with its own end and then catches up.
+pub(super) fn kept_prefix(assignment: &Assignment) -> Option<&[Tag]> {
+    assignment.keeps.as_deref().filter(|_| !starts_over(assignment))
+}
+
 impl Machine {
     /// Begins to join an epoch, which locks the log unless it has done so before.
     ///
@@ -156,10 +166,11 @@ impl Machine {
         Ok(())
     }
 
-    /// Whether its entries come from an epoch whose end it missed, or from a copy that was interrupted.
+    /// Whether its entries come from an epoch whose end it missed, from an earlier layout, or from a copy that was interrupted.
     pub(super) fn is_obsolete(&self, assignment: &Assignment) -> bool {
         self.end() < assignment.generation.recovery_version
             || !assignment.given_up.is_empty()
+            || starts_over(assignment)
             || (self.generation().is_none() && self.end() > Version::ZERO)
     }
 
@@ -200,7 +211,7 @@ impl Machine {
         }
 
         let recovery_version = assignment.generation.recovery_version;
-        if let Some(tags) = &assignment.keeps {
+        if let Some(tags) = kept_prefix(assignment) {
             self.keep_prefix(tags, recovery_version);
             self.finish_merge(copied, recovery_version);
         } else if continues(&copied) {

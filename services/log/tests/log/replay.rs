@@ -308,6 +308,29 @@ fn what_a_log_had_before_it_was_away_gives_way_to_the_copy() {
     }
 }
 
+/// A manual recovery has given up commits that this log has, and has even spilled.
+#[test]
+fn a_log_outside_the_previous_layout_starts_over_even_if_it_is_ahead() {
+    let mut away = Log::of_epoch_1_with(Limits { memory_bytes: 0, ..Limits::default() });
+    let mut there = Log::of_epoch_1();
+    let first = there.append(&[USER]);
+    let recovery_version = there.append(&[]);
+    for _ in 0..5 {
+        away.append(&[USER]);
+    }
+
+    away.lock(3).unwrap();
+    let keeps = Some(Vec::new());
+    let assignment = Assignment { keeps, ..copying(3, recovery_version, &[USER, Tag::SYSTEM]) };
+    let copies = vec![copy(&there, USER, Version::ZERO), copy(&there, Tag::SYSTEM, Version::ZERO)];
+    away.take_up_with(&assignment, copies).unwrap();
+    for _ in 0..2 {
+        assert_eq!(away.machine.end(), recovery_version);
+        assert_eq!(all_versions(&away, USER), [first]);
+        away.crash(0);
+    }
+}
+
 #[test]
 fn a_copy_that_ends_after_a_later_lock_is_not_taken_up() {
     let mut there = Log::of_epoch_1();

@@ -28,7 +28,7 @@ fn tags(plan: &Plan) -> Vec<Vec<u32>> {
     plan.layout().logs.iter().map(|log| log.tags.iter().map(|tag| tag.0).collect()).collect()
 }
 
-/// Returns for each log the tags whose data it keeps while it catches up, or `None` if it joins the epoch complete.
+/// Returns for each log the tags whose data it keeps, or `None` if it keeps all and joins the epoch complete.
 fn keeps(plan: &Plan) -> Vec<Option<Vec<Tag>>> {
     plan.log_assignments().into_iter().map(|(_, told)| told.keeps).collect()
 }
@@ -100,7 +100,7 @@ fn a_new_log_copies_from_a_complete_one_if_the_layout_waits_for_all_logs() {
 
     assert!(!plan.layout().majority && !plan.has_merging_log());
     assert_eq!(copies(&plan), [vec![], vec![], vec![(2, vec![0, 1])]]);
-    assert_eq!(keeps(&plan), [Some(vec![Tag(0), Tag(1)]), None, None]);
+    assert_eq!(keeps(&plan), [Some(vec![Tag(0), Tag(1)]), None, Some(vec![])]);
 }
 
 #[test]
