@@ -356,12 +356,30 @@ fn fill_up(path: &Path) -> Outcome {
     Ok(())
 }
 
+/// Waits until etcd's port lists exactly these alarms.
+fn expect_alarms(cluster: &Cluster, port: u16, expected: &[&str]) -> Outcome {
+    eventually("etcd's alarms are current", || {
+        let request = cluster.http().post(format!("http://127.0.0.1:{port}/v3/maintenance/alarm"));
+        let text = request.body("{}").send()?.error_for_status()?.text()?;
+        let list: serde_json::Value = serde_json::from_str(&text)?;
+
+        let alarms = list["alarms"].as_array().into_iter().flatten();
+        ensure!(
+            alarms.filter_map(|it| it["alarm"].as_str()).eq(expected.iter().copied()),
+            "{list}"
+        );
+        Ok(())
+    })
+}
+
 #[test]
 fn a_node_whose_disk_is_full_holds_nobody_up_and_is_used_again() -> Outcome {
     let directory = tempfile::tempdir()?;
     fs::create_dir(directory.path().join("node-3"))?;
     let mount = format!("mount -t tmpfs -o size={SMALL} none node-3");
-    let Some(command) = mounted(directory.path(), &mount)? else { return Ok(()) };
+    let Some(mut command) = mounted(directory.path(), &mount)? else { return Ok(()) };
+    let etcd_port = free_port()?;
+    command.args(["--etcd-port", &etcd_port.to_string()]);
     let cluster = Cluster::run(command, directory.path())?;
     let mut keys = fill(&cluster)?;
     // As the processes see it.
@@ -402,6 +420,7 @@ fn a_node_whose_disk_is_full_holds_nobody_up_and_is_used_again() -> Outcome {
         ensure!(!health.healthy && is_named, "{free_mib} MiB are free: {health:?}");
         Ok(())
     })?;
+    expect_alarms(&cluster, etcd_port, &["NOSPACE"])?;
     eventually("there is one director again", || {
         let directors = processes_with(&["director", "node-3"], directory.path())?;
         ensure!(directors == 1, "{directors} of them");
@@ -416,6 +435,7 @@ fn a_node_whose_disk_is_full_holds_nobody_up_and_is_used_again() -> Outcome {
         ensure!(logs.iter().any(|log| log.service.node.as_str() == "node-3"), "{logs:?}");
         Ok(())
     })?;
+    expect_alarms(&cluster, etcd_port, &[])?;
     has(&cluster, &keys)?;
     cluster.kill_all()
 }

@@ -210,23 +210,3 @@ fn a_damaged_replica_changes_its_members_hash_and_raises_an_alarm() -> Result<()
         Ok(())
     })
 }
-
-#[test]
-fn a_full_disk_raises_an_alarm_until_it_has_space_again() -> Result<(), String> {
-    simulate(1, None, async |bed| {
-        let etcd = bed.anonymous.etcd();
-        let ids = members(&etcd, 3).await;
-
-        bed.disk("node-3").set_full(true);
-        bed.anonymous.until(200, "PUT /v1/keys/a 1").await;
-        let alarms = json!([{"memberID": ids[2], "alarm": "NOSPACE"}]);
-        etcd.until_json(ALARMS, |it| it["alarms"] == alarms).await;
-
-        // Clients must still be able to read and delete.
-        etcd.until(200, "GET /health").await;
-
-        bed.disk("node-3").set_full(false);
-        etcd.until_json(ALARMS, |it| it["header"].is_object() && it["alarms"].is_null()).await;
-        Ok(())
-    })
-}
