@@ -108,7 +108,8 @@ pub struct Assignment {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub majority: bool,
     /// If present, the log joins the epoch with the end that it has, and then catches up from `sources`. It keeps its data of
-    /// these tags, discards the rest, and copies only up to that end.
+    /// these tags, discards the rest, and copies only up to that end. If it keeps none and `copy` is not empty, it copies up to
+    /// the recovery version instead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keeps: Option<Vec<Tag>>,
     /// The logs to catch up from, in order of preference.

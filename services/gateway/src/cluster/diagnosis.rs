@@ -167,15 +167,23 @@ impl Observation {
         let problem = self.coordinator.as_ref().and_then(|it| it.problem.as_ref());
         !self.is_epoch_ready()
             && !self.has_lost_quorum()
-            && !self.is_recovery_routine()
+            && self.recovering_ms().is_none_or(|ms| ms >= ROUTINE_MS)
             && problem.is_some_and(|it| !it.contains(RECOVER))
     }
 
+    fn recovering_ms(&self) -> Option<u64> {
+        self.census()?.recovering_ms
+    }
+
     fn is_recovery_routine(&self) -> bool {
-        // A coordinator that has just lost its leader knows of no recovery yet, so only the gateway can time the outage.
-        self.census().is_some_and(|census| {
-            census.recovering_ms.map_or(!self.is_outage_long, |ms| ms < ROUTINE_MS)
-        })
+        // A coordinator that has just lost its leader knows of no recovery yet, so only the gateway can time the outage. Its
+        // clock begins with the first request for the status, so it must not delay a call for the operator.
+        let problem = self.coordinator.as_ref().and_then(|it| it.problem.as_ref());
+        let may_be_election = self.census().is_some()
+            && !self.is_outage_long
+            && self.request_for_operator.is_none()
+            && !problem.is_some_and(|it| it.contains(RECOVER));
+        self.recovering_ms().map_or(may_be_election, |ms| ms < ROUTINE_MS)
     }
 
     /// Adds the faults that the coordinators cannot see, because the services still run or their last reports have not expired.
