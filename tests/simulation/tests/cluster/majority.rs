@@ -277,7 +277,8 @@ fn a_log_whose_foreman_is_silent_keeps_commits_on_two_nodes() {
         let (silent, healthy) = (trial.entry.clone(), trial.peer.clone());
 
         let faults = trial.testbed.world.faults();
-        faults.switch_on_at(silent.as_str(), "foreman.stops_reporting", When::Always);
+        let foreman = format!("foreman-1@{silent}");
+        faults.switch_on_at(&foreman, "foreman.stops_reporting", When::Always);
         let deadline = trial.testbed.sim.elapsed() + PATIENCE;
         loop {
             let nodes = trial.testbed.as_user(&healthy, async |gateway| gateway.ask(&NODES).await);
