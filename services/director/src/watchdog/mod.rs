@@ -20,7 +20,7 @@ use plinth_system_config::NodeState;
 use plinth_types::NodeId;
 use tokio::time::{Instant, sleep};
 
-use self::processors::{Throttling, is_far_behind};
+use self::processors::{Throttling, is_confirmed, is_far_behind};
 use self::syncs::Syncs;
 use crate::config::PROBE_LIMIT;
 use crate::config_commit::CurrentPlan;
@@ -90,6 +90,7 @@ async fn watch_processors(ctx: EpochContext, current: CurrentPlan) {
         let own = throttling.measure(Instant::now(), plinth_os::cpu_quota());
         let own = own.map(|figures| (&ctx.service.service().node, figures));
         let reported = nodes.nodes().filter_map(|report| Some((&report.node, report.resources?)));
+        let reported = reported.filter(|(_, figures)| is_confirmed(*figures));
 
         for (node, figures) in own.into_iter().chain(reported) {
             if is_far_behind(&nodes, node, figures)

@@ -17,6 +17,16 @@ const WAIT_PERCENT: u32 = 80;
 const EASE_PERCENT: u32 = 20;
 /// How many times the node's processor time each of the others must offer.
 const ADVANTAGE: u32 = 8;
+/// How long a node must have been starved before the other nodes' reports certainly cover the same time.
+const CONFIRMED_SECONDS: u32 = 10;
+/// The quota at or below which a node cannot carry commits at all, so that it is left without waiting for those reports.
+const TINY_MILLICORES: u32 = 100;
+
+/// Returns true if the other nodes' reports are recent enough to be compared with these figures. A load or a new limit may
+/// have reached all nodes at once.
+pub(super) fn is_confirmed(own: NodeResources) -> bool {
+    own.starved_seconds >= CONFIRMED_SECONDS
+}
 
 /// Returns true if a node with these figures is far worse off than all others that report.
 pub(super) fn is_far_behind(nodes: &Registry, node: &NodeId, own: NodeResources) -> bool {
@@ -32,20 +42,21 @@ pub(super) fn is_far_behind(nodes: &Registry, node: &NodeId, own: NodeResources)
 
 /// Follows the quota of the director's own container.
 ///
-/// The foremen's reports cover every cause of starvation, but are up to 5 s old. A shorter measurement could not tell one slow
-/// node from a load that has just reached all of them. Only throttling is known at once to be this node's own problem.
+/// The foremen's reports cover every cause of starvation, but take 10 to 15 s to confirm it. A shorter measurement could not tell
+/// one slow node from a load that has just reached all of them. Only a tiny quota is known at once to be this node's own problem.
 #[derive(Default)]
 pub(super) struct Throttling {
     previous: Option<(Instant, CpuQuota)>,
 }
 
 impl Throttling {
-    /// Returns the figures since the previous call, if there was a quota at both.
+    /// Returns the figures since the previous call, if there was a tiny quota at both.
     pub(super) fn measure(
         &mut self,
         now: Instant,
         quota: Option<CpuQuota>,
     ) -> Option<NodeResources> {
+        let quota = quota.filter(|quota| quota.millicores <= TINY_MILLICORES);
         let previous = std::mem::replace(&mut self.previous, quota.map(|quota| (now, quota)));
         let ((then, before), quota) = previous.zip(quota)?;
 
@@ -105,5 +116,15 @@ mod tests {
 
         assert_eq!([read(0, None), read(200, Some(5_000))], [None, None]);
         assert_eq!([read(400, Some(5_100)), read(600, Some(5_500))], [Some(50), Some(100)]);
+    }
+
+    /// All nodes may have got this quota since their last reports.
+    #[test]
+    fn a_usable_quota_is_left_to_the_reports() {
+        let (start, mut throttling) = (Instant::now(), Throttling::default());
+        for elapsed in [Duration::ZERO, Duration::from_secs(1)] {
+            let quota = CpuQuota { millicores: 200, throttled: elapsed };
+            assert_eq!(throttling.measure(start + elapsed, Some(quota)), None);
+        }
     }
 }
