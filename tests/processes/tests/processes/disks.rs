@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use plinth_api::coordinator::ProcessRow;
 use plinth_system_config::SystemConfig;
-use plinth_test_processes::cluster::{Cluster, free_port, own_findings, up};
+use plinth_test_processes::cluster::{Cluster, coordinator_ports, free_port, own_findings, up};
 use plinth_test_processes::{eventually, signal, stores};
 use plinth_types::ServiceRef;
 use rustix::process::Signal;
@@ -378,7 +378,7 @@ fn a_node_whose_disk_is_full_holds_nobody_up_and_is_used_again() -> Outcome {
     fs::create_dir(directory.path().join("node-3"))?;
     let mount = format!("mount -t tmpfs -o size={SMALL} none node-3");
     let Some(mut command) = mounted(directory.path(), &mount)? else { return Ok(()) };
-    let etcd_port = free_port()?;
+    let etcd_port = coordinator_ports(1)?[0];
     command.args(["--etcd-port", &etcd_port.to_string()]);
     let cluster = Cluster::run(command, directory.path())?;
     let mut keys = fill(&cluster)?;
