@@ -45,14 +45,14 @@ pub(crate) enum Progress {
     Done(Vec<Copied>),
 }
 
-/// What the log does with the entries before the copy is complete.
+/// The handling of copied entries until the copy is complete.
 #[derive(Clone, Copy)]
 enum Paging {
-    /// They stay in memory, because the log's own data is needed until then.
+    /// The entries stay in memory, because the log's own data is needed until then.
     None,
-    /// They overwrite the log's own data.
+    /// The entries overwrite the log's own data.
     Stage { is_first: bool },
-    /// Those up to this version are merged into the log's own entries.
+    /// The entries up to this version are merged into the log's own entries.
     Merge { through: Version },
 }
 

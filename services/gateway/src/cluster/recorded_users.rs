@@ -25,7 +25,7 @@ use crate::access::KnownConfig;
 const PERIOD: Duration = Duration::from_millis(400);
 /// How long a round waits for its comparison. A slower one continues in the next round.
 const LIMIT: Duration = Duration::from_millis(400);
-/// The same after a pause of the gateway, when connections may have to be opened again.
+/// How long a round waits after a pause of the gateway, when connections may have to be opened again.
 const LIMIT_AFTER_PAUSE: Duration = Duration::from_millis(800);
 /// How long the director has to deliver a recorded change. It sends only the difference, which costs far less.
 const GRACE: Duration = Duration::from_millis(100);
