@@ -44,9 +44,10 @@ COPY tools/conda-package tools/install-packages tools/rocksdb /plinth/tools/
 RUN tools/rocksdb
 
 # Cargo's profile: `dev` compiles quickly, and `release` runs several times faster. Link-time optimisation is left to the
-# packages, because it nearly doubles the time of a build.
+# packages, because it nearly doubles the time of a build. Debug assertions are for tests, and take time to compile.
 ARG PLINTH_PROFILE=dev
-ENV CARGO_INCREMENTAL=0 CARGO_TARGET_DIR=/build CARGO_PROFILE_RELEASE_LTO=off
+ENV CARGO_INCREMENTAL=0 CARGO_TARGET_DIR=/build CARGO_PROFILE_RELEASE_LTO=off \
+    CARGO_PROFILE_DEV_DEBUG_ASSERTIONS=false CARGO_PROFILE_DEV_OVERFLOW_CHECKS=false
 COPY --from=manifests /manifests .
 COPY tools/jaeger-ui /plinth/tools/
 RUN tools/jaeger-ui && cargo build --locked --profile "$PLINTH_PROFILE" --package plinth
