@@ -10,17 +10,18 @@ mod probation;
 mod processors;
 mod syncs;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use plinth_api::handover::has_role;
-use plinth_api::node_faults::{FaultsReport, REPORT_FAULTS};
+use plinth_api::node_faults::{FaultsReport, REPORT_FAULTS, TestResult};
 use plinth_system_config::NodeState;
 use plinth_types::NodeId;
 use tokio::time::{Instant, sleep};
 
-use self::processors::{Throttling, is_confirmed, is_far_behind};
+use self::processors::{Throttling, is_confirmed, is_far_behind, may_hide_starvation};
 use self::syncs::Syncs;
 use crate::config::PROBE_LIMIT;
 use crate::config_commit::CurrentPlan;
@@ -53,6 +54,8 @@ pub(crate) fn start_reports(ctx: &EpochContext) {
 }
 
 async fn patrol(ctx: EpochContext, current: CurrentPlan) {
+    // When this director first saw each node excluded.
+    let mut excluded_at: BTreeMap<NodeId, Instant> = BTreeMap::new();
     loop {
         sleep(ctx.service.runtime().until_tick(PERIOD)).await;
         let plan = Arc::clone(&current.borrow());
@@ -63,7 +66,10 @@ async fn patrol(ctx: EpochContext, current: CurrentPlan) {
             ctx.mark("director.leaves_slow_disk");
             return ctx.fail(Fatal::of(log, format_args!("takes {ms} ms or more for each sync")));
         }
-        test_excluded(&ctx, &plan, &syncs).await;
+
+        let since = |node: &NodeId| excluded_at.get(node).copied().unwrap_or_else(Instant::now);
+        excluded_at = ctx.health.excluded().iter().map(|it| (it.clone(), since(it))).collect();
+        test_excluded(&ctx, &plan, &syncs, &excluded_at).await;
     }
 }
 
@@ -121,13 +127,24 @@ fn should_leave(ctx: &EpochContext, plan: &Plan, node: &NodeId, reason: String) 
         && ctx.health.avoided(&ctx.nodes()).contains(node)
 }
 
-async fn test_excluded(ctx: &EpochContext, plan: &Plan, syncs: &Syncs) {
-    let tests = ctx.health.excluded().into_iter().map(|node| async move {
+async fn test_excluded(
+    ctx: &EpochContext,
+    plan: &Plan,
+    syncs: &Syncs,
+    excluded_at: &BTreeMap<NodeId, Instant>,
+) {
+    let tests = excluded_at.clone().into_iter().map(|(node, since)| async move {
         if plan.recorded.config.node_state(&node) == NodeState::Removed {
             return ctx.health.forget(&node);
         }
 
+        // A starved node can pass the tests, and would then hold up the recovery that brings its log back.
         let result = probation::test(ctx, plan, &node, syncs).await;
+        let is_early = may_hide_starvation(&ctx.nodes(), &node, since.elapsed());
+        if result == TestResult::Passed && is_early {
+            return;
+        }
+
         if ctx.health.tested(&node, result) {
             tracing::info!(%node, "the node is no longer excluded");
             ctx.mark("director.readmits_node");

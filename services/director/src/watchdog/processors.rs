@@ -4,6 +4,8 @@
 //! load would follow the roles to any other. A node is therefore left only if each of the others could give many times what
 //! it gets.
 
+use std::time::Duration;
+
 use plinth_api::resources::NodeResources;
 use plinth_os::CpuQuota;
 use plinth_types::NodeId;
@@ -21,6 +23,14 @@ const ADVANTAGE: u32 = 8;
 const CONFIRMED_SECONDS: u32 = 10;
 /// The quota at or below which a node cannot carry commits at all, so that it is left without waiting for those reports.
 const TINY_MILLICORES: u32 = 100;
+/// The time until a foreman reports a new shortage. It measures periods of 5 s, and the shortage must fill half of one.
+const REPORT_DELAY: Duration = Duration::from_millis(7_500);
+
+/// Returns true if a node's figures may be older than the fault for which it was excluded. A node that has just been restarted
+/// has no figures, and is not held back for them.
+pub(super) fn may_hide_starvation(nodes: &Registry, node: &NodeId, excluded_for: Duration) -> bool {
+    excluded_for < REPORT_DELAY && nodes.node(node).is_some_and(|it| it.resources.is_some())
+}
 
 /// Returns true if the other nodes' reports are recent enough to be compared with these figures. A load or a new limit may
 /// have reached all nodes at once.
@@ -72,8 +82,6 @@ impl Throttling {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use plinth_api::foreman::NodeReport;
 
     use super::*;
@@ -103,6 +111,20 @@ mod tests {
         assert!(!is_left((30, 95), &[ample, Some((2_000, 60))]), "the whole machine is busy");
         assert!(!is_left((30, 95), &[ample, None]), "one node's figures are unknown");
         assert!(!is_left((30, 95), &[]), "there is no other node");
+    }
+
+    #[test]
+    fn only_a_restarted_node_returns_before_its_figures_cover_its_fault() {
+        let is_held = |resources: Option<NodeResources>, seconds: u64| {
+            let report = NodeReport { resources, ..node("node-1", "node-1", &[]) };
+            let (name, nodes) = (report.node.clone(), Registry::new(vec![report]));
+            may_hide_starvation(&nodes, &name, Duration::from_secs(seconds))
+        };
+        let at_ease = Some(NodeResources::default());
+        assert_eq!(
+            [is_held(at_ease, 2), is_held(at_ease, 8), is_held(None, 2)],
+            [true, false, false]
+        );
     }
 
     #[test]
