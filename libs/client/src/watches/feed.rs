@@ -46,8 +46,9 @@ const MERGED_BYTES: usize = 4 << 20;
 const POLL: Duration = Duration::from_secs(2);
 /// If a response takes this much longer, the next replica is asked as well, even if this one serves its probes.
 const GRACE: Duration = Duration::from_millis(1_500);
-/// A replica that delivers changes is avoided if it is this many versions behind.
-const TOLERATED_LAG: u64 = VERSIONS_PER_SECOND;
+/// A replica that delivers changes is avoided if it is this many versions behind. Writers wait only for most of a team, so
+/// nothing else bounds the lag of its slowest member.
+const TOLERATED_LAG: u64 = VERSIONS_PER_SECOND / 5;
 /// The age up to which a cached read version spares a waiting call the request for a new one.
 const CACHED_AGE: Duration = Duration::from_secs(1);
 /// The longest wait for a proxy's confirmation. Earlier changes in the same response wait too, although they are committed.
