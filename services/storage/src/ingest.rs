@@ -32,7 +32,7 @@ use tokio::time::{Instant, sleep};
 use tracing::span::EnteredSpan;
 
 use self::budgets::Budgets;
-use self::log_choice::{LogChoice, LogRoute};
+use self::log_choice::{LogChoice, LogRoute, preferred_order};
 use self::shared_calls::SharedCalls;
 use crate::background::{InFlight, Task};
 use crate::command::{NextPull, TaskId};
@@ -177,16 +177,16 @@ impl Ingest {
         let (orders, env) = (shards.orders(), Arc::clone(&self.env));
         let (epoch, task) = (orders.epoch(), TaskId { session: orders.session(), tag });
 
-        // Storages begin at different logs, so that the load spreads. A storage's shards prefer the same logs, so that
-        // they share their pulls.
         let logs = orders.logs();
-        let first = env.id.0.checked_rem(logs.len() as u128).unwrap_or(0) as usize;
-        let mut holders: Vec<usize> = (first..logs.len()).chain(0..first).collect();
+        let mut holders = preferred_order(env.id, logs.len());
         holders.retain(|it| logs[*it].tags.contains(&tag));
+
+        // With its own log first, a slow node delays only itself.
+        let is_remote = |log: &usize| logs[*log].peer.service.node != env.context.service().node;
         if logs_may_lag {
-            // With its own log first, a slow node delays only itself.
-            holders.sort_by_key(|it| logs[*it].peer.service.node != env.context.service().node);
+            holders.sort_by_key(is_remote);
         }
+        let is_remote = holders.first().is_some_and(is_remote);
 
         let routes: Vec<_> =
             holders.into_iter().map(|it| self.route(it, &logs[it], epoch, is_shared)).collect();
@@ -199,7 +199,7 @@ impl Ingest {
                 Arc::clone(&env),
                 epoch,
                 task,
-                LogChoice::new(routes, awaited),
+                LogChoice::new(routes, awaited, is_remote),
                 from,
             );
             self.tasks.push(Task::spawn(&env.context, "pulling", pull));

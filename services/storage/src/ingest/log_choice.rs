@@ -3,6 +3,9 @@
 //! A puller stays with a log until that fails. If commits wait for only a majority, a log may also be silently behind. Once a
 //! request has waited for a version for some milliseconds, the puller therefore asks the other logs too, and stays with the
 //! one that responds first. It returns to its first choice once that is as fast again.
+//!
+//! Writers wait for most members of a team, even if nobody reads. Several members may be pulling from one log on another node, so
+//! such a puller also asks the other logs when its stream of mutations pauses.
 
 use std::future::pending;
 use std::time::Duration;
@@ -12,9 +15,9 @@ use futures::stream::FuturesUnordered;
 use plinth_api::log::{POP, PULL, PopRequest, PullAnswer, PullQuery, ShardPull};
 use plinth_api::{CallError, Target};
 use plinth_service::Context;
-use plinth_types::Version;
+use plinth_types::{StoreId, Version};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::shared_calls::SharedCalls;
 use crate::transfer::TransferLimit;
@@ -27,6 +30,26 @@ const MAX_DELAY: Duration = Duration::from_millis(160);
 const RETURN_PERIOD: Duration = Duration::from_millis(500);
 /// A version that no log has supplied in this time may not exist, and causes no further pulls.
 const FORGET_AFTER: Duration = Duration::from_secs(2);
+/// The pause in a stream of mutations after which other logs are asked. The proxies let storages lag for 300 ms.
+const STREAM_PAUSE: Duration = Duration::from_millis(100);
+
+/// Returns the positions of an epoch's logs in the order in which a storage prefers them.
+///
+/// All shards of a storage use this order, so that they share their pulls. It is a shuffle and not a rotation, because a tag's
+/// logs are often adjacent, and most rotations would reach the same one first.
+pub(super) fn preferred_order(store: StoreId, logs: usize) -> Vec<usize> {
+    // The storage's id is random, so its digits serve as the draws of a Fisher-Yates shuffle.
+    let (mut order, mut draws) = (Vec::from_iter(0..logs), 0);
+    for last in 1..logs {
+        let choices = last as u128 + 1;
+        if draws < choices {
+            draws = store.0;
+        }
+        order.swap(last, (draws % choices) as usize);
+        draws /= choices;
+    }
+    order
+}
 
 /// A log, as one tag calls it.
 #[derive(Clone)]
@@ -86,14 +109,31 @@ pub(super) struct LogChoice {
     last_change: Instant,
     /// `None` if no log can be behind.
     demand: Option<Demand>,
+    /// True if none of the logs is on this node.
+    is_remote: bool,
+    /// When a pull last brought mutations.
+    last_mutations: Option<Instant>,
 }
 
 impl LogChoice {
-    pub(super) fn new(routes: Vec<LogRoute>, awaited: Option<watch::Sender<Version>>) -> LogChoice {
+    pub(super) fn new(
+        routes: Vec<LogRoute>,
+        awaited: Option<watch::Sender<Version>>,
+        is_remote: bool,
+    ) -> LogChoice {
         assert!(!routes.is_empty(), "a tag has a log");
         let time_limits = vec![TransferLimit::default(); routes.len()];
         let demand = awaited.map(|awaited| Demand { awaited, oldest: None, delay: LEAST_DELAY });
-        LogChoice { routes, time_limits, current: 0, last_change: Instant::now(), demand }
+        let last_change = Instant::now();
+        LogChoice {
+            routes,
+            time_limits,
+            current: 0,
+            last_change,
+            demand,
+            is_remote,
+            last_mutations: None,
+        }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -136,14 +176,21 @@ impl LogChoice {
             pending().await
         };
 
-        let mut has_asked_others = false;
+        let is_flowing = self.last_mutations.is_some_and(|at| at.elapsed() < STREAM_PAUSE);
+        let expects_more = is_flowing && (self.is_remote || current != 0);
+        let mut was_overdue = false;
         let other = async {
-            demand.until_overdue(query.after).await;
+            let pause =
+                async { if expects_more { sleep(STREAM_PAUSE).await } else { pending().await } };
+            was_overdue = tokio::select! {
+                biased;
+                () = demand.until_overdue(query.after) => true,
+                () = pause => false,
+            };
             if context.runtime().fault("storage.never_switches_logs") {
                 return pending().await;
             }
 
-            has_asked_others = true;
             let query = &query;
             let others = routes.iter().enumerate().filter(|(index, _)| *index != current);
             let pulls = others.map(|(index, route)| async move {
@@ -166,7 +213,7 @@ impl LogChoice {
             result = own => (current, result),
             (index, answer) = other => (index, Ok(answer)),
         };
-        if has_asked_others {
+        if was_overdue {
             demand.asked_others(index != current);
         }
         if tries_first || index != current {
@@ -175,6 +222,9 @@ impl LogChoice {
         if index != current {
             context.runtime().mark("storage.switched_logs");
             self.current = index;
+        }
+        if result.as_ref().is_ok_and(|answer| !answer.entries.is_empty()) {
+            self.last_mutations = Some(Instant::now());
         }
         result
     }
@@ -229,5 +279,24 @@ impl Demand {
         if let Some(oldest) = &mut self.oldest {
             oldest.due = Instant::now() + self.delay;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn adjacent_logs_are_preferred_equally_often() {
+        let mut firsts = [0; 4];
+        for number in 1..=4_000_u128 {
+            let store = StoreId(number.wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835));
+            let order = preferred_order(store, 12);
+            assert!((0..12).all(|log| order.contains(&log)), "{order:?}");
+
+            let first = order.into_iter().find(|log| *log < firsts.len()).unwrap();
+            firsts[first] += 1;
+        }
+        assert!(firsts.iter().all(|count| (850..1_150).contains(count)), "{firsts:?}");
     }
 }

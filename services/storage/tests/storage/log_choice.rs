@@ -59,3 +59,33 @@ async fn a_read_makes_a_storage_leave_its_own_log_if_that_is_behind() {
     other.commit();
     storage.status_when(has(next)).await;
 }
+
+/// Writers wait for this storage's team, and its other members may be pulling from the same log.
+#[tokio::test]
+async fn a_storage_leaves_a_remote_log_that_stops_although_nobody_reads() {
+    // A storage's random id decides which log it prefers, so about half of these begin with the one that stops.
+    for _ in 0..10 {
+        let first = generation(1, Version::ZERO);
+        let logs =
+            [Log::start("log-1@node-2", first).await, Log::start("log-1@node-3", first).await];
+        let mut assigned =
+            Assignment { majority: true, ..assignment(first, &[&logs[0], &logs[1]]) };
+        assigned.logs[0].peer.service = "log-1@node-2".parse().unwrap();
+        assigned.logs[1].peer.service = "log-1@node-3".parse().unwrap();
+
+        for log in &logs {
+            log.push(USER, set("a", "on both"));
+            log.commit();
+        }
+        let missed = logs[0].push(USER, set("a", "missed"));
+        logs[0].commit();
+
+        // No pull times out, so nothing else can make the storage switch.
+        let limits = Limits { pull_wait: 2 * PATIENCE, ..Limits::default() };
+        let storage = start_with(&new_disk(), limits).await;
+        storage.ask(ASSIGN, &assigned).await.unwrap();
+        storage
+            .status_when(|it| it.tags.iter().any(|it| it.tag == USER && it.version >= missed))
+            .await;
+    }
+}
