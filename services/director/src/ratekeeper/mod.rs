@@ -37,8 +37,11 @@ use crate::epoch::registry::WorkerStatus;
 const PERIOD: Duration = Duration::from_secs(1);
 /// The period while a disk is nearly full.
 const PERIOD_NEARLY_FULL: Duration = Duration::from_millis(200);
-/// The shortest time between two rounds.
+/// The bounds of the time between two rounds while a proxy asks for them. The proxies' windows allow for up to 300 ms.
 const LEAST_PERIOD: Duration = Duration::from_millis(40);
+const LARGE_CLUSTER_PERIOD: Duration = Duration::from_millis(250);
+/// Within those bounds, the time for each storage. The rounds would otherwise saturate the director's node in a large cluster.
+const PERIOD_PER_STORAGE: Duration = Duration::from_millis(5);
 /// How long a round waits for the storages. A later response is used in the next round.
 const ROUND_PATIENCE: Duration = Duration::from_millis(100);
 /// How long a service may take to respond.
@@ -122,7 +125,11 @@ impl Ratekeeper {
             self.judge_disks(&plan);
             self.show(&verdict);
             self.tell_proxies(&plan, verdict.progress(), period);
-            while self.receive(began + if self.is_needed { LEAST_PERIOD } else { period }).await {}
+
+            let storages = u32::try_from(verdict.loads.len()).unwrap_or(u32::MAX);
+            let shortest =
+                (PERIOD_PER_STORAGE * storages).clamp(LEAST_PERIOD, LARGE_CLUSTER_PERIOD);
+            while self.receive(began + if self.is_needed { shortest } else { period }).await {}
         }
     }
 

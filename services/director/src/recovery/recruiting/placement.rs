@@ -102,6 +102,12 @@ impl Placement {
         })
     }
 
+    /// Returns the nodes that have a seat of this kind.
+    fn nodes(&self, kind: ServiceKind) -> BTreeSet<NodeId> {
+        let seats = self.seats.get(&kind).into_iter().flatten();
+        seats.map(|seat| seat.service().node.clone()).collect()
+    }
+
     /// Those of a kind that run.
     pub(crate) fn taken(&self, kind: ServiceKind) -> impl Iterator<Item = &Candidate> {
         self.seats.get(&kind).into_iter().flatten().filter_map(|seat| match seat {
@@ -126,11 +132,8 @@ pub(crate) fn place_without(
         let sites = sites.iter().map(|site| Site { avoided: is_avoided(site), ..site.clone() });
         place(wanted, &sites.collect::<Vec<_>>(), candidates)
     };
-    let is_spread = |placement: &Placement| {
-        let logs = placement.seats.get(&ServiceKind::Log).into_iter().flatten();
-        let nodes: BTreeSet<&NodeId> = logs.map(|seat| &seat.service().node).collect();
-        nodes.len() >= wanted.logs.min(2)
-    };
+    let is_spread =
+        |placement: &Placement| placement.nodes(ServiceKind::Log).len() >= wanted.logs.min(2);
 
     let preferred = place_avoiding(&|site| site.avoided || vacated.contains(&site.node))?;
     if is_spread(&preferred) {
@@ -173,8 +176,14 @@ fn place(wanted: Wanted, sites: &[Site], candidates: &[Candidate]) -> Result<Pla
     ] {
         let mut seating = Seating::new(kind, wanted, sites, candidates);
         if has_spare_nodes && !kind.is_durable() {
-            let logs = placement.seats.get(&ServiceKind::Log).into_iter().flatten();
-            seating.log_nodes = logs.map(|seat| seat.service().node.clone()).collect();
+            seating.log_nodes = placement.nodes(ServiceKind::Log);
+        }
+        // Several proxies each take a share of the load, but the sequencer and every resolver see all batches.
+        if has_spare_nodes && wanted.commit_proxies > 1 {
+            seating.busy_nodes = match kind {
+                ServiceKind::CommitProxy => placement.nodes(ServiceKind::Sequencer),
+                _ => placement.nodes(ServiceKind::CommitProxy),
+            };
         }
         seating.home = home.clone().filter(|_| !kind.is_durable());
         for seated in 0..count {
@@ -211,6 +220,8 @@ struct Seating<'a> {
     by_node: BTreeMap<&'a NodeId, usize>,
     /// Nodes to avoid because they have a log.
     log_nodes: BTreeSet<NodeId>,
+    /// Nodes to avoid because they have another stage of the commit path.
+    busy_nodes: BTreeSet<NodeId>,
     /// The preferred node for the first seat. Further ones exist to add capacity, and so are spread.
     home: Option<NodeId>,
 }
@@ -235,6 +246,7 @@ struct Rank {
     /// For what keeps nothing: whether it would sit with a suspect.
     suspect: bool,
     beside_log: bool,
+    beside_other_stage: bool,
     choice: Choice,
     /// Workers of this kind on the same node so far.
     node: usize,
@@ -266,7 +278,6 @@ impl<'a> Seating<'a> {
         let can_leave = sites.iter().filter(can).count() >= needed;
         let keeps_logs = wanted.keeps_logs && kind == ServiceKind::Log;
         let (seats, by_zone, by_node) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
-        let log_nodes = BTreeSet::new();
         Seating {
             kind,
             can_leave,
@@ -278,7 +289,8 @@ impl<'a> Seating<'a> {
             seats,
             by_zone,
             by_node,
-            log_nodes,
+            log_nodes: BTreeSet::new(),
+            busy_nodes: BTreeSet::new(),
             home: None,
         }
     }
@@ -300,6 +312,7 @@ impl<'a> Seating<'a> {
                 && self.home.as_ref().is_some_and(|home| *home != site.node),
             suspect: !durable && site.suspect,
             beside_log: self.log_nodes.contains(&site.node),
+            beside_other_stage: self.busy_nodes.contains(&site.node),
             choice,
             node: self.by_node.get(&site.node).copied().unwrap_or(0),
             service,
@@ -434,6 +447,17 @@ mod tests {
         };
         assert_eq!(proxy(5), ["commit-proxy-1@node-1"]);
         assert_eq!(proxy(6), ["make commit-proxy-1@node-4"]);
+    }
+
+    #[test]
+    fn several_proxies_share_no_node_with_the_sequencer_or_a_resolver() {
+        let sites: Vec<_> = (1..=6).map(|n| format!("node-{n}")).map(|it| site(&it, &it)).collect();
+        let placement = place(Wanted { commit_proxies: 2, ..WANTED }, &sites, &[]).unwrap();
+
+        let proxies = ["make commit-proxy-1@node-5", "make commit-proxy-1@node-6"];
+        assert_eq!(names(&placement, ServiceKind::Sequencer), ["make sequencer-1@node-4"]);
+        assert_eq!(names(&placement, ServiceKind::CommitProxy), proxies);
+        assert_eq!(names(&placement, ServiceKind::Resolver), ["make resolver-1@node-4"]);
     }
 
     #[test]
