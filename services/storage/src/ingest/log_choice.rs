@@ -30,8 +30,9 @@ const MAX_DELAY: Duration = Duration::from_millis(160);
 const RETURN_PERIOD: Duration = Duration::from_millis(500);
 /// A version that no log has supplied in this time may not exist, and causes no further pulls.
 const FORGET_AFTER: Duration = Duration::from_secs(2);
-/// The pause in a stream of mutations after which other logs are asked. The proxies let storages lag for 300 ms.
-const STREAM_PAUSE: Duration = Duration::from_millis(100);
+/// The bounds of the pause in a stream of mutations after which other logs are asked. The proxies let storages lag for 300 ms.
+const LEAST_PAUSE: Duration = Duration::from_millis(100);
+const MAX_PAUSE: Duration = Duration::from_millis(1_600);
 
 /// Returns the positions of an epoch's logs in the order in which a storage prefers them.
 ///
@@ -111,8 +112,7 @@ pub(super) struct LogChoice {
     demand: Option<Demand>,
     /// True if none of the logs is on this node.
     is_remote: bool,
-    /// When a pull last brought mutations.
-    last_mutations: Option<Instant>,
+    flow: Flow,
 }
 
 impl LogChoice {
@@ -132,7 +132,7 @@ impl LogChoice {
             last_change,
             demand,
             is_remote,
-            last_mutations: None,
+            flow: Flow { expected_pulls: 0, pause: LEAST_PAUSE },
         }
     }
 
@@ -176,35 +176,20 @@ impl LogChoice {
             pending().await
         };
 
-        let is_flowing = self.last_mutations.is_some_and(|at| at.elapsed() < STREAM_PAUSE);
-        let expects_more = is_flowing && (self.is_remote || current != 0);
-        let mut was_overdue = false;
+        // A lazy pull is that of an idle tag, for which no writer waits.
+        let flow = (!is_lazy && (self.is_remote || current != 0)).then_some(self.flow);
+        let mut cause = None;
         let other = async {
-            let pause =
-                async { if expects_more { sleep(STREAM_PAUSE).await } else { pending().await } };
-            was_overdue = tokio::select! {
+            cause = Some(tokio::select! {
                 biased;
-                () = demand.until_overdue(query.after) => true,
-                () = pause => false,
-            };
+                () = demand.until_overdue(query.after) => Cause::Overdue,
+                () = Flow::until_paused(flow) => Cause::Paused,
+            });
             if context.runtime().fault("storage.never_switches_logs") {
                 return pending().await;
             }
 
-            let query = &query;
-            let others = routes.iter().enumerate().filter(|(index, _)| *index != current);
-            let pulls = others.map(|(index, route)| async move {
-                let mut time_limit = TransferLimit::default();
-                (index, route.pull(context, query.clone(), false, usual, &mut time_limit).await)
-            });
-            let mut pulls: FuturesUnordered<_> = pulls.collect();
-            loop {
-                match pulls.next().await {
-                    Some((index, Ok(answer))) => return (index, answer),
-                    Some((_, Err(_))) => {}
-                    None => return pending().await,
-                }
-            }
+            pull_from_others(context, routes, current, &query, usual).await
         };
 
         let (index, result) = tokio::select! {
@@ -213,9 +198,11 @@ impl LogChoice {
             result = own => (current, result),
             (index, answer) = other => (index, Ok(answer)),
         };
-        if was_overdue {
+        if cause == Some(Cause::Overdue) {
             demand.asked_others(index != current);
         }
+        let was_in_vain = cause == Some(Cause::Paused) && index == current;
+        self.flow.record(result.as_ref().is_ok_and(|it| !it.entries.is_empty()), was_in_vain);
         if tries_first || index != current {
             self.last_change = Instant::now();
         }
@@ -223,10 +210,61 @@ impl LogChoice {
             context.runtime().mark("storage.switched_logs");
             self.current = index;
         }
-        if result.as_ref().is_ok_and(|answer| !answer.entries.is_empty()) {
-            self.last_mutations = Some(Instant::now());
-        }
         result
+    }
+}
+
+/// Pulls from every log but the current one, and returns the first response with its log. Never returns if all of them fail.
+async fn pull_from_others(
+    context: &Context,
+    routes: &[LogRoute],
+    current: usize,
+    query: &PullQuery,
+    usual: Duration,
+) -> (usize, PullAnswer) {
+    let others = routes.iter().enumerate().filter(|(index, _)| *index != current);
+    let pulls = others.map(|(index, route)| async move {
+        let mut time_limit = TransferLimit::default();
+        (index, route.pull(context, query.clone(), false, usual, &mut time_limit).await)
+    });
+
+    let mut pulls: FuturesUnordered<_> = pulls.collect();
+    while let Some((index, result)) = pulls.next().await {
+        if let Ok(answer) = result {
+            return (index, answer);
+        }
+    }
+    pending().await
+}
+
+/// Why other logs were asked.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Cause {
+    Overdue,
+    Paused,
+}
+
+/// Decides when a stream of mutations has paused for so long that other logs are asked.
+#[derive(Clone, Copy)]
+struct Flow {
+    /// The pulls for which the stream still counts as flowing. Even a busy one has responses that only announce a commit.
+    expected_pulls: u8,
+    pause: Duration,
+}
+
+impl Flow {
+    async fn until_paused(flow: Option<Flow>) {
+        match flow.filter(|it| it.expected_pulls > 0) {
+            Some(flow) => sleep(flow.pause).await,
+            None => pending().await,
+        }
+    }
+
+    /// Records a pull. If all logs are slow, asking the others is in vain and multiplies their work, so the pause grows.
+    fn record(&mut self, has_mutations: bool, was_in_vain: bool) {
+        self.expected_pulls = if has_mutations { 2 } else { self.expected_pulls.saturating_sub(1) };
+        let pause = if was_in_vain { 2 * self.pause } else { self.pause - self.pause / 8 };
+        self.pause = pause.clamp(LEAST_PAUSE, MAX_PAUSE);
     }
 }
 
