@@ -10,7 +10,6 @@ mod probation;
 mod processors;
 mod syncs;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,7 +20,7 @@ use plinth_system_config::NodeState;
 use plinth_types::NodeId;
 use tokio::time::{Instant, sleep};
 
-use self::processors::{Throttling, is_confirmed, is_far_behind, may_hide_starvation};
+use self::processors::{Exclusions, Throttling, is_confirmed, is_far_behind};
 use self::syncs::Syncs;
 use crate::config::PROBE_LIMIT;
 use crate::config_commit::CurrentPlan;
@@ -54,8 +53,7 @@ pub(crate) fn start_reports(ctx: &EpochContext) {
 }
 
 async fn patrol(ctx: EpochContext, current: CurrentPlan) {
-    // When this director first saw each node excluded.
-    let mut excluded_at: BTreeMap<NodeId, Instant> = BTreeMap::new();
+    let mut exclusions = Exclusions::default();
     loop {
         sleep(ctx.service.runtime().until_tick(PERIOD)).await;
         let plan = Arc::clone(&current.borrow());
@@ -66,10 +64,7 @@ async fn patrol(ctx: EpochContext, current: CurrentPlan) {
             ctx.mark("director.leaves_slow_disk");
             return ctx.fail(Fatal::of(log, format_args!("takes {ms} ms or more for each sync")));
         }
-
-        let since = |node: &NodeId| excluded_at.get(node).copied().unwrap_or_else(Instant::now);
-        excluded_at = ctx.health.excluded().iter().map(|it| (it.clone(), since(it))).collect();
-        test_excluded(&ctx, &plan, &syncs, &excluded_at).await;
+        test_excluded(&ctx, &plan, &syncs, &mut exclusions).await;
     }
 }
 
@@ -131,17 +126,20 @@ async fn test_excluded(
     ctx: &EpochContext,
     plan: &Plan,
     syncs: &Syncs,
-    excluded_at: &BTreeMap<NodeId, Instant>,
+    exclusions: &mut Exclusions,
 ) {
-    let tests = excluded_at.clone().into_iter().map(|(node, since)| async move {
+    let excluded = ctx.health.excluded();
+    exclusions.update(&excluded, &ctx.nodes(), Instant::now());
+
+    let exclusions = &*exclusions;
+    let tests = excluded.into_iter().map(|node| async move {
         if plan.recorded.config.node_state(&node) == NodeState::Removed {
             return ctx.health.forget(&node);
         }
 
         // A starved node can pass the tests, and would then hold up the recovery that brings its log back.
         let result = probation::test(ctx, plan, &node, syncs).await;
-        let is_early = may_hide_starvation(&ctx.nodes(), &node, since.elapsed());
-        if result == TestResult::Passed && is_early {
+        if result == TestResult::Passed && exclusions.awaits_figures(&node, Instant::now()) {
             return;
         }
 

@@ -4,6 +4,7 @@
 //! load would follow the roles to any other. A node is therefore left only if each of the others could give many times what
 //! it gets.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use plinth_api::resources::NodeResources;
@@ -26,12 +27,6 @@ const TINY_MILLICORES: u32 = 100;
 /// The time until a foreman reports a new shortage. It measures periods of 5 s, and the shortage must fill half of one.
 const REPORT_DELAY: Duration = Duration::from_millis(7_500);
 
-/// Returns true if a node's figures may be older than the fault for which it was excluded. A node that has just been restarted
-/// has no figures, and is not held back for them.
-pub(super) fn may_hide_starvation(nodes: &Registry, node: &NodeId, excluded_for: Duration) -> bool {
-    excluded_for < REPORT_DELAY && nodes.node(node).is_some_and(|it| it.resources.is_some())
-}
-
 /// Returns true if the other nodes' reports are recent enough to be compared with these figures. A load or a new limit may
 /// have reached all nodes at once.
 pub(super) fn is_confirmed(own: NodeResources) -> bool {
@@ -48,6 +43,29 @@ pub(super) fn is_far_behind(nodes: &Registry, node: &NodeId, own: NodeResources)
     own.cpu_wait_percent >= WAIT_PERCENT
         && others.peek().is_some()
         && others.all(|report| report.resources.is_some_and(is_better))
+}
+
+/// Finds the excluded nodes whose figures may be older than their fault.
+///
+/// Holds the time at which this director first saw each of them excluded. That is `None` once the node has been without figures,
+/// because it was down or restarted. Any later ones are new.
+#[derive(Default)]
+pub(super) struct Exclusions(BTreeMap<NodeId, Option<Instant>>);
+
+impl Exclusions {
+    pub(super) fn update(&mut self, excluded: &BTreeSet<NodeId>, nodes: &Registry, now: Instant) {
+        self.0.retain(|node, _| excluded.contains(node));
+        for node in excluded {
+            let since = self.0.entry(node.clone()).or_insert(Some(now));
+            if nodes.node(node).is_none_or(|report| report.resources.is_none()) {
+                *since = None;
+            }
+        }
+    }
+
+    pub(super) fn awaits_figures(&self, node: &NodeId, now: Instant) -> bool {
+        self.0.get(node).copied().flatten().is_some_and(|since| now < since + REPORT_DELAY)
+    }
 }
 
 /// Follows the quota of the director's own container.
@@ -115,16 +133,23 @@ mod tests {
 
     #[test]
     fn only_a_restarted_node_returns_before_its_figures_cover_its_fault() {
-        let is_held = |resources: Option<NodeResources>, seconds: u64| {
-            let report = NodeReport { resources, ..node("node-1", "node-1", &[]) };
-            let (name, nodes) = (report.node.clone(), Registry::new(vec![report]));
-            may_hide_starvation(&nodes, &name, Duration::from_secs(seconds))
+        let (start, name) = (Instant::now(), "node-1".parse::<NodeId>().unwrap());
+        let held_seconds = |restarted_at: Option<u64>| {
+            let mut exclusions = Exclusions::default();
+            let is_held = |second: &u64| {
+                let resources = (restarted_at != Some(*second)).then(NodeResources::default);
+                let report = NodeReport { resources, ..node("node-1", "node-1", &[]) };
+                let now = start + Duration::from_secs(*second);
+                exclusions.update(
+                    &BTreeSet::from([name.clone()]),
+                    &Registry::new(vec![report]),
+                    now,
+                );
+                exclusions.awaits_figures(&name, now)
+            };
+            (0..20).filter(is_held).count()
         };
-        let at_ease = Some(NodeResources::default());
-        assert_eq!(
-            [is_held(at_ease, 2), is_held(at_ease, 8), is_held(None, 2)],
-            [true, false, false]
-        );
+        assert_eq!([held_seconds(None), held_seconds(Some(1))], [8, 1]);
     }
 
     #[test]
