@@ -44,7 +44,7 @@ COPY tools/conda-package tools/install-packages tools/rocksdb /plinth/tools/
 RUN tools/rocksdb
 
 # Cargo's profile: `dev` compiles quickly, and `release` runs several times faster. Link-time optimisation is left to the
-# packages, because it nearly doubles the time of a build. Debug assertions are for tests, and take time to compile.
+# packages, because it nearly doubles the time of a build. Neither image has debug assertions or overflow checks.
 ARG PLINTH_PROFILE=dev
 ENV CARGO_INCREMENTAL=0 CARGO_TARGET_DIR=/build CARGO_PROFILE_RELEASE_LTO=off \
     CARGO_PROFILE_DEV_DEBUG_ASSERTIONS=false CARGO_PROFILE_DEV_OVERFLOW_CHECKS=false

@@ -42,7 +42,7 @@ const LEAST_PERIOD: Duration = Duration::from_millis(40);
 const LARGE_CLUSTER_PERIOD: Duration = Duration::from_millis(250);
 /// Within those bounds, the time for each storage. The rounds would otherwise saturate the director's node in a large cluster.
 const PERIOD_PER_STORAGE: Duration = Duration::from_millis(5);
-/// How long a round waits for the storages. A later response is used in the next round.
+/// How long a round waits for the storages, unless rounds are further apart. A later response is used in the next round.
 const ROUND_PATIENCE: Duration = Duration::from_millis(100);
 /// How long a service may take to respond.
 const CALL_LIMIT: Duration = Duration::from_secs(2);
@@ -116,7 +116,12 @@ impl Ratekeeper {
                 self.ask_disks(&plan);
                 self.ask_logs(&plan);
             }
-            while !self.asked.is_subset(&overdue) && self.receive(began + ROUND_PATIENCE).await {}
+
+            let storages = u32::try_from(self.asked.len()).unwrap_or(u32::MAX);
+            let shortest =
+                (PERIOD_PER_STORAGE * storages).clamp(LEAST_PERIOD, LARGE_CLUSTER_PERIOD);
+            let (shortest, patience) = (shortest.min(period), shortest.max(ROUND_PATIENCE));
+            while !self.asked.is_subset(&overdue) && self.receive(began + patience).await {}
 
             let (teams, backlogged) = (self.teams(&plan), self.backlogged(&plan));
             self.controller.waits_for_slowest =
@@ -125,10 +130,6 @@ impl Ratekeeper {
             self.judge_disks(&plan);
             self.show(&verdict);
             self.tell_proxies(&plan, verdict.progress(), period);
-
-            let storages = u32::try_from(verdict.loads.len()).unwrap_or(u32::MAX);
-            let shortest =
-                (PERIOD_PER_STORAGE * storages).clamp(LEAST_PERIOD, LARGE_CLUSTER_PERIOD);
             while self.receive(began + if self.is_needed { shortest } else { period }).await {}
         }
     }

@@ -246,7 +246,8 @@ struct Rank {
     /// For what keeps nothing: whether it would sit with a suspect.
     suspect: bool,
     beside_log: bool,
-    beside_other_stage: bool,
+    /// Whether stages are kept apart, and its node has one already.
+    is_busy: bool,
     choice: Choice,
     /// Workers of this kind on the same node so far.
     node: usize,
@@ -312,7 +313,8 @@ impl<'a> Seating<'a> {
                 && self.home.as_ref().is_some_and(|home| *home != site.node),
             suspect: !durable && site.suspect,
             beside_log: self.log_nodes.contains(&site.node),
-            beside_other_stage: self.busy_nodes.contains(&site.node),
+            is_busy: self.busy_nodes.contains(&site.node)
+                || (!self.busy_nodes.is_empty() && self.by_node.contains_key(&site.node)),
             choice,
             node: self.by_node.get(&site.node).copied().unwrap_or(0),
             service,
@@ -450,14 +452,18 @@ mod tests {
     }
 
     #[test]
-    fn several_proxies_share_no_node_with_the_sequencer_or_a_resolver() {
+    fn several_proxies_stay_apart_from_the_sequencer_and_the_resolvers() {
         let sites: Vec<_> = (1..=6).map(|n| format!("node-{n}")).map(|it| site(&it, &it)).collect();
-        let placement = place(Wanted { commit_proxies: 2, ..WANTED }, &sites, &[]).unwrap();
+        let placement =
+            place(Wanted { commit_proxies: 2, resolvers: 2, ..WANTED }, &sites, &[]).unwrap();
 
         let proxies = ["make commit-proxy-1@node-5", "make commit-proxy-1@node-6"];
         assert_eq!(names(&placement, ServiceKind::Sequencer), ["make sequencer-1@node-4"]);
         assert_eq!(names(&placement, ServiceKind::CommitProxy), proxies);
-        assert_eq!(names(&placement, ServiceKind::Resolver), ["make resolver-1@node-4"]);
+
+        // No node is free for the second resolver.
+        let resolvers = ["make resolver-1@node-4", "make resolver-1@node-5"];
+        assert_eq!(names(&placement, ServiceKind::Resolver), resolvers);
     }
 
     #[test]
