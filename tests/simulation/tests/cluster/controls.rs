@@ -197,7 +197,7 @@ controls! {
     }
     repeated_elections {
         a_coordinator_whose_votes_are_not_persisted:
-            "coordinator.vote_not_persisted" by ["panic", "epochs_have_one_director"];
+            "coordinator.vote_not_persisted" by ["panic", "epochs_have_one_director", "convergence"];
     }
     wiped_log {
         a_director_that_counts_logs_by_name:
