@@ -19,6 +19,8 @@ const RARE: u64 = 361;
 const RARE_SEEDS: usize = 8;
 /// The first later one that rolls back logs. Every 64th seed does.
 const MORE_ROLLED_BACK_LOGS: u64 = 537;
+/// The same for the coordinators.
+const MORE_ROLLED_BACK_COORDINATORS: u64 = 553;
 
 fn campaign() -> Campaign {
     Campaign::new(Path::new(env!("CARGO_BIN_EXE_simulate")))
@@ -161,14 +163,19 @@ fn the_format_level_is_raised_from_4_during_failures() {
 fn disks_that_go_back_are_found_out() {
     let mut outcomes = all_well(&campaign(), (RARE..).step_by(16).take(RARE_SEEDS));
 
-    // Only two of these seeds may roll back a log, and one that goes back to an earlier epoch counts as stale, not as damaged.
-    // With the majority, a shortened log is merely behind.
-    let more = (MORE_ROLLED_BACK_LOGS..).step_by(64).filter(|seed| !Setup::uses_majority(*seed));
-    for seed in more.take(RARE_SEEDS) {
-        if passed(&outcomes, "director.log_damaged") > 0 {
-            break;
+    // Only two of these seeds may roll back each kind of disk, and not every rollback loses something that matters. A log that
+    // goes back to an earlier epoch counts as stale, not as damaged. With the majority, a shortened log is merely behind.
+    for (first, mark) in [
+        (MORE_ROLLED_BACK_LOGS, "director.log_damaged"),
+        (MORE_ROLLED_BACK_COORDINATORS, "coordinator.adopted_stored_config"),
+    ] {
+        let more = (first..).step_by(64).filter(|seed| !Setup::uses_majority(*seed));
+        for seed in more.take(RARE_SEEDS) {
+            if passed(&outcomes, mark) > 0 {
+                break;
+            }
+            outcomes.extend(all_well(&campaign(), seed..=seed));
         }
-        outcomes.extend(all_well(&campaign(), seed..=seed));
     }
 
     let summary = summary(&outcomes);
