@@ -19,7 +19,7 @@ const RARE: u64 = 361;
 const RARE_SEEDS: usize = 8;
 /// The first later one that rolls back logs. Every 64th seed does.
 const MORE_ROLLED_BACK_LOGS: u64 = 537;
-/// The same for the coordinators.
+/// The first later seed that rolls back the coordinators. Every 64th seed does.
 const MORE_ROLLED_BACK_COORDINATORS: u64 = 553;
 
 fn campaign() -> Campaign {
