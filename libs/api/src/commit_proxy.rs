@@ -117,6 +117,22 @@ pub struct CommitRequest {
     pub has_attempt: bool,
 }
 
+/// The maximum number of members in a [`GroupCommitRequest`].
+pub const GROUP_MEMBERS: u16 = 128;
+
+/// Writes that commit together or not at all, but at consecutive versions.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct GroupCommitRequest {
+    /// The members, each of which is one `set` of a user's key, and then the attempt's key if there is one. The reads are
+    /// checked once for all members. Versionstamps are those of the last member.
+    pub commit: CommitRequest,
+    /// The number of members, from 1 to 128.
+    pub members: u16,
+    /// True if the caller can commit the members one by one instead. The proxy then refuses a group that it would have to
+    /// delay, so that no member waits for another's sake.
+    pub is_divisible: bool,
+}
+
 /// The ten bytes of a `set` mutation that the transaction's versionstamp replaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct StampPlace {
@@ -272,6 +288,9 @@ pub const OPEN: Endpoint<Opening, Nothing> = Endpoint::put("/v1/opening");
 pub const RATE: Endpoint<Rate, RateAnswer> = Endpoint::put("/v1/rate");
 /// `POST /v1/commits`.
 pub const COMMIT: Endpoint<CommitRequest, Committed> = Endpoint::linked_post("/v1/commits");
+/// `POST /v1/group_commits`: responds with the last member's version. Needs format level 20.
+pub const GROUP_COMMIT: Endpoint<GroupCommitRequest, Committed> =
+    Endpoint::linked_post("/v1/group_commits");
 /// `POST /v1/commit_waits`: waits until a version is committed. Needs format level 16.
 pub const AWAIT_COMMIT: Endpoint<CommittedRequest, CommittedVersion> =
     Endpoint::linked_post("/v1/commit_waits");

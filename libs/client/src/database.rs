@@ -22,6 +22,7 @@ use plinth_types::{
 use tokio::sync::watch;
 
 use crate::attempts::Deadline;
+use crate::commits::groups::{GROUP_COMMITS, Groups};
 use crate::commits::raw::RawCommit;
 use crate::commits::{Commit, Commits};
 use crate::connection::{self, ConnectError};
@@ -53,7 +54,8 @@ struct Owners {
     versions: ReadVersions,
     replicas: Arc<Replicas>,
     reads: Arc<Reads>,
-    commits: Commits,
+    commits: Arc<Commits>,
+    groups: Groups,
     watches: Watches,
     leases: Leases,
     /// Keeps the tasks of a connection from outside; a service's live in its own scope.
@@ -139,7 +141,8 @@ impl Database {
         let replicas = Arc::new(Replicas::start(&env, scope, &versions));
         let reads = Arc::new(Reads::new(&env, &versions, &replicas));
 
-        let commits = Commits::new(&env, &versions, &reads);
+        let commits = Arc::new(Commits::new(&env, &versions, &reads));
+        let groups = Groups::new(scope, &commits);
         let watches = Watches::new(&env, &versions, &replicas, &reads);
         let leases = Leases::new(&reads);
 
@@ -149,6 +152,7 @@ impl Database {
             replicas,
             reads,
             commits,
+            groups,
             watches,
             leases,
             _connection: connection,
@@ -170,6 +174,10 @@ impl Database {
 
     pub(crate) fn commits(&self) -> &Commits {
         &self.owners.commits
+    }
+
+    pub(crate) fn groups(&self) -> &Groups {
+        &self.owners.groups
     }
 
     pub(crate) fn leases(&self) -> &Leases {
@@ -194,6 +202,12 @@ impl Database {
     #[must_use]
     pub fn supports(&self, feature: Feature) -> bool {
         self.env().followed.look(|it| it.supports(feature)).unwrap_or(false)
+    }
+
+    /// Returns true if every commit proxy accepts groups of writes.
+    #[must_use]
+    pub fn supports_groups(&self) -> bool {
+        self.supports(GROUP_COMMITS)
     }
 
     /// Refuses a feature that the cluster is known to lack.
@@ -575,7 +589,7 @@ impl Database {
         within: Duration,
     ) -> Result<Committed, ClientError> {
         let commit = Commit { mutations, obeys_fences: self.obeys_fences, ..Commit::default() };
-        self.commits().commit(commit, Deadline::after(within)).await
+        self.groups().commit(commit, Deadline::after(within)).await
     }
 
     /// Commits `mutations` unless one of `reads` was written after `version`. The mutations must write one of these keys,

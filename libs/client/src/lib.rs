@@ -61,7 +61,7 @@
 //! | `expiry`, `imported_keys` | nothing: they run the daemons of `plinth_expiry` on a database, and check an import's keys |
 //! | `transaction` | `Transaction`: one read version, its conflict ranges, and the writes that are not yet committed |
 //! | `database` | nothing: `Database` connects the owners, and delegates its public methods to them |
-//! | `commits`; `watches`; `leases` | `Commits`: each commit's attempts and marker; `Watches`: the requests that wait at storages; `Leases`: this process's reading of the lease clock |
+//! | `commits`; `watches`; `leases` | `Commits`: each commit's attempts and marker; `Groups`: the small puts that wait to share a commit; `Watches`: the requests that wait at storages; `Leases`: this process's reading of the lease clock |
 //! | `reads` | `Reads`: one reader for each kind of read, as listed in that module |
 //! | `replicas` | `Replicas`: the storages' health, outages and queues of reads |
 //! | `versions` | `ReadVersions`: the rounds, the newest committed version, and the last change up to each recent version |

@@ -160,6 +160,18 @@ pub fn stage_times() -> [(Stage, Duration); STAGES] {
     Stage::ALL.map(|stage| (stage, Duration::from_micros(micros[stage as usize].into())))
 }
 
+/// Moves time from [`Stage::Commit`] to the stages in which another task has waited while it committed for this request.
+pub(crate) fn adopt(times: &[(Stage, Duration)]) {
+    update(|Timeline { micros, .. }| {
+        for (stage, time) in times {
+            let time = u32::try_from(time.as_micros()).unwrap_or(u32::MAX);
+            let moved = time.min(micros[Stage::Commit as usize]);
+            micros[Stage::Commit as usize] -= moved;
+            micros[*stage as usize] = micros[*stage as usize].saturating_add(moved);
+        }
+    });
+}
+
 /// Returns true if the request has spent any time in a stage.
 #[must_use]
 pub fn has_waited_in(stage: Stage) -> bool {

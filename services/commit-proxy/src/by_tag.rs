@@ -21,31 +21,45 @@ impl ByTag {
     pub(crate) fn committed(
         transactions: &mut [(Ticket, Transaction)],
         verdicts: &[Verdict],
-        numbering: Numbering,
+        mut numbering: Numbering,
         shards: &ShardMap,
         row_fields: bool,
     ) -> ByTag {
         let (mut by_tag, mut attempts) = (ByTag::default(), CommittedAttempts::default());
-        let decided = transactions.iter_mut().zip(verdicts);
-        for (index, ((_, transaction), verdict)) in (0u16..).zip(decided) {
+        for ((_, transaction), verdict) in transactions.iter_mut().zip(verdicts) {
+            let stamp = numbering.advance(transaction.members);
             if *verdict == Verdict::Commit {
-                let stamp = numbering.stamp(index);
                 if let Some(attempt) = transaction.take_attempt() {
                     attempts.add(attempt, stamp, numbering.batch);
                 }
                 if row_fields {
                     name_leases(&mut transaction.mutations);
                 }
+
+                // The members of a group lead up to its version, with one mutation each.
+                let mut mutations = std::mem::take(&mut transaction.mutations).into_iter();
+                for distance in (1..transaction.members).rev() {
+                    by_tag.add(
+                        mutations.next(),
+                        Some(stamp.version.minus(distance.into())),
+                        shards,
+                    );
+                }
                 let earlier = Some(stamp.version).filter(|own| *own < numbering.batch);
-                by_tag.add(std::mem::take(&mut transaction.mutations), earlier, shards);
+                by_tag.add(mutations, earlier, shards);
             }
         }
-        by_tag.add(attempts.into_mutation(numbering.batch).into_iter().collect(), None, shards);
+        by_tag.add(attempts.into_mutation(numbering.batch), None, shards);
         by_tag
     }
 
     /// Appends a transaction's mutations. `earlier` is its version if that is below the batch's.
-    fn add(&mut self, mutations: Vec<Mutation>, earlier: Option<Version>, shards: &ShardMap) {
+    fn add(
+        &mut self,
+        mutations: impl IntoIterator<Item = Mutation>,
+        earlier: Option<Version>,
+        shards: &ShardMap,
+    ) {
         for mutation in mutations {
             match &mutation {
                 Mutation::Set { key, .. }
@@ -87,7 +101,7 @@ impl ByTag {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use plinth_api::commit_proxy::CommitRequest;
+    use plinth_api::commit_proxy::{CommitRequest, GroupCommitRequest};
     use plinth_types::{CommitAttempt, Epoch, Key, KeyRange};
 
     fn set(key: &str) -> Mutation {
@@ -109,6 +123,45 @@ mod tests {
         assert_eq!(by_tag.for_log(&[Tag(1), Tag(2)]), [first, second.clone()]);
         assert_eq!(by_tag.for_log(&[Tag(2), Tag(9)]), [second]);
         assert_eq!(by_tag.for_log(&[]), []);
+    }
+
+    fn group(keys: &[&str], members: u16) -> Result<Transaction, crate::TransactionError> {
+        let marker = Mutation::Set { key: CommitAttempt(7).key(Version(1)), value: "s".into() };
+        let commit = CommitRequest {
+            epoch: Epoch(1),
+            read_version: None,
+            reads: vec![],
+            writes: vec![],
+            mutations: keys.iter().copied().map(set).chain([marker]).collect(),
+            stamps: vec![],
+            system: false,
+            begins: false,
+            has_attempt: true,
+        };
+        Transaction::validate_group(GroupCommitRequest { commit, members, is_divisible: false })
+    }
+
+    #[test]
+    fn each_member_of_a_group_has_its_own_version() {
+        for members in [0, 1, 3] {
+            assert_eq!(group(&["a", "b"], members), Err(crate::TransactionError::Members));
+        }
+
+        // The refused group takes the versions 296 and 297.
+        let groups = [group(&["a", "b"], 2), group(&["c", "d", "c"], 3)];
+        let mut batch = groups.map(|group| (Ticket(0), group.unwrap()));
+        let verdicts = [Verdict::Conflict, Verdict::Commit];
+        let shards = ShardMap(vec![(Key::default(), Tag(1))]);
+        let numbering = Numbering::from_first(Some(Version(296)), Version(300));
+        let written = ByTag::committed(&mut batch, &verdicts, numbering, &shards, true);
+
+        let mut attempts = CommittedAttempts::default();
+        attempts.add(CommitAttempt(7), numbering.stamp(4), Version(300));
+        let row = attempts.into_mutation(Version(300)).unwrap();
+        let mutations = vec![set("c"), set("d"), set("c"), row];
+        let earlier =
+            Vec::from([298, 299].map(|it| EarlierCommit { version: Version(it), mutations: 1 }));
+        assert_eq!(written.for_log(&[Tag(1)]), [TagMutations { tag: Tag(1), mutations, earlier }]);
     }
 
     #[test]

@@ -5,18 +5,20 @@ use std::time::Duration;
 
 use axum::extract::{FromRef, State};
 use plinth_api::commit_proxy::{
-    AWAIT_COMMIT, Assignment, COMMIT, CommitRequest, Committed, Opening, READ_VERSION, Rate,
-    RateAnswer, ReadVersion, ReadVersionRequest, Status,
+    AWAIT_COMMIT, Assignment, COMMIT, CommitRequest, Committed, GROUP_COMMIT, GroupCommitRequest,
+    Opening, READ_VERSION, Rate, RateAnswer, ReadVersion, ReadVersionRequest, Status,
 };
 use plinth_api::contention::{ReleaseRequest, ReserveRequest};
 use plinth_api::sequencer::{CommittedRequest, CommittedVersion};
 use plinth_api::{ErrorCode, Nothing, Problem};
 use plinth_service::{Answer, FENCED, Fails as _, Failure, Json, Routes, SharedRoutes};
+use plinth_types::Epoch;
 use tokio::time::timeout;
 use tracing::Span;
 use utoipa_axum::routes;
 
 use crate::driver::{Event, Handle, Reply};
+use crate::refusal::Refusal;
 use crate::reservations::Reservations;
 use crate::transaction::Transaction;
 
@@ -71,6 +73,12 @@ fn routes() -> Routes<Shared> {
         .service(routes!(rate).fails(FENCED).fails(&[ErrorCode::PeerUnavailable]))
         .service(routes!(commit).fails(FENCED).fails(COMMIT_REFUSALS))
         .service(
+            routes!(group_commit)
+                .fails(FENCED)
+                .fails(COMMIT_REFUSALS)
+                .fails(&[ErrorCode::Unsatisfiable]),
+        )
+        .service(
             routes!(read_version)
                 .fails(FENCED)
                 .fails(&[ErrorCode::Overloaded, ErrorCode::PeerUnavailable]),
@@ -84,6 +92,7 @@ fn routes() -> Routes<Shared> {
         .service(routes!(release))
         .observer(routes!(status).fails(&[ErrorCode::NotReady]))
         .linked(&COMMIT, |shared, request| commit(State(shared), Json(request)))
+        .linked(&GROUP_COMMIT, |shared, request| group_commit(State(shared), Json(request)))
         .linked(&AWAIT_COMMIT, |shared: Shared, request| {
             await_commit(State(shared.handle), Json(request))
         })
@@ -117,12 +126,37 @@ async fn open(State(handle): State<Handle>, Json(opening): Json<Opening>) -> Ans
 #[utoipa::path(post, path = "/v1/commits", tag = "commit-proxy", request_body = CommitRequest,
     responses((status = 200, body = Committed)))]
 async fn commit(
-    State(Shared { handle, reservations }): State<Shared>,
+    State(shared): State<Shared>,
     Json(request): Json<CommitRequest>,
 ) -> Answer<Committed> {
     let epoch = request.epoch;
     let transaction =
         Transaction::validate(request).map_err(|error| Failure::from(Problem::from(error)))?;
+    submit(&shared, epoch, transaction).await
+}
+
+/// Commits several writes at consecutive versions, all or none, and returns the last version. Responds like `/v1/commits`.
+/// After the error `unsatisfiable`, commit the members one by one.
+#[utoipa::path(post, path = "/v1/group_commits", tag = "commit-proxy", request_body = GroupCommitRequest,
+    responses((status = 200, body = Committed)))]
+async fn group_commit(
+    State(shared): State<Shared>,
+    Json(request): Json<GroupCommitRequest>,
+) -> Answer<Committed> {
+    let epoch = request.commit.epoch;
+    let group = Transaction::validate_group(request)
+        .map_err(|error| Failure::from(Problem::from(error)))?;
+
+    // A reservation must delay only the writers of its keys.
+    if group.is_divisible && shared.reservations.covers(&group) {
+        let refusal = Refusal::Group { why: "one of its keys is reserved" };
+        return Err(Failure::from(Problem::from(refusal)));
+    }
+    submit(&shared, epoch, group).await
+}
+
+async fn submit(shared: &Shared, epoch: Epoch, transaction: Transaction) -> Answer<Committed> {
+    let Shared { handle, reservations } = shared;
     let _in_flight = reservations.admit(&transaction).await;
 
     // Where the proxy ends with the commit in hand, nobody can tell what became of it.

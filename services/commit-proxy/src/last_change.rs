@@ -14,13 +14,14 @@ use crate::transaction::Transaction;
 pub(crate) fn record(
     transactions: &mut [(Ticket, Transaction)],
     verdicts: &[Verdict],
-    numbering: Numbering,
+    mut numbering: Numbering,
 ) -> Option<Version> {
     let mut decided = transactions.iter().zip(verdicts);
     let index = decided.rposition(|((_, transaction), verdict)| {
         *verdict == Verdict::Commit && transaction.mutations.iter().any(is_change)
     })?;
-    let version = numbering.stamp(u16::try_from(index).ok()?).version;
+    let members = transactions[..=index].iter().map(|(_, transaction)| transaction.members).sum();
+    let version = numbering.advance(members).version;
 
     // The key of a commit attempt must remain the last mutation.
     let (_, transaction) = &mut transactions[index];

@@ -138,6 +138,9 @@ impl CommitProxy {
             return Err(Refusal::Closed(epoch));
         }
         transaction.check_level(served.members.row_fields, served.members.large_values)?;
+        if transaction.members > 1 && !served.members.unique_versions {
+            return Err(Refusal::Group { why: "this epoch's transactions share their versions" });
+        }
 
         served.admission.accept(now, ticket, transaction, &limits, &mut served.batches)
     }

@@ -24,6 +24,12 @@ pub enum Refusal {
     /// The transaction needs a higher format level than the epoch began with.
     #[error(transparent)]
     Level(#[from] TransactionError),
+    /// A group cannot commit now, but some of its members might.
+    #[error("commit the members of this group one by one: {why}")]
+    Group {
+        /// The obstacle.
+        why: &'static str,
+    },
     /// The queue is full.
     #[error("{waiting} requests wait already; slow down")]
     Full {
@@ -82,6 +88,7 @@ impl Refusal {
             Refusal::EpochFence(error) => Problem::from(*error).code,
             Refusal::Assignment { .. } => ErrorCode::InvalidRequest,
             Refusal::Level(error) => Problem::from(error.clone()).code,
+            Refusal::Group { .. } => ErrorCode::Unsatisfiable,
             Refusal::Closed(_) => ErrorCode::NotReady,
             Refusal::Full { .. } | Refusal::Throttled => ErrorCode::Overloaded,
             Refusal::NoRoom { .. } => ErrorCode::DiskFull,

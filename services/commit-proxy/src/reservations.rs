@@ -93,6 +93,11 @@ impl Reservations {
         in_flight
     }
 
+    /// Returns true if a transaction writes a key that is reserved at present.
+    pub(crate) fn covers(&self, transaction: &Transaction) -> bool {
+        !self.lock().conflicting_reservations(&[], &transaction.writes).is_empty()
+    }
+
     async fn until_ended(&self, reservation: u64) {
         loop {
             let ended = self.reservation_ended.notified();

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use plinth_api::commit_proxy::{CommitRequest, StampPart, StampPlace};
+use plinth_api::commit_proxy::{
+    CommitRequest, GROUP_MEMBERS, GroupCommitRequest, StampPart, StampPlace,
+};
 use plinth_api::resolver::Footprint;
 use plinth_api::{ErrorCode, Problem};
 use plinth_system_config::Feature;
@@ -31,6 +33,11 @@ pub struct Transaction {
     pub begins: bool,
     /// Whether its last mutation is an attempt's key.
     pub has_attempt: bool,
+    /// The number of consecutive versions that it takes: 1, unless it is a group. Each of a group's first mutations has its
+    /// own version, and the last version has all the rest.
+    pub members: u16,
+    /// Whether it is a group that is refused instead of delayed.
+    pub is_divisible: bool,
     /// Bytes that it costs to keep and to send, about.
     pub bytes: usize,
 }
@@ -56,6 +63,9 @@ pub enum TransactionError {
     /// It reads without saying at which version.
     #[error("it has reads, so it needs a read_version")]
     NoReadVersion,
+    /// A group's mutations do not match its number of members.
+    #[error("a group must have 1 to {GROUP_MEMBERS} members, and one set of a user's key for each")]
+    Members,
     /// A range that no key can be in.
     #[error("{field} has a range whose end is not above its start")]
     EmptyRange {
@@ -125,6 +135,9 @@ impl From<TransactionError> for Problem {
         match error {
             TransactionError::NoReadVersion => {
                 Problem::new(ErrorCode::InvalidRequest, detail).with("field", "read_version")
+            }
+            TransactionError::Members => {
+                Problem::new(ErrorCode::InvalidRequest, detail).with("field", "members")
             }
             TransactionError::NoRowFields => Problem::new(ErrorCode::Unsatisfiable, detail),
             TransactionError::EmptyRange { field }
@@ -218,8 +231,30 @@ impl Transaction {
             system,
             begins,
             has_attempt,
+            members: 1,
+            is_divisible: false,
             bytes,
         })
+    }
+
+    /// Checks the request of a group.
+    ///
+    /// # Errors
+    /// As [`Transaction::validate`]; [`TransactionError::Members`].
+    pub fn validate_group(request: GroupCommitRequest) -> Result<Transaction, TransactionError> {
+        let GroupCommitRequest { commit, members, is_divisible } = request;
+        let count = usize::from(members);
+        let is_put = |it: &Mutation| matches!(it, Mutation::Set { key, .. } if !key.is_system());
+
+        // Every member changes a key, so the group's last version is also its last change.
+        let is_valid = (1..=GROUP_MEMBERS).contains(&members)
+            && !commit.system
+            && commit.mutations.len() == count + usize::from(commit.has_attempt)
+            && commit.mutations[..count].iter().all(is_put);
+        if !is_valid {
+            return Err(TransactionError::Members);
+        }
+        Ok(Transaction { members, is_divisible, ..Transaction::validate(commit)? })
     }
 
     /// Checks the limits that depend on the format level at which the epoch began.

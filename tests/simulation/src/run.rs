@@ -200,6 +200,10 @@ fn switch_on_at_random(world: &Simulation, setup: &Setup) {
     if world.random("leases").next_u64().is_multiple_of(2) {
         world.faults().switch_on("leases.presume_conflict", When::Always);
     }
+    // A gateway seldom has so many puts in flight that it would group them.
+    if world.random("groups").next_u64().is_multiple_of(3) {
+        world.faults().switch_on("client.groups_eagerly", When::Always);
+    }
 }
 
 /// What a run is steered and judged by.

@@ -8,6 +8,7 @@
 //! whatever of the first arrives later.
 
 mod fence;
+pub(crate) mod groups;
 mod marker;
 pub(crate) mod raw;
 
@@ -15,7 +16,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_api::commit_proxy::{COMMIT, CommitRequest, Committed, StampPlace};
+use plinth_api::commit_proxy::{
+    COMMIT, CommitRequest, Committed, GROUP_COMMIT, GroupCommitRequest, StampPlace,
+};
 use plinth_api::{ErrorCode, Target};
 use plinth_types::{CommitAttempt, Epoch, Key, KeyRange, Mutation, Version, Versionstamp};
 use tokio::time::{Instant, timeout};
@@ -50,13 +53,15 @@ pub(crate) struct Commit {
     pub(crate) begins: bool,
     /// True if each attempt must pass the fence of an import or a restore.
     pub(crate) obeys_fences: bool,
+    /// If above 1, this is a group of so many sets, each of which gets its own version.
+    pub(crate) members: u16,
 }
 
-impl From<Commit> for CommitRequest {
+impl From<Commit> for GroupCommitRequest {
     /// Of no epoch yet.
-    fn from(commit: Commit) -> CommitRequest {
-        let Commit { read_version, reads, writes, mutations, stamps, begins, .. } = commit;
-        CommitRequest {
+    fn from(commit: Commit) -> GroupCommitRequest {
+        let Commit { read_version, reads, writes, mutations, stamps, begins, members, .. } = commit;
+        let commit = CommitRequest {
             epoch: Epoch::ZERO,
             read_version,
             reads,
@@ -66,7 +71,8 @@ impl From<Commit> for CommitRequest {
             system: false,
             begins,
             has_attempt: false,
-        }
+        };
+        GroupCommitRequest { commit, members, is_divisible: false }
     }
 }
 
@@ -82,7 +88,7 @@ impl Commits {
         Commits { env: env.clone(), versions: versions.clone(), reads: Arc::clone(reads) }
     }
 
-    /// Commits, and tries again until it is known what became of it.
+    /// Commits, and tries again until it is known what became of it. A group returns its last version.
     ///
     /// # Errors
     /// [`ClientError::CommitUnknownResult`] only if that can't be told before the deadline;
@@ -94,7 +100,7 @@ impl Commits {
         deadline: Deadline,
     ) -> Result<Committed, ClientError> {
         let Commit { read_version, is_marked, obeys_fences, .. } = commit;
-        let mut request = CommitRequest::from(commit);
+        let mut group = GroupCommitRequest::from(commit);
         let is_blind = read_version.is_none();
         let mut marker: Option<Marker> = None;
         let mut unknown: Option<String> = None;
@@ -104,6 +110,7 @@ impl Commits {
             let (topology, left) = attempts.next().await.map_err(|error| {
                 attempts.explain(unknown.take().map_or(error, ClientError::CommitUnknownResult))
             })?;
+            let request = &mut group.commit;
             if obeys_fences && let Err(error) = fence::check(topology.backups(), &request.mutations)
             {
                 return Err(unknown.map_or(error, ClientError::CommitUnknownResult));
@@ -113,8 +120,7 @@ impl Commits {
             if is_blind && unknown.is_none() {
                 match self.blind_version(&topology, fresh, left).await? {
                     Attempt::Done((version, begun)) => {
-                        request.read_version = Some(version);
-                        request.begins = !begun;
+                        (request.read_version, request.begins) = (Some(version), !begun);
                     }
                     Attempt::Again(why) => {
                         attempts.failed(why);
@@ -124,12 +130,15 @@ impl Commits {
             }
             request.epoch = topology.epoch();
             if marker.is_none() && !is_marked {
-                marker = Some(self.mark(&mut request));
+                marker = Some(self.mark(request));
             }
+
+            // Members may part only while no attempt of their group can still commit.
+            group.is_divisible = is_blind && unknown.is_none();
             let sent = Instant::now();
-            let error = match self.try_commit(&topology, &request, left, &mut attempts).await {
+            let error = match self.try_commit(&topology, &group, left, &mut attempts).await {
                 Ok(Attempt::Done(committed)) => {
-                    self.versions.learn(request.epoch, committed.version, sent);
+                    self.versions.learn(topology.epoch(), committed.version, sent);
                     return Ok(committed);
                 }
                 Ok(Attempt::Again(why)) => {
@@ -227,7 +236,7 @@ impl Commits {
     async fn try_commit(
         &self,
         topology: &Topology,
-        request: &CommitRequest,
+        group: &GroupCommitRequest,
         left: Duration,
         attempts: &mut Attempts<'_>,
     ) -> Result<Attempt<Committed>, ClientError> {
@@ -236,9 +245,14 @@ impl Commits {
             return Ok(Attempt::Again("no commit proxy runs".to_owned()));
         };
         let target = Target::from(proxy);
-        let epoch = request.epoch;
-        let call =
-            async { self.env.peers.call(&target, &COMMIT, request, Some(epoch), left).await };
+        let (request, epoch) = (&group.commit, group.commit.epoch);
+        let call = async {
+            if group.members > 1 {
+                self.env.peers.call(&target, &GROUP_COMMIT, group, Some(epoch), left).await
+            } else {
+                self.env.peers.call(&target, &COMMIT, request, Some(epoch), left).await
+            }
+        };
         let over = async {
             self.env.followed.superseded(epoch).await;
 

@@ -14,7 +14,7 @@ pub(crate) mod selector;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use plinth_api::commit_proxy::{Committed, StampPart, StampPlace};
+use plinth_api::commit_proxy::{Committed, GROUP_MEMBERS, StampPart, StampPlace};
 use plinth_api::leases::Ttl;
 use plinth_types::{
     AtomicOp, KEY_LIMIT, Key, KeyRange, Mutation, RangeSet, TRANSACTION_APPENDS, TRANSACTION_LIMIT,
@@ -238,7 +238,7 @@ impl Transaction {
     /// [`ClientError::CommitUnknownResult`] where its fate is not known at the deadline, and
     /// [`ClientError::CommitInDoubt`] where [`Transaction::outcome`] can tell it by now.
     pub async fn commit(&self) -> Result<(), ClientError> {
-        self.commit_by(self.deadline).await
+        self.commit_by(self.deadline, 1).await
     }
 
     /// The same, with so much time from now on.
@@ -246,10 +246,22 @@ impl Transaction {
     /// # Errors
     /// As [`Transaction::commit`].
     pub async fn commit_within(&self, within: Duration) -> Result<(), ClientError> {
-        self.commit_by(Deadline::after(within)).await
+        self.commit_by(Deadline::after(within), 1).await
     }
 
-    async fn commit_by(&self, deadline: Deadline) -> Result<(), ClientError> {
+    /// Commits all writes or none, but gives each its own version. The versions are consecutive, and
+    /// [`Transaction::versionstamp`] has the last. The writes must be at most 128 calls of [`Transaction::set`], and need
+    /// [`Database::supports_groups`].
+    ///
+    /// # Errors
+    /// As [`Transaction::commit`]; [`ClientError::Refused`] for other writes.
+    pub async fn commit_as_group(&self, within: Duration) -> Result<(), ClientError> {
+        let members = self.state(|state| state.mutations.len());
+        limit_number("members of the group", members, GROUP_MEMBERS.into())?;
+        self.commit_by(Deadline::after(within), members as u16).await
+    }
+
+    async fn commit_by(&self, deadline: Deadline, members: u16) -> Result<(), ClientError> {
         let commit = self.state(|state| {
             state.may_go_on()?;
             state.ended = true;
@@ -264,13 +276,14 @@ impl Transaction {
                 is_marked: state.is_marked,
                 begins: state.is_cached,
                 obeys_fences: self.database.obeys_fences,
+                members,
             };
             Ok::<_, ClientError>(commit)
         })?;
         if commit.mutations.is_empty() && commit.writes.is_empty() {
             return Ok(());
         }
-        let committed = self.database.commits().commit(commit, deadline).await?;
+        let committed = self.database.groups().commit(commit, deadline).await?;
         self.state(|state| state.committed = Some(committed));
         Ok(())
     }

@@ -50,6 +50,12 @@ impl Admission {
             return Ok(());
         }
 
+        // Held as a whole, small writes would wait among the large ones and lose their trickle.
+        if transaction.is_divisible && (self.held.len() > 0 || self.throttle.full_stage().is_some())
+        {
+            return Err(Refusal::Group { why: "the storages are behind" });
+        }
+
         let waiting = batches.waiting() + self.held.len();
         let bytes = batches.waiting_bytes() + self.held.bytes + transaction.bytes;
         if waiting >= limits.waiting_transactions || bytes > limits.waiting_bytes {

@@ -2,9 +2,9 @@
 
 use plinth_api::commit_proxy::{Assignment, Committed};
 use plinth_api::log::Entry;
-use plinth_api::resolver::{Resolution, Verdict};
+use plinth_api::resolver::{Footprint, Resolution, Verdict};
 use plinth_api::sequencer::{BatchReport, CommitVersion};
-use plinth_types::{Epoch, Version, Versionstamp};
+use plinth_types::{Epoch, KeyRange, Version, Versionstamp};
 
 use super::progress::LoggedBatch;
 use crate::by_tag::ByTag;
@@ -28,6 +28,8 @@ enum Stage {
 #[derive(Clone, Debug)]
 pub(super) struct Batch {
     transactions: Vec<(Ticket, Transaction)>,
+    /// Their number, with each member of a group counted as one.
+    len: usize,
     /// The size of their keys and values.
     bytes: usize,
     stage: Stage,
@@ -48,11 +50,13 @@ pub(super) struct ResolvedBatch {
 impl Batch {
     pub(super) fn new(transactions: Vec<(Ticket, Transaction)>) -> Batch {
         let bytes = transactions.iter().map(|(_, transaction)| transaction.bytes).sum();
-        Batch { transactions, bytes, stage: Stage::Versioning, last_change: None }
+        let len = transactions.iter().map(|(_, it)| usize::from(it.members)).sum();
+        Batch { transactions, len, bytes, stage: Stage::Versioning, last_change: None }
     }
 
-    pub(super) fn len(&self) -> usize {
-        self.transactions.len()
+    /// Returns the number of transactions as the sequencer and the resolvers count them: one for each member of a group.
+    pub(super) const fn len(&self) -> usize {
+        self.len
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -77,22 +81,31 @@ impl Batch {
         assert!(matches!(self.stage, Stage::Versioning), "a batch is given one place");
         self.stage = Stage::Resolving(place);
 
-        let numbering = Numbering::new(members, place.version, self.len());
-        for (index, (_, transaction)) in (0u16..).zip(&mut self.transactions) {
-            transaction.stamp(numbering.stamp(index));
+        let mut numbering = Numbering::new(members, place.version, self.len());
+        for (_, transaction) in &mut self.transactions {
+            let stamp = numbering.advance(transaction.members);
+            transaction.stamp(stamp);
         }
 
         let requests = members.resolvers.iter().map(|resolver| Resolution {
             epoch: members.epoch,
             prev: place.prev,
             version: place.version,
-            transactions: self
-                .transactions
-                .iter()
-                .map(|(_, transaction)| transaction.footprint(&resolver.range))
-                .collect(),
+            transactions: self.footprints(&resolver.range),
         });
         requests.collect()
+    }
+
+    /// Returns a footprint for each version, because a resolver derives the versions of writes from their positions. A group is
+    /// judged once, at its last version, and its earlier footprints are empty.
+    fn footprints(&self, keys: &KeyRange) -> Vec<Footprint> {
+        let empty = || Footprint { read_version: None, reads: Vec::new(), writes: Vec::new() };
+        let mut footprints = Vec::with_capacity(self.len);
+        for (_, transaction) in &self.transactions {
+            footprints.extend((1..transaction.members).map(|_| empty()));
+            footprints.push(transaction.footprint(keys));
+        }
+        footprints
     }
 
     /// Takes each resolver's verdicts, and moves the mutations of the accepted transactions into the logs' entries.
@@ -107,9 +120,12 @@ impl Batch {
         };
 
         // A transaction commits only if every resolver accepts it.
-        let least: Vec<Verdict> = (0..self.len())
-            .map(|index| verdicts.iter().map(|list| list[index]).min().unwrap_or(Verdict::Commit))
-            .collect();
+        let (mut least, mut end) = (Vec::with_capacity(self.transactions.len()), 0);
+        for (_, transaction) in &self.transactions {
+            end += usize::from(transaction.members);
+            least.push(verdicts.iter().map(|list| list[end - 1]).min().unwrap_or(Verdict::Commit));
+        }
+
         let (mut admitted_work, mut committed_work) = (0, 0);
         for ((_, transaction), verdict) in self.transactions.iter().zip(&least) {
             let work = transaction.work();
@@ -167,18 +183,17 @@ impl Batch {
         members: &Assignment,
         commands: &mut Vec<Command>,
     ) -> (Version, u64) {
-        let Batch { transactions, stage: Stage::Reporting(place, verdicts), .. } = self else {
+        let Batch { transactions, len, stage: Stage::Reporting(place, verdicts), .. } = self else {
             panic!("a batch's clients get their responses after it was logged");
         };
 
-        let numbering = Numbering::new(members, place.version, transactions.len());
+        let mut numbering = Numbering::new(members, place.version, len);
         let mut committed = 0;
-        for (index, ((ticket, _), verdict)) in (0u16..).zip(transactions.into_iter().zip(verdicts))
-        {
+        for ((ticket, transaction), verdict) in transactions.into_iter().zip(verdicts) {
+            let Versionstamp { version, index } = numbering.advance(transaction.members);
             let result = match Refusal::of_verdict(verdict) {
                 None => {
-                    committed += 1;
-                    let Versionstamp { version, index } = numbering.stamp(index);
+                    committed += u64::from(transaction.members);
                     Ok(Committed { version, index })
                 }
                 Some(refusal) => Err(refusal),

@@ -36,7 +36,7 @@ impl Batches {
             self.waiting_since = now;
         }
         self.waiting_bytes += transaction.bytes;
-        self.begun += u64::from(transaction.begins);
+        self.begun += u64::from(transaction.begins) * u64::from(transaction.members);
         self.waiting.push_back((ticket, transaction));
     }
 
@@ -52,9 +52,9 @@ impl Batches {
 
         // The system transaction has a batch to itself, and so has a transaction above the limit of bytes.
         let mut taken: Vec<(Ticket, Transaction)> = Vec::new();
-        let mut bytes = 0;
+        let (mut bytes, mut members) = (0, 0);
         while let Some((_, next)) = self.waiting.front() {
-            let is_full = taken.len() >= max_transactions
+            let is_full = members + usize::from(next.members) > max_transactions
                 || bytes + next.bytes > limits.batch_bytes
                 || next.system
                 || taken.first().is_some_and(|(_, first)| first.system);
@@ -62,6 +62,7 @@ impl Batches {
                 break;
             }
             bytes += next.bytes;
+            members += usize::from(next.members);
             taken.extend(self.waiting.pop_front());
         }
 

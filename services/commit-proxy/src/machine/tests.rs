@@ -56,6 +56,8 @@ fn set(key: &str) -> Transaction {
         system: false,
         begins: false,
         has_attempt: false,
+        members: 1,
+        is_divisible: false,
     }
 }
 

@@ -65,6 +65,7 @@ fn a_change_of_what_travels_on_links_raises_their_level() {
     let (log, storage) = (plinth_log::openapi(), plinth_storage::openapi());
     let all: Vec<BTreeSet<String>> = vec![
         types(&proxy, &commit_proxy::COMMIT),
+        types(&proxy, &commit_proxy::GROUP_COMMIT),
         types(&proxy, &commit_proxy::READ_VERSION),
         types(&proxy, &commit_proxy::AWAIT_COMMIT),
         types(&sequencer, &sequencer::COMMIT_VERSION),

@@ -12,6 +12,7 @@ mod client_rows;
 mod credentials;
 mod etcd_maintenance;
 mod events;
+mod groups;
 mod harness;
 mod idle;
 mod imports;

@@ -279,6 +279,9 @@ controls! {
             "client.conflict_for_unknown" by ["refused is not there", "replay", "lists"];
         a_client_whose_marks_are_not_read: "client.mark_not_read" by ["replay", "lists: duplicate"];
     }
+    groups {
+        a_group_that_omits_a_write: "client.group_omits_write" by LOST;
+    }
     etcd {
         a_gateway_whose_compares_have_no_conflict_range:
             "gateway.etcd_compare_without_conflict" by ["etcd: compare", "etcd: response"];
