@@ -51,6 +51,11 @@ def exists(key: bytes) -> bytes:
     return encode((1, 1), (3, key), (4, 0))
 
 
+def value_differs(key: bytes, value: bytes) -> bytes:
+    """The compare `value != VALUE`, which conflicts with every write of the key."""
+    return encode((1, 3), (2, 3), (3, key), (7, value))
+
+
 def swap(key: bytes, mod_revision: int, value: bytes, lease: int | None = None) -> bytes:
     """The Txn with which Kubernetes writes: it puts a key that is unchanged, and otherwise reads it."""
     is_unchanged = encode((2, 2), (3, key), (6, mod_revision))

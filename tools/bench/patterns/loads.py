@@ -22,6 +22,7 @@ from .watches import Watches
 VALUE = random.Random(0).randbytes(100)
 # Plinth validates Txns optimistically, and makes renewals durable. etcd does neither.
 HOT_TXN_TARGET = 4
+HOT_VALUE_TARGET = 3
 RENEWAL_TARGET = 4
 EVENT_DELAY_TARGET = 1
 
@@ -79,10 +80,12 @@ async def hot(session: Session) -> None:
     """Many writers of one key."""
     plain = put(b"hot", VALUE)
     guarded = txn([exists(b"hot")], puts=[plain])
+    by_value = txn([etcd.value_differs(b"hot", b"none")], puts=[plain])
     for name, method, request, target in [
         ("Put", PUT, plain, DEFAULT_TARGET),
         ("Put with prev_kv", PUT, put(b"hot", VALUE, prev_kv=True), DEFAULT_TARGET),
         ("Txn, compare holds", TXN, guarded, HOT_TXN_TARGET),
+        ("Txn, compare of the value holds", TXN, by_value, HOT_VALUE_TARGET),
     ]:
         for clients in 20, 200:
             await session.timed(f"{name}; N clients", clients, clients, partial(session.call, method, request), target)

@@ -13,11 +13,11 @@ use plinth_types::Key;
 use tokio::sync::OwnedMutexGuard;
 
 /// After a Txn has conflicted in its turn, so many following ones reserve their keys without trying first.
-const RESERVING_TURNS: u8 = 32;
+pub(super) const RESERVING_TURNS: u8 = 32;
 
-/// The queue of each key for which a transaction has or awaits a turn.
-#[derive(Debug, Default)]
-pub(crate) struct Turns(Mutex<BTreeMap<Key, Queue>>);
+/// The queue of each key for which a transaction has or awaits a turn. A clone shares the queues.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Turns(Arc<Mutex<BTreeMap<Key, Queue>>>);
 
 #[derive(Debug, Default)]
 struct Queue {

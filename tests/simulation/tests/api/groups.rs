@@ -133,7 +133,7 @@ fn a_cancelled_or_invalid_put_does_not_fail_the_others() {
         ensure!(left.is_err() && invalid.is_err(), "{left:?}, {invalid:?}");
 
         let versions = Vec::from_iter(others?.iter().map(|it| it.version.0));
-        ensure!(versions == [0, 1, 2].map(|it| versions[0] + it), "{versions:?}");
+        ensure!(versions == [0_u64, 1, 2].map(|it| versions[0] + it), "{versions:?}");
         ensure!(database.get(&"left".into(), 5 * SECOND).await?.value.is_none(), "it was sent");
         Ok(())
     });
@@ -155,6 +155,93 @@ fn a_reserved_key_does_not_delay_the_rest_of_its_group() {
         };
         let delayed = join_all([write("cold"), write("hot"), write("cool")]).await;
         ensure!(delayed == [Some(false), Some(true), Some(false)], "{delayed:?}");
+        Ok(())
+    });
+}
+
+/// Returns a Txn that puts a value if the key `turn` passes a compare of its value, and otherwise gets it.
+fn put_if(result: &str, operand: &str, value: &str) -> Value {
+    json!({
+        "compare": [{"key": "turn", "target": "VALUE", "result": result, "value": operand}],
+        "success": [{"request_put": {"key": "turn", "value": value, "prev_kv": true}}],
+        "failure": [{"request_range": {"key": "turn"}}],
+    })
+}
+
+#[test]
+fn txns_that_share_a_turn_lose_no_increment() {
+    check(Some(("gateway.etcd_shared_turn_stale", "won twice")), async |bed| {
+        call(bed, 0, "kv/put", json!({"key": "turn", "value": "0000"})).await?;
+
+        // All clients of a gateway learn the same value from a round, so every later round has rivals for it.
+        let increment = async |client: usize| {
+            let (mut seen, mut won) = (0_u32, Vec::new());
+            for _ in 0..20 {
+                let txn = put_if("EQUAL", &format!("{seen:04}"), &format!("{:04}", seen + 1));
+                let response = call(bed, client, "kv/txn", txn).await?;
+                if response["succeeded"] == true {
+                    won.push(seen);
+                    seen += 1;
+                    continue;
+                }
+
+                let row = &response["responses"][0]["response_range"]["kvs"][0];
+                let stored = u32::try_from(number(&row["value"]))?;
+                ensure!(stored > seen, "the compare with {seen} failed: {response}");
+                ensure!(number(&row["mod_revision"]) <= number(&response["header"]["revision"]));
+                seen = stored;
+            }
+            anyhow::Ok(won)
+        };
+
+        let mut won = try_join_all((0..24).map(increment)).await?.concat();
+        won.sort_unstable();
+        ensure!(
+            won.iter().copied().eq((0_u32..).take(won.len())),
+            "a value was won twice: {won:?}"
+        );
+
+        let stored = call(bed, 0, "kv/range", json!({"key": "turn"})).await?;
+        ensure!(number(&stored["kvs"][0]["value"]) == won.len() as u64, "{stored}");
+        Ok(())
+    });
+}
+
+#[test]
+fn txns_that_share_a_turn_form_one_chain_with_few_commits() {
+    check(None, async |bed| {
+        let first = call(bed, 0, "kv/put", json!({"key": "turn", "value": "init"})).await?;
+        let commits = || requests(bed, "/v1/commits") + requests(bed, "/v1/group_commits");
+        let before = commits();
+
+        let repeat = async |client: usize| {
+            let mut puts = Vec::new();
+            for round in 0..5 {
+                let value = format!("{client:03}{round}");
+                let response =
+                    call(bed, client, "kv/txn", put_if("NOT_EQUAL", "none", &value)).await?;
+                let previous = response["responses"][0]["response_put"]["prev_kv"].clone();
+                puts.push((number(&response["header"]["revision"]), value, previous));
+            }
+            anyhow::Ok(puts)
+        };
+        let mut puts = try_join_all((0..60).map(repeat)).await?.concat();
+        ensure!(commits() - before < 100, "{} commits for 300 Txns", commits() - before);
+
+        // Each Txn has replaced exactly the row that the one before it has written.
+        puts.sort_by_key(|(revision, ..)| *revision);
+        let mut last = (number(&first["header"]["revision"]), "init".to_owned());
+        for (count, (revision, value, previous)) in (1_u64..).zip(puts) {
+            let is_next = number(&previous["mod_revision"]) == last.0
+                && previous["value"] == last.1
+                && number(&previous["version"]) == count;
+            ensure!(is_next, "the put at {revision} replaced {previous}, and not {last:?}");
+            last = (revision, value);
+        }
+
+        let stored = call(bed, 0, "kv/range", json!({"key": "turn"})).await?;
+        let row = &stored["kvs"][0];
+        ensure!(number(&row["mod_revision"]) == last.0 && row["version"] == "301", "{stored}");
         Ok(())
     });
 }

@@ -7,9 +7,11 @@
 //! | `lookahead` | finds the keys that one read can fetch together | no |
 //! | `selection` | filters, sorts and limits the rows of a Range | no |
 //! | `overlay` | shows a Txn's earlier writes to its later reads | no |
+//! | `single_key` | evaluates a Txn on one key against that key's row | no |
 //! | `scan` | runs compares and selections over a range | yes |
 //! | `range`, `txn`, `compaction` | authorize and run the requests | yes |
 //! | `contention` | takes turns and reserves keys for a Txn that keeps conflicting | yes |
+//! | `shared_turn` | decides concurrent Txns on one key with one read and one commit | yes |
 //! | `plan`, `results` | make one attempt at a Txn, and read its response; `steps` is what they share | yes |
 //! | `range_cursor`, `range_sort`, `range_parts` | read the rows of a large response in parts | yes |
 //! | `pieces`, `range_output` | send them | yes |
@@ -29,6 +31,8 @@ mod range_sort;
 mod results;
 mod scan;
 mod selection;
+pub(super) mod shared_turn;
+mod single_key;
 mod steps;
 pub(super) mod txn;
 mod validate;
@@ -105,7 +109,8 @@ async fn execute(call: &Call, request: TxnRequest) -> Result<(TxnResponse, Rows)
 
     let is_forced = call.context().runtime().fault("gateway.txn_in_pieces");
     let delivery = if is_forced { Delivery::InPieces } else { Delivery::Whole };
-    let result = txn::execute(&scoped, &call.server().turns, &request, delivery).await;
+    let (turns, shared) = (&call.server().turns, Some(&call.server().shared_turns));
+    let result = txn::execute(&scoped, turns, shared, &request, delivery).await;
     WriteSlot::finish(slot);
     result
 }

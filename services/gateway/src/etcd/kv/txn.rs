@@ -15,6 +15,7 @@ use super::contention::{Contender, Stage};
 use super::lookahead::requests;
 use super::plan::Plan;
 use super::results::Rows;
+use super::shared_turn::{Arrival, SharedTurns};
 use super::steps::Delivery;
 use super::validate::Footprint;
 use crate::activity::{Access, Subject};
@@ -51,7 +52,7 @@ pub(crate) async fn run(
     turns: &Turns,
     request: TxnRequest,
 ) -> Result<(TxnResponse, Reservation), Error> {
-    match execute(scoped, turns, &request, Delivery::Whole).await? {
+    match execute(scoped, turns, None, &request, Delivery::Whole).await? {
         (response, Rows::Included(memory)) => Ok((response, memory)),
         (_, Rows::Deferred(_)) => Err(mismatch()),
     }
@@ -61,6 +62,7 @@ pub(crate) async fn run(
 pub(super) async fn execute(
     scoped: &Scoped<'_>,
     turns: &Turns,
+    shared: Option<&SharedTurns>,
     request: &TxnRequest,
     delivery: Delivery,
 ) -> Result<(TxnResponse, Rows), Error> {
@@ -74,7 +76,26 @@ pub(super) async fn execute(
 
     // The first branch counts as attempted, like a conditional write of the HTTP API.
     count(scoped, &request.success);
-    let plan = decide(scoped, turns, request, &footprint, delivery).await?;
+    let deadline = Instant::now() + scoped.deadline();
+
+    let shared = shared.filter(|_| footprint.depends_on_contents && delivery == Delivery::Whole);
+    let _first = match shared.and_then(|it| it.arrive(scoped, turns, request, deadline)) {
+        None => None,
+        Some(Arrival::First(first)) => Some(first),
+        Some(Arrival::Queued(queued)) => {
+            if let Some(response) = Box::pin(queued.response()).await? {
+                if !response.succeeded {
+                    count(scoped, &request.failure);
+                }
+                let memory = scoped.reserve(0).await;
+                let memory = memory.map_err(|failure| Error::from(failure).after_commit(true))?;
+                return Ok((response, Rows::Included(memory)));
+            }
+            None
+        }
+    };
+
+    let plan = decide(scoped, turns, request, &footprint, delivery, deadline).await?;
     let has_committed = plan.writes();
     let (response, rows) =
         plan.respond().await.map_err(|error| error.after_commit(has_committed))?;
@@ -109,8 +130,8 @@ async fn decide<'a, 'r>(
     request: &'r TxnRequest,
     footprint: &Footprint,
     mut delivery: Delivery,
+    mut deadline: Instant,
 ) -> Result<Plan<'a, 'r>, Error> {
-    let mut deadline = Instant::now() + scoped.deadline();
     let mut contender = Contender::new(scoped, turns, footprint);
     contender.wait_for_others(deadline).await?;
 
