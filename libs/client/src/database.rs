@@ -810,7 +810,37 @@ impl Database {
         StoredClock::with_reading(rows, self.leases().expiry().reading())
     }
 
-    /// Returns the time until a lease is due, from rows at a recent version. In a gateway, the result is too high by up
+    /// Takes leases as their records have them at a recent version, and returns each with its last renewal. A record
+    /// lacks the renewals that [`Transaction::renew_open_leases`](crate::Transaction::renew_open_leases) has batched.
+    ///
+    /// # Errors
+    /// As [`Transaction::get`](crate::Transaction::get).
+    pub async fn last_renewals(
+        &self,
+        leases: &[(LeaseId, Lease)],
+        version: Version,
+        within: Duration,
+    ) -> Result<Vec<Lease>, ClientError> {
+        let deadline = Deadline::after(within).at;
+        plinth_expiry::leases::last_renewals(self, leases, version, deadline).boxed().await
+    }
+
+    /// Returns one lease with its last renewal, as [`Database::last_renewals`] does.
+    ///
+    /// # Errors
+    /// As [`Transaction::get`](crate::Transaction::get).
+    pub async fn last_renewal(
+        &self,
+        id: LeaseId,
+        record: Lease,
+        version: Version,
+        within: Duration,
+    ) -> Result<Lease, ClientError> {
+        Ok(self.last_renewals(&[(id, record)], version, within).await?.pop().unwrap_or(record))
+    }
+
+    /// Returns the time until a lease is due, given its [last renewal](Database::last_renewal) and a recent version.
+    /// In a gateway, the result is too high by up
     /// to a thousandth of the shortest TTL, within 0.4 to 5 s. Other programs see only the saved clock, which in an idle
     /// cluster is behind by up to 1/32 of the shortest TTL, and at most five minutes.
     ///

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use plinth_api::storage::{RangeAnswer, RangeRead};
+use plinth_expiry::leases::RenewalIndex;
 use plinth_expiry::{Chunk, Cluster, outcomes};
 use plinth_runtime::{Runtime, Scope};
 use plinth_system_config::{Feature, Recorded};
@@ -62,6 +63,10 @@ impl Cluster for Database {
 
     fn runtime(&self) -> &Runtime {
         &self.env().runtime
+    }
+
+    fn renewal_index(&self) -> &RenewalIndex {
+        self.leases().renewal_index()
     }
 
     fn with_config<T>(&self, look: impl FnOnce(&Recorded) -> T) -> Option<T> {

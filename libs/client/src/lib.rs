@@ -118,7 +118,7 @@ pub use transaction::{ENDED_LEASE_WAIT, KeyReservation, LEASED_KEY_LIMIT, Transa
 pub use plinth_api::leases::{LeaseId, Ttl};
 pub use plinth_api::storage::{PastRow, PastRows, RowChange, RowChanges};
 pub use plinth_expiry::leases::StoredClock;
-pub use plinth_expiry::leases::rows::{LEASE_CLOCK_KEYS, Lease};
+pub use plinth_expiry::leases::rows::{Batch as RenewalBatch, LEASE_CLOCK_KEYS, Lease};
 pub use plinth_expiry::outcomes::{ATTEMPT_AGE, Ages, ID_AGE};
 pub use plinth_runtime::Runtime;
 pub use plinth_service::{Secret, SecretError};

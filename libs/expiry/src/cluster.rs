@@ -10,6 +10,8 @@ use plinth_system_config::{Feature, Recorded};
 use plinth_types::{Key, KeyRange, Mutation, Row, Value, Version, Versionstamp};
 use tokio::time::Instant;
 
+use crate::leases::RenewalIndex;
+
 /// The time limit for one transaction.
 const WITHIN: Duration = Duration::from_secs(5);
 
@@ -54,6 +56,9 @@ pub trait Cluster: Clone + Send + Sync + 'static {
 
     /// Returns the process's clock, randomness and fault points.
     fn runtime(&self) -> &Runtime;
+
+    /// Returns the process's index of batched renewals.
+    fn renewal_index(&self) -> &RenewalIndex;
 
     /// Applies a short function to the newest configuration, if one is known.
     fn with_config<T>(&self, look: impl FnOnce(&Recorded) -> T) -> Option<T>;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_api::leases::LeaseId;
+use plinth_expiry::leases::RenewalIndex;
 use plinth_expiry::leases::rows::{self, Lease};
 use plinth_types::{Key, KeyRange, Version};
 
@@ -21,11 +22,20 @@ const PAGE: usize = 5_000;
 pub(crate) struct Leases {
     reads: Arc<Reads>,
     expiry: plinth_expiry::LeaseExpiry,
+    renewal_index: RenewalIndex,
 }
 
 impl Leases {
     pub(crate) fn new(reads: &Arc<Reads>) -> Leases {
-        Leases { reads: Arc::clone(reads), expiry: plinth_expiry::LeaseExpiry::default() }
+        Leases {
+            reads: Arc::clone(reads),
+            expiry: plinth_expiry::LeaseExpiry::default(),
+            renewal_index: RenewalIndex::default(),
+        }
+    }
+
+    pub(crate) fn renewal_index(&self) -> &RenewalIndex {
+        &self.renewal_index
     }
 
     /// Returns the state that is shared with the expiry's tasks, including the last reading of the lease clock.

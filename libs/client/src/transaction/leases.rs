@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use plinth_api::commit_proxy::StampPart;
 use plinth_api::leases::{LeaseId, Ttl};
-use plinth_expiry::leases::rows::{self, Due, Lease};
+use plinth_expiry::leases::rows::{self, Batch, Due, Lease};
 use plinth_expiry::leases::{LeaseOrigin, is_any_closed};
 use plinth_system_config::Feature;
 use plinth_types::{KEY_LIMIT, Key, KeyRange, Mutation, Value, Versionstamp};
@@ -31,8 +31,9 @@ const CLOSED_PAUSE: Duration = Duration::from_millis(20);
 pub const ENDED_LEASE_WAIT: Duration = Duration::from_secs(2);
 
 impl Transaction {
-    /// Returns a lease, or `None` if it has ended and its keys are gone. The transaction conflicts with a concurrent
-    /// renewal or end.
+    /// Returns a lease's record, or `None` if it has ended and its keys are gone. The transaction conflicts with a
+    /// concurrent end, and may conflict with a renewal. The record can be older than the
+    /// [last renewal](crate::Database::last_renewal).
     ///
     /// # Errors
     /// [`ClientError::Conflict`] while the lease's keys are being removed, so that
@@ -160,6 +161,8 @@ impl Transaction {
     /// Renews many leases with one read, and returns their TTLs. A lease that is left out may still have keys: ask
     /// [`Transaction::renew_lease`] before reporting its end.
     ///
+    /// With [`Feature::BatchedRenewals`], leases that have the same TTL of at most ten minutes share one row.
+    ///
     /// # Errors
     /// As [`Transaction::get`].
     pub async fn renew_open_leases(
@@ -170,19 +173,30 @@ impl Transaction {
         let keys: Vec<Key> = ids.iter().copied().map(rows::record_key).collect();
         let records = self.database.reads().keys.values(version, &keys, self.deadline).await?;
 
+        let mut open: Vec<(Due, Ttl)> = Vec::with_capacity(ids.len());
+        for (&id, record) in ids.iter().zip(records) {
+            let Some(record) = record else { continue };
+            let decoded = Lease::from_value(&record).zip(Lease::full_ttl(&record));
+            open.extend(decoded.map(|(lease, ttl)| (Due { id, lease }, ttl)));
+        }
+        let ttls = open.iter().map(|(due, ttl)| (due.id, *ttl)).collect();
+
+        let min_leases = if !self.database.supports(Feature::BatchedRenewals) {
+            usize::MAX
+        } else if self.database.env().runtime.fault("leases.batch_lone_renewals") {
+            1
+        } else {
+            Batch::MIN_LEASES
+        };
         self.state(|state| {
             state.has_read(keys.iter().map(KeyRange::single))?;
-            let mut ttls = Vec::with_capacity(ids.len());
-            for (&id, record) in ids.iter().zip(records) {
-                let Some(record) = record else { continue };
-                ttls.extend(state.renew_lease(id, &record)?.map(|ttl| (id, ttl)));
-            }
-            Ok(ttls.into_iter().collect())
-        })
+            state.renew_leases(open, min_leases)
+        })?;
+        Ok(ttls)
     }
 
     /// Renews a lease without reading it, given the result of its last grant or renewal. The commit conflicts if the lease
-    /// has been renewed or has ended since, and is too old if that result is more than a few seconds old.
+    /// has been renewed alone or has ended since, and is too old if that result is more than a few seconds old.
     ///
     /// The transaction takes the version of `last` as its read version.
     ///
@@ -256,16 +270,66 @@ impl State {
         let Some((lease, ttl)) = Lease::from_value(record).zip(Lease::full_ttl(record)) else {
             return Ok(None);
         };
-        self.mutations.push(Mutation::Clear { key: Due { id, lease }.key() });
-        self.start_lease(id, ttl).map(|()| Some(ttl))
+        self.restart_lease(Due { id, lease }, ttl).map(|()| Some(ttl))
     }
 
-    /// Writes a lease's record and `due/` row with the commit's versionstamp.
-    fn start_lease(&mut self, id: LeaseId, ttl: Ttl) -> Result<(), ClientError> {
+    /// Renews leases, given their records and full TTLs. `min_leases` or more with one TTL get a batch.
+    fn renew_leases(
+        &mut self,
+        mut leases: Vec<(Due, Ttl)>,
+        min_leases: usize,
+    ) -> Result<(), ClientError> {
+        // A batch is named by its TTL and commit, so a second call must not write another.
+        let is_first = self.least_ttl.is_none();
+
+        leases.sort_by_key(|(due, ttl)| (*ttl, due.lease.ttl));
+        for group in leases.chunk_by(|a, b| (a.1, a.0.lease.ttl) == (b.1, b.0.lease.ttl)) {
+            // Batches are looked up by the TTL in the record. An imported lease gets its full one with its first renewal.
+            let (first, ttl) = group[0];
+            let may_batch =
+                is_first && first.lease.ttl == ttl && ttl.seconds() <= Batch::LONGEST_TTL;
+
+            let mut rest = group;
+            if may_batch && group.len() >= min_leases {
+                let (batched, excess) = group.split_at(group.len().min(Batch::MAX_LEASES));
+                self.write_batch(batched, ttl)?;
+                rest = excess;
+            }
+            rest.iter().try_for_each(|(due, _)| self.restart_lease(*due, ttl))?;
+        }
+        Ok(())
+    }
+
+    /// Writes a batch and its `due/` row with the commit's versionstamp.
+    fn write_batch(&mut self, leases: &[(Due, Ttl)], ttl: Ttl) -> Result<(), ClientError> {
+        self.lower_least_ttl(ttl);
+        for (due, _) in leases {
+            self.writes.insert(&Batch::conflict(due.id));
+        }
+
+        let batch = Batch(Lease { ttl, renewed: Versionstamp::default() });
+        let list = Batch::list(leases.iter().map(|(due, _)| due.id));
+        self.set_internal(batch.key(), list, Some((StampPart::Key, Batch::STAMP_OFFSET)))?;
+        let stamp = Some((StampPart::Key, Due::STAMP_OFFSET));
+        self.set_internal(batch.due().key(), Value::default(), stamp)
+    }
+
+    /// Replaces a lease's record and `due/` row.
+    fn restart_lease(&mut self, old: Due, ttl: Ttl) -> Result<(), ClientError> {
+        self.mutations.push(Mutation::Clear { key: old.key() });
+        self.start_lease(old.id, ttl)
+    }
+
+    fn lower_least_ttl(&mut self, ttl: Ttl) {
         if self.least_ttl.is_none_or(|least| ttl < least) {
             self.least_ttl = Some(ttl);
             self.mutations.push(rows::lower_least_ttl(ttl));
         }
+    }
+
+    /// Writes a lease's record and `due/` row with the commit's versionstamp.
+    fn start_lease(&mut self, id: LeaseId, ttl: Ttl) -> Result<(), ClientError> {
+        self.lower_least_ttl(ttl);
         let lease = Lease { ttl, renewed: Versionstamp::default() };
         self.set_internal(rows::record_key(id), lease.to_value(), Some((StampPart::Value, 0)))?;
         let stamp = Some((StampPart::Key, Due::STAMP_OFFSET));

@@ -20,6 +20,7 @@ use plinth_api::storage::{READ_BATCH_KEYS, RangeRead};
 use plinth_types::{KeyRange, Mutation, Value, Version, Versionstamp};
 use tokio::time::Instant;
 
+use super::batches::last_renewals;
 use super::entries::Entry;
 use super::origin::LeaseOrigin;
 use super::rows::{self, Due, Lease};
@@ -62,8 +63,12 @@ pub(super) async fn close_expired<C: Cluster>(
         return Ok(());
     }
 
+    if last_renewals(cluster, &[(due.id, due.lease)], version, deadline).await? != [due.lease] {
+        return Ok(());
+    }
+
     // A concurrent renewal must win, or the lease would expire early.
-    let (read_version, reads) = (Some(version), vec![KeyRange::single(&key)]);
+    let (read_version, reads) = (Some(version), vec![rows::any_change(due.id)]);
     let mut commit = Commit { read_version, reads, is_repeatable: true, ..Commit::default() };
     clear_record(&mut commit, due.id);
     cluster.commit(commit, deadline).await.map(drop)

@@ -5,6 +5,7 @@ use plinth_api::storage::RangeRead;
 use plinth_types::{Key, KeyRange, Value, Version};
 use tokio::time::Instant;
 
+use super::batches::last_renewals;
 use super::entries::{self, Entry};
 use super::lost_shards;
 use super::origin::LeaseOrigin;
@@ -49,9 +50,15 @@ pub async fn details<C: Cluster>(
     let mut clock = Vec::from_iter(values.pop().flatten().map(|it| (ClockRecord::key(), it)));
     let (records, origins) = values.split_at(ids.len());
 
+    let open: Vec<(LeaseId, Lease)> = ids
+        .iter()
+        .zip(records)
+        .filter_map(|(id, record)| Some((*id, Lease::from_value(record.as_ref()?)?)))
+        .collect();
+    let latest = last_renewals(cluster, &open, version, deadline).await?;
+
     // An old cluster has thousands of marks. Those before the oldest renewal do not matter.
-    let leases = records.iter().flatten().filter_map(Lease::from_value);
-    let oldest = leases.map(|lease| lease.renewed.version).min();
+    let oldest = latest.iter().map(|lease| lease.renewed.version).min();
     let mut rest =
         oldest.map(|version| KeyRange { from: Mark { version, time_ms: 0 }.key(), ..Mark::rows() });
     while let Some(range) = rest {
@@ -61,11 +68,13 @@ pub async fn details<C: Cluster>(
     }
 
     let clock = StoredClock::with_reading(&clock, reading);
+    let mut latest = latest.into_iter();
     let describe = |(record, origin): (&Option<Value>, &Option<Value>)| {
         let record = record.as_ref()?;
+        let lease = Lease::from_value(record).and_then(|_| latest.next())?;
         Some(LeaseDetails {
             ttl: Lease::full_ttl(record)?,
-            time_left: clock.time_left(record),
+            time_left: clock.time_left(&lease.to_value()),
             origin: origin.as_ref().and_then(LeaseOrigin::from_value),
         })
     };

@@ -111,6 +111,7 @@ impl<C: Cluster> Keeper<C> {
                 }
             };
             self.share_reading();
+            self.cluster.renewal_index().forget_unused();
 
             let has_leases = self.least_ttl.is_some();
             let saves_rarely = version.is_some() && has_leases && self.record.first_due_ms != 0;

@@ -14,6 +14,7 @@
 //! | module | job |
 //! |---|---|
 //! | `rows` | the stored format |
+//! | `batches` | finds the renewals that share a row, and dissolves such rows when they are due |
 //! | `keeper` | advances the clock in one process, the *leader*, and takes over if the leader stops |
 //! | `uptime` | measures the time that counts |
 //! | `saving` | decides when the clock is saved |
@@ -30,6 +31,7 @@
 //! | `inspection` | reads many leases at once, for listings |
 //! | `headers` | puts the leases of keys from below format level 13 into the keys' own rows |
 
+mod batches;
 mod closing;
 mod entries;
 mod headers;
@@ -58,6 +60,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::Cluster;
 
+pub use batches::{RenewalIndex, last_renewals};
 pub use closing::is_any_closed;
 pub use origin::LeaseOrigin;
 pub use removal::{Leftover, Revocation, remove_keys, revoke};

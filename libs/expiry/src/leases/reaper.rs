@@ -17,8 +17,9 @@ use plinth_api::storage::RangeAnswer;
 use plinth_types::{Key, KeyRange, RangeSet};
 use tokio::sync::watch;
 
+use super::batches::{self, Dissolved};
 use super::removal::{self, Leftover};
-use super::rows::Due;
+use super::rows::{Batch, Due};
 use super::schedule::{Overdue, Scan, Schedule};
 use super::timeline::Timeline;
 use super::{Shared, closing, lost_shards};
@@ -27,6 +28,8 @@ use crate::cluster::deadline;
 
 /// Leases removed by one transaction.
 const BATCH: usize = 256;
+/// Batches of renewals read by one transaction.
+const RENEWAL_BATCHES: usize = 64;
 /// Concurrent jobs in each lane.
 const SLOTS: usize = 4;
 /// A batch that conflicts or has too many keys is split into this many parts.
@@ -43,6 +46,8 @@ enum Lane {
 enum Work {
     /// Removes leases.
     Leases(Vec<Due>),
+    /// Dissolves batches of renewals.
+    Renewals(Vec<Batch>),
     /// Reads a range of `due/` rows that are all due.
     Rows(KeyRange),
     /// Removes the keys of a closed lease, from this one on.
@@ -167,8 +172,10 @@ impl<'a, C: Cluster> Reaper<'a, C> {
                 self.scanner = Scanner::Ready;
                 let Overdue { leases, bulk } = self.schedule.apply(scan, pages, timeline);
                 for batch in leases.chunks(BATCH) {
-                    let work = Work::Leases(batch.iter().map(|(due, _)| *due).collect());
-                    self.enqueue(Lane::Urgent, work, batch.iter().map(|(_, at)| *at).min());
+                    let deadline_ms = batch.iter().map(|(_, at)| *at).min();
+                    for work in work_for(batch.iter().map(|(due, _)| *due)) {
+                        self.enqueue(Lane::Urgent, work, deadline_ms);
+                    }
                 }
                 for (rows, deadline_ms) in bulk {
                     self.enqueue(Lane::Bulk, Work::Rows(rows), Some(deadline_ms));
@@ -282,6 +289,34 @@ fn split(leases: &[Due], size: usize) -> Vec<Work> {
     leases.chunks(size.div_ceil(PARTS)).map(|part| Work::Leases(part.to_vec())).collect()
 }
 
+/// Returns the work for `due/` rows, which may be those of leases or of batches of renewals.
+fn work_for(rows: impl Iterator<Item = Due>) -> Vec<Work> {
+    let (renewals, leases): (Vec<Due>, Vec<Due>) =
+        rows.partition(|due| *due == Batch(due.lease).due());
+    let renewals = renewals
+        .chunks(RENEWAL_BATCHES)
+        .map(|part| Work::Renewals(part.iter().map(|due| Batch(due.lease)).collect()));
+    leases.chunks(BATCH).map(|part| Work::Leases(part.to_vec())).chain(renewals).collect()
+}
+
+/// Returns the work that dissolved batches leave. No scan may be relied on for it, because their `due/` rows lie
+/// behind the schedule's cursors.
+fn work_after(Dissolved { leases, missing, rest }: Dissolved) -> Vec<Work> {
+    let mut work: Vec<Work> =
+        leases.chunks(BATCH).map(|part| Work::Leases(part.to_vec())).collect();
+    if !rest.is_empty() {
+        work.push(Work::Renewals(rest));
+    }
+
+    for batch in missing {
+        // Without a batch, the row can also be that of a lease whose id is 0.
+        let (due, end) = (batch.due(), Due::end_of_commit(batch.0));
+        work.push(Work::Leases(vec![due]));
+        work.push(Work::Rows(KeyRange::new(due.key().successor(), end)));
+    }
+    work
+}
+
 async fn perform<C: Cluster>(
     cluster: &C,
     job: &Job,
@@ -291,13 +326,16 @@ async fn perform<C: Cluster>(
     let (leases, from) = match &job.work {
         Work::Leases(leases) => (leases.as_slice(), Key::default()),
         Work::Keys(due, from) => (std::slice::from_ref(due), from.clone()),
+        Work::Renewals(renewals) => {
+            let dissolved = batches::dissolve(cluster, renewals, deadline).await?;
+            return Ok(Progress::Split(work_after(dissolved)));
+        }
         Work::Rows(range) => {
             let version = cluster.read_version(deadline).await?;
             let chunk = cluster.chunk(version, range, SLOTS * BATCH, deadline).await?;
-            let leases: Vec<Due> =
-                chunk.items.iter().filter_map(|row| Due::from_key(&row.key)).collect();
-            let batches = leases.chunks(BATCH).map(|batch| Work::Leases(batch.to_vec()));
-            return Ok(Progress::Split(batches.chain(chunk.rest.map(Work::Rows)).collect()));
+            let mut work = work_for(chunk.items.iter().filter_map(|row| Due::from_key(&row.key)));
+            work.extend(chunk.rest.map(Work::Rows));
+            return Ok(Progress::Split(work));
         }
     };
 

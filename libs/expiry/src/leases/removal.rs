@@ -17,6 +17,7 @@ use plinth_system_config::Feature;
 use plinth_types::{Key, KeyRange, Mutation, RangeSet, Version};
 use tokio::time::Instant;
 
+use super::batches::last_renewals;
 use super::closing;
 use super::entries::{self, Entry};
 use super::rows::{self, Due, Lease};
@@ -148,7 +149,7 @@ impl<'a, C: Cluster> Removal<'a, C> {
     /// Adds a lease and a page of its key list to the transaction.
     fn add(&mut self, due: Due, Snapshot { id, record, keys, next, .. }: Snapshot) {
         // Conflict with a renewal, or with a new grant of a closed lease's id.
-        self.commit.reads.push(KeyRange::single(&rows::record_key(id)));
+        self.commit.reads.push(rows::any_change(id));
         if record.is_some() {
             // Conflict with a write that attaches another key. Later ones find no record and fail.
             self.commit.reads.push(rows::listing(id, &KeyRange::user_keys()));
@@ -269,11 +270,17 @@ pub(super) async fn prepare_expiry<'a, C: Cluster>(
     // Repeating the transaction is harmless, so it needs no marker.
     removal.commit.is_repeatable = true;
 
+    let renewals: Vec<(LeaseId, Lease)> = leases.iter().map(|due| (due.id, due.lease)).collect();
+    let (snapshots, latest) = futures::try_join!(
+        removal.read(&ids, from),
+        last_renewals(cluster, &renewals, removal.version, deadline),
+    )?;
+
     let mut bytes = 0;
-    for (due, snapshot) in leases.iter().zip(removal.read(&ids, from).await?) {
+    for ((due, snapshot), latest) in leases.iter().zip(snapshots).zip(latest) {
         let fits = snapshot.next.is_none() && bytes + snapshot.bytes <= KEY_BYTES;
-        if snapshot.record.is_some_and(|lease| lease != due.lease) {
-            // The lease was renewed, or its id was granted again, which leaves the earlier row behind.
+        if snapshot.record.is_some_and(|lease| lease != due.lease || latest != due.lease) {
+            // The lease was renewed, or its id was granted again. That commit has another `due/` row.
             removal.clear(due.key());
         } else if snapshot.keys.iter().any(|key| lost.contains(key)) {
             // The lease's keys in other shards wait too, because a lease ends atomically with all of them.

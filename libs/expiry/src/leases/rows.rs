@@ -2,8 +2,9 @@
 //!
 //! | key | value |
 //! |---|---|
-//! | `id/` id | the lease's record: the versionstamp of its grant or last renewal, then its TTL. Until an imported lease is renewed, this is the time that it had left, and its full TTL follows |
+//! | `id/` id | the lease's record: the versionstamp of its grant or last renewal outside a batch, then its TTL. Until an imported lease is renewed, this is the time that it had left, and its full TTL follows |
 //! | `due/` TTL, that versionstamp, id | empty; leases with one TTL are sorted in the order in which they expire |
+//! | `batch/` TTL, versionstamp | the ids of the leases that one commit has renewed together, from format level 21 on. The batch has a `due/` row with the id 0 |
 //! | `keys/` id, key | empty; the lease's *key list*: its keys, and keys that had it and are not swept yet |
 //! | `of/` key | the id of the key's current lease; storages drop the row when the key is set or cleared. From format level 13 on, the key's own row repeats it |
 //! | `from/` id | a `LeaseOrigin`, from format level 17 on |
@@ -24,6 +25,7 @@ pub const LEASE_CLOCK_KEYS: &[u8] = b"\xff/leases/clock";
 
 const IDS: &[u8] = b"id/";
 const DUES: &[u8] = b"due/";
+const BATCHES: &[u8] = b"batch/";
 const KEYS: &[u8] = b"keys/";
 const MARKS: &[u8] = b"clock/";
 const ID_BYTES: usize = 16;
@@ -115,6 +117,78 @@ impl Due {
     pub(super) fn end_of_commit(lease: Lease) -> Key {
         Due { id: LeaseId(u128::MAX), lease }.key().successor()
     }
+}
+
+/// A row below `batch/`: the TTL and the commit of renewals that have left their leases' rows alone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Batch(pub Lease);
+
+impl Batch {
+    /// The position of the versionstamp in the key.
+    pub const STAMP_OFFSET: usize = LEASE_KEYS.len() + BATCHES.len() + 8;
+    /// The longest TTL of a batch, in seconds. A batch lasts for its TTL, so this bounds their number. Longer leases
+    /// need too few renewals for their cost to matter.
+    pub const LONGEST_TTL: u64 = 600;
+    /// The fewest leases for which a batch is cheaper than rewriting their rows.
+    pub const MIN_LEASES: usize = 4;
+    /// The most leases in a batch.
+    pub const MAX_LEASES: usize = 1_024;
+
+    /// Returns the range of all batches.
+    #[must_use]
+    pub fn rows() -> KeyRange {
+        KeyRange::of_prefix(&below(BATCHES, &[]))
+    }
+
+    pub(super) fn rows_of(ttl: Ttl) -> KeyRange {
+        KeyRange::of_prefix(&below(BATCHES, &[&ttl.seconds().to_be_bytes()]))
+    }
+
+    /// Returns the row's key.
+    #[must_use]
+    pub fn key(self) -> Key {
+        below(BATCHES, &[&self.0.ttl.seconds().to_be_bytes(), &self.0.renewed.to_bytes()])
+    }
+
+    /// The inverse of [`Batch::key`].
+    #[must_use]
+    pub fn from_key(key: &Key) -> Option<Batch> {
+        let rest = key.as_bytes().strip_prefix(LEASE_KEYS)?.strip_prefix(BATCHES)?;
+        let (ttl, rest) = rest.split_first_chunk()?;
+        let renewed = Versionstamp::from_prefix(rest)?;
+        Some(Batch(Lease { ttl: Ttl::new(u64::from_be_bytes(*ttl))?, renewed }))
+    }
+
+    /// Returns the batch's `due/` row. It precedes the rows that its leases get when it is dissolved, so a cursor that
+    /// rests on it skips none of them.
+    #[must_use]
+    pub fn due(self) -> Due {
+        Due { id: LeaseId(0), lease: self.0 }
+    }
+
+    /// Encodes the row's value.
+    #[must_use]
+    pub fn list(ids: impl Iterator<Item = LeaseId>) -> Value {
+        ids.flat_map(|id| id.0.to_be_bytes()).collect::<Vec<u8>>().into()
+    }
+
+    /// Decodes the row's value.
+    pub fn ids(list: &Value) -> impl Iterator<Item = LeaseId> {
+        list.as_bytes().chunks(ID_BYTES).filter_map(Lease::id_in)
+    }
+
+    /// Returns the conflict range that a batch writes for each of its leases. It holds no row. Only the end of a lease
+    /// reads it, so batches conflict neither with each other nor with leased writes.
+    #[must_use]
+    pub fn conflict(id: LeaseId) -> KeyRange {
+        let bound = |suffix: u8| below(IDS, &[&id.0.to_be_bytes(), &[suffix]]);
+        KeyRange::new(bound(1), bound(2))
+    }
+}
+
+/// Returns the conflict range that every grant, renewal and end of a lease writes to.
+pub(super) fn any_change(id: LeaseId) -> KeyRange {
+    KeyRange { from: record_key(id), ..Batch::conflict(id) }
 }
 
 /// The stored state of the lease clock.
@@ -269,6 +343,25 @@ mod tests {
         assert_eq!(row.as_bytes(), [b"\xff/leases/keys/", ID, b"k"].concat());
         assert_eq!(listed_key(&row), "k".into());
         assert_eq!(listing_lease(&row), Some(due.id));
+    }
+
+    #[test]
+    fn a_batch_has_the_rows_of_format_level_21() {
+        let renewed = Versionstamp { version: Version(0x102), index: 7 };
+        let batch = Batch(Lease { ttl: Ttl::new(30).unwrap(), renewed });
+        let key = batch.key();
+        assert_eq!(key.as_bytes(), [b"\xff/leases/batch/", TTL, STAMP].concat());
+        assert_eq!(&key.as_bytes()[Batch::STAMP_OFFSET..], STAMP);
+        assert!(key.as_bytes() < LEASED_KEYS);
+        assert_eq!(Batch::from_key(&key), Some(batch));
+
+        let list = Batch::list([LeaseId(9); 2].into_iter());
+        assert_eq!(list.as_bytes(), [ID, ID].concat());
+        assert_eq!(Vec::from_iter(Batch::ids(&list)), [LeaseId(9); 2]);
+
+        let conflict = Batch::conflict(LeaseId(9));
+        assert!(any_change(LeaseId(9)).covers(&conflict));
+        assert!(!conflict.contains(record_key(LeaseId(9)).successor().as_bytes()));
     }
 
     /// A storage that finds a row from `of/` on assumes that keys have leases, and does extra work for each write.

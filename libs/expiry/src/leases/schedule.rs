@@ -206,7 +206,10 @@ impl Class {
                 self.cursor = Due::end_of_commit(first.lease);
                 overdue.bulk.push((KeyRange::new(first.key(), self.cursor.clone()), deadline_ms));
             } else {
-                self.cursor = last.key().successor();
+                // The rows that a batch of renewals leaves when it is dissolved must not be handed out a second time.
+                let is_whole = !more || rows.last() != Some(&last);
+                self.cursor =
+                    if is_whole { Due::end_of_commit(last.lease) } else { last.key().successor() };
                 overdue.leases.extend(commit.iter().map(|due| (*due, deadline_ms)));
             }
             next_ms = more.then_some(deadline_ms);

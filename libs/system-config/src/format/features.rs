@@ -111,6 +111,8 @@ features! {
     Roles = 19, "roles, passwords and switching authentication";
     /// A layout can commit on a majority of each tag's logs, and logs catch up with each other.
     MajorityCommit = 20, "commits on a majority of the logs";
+    /// Every gateway looks for a lease's last renewal in the rows that renewals share.
+    BatchedRenewals = 21, "cheaper renewals of leases";
 }
 
 /// The cluster's format level is too low for a feature.

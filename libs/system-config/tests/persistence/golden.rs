@@ -123,7 +123,7 @@ fn users() -> BTreeMap<UserName, User> {
     [(name("anonymous"), everybody), (name("worker"), worker)].into()
 }
 
-const CONFIGS: [&[u8]; 21] = [
+const CONFIGS: [&[u8]; 22] = [
     include_bytes!("../golden/config-level-0.json"),
     include_bytes!("../golden/config-level-1.json"),
     include_bytes!("../golden/config-level-2.json"),
@@ -145,8 +145,9 @@ const CONFIGS: [&[u8]; 21] = [
     include_bytes!("../golden/config-level-18.json"),
     include_bytes!("../golden/config-level-19.json"),
     include_bytes!("../golden/config-level-20.json"),
+    include_bytes!("../golden/config-level-21.json"),
 ];
-const RECORDED: [&[u8]; 21] = [
+const RECORDED: [&[u8]; 22] = [
     include_bytes!("../golden/recorded-level-0.json"),
     include_bytes!("../golden/recorded-level-1.json"),
     include_bytes!("../golden/recorded-level-2.json"),
@@ -168,6 +169,7 @@ const RECORDED: [&[u8]; 21] = [
     include_bytes!("../golden/recorded-level-18.json"),
     include_bytes!("../golden/recorded-level-19.json"),
     include_bytes!("../golden/recorded-level-20.json"),
+    include_bytes!("../golden/recorded-level-21.json"),
 ];
 
 #[test]

@@ -4,10 +4,11 @@
 //! lease that is missing, or whose batch conflicts with the end of a lease, is left to its caller, so that it cannot hold up
 //! the others.
 //!
-//! Renewals of one lease conflict with each other. The loser does not try again, but [adopts](renewed_between) the winner's.
+//! The leases of a commit share one row if enough of them have the same TTL. Any other renewal replaces its lease's record, and
+//! conflicts with concurrent renewals of that lease. The loser does not try again, but [adopts](renewed_between) the winner's.
 //!
-//! A renewal replaces the lease's record, so it normally reads that first. A storage can be busy for seconds, as with the
-//! deletion of 100,000 keys. The gateway then uses the record that it wrote last, and the commit checks that it is unchanged.
+//! A renewal normally reads the lease's record first. A storage can be busy for seconds, as with the
+//! deletion of 100,000 keys. The gateway then relies on its last renewal, and the commit checks that the record is unchanged.
 //! Resolvers can check that for five seconds, which covers the short TTLs that such a pause endangers.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -227,20 +227,26 @@ impl LeaseView {
 
     async fn read(&self, call: &Call, records: &KeyRange) -> Result<LeasePage, Error> {
         let page = read_system_rows(call, records, self.version).await?;
-        let ttls = page.rows.iter().map(|KeyRow { key, row }| {
-            let id = Lease::id_in(key.as_bytes())?;
-            // Nobody can renew a lease of the HTTP API in etcd, so the time that it has left becomes its TTL.
-            let ttl = if is_etcd_lease(id) {
-                Lease::full_ttl(&row.value)?
+        let (mut ttls, mut native) = (Vec::new(), Vec::new());
+        for KeyRow { key, row } in &page.rows {
+            let id = Lease::id_in(key.as_bytes()).ok_or(Status::CORRUPT)?;
+            if is_etcd_lease(id) {
+                let ttl = Lease::full_ttl(&row.value).ok_or(Status::CORRUPT)?;
+                ttls.push((lease_id(id), ttl.seconds().cast_signed()));
             } else {
-                self.clock.time_left(&row.value)
-            };
-            Some((lease_id(id), ttl.seconds().cast_signed()))
-        });
-        Ok(LeasePage {
-            ttls: ttls.collect::<Option<_>>().ok_or(Status::CORRUPT)?,
-            unread: page.rest,
-        })
+                native.push((id, Lease::from_value(&row.value).ok_or(Status::CORRUPT)?));
+            }
+        }
+
+        // Nobody can renew a lease of the HTTP API in etcd, so the time that it has left becomes its TTL.
+        let scoped = authorize(call).await?;
+        let latest =
+            scoped.database().last_renewals(&native, self.version, scoped.deadline()).await?;
+        for ((id, _), lease) in native.into_iter().zip(latest) {
+            let left = self.clock.time_left(&lease.to_value());
+            ttls.push((lease_id(id), left.seconds().cast_signed()));
+        }
+        Ok(LeasePage { ttls, unread: page.rest })
     }
 }
 

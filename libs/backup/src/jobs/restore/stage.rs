@@ -8,7 +8,7 @@
 //! No backup contains these rows.
 
 use futures::TryStreamExt as _;
-use plinth_client::{Lease, StoredClock};
+use plinth_client::{Lease, RenewalBatch, StoredClock};
 use plinth_system_config::backup::Target;
 use plinth_types::{BACKUP_KEYS, Key, KeyRange, Mutation, Value};
 
@@ -37,11 +37,19 @@ pub(super) enum Section {
     Clock,
     /// The row that shows that the original cluster was itself replacing keys.
     Marker,
+    /// The renewals that the leases' records lack.
+    Renewals,
 }
 
 impl Section {
-    const ALL: [Section; 5] =
-        [Section::Keys, Section::KeyLeases, Section::Leases, Section::Clock, Section::Marker];
+    const ALL: [Section; 6] = [
+        Section::Keys,
+        Section::KeyLeases,
+        Section::Leases,
+        Section::Clock,
+        Section::Marker,
+        Section::Renewals,
+    ];
 
     pub(super) fn range(self, target: &Target) -> KeyRange {
         let keys = target.range.clone().unwrap_or_else(|| KeyRange::of_prefix(&target.prefix));
@@ -54,6 +62,7 @@ impl Section {
                 let [records, _] = Lease::rows_of(&[]);
                 records
             }
+            Section::Renewals => RenewalBatch::rows(),
             Section::Clock => StoredClock::rows(),
             Section::Marker => KeyRange::single(&undo::marker_key()),
         }
@@ -132,7 +141,7 @@ fn drop_value(entry: &mut Entry) {
 async fn store_layer(
     env: &Env,
     claim: &Claim<'_, Restoring>,
-    layers: &mut [Layer; 5],
+    layers: &mut [Layer; Section::ALL.len()],
     next: usize,
 ) -> Result<(), Error> {
     let job = claim.job().await;

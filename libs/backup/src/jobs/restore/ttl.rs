@@ -3,10 +3,10 @@
 //! Keys come in key order and leases in the order of their ids, and either can outgrow memory. So the time left of each
 //! lease is staged in a row of its own, and looked up for each batch of keys.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use plinth_client::{Lease, LeaseId, RawCommit, StoredClock, Ttl};
-use plinth_types::{Key, Mutation, Version};
+use plinth_client::{Lease, LeaseId, RawCommit, RenewalBatch, StoredClock, Ttl};
+use plinth_types::{Key, Mutation, Version, Versionstamp};
 
 use super::Restoring;
 use super::leases::running;
@@ -32,10 +32,28 @@ pub(super) async fn index(
         rows.push(row);
     }
     let (clock, mut mutations) = (StoredClock::from_rows(&rows), Vec::new());
+
+    // Batches cover at most the last ten minutes, and a gateway holds the same index to expire leases.
+    let mut renewed = BTreeMap::<LeaseId, Versionstamp>::new();
+    let mut batches = source.section(&job, Section::Renewals, Key::default()).await?;
+    while let Some((key, list)) = batches.next().await? {
+        let Some(RenewalBatch(batch)) = RenewalBatch::from_key(&key) else { continue };
+        for id in RenewalBatch::ids(&list) {
+            let last = renewed.entry(id).or_default();
+            *last = batch.renewed.max(*last);
+        }
+    }
+
     let from = job.cursor.clone().unwrap_or_default();
     let mut records = source.section(&job, Section::Leases, from).await?;
     while let Some((key, record)) = records.next().await? {
         let Some(id) = Lease::id_in(key.as_bytes()) else { continue };
+        let record = match (Lease::from_value(&record), renewed.get(&id)) {
+            (Some(lease), Some(&renewed)) if renewed > lease.renewed => {
+                Lease { renewed, ..lease }.to_value()
+            }
+            _ => record,
+        };
         let value = clock.time_left(&record).seconds().to_be_bytes().to_vec().into();
         mutations.push(Mutation::Set { key: index_key(&job, id), value });
         if mutations.len() >= source.env.limits.scan_rows {

@@ -208,6 +208,7 @@ pub(crate) async fn time_to_live(
             return Ok((response, reader.finish()));
         };
         response.granted_ttl = seconds(lease.ttl);
+        let lease = database.last_renewal(stored, lease, version, within).await?;
         response.ttl = database.lease_remaining(lease, version, within).await?.as_secs() as i64;
         let mut rest = request.keys.then(KeyRange::user_keys);
         while let Some(range) = rest {
@@ -255,7 +256,7 @@ pub(crate) async fn leases(
     Ok((LeaseLeasesResponse { header: header(last_change), leases }, reader.finish()))
 }
 
-/// Returns the lease that `id` names for the caller. The transaction conflicts with the lease's renewal or end.
+/// Returns the lease that `id` names for the caller. The transaction conflicts with the lease's end.
 pub(crate) async fn find_lease(
     scoped: &Scoped<'_>,
     transaction: &Transaction,

@@ -94,6 +94,9 @@ pub(crate) async fn lease(
     authorize_lease(scoped, Permission::Read, id)?;
     let read = scoped.database().run(scoped.deadline(), async |transaction: Transaction| {
         let lease = transaction.lease(id).await?.ok_or_else(|| ended(id))?;
+        let version = transaction.read_version().await?;
+        let lease = scoped.database().last_renewal(id, lease, version, scoped.deadline()).await?;
+
         let mut rest = KeyRange::user_keys();
         rest.from = after.as_ref().map(Key::successor).unwrap_or_default();
         loop {
