@@ -8,14 +8,14 @@ use plinth_expiry::leases::RenewalIndex;
 use plinth_expiry::{Chunk, Cluster, outcomes};
 use plinth_runtime::{Runtime, Scope};
 use plinth_system_config::{Feature, Recorded};
-use plinth_types::{Key, KeyRange, Row, Value, Version, Versionstamp};
+use plinth_types::{Key, KeyRange, KeyRow, Row, Value, Version, Versionstamp};
 use tokio::time::Instant;
 
 use crate::attempts::Deadline;
 use crate::commits::Commit;
 use crate::database::Database;
 use crate::error::ClientError;
-use crate::reads::options::Projection;
+use crate::reads::options::{Projection, RowOptions};
 use crate::timeline::{self, Stage};
 
 /// Removes the records of idempotency ids and the markers of commit attempts, one round at a time.
@@ -115,6 +115,18 @@ impl Cluster for Database {
     ) -> Result<Vec<Option<Row>>, ClientError> {
         let deadline = Deadline::at(deadline);
         self.reads().keys.rows(version, keys, Projection::row(value_limit), deadline).await
+    }
+
+    async fn headers(
+        &self,
+        version: Version,
+        range: &KeyRange,
+        limit: usize,
+        deadline: Instant,
+    ) -> Result<Vec<KeyRow>, ClientError> {
+        let options = RowOptions { limit, value_limit: 0, ..RowOptions::default() };
+        let within = deadline.saturating_duration_since(Instant::now());
+        Ok(self.range_rows_at(range, version, options, within).boxed().await?.rows)
     }
 
     async fn chunk(

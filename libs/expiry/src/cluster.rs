@@ -7,7 +7,7 @@ use plinth_api::commit_proxy::StampPlace;
 use plinth_api::storage::{KeyValue, RangeAnswer, RangeRead};
 use plinth_runtime::Runtime;
 use plinth_system_config::{Feature, Recorded};
-use plinth_types::{Key, KeyRange, Mutation, Row, Value, Version, Versionstamp};
+use plinth_types::{Key, KeyRange, KeyRow, Mutation, Row, Value, Version, Versionstamp};
 use tokio::time::Instant;
 
 use crate::leases::RenewalIndex;
@@ -104,6 +104,15 @@ pub trait Cluster: Clone + Send + Sync + 'static {
         value_limit: u32,
         deadline: Instant,
     ) -> impl Future<Output = Result<Vec<Option<Row>>, Self::Error>> + Send;
+
+    /// Returns up to `limit` of the first rows in a range of users' keys, without their values.
+    fn headers(
+        &self,
+        version: Version,
+        range: &KeyRange,
+        limit: usize,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<Vec<KeyRow>, Self::Error>> + Send;
 
     /// Returns up to `limit` of the first keys of a range.
     fn chunk(

@@ -10,6 +10,9 @@
 //! | otherwise | only the entries of detached keys, which makes space in the next page |
 //!
 //! So up to [`KEYS`] attached keys always go in one transaction, however many detached ones are listed between them.
+//!
+//! If a page's keys are all attached and no other key lies between them, one range clear removes them. A page is far below
+//! the storages' limits on large deletions, so each key still has its own event.
 
 use plinth_api::leases::LeaseId;
 use plinth_api::storage::{RangeAnswer, RangeRead};
@@ -180,6 +183,21 @@ impl<'a, C: Cluster> Removal<'a, C> {
     /// Removes entries and keys as the module's table says.
     async fn clear_entries(&mut self, is_contended: bool) -> Result<Leftover, C::Error> {
         let entries = std::mem::take(&mut self.entries);
+        if entries.len() >= RANGE_ENTRIES
+            && !is_contended
+            && let Some(keys) =
+                entries::exact_range(self.cluster, self.version, &entries, self.deadline).await?
+        {
+            // Conflict with a write of one of the keys, and with a new key between them.
+            self.commit.reads.push(keys.clone());
+            self.commit.mutations.push(Mutation::ClearRange(keys));
+            self.clear_list(&entries, false);
+            return Ok(match self.unfinished.take() {
+                Some((due, from)) => Leftover::Keys { due, from, is_large: true },
+                None => Leftover::Leases(std::mem::take(&mut self.unchanged)),
+            });
+        }
+
         let (attached, detached) =
             entries::partition(self.cluster, self.version, entries, self.deadline).await?;
         detached.iter().for_each(|entry| self.clear(entry.row()));
