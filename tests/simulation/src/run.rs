@@ -204,6 +204,8 @@ fn switch_on_at_random(world: &Simulation, setup: &Setup) {
     if world.random("groups").next_u64().is_multiple_of(3) {
         world.faults().switch_on("client.groups_eagerly", When::Always);
     }
+    // The users renew one lease at a time, which would never make a batch. Some renewals still take the other path.
+    world.faults().switch_on("leases.batch_lone_renewals", When::OneIn(2));
 }
 
 /// What a run is steered and judged by.

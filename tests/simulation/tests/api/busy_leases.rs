@@ -346,6 +346,26 @@ fn a_large_lease_is_not_reported_missing_before_its_keys_are_gone() {
     });
 }
 
+#[test]
+fn adjacent_keys_go_together_and_spare_every_other_key() {
+    check(&[("leases.presume_adjacent_keys", "was removed")], async |bed| {
+        // One page has a stranger, one an overwritten key, and the others are removed as ranges.
+        let holder = Holder::new(bed, 600).await?;
+        for keys in numbered("k/", 5_500).chunks(2_000) {
+            holder.attach(keys, true).await?;
+        }
+        for key in ["k/1500x", "k/3000", "k/5500"] {
+            holder.client.send(&format!("PUT /v1/keys/{key} other")).await.json();
+        }
+
+        ensure!(holder.database.revoke_lease(holder.id, 4 * WITHIN).await?);
+        let left = holder.count(&KeyRange::user_keys()).await?;
+        ensure!(left >= 3, "a key without the lease was removed");
+        ensure!(left == 3 && holder.listed().await? == 0, "a key outlived its lease");
+        Ok(())
+    });
+}
+
 /// An import writes its leases last.
 #[test]
 fn the_key_list_of_an_interrupted_import_does_not_block_its_lease_id() {

@@ -6,6 +6,7 @@ mod accounts;
 mod activity;
 mod allocations;
 mod backup_writer;
+mod batched_renewals;
 mod busy_leases;
 mod busy_storages;
 mod client_rows;

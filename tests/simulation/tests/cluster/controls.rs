@@ -138,6 +138,9 @@ controls! {
         a_lease_clock_that_runs_fast: "leases.fast_clock" by ["model: early lease"];
         a_lease_clock_that_runs_slow: "leases.slow_clock" by ["model: late lease"];
     }
+    batched_renewals {
+        a_keeper_that_misses_batched_renewals: "leases.miss_batches" by ["model: early lease"];
+    }
     throttled_leases {
         a_lease_clock_that_runs_slow: "leases.slow_clock" by ["model: late lease"];
     }
