@@ -22,7 +22,7 @@ use plinth_types::{
 use tokio::sync::watch;
 
 use crate::attempts::Deadline;
-use crate::commits::groups::{GROUP_COMMITS, Groups};
+use crate::commits::groups::Groups;
 use crate::commits::raw::RawCommit;
 use crate::commits::{Commit, Commits};
 use crate::connection::{self, ConnectError};
@@ -207,7 +207,7 @@ impl Database {
     /// Returns true if every commit proxy accepts groups of writes.
     #[must_use]
     pub fn supports_groups(&self) -> bool {
-        self.supports(GROUP_COMMITS)
+        self.supports(Feature::GroupCommits)
     }
 
     /// Refuses a feature that the cluster is known to lack.

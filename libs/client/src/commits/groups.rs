@@ -19,9 +19,6 @@ use crate::attempts::Deadline;
 use crate::error::ClientError;
 use crate::timeline::{self, Stage};
 
-/// Every release with this feature has commit proxies that accept groups.
-pub(crate) const GROUP_COMMITS: Feature = Feature::MajorityCommit;
-
 /// The maximum size of a member's key and value. Larger puts gain little, and would slow the others down.
 const MEMBER_BYTES: usize = 2 << 10;
 /// So many puts may be in flight before the next one waits. Smaller groups would not repay the wait.
@@ -153,7 +150,7 @@ impl Groups {
     /// A sampled request commits alone so that its trace is complete, and one during a recovery so that its timeline is.
     fn may_group(&self) -> bool {
         let followed = &self.commits.env.followed;
-        followed.look(|it| it.supports(GROUP_COMMITS) && it.live.accepting_commits) == Some(true)
+        followed.look(|it| it.supports(Feature::GroupCommits) && it.live.accepting_commits) == Some(true)
             && plinth_telemetry::current_traceparent().is_none()
     }
 }

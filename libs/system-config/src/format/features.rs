@@ -113,6 +113,8 @@ features! {
     MajorityCommit = 20, "commits on a majority of the logs";
     /// Every gateway looks for a lease's last renewal in the rows that renewals share.
     BatchedRenewals = 21, "cheaper renewals of leases";
+    /// Commit proxies accept groups of puts that share one request and one marker.
+    GroupCommits = 21, "group commits";
 }
 
 /// The cluster's format level is too low for a feature.
