@@ -288,7 +288,7 @@ pub const OPEN: Endpoint<Opening, Nothing> = Endpoint::put("/v1/opening");
 pub const RATE: Endpoint<Rate, RateAnswer> = Endpoint::put("/v1/rate");
 /// `POST /v1/commits`.
 pub const COMMIT: Endpoint<CommitRequest, Committed> = Endpoint::linked_post("/v1/commits");
-/// `POST /v1/group_commits`: responds with the last member's version. Needs format level 20.
+/// `POST /v1/group_commits`: responds with the last member's version. Needs format level 21.
 pub const GROUP_COMMIT: Endpoint<GroupCommitRequest, Committed> =
     Endpoint::linked_post("/v1/group_commits");
 /// `POST /v1/commit_waits`: waits until a version is committed. Needs format level 16.

@@ -150,7 +150,8 @@ impl Groups {
     /// A sampled request commits alone so that its trace is complete, and one during a recovery so that its timeline is.
     fn may_group(&self) -> bool {
         let followed = &self.commits.env.followed;
-        followed.look(|it| it.supports(Feature::GroupCommits) && it.live.accepting_commits) == Some(true)
+        followed.look(|it| it.supports(Feature::GroupCommits) && it.live.accepting_commits)
+            == Some(true)
             && plinth_telemetry::current_traceparent().is_none()
     }
 }

@@ -201,8 +201,14 @@ impl Transaction {
     /// The transaction takes the version of `last` as its read version.
     ///
     /// # Errors
-    /// [`ClientError::Conflict`] if the transaction has another read version. Otherwise as [`Transaction::set`].
+    /// [`ClientError::Conflict`] if the transaction has another read version, or below [`Feature::UniqueVersions`].
+    /// Otherwise as [`Transaction::set`].
     pub fn renew_known_lease(&self, id: LeaseId, last: Lease) -> Result<(), ClientError> {
+        // The commit would not notice an end of the lease that shares the version of `last`.
+        if !self.database.supports(Feature::UniqueVersions) {
+            return Err(ClientError::Conflict);
+        }
+
         self.state(|state| {
             if *state.read_version.get_or_insert(last.renewed.version) != last.renewed.version {
                 return Err(ClientError::Conflict);

@@ -17,6 +17,7 @@
 //! So a lease that keeps being renewed costs no row of its own, and no lease can keep a batch beyond its TTL.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -42,17 +43,22 @@ const DISSOLVED_LEASES: usize = 1_024;
 #[derive(Debug, Default)]
 pub struct RenewalIndex {
     /// Each TTL's follower, and the time of its last use.
-    followers: Mutex<BTreeMap<Ttl, (SharedFollower, Instant)>>,
+    followers: Mutex<BTreeMap<Ttl, (Arc<SharedFollower>, Instant)>>,
 }
 
-type SharedFollower = Arc<tokio::sync::Mutex<Follower>>;
+#[derive(Debug, Default)]
+struct SharedFollower {
+    follower: tokio::sync::Mutex<Follower>,
+    /// The newest version that a lookup has asked for. One read at that version serves all that wait.
+    wanted: AtomicU64,
+}
 
 impl RenewalIndex {
-    fn followers(&self) -> MutexGuard<'_, BTreeMap<Ttl, (SharedFollower, Instant)>> {
+    fn followers(&self) -> MutexGuard<'_, BTreeMap<Ttl, (Arc<SharedFollower>, Instant)>> {
         self.followers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn follower(&self, ttl: Ttl) -> SharedFollower {
+    fn follower(&self, ttl: Ttl) -> Arc<SharedFollower> {
         let (mut followers, now) = (self.followers(), Instant::now());
         let (follower, used) = followers.entry(ttl).or_insert_with(|| (Arc::default(), now));
         *used = now;
@@ -185,8 +191,12 @@ async fn look_up<C: Cluster>(
     deadline: Instant,
 ) -> Result<Vec<(usize, Versionstamp)>, C::Error> {
     let shared = cluster.renewal_index().follower(ttl);
-    let mut follower = shared.lock().await;
-    follower.catch_up(cluster, ttl, version, deadline).await?;
+    shared.wanted.fetch_max(version.0, Ordering::Relaxed);
+
+    let mut follower = shared.follower.lock().await;
+    let is_served = version <= follower.version;
+    let target = if is_served { version } else { Version(shared.wanted.load(Ordering::Relaxed)) };
+    follower.catch_up(cluster, ttl, target, deadline).await?;
 
     let found = ids.into_iter().filter_map(|(at, id)| Some((at, *follower.renewed.get(&id)?)));
     Ok(found.collect())

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use super::batches::{self, Dissolved};
 use super::removal::{self, Leftover};
 use super::rows::{Batch, Due};
-use super::schedule::{Overdue, Scan, Schedule};
+use super::schedule::{BULK, Overdue, Scan, Schedule};
 use super::timeline::Timeline;
 use super::{Shared, closing, lost_shards};
 use crate::Cluster;
@@ -64,6 +64,8 @@ struct Job {
 enum Progress {
     /// Smaller jobs replace the job.
     Split(Vec<Work>),
+    /// Batches of renewals are dissolved, and their leases are due.
+    Dissolved(Dissolved),
     /// The lease is closed, and its keys from `from` on remain.
     Closed { due: Due, from: Key, is_large: bool },
     /// These shards cannot be read. The job must be repeated without their leases.
@@ -218,6 +220,15 @@ impl<'a, C: Cluster> Reaper<'a, C> {
         queue.running -= 1;
         let parts = match (result, &job.work) {
             (Ok(Progress::Split(parts)), _) => parts,
+            (Ok(Progress::Dissolved(dissolved)), _) => {
+                let (parts, bulk) = work_after(dissolved);
+                if matches!(lane, Lane::Bulk) {
+                    parts.into_iter().chain(bulk).collect()
+                } else {
+                    bulk.into_iter().for_each(|it| self.enqueue(Lane::Bulk, it, job.deadline_ms));
+                    parts
+                }
+            }
             (Ok(Progress::Closed { due, from, is_large }), _) => {
                 let lane = if is_large { Lane::Bulk } else { lane };
                 return self.enqueue(lane, Work::Keys(due, from), None);
@@ -242,6 +253,8 @@ impl<'a, C: Cluster> Reaper<'a, C> {
                 return queue.postponed.push(job);
             }
         };
+
+        let queue = &mut self.queues[lane as usize];
         for work in parts.into_iter().rev() {
             queue.waiting.push_front(Job { work, deadline_ms: job.deadline_ms, conflicts: 0 });
         }
@@ -294,18 +307,25 @@ fn work_for(rows: impl Iterator<Item = Due>) -> Vec<Work> {
     let (renewals, leases): (Vec<Due>, Vec<Due>) =
         rows.partition(|due| *due == Batch(due.lease).due());
     let renewals = renewals
-        .chunks(RENEWAL_BATCHES)
+        .chunk_by(|a, b| a.lease.ttl == b.lease.ttl)
+        .flat_map(|class| class.chunks(RENEWAL_BATCHES))
         .map(|part| Work::Renewals(part.iter().map(|due| Batch(due.lease)).collect()));
     leases.chunks(BATCH).map(|part| Work::Leases(part.to_vec())).chain(renewals).collect()
 }
 
-/// Returns the work that dissolved batches leave. No scan may be relied on for it, because their `due/` rows lie
-/// behind the schedule's cursors.
-fn work_after(Dissolved { leases, missing, rest }: Dissolved) -> Vec<Work> {
-    let mut work: Vec<Work> =
-        leases.chunks(BATCH).map(|part| Work::Leases(part.to_vec())).collect();
+/// Returns the work that dissolved batches leave, and the part for the bulk lane separately. No scan may be relied on for
+/// it, because their `due/` rows lie behind the schedule's cursors.
+fn work_after(Dissolved { leases, missing, rest }: Dissolved) -> (Vec<Work>, Vec<Work>) {
+    // As in a scan, the many leases of one commit must not delay a lock.
+    let (mut few, mut many) = (Vec::new(), Vec::new());
+    for commit in leases.chunk_by(|a, b| a.lease == b.lease) {
+        if commit.len() >= BULK { &mut many } else { &mut few }.extend_from_slice(commit);
+    }
+    let [mut work, mut bulk] = [few, many].map(|leases: Vec<Due>| {
+        leases.chunks(BATCH).map(|part| Work::Leases(part.to_vec())).collect::<Vec<_>>()
+    });
     if !rest.is_empty() {
-        work.push(Work::Renewals(rest));
+        bulk.push(Work::Renewals(rest));
     }
 
     for batch in missing {
@@ -314,7 +334,7 @@ fn work_after(Dissolved { leases, missing, rest }: Dissolved) -> Vec<Work> {
         work.push(Work::Leases(vec![due]));
         work.push(Work::Rows(KeyRange::new(due.key().successor(), end)));
     }
-    work
+    (work, bulk)
 }
 
 async fn perform<C: Cluster>(
@@ -327,8 +347,7 @@ async fn perform<C: Cluster>(
         Work::Leases(leases) => (leases.as_slice(), Key::default()),
         Work::Keys(due, from) => (std::slice::from_ref(due), from.clone()),
         Work::Renewals(renewals) => {
-            let dissolved = batches::dissolve(cluster, renewals, deadline).await?;
-            return Ok(Progress::Split(work_after(dissolved)));
+            return batches::dissolve(cluster, renewals, deadline).await.map(Progress::Dissolved);
         }
         Work::Rows(range) => {
             let version = cluster.read_version(deadline).await?;

@@ -21,7 +21,7 @@ use super::timeline::Timeline;
 /// many deleted rows. Longer ones are kept only while a lease is due within this time, which bounds memory.
 const LONG: u64 = 4_096;
 /// A transaction that granted at least this many leases of one class is a bulk write.
-const BULK: usize = 32;
+pub(super) const BULK: usize = 32;
 /// The most rows of one class in a scan.
 const CLASS_ROWS: usize = 512;
 /// Rows of all classes in a scan, approximately.

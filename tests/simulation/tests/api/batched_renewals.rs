@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::ensure;
+use futures::future::try_join_all;
 use plinth_client::{
     ClientError, Database, Feature, LeaseId, RangeOptions, RenewalBatch, Transaction, Ttl,
 };
@@ -194,4 +195,34 @@ fn long_ttls_few_leases_and_lower_levels_write_no_batch() {
         });
         assert_eq!(result, Ok(()), "level {level}, {leases} leases of {seconds} s");
     }
+}
+
+#[test]
+fn a_lock_expires_on_time_beside_a_dying_fleet() {
+    let result = run(FORMAT_LEVEL, 4, None, async |bed| {
+        let (database, fleet) =
+            (bed.database(), Vec::from_iter(ids(20_000).split_off(&LeaseId(2))));
+        let parts: Vec<BTreeSet<LeaseId>> =
+            fleet.chunks(500).map(|part| part.iter().copied().collect()).collect();
+        try_join_all(parts.iter().map(|part| grant(&database, part, 6))).await?;
+
+        let due = Instant::now() + 6 * SECOND;
+        try_join_all(parts.iter().map(|part| renew(&database, part))).await?;
+
+        // The lock falls due just after the fleet.
+        sleep_until(due - SECOND * 3 / 4).await;
+        grant(&database, &ids(1), 1).await?;
+        let lease_is_open = async |id| {
+            let read = async |transaction: Transaction| transaction.lease(id).await;
+            anyhow::Ok(database.run(WITHIN, read).await?.is_some())
+        };
+        while lease_is_open(LeaseId(1)).await? {
+            sleep(SECOND / 50).await;
+        }
+
+        ensure!(Instant::now() < due + SLACK, "late");
+        ensure!(keys(&database).await? > 0, "the lock has waited for the whole fleet");
+        Ok(())
+    });
+    result.expect("on time");
 }
