@@ -23,6 +23,8 @@ pub struct Limits {
     /// How long a transaction waits at most for the batch under way, unless as many wait as a batch can have. Then
     /// another one begins beside it. Larger batches cost less.
     pub batch_wait: Duration,
+    /// How long a batch waits at most for the clients of the previous one, if that had many transactions.
+    pub linger: Duration,
     /// Batches with transactions that are under way at a time, at least 1.
     pub batches: usize,
     /// Bytes of keys and values under way from which on no further batch begins, at least 1. Logs have
@@ -47,6 +49,7 @@ impl Default for Limits {
             batch_transactions: 1_000,
             batch_bytes: 1 << 20,
             batch_wait: Duration::from_millis(100),
+            linger: Duration::from_millis(2),
             batches: 8,
             under_way_bytes: 8 << 20,
             waiting_transactions: 10_000,

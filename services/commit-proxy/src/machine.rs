@@ -221,9 +221,9 @@ impl CommitProxy {
     pub fn reported(&mut self, batch: Work) -> Vec<Command> {
         let mut commands = Vec::new();
         let Some(served) = &mut self.served else { return commands };
-        let Some(version) = served.batches.finish(batch, &served.members, &mut commands) else {
-            return commands;
-        };
+        let linger_until = self.now + self.limits.linger;
+        let finished = served.batches.finish(batch, &served.members, linger_until, &mut commands);
+        let Some(version) = finished else { return commands };
 
         served.progress.record_committed(version);
         self.start_batches(&mut commands);

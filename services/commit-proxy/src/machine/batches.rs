@@ -2,6 +2,9 @@
 //!
 //! A lone transaction goes at once. While a batch is in flight, the next one collects. That one begins beside the first only if
 //! it is full or has waited for `batch_wait`, and only once the first has been pushed.
+//!
+//! Much of a commit's cost is paid once for each batch. The clients of a batch tend to write again as soon as they have their
+//! responses, so after a large batch the next one waits up to `linger` for them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -15,14 +18,28 @@ use crate::command::{Command, Ticket, Work};
 use crate::refusal::Refusal;
 use crate::transaction::Transaction;
 
+/// A smaller batch makes the next one wait for nothing. With few writers the wait would cost more than it saves.
+const LINGER_TRANSACTIONS: usize = 8;
+
+/// The next batch begins once this many transactions wait, or at this time.
+#[derive(Clone, Copy, Debug)]
+struct Linger {
+    transactions: usize,
+    until: Duration,
+}
+
 /// The admitted transactions: those that wait for a batch, and the batches in flight.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Batches {
     waiting: VecDeque<(Ticket, Transaction)>,
     waiting_bytes: usize,
+    /// The waiting transactions, with each member of a group counted as one.
+    waiting_members: usize,
     /// When the first waiting transaction arrived or the last batch took some, whichever is later.
     waiting_since: Duration,
     in_flight: BTreeMap<Work, Batch>,
+    /// Set while the next batch waits for the clients of the last one.
+    linger: Option<Linger>,
     /// The transactions that have begun with their commit, without a read version.
     begun: u64,
     /// The transactions that have committed.
@@ -36,6 +53,7 @@ impl Batches {
             self.waiting_since = now;
         }
         self.waiting_bytes += transaction.bytes;
+        self.waiting_members += usize::from(transaction.members);
         self.begun += u64::from(transaction.begins) * u64::from(transaction.members);
         self.waiting.push_back((ticket, transaction));
     }
@@ -43,10 +61,12 @@ impl Batches {
     /// Removes the next batch's transactions from the queue, if that batch may begin now.
     pub(super) fn take_next(&mut self, now: Duration, limits: &Limits) -> Option<Batch> {
         let max_transactions = usize::from(limits.batch_transactions.min(CommittedAttempts::LIMIT));
-        let is_due = self.waiting.len() >= max_transactions
+        let is_due = self.waiting_members >= max_transactions
             || self.waiting_bytes >= limits.batch_bytes
             || now >= self.waiting_since + limits.batch_wait;
-        if !self.may_begin(is_due, limits) {
+        self.linger
+            .take_if(|it| is_due || self.waiting_members >= it.transactions || now >= it.until);
+        if self.linger.is_some() || !self.may_begin(is_due, limits) {
             return None;
         }
 
@@ -67,6 +87,7 @@ impl Batches {
         }
 
         self.waiting_bytes -= bytes;
+        self.waiting_members -= members;
         self.waiting_since = now;
         (!taken.is_empty()).then(|| Batch::new(taken))
     }
@@ -85,7 +106,9 @@ impl Batches {
 
     /// Returns the time at which the waiting transactions become due. After that they wait for a batch in flight instead.
     pub(super) fn next_due(&self, now: Duration, batch_wait: Duration) -> Option<Duration> {
-        Some(self.waiting_since + batch_wait).filter(|at| !self.waiting.is_empty() && *at > now)
+        let times =
+            self.linger.map(|it| it.until).into_iter().chain([self.waiting_since + batch_wait]);
+        times.filter(|at| !self.waiting.is_empty() && *at > now).min()
     }
 
     pub(super) fn insert(&mut self, id: Work, batch: Batch) {
@@ -96,14 +119,25 @@ impl Batches {
         self.in_flight.get_mut(&id)
     }
 
-    /// Ends a logged batch, and responds to its clients. Returns its version if it was in flight.
+    /// Ends a logged batch, and responds to its clients. The next batch may wait for them until `linger_until`. Returns the
+    /// batch's version if it was in flight.
     pub(super) fn finish(
         &mut self,
         id: Work,
         members: &Assignment,
+        linger_until: Duration,
         commands: &mut Vec<Command>,
     ) -> Option<Version> {
-        let (version, committed) = self.in_flight.remove(&id)?.respond(members, commands);
+        let batch = self.in_flight.remove(&id)?;
+
+        // Several proxies already collect while their batches wait for each other's.
+        if batch.len() >= LINGER_TRANSACTIONS && self.in_flight.is_empty() && members.is_only_proxy
+        {
+            let transactions = self.waiting_members + batch.len();
+            self.linger = Some(Linger { transactions, until: linger_until });
+        }
+
+        let (version, committed) = batch.respond(members, commands);
         self.committed += committed;
         Some(version)
     }

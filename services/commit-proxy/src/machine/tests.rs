@@ -18,6 +18,7 @@ fn limits() -> Limits {
         batch_transactions: 2,
         batch_bytes: 100,
         batch_wait: Duration::ZERO,
+        linger: Duration::ZERO,
         batches: 2,
         under_way_bytes: 150,
         waiting_transactions: 4,
@@ -340,6 +341,35 @@ fn the_next_batch_collects_until_the_one_under_way_ends_or_takes_too_long() {
     assert_eq!(tickets(&play.call()), [2, 3], "the batch is full");
     play.serve(pushing);
     assert!(play.commands.iter().all(|call| !matches!(call, Command::Begin { .. })));
+}
+
+#[test]
+fn only_a_large_batch_makes_the_next_one_wait_for_its_clients() {
+    // The first transaction goes alone, and the others share the second batch.
+    let after_batch_of = |size: u64| {
+        let alone = Assignment { is_only_proxy: true, ..assignment(EPOCH) };
+        let mut play = Play::new(assigned(alone, Limits::default()));
+        play.proxy.open(&Opening { epoch: EPOCH, director: DIRECTOR }).unwrap();
+        (0..=size).for_each(|ticket| play.commit(ticket, set("a")));
+        play.serve_all();
+
+        play.commit(100, set("a"));
+        play
+    };
+    assert_eq!(tickets(&after_batch_of(7).call()), [100]);
+
+    let mut play = after_batch_of(8);
+    (101..107).for_each(|ticket| play.commit(ticket, set("a")));
+    assert!(play.commands.is_empty(), "one client has not returned");
+    play.commit(107, set("a"));
+    assert_eq!(tickets(&play.call()), Vec::from_iter(100..108));
+
+    let (mut play, linger) = (after_batch_of(8), Limits::default().linger);
+    assert_eq!(play.proxy.next_tick(), Some(linger));
+    play.proxy.set_time(linger);
+    let commands = play.proxy.tick();
+    play.take(commands);
+    assert_eq!(tickets(&play.call()), [100]);
 }
 
 #[test]
