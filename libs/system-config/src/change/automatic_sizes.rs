@@ -23,8 +23,8 @@ use crate::{NodeState, Parameters, Recorded, Supply};
 
 /// From how many nodes on a cluster has how many logs and commit proxies. A change costs a recovery, so the steps are few.
 /// Every batch of every proxy goes to every log, so more than the last row would add more work than they take over.
-const STEPS: [(usize, u32, u32); 6] =
-    [(0, 3, 1), (6, 3, 2), (9, 4, 3), (12, 6, 4), (18, 8, 6), (24, 12, 8)];
+const STEPS: [(usize, u32, u32); 7] =
+    [(0, 3, 1), (6, 3, 2), (9, 4, 3), (12, 6, 4), (18, 8, 6), (24, 12, 8), (36, 16, 12)];
 
 /// The number of nodes from which a cluster survives the failure of any one, and the number of copies that it then keeps.
 const FULL_SIZE: u32 = 3;

@@ -26,7 +26,7 @@ fn order(recorded: &mut Recorded, on: u32, standing: NodeState) {
 #[test]
 fn sizes_grow_with_the_nodes_that_report() {
     for (count, expected) in
-        [(1, [3, 1, 3]), (5, [3, 1, 3]), (6, [4, 2, 5]), (12, [6, 4, 5]), (500, [12, 8, 5])]
+        [(1, [3, 1, 3]), (5, [3, 1, 3]), (6, [4, 2, 5]), (12, [6, 4, 5]), (500, [16, 12, 5])]
     {
         assert_eq!(sizes(&cluster(count).config.parameters), expected, "{count} new nodes");
         assert_eq!(sizes(&cluster(1).resized(&nodes(count))), expected, "grown to {count}");
