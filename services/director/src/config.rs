@@ -80,6 +80,8 @@ pub(crate) const REPLICATION_PERIOD_BUSY: Duration = Duration::from_millis(200);
 /// From so many bytes on that a log holds, no log is replaced for the sake of its place alone: the new one would
 /// copy them before the epoch can begin.
 pub(crate) const HEAVY_BACKLOG_BYTES: u64 = 64 << 20;
+/// The most that a log may hold when a kept log takes over one of its tags. Merging this much pauses commits for about 150 ms.
+pub(crate) const MAX_MERGED_BYTES: u64 = 16 << 20;
 /// How long a zone where a log is lacking must have been back before the epoch ends for it.
 pub(crate) const SPREAD_AFTER: Duration = Duration::from_secs(5);
 /// How long the number of nodes must call for the same automatic sizes before they are applied.

@@ -196,6 +196,10 @@ fn switch_on_at_random(world: &Simulation, setup: &Setup) {
         world.faults().switch_on("gateway.small_parts", When::Always);
         world.faults().switch_on("gateway.txn_in_pieces", When::OneIn(4));
     }
+    // Nor would the logs ever hold a backlog that is too large to merge.
+    if world.random("backlog").next_u64().is_multiple_of(3) {
+        world.faults().switch_on("director.assumes_backlog", When::Always);
+    }
     // The users' writes seldom meet an expiry, so few leases would be closed before their keys are removed.
     if world.random("leases").next_u64().is_multiple_of(2) {
         world.faults().switch_on("leases.presume_conflict", When::Always);

@@ -301,6 +301,12 @@ impl Distributor {
         // With the majority, a node without a log gets one through `repair_logs`, and a failed log has no place.
         if is_copying || !observed.log_troubles.is_empty() {
             self.log_spread.postpone();
+        } else if observed.can_drop_logs() && !self.ctx.assumes_backlog() {
+            // The recovery that drops them also spreads the others.
+            if self.log_spread.has_lasted(true, Instant::now()) {
+                self.ctx.mark("director.drops_surplus_logs");
+                return Some(Fatal::planned("the logs hold little, so fewer of them suffice"));
+            }
         } else if let Some(relocation) = self.log_spread.next(&view.sites, Instant::now())
             && let Some(log) = self.prepare(observed, relocation).await
         {

@@ -24,7 +24,7 @@ use super::foremen::Foremen;
 use super::meter::Meter;
 use super::teams::log_repair::{LogTracker, LogTroubles};
 use super::teams::{CopyTracker, MoveTracker, Sites, Sizes, View};
-use crate::config::{HEAVY_BACKLOG_BYTES, PROBE_LIMIT, STEADY_AFTER};
+use crate::config::{HEAVY_BACKLOG_BYTES, MAX_MERGED_BYTES, PROBE_LIMIT, STEADY_AFTER};
 use crate::config_commit::CurrentPlan;
 use crate::epoch::context::EpochContext;
 use crate::epoch::plan::Plan;
@@ -114,6 +114,13 @@ impl Observation {
     /// epoch is otherwise not ended for the sake of placement.
     pub(super) fn has_light_logs(&self) -> bool {
         self.held.is_some_and(|bytes| bytes < HEAVY_BACKLOG_BYTES)
+    }
+
+    /// Returns true if the layout has more logs than the parameter asks for, and a recovery would merge them. The margin
+    /// keeps a little growth from cancelling that.
+    pub(super) fn can_drop_logs(&self) -> bool {
+        self.plan.layout().logs.len() > self.plan.parameters().logs as usize
+            && self.held.is_some_and(|bytes| bytes < MAX_MERGED_BYTES / 2)
     }
 }
 

@@ -62,6 +62,11 @@ pub(crate) struct EpochContext {
 }
 
 impl EpochContext {
+    /// Returns true if a simulation wants the logs to be treated as if they held too much to merge.
+    pub(crate) fn assumes_backlog(&self) -> bool {
+        self.service.runtime().fault("director.assumes_backlog")
+    }
+
     /// Begins the epoch, and starts the tasks that follow the coordinators.
     pub(crate) fn begin(
         accepted: Accepted,

@@ -7,6 +7,8 @@
 //! | is new, in a layout that commits on a majority | likewise, from the beginning |
 //! | is new, in a layout that waits for all logs | by a copy, before the epoch begins |
 //! | is kept, and gains a tag | likewise, up to its own end. It rewrites its entries during the pause, so this is the last resort |
+//!
+//! If the logs hold a backlog, recruiting avoids the last case: it starts a new log beside each one in [`merging_nodes`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -85,6 +87,28 @@ pub(super) fn assign_tags(logs: &[LogRecruit], tags: &[Tag], rules: TagRules<'_>
         }
     }
     assigned
+}
+
+/// Returns the nodes on which a kept log would gain one of the `tags`, and on which a new log could catch up after the pause
+/// instead.
+pub(crate) fn merging_nodes(
+    parameters: &Parameters,
+    logs: &[LogRecruit],
+    tags: &[Tag],
+) -> BTreeSet<NodeId> {
+    let copies = usize::try_from(parameters.log_copies()).unwrap_or(usize::MAX);
+    let rules = TagRules { copies, one_per_node: true, ..TagRules::default() };
+    let assigned = assign_tags(logs, tags, rules);
+
+    // If commits wait for all logs, a new log copies its tags during the pause as well.
+    if !allows_majority(parameters, logs, &assigned) {
+        return BTreeSet::new();
+    }
+
+    let merging = logs.iter().zip(assigned).filter(|(log, tags)| {
+        !log.holds.is_empty() && tags.iter().any(|tag| !log.holds.contains(tag))
+    });
+    merging.map(|(log, _)| log.peer.service.node.clone()).collect()
 }
 
 /// Returns true if the new epoch can commit on a majority of each tag's logs. `assigned` is in the order of `logs`.

@@ -216,8 +216,9 @@ impl Plan {
         // The recovery may have to wait until a new log has copied its tags, so they move only while they hold little.
         let is_light =
             survivors.iter().all(|it| log::bytes_of(&it.answer.tags) < 2 * HEAVY_BACKLOG_BYTES);
-        let has_grown =
-            continued.is_some_and(|it| it.config.layout.logs.len() < recruits.logs.len());
+        // Logs beyond the parameter are temporary, and take only the tags that need them.
+        let lasting_logs = recruits.logs.len().min(recorded.config.parameters.logs as usize);
+        let has_grown = continued.is_some_and(|it| it.config.layout.logs.len() < lasting_logs);
         let SystemConfig { parameters, layout, .. } = &mut recorded.config;
         let rules = TagRules {
             copies: usize::try_from(parameters.log_copies()).unwrap_or(usize::MAX),

@@ -263,6 +263,10 @@ controls! {
     fewer_logs {
         a_log_that_merges_nothing: "log.copy_nothing" by ["logs_share_one_history"];
     }
+    added_logs {
+        an_added_log_that_copies_nothing:
+            "log.copy_nothing" by ["logs_share_one_history", "acknowledged is there"];
+    }
     logs_on_one_node {
         a_proxy_that_takes_two_logs_on_one_node_for_a_majority:
             "commit_proxy.assumes_majority" by ["acknowledged_is_synced"];

@@ -10,9 +10,9 @@ use plinth_api::storage::{self, ReadRequest};
 use plinth_api::{Nothing, Target, log};
 use plinth_simulation::{NO_INCOMING, UNRESPONSIVE, When};
 use plinth_store::DiskDelays;
-use plinth_system_config::Parameters;
+use plinth_system_config::{Layout, Parameters};
 use plinth_test_simulation::{Fate, Shape};
-use plinth_types::{NodeId, Pid, ServiceKind, ServiceRef, Version};
+use plinth_types::{NodeId, Pid, ServiceKind, ServiceRef, Tag, Version};
 use tokio::time::Instant;
 
 use crate::testbed::{PATIENCE, Testbed};
@@ -487,6 +487,70 @@ fn smallest_backlog(trial: &mut Trial) -> u64 {
 fn a_new_log_copies_its_backlog_outside_the_pause() {
     let [majority, all_logs] = [1, 0].map(pause_to_replace_log);
     assert!(majority <= PLANNED_PAUSE && all_logs > PLANNED_PAUSE, "{majority:?}, {all_logs:?}");
+}
+
+/// The size of values with which 300 batches are more than a kept log may merge.
+const BACKLOG_VALUE: usize = 60_000;
+
+/// Starts six nodes with a log each. A storage stands still, so that the logs keep 300 values of this size for it.
+fn six_logs_with_backlog(bytes: usize) -> (Trial, ServiceRef) {
+    let mut shape = six_nodes();
+    (shape.parameters.logs, shape.parameters.automatic_logs) = (6, 0);
+    shape.tuning.log.pull_bytes = 1;
+    let mut trial = Trial::of_shape(&shape, NEAR, Role::Log, None);
+
+    let layout = live_layout(&mut trial.testbed, &trial.entry).recorded.config.layout;
+    let storage = layout.team(Tag(1))[0].service.clone();
+    let faults = trial.testbed.world.faults();
+    faults.switch_on_at(&storage.to_string(), "storage.stands_still", When::Always);
+    write_bulk(&mut trial, 300, bytes);
+    (trial, storage)
+}
+
+/// Waits until a later epoch than the first has a layout that `is_reached` accepts.
+fn await_layout(trial: &mut Trial, is_reached: impl Fn(&Layout<ServiceRef>) -> bool) {
+    let deadline = trial.testbed.sim.elapsed() + ms(30_000);
+    loop {
+        trial.testbed.pass(ms(500));
+        let has_recovered = !trial.recoveries().is_empty();
+        let layout = live_layout(&mut trial.testbed, &trial.entry).recorded.config.layout;
+        if has_recovered && is_reached(&layout) {
+            return;
+        }
+        assert!(trial.testbed.sim.elapsed() < deadline, "{layout:?}: {}", trial.account());
+    }
+}
+
+#[test]
+fn surplus_logs_stay_until_their_backlog_is_gone() {
+    let (mut trial, storage) = six_logs_with_backlog(BACKLOG_VALUE);
+    trial.testbed.set_parameters(&["logs"], 4);
+    await_layout(&mut trial, |layout| layout.logs.len() == 6);
+
+    trial.testbed.world.faults().switch_off_at(&storage.to_string(), "storage.stands_still");
+    await_layout(&mut trial, |layout| layout.logs.len() == 4);
+    assert!(trial.pauses()[0] <= PLANNED_PAUSE, "{}", trial.account());
+
+    // The control: as many small batches are merged at once. That shows here, because each takes a round trip.
+    let (mut trial, _) = six_logs_with_backlog(100);
+    trial.testbed.set_parameters(&["logs"], 4);
+    await_layout(&mut trial, |layout| layout.logs.len() == 4);
+    assert!(trial.pauses()[0] > PLANNED_PAUSE, "{}", trial.account());
+}
+
+#[test]
+fn a_lost_log_is_replaced_outside_the_pause_although_every_node_has_one() {
+    let (mut trial, _) = six_logs_with_backlog(BACKLOG_VALUE);
+    trial.inject(Fault::Killed);
+
+    let victim = trial.victim.clone();
+    await_layout(&mut trial, |layout| {
+        let has_copies = |tag| layout.logs_of(tag).count() == 4;
+        layout.logs.iter().all(|log| log.service.node != victim)
+            && layout.storage_teams.iter().all(|team| has_copies(team.tag))
+    });
+    assert!(!trial.testbed.world.faults().marks().contains_key("log.merged_page"));
+    assert!(trial.pauses()[0] <= PLANNED_PAUSE, "{}", trial.account());
 }
 
 /// Returns the number of logs that the foremen report, whether or not they run.

@@ -104,7 +104,7 @@ pub(crate) fn describe(sites: &Sites<'_>, troubles: &LogTroubles) -> Vec<String>
     problems
 }
 
-/// Returns a log with which the next epoch would have more working logs on different nodes. Unless `is_light`, a log is added
+/// Returns a log with which the next epoch would have a tag's working logs on more nodes. Unless `is_light`, a log is added
 /// to a working layout only if it need not copy the others' data before that epoch begins.
 pub(crate) fn missing_log(
     sites: &Sites<'_>,
@@ -134,6 +134,17 @@ pub(crate) fn missing_log(
         }
     }
 
+    // A node with a working log can still stand in for a lost one whose tags it lacks. Without a majority in the next layout,
+    // it would copy them during the pause.
+    let working_zones: Vec<_> = working.iter().map(|it| sites.zone(it)).collect();
+    let may_share_node = is_light || config.parameters.allows_majority(&working_zones);
+    let lacks_lost_tag = |node: &NodeId| {
+        let (gone, others): (Vec<_>, Vec<_>) =
+            config.layout.logs.iter().partition(|log| lost.contains(&log.service));
+        let is_here =
+            |tag| others.iter().any(|it| it.service.node == *node && it.tags.contains(tag));
+        !gone.iter().flat_map(|log| &log.tags).all(is_here)
+    };
     let helps = |node: &NodeId| {
         let zones: Vec<_> =
             working.iter().copied().chain([node]).map(|it| sites.zone(it)).collect();
@@ -141,7 +152,11 @@ pub(crate) fn missing_log(
             true => {
                 !working.contains(node) && (is_light || config.parameters.allows_majority(&zones))
             }
-            false => !working.contains(node) || lost.iter().any(|log| log.node == *node),
+            false => {
+                !working.contains(node)
+                    || lost.iter().any(|log| log.node == *node)
+                    || (may_share_node && lacks_lost_tag(node))
+            }
         }
     };
     let by_zone = sites.count_by_zone(working.iter().copied());

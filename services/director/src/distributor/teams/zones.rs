@@ -60,11 +60,14 @@ pub(crate) struct LogSpread {
 impl LogSpread {
     /// Returns the next step, once a better place has been available for [`SPREAD_AFTER`].
     pub(crate) fn next(&mut self, sites: &Sites<'_>, now: Instant) -> Option<Relocation> {
-        let Some(relocation) = better_log(sites) else {
-            self.postpone();
-            return None;
-        };
-        (now - *self.since.get_or_insert(now) >= SPREAD_AFTER).then_some(relocation)
+        let relocation = better_log(sites);
+        self.has_lasted(relocation.is_some(), now).then_some(relocation?)
+    }
+
+    /// Returns true once better logs have been possible for [`SPREAD_AFTER`] without a break.
+    pub(crate) fn has_lasted(&mut self, is_possible: bool, now: Instant) -> bool {
+        self.since = is_possible.then(|| self.since.unwrap_or(now));
+        self.since.is_some_and(|since| now - since >= SPREAD_AFTER)
     }
 
     /// Restarts the wait.
@@ -85,8 +88,15 @@ pub(super) fn better_log(sites: &Sites<'_>) -> Option<Relocation> {
         sites.recorded.config.parameters.majority_commit != 0
             && logs.iter().any(|log| log.service.node == *node)
     };
+
+    // Surplus logs may stay in their zones, so beside them a recovery is only sure to fill a zone that has none.
+    let wanted = sites.recorded.config.parameters.logs as usize;
+    let gets_seat =
+        |node: &NodeId| logs.len() <= wanted || (count(node) == 0 && zones.len() < wanted);
+
     let better = sites.usable().filter(|report| {
-        report.settled && crowd >= count(&report.node) + 2 && !is_taken(&report.node)
+        let node = &report.node;
+        report.settled && crowd >= count(node) + 2 && !is_taken(node) && gets_seat(node)
     });
     let candidates = better.filter_map(|report| Some((&report.node, log_on(sites, report)?)));
     let best = candidates

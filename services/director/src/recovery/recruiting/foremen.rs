@@ -23,6 +23,8 @@ use crate::recovery::locking::Locked;
 /// The results of this recruitment's requests to foremen.
 #[derive(Default)]
 pub(super) struct Foremen {
+    /// The nodes that get a log beyond the wanted number.
+    added_logs: BTreeSet<NodeId>,
     /// The workers that foremen have started. The registry may not show them yet.
     made: BTreeMap<ServiceRef, Worker>,
     /// The started workers that have neither passed nor failed a probe yet.
@@ -36,6 +38,13 @@ pub(super) struct Foremen {
 impl Foremen {
     pub(super) const fn made(&self) -> &BTreeMap<ServiceRef, Worker> {
         &self.made
+    }
+
+    /// Asks for a further log on each of these nodes. Returns true if one of them had not been asked before.
+    pub(super) fn add_logs(&mut self, nodes: BTreeSet<NodeId>) -> bool {
+        let before = self.added_logs.len();
+        self.added_logs.extend(nodes);
+        self.added_logs.len() > before
     }
 
     /// Starts no worker on `node` for `duration`.
@@ -79,6 +88,8 @@ impl Foremen {
         let suspects: BTreeSet<&NodeId> =
             ctx.accepted.appointment.suspects.iter().map(|suspect| &suspect.node).collect();
         let (now, avoided) = (Instant::now(), ctx.health.avoided(nodes));
+        let config_team = locked.recorded.iter().flat_map(|it| it.config.layout.config_team());
+        let config_nodes: BTreeSet<&NodeId> = config_team.map(|it| &it.service.node).collect();
 
         let site = |report: &NodeReport| {
             let made = self.made.keys().filter(|made| made.node == report.node);
@@ -99,6 +110,10 @@ impl Foremen {
                 avoided: avoided.contains(&report.node),
                 has_director: report.node == ctx.service.service().node,
                 draining: node_state(&report.node) == NodeState::Draining,
+                has_config: config_nodes.contains(&report.node),
+                // The epoch can do without this log, so a node gets only one attempt to start it.
+                adds_log: self.added_logs.contains(&report.node)
+                    && !self.unable.contains_key(&report.node),
             }
         };
 

@@ -22,6 +22,7 @@
 //!   incarnation.
 //! - A log gets a seat only once it is locked, which shows that its disk works.
 //! - A running log can get a seat even if its foreman is silent.
+//! - While the logs hold a backlog, a kept log takes over no tag. The epoch gets more logs than `logs` instead.
 //! - The logs are on at least two nodes if possible. A cluster of three or more nodes waits until it is possible.
 
 mod foremen;
@@ -50,6 +51,7 @@ use super::locking::Locked;
 use crate::config::{OPENING_LOOK, OPENING_PATIENCE, OPENING_SPEED, RETRY, STUCK_PAUSE};
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::Fatal;
+use crate::epoch::log_plan::merging_nodes;
 use crate::epoch::plan::{Plan, Recruits};
 use crate::epoch::registry::{Registry, WorkerStatus};
 
@@ -130,8 +132,8 @@ pub(crate) async fn run(
     }
 }
 
-/// Locks the new logs of a complete placement, and returns its recruits. Returns `None` if a log cannot be locked, so that
-/// the next round must replace it.
+/// Locks the new logs of a complete placement, and returns its recruits. Returns `None` if the next round must replace a log
+/// that cannot be locked, or add one.
 async fn take(
     ctx: &EpochContext,
     nodes: &Registry,
@@ -160,7 +162,19 @@ async fn take(
         "invariant 5: a damaged log gets no seat"
     );
 
-    if locked.recorded.is_some() {
+    if let Some(recorded) = &locked.recorded {
+        if sizing::wanted(ctx, parameters, locked).avoids_merges {
+            let teams = &recorded.config.layout.storage_teams;
+            let tags = Vec::from_iter(teams.iter().map(|it| it.tag).collect::<BTreeSet<_>>());
+            if foremen.add_logs(merging_nodes(parameters, &recruits.logs, &tags)) {
+                ctx.mark("director.adds_a_log");
+                for log in recruits.logs.iter().filter(|it| held.contains_key(&it.peer.service)) {
+                    probes.record_late_log(log.peer.pid.incarnation, log.holds.clone());
+                }
+                return Ok(None);
+            }
+        }
+
         for service in &recruits.made {
             ctx.mark(format_args!("director.replaced.{}", service.kind()));
         }

@@ -46,6 +46,10 @@ pub(crate) struct Site {
     pub(crate) has_director: bool,
     /// Whether it is being drained: it gets something only where nobody else can have it.
     pub(crate) draining: bool,
+    /// Whether it has a member of the config team, and so of the service shard, which every batch writes.
+    pub(crate) has_config: bool,
+    /// Whether it gets a new log beyond the wanted number, because its kept log would otherwise merge a backlog.
+    pub(crate) adds_log: bool,
 }
 
 /// What an epoch needs.
@@ -56,11 +60,16 @@ pub(crate) struct Wanted {
     pub(crate) storages: usize,
     pub(crate) commit_proxies: usize,
     pub(crate) resolvers: usize,
+    /// The size of the config team.
+    pub(crate) config_team: usize,
     /// Copies of each tag. With as many nodes for them, nodes that are being drained are left.
     pub(crate) replication: usize,
     /// Whether the logs hold so much that a new one would hold the recovery up with its copy. They are kept
     /// then, whatever zone they are in.
     pub(crate) keeps_logs: bool,
+    /// Whether the logs hold too much for one to take over another's tags during the pause. Logs beyond the wanted number then
+    /// stay, until the distributor finds that they hold little.
+    pub(crate) avoids_merges: bool,
     /// Whether a tag has at most one log on each node, so that a second log there adds no copy.
     pub(crate) separates_logs: bool,
     /// Whether it is better to wait than to put all logs on one node.
@@ -168,8 +177,8 @@ fn place(wanted: Wanted, sites: &[Site], candidates: &[Candidate]) -> Result<Pla
     let mut home = director.map(|site| site.node.clone());
 
     for (kind, count) in [
-        (ServiceKind::Log, wanted.logs),
         (ServiceKind::Storage, wanted.storages),
+        (ServiceKind::Log, wanted.logs),
         (ServiceKind::Sequencer, 1),
         (ServiceKind::CommitProxy, wanted.commit_proxies),
         (ServiceKind::Resolver, wanted.resolvers),
@@ -185,13 +194,24 @@ fn place(wanted: Wanted, sites: &[Site], candidates: &[Candidate]) -> Result<Pla
                 _ => placement.nodes(ServiceKind::CommitProxy),
             };
         }
+        if has_spare_nodes && kind != ServiceKind::Storage {
+            // A new cluster's config team is on its first storages.
+            let first = placement.seats[&ServiceKind::Storage].iter().take(wanted.config_team);
+            let central = sites.iter().filter(|site| site.has_config || site.has_director);
+            let central = central.map(|site| &site.node).chain(first.map(|it| &it.service().node));
+            seating.central_nodes = central.cloned().collect();
+        }
         seating.home = home.clone().filter(|_| !kind.is_durable());
         for seated in 0..count {
-            seating.seat_one().ok_or_else(|| {
+            seating.seat_one(|_| true).ok_or_else(|| {
                 format!(
                     "{seated} of {count} {kind}s: there is no standby, and no foreman can start one"
                 )
             })?;
+        }
+
+        if kind == ServiceKind::Log && wanted.avoids_merges {
+            seating.seat_surplus_logs();
         }
 
         // If the sequencer could not join the director, the others join the sequencer.
@@ -222,6 +242,8 @@ struct Seating<'a> {
     log_nodes: BTreeSet<NodeId>,
     /// Nodes to avoid because they have another stage of the commit path.
     busy_nodes: BTreeSet<NodeId>,
+    /// Nodes to avoid because their work grows with the cluster: those of the director and the config team.
+    central_nodes: BTreeSet<NodeId>,
     /// The preferred node for the first seat. Further ones exist to add capacity, and so are spread.
     home: Option<NodeId>,
 }
@@ -248,6 +270,8 @@ struct Rank {
     beside_log: bool,
     /// Whether stages are kept apart, and its node has one already.
     is_busy: bool,
+    /// Whether its node is a central one. A log that is there already stays.
+    is_central: bool,
     choice: Choice,
     /// Workers of this kind on the same node so far.
     node: usize,
@@ -292,6 +316,7 @@ impl<'a> Seating<'a> {
             by_node,
             log_nodes: BTreeSet::new(),
             busy_nodes: BTreeSet::new(),
+            central_nodes: BTreeSet::new(),
             home: None,
         }
     }
@@ -315,6 +340,7 @@ impl<'a> Seating<'a> {
             beside_log: self.log_nodes.contains(&site.node),
             is_busy: self.busy_nodes.contains(&site.node)
                 || (!self.busy_nodes.is_empty() && self.by_node.contains_key(&site.node)),
+            is_central: choice != Choice::Kept && self.central_nodes.contains(&site.node),
             choice,
             node: self.by_node.get(&site.node).copied().unwrap_or(0),
             service,
@@ -335,7 +361,24 @@ impl<'a> Seating<'a> {
         ServiceRef::new(name, site.node.clone())
     }
 
-    fn seat_one(&mut self) -> Option<()> {
+    /// Seats the logs that spare the others a merge: every remaining one with data, and the new ones that the sites ask for.
+    fn seat_surplus_logs(&mut self) {
+        let is_kept = |rank: &Rank| rank.choice == Choice::Kept && !rank.avoided && !rank.leaves;
+        while self.seat_one(is_kept).is_some() {}
+
+        let sites = self.sites;
+        for site in sites.iter().filter(|site| site.adds_log && !site.avoided) {
+            let is_new = |seat: &Seat| !matches!(seat, Seat::Taken(log) if !log.holds.is_empty());
+            let has_new = self.seats.iter().any(|it| it.service().node == site.node && is_new(it));
+            if !has_new {
+                // If the node cannot start one, its kept log merges after all.
+                self.seat_one(|rank| rank.service.node == site.node && rank.choice != Choice::Kept);
+            }
+        }
+    }
+
+    /// Fills one seat with the best worker that `is_eligible` accepts. Returns `None` if there is none.
+    fn seat_one(&mut self, is_eligible: impl Fn(&Rank) -> bool) -> Option<()> {
         let sites = self.sites;
         let standbys = self.candidates.iter().filter_map(|candidate| {
             let site = sites.iter().find(|site| site.node == candidate.service.node)?;
@@ -353,7 +396,8 @@ impl<'a> Seating<'a> {
             let service = self.free_name(site);
             (self.rank(site, Choice::Made, service.clone()), site, Seat::Make { service })
         });
-        let (_, site, seat) = standbys.chain(made).min_by(|(a, ..), (b, ..)| a.cmp(b))?;
+        let eligible = standbys.chain(made).filter(|(rank, ..)| is_eligible(rank));
+        let (_, site, seat) = eligible.min_by(|(a, ..), (b, ..)| a.cmp(b))?;
         self.candidates.retain(|candidate| candidate.service != *seat.service());
         *self.by_zone.entry(&site.zone).or_default() += 1;
         *self.by_node.entry(&site.node).or_default() += 1;
@@ -380,7 +424,9 @@ mod tests {
         commit_proxies: 1,
         resolvers: 1,
         replication: 3,
+        config_team: 3,
         keeps_logs: false,
+        avoids_merges: false,
         separates_logs: false,
         needs_two_log_nodes: false,
     };
@@ -402,6 +448,8 @@ mod tests {
             avoided: false,
             has_director: false,
             draining: false,
+            has_config: false,
+            adds_log: false,
         }
     }
 
@@ -444,7 +492,8 @@ mod tests {
         let proxy = |nodes: u32| {
             let sites: Vec<_> =
                 (1..=nodes).map(|n| format!("node-{n}")).map(|it| site(&it, &it)).collect();
-            let placement = place(WANTED, &sites, &[candidate("commit-proxy-1@node-1", &[])]);
+            let wanted = Wanted { storages: 0, ..WANTED };
+            let placement = place(wanted, &sites, &[candidate("commit-proxy-1@node-1", &[])]);
             names(&placement.unwrap(), ServiceKind::CommitProxy)
         };
         assert_eq!(proxy(5), ["commit-proxy-1@node-1"]);
@@ -454,8 +503,8 @@ mod tests {
     #[test]
     fn several_proxies_stay_apart_from_the_sequencer_and_the_resolvers() {
         let sites: Vec<_> = (1..=6).map(|n| format!("node-{n}")).map(|it| site(&it, &it)).collect();
-        let placement =
-            place(Wanted { commit_proxies: 2, resolvers: 2, ..WANTED }, &sites, &[]).unwrap();
+        let wanted = Wanted { storages: 0, commit_proxies: 2, resolvers: 2, ..WANTED };
+        let placement = place(wanted, &sites, &[]).unwrap();
 
         let proxies = ["make commit-proxy-1@node-5", "make commit-proxy-1@node-6"];
         assert_eq!(names(&placement, ServiceKind::Sequencer), ["make sequencer-1@node-4"]);
@@ -464,6 +513,22 @@ mod tests {
         // No node is free for the second resolver.
         let resolvers = ["make resolver-1@node-4", "make resolver-1@node-5"];
         assert_eq!(names(&placement, ServiceKind::Resolver), resolvers);
+    }
+
+    #[test]
+    fn new_workers_of_a_large_cluster_avoid_the_config_team_and_the_director() {
+        let mut sites: Vec<_> =
+            (1..=9).map(|n| format!("node-{n}")).map(|it| site(&it, &it)).collect();
+        sites[3].has_director = true;
+        let first = place(WANTED, &sites, &[]).unwrap();
+        let logs = ["make log-1@node-5", "make log-1@node-6", "make log-1@node-7"];
+        assert_eq!(names(&first, ServiceKind::Log), logs);
+        assert_eq!(names(&first, ServiceKind::CommitProxy), ["make commit-proxy-1@node-8"]);
+
+        sites[..3].iter_mut().for_each(|site| site.has_config = true);
+        let kept = [candidate("log-1@node-1", &[0, 1])];
+        let later = place(Wanted { storages: 0, ..WANTED }, &sites, &kept).unwrap();
+        assert_eq!(names(&later, ServiceKind::Log), ["log-1@node-1", logs[0], logs[1]]);
     }
 
     #[test]
@@ -669,6 +734,27 @@ mod tests {
                 .count()
         };
         assert_eq!((logs(WANTED), logs(heavy)), (2, 3));
+    }
+
+    #[test]
+    fn a_backlog_keeps_surplus_logs_and_adds_those_that_sites_ask_for() {
+        let kept = ["log-1@node-1", "log-1@node-2", "log-1@node-3"].map(|it| candidate(it, &[1]));
+        let mut sites = sites();
+        sites.iter_mut().for_each(|site| site.taken = BTreeSet::from([kept[0].service.name]));
+        let logs = |avoids_merges, sites: &[Site]| {
+            let wanted = Wanted { logs: 2, avoids_merges, separates_logs: true, ..WANTED };
+            names(&place(wanted, sites, &kept).unwrap(), ServiceKind::Log)
+        };
+
+        assert_eq!(logs(false, &sites), ["log-1@node-1", "log-1@node-2"]);
+        assert_eq!(logs(true, &sites), ["log-1@node-1", "log-1@node-2", "log-1@node-3"]);
+
+        sites[0].adds_log = true;
+        sites[2].avoided = true;
+        assert_eq!(logs(true, &sites), ["log-1@node-1", "log-1@node-2", "log-2@node-1"]);
+
+        sites[0].makes.remove(&ServiceKind::Log);
+        assert_eq!(logs(true, &sites), ["log-1@node-1", "log-1@node-2"]);
     }
 
     proptest! {

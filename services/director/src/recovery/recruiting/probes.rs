@@ -8,7 +8,7 @@ use plinth_api::common::INFO;
 use plinth_api::foreman::{NodeReport, Worker, WorkerState};
 use plinth_api::{Nothing, Target, storage};
 use plinth_telemetry::untraced;
-use plinth_types::{Epoch, Incarnation, ServiceKind, ServiceRef, StoreId, Version};
+use plinth_types::{Epoch, Incarnation, ServiceKind, ServiceRef, StoreId, Tag, Version};
 use tokio::time::Instant;
 
 use super::placement::{Candidate, Wanted};
@@ -22,6 +22,8 @@ use crate::recovery::locking::Locked;
 /// The results of earlier probes, which decide the workers to probe next.
 #[derive(Default)]
 pub(super) struct Probes {
+    /// The tags of the previous layout's logs that only recruiting has locked.
+    late_logs: BTreeMap<Incarnation, Vec<Tag>>,
     /// The processes that did not respond. They are skipped until a seat cannot be filled without them.
     unresponsive: BTreeSet<Incarnation>,
     /// A log that was opening its store in the last round.
@@ -48,6 +50,11 @@ impl Probes {
     /// Extends all later rounds to the avoided nodes.
     pub(super) fn include_avoided(&mut self) {
         self.includes_avoided = true;
+    }
+
+    /// Records the tags of a log that was locked late, so that later rounds treat it as kept.
+    pub(super) fn record_late_log(&mut self, process: Incarnation, tags: Vec<Tag>) {
+        self.late_logs.insert(process, tags);
     }
 
     /// Skips a process in later rounds.
@@ -124,7 +131,12 @@ impl Probes {
         (self.opening, self.restarted) = (None, None);
         for result in results {
             match result {
-                Probed::Here(candidate) => candidates.push(*candidate),
+                Probed::Here(mut candidate) => {
+                    if let Some(tags) = self.late_logs.get(&candidate.pid.incarnation) {
+                        candidate.holds.clone_from(tags);
+                    }
+                    candidates.push(*candidate);
+                }
                 Probed::Unresponsive(incarnation) => self.record_unresponsive(incarnation),
                 Probed::Opening(log) => self.opening = Some(log),
                 Probed::Restarted(log) => self.restarted = Some(log),

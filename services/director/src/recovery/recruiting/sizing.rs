@@ -7,7 +7,7 @@ use plinth_api::log;
 use plinth_system_config::{Feature, Parameters, Recorded, ShardMap, Supply};
 
 use super::placement::Wanted;
-use crate::config::HEAVY_BACKLOG_BYTES;
+use crate::config::{HEAVY_BACKLOG_BYTES, MAX_MERGED_BYTES};
 use crate::epoch::context::EpochContext;
 use crate::epoch::plan::first_storages;
 use crate::epoch::registry::Registry;
@@ -46,18 +46,20 @@ pub(super) fn wanted(ctx: &EpochContext, parameters: &Parameters, locked: &Locke
         }
         Some(_) => 0,
     };
+    let held = locked.logs.iter().map(|log| log::bytes_of(&log.answer.tags)).max().unwrap_or(0);
+    let has_backlog = held >= MAX_MERGED_BYTES || ctx.assumes_backlog();
+
     Wanted {
         logs: size(parameters.logs),
         storages,
         commit_proxies: size(parameters.commit_proxies),
         resolvers: size(parameters.resolvers),
+        config_team: size(parameters.config_team),
         replication: size(parameters.replication),
         // The distributor ends an epoch to move a log only below `HEAVY_BACKLOG_BYTES`. The factor keeps a little growth since
         // then from cancelling the move.
-        keeps_logs: locked
-            .logs
-            .iter()
-            .any(|log| log::bytes_of(&log.answer.tags) >= 2 * HEAVY_BACKLOG_BYTES),
+        keeps_logs: held >= 2 * HEAVY_BACKLOG_BYTES,
+        avoids_merges: has_backlog && parameters.majority_commit != 0,
         separates_logs: parameters.majority_commit != 0,
         needs_two_log_nodes: locked.recorded.as_ref().is_some_and(needs_two_log_nodes),
     }

@@ -176,7 +176,7 @@ fn a_restarted_log_is_preferred_unless_it_is_damaged_or_its_node_is_excluded() {
 }
 
 #[test]
-fn a_lost_log_is_replaced_only_on_a_node_without_a_working_one() {
+fn a_lost_log_is_replaced_only_on_a_node_that_lacks_one_of_its_tags() {
     let (mut scene, troubles) = (with_logs(), third(LogTrouble::Stuck));
     scene.lose();
     assert_eq!(given_up(&troubles), [service(THIRD)]);
@@ -190,6 +190,11 @@ fn a_lost_log_is_replaced_only_on_a_node_without_a_working_one() {
 
     scene.reports.pop();
     assert_eq!(missing(&scene, &troubles, true), None);
+
+    // If no node is free, one that lacks a tag of the lost log gets a second log.
+    scene.recorded.config.layout.logs[1].tags.pop();
+    assert_eq!(missing(&scene, &troubles, true), make("log-2@node-2"));
+    assert_eq!(missing(&scene, &troubles, false), None, "two nodes allow no majority");
 }
 
 #[test]
