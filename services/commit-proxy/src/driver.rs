@@ -54,11 +54,13 @@ pub(crate) enum Event {
 pub(crate) struct Waiting<T> {
     reply: Reply<T>,
     span: Span,
+    /// The number of writes that it waits for: 1, unless it has sent a group.
+    members: u16,
 }
 
 impl<T> From<Reply<T>> for Waiting<T> {
     fn from(reply: Reply<T>) -> Self {
-        Waiting { reply, span: Span::current() }
+        Waiting { reply, span: Span::current(), members: 1 }
     }
 }
 
@@ -193,7 +195,7 @@ impl Driver {
                 removals::add_conflicts(self.context.runtime(), &mut transaction);
                 faults::on_commit(self.context.runtime(), &mut transaction);
                 let ticket = self.ticket();
-                self.commits.insert(ticket, waiting);
+                self.commits.insert(ticket, Waiting { members: transaction.members, ..waiting });
                 self.machine.commit(ticket, epoch, transaction)
             }
             Event::ReadVersion(ReadVersionRequest { epoch, count }, waiting) => {
@@ -371,8 +373,8 @@ impl Driver {
                     self.start(call.instrument(span));
                 }
                 Command::AnswerCommit { ticket, result } => {
-                    self.meters.answer(result.as_ref().err());
                     if let Some(waiting) = self.commits.remove(&ticket) {
+                        self.meters.answer(result.as_ref().err(), waiting.members);
                         let result = faults::on_answer(self.context.runtime(), result);
                         // A caller that has gone needs no answer.
                         let _ = waiting.reply.send(result);
@@ -403,7 +405,8 @@ impl Driver {
 
     /// The span that a batch has until it ends.
     fn begin_span(&mut self, batch: Work, tickets: &[Ticket], epoch: Epoch) -> Span {
-        self.meters.batch(tickets.len());
+        let callers = tickets.iter().filter_map(|ticket| self.commits.get(ticket));
+        self.meters.batch(callers.map(|waiting| usize::from(waiting.members)).sum());
         let span = self.batch_span(tickets, epoch);
         self.spans.insert(batch, span.clone());
         span

@@ -49,8 +49,9 @@ impl Meters {
         self.transactions.inc_by(transactions as u64);
     }
 
-    pub(crate) fn answer(&self, refusal: Option<&Refusal>) {
+    /// Counts a response once for each member of its commit.
+    pub(crate) fn answer(&self, refusal: Option<&Refusal>, members: u16) {
         let code = refusal.map_or("committed", |refusal| refusal.code().as_str());
-        self.commits.with_label_values(&[code]).inc();
+        self.commits.with_label_values(&[code]).inc_by(members.into());
     }
 }

@@ -13,6 +13,7 @@ mod interruptions;
 mod joining;
 mod machines;
 mod majority;
+mod metrics;
 mod moves;
 mod overload;
 mod pauses;
