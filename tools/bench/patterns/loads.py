@@ -20,10 +20,9 @@ from .session import Session
 from .watches import Watches
 
 VALUE = random.Random(0).randbytes(100)
-# Plinth validates Txns optimistically, and makes renewals durable. etcd does neither.
+# Plinth validates Txns optimistically, where etcd applies them in order.
 HOT_TXN_TARGET = 4
 HOT_VALUE_TARGET = 3
-RENEWAL_TARGET = 4
 EVENT_DELAY_TARGET = 1
 
 
@@ -124,16 +123,14 @@ async def events(session: Session) -> None:
     await beside_writers(session, name, put(b"leased", VALUE, lease), REVOKE, etcd.lease_request(lease))
 
 
-async def renew_once(
-    session: Session, name: str, leases: list[int], clients: int, seconds: float, target: float = DEFAULT_TARGET
-) -> None:
+async def renew_once(session: Session, name: str, leases: list[int], clients: int, seconds: float) -> None:
     """Renews each lease once, evenly over a time, on a stream for each client."""
     responses: asyncio.Queue[bytes | CallError] = asyncio.Queue()
     connections = itertools.cycle(await session.lasting_connections(min(clients, 30)))
     streams = [(it, it.open(RENEW, responses.put_nowait)) for it in itertools.islice(connections, clients)]
     await session.settle()
 
-    async with session.measure(name, len(leases), target) as row, asyncio.timeout(TIMEOUT_SECONDS):
+    async with session.measure(name, len(leases)) as row, asyncio.timeout(TIMEOUT_SECONDS):
         began = time.monotonic()
         for sent, (lease, (connection, stream)) in enumerate(zip(leases, itertools.cycle(streams))):
             if (pause := began + seconds * sent / len(leases) - time.monotonic()) > 0:
@@ -159,7 +156,7 @@ async def keepalive(session: Session) -> None:
 
     for count in map(session.scaled, (500, 5000)):
         await for_each(range(count - len(leases)), 200, grant)
-        await renew_once(session, "renewal, one stream; N leases", leases, clients=1, seconds=0, target=RENEWAL_TARGET)
+        await renew_once(session, "renewal, one stream; N leases", leases, clients=1, seconds=0)
         await renew_once(session, "renewal, a stream each; N leases", leases, clients=count, seconds=2)
 
 
