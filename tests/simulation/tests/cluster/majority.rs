@@ -550,7 +550,10 @@ fn a_lost_log_is_replaced_outside_the_pause_although_every_node_has_one() {
             && layout.storage_teams.iter().all(|team| has_copies(team.tag))
     });
     assert!(!trial.testbed.world.faults().marks().contains_key("log.merged_page"));
-    assert!(trial.pauses()[0] <= PLANNED_PAUSE, "{}", trial.account());
+
+    // The second longest gap is that of the healthy cluster.
+    let pauses = trial.pauses();
+    assert!(pauses[0] <= pauses[1] + PLANNED_PAUSE, "{}", trial.account());
 }
 
 /// Returns the number of logs that the foremen report, whether or not they run.

@@ -15,6 +15,9 @@ use plinth_types::{NodeId, Pid, ServiceKind, ServiceName, ServiceRef, StoreId, T
 
 /// The smallest cluster whose stateless workers avoid the nodes of logs.
 pub(super) const SPREAD_NODES: usize = 6;
+/// The smallest cluster whose new workers avoid the nodes of the director and the config team. In a smaller one those have
+/// time to spare, and logs beside them keep the cluster dependent on fewer nodes.
+const LARGE_NODES: usize = 12;
 
 /// A worker that runs and answers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -194,7 +197,7 @@ fn place(wanted: Wanted, sites: &[Site], candidates: &[Candidate]) -> Result<Pla
                 _ => placement.nodes(ServiceKind::CommitProxy),
             };
         }
-        if has_spare_nodes && kind != ServiceKind::Storage {
+        if has_spare_nodes && sites.len() >= LARGE_NODES && kind != ServiceKind::Storage {
             // A new cluster's config team is on its first storages.
             let first = placement.seats[&ServiceKind::Storage].iter().take(wanted.config_team);
             let central = sites.iter().filter(|site| site.has_config || site.has_director);
@@ -492,8 +495,7 @@ mod tests {
         let proxy = |nodes: u32| {
             let sites: Vec<_> =
                 (1..=nodes).map(|n| format!("node-{n}")).map(|it| site(&it, &it)).collect();
-            let wanted = Wanted { storages: 0, ..WANTED };
-            let placement = place(wanted, &sites, &[candidate("commit-proxy-1@node-1", &[])]);
+            let placement = place(WANTED, &sites, &[candidate("commit-proxy-1@node-1", &[])]);
             names(&placement.unwrap(), ServiceKind::CommitProxy)
         };
         assert_eq!(proxy(5), ["commit-proxy-1@node-1"]);
@@ -503,7 +505,7 @@ mod tests {
     #[test]
     fn several_proxies_stay_apart_from_the_sequencer_and_the_resolvers() {
         let sites: Vec<_> = (1..=6).map(|n| format!("node-{n}")).map(|it| site(&it, &it)).collect();
-        let wanted = Wanted { storages: 0, commit_proxies: 2, resolvers: 2, ..WANTED };
+        let wanted = Wanted { commit_proxies: 2, resolvers: 2, ..WANTED };
         let placement = place(wanted, &sites, &[]).unwrap();
 
         let proxies = ["make commit-proxy-1@node-5", "make commit-proxy-1@node-6"];
@@ -518,17 +520,19 @@ mod tests {
     #[test]
     fn new_workers_of_a_large_cluster_avoid_the_config_team_and_the_director() {
         let mut sites: Vec<_> =
-            (1..=9).map(|n| format!("node-{n}")).map(|it| site(&it, &it)).collect();
+            (11..=22).map(|n| format!("node-{n}")).map(|it| site(&it, &it)).collect();
         sites[3].has_director = true;
         let first = place(WANTED, &sites, &[]).unwrap();
-        let logs = ["make log-1@node-5", "make log-1@node-6", "make log-1@node-7"];
+        let logs = ["make log-1@node-15", "make log-1@node-16", "make log-1@node-17"];
         assert_eq!(names(&first, ServiceKind::Log), logs);
-        assert_eq!(names(&first, ServiceKind::CommitProxy), ["make commit-proxy-1@node-8"]);
+        assert_eq!(names(&first, ServiceKind::CommitProxy), ["make commit-proxy-1@node-18"]);
+        let small = place(WANTED, &sites[..11], &[]).unwrap();
+        assert_eq!(names(&small, ServiceKind::Log)[0], "make log-1@node-11");
 
         sites[..3].iter_mut().for_each(|site| site.has_config = true);
-        let kept = [candidate("log-1@node-1", &[0, 1])];
+        let kept = [candidate("log-1@node-11", &[0, 1])];
         let later = place(Wanted { storages: 0, ..WANTED }, &sites, &kept).unwrap();
-        assert_eq!(names(&later, ServiceKind::Log), ["log-1@node-1", logs[0], logs[1]]);
+        assert_eq!(names(&later, ServiceKind::Log), ["log-1@node-11", logs[0], logs[1]]);
     }
 
     #[test]
