@@ -7,13 +7,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use plinth_api::events::{ClusterEvent, ClusterEvents};
 use plinth_api::gateway::{KeyFields, KeyPage};
 use plinth_api::leases::LeaseList;
+use plinth_client::{Database, LeaseId, RenewalBatch, Runtime, Secret, Ttl};
 use plinth_system_config::SystemConfig;
-use plinth_types::{LARGE_VALUE_LIMIT, ServiceRef};
+use plinth_types::{LARGE_VALUE_LIMIT, ServiceRef, Version};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -55,6 +57,9 @@ pub struct Expected {
     /// The users who own leases, from level 18 on. A lease's id then depends on its owner's salt.
     #[serde(default)]
     pub owners: BTreeSet<String>,
+    /// Leases whose last renewal is only in a batch, with its version, from level 21 on.
+    #[serde(default)]
+    pub renewals: BTreeMap<String, Version>,
 }
 
 /// The archive that a release of this format level has left.
@@ -164,6 +169,7 @@ pub fn make(archive: &Path) -> anyhow::Result<()> {
         fields: fields(&cluster)?,
         changes: changes(&cluster)?,
         holders: holders(&cluster)?,
+        renewals: renew_in_a_batch(&cluster)?,
         owners: owners(&cluster)?,
     };
     ensure!(!expected.changes.is_empty() && !expected.holders.is_empty());
@@ -175,6 +181,39 @@ pub fn make(archive: &Path) -> anyhow::Result<()> {
     let owner = ["--owner=0", "--group=0", "--numeric-owner", "--sort=name"];
     // Most of a journal's segment is not written yet.
     tar(&[&owner[..], &["--sparse", "-czf", archive, CLUSTER, EXPECTED]].concat(), work.path())
+}
+
+/// Grants leases, and renews them in one commit. Returns the version of each one's renewal.
+fn renew_in_a_batch(cluster: &Cluster) -> anyhow::Result<BTreeMap<String, Version>> {
+    let secret = Secret::from_file(&cluster.directory().join("secret"))?;
+    let (ids, within) = (BTreeSet::from([1, 2, 3, 4].map(LeaseId)), Duration::from_secs(20));
+    let ttl = Ttl::new(RenewalBatch::LONGEST_TTL).context("an invalid TTL")?;
+
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let (runtime, gateways) = (Runtime::real(), &cluster.ready.gateways);
+        let database = Database::connect(&runtime, gateways, Some(secret), within).await?;
+        let grant = database.begin(within);
+        ids.iter().try_for_each(|id| grant.grant_lease(*id, ttl))?;
+        grant.commit().await?;
+
+        let renewal = database.begin(within);
+        renewal.renew_open_leases(&ids).await?;
+        renewal.commit().await?;
+        let version = renewal.versionstamp().context("no versionstamp")?.version;
+
+        let record = database.begin(within).lease(LeaseId(1)).await?.context("no lease")?;
+        ensure!(record.renewed.version < version, "the renewal has rewritten the record");
+        Ok(ids.iter().map(|id| (id.to_string(), version)).collect())
+    })
+}
+
+/// Returns the version of a lease's last renewal.
+///
+/// # Errors
+/// There is no such lease.
+pub fn last_renewal(cluster: &Cluster, id: &str) -> anyhow::Result<Version> {
+    let mut lease: serde_json::Value = get_as_administrator(cluster, &format!("/v1/leases/{id}"))?;
+    Ok(serde_json::from_value(lease["renewed"].take())?)
 }
 
 /// Writes keys that only two of the three logs get, and kills everything before the third can catch up.

@@ -47,6 +47,12 @@ fn is_complete(cluster: &Cluster, expected: &Expected) -> Outcome {
         ensure!(found == *fields, "{key} has {found:?}, and had {fields:?}");
     }
 
+    ensure!(expected.renewals.is_empty() == (expected.config.format_level < 21));
+    for (id, version) in &expected.renewals {
+        let found = golden::last_renewal(cluster, id)?;
+        ensure!(found == *version, "lease {id} was renewed at {version}, not at {found}");
+    }
+
     if expected.config.format_level >= 17 {
         let (changes, holders) = (golden::changes(cluster)?, golden::holders(cluster)?);
         ensure!(expected.changes.iter().all(|it| changes.contains(it)), "{changes:#?}");
