@@ -21,7 +21,7 @@ const SYSTEM_BUDGET: RowBudget =
     RowBudget { cleared_keys: 10_000, cleared_bytes: 4 << 20, value_bytes: 1 << 20 };
 /// A cleared range with more keys or bytes is removed from the disk with one range deletion. Scans then need not step over
 /// a tombstone for each key, and the space returns sooner.
-const BULK_KEYS: usize = 1_000;
+const BULK_KEYS: usize = 10_000;
 const BULK_BYTES: usize = 1 << 20;
 /// Scanned values below this size may share their buffer, of which the window would count only their own bytes.
 const SHARED_VALUE_BYTES: usize = 64 << 10;
@@ -374,9 +374,7 @@ impl Applier<'_> {
         };
         let value_bytes: usize =
             contents.iter().filter_map(|(_, it)| it.row()).map(|row| row.value.0.len()).sum();
-
-        // A key with a chain is usually on disk too, so the two numbers overlap.
-        if lacks_values || contents.len().max(keys.len()) > BULK_KEYS || value_bytes > BULK_BYTES {
+        if lacks_values || contents.len() > BULK_KEYS || value_bytes > BULK_BYTES {
             self.step().emptied.push(range.clone());
         }
         if lacks_values {

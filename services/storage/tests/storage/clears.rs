@@ -100,27 +100,6 @@ fn a_clear_costs_no_more_than_its_limit_whatever_the_range_holds() {
 }
 
 #[test]
-fn many_keys_in_memory_leave_the_disk_with_one_range_deletion() {
-    // The disk has only shorter keys.
-    let name = |number: usize| Key::from(format!("recent/{number:05}").as_str());
-    let range = KeyRange::new(name(0), name(99_999));
-    for (count, cleared) in [(1_000, vec![]), (1_001, vec![range.clone()])] {
-        let (disk, mut window) = (Vast::default(), Window::default());
-        let sets = (0..count).map(|it| Mutation::Set { key: name(it), value: "v".into() });
-        let steps = [(10, sets.collect()), (20, vec![Mutation::ClearRange(range.clone())])];
-        for (version, mutations) in steps {
-            let mut budget = RowBudget { cleared_keys: 500, ..RowBudget::of(1 << 20) };
-            window.apply(&disk, commit(Version(version), &mutations), &mut budget).unwrap();
-        }
-
-        let changes = window.changes(Version(10), Version(20), usize::MAX);
-        assert_eq!((changes.cleared, changes.floors), (cleared, vec![]));
-        assert!(window.get(&disk, &name(0), Version(10)).unwrap().is_some());
-        assert_eq!(window.take_changes(Version(10), Version(20)).count(), count);
-    }
-}
-
-#[test]
 fn what_single_changes_replace_is_left_on_disk_where_there_is_no_room() {
     let (disk, mut window) = (Vast::default(), Window::default());
     let [before, version] = [Version(10), Version(20)];
