@@ -755,7 +755,7 @@ mod tests {
 
         sites[0].adds_log = true;
         sites[2].avoided = true;
-        assert_eq!(logs(true, &sites), ["log-1@node-1", "log-1@node-2", "log-2@node-1"]);
+        assert_eq!(logs(true, &sites), ["log-1@node-1", "log-1@node-2", "make log-2@node-1"]);
 
         sites[0].makes.remove(&ServiceKind::Log);
         assert_eq!(logs(true, &sites), ["log-1@node-1", "log-1@node-2"]);
