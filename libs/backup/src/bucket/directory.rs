@@ -1,17 +1,22 @@
 //! A directory as a bucket. Listings are made here, because those of `object_store` are unordered and fail on foreign names.
+//! So are new objects, because it would create a directory that has gone again, on the disk below the mount point.
 
 use std::collections::BTreeSet;
-use std::io::{self, ErrorKind};
+use std::fs::File;
+use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use object_store::local::LocalFileSystem;
 
-use super::is_plain;
+use super::{Upload, is_plain};
 use crate::Error;
 
 /// No object is below more folders than this. The bound also ends a loop of symbolic links.
 const DEPTH: usize = 6;
+/// A deletion removes the folders that it leaves empty, so an upload may have to create its folder several times.
+const CREATE_ATTEMPTS: usize = 3;
 
 pub(super) struct Directory {
     pub(super) store: LocalFileSystem,
@@ -36,10 +41,26 @@ impl Directory {
         Ok(Directory { store, root: path.into() })
     }
 
-    /// Fails if the directory has gone, as after an unmount. `object_store` would create it again on the disk below, and
-    /// report its objects as missing.
+    /// Fails if the directory has gone, as after an unmount. `object_store` would report its objects as missing.
     pub(super) async fn check_root(&self) -> object_store::Result<()> {
         tokio::fs::metadata(&self.root).await.map(drop).map_err(failed)
+    }
+
+    pub(super) async fn put(&self, name: String, content: Bytes) -> object_store::Result<Upload> {
+        self.access(move |root| {
+            let mut attempts = 1;
+            loop {
+                match create(root, &name, &content) {
+                    Err(error)
+                        if error.kind() == ErrorKind::NotFound && attempts < CREATE_ATTEMPTS =>
+                    {
+                        attempts += 1;
+                    }
+                    result => return result,
+                }
+            }
+        })
+        .await
     }
 
     pub(super) async fn list_after(
@@ -48,7 +69,7 @@ impl Directory {
         after: String,
         limit: usize,
     ) -> object_store::Result<Vec<(String, u64)>> {
-        self.read(move |root| {
+        self.access(move |root| {
             let mut listed = Vec::new();
             walk(root, &folder, &after, limit, &mut listed).map(|()| listed)
         })
@@ -56,7 +77,7 @@ impl Directory {
     }
 
     pub(super) async fn folders(&self, folder: String) -> object_store::Result<Vec<String>> {
-        self.read(move |root| {
+        self.access(move |root| {
             let names = entries(root, &folder)?;
             let folders: BTreeSet<&str> =
                 names.iter().filter_map(|name| name.strip_suffix('/')).collect();
@@ -65,12 +86,12 @@ impl Directory {
         .await
     }
 
-    async fn read<T: Send + 'static>(
+    async fn access<T: Send + 'static>(
         &self,
-        read: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+        operation: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
     ) -> object_store::Result<T> {
         let root = self.root.clone();
-        let result = tokio::task::spawn_blocking(move || read(&root)).await;
+        let result = tokio::task::spawn_blocking(move || operation(&root)).await;
         // A missing folder is empty, unless the whole directory is missing.
         self.check_root().await?;
         result.map_err(io::Error::other).flatten().map_err(failed)
@@ -79,6 +100,45 @@ impl Directory {
 
 fn failed(error: io::Error) -> object_store::Error {
     object_store::Error::Generic { store: "directory", source: error.into() }
+}
+
+/// Creates an object atomically and durably, with the folders between it and `root`. Never creates `root`.
+fn create(root: &Path, name: &str, content: &[u8]) -> io::Result<Upload> {
+    let (mut folders, path) = (vec![root.to_owned()], root.join(name));
+    for part in Path::new(name).parent().into_iter().flatten() {
+        let folder = folders[folders.len() - 1].join(part);
+        match std::fs::create_dir(&folder) {
+            Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
+            _ => folders.push(folder),
+        }
+    }
+
+    // Unlike a rename, a link fails if the name exists.
+    let (mut file, staged) = create_staged(root, name)?;
+    let linked = (file.write_all(content))
+        .and_then(|()| file.sync_all())
+        .and_then(|()| std::fs::hard_link(&staged, path));
+    let _ = std::fs::remove_file(&staged);
+    let upload = match linked {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => Upload::Exists,
+        result => result.map(|()| Upload::Created)?,
+    };
+
+    // An existing object or folder may be from an attempt that ended before this step.
+    folders.iter().rev().try_for_each(|folder| File::open(folder)?.sync_all())?;
+    Ok(upload)
+}
+
+/// Creates an empty file beside an object. Its name is not plain, so listings leave it out.
+fn create_staged(root: &Path, name: &str) -> io::Result<(File, PathBuf)> {
+    let mut number = 1_u64;
+    loop {
+        let path = root.join(format!("{name}#{number}"));
+        match File::create_new(&path) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => number += 1,
+            result => return result.map(|file| (file, path)),
+        }
+    }
 }
 
 /// Returns `None` for a file or folder that does not exist, since expiry may delete it during a listing.
@@ -132,4 +192,23 @@ fn walk(
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_upload_creates_its_folders_but_never_the_directory() {
+        let parent = tempfile::tempdir().unwrap();
+        let root = parent.path().join("backup");
+        assert_eq!(create(&root, "a/b/c", b"1").unwrap_err().kind(), ErrorKind::NotFound);
+        assert!(!root.exists());
+
+        std::fs::create_dir(&root).unwrap();
+        assert_eq!(create(&root, "a/b/c", b"1").unwrap(), Upload::Created);
+        assert_eq!(create(&root, "a/b/c", b"2").unwrap(), Upload::Exists);
+        assert_eq!(std::fs::read(root.join("a/b/c")).unwrap(), b"1");
+        assert_eq!(std::fs::read_dir(root.join("a/b")).unwrap().count(), 1);
+    }
 }

@@ -126,13 +126,14 @@ impl Bucket for RealBucket {
     fn put(&self, name: String, content: Bytes) -> BoxFuture<'_, Result<Upload, Error>> {
         let (backend, action) = (Arc::clone(&self.backend), format!("write {}/{name}", self.url));
         let put = async move {
-            backend.check_root().await?;
+            if let Backend::Directory(directory) = &*backend {
+                return directory.put(name, content).await;
+            }
             let (path, mode) = (Path::from(name), PutMode::Create);
             match backend.store().put_opts(&path, content.into(), mode.into()).await {
                 // `object_store` reports S3's 409 as it does 412, but wraps only the latter in an error of its own.
                 Err(object_store::Error::AlreadyExists { source, .. })
-                    if matches!(*backend, Backend::S3(_))
-                        && !source.is::<object_store::Error>() =>
+                    if !source.is::<object_store::Error>() =>
                 {
                     Ok(Upload::Conflict)
                 }
