@@ -249,9 +249,11 @@ pub struct Timelines {
 pub fn refused(error: &BackupError) -> Problem {
     let code = match error {
         BackupError::Invalid(_) => ErrorCode::InvalidRequest,
-        BackupError::Restoring(_) | BackupError::Importing | BackupError::Level(_) => {
-            ErrorCode::Unsatisfiable
-        }
+        BackupError::Restoring(_)
+        | BackupError::Importing
+        | BackupError::Standby
+        | BackupError::NoStandby
+        | BackupError::Level(_) => ErrorCode::Unsatisfiable,
     };
     Problem::new(code, error.to_string())
 }

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use plinth_system_config::backup::BackupError;
 use plinth_system_config::{Feature, NodeEntry, Proposal, Readers, Recorded, Supply};
 use plinth_types::{ConfigVersion, Epoch, NodeId};
 use serde::Serialize;
@@ -166,6 +167,14 @@ impl ConfigChange {
         recorded: &Recorded,
         nodes: &ReportedNodes,
     ) -> Result<JudgedChange, Box<Problem>> {
+        let is_of_users = matches!(
+            self,
+            ConfigChange::User(_) | ConfigChange::Accounts(_) | ConfigChange::Issuer(_)
+        );
+        if is_of_users && recorded.config.backups.standby().is_some() {
+            return Err(backup::refused(&BackupError::Standby).into());
+        }
+
         let before = recorded.config.config_version;
         let (next, what, effect) = match self {
             ConfigChange::Parameters(patch) => {
@@ -227,6 +236,7 @@ impl ConfigChange {
             || next.as_ref().is_some_and(|next| {
                 let mut enabled = Feature::missing_at(recorded.config.format_level);
                 enabled.any(|feature| feature.begins_epoch() && next.config.supports(feature))
+                    || matches!(self, ConfigChange::Backup(it) if it.change.begins_epoch())
             });
         Ok(JudgedChange { next, what, begins_epoch, before, effect })
     }

@@ -490,8 +490,11 @@ pub struct ClusterStatus {
     pub epoch: Epoch,
     /// The recovery phase of the latest epoch.
     pub phase: String,
-    /// Whether commits are accepted.
+    /// Whether commits are accepted. A standby accepts only those that copy its primary.
     pub ready: bool,
+    /// Present if the cluster is a standby.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby: Option<crate::standby::StandbyStatus>,
     /// Each finding as one sentence.
     pub problems: Vec<String>,
     /// The cluster's problems, root cause first.

@@ -36,6 +36,7 @@ pub mod resources;
 pub mod sequencer;
 pub mod shards;
 pub mod space;
+pub mod standby;
 pub mod storage;
 pub mod users;
 

@@ -10,7 +10,8 @@
 //! | `timeline`, `backup` | the stored state of a backup |
 //! | `flush` | asks the writer to upload at once, and waits for it |
 //! | `destinations`, `notices` | remember where the cluster has backed up, and send changes of users there |
-//! | `verification`, `restore` | the jobs that read a backup |
+//! | `verification`, `restore` | the jobs that read a backup, including that of a standby |
+//! | `primary` | notices a standby, and its promotion |
 //! | `writer` | writes a timeline: `segments`, `snapshots` and `expiry` |
 //! | `supervisor` | takes the jobs that nobody runs |
 //! | `status`, `agent` | the operations behind the REST routes |
@@ -25,6 +26,7 @@ mod destinations;
 mod env;
 mod flush;
 mod notices;
+mod primary;
 mod restore;
 mod rows;
 mod status;
@@ -36,4 +38,5 @@ mod writer;
 
 pub use agent::{Agent, LAST_SEGMENT};
 pub use claim::JobKind;
-pub use env::{Limits, OrderChange};
+pub use env::{Limits, Order, OrderChange};
+pub use restore::standby::{StandbyView, standby_view};

@@ -1,4 +1,4 @@
-//! Continuous backup and point-in-time restore.
+//! Continuous backup, point-in-time restore, and standby clusters.
 //!
 //! A backup is a client of the change feed, so no commit or recovery waits for a bucket. A *timeline* is one unbroken
 //! history: a chain of *segments* with every change, and *snapshots* whose *pages* were each read at a different version.
@@ -15,8 +15,9 @@
 //! | `plan` | chooses the timeline, snapshot and segments for a point |
 //! | `replay` | reads those objects in order, and checks their chain |
 //! | `users` | decides which users a restored cluster gets |
+//! | `succession` | the objects through which a standby takes over from its primary |
 //! | `verify` | reads everything |
-//! | `jobs` | the work that gateways share: writing, expiring, verifying and restoring |
+//! | `jobs` | the work that gateways share: writing, expiring, verifying, restoring and following |
 //!
 //! Each module uses only those above it. Invariants:
 //!
@@ -25,6 +26,8 @@
 //! 3. Segments form a chain without gaps. A manifest is written only after the segment that reaches its W.
 //! 4. Expiry keeps a snapshot from before the retention period and all segments after its F.
 //! 5. A restored cluster reuses no version of the original.
+//! 6. A standby serves, and is promoted with, only the state at one committed version of a primary.
+//! 7. A planned promotion ends only once the standby has every commit that its primary has acknowledged or ever will.
 
 mod bucket;
 mod catalog;
@@ -35,6 +38,7 @@ mod jobs;
 mod plan;
 mod replay;
 mod store;
+mod succession;
 mod time;
 mod users;
 mod verify;
@@ -43,8 +47,10 @@ pub use bucket::{Bucket, Destinations, MemoryBucket, RealDestinations, Upload};
 pub use catalog::list;
 pub use envelope::EncryptionKey;
 pub use error::Error;
-pub use jobs::{Agent, JobKind, LAST_SEGMENT, Limits, OrderChange};
-pub use plan::{At, original_config, plan};
+pub use jobs::{
+    Agent, JobKind, LAST_SEGMENT, Limits, Order, OrderChange, StandbyView, standby_view,
+};
+pub use plan::{At, original_config, plan, plan_standby};
 pub use replay::{Replay, Step};
 pub use store::Store;
 pub use time::{format_point, format_time, parse_time};

@@ -1,10 +1,12 @@
 //! Chooses the timeline, snapshot and segments from which a point is restored.
 
 use plinth_api::backup::RestorePlan;
-use plinth_system_config::backup::{Point, Restore};
+use plinth_system_config::backup::{Point, Restore, Standby};
 use plinth_system_config::bootstrap::VERSION_GAPS;
-use plinth_system_config::{SystemConfig, decode_stored};
-use plinth_types::{ClusterId, ServiceRef, VERSION_GAP, VERSIONS_PER_SECOND, Version};
+use plinth_system_config::{Feature, SystemConfig, decode_stored};
+use plinth_types::{
+    ClusterId, ConfigVersion, ServiceRef, VERSION_GAP, VERSIONS_PER_SECOND, Version,
+};
 
 use crate::catalog::{self, Kind, PROBLEMS, Survey, Timeline};
 use crate::format::{Manifest, Object, Segment};
@@ -54,10 +56,42 @@ pub async fn plan(store: &Store, timeline: Option<&str>, at: At) -> Result<Resto
     plan_among(store, timeline.map_or(Among::All, Among::Timeline), at).await
 }
 
+/// Plans a new standby of the cluster that writes the newest continuous backup, or that has written `timeline`.
+///
+/// # Errors
+/// As [`plan`]; also if that cluster could not notice the standby's promotion.
+pub async fn plan_standby(store: &Store, timeline: Option<&str>) -> Result<RestorePlan, Error> {
+    let among = timeline.map_or(Among::Continuous, Among::Timeline);
+    let mut plan = plan_among(store, among, At::Latest).await?;
+    let config = original_config(store, &plan.restore).await?;
+    let refused = |why: &dyn std::fmt::Display| {
+        Error::Refused(format!(
+            "the cluster that has written {} cannot have a standby: {why}",
+            store.location.url
+        ))
+    };
+    config.require(Feature::Standbys).map_err(|error| refused(&error))?;
+    let backup = config.backups.continuous.as_ref();
+    let backup = backup.ok_or_else(|| refused(&"run `plinth backup start` there first"))?;
+
+    plan.restore.standby = Some(Box::new(Standby {
+        since: ConfigVersion::default(),
+        primary: config.tenure(),
+        demoted_in: None,
+        discards: false,
+        users_at: None,
+        retention_ms: backup.retention_ms,
+        interval_ms: backup.interval_ms,
+        promotion: None,
+    }));
+    Ok(plan)
+}
+
 /// The timelines that a restore may use.
 #[derive(Clone, Copy)]
 pub(crate) enum Among<'a> {
     All,
+    Continuous,
     Timeline(&'a str),
     Cluster(ClusterId),
 }
@@ -70,6 +104,7 @@ pub(crate) async fn plan_among(
     let all = catalog::timelines(store).await?;
     let is_candidate = |it: &&Timeline| match among {
         Among::All => true,
+        Among::Continuous => !it.is_once(),
         Among::Timeline(id) => it.id == id,
         Among::Cluster(id) => it.cluster().is_none_or(|writer| writer == id),
     };
@@ -77,6 +112,7 @@ pub(crate) async fn plan_among(
     if named.is_empty() {
         let what = match among {
             Among::All => "backup".to_owned(),
+            Among::Continuous => "continuous backup".to_owned(),
             Among::Timeline(id) => format!("timeline {id}"),
             Among::Cluster(_) => "backup of this cluster".to_owned(),
         };
@@ -110,8 +146,9 @@ pub(crate) async fn plan_among(
         last_segment,
         point,
         config_object: Object::Segment(config_segment).name(&newest.id),
-        version_floor: version_floor(&all, store.runtime.unix_ms()),
+        version_floor: version_floor(all.iter().filter_map(Timeline::end), store.runtime.unix_ms()),
         target: None,
+        standby: None,
     };
     let (snapshot_rows, objects, bytes) = (manifest.rows, survey.objects, survey.bytes);
     Ok(RestorePlan { restore, snapshot_rows, objects, bytes })
@@ -131,19 +168,24 @@ pub async fn original_config(
     let config = segment
         .config
         .ok_or_else(|| store.damaged(timeline, object, "it lacks the configuration"))?;
-    decode_stored(&config).map_err(|error| {
+    decode_config(name, &config)
+}
+
+/// Decodes the configuration in the object with this name.
+pub(crate) fn decode_config(name: &str, stored: &[u8]) -> Result<SystemConfig<ServiceRef>, Error> {
+    decode_stored(stored).map_err(|error| {
         Error::Refused(format!("cannot read the configuration in {name}: {error}"))
     })
 }
 
 /// The original may have gone on after its last upload: in step with the clock, and by a gap at each recovery. The margin
 /// is the one that a new founding of the coordinators uses (invariant 5).
-fn version_floor(timelines: &[Timeline], now_ms: u64) -> Version {
+pub(crate) fn version_floor(ends: impl Iterator<Item = Point>, now_ms: u64) -> Version {
     let reached = |end: Point| {
         end.version
             .plus(now_ms.saturating_sub(end.unix_ms).saturating_mul(VERSIONS_PER_SECOND / 1_000))
     };
-    let newest = timelines.iter().filter_map(Timeline::end).map(reached).max();
+    let newest = ends.map(reached).max();
     newest.unwrap_or_default().plus(VERSION_GAPS * VERSION_GAP)
 }
 

@@ -132,6 +132,11 @@ impl<'a> Replay<'a> {
         Ok(low)
     }
 
+    /// Returns true if the object at a position is a page of the snapshot.
+    pub(crate) const fn is_page(&self, position: usize) -> bool {
+        position < self.pages
+    }
+
     /// Returns the part of the objects that precede a position.
     #[must_use]
     pub fn percent(&self, position: usize) -> u32 {

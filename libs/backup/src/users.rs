@@ -12,14 +12,13 @@ use std::fmt::Display;
 
 use bytes::Bytes;
 use plinth_system_config::backup::Restore;
-use plinth_system_config::{
-    Authentication, Issuer, Stamp, SystemConfig, User, decode_stored, encode_stored,
-};
+use plinth_system_config::{Authentication, Issuer, Stamp, SystemConfig, User, encode_stored};
 use plinth_types::{ClusterId, ServiceRef, UserName};
 
 use crate::catalog::{self, Timeline};
 use crate::envelope::{self, OpenError};
 use crate::format::{Object, Segment, is_timeline};
+use crate::plan::decode_config;
 use crate::{Error, Store, original_config};
 
 const FOLDER: &str = "users/";
@@ -138,7 +137,7 @@ fn last_timelines(timelines: &[Timeline]) -> Vec<&Timeline> {
 async fn read_timeline(store: &Store, timeline: &Timeline) -> Result<Newest, Error> {
     let object = Object::Segment(timeline.head.as_ref().map_or(0, |(_, it)| it.config_segment));
     let (segment, _) = store.load::<Segment>(&timeline.id, object).await?;
-    let config = decode(&object.name(&timeline.id), &segment.config.unwrap_or_default())?;
+    let config = decode_config(&object.name(&timeline.id), &segment.config.unwrap_or_default())?;
     Ok(Newest { config, alive_ms: timeline.end().map_or(0, |end| end.unix_ms) })
 }
 
@@ -172,14 +171,8 @@ async fn read_notice(store: &Store, name: &str) -> Result<Newest, Error> {
         OpenError::Newer(_) => Error::Refused(format!("cannot read {object}: {}", remedy(&error))),
         _ => Error::Settings(format!("cannot read {object}: {}", remedy(&error))),
     })?;
-    let config = decode(&object, &stored).map_err(|error| Error::Refused(remedy(&error)))?;
+    let config = decode_config(&object, &stored).map_err(|error| Error::Refused(remedy(&error)))?;
     Ok(Newest { config, alive_ms })
-}
-
-fn decode(name: &str, stored: &[u8]) -> Result<Config, Error> {
-    decode_stored(stored).map_err(|error| {
-        Error::Refused(format!("cannot read the configuration in {name}: {error}"))
-    })
 }
 
 /// Returns the configurations of the clusters that descend from `own`, unless it has outlived them. `writers` has the
@@ -193,9 +186,12 @@ fn successors<'a>(
         let origin = clusters.get(id)?.config.backups.origin.as_ref()?;
         writers.get(origin.timeline.as_str()).copied()
     };
+    // Two clusters that take turns as the primary descend from each other. The one that was promoted last is the successor.
+    let began = |id: &ClusterId| Some(clusters[id].config.backups.origin.as_ref()?.completed);
     let is_successor = |(id, newest): &(&ClusterId, &Newest)| {
         let mut ancestors = std::iter::successors(parent(id), parent).take(clusters.len());
         ancestors.any(|it| it == own)
+            && began(id) > began(&own)
             && newest.alive_ms.saturating_add(OUTLIVED_MS) > clusters[&own].alive_ms
     };
     clusters.iter().filter(is_successor).map(|(_, newest)| &newest.config).collect()

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use plinth_api::{CallError, ErrorCode};
+use plinth_api::{CallError, ErrorCode, standby};
 use plinth_runtime::Runtime;
 use plinth_types::Epoch;
 use tokio::sync::watch;
@@ -106,6 +106,9 @@ impl<'a> Attempts<'a> {
 
         // This also stops the expiry of leases and idempotency records, whose rows are incomplete until the end.
         if topology.backups().whole_restore().is_some() && !self.followed.is_restorer {
+            if let Some(refusal) = standby::refusal(topology.backups()) {
+                return Err(ClientError::Refused(Box::new(refusal)));
+            }
             let detail = "the cluster is being restored from a backup".to_owned();
             return Err(ClientError::Unavailable { within_ms: 0, detail });
         }

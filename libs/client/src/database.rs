@@ -108,6 +108,12 @@ impl Database {
         Database::following(followed, None, &env.runtime, scope, env.peers.clone())
     }
 
+    /// Returns true if the cluster is known to be a standby. It then refuses every client but [that](Database::for_restore).
+    #[must_use]
+    pub fn is_standby(&self) -> bool {
+        self.env().followed.look(|it| it.backups().standby().is_some()) == Some(true)
+    }
+
     /// Returns a handle whose transactions fail to commit with `not_ready` during an import of etcd, or if they write the
     /// target of a restore in progress.
     #[must_use]

@@ -56,9 +56,12 @@ impl Gateway {
         let gatekeeper =
             Arc::new(Gatekeeper::start(&context, database.clone(), &config, is_closed));
         let recorder = Arc::new(Recorder::new(context.clone(), &config)?);
+        let restorer = database.for_restore(context.scope());
+        let role_check = gatekeeper.role_check().clone();
         let engine = Engine::start(
             context.clone(),
             database.clone(),
+            restorer.clone(),
             Arc::clone(&gatekeeper),
             Arc::clone(&recorder),
             &config,
@@ -67,8 +70,8 @@ impl Gateway {
         let observer = Arc::new(Observer {
             context: context.clone(),
             coordinators: Coordinators::new(context.peers().clone(), config.coordinators.clone()),
-            backups: start_backups(&context, &database, &config)?,
-            readiness: Readiness::start(context.clone(), database),
+            backups: start_backups(&context, &restorer, &config, role_check.clone())?,
+            readiness: Readiness::start(context.clone(), database, restorer, role_check),
             issuers: Box::new(move || tokens.signed_tokens().problems()),
             releases: ReleaseCache::default(),
             stall: StallClock::default(),

@@ -2,6 +2,7 @@
 
 mod restore;
 mod settings;
+mod standby;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,18 +12,19 @@ use plinth_client::{ClientError, Database};
 use plinth_service::Context;
 use plinth_system_config::Feature;
 use plinth_system_config::backup::{BackupChange, BackupError, Backups, Location};
-use plinth_telemetry::MetricError;
+use plinth_telemetry::{Counter, MetricError};
 use plinth_types::{ClusterId, KeyRange, Mutation};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::backup::Backup;
 use super::claim::{Job, JobKind, Record};
-use super::env::{Env, Limits, OrderChange, WITHIN};
+use super::env::{Env, Limits, Order, OrderChange, WITHIN};
 use super::flush::flush;
+use super::restore::standby::StandbyJob;
 use super::restore::{Restoring, sweep};
 use super::rows::Rows;
-use super::supervisor::{poll, supervise};
+use super::supervisor::{hurry_switches, poll, supervise};
 use super::verification::Verify;
 use super::{notices, verification, writer};
 use crate::{At, Destinations, Error, Verification};
@@ -38,7 +40,8 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Starts taking part in jobs, for as long as the service lives.
+    /// Starts taking part in jobs, for as long as the service lives. `database` must be
+    /// [one for restores](Database::for_restore).
     ///
     /// # Errors
     /// The metrics are already registered.
@@ -57,7 +60,7 @@ impl Agent {
         )?;
         let env = Arc::new(Env {
             runtime: context.runtime().clone(),
-            database: database.for_restore(scope),
+            database: database.clone(),
             destinations,
             order,
             limits,
@@ -72,37 +75,18 @@ impl Agent {
         let ((sender, rows), wake) = (watch::channel(None), Arc::new(Notify::new()));
         drop(scope.spawn("reading backup jobs", poll(Arc::clone(&env), sender, Arc::clone(&wake))));
         drop(scope.spawn("removing the rows of restores", sweep(Arc::clone(&env), rows.clone())));
+        drop(scope.spawn("hurrying switches", hurry_switches(Arc::clone(&env), Arc::clone(&wake))));
         for kind in [
             JobKind::Continuous,
             JobKind::Create,
             JobKind::Verify,
             JobKind::Restore,
             JobKind::DryRun,
+            JobKind::Standby,
         ] {
-            let (env, rows, failures) =
-                (Arc::clone(&env), rows.clone(), failures.with_label_values(&[kind.name()]));
-            drop(scope.spawn("running backup jobs", async move {
-                match kind {
-                    JobKind::Continuous | JobKind::Create => {
-                        supervise::<Backup>(env, kind, rows, failures, |env, claim| {
-                            Box::pin(writer::run(env, claim))
-                        })
-                        .await
-                    }
-                    JobKind::Verify => {
-                        supervise::<Verify>(env, kind, rows, failures, |env, claim| {
-                            Box::pin(verification::run(env, claim))
-                        })
-                        .await
-                    }
-                    JobKind::Restore | JobKind::DryRun => {
-                        supervise::<Restoring>(env, kind, rows, failures, |env, claim| {
-                            Box::pin(super::restore::run(env, claim))
-                        })
-                        .await
-                    }
-                }
-            }));
+            let failures = failures.with_label_values(&[kind.name()]);
+            let jobs = run_jobs(Arc::clone(&env), kind, rows.clone(), failures);
+            drop(scope.spawn("running backup jobs", jobs));
         }
         drop(scope.spawn("sending users to backups", notices::run(Arc::clone(&env), rows.clone())));
         Ok(Agent { env, rows, wake })
@@ -129,6 +113,7 @@ impl Agent {
         let topology = self.env.topology()?;
         let (level, backups) = (topology.live.recorded.config.format_level, topology.backups());
         match backups.whole_restore() {
+            Some(_) if backups.standby().is_some() => Err(refused(&BackupError::Standby)),
             Some(restore) => Err(refused(&BackupError::Restoring(restore.location.url.clone()))),
             None if backups.import().is_some() => Err(refused(&BackupError::Importing)),
             None if !Feature::Backups.is_in(level) => Err(refused(&BackupError::Level(level))),
@@ -137,7 +122,7 @@ impl Agent {
     }
 
     async fn order(&self, change: BackupChange) -> Result<(), Error> {
-        let result = (self.env.order)(change).await;
+        let result = (self.env.order)(Order::Backup(change)).await;
         self.wake.notify_one();
         Ok(result.map_err(ClientError::Refused)?)
     }
@@ -218,6 +203,7 @@ impl Agent {
             JobKind::Create => self.replace(kind, cancelled::<Backup>).await,
             JobKind::Verify => self.replace(kind, cancelled::<Verify>).await,
             JobKind::Restore | JobKind::DryRun => self.replace(kind, cancelled::<Restoring>).await,
+            JobKind::Standby => Err(refused(&BackupError::NoStandby)),
         }
     }
 
@@ -256,6 +242,40 @@ impl Agent {
                     return Ok(result.map(drop)?);
                 }
             }
+        }
+    }
+}
+
+async fn run_jobs(
+    env: Arc<Env>,
+    kind: JobKind,
+    rows: watch::Receiver<Option<Rows>>,
+    failures: Counter,
+) {
+    match kind {
+        JobKind::Continuous | JobKind::Create => {
+            supervise::<Backup>(env, kind, rows, failures, |env, claim| {
+                Box::pin(writer::run(env, claim))
+            })
+            .await;
+        }
+        JobKind::Verify => {
+            supervise::<Verify>(env, kind, rows, failures, |env, claim| {
+                Box::pin(verification::run(env, claim))
+            })
+            .await;
+        }
+        JobKind::Restore | JobKind::DryRun => {
+            supervise::<Restoring>(env, kind, rows, failures, |env, claim| {
+                Box::pin(super::restore::run(env, claim))
+            })
+            .await;
+        }
+        JobKind::Standby => {
+            supervise::<StandbyJob>(env, kind, rows, failures, |env, claim| {
+                Box::pin(super::restore::standby::run(env, claim))
+            })
+            .await;
         }
     }
 }

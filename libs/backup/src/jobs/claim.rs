@@ -38,6 +38,8 @@ pub enum JobKind {
     Restore,
     /// The count of keys for a restore's dry run.
     DryRun,
+    /// A standby's copying of its primary.
+    Standby,
 }
 
 impl JobKind {
@@ -48,7 +50,13 @@ impl JobKind {
             JobKind::Verify => "verify",
             JobKind::Restore => "restore",
             JobKind::DryRun => "dry_run",
+            JobKind::Standby => "standby",
         }
+    }
+
+    /// Returns false for the jobs that must not use the keys of a standby. A former primary still finishes its backup.
+    pub(super) const fn runs_on_standby(self) -> bool {
+        matches!(self, JobKind::Continuous | JobKind::Standby)
     }
 
     pub(super) fn key(self) -> Key {

@@ -1,5 +1,6 @@
 //! What jobs need of their gateway.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -7,8 +8,10 @@ use futures::future::BoxFuture;
 use plinth_api::Problem;
 use plinth_client::{Database, Topology};
 use plinth_runtime::Runtime;
+use plinth_system_config::SystemConfig;
 use plinth_system_config::backup::{BackupChange, Location, Point};
 use plinth_telemetry::Counter;
+use plinth_types::ServiceRef;
 use tokio::time::Instant;
 
 use super::clock::Clock;
@@ -17,9 +20,18 @@ use crate::{Destinations, Error, Store};
 /// The time limit for one request to the cluster.
 pub(super) const WITHIN: Duration = Duration::from_secs(10);
 
+/// A change of the cluster's configuration that a job needs.
+#[derive(Clone, Debug)]
+pub enum Order {
+    /// Changes the backup, the restore or the standby.
+    Backup(BackupChange),
+    /// Sets parameters, by their names.
+    Parameters(BTreeMap<String, u64>),
+}
+
 /// Changes the cluster's configuration.
 pub type OrderChange =
-    Box<dyn Fn(BackupChange) -> BoxFuture<'static, Result<(), Box<Problem>>> + Send + Sync>;
+    Box<dyn Fn(Order) -> BoxFuture<'static, Result<(), Box<Problem>>> + Send + Sync>;
 
 /// Sizes and intervals of backups. A simulation uses small ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,6 +85,21 @@ impl Env {
 
     pub(super) async fn open(&self, location: &Location) -> Result<Store, Error> {
         Store::open(&self.runtime, &self.destinations, location).await
+    }
+
+    /// Changes the configuration of backups. The job is retried after any failure.
+    pub(super) async fn change(&self, change: BackupChange) -> Result<(), Error> {
+        (self.order)(Order::Backup(change)).await.map_err(|problem| {
+            Error::Unavailable(format!("cannot change the configuration: {}", problem.detail))
+        })
+    }
+
+    /// Waits until this gateway's configuration satisfies a condition.
+    pub(super) async fn await_config(&self, holds: impl Fn(&SystemConfig<ServiceRef>) -> bool) {
+        let mut layouts = self.database.layouts();
+        let waiting =
+            layouts.wait_for(|it| it.as_ref().is_some_and(|it| holds(&it.live.recorded.config)));
+        drop(waiting.await);
     }
 
     pub(super) fn random_id(&self) -> String {

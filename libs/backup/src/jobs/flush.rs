@@ -66,6 +66,12 @@ pub(super) async fn flush(
     BackupStopped { complete, latest }
 }
 
+/// Returns the timeline of the continuous backup, and the version that its uploads reach.
+pub(super) async fn reached(env: &Env) -> Result<Option<(String, Version)>, Error> {
+    let backup = Rows::read(env).await?.record::<Backup>(JobKind::Continuous);
+    Ok(backup.and_then(|it| it.job.timeline).map(|it| (it.id, it.to)))
+}
+
 /// Returns true if the newest manifest is missing or damaged, as after the bucket was emptied.
 async fn has_lost_snapshot(env: &Env, settings: &Continuous, state: &TimelineState) -> bool {
     // A gateway that cannot reach the bucket believes the writer.

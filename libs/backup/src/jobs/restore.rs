@@ -14,6 +14,7 @@
 //! | `leases` | finds the leases that have not ended |
 //! | `ttl` | grants leases with the time that the originals had left |
 //! | `direct`, `batches`, `mapping` | replay a backup without staging, as a new cluster does |
+//! | `standby` | keeps replaying a backup until the cluster is promoted |
 
 mod batches;
 mod difference;
@@ -26,6 +27,7 @@ mod replace;
 mod snapshot;
 mod source;
 mod stage;
+pub(super) mod standby;
 mod state;
 mod sweep;
 mod ttl;
@@ -184,12 +186,6 @@ async fn abort(
     if job.is_dry_run { Ok(()) } else { end(env, &job.restore).await }
 }
 
-async fn order(env: &Env, change: BackupChange) -> Result<(), Error> {
-    (env.order)(change).await.map_err(|problem| {
-        Error::Unavailable(format!("cannot change the configuration: {}", problem.detail))
-    })
-}
-
 /// Refuses a target that has keys, unless they are to be overwritten.
 pub(super) async fn check_target(env: &Env, restore: &Restore) -> Result<(), Error> {
     let mut rest =
@@ -212,7 +208,7 @@ fn occupied() -> Error {
 
 /// Makes gateways refuse the target.
 async fn fence(env: &Env, restore: &Restore) -> Result<(), Error> {
-    order(env, BackupChange::BeginRestore(Box::new(restore.clone()))).await?;
+    env.change(BackupChange::BeginRestore(Box::new(restore.clone()))).await?;
     sleep(SETTLE).await;
     Ok(())
 }
@@ -243,5 +239,5 @@ async fn end(env: &Env, restore: &Restore) -> Result<(), Error> {
         roles,
         authentication,
     };
-    order(env, end).await
+    env.change(end).await
 }

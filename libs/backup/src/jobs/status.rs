@@ -12,7 +12,8 @@ use super::timeline::TimelineState;
 use super::verification::Verify;
 
 pub(super) fn of(rows: &Rows, backups: &Backups, now_ms: u64) -> BackupStatus {
-    let unstarted = || backups.whole_restore().map(|it| Record::new(Restoring::new(it.clone())));
+    let whole = backups.whole_restore().filter(|it| it.standby.is_none());
+    let unstarted = || whole.map(|it| Record::new(Restoring::new(it.clone())));
     BackupStatus {
         continuous: backups
             .continuous

@@ -8,7 +8,7 @@ use plinth_api::backup::JobError;
 use plinth_client::ClientError;
 use plinth_telemetry::Counter;
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use super::backup::Backup;
 use super::claim::{Claim, Job, JobKind, Record};
@@ -60,6 +60,20 @@ pub(super) async fn poll(env: Arc<Env>, rows: watch::Sender<Option<Rows>>, wake:
     }
 }
 
+/// Ends the wait for the next poll at each step of a switch between clusters, since clients wait for those.
+pub(super) async fn hurry_switches(env: Arc<Env>, wake: Arc<Notify>) {
+    let (mut layouts, mut seen) = (env.database.layouts(), None);
+    while layouts.changed().await.is_ok() {
+        let step = layouts
+            .borrow_and_update()
+            .as_ref()
+            .and_then(|it| it.backups().standby().map(|standby| (it.epoch(), standby.clone())));
+        if std::mem::replace(&mut seen, step) != seen {
+            wake.notify_one();
+        }
+    }
+}
+
 /// Runs the jobs of one kind whenever no other gateway does.
 pub(super) async fn supervise<J: Job>(
     env: Arc<Env>,
@@ -84,7 +98,8 @@ pub(super) async fn supervise<J: Job>(
         else {
             continue;
         };
-        if is_held && since.elapsed() < TAKEOVER {
+        let is_barred = topology.backups().standby().is_some() && !kind.runs_on_standby();
+        if is_barred || (is_held && since.elapsed() < TAKEOVER) {
             continue;
         }
         let Some(job) = J::pending(
@@ -109,7 +124,10 @@ pub(super) async fn supervise<J: Job>(
             } else {
                 (2 * pause).clamp(POLL / 2, LONGEST_PAUSE)
             };
-            sleep(pause).await;
+
+            // A promotion, for example, must not wait for a bucket that is failing.
+            let changed = env.await_config(|it| it.backups != *topology.backups());
+            let _ = timeout(pause, changed).await;
         } else {
             pause = Duration::ZERO;
         }

@@ -13,6 +13,7 @@ use super::backup::{Backup, Mode};
 use super::claim::Claim;
 use super::clock::SKEW_MS;
 use super::env::Env;
+use super::primary;
 use super::timeline::TimelineState;
 use crate::{Error, Store};
 
@@ -20,6 +21,32 @@ pub(super) async fn run(env: &Env, claim: &Claim<'_, Backup>) -> Result<(), Erro
     claim.edit(|job| job.started_ms = job.started_ms.or(Some(env.runtime.unix_ms()))).await;
     let job = claim.job().await;
     let store = env.open(&job.location).await?;
+    if !matches!(job.mode, Mode::Continuous { .. }) {
+        return write_timelines(env, claim, &store, &job).await;
+    }
+
+    // A primary that has been replaced must not begin a timeline, or add to its last one.
+    let topology = env.topology()?;
+    if topology.backups().has_standby {
+        primary::demote_if_succeeded(env, &store, &topology.live.recorded.config).await?;
+    }
+    if !job.is_configured(env.topology()?.backups()) {
+        return Ok(());
+    }
+    tokio::select! {
+        biased;
+        result = write_timelines(env, claim, &store, &job) => result,
+        Err(error) = primary::watch(env, &store) => Err(error),
+    }
+}
+
+/// Writes a timeline, and a new one whenever it is interrupted.
+async fn write_timelines(
+    env: &Env,
+    claim: &Claim<'_, Backup>,
+    store: &Store,
+    job: &Backup,
+) -> Result<(), Error> {
     loop {
         let id = match claim.job().await.timeline {
             Some(timeline) => timeline.id,
@@ -36,7 +63,7 @@ pub(super) async fn run(env: &Env, claim: &Claim<'_, Backup>) -> Result<(), Erro
                 claim.save(|job| job.timeline = Some(timeline)).await.map(|_| id)?
             }
         };
-        let writer = Writer { env, claim, store: &store, job: &job, id };
+        let writer = Writer { env, claim, store, job, id };
         let result = tokio::select! {
             biased;
             result = writer.write_segments() => result,

@@ -72,7 +72,10 @@ impl RangeReader {
             ));
         }
         self.check_committed(version, deadline).await?;
-        Ok(RangeView { is_past: true, ..self.at(version, deadline) })
+
+        // A standby's rows are restored, which leaves no history. Only its window has earlier states.
+        let is_past = self.env.followed.look(|it| it.backups().standby().is_none()) != Some(false);
+        Ok(RangeView { is_past, ..self.at(version, deadline) })
     }
 
     /// Returns one response's rows of a range, from the history unless they are system keys.

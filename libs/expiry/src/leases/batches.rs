@@ -82,8 +82,8 @@ struct Follower {
     is_complete: bool,
     /// The number of leases after the last pruning.
     pruned_size: usize,
-    /// True if the cluster had been restored from a backup when the first batch was read.
-    is_restored: bool,
+    /// The end of the cluster's last restore or promotion when the first batch was read.
+    restored_at: Option<Version>,
 }
 
 impl Follower {
@@ -96,10 +96,11 @@ impl Follower {
         deadline: Instant,
     ) -> Result<(), C::Error> {
         // Only the restore of a whole cluster writes batches out of order.
-        let is_restored = cluster.with_config(|it| it.config.backups.origin.is_some());
-        let is_restored = is_restored.unwrap_or(self.is_restored);
-        if is_restored != self.is_restored {
-            *self = Follower { is_restored, ..Follower::default() };
+        let restored_at =
+            cluster.with_config(|it| Some(it.config.backups.origin.as_ref()?.completed));
+        let restored_at = restored_at.unwrap_or(self.restored_at);
+        if restored_at != self.restored_at {
+            *self = Follower { restored_at, ..Follower::default() };
         }
         if version > self.version {
             (self.version, self.is_complete) = (version, false);

@@ -120,6 +120,11 @@ pub(super) async fn run<C: Cluster>(
         loop {
             match (&*timelines.borrow(), event) {
                 (None, _) => break,
+                // Nothing is begun meanwhile, so the next schedule finds every lease that is still due then.
+                (Some(timeline), _) if is_held(&cluster, timeline) => {
+                    reaper = Reaper::new(&cluster);
+                    shared.lag_ms.store(0, Ordering::Relaxed);
+                }
                 (Some(timeline), Some(event)) => reaper.handle(event, timeline),
                 (Some(timeline), None) => {
                     let last_lag_ms = shared.lag_ms.load(Ordering::Relaxed);
@@ -137,6 +142,13 @@ pub(super) async fn run<C: Cluster>(
             };
         }
     }
+}
+
+/// Returns true during the grace period after a promotion, in which the holders of leases move to this cluster.
+fn is_held<C: Cluster>(cluster: &C, timeline: &Timeline) -> bool {
+    let until_ms =
+        cluster.with_config(|it| Some(it.config.backups.promoted()?.leases_held_until_ms));
+    until_ms.flatten().is_some_and(|until_ms| timeline.now_ms() < until_ms)
 }
 
 impl<'a, C: Cluster> Reaper<'a, C> {

@@ -6,7 +6,7 @@ use plinth_api::leases::Ttl;
 use plinth_types::{Key, KeyRange, Value, Version};
 use tokio::time::Instant;
 
-use super::rows::{ClockRecord, Lease, Mark};
+use super::rows::{self, ClockRecord, Lease, Mark};
 use super::timeline::Timeline;
 use crate::Cluster;
 
@@ -38,6 +38,19 @@ impl StoredClock {
     #[must_use]
     pub fn rows() -> KeyRange {
         KeyRange { from: ClockRecord::key(), ..Mark::rows() }
+    }
+
+    /// Returns the keys that [`StoredClock::reading_ms`] needs.
+    #[must_use]
+    pub fn reading_keys() -> [Key; 2] {
+        [ClockRecord::key(), rows::least_ttl_key()]
+    }
+
+    /// Returns the stored reading from the values of those keys, or `None` if there are no leases.
+    #[must_use]
+    pub fn reading_ms(values: &[Option<Value>]) -> Option<u64> {
+        let [record, Some(_)] = values else { return None };
+        Some(record.as_ref().and_then(ClockRecord::from_value).unwrap_or_default().time_ms)
     }
 
     /// Builds the clock from its rows, which must be in key order.

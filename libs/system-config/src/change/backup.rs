@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use plinth_types::{ServiceRef, UserName, Version};
+use plinth_types::{ConfigVersion, ServiceRef, UserName, Version};
 use serde::{Deserialize, Serialize};
 
+use super::standby::{self, PrimarySettings, StandbyChange};
 use crate::model::backup::{Backups, Continuous, IMPORT_PREFIX, Location, Origin, Restore};
+use crate::model::standby::Tenure;
 use crate::{Authentication, Feature, Issuer, Recorded, Role, SystemConfig, Unsupported, User};
 
 /// The shortest retention period, in milliseconds.
@@ -108,6 +110,29 @@ pub enum BackupChange {
         #[serde(default, skip_serializing_if = "Authentication::is_automatic")]
         authentication: Authentication,
     },
+    /// Records whether a standby follows the continuous backup.
+    NoteStandby {
+        /// The configuration that chose the backup's destination.
+        since: ConfigVersion,
+        /// True if the destination names a standby.
+        has_standby: bool,
+    },
+    /// Turns the primary into a standby, because another cluster succeeds it, and ends the epoch.
+    Demote {
+        /// The tenure that ends. A cluster in another one stays as it is.
+        tenure: Tenure,
+        /// A random name for the standby's restore.
+        id: String,
+        /// True if the successor waits for the last commits, so that the backup must still upload them.
+        keeps_backup: bool,
+    },
+    /// Changes a standby.
+    Standby {
+        /// The name of the standby's restore.
+        id: String,
+        /// The change to apply.
+        change: StandbyChange,
+    },
 }
 
 impl BackupChange {
@@ -123,7 +148,24 @@ impl BackupChange {
             }
             BackupChange::BeginRestore(it) => format!("restore from {} begins", it.location.url),
             BackupChange::EndRestore { id, .. } => format!("restore {id} ends"),
+            BackupChange::NoteStandby { has_standby: true, .. } => {
+                "a standby follows the backup".to_owned()
+            }
+            BackupChange::NoteStandby { .. } => "no standby follows the backup".to_owned(),
+            BackupChange::Demote { .. } => "a standby succeeds this primary".to_owned(),
+            BackupChange::Standby { change, .. } => change.describe(),
         }
+    }
+
+    /// Returns true if the change takes full effect only in a new epoch. Every commit names its epoch, so an epoch that
+    /// begins after a demotion has no commits of clients that do not know of it.
+    #[must_use]
+    pub const fn begins_epoch(&self) -> bool {
+        matches!(
+            self,
+            BackupChange::Demote { .. }
+                | BackupChange::Standby { change: StandbyChange::RaiseVersion(_), .. }
+        )
     }
 }
 
@@ -139,6 +181,12 @@ pub enum BackupError {
     /// An import of etcd is running, or was interrupted.
     #[error("an import has not finished; see `plinth status`")]
     Importing,
+    /// The change is for a primary.
+    #[error("this cluster is a standby; make the change at its primary")]
+    Standby,
+    /// The change is for a standby.
+    #[error("this cluster is not a standby")]
+    NoStandby,
     /// The cluster's format level is too low.
     #[error("{}", Unsupported { feature: Feature::Backups, level: *.0 })]
     Level(u32),
@@ -166,7 +214,7 @@ pub fn check_interval(interval_ms: Option<u64>, level: u32) -> Result<(), Backup
 /// tells where the cluster's users came from.
 fn mark_import(backups: &mut Backups, import: &Restore, completed: Version) {
     let (url, timeline, point) = ("import".to_owned(), String::new(), import.point);
-    let origin = Origin { url, timeline, point, completed };
+    let origin = Origin { url, timeline, point, completed, promoted: None };
     backups.origin.get_or_insert(origin).completed = completed;
 }
 
@@ -180,6 +228,7 @@ impl Recorded {
         let config = &mut next.config;
         let restoring = |it: &Restore| match it.is_import() {
             true => Err(BackupError::Importing),
+            false if it.standby.is_some() => Err(BackupError::Standby),
             false => Err(BackupError::Restoring(it.location.url.clone())),
         };
         match change.clone() {
@@ -197,11 +246,14 @@ impl Recorded {
                         == (&location.url, &location.key_file)
                 };
                 let old = config.backups.continuous.take().filter(is_same);
+                config.backups.has_standby &= old.is_some();
                 let since = old.map_or(config.config_version.next(), |old| old.since);
                 config.backups.continuous =
                     Some(Continuous { since, location, retention_ms, interval_ms });
             }
-            BackupChange::Stop => config.backups.continuous = None,
+            BackupChange::Stop => {
+                (config.backups.continuous, config.backups.has_standby) = (None, false);
+            }
             BackupChange::BeginRestore(restore) => {
                 restore.location.check()?;
                 if restore.target.is_none() {
@@ -225,34 +277,66 @@ impl Recorded {
                 roles,
                 authentication,
             } => {
-                let ended = config.backups.restore.take_if(|restore| restore.id == id);
-                if let Some(import) = ended.as_ref().filter(|it| it.is_import())
-                    && completed > Version::ZERO
-                {
-                    mark_import(&mut config.backups, import, completed);
-                }
-                if let Some(Restore { location, timeline, point, target: None, .. }) = ended {
-                    let url = location.url;
-                    config.backups.origin = Some(Origin { url, timeline, point, completed });
-
-                    // Entries from the founding or from during the restore are newer.
-                    config.users = self.merge_restored_users(users)?;
-                    config.issuers = issuers.into_iter().chain(config.issuers.clone()).collect();
-                    self.restore_roles(config, roles, authentication)?;
-
-                    // The founding parameters can be older than the users, all of whom may have been removed since.
-                    if require_credentials {
-                        self.require_for_restore(Feature::RequiredCredentials)?;
-                        config.parameters.require_credentials = 1;
-                    }
+                let accounts = PrimarySettings {
+                    users,
+                    issuers,
+                    roles,
+                    authentication,
+                    require_credentials,
+                    backup: None,
+                };
+                self.end_restore(config, &id, completed, accounts)?;
+            }
+            BackupChange::NoteStandby { since, has_standby } => {
+                let is_current =
+                    config.backups.continuous.as_ref().is_some_and(|it| it.since == since);
+                if is_current && config.backups.standby().is_none() {
+                    config.backups.has_standby = has_standby;
                 }
             }
+            BackupChange::Demote { tenure, id, keeps_backup } => {
+                standby::demote(config, &tenure, id, keeps_backup)?;
+            }
+            BackupChange::Standby { id, change } => standby::apply(config, &id, change)?,
         }
         if next == *self {
             return Ok(None);
         }
         next.number_after(self).map_err(BackupError::Level)?;
         Ok(Some(next))
+    }
+
+    /// Removes the restore with the name `id` from `next`. A restored cluster gets the original's users.
+    fn end_restore(
+        &self,
+        next: &mut SystemConfig<ServiceRef>,
+        id: &str,
+        completed: Version,
+        original: PrimarySettings,
+    ) -> Result<(), BackupError> {
+        let ended = next.backups.restore.take_if(|it| it.id == id && it.standby.is_none());
+        if let Some(import) = ended.as_ref().filter(|it| it.is_import())
+            && completed > Version::ZERO
+        {
+            mark_import(&mut next.backups, import, completed);
+        }
+        let Some(Restore { location, timeline, point, target: None, .. }) = ended else {
+            return Ok(());
+        };
+        let url = location.url;
+        next.backups.origin = Some(Origin { url, timeline, point, completed, promoted: None });
+
+        // Entries from the founding or from during the restore are newer.
+        next.users = self.merge_restored_users(original.users)?;
+        next.issuers = original.issuers.into_iter().chain(next.issuers.clone()).collect();
+        self.restore_roles(next, original.roles, original.authentication)?;
+
+        // The founding parameters can be older than the users, all of whom may have been removed since.
+        if original.require_credentials {
+            self.require_for_restore(Feature::RequiredCredentials)?;
+            next.parameters.require_credentials = 1;
+        }
+        Ok(())
     }
 
     /// Refuses to restore what the format level cannot store, because dropping it would change who has access.

@@ -10,4 +10,5 @@ pub(crate) mod members;
 pub(crate) mod nodes;
 pub(crate) mod parameters;
 pub(crate) mod shards;
+pub(crate) mod standby;
 pub(crate) mod users;

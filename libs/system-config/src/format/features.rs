@@ -115,6 +115,8 @@ features! {
     BatchedRenewals = 21, "cheaper renewals of leases";
     /// Commit proxies accept groups of puts that share one request and one marker.
     GroupCommits = 21, "group commits";
+    /// The configuration can make a cluster a standby, and a primary notices when a standby succeeds it.
+    Standbys = 22, "standby clusters";
 }
 
 /// The cluster's format level is too low for a feature.

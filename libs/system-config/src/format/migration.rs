@@ -8,7 +8,7 @@ use plinth_types::UserName;
 use serde_json::{Map, Value};
 
 /// The newest level of the written form that this release reads and writes.
-pub const FORMAT_LEVEL: u32 = 21;
+pub const FORMAT_LEVEL: u32 = 22;
 
 /// JSON pointers to the fields that level 12 added. Each is left out while it has its default.
 const LEVEL_12_FIELDS: &[&str] = &[
@@ -17,6 +17,10 @@ const LEVEL_12_FIELDS: &[&str] = &[
     "/parameters/automatic_commit_proxies",
     "/parameters/automatic_config_team",
 ];
+
+/// Likewise for level 22.
+const LEVEL_22_FIELDS: &[&str] =
+    &["/backups/restore/standby", "/backups/origin/promoted", "/backups/has_standby"];
 
 /// One level up or down.
 struct Step {
@@ -47,6 +51,7 @@ const STEPS: [Step; FORMAT_LEVEL as usize] = [
     Step { up: written_the_same, down: from_19_to_18 },
     Step { up: written_the_same, down: from_20_to_19 },
     Step { up: written_the_same, down: written_the_same },
+    Step { up: written_the_same, down: from_22_to_21 },
 ];
 
 /// Why a body can't be brought from one level to the next.
@@ -247,14 +252,19 @@ fn from_11_to_10(config: &mut Map<String, Value>) -> Result<(), String> {
 }
 
 fn from_12_to_11(config: &mut Map<String, Value>) -> Result<(), String> {
+    refuse_fields(config, LEVEL_12_FIELDS, 11)
+}
+
+/// Fails if the configuration has any of `fields`, which `level` cannot store.
+fn refuse_fields(config: &Map<String, Value>, fields: &[&str], level: u32) -> Result<(), String> {
     let is_stored = |pointer: &&&str| {
         let mut names = pointer.split('/').skip(1);
         let top = names.next().and_then(|name| config.get(name));
         names.fold(top, |value, name| value?.get(name)).is_some()
     };
-    match LEVEL_12_FIELDS.iter().find(is_stored) {
+    match fields.iter().find(is_stored) {
         Some(field) => {
-            Err(format!("level 11 cannot store {field}: run `plinth config raise` first"))
+            Err(format!("level {level} cannot store {field}: run `plinth config raise` first"))
         }
         None => Ok(()),
     }
@@ -307,6 +317,10 @@ fn from_20_to_19(config: &mut Map<String, Value>) -> Result<(), String> {
         return Err("level 19 cannot store majority_commit: run `plinth config raise` first".into());
     }
     Ok(())
+}
+
+fn from_22_to_21(config: &mut Map<String, Value>) -> Result<(), String> {
+    refuse_fields(config, LEVEL_22_FIELDS, 21)
 }
 
 /// Spelled out, as are the default policies of level 1.

@@ -3,6 +3,8 @@
 use plinth_types::{ConfigVersion, Key, KeyRange, Version};
 use serde::{Deserialize, Serialize};
 
+use super::standby::{Promoted, Standby};
+
 /// Begins the name of an import's restore. All other names are hexadecimal.
 pub(crate) const IMPORT_PREFIX: &str = "import-";
 
@@ -91,6 +93,9 @@ pub struct Restore {
     /// The target of a prefix restore. Absent if the whole cluster is restored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<Target>,
+    /// Present if the cluster is a standby, whose restore ends only with a promotion. Needs format level 22.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby: Option<Box<Standby>>,
 }
 
 impl Restore {
@@ -110,6 +115,7 @@ impl Restore {
             config_object: String::new(),
             version_floor: point.version,
             target: Some(Target { prefix, into, overwrite: false, range: None }),
+            standby: None,
         }
     }
 
@@ -139,6 +145,9 @@ pub struct Origin {
     pub point: Point,
     /// The version at which the restore was complete. The cluster has no history before it.
     pub completed: Version,
+    /// Present if the cluster was a standby until then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub promoted: Option<Promoted>,
 }
 
 /// Everything that the configuration stores about backups.
@@ -154,6 +163,9 @@ pub struct Backups {
     /// Present if the cluster was created from a backup, or has imported an etcd.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub origin: Option<Origin>,
+    /// True if a standby follows the continuous backup.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_standby: bool,
 }
 
 impl Backups {
@@ -163,10 +175,22 @@ impl Backups {
         self.continuous.is_none() && self.restore.is_none() && self.origin.is_none()
     }
 
-    /// Returns the restore of the whole cluster, while it is in progress.
+    /// Returns the restore of the whole cluster, while it is in progress. A standby always has one.
     #[must_use]
     pub fn whole_restore(&self) -> Option<&Restore> {
         self.restore.as_ref().filter(|restore| restore.target.is_none())
+    }
+
+    /// Returns the standby's settings, if the cluster is one.
+    #[must_use]
+    pub fn standby(&self) -> Option<&Standby> {
+        self.restore.as_ref()?.standby.as_deref()
+    }
+
+    /// Returns the cluster's last promotion.
+    #[must_use]
+    pub fn promoted(&self) -> Option<&Promoted> {
+        self.origin.as_ref()?.promoted.as_ref()
     }
 
     /// Returns the restore of an import that is running or was interrupted.

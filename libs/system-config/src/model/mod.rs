@@ -17,5 +17,6 @@ pub(crate) mod roles;
 pub(crate) mod services;
 pub(crate) mod shard_map;
 pub(crate) mod shard_moves;
+pub(crate) mod standby;
 pub(crate) mod users;
 pub(crate) mod version_marks;

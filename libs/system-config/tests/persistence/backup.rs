@@ -8,7 +8,7 @@ use plinth_types::{ConfigVersion, Version};
 
 use crate::samples;
 
-/// Has every field.
+/// Has every field of format level 10.
 pub(crate) fn sample() -> Backups {
     let location = Location {
         url: "s3://b/p".to_owned(),
@@ -34,6 +34,7 @@ pub(crate) fn sample() -> Backups {
             overwrite: true,
             range: None,
         }),
+        standby: None,
     };
     Backups {
         continuous: Some(Continuous {
@@ -48,7 +49,9 @@ pub(crate) fn sample() -> Backups {
             timeline: "u".to_owned(),
             point,
             completed: Version(7),
+            promoted: None,
         }),
+        has_standby: false,
     }
 }
 

@@ -7,6 +7,7 @@
 //! has the change or has it not, whole.
 
 use plinth_api::config::PatchState;
+use plinth_api::config_change::ConfigChange;
 
 use crate::config_commit::{Account, CurrentPlan, commit_traced};
 use crate::epoch::change_queue::WaitingChange;
@@ -39,7 +40,10 @@ pub(crate) async fn carry_out(
     commit_traced(ctx, current, account, next, told, Some(&request)).await?;
     let _ = reply.send(Ok(judged.answer(PatchState::Durable, ctx.epoch)));
     if judged.begins_epoch {
-        return Err(Fatal::planned(format!("parameters were changed: {what}")));
+        return Err(Fatal::planned(match request.change {
+            ConfigChange::Backup(_) => what,
+            _ => format!("parameters were changed: {what}"),
+        }));
     }
     Ok(())
 }

@@ -43,7 +43,10 @@ pub(crate) async fn recover(ctx: &EpochContext) -> Result<Infallible, Fatal> {
     }
     let locked = ctx.phase(Phase::Locking, locking::run(ctx, &read.coordinated)).await?;
     // A cluster from a backup must not reuse a version of the original, which its keys still carry.
-    let original = ctx.initial.restore.as_ref().map(|restore| restore.version_floor);
+    // A standby raises that floor when it is promoted.
+    let recorded = locked.recorded.as_ref().and_then(|it| it.config.backups.whole_restore());
+    let original =
+        recorded.into_iter().chain(&ctx.initial.restore).map(|it| it.version_floor).max();
     let floor = read.coordinated.version_floor.max(original.unwrap_or_default());
     let chosen = ready(choosing_version::run(ctx, &locked, floor));
     let versions = ctx.phase(Phase::ChoosingVersion, chosen).await?;

@@ -11,6 +11,7 @@ mod passwords;
 mod principal;
 mod quota;
 mod rate;
+mod role_check;
 mod sessions;
 pub(crate) mod signed_tokens;
 mod viewer;
@@ -39,6 +40,7 @@ pub(crate) use principal::Principal;
 use principal::{Fence, Role};
 use quota::Usage;
 use rate::RateLimiter;
+pub(crate) use role_check::RoleCheck;
 pub(crate) use sessions::is_session;
 use signed_tokens::SignedTokens;
 pub(crate) use viewer::{CallerName, Viewer};
@@ -88,6 +90,7 @@ pub(crate) struct Gatekeeper {
     requires_credentials: bool,
     /// See [`Config::expects_users`].
     expects_users: bool,
+    role_check: RoleCheck,
 }
 
 impl Gatekeeper {
@@ -136,7 +139,12 @@ impl Gatekeeper {
             secrets: context.secrets().clone(),
             requires_credentials,
             expects_users: config.expects_users,
+            role_check: RoleCheck::default(),
         }
+    }
+
+    pub(crate) const fn role_check(&self) -> &RoleCheck {
+        &self.role_check
     }
 
     pub(crate) fn known_config(&self) -> KnownConfig {
@@ -288,11 +296,21 @@ impl Gatekeeper {
     }
 
     async fn principal(&self, role: Role, within: Duration) -> Result<Principal, Failure> {
-        let fence = match self.config.topology() {
-            Some(topology) => fence(&topology)?,
-            None if matches!(role, Role::Open) => Fence::None,
-            None => self.topology(within).await.map_or(Ok(Fence::Unknown), |it| fence(&it))?,
+        let topology = match self.config.topology() {
+            None if !matches!(role, Role::Open) => self.topology(within).await.ok(),
+            topology => topology,
         };
+        let fence = match &topology {
+            Some(topology) => fence(topology)?,
+            None if matches!(role, Role::Open) => Fence::None,
+            None => Fence::Unknown,
+        };
+        if topology.is_some_and(|it| self.role_check.is_pending(&it)) {
+            let detail = "a standby has been promoted, and this cluster is about to step down";
+            let check = Box::pin(timeout(within, self.role_check.until_finished()));
+            check.await.map_err(|_| Failure::new(ErrorCode::NotReady, detail))?;
+        }
+
         let exhausted =
             if let Role::User(user) = &role { self.usage.exhausted(user) } else { None };
         Ok(Principal::new(role, exhausted).behind(fence))
@@ -429,14 +447,29 @@ fn warn_while_open(context: &Context, database: &Database) {
 
 /// A cluster that is being restored has no users yet, but is not open.
 fn is_open(topology: &Topology) -> bool {
-    topology.live.recorded.config.is_open() && topology.backups().whole_restore().is_none()
+    topology.live.recorded.config.is_open() && has_users(topology)
+}
+
+/// Returns false until a restored cluster or a standby has the original's users.
+fn has_users(topology: &Topology) -> bool {
+    let backups = topology.backups();
+    backups.whole_restore().is_none() || backups.standby().is_some_and(|it| it.users_at.is_some())
 }
 
 /// Returns the keys that a restore makes unavailable, and fails while the whole cluster is being restored.
 fn fence(topology: &Topology) -> Result<Fence, Failure> {
-    if topology.backups().whole_restore().is_some() {
-        let detail = "the cluster is being restored from a backup; see `plinth backup status`";
+    if !has_users(topology) {
+        let detail = match topology.backups().standby() {
+            Some(_) => {
+                "this cluster is a standby, and has no copy of its primary yet; see `plinth status`"
+            }
+            None => "the cluster is being restored from a backup; see `plinth backup status`",
+        };
         return Err(Failure::new(ErrorCode::NotReady, detail));
+    }
+    // The database of a standby refuses everything but stale reads.
+    if topology.backups().standby().is_some() {
+        return Ok(Fence::None);
     }
     if topology.backups().import().is_some() {
         return Ok(Fence::Importing);

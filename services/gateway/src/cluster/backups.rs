@@ -4,18 +4,20 @@ use std::sync::Arc;
 
 use futures::FutureExt as _;
 use plinth_api::backup::{BackupStatus, CHANGE_BACKUP, ChangeBackup, ContinuousStatus, JobStatus};
+use plinth_api::config::{ConfigPatch, PATCH_CONFIG, ParameterChanges, PatchQuery};
 use plinth_api::diagnosis::Finding;
-use plinth_backup::{Agent, OrderChange, format_time};
+use plinth_backup::{Agent, Order, OrderChange, format_time};
 use plinth_client::{Database, Topology};
-use plinth_service::Context;
+use plinth_service::{Condition, Context};
 use plinth_telemetry::MetricError;
 
 use super::coordinators::{CHANGE, Coordinators};
+use crate::access::RoleCheck;
 use crate::config::Config;
 use crate::errors::{IMPORT_REMEDY, UNFINISHED_IMPORT};
 
-/// A backup is reported once its newest restorable point is this old, in milliseconds.
-const BEHIND_MS: u64 = 60_000;
+/// A backup or a standby is reported once its newest point is this old, in milliseconds.
+pub(super) const BEHIND_MS: u64 = 60_000;
 /// A gap between two timelines is reported for this long.
 const GAP_REPORT_MS: u64 = 3_600_000;
 
@@ -23,14 +25,25 @@ pub(crate) fn start_backups(
     context: &Context,
     database: &Database,
     config: &Config,
+    role_check: RoleCheck,
 ) -> Result<Arc<Agent>, MetricError> {
     let coordinators =
         Arc::new(Coordinators::new(context.peers().clone(), config.coordinators.clone()));
-    let order: OrderChange = Box::new(move |change| {
+    let order: OrderChange = Box::new(move |order| {
         let coordinators = Arc::clone(&coordinators);
         async move {
-            let answer = coordinators.order(&CHANGE_BACKUP, &ChangeBackup { change }, CHANGE).await;
-            answer.map(drop).map_err(|failure| failure.0)
+            let result = match order {
+                Order::Backup(change) => coordinators
+                    .order(&CHANGE_BACKUP, &ChangeBackup { change }, CHANGE)
+                    .await
+                    .map(drop),
+                Order::Parameters(changes) => {
+                    let patch = ConfigPatch { parameters: ParameterChanges(changes) };
+                    let (query, condition) = (PatchQuery::default(), Condition::any());
+                    coordinators.change(&PATCH_CONFIG, query, &condition, &patch).await.map(drop)
+                }
+            };
+            result.map_err(|failure| failure.0)
         }
         .boxed()
     });
@@ -41,6 +54,14 @@ pub(crate) fn start_backups(
         config.backup,
         order,
     )?);
+    let checking = Arc::clone(&agent);
+    drop(context.scope().spawn("looking for a successor", async move {
+        checking.confirm_role().await;
+        role_check.finish();
+    }));
+
+    let help = "How far a standby is behind its primary, or -1 if the cluster is no standby";
+    let standby_behind = context.metrics().gauge("standby_behind_seconds", help)?;
     let help = "The age of the continuous backup's newest restorable point, or -1 if there is no such backup";
     let behind = context.metrics().gauge("backup_behind_seconds", help)?;
     // The context keeps the callback, so a strong reference would form a cycle.
@@ -48,6 +69,8 @@ pub(crate) fn start_backups(
     context.before_metrics(move || {
         let backup = weak.upgrade().and_then(|agent| agent.last_status()?.continuous);
         behind.set(backup.map_or(-1, |backup| (backup.behind_ms / 1_000) as i64));
+        let standby = weak.upgrade().and_then(|agent| agent.last_standby_status());
+        standby_behind.set(standby.map_or(-1, |standby| (standby.behind_ms / 1_000) as i64));
         std::future::ready(()).boxed()
     });
     Ok(agent)
@@ -84,7 +107,13 @@ pub(super) fn unfenced_import_finding() -> Finding {
     finding(IMPORT_UNFENCED, "critical", cause, "clients are served a part of etcd's keys", action)
 }
 
-fn finding(kind: &str, severity: &str, cause: String, effect: &str, action: &str) -> Finding {
+pub(super) fn finding(
+    kind: &str,
+    severity: &str,
+    cause: String,
+    effect: &str,
+    action: &str,
+) -> Finding {
     let (kind, severity) = (kind.to_owned(), severity.to_owned());
     let (effect, action) = (Some(effect.to_owned()), Some(action.to_owned()));
     Finding { kind, severity, nodes: Vec::new(), cause, effect, action }

@@ -249,6 +249,7 @@ impl Observation {
             epoch: self.newest_epoch(),
             phase: self.phase().to_owned(),
             ready,
+            standby: None,
             problems: findings.iter().map(ToString::to_string).collect(),
             findings,
             notices,

@@ -26,6 +26,7 @@ mod resource_history;
 mod sightings;
 mod slow_requests;
 mod stall;
+mod standby;
 mod traffic;
 mod version_digits;
 mod wording;

@@ -19,7 +19,7 @@ use super::readiness::Readiness;
 use super::releases::ReleaseCache;
 use super::resource_history::ResourceRecorder;
 use super::stall::StallClock;
-use super::{backups, format_level, node_figures, slow_requests, version_digits};
+use super::{backups, format_level, node_figures, slow_requests, standby, version_digits};
 use crate::activity::Recorder;
 
 pub(crate) struct Observer {
@@ -64,6 +64,7 @@ impl Observer {
         let mut status = Observation { topology, slow_requests, ..seen }.into_status();
         status.notices.extend(notice);
         status.notices.extend(version_digits::notice(self.readiness.probed_version()));
+        status.standby = self.backups.last_standby_status();
         status.releases = releases;
         status.nodes = figures;
         status
@@ -100,6 +101,8 @@ impl Observer {
         let backups = self.backups.last_status().unwrap_or_default();
         let mut backups = backups::findings(&backups, self.context.runtime().unix_ms());
         backups.extend(self.readiness.topology().and_then(|it| backups::import_finding(&it)));
+        let standby = self.backups.last_standby_status();
+        backups.extend(standby.iter().flat_map(standby::findings));
         let mut seen = Observation {
             node: self.context.service().node.clone(),
             epoch: self.context.epoch(),
@@ -117,7 +120,7 @@ impl Observer {
             is_restoring: self
                 .readiness
                 .topology()
-                .is_some_and(|it| it.backups().whole_restore().is_some()),
+                .is_some_and(|it| it.backups().whole_restore().is_some() && standby.is_none()),
             slow_requests: None,
             nodes: None,
             topology: self.readiness.topology(),

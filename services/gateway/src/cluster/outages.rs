@@ -3,13 +3,15 @@
 //! A director knows only its own recovery, and samples of the findings are too coarse. So whenever the director is in
 //! doubt, the gateway times a request for a read version. Like a commit, that needs a commit proxy and a quorum of the logs.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_api::events::Outage;
-use plinth_client::Database;
 use plinth_types::Epoch;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
+
+use super::readiness::Readiness;
 
 /// The time limit of one probe, within which the client retries.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,13 +37,13 @@ impl OutageSpan {
 }
 
 /// Sends each outage that ends in a new epoch, unless the channel is full. Never returns.
-pub(super) async fn measure(database: Database, outages: mpsc::Sender<OutageSpan>) {
+pub(super) async fn measure(readiness: Arc<Readiness>, outages: mpsc::Sender<OutageSpan>) {
     // A gateway that starts during an outage does not know when it began.
-    let mut last_epoch = until_available(&database).await;
+    let mut last_epoch = until_available(&readiness).await;
     loop {
-        database.until_director_in_doubt().await;
+        readiness.database().until_director_in_doubt().await;
         let began = Instant::now();
-        let epoch = until_available(&database).await;
+        let epoch = until_available(&readiness).await;
 
         if epoch > last_epoch && began.elapsed() >= Duration::from_millis(Outage::SHORTEST_MS) {
             let _ = outages.try_send(OutageSpan { epoch, began, ended: Instant::now() });
@@ -52,9 +54,9 @@ pub(super) async fn measure(database: Database, outages: mpsc::Sender<OutageSpan
 }
 
 /// Waits for a read version, and returns the current epoch.
-async fn until_available(database: &Database) -> Epoch {
-    while database.read_version(TIMEOUT).await.is_err() {
+async fn until_available(readiness: &Readiness) -> Epoch {
+    while readiness.read_version(TIMEOUT).await.is_err() {
         sleep(PAUSE).await;
     }
-    database.topology().map_or(Epoch::ZERO, |topology| topology.epoch())
+    readiness.topology().map_or(Epoch::ZERO, |topology| topology.epoch())
 }

@@ -16,6 +16,8 @@ use plinth_system_config::Stamp;
 use plinth_types::{Key, KeyRange, Tag, Version};
 use tokio::time::timeout;
 
+use crate::access::RoleCheck;
+
 /// The name of the check in `/readyz`.
 const CHECK: &str = "cluster";
 /// The time limit for each step of the probe.
@@ -29,16 +31,26 @@ const PROBED_SHARDS: usize = 8;
 pub(crate) struct Readiness {
     context: Context,
     database: Database,
+    /// A client that is served on a standby too.
+    restorer: Database,
+    role_check: RoleCheck,
     probed_version: AtomicU64,
 }
 
 impl Readiness {
     /// Registers the probe with `/readyz`, and keeps the gateway's reported epoch current.
-    pub(crate) fn start(context: Context, database: Database) -> Arc<Readiness> {
+    pub(crate) fn start(
+        context: Context,
+        database: Database,
+        restorer: Database,
+        role_check: RoleCheck,
+    ) -> Arc<Readiness> {
         let mut newest = database.layouts();
         let readiness = Arc::new(Readiness {
             context: context.clone(),
             database,
+            restorer,
+            role_check,
             probed_version: AtomicU64::new(0),
         });
         context.set_check(CHECK, Err("not tried yet".to_owned()));
@@ -62,8 +74,9 @@ impl Readiness {
         readiness
     }
 
+    /// Returns a client that the cluster serves, whether it is a primary or a standby.
     pub(super) fn database(&self) -> &Database {
-        &self.database
+        if self.database.is_standby() { &self.restorer } else { &self.database }
     }
 
     /// Returns the newest topology that the gateway has received.
@@ -90,7 +103,7 @@ impl Readiness {
 
     /// Returns the latest version, which shows that the gateway reaches a current epoch.
     pub(crate) async fn read_version(&self, within: Duration) -> Result<Version, ClientError> {
-        self.database.read_version(within).await
+        self.database().read_version(within).await
     }
 
     /// Returns the newest version that a probe has seen.
@@ -105,6 +118,13 @@ impl Readiness {
         result
     }
 
+    /// As [`Readiness::serves`], but fails on a standby.
+    pub(crate) async fn serves_as_primary(&self) -> Result<(), String> {
+        self.serves().await?;
+        let refusal = self.topology().and_then(|it| plinth_api::standby::refusal(it.backups()));
+        refusal.map_or(Ok(()), |it| Err(it.detail))
+    }
+
     /// Returns the first failure among the other checks of `/readyz`, such as that of a planned stop.
     pub(crate) fn other_checks(&self) -> Result<(), String> {
         let mut checks = self.context.readiness().checks.into_iter();
@@ -117,7 +137,10 @@ impl Readiness {
         if !topology.live.accepting_commits {
             return Err(format!("epoch {} does not accept commits yet", topology.epoch()));
         }
-        let version = self.database.read_version(WITHIN).await;
+        if self.role_check.is_pending(&topology) {
+            return Err("the gateway is checking whether a standby has been promoted".to_owned());
+        }
+        let version = self.database().read_version(WITHIN).await;
         let version = version.map_err(|error| error.to_string())?;
         self.context.set_version(version);
         self.probed_version.fetch_max(version.0, Ordering::Relaxed);
@@ -135,7 +158,7 @@ impl Readiness {
             topology.live.recorded.shards.user_shards().filter(is_running).collect();
         let probed = shards.iter().step_by(shards.len().div_ceil(PROBED_SHARDS).max(1));
         let keys: Vec<Key> = probed.map(|(range, _)| range.from.clone()).collect();
-        let read = |key| self.database.get_stale(key, WITHIN).boxed();
+        let read = |key| self.database().get_stale(key, WITHIN).boxed();
         let (first, system) = (Key::default(), KeyRange::system_shard().from);
         let users = select_ok(keys.iter().chain(keys.is_empty().then_some(&first)).map(read));
         try_join(read(&system), users).await.map(drop).map_err(|error| error.to_string())

@@ -29,7 +29,7 @@ const MAX_OUTAGES: usize = 32;
 pub(crate) fn report_findings(observer: &Arc<Observer>) {
     let (scope, observer) = (observer.context.scope(), Arc::clone(observer));
     let (sender, mut measured) = mpsc::channel(MAX_OUTAGES);
-    drop(scope.spawn("measuring outages", measure(observer.readiness.database().clone(), sender)));
+    drop(scope.spawn("measuring outages", measure(Arc::clone(&observer.readiness), sender)));
 
     drop(scope.spawn("reporting findings", async move {
         let mut backlog = Backlog::default();

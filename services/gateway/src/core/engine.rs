@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use plinth_backup::{StandbyView, standby_view};
 use plinth_client::{
     Database, LatestChange, LeaseExpiry, Topology, Transaction, expire_leases, forget_outcomes,
 };
@@ -25,6 +26,8 @@ use crate::errors::failed;
 pub(crate) struct Engine {
     context: Context,
     database: Database,
+    /// A client that is served on a standby too.
+    restorer: Database,
     deadline: Duration,
     expiry: LeaseExpiry,
     renewals: Renewals,
@@ -42,6 +45,7 @@ impl Engine {
     pub(crate) fn start(
         context: Context,
         database: Database,
+        restorer: Database,
         gatekeeper: Arc<Gatekeeper>,
         recorder: Arc<Recorder>,
         config: &Config,
@@ -68,6 +72,7 @@ impl Engine {
             writes: WriteQueue::new(config.deadline),
             context,
             database,
+            restorer,
         }
     }
 
@@ -78,7 +83,7 @@ impl Engine {
 
     pub(crate) fn scoped(&self, principal: Principal) -> Scoped<'_> {
         Recorder::admitted(&principal);
-        Scoped { engine: self, principal }
+        Scoped { engine: self, principal, reads_standby: false }
     }
 }
 
@@ -86,6 +91,8 @@ impl Engine {
 pub(crate) struct Scoped<'a> {
     engine: &'a Engine,
     principal: Principal,
+    /// True if the request accepts stale data, and the cluster is a standby.
+    reads_standby: bool,
 }
 
 impl<'a> Scoped<'a> {
@@ -99,7 +106,21 @@ impl<'a> Scoped<'a> {
 
     /// Returns the database, which checks no grants. Authorize the keys first.
     pub(crate) fn database(&self) -> &'a Database {
-        &self.engine.database
+        if self.reads_standby { &self.engine.restorer } else { &self.engine.database }
+    }
+
+    /// Lets a request that only reads, and accepts stale data, be served on a standby. It must read at the version of
+    /// [`Scoped::standby_view`], because the keys may be between two of the primary's states at any other.
+    pub(crate) fn accept_stale_data(&mut self) {
+        self.reads_standby = self.engine.database.is_standby();
+    }
+
+    /// Returns the state to read, or `None` unless the request [reads a standby](Scoped::accept_stale_data).
+    pub(crate) async fn standby_view(&self) -> Result<Option<StandbyView>, Failure> {
+        if !self.reads_standby {
+            return Ok(None);
+        }
+        Box::pin(standby_view(&self.engine.restorer, self.engine.deadline)).await.map_err(failed)
     }
 
     /// Returns the time limit of one request to the cluster.

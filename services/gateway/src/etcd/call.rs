@@ -8,7 +8,7 @@ use futures::stream::BoxStream;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use plinth_api::ErrorCode;
 use plinth_client::Topology;
-use plinth_etcd::{Message, ResponseHeader, Status};
+use plinth_etcd::{Message, RangeRequest, ResponseHeader, Status};
 use plinth_service::{Author, Caller, Context, KnownUser, Peer};
 use plinth_system_config::user_of_etcd_name;
 use tokio::sync::OwnedSemaphorePermit;
@@ -105,6 +105,15 @@ impl Call {
         let permit = self.server().gateway.request_permit().ok_or(Status::TOO_MANY_REQUESTS)?;
         let (scoped, write) = self.admit_without_permit(effect).await?;
         Ok(Admission { scoped, _permit: permit, _write: write })
+    }
+
+    /// As [`Call::admit`], for a Range. A standby serves one that is `serializable`.
+    pub(super) async fn admit_range(&self, request: &RangeRequest) -> Result<Admission<'_>, Error> {
+        let mut admission = self.admit(Effect::Read).await?;
+        if request.serializable {
+            admission.scoped.accept_stale_data();
+        }
+        Ok(admission)
     }
 
     /// As [`Call::admit`], for a call that reveals no more than `/metrics`. As in etcd, it needs no user while users are

@@ -56,8 +56,14 @@ pub(super) async fn status(call: &Call, _: StatusRequest) -> Result<StatusRespon
     }
 
     let database = admission.database();
-    let revision = database.last_change(version, REVISION_TIMEOUT).await;
-    let revision = revision.unwrap_or_else(|_| estimated_revision(database, version));
+    let revision = match server.gateway.backups().last_standby_status() {
+        Some(standby) => {
+            status.errors.push("plinth: this cluster is a standby".to_owned());
+            standby.point.unwrap_or_default().version
+        }
+        None => (database.last_change(version, REVISION_TIMEOUT).await)
+            .unwrap_or_else(|_| estimated_revision(database, version)),
+    };
 
     let (members, observer) = (&server.members, server.gateway.observer());
     let (leader, sizes, alarms) =

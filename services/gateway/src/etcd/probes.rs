@@ -183,7 +183,7 @@ impl Check {
             }
             Check::StrictRead => {
                 check_keys_are_served(server)?;
-                readiness.serves().await
+                readiness.serves_as_primary().await
             }
             Check::InService => readiness.other_checks(),
         }

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use super::{Agent, refused};
 use crate::catalog::{self, Timeline};
 use crate::jobs::backup::{Backup, Mode};
-use crate::jobs::claim::{Config, JobKind};
+use crate::jobs::claim::JobKind;
 use crate::jobs::destinations::History;
 use crate::jobs::notices::{self, Cause};
 use crate::{Error, Store};
@@ -105,13 +105,14 @@ impl Agent {
             .await?;
         // Store the settings before the response, since a stop may follow at once.
         let store = async {
-            self.await_config(|config| {
-                config.backups.continuous.as_ref().is_some_and(|it| {
-                    (&it.location, it.retention_ms, it.interval_ms)
-                        == (&location, retention_ms, interval_ms)
+            self.env
+                .await_config(|config| {
+                    config.backups.continuous.as_ref().is_some_and(|it| {
+                        (&it.location, it.retention_ms, it.interval_ms)
+                            == (&location, retention_ms, interval_ms)
+                    })
                 })
-            })
-            .await;
+                .await;
             History::update(&self.env, |_| {}).await
         };
         let _ = timeout(FOLLOW_UP, store).await;
@@ -138,17 +139,9 @@ impl Agent {
     /// in the status.
     pub fn send_users(&self, version: ConfigVersion) -> BoxFuture<'_, ()> {
         let send = async move {
-            self.await_config(|config| config.config_version >= version).await;
+            self.env.await_config(|config| config.config_version >= version).await;
             notices::send(&self.env, Cause::Request).await
         };
         timeout(FOLLOW_UP, send).map(drop).boxed()
-    }
-
-    /// Waits until this gateway's configuration satisfies a condition.
-    async fn await_config(&self, holds: impl Fn(&Config) -> bool) {
-        let mut layouts = self.env.database.layouts();
-        let waiting =
-            layouts.wait_for(|it| it.as_ref().is_some_and(|it| holds(&it.live.recorded.config)));
-        drop(waiting.await);
     }
 }

@@ -78,7 +78,7 @@ const fn restored_key(mutation: &Mutation) -> Option<&Key> {
 
 /// Sorts the restored rows of one commit by key, and keeps only the last of each key. The log repeats busy keys, and
 /// every service would pay for each repetition. No row moves past another kind of mutation, such as a range clear.
-fn keep_last_writes(mutations: &mut Vec<Mutation>) {
+pub(super) fn keep_last_writes(mutations: &mut Vec<Mutation>) {
     // The sort is stable, so a key's rows stay in the order of the log. It is linear for a page, which is sorted already.
     for rows in mutations.split_mut(|it| restored_key(it).is_none()) {
         rows.sort_by(|a, b| restored_key(a).cmp(&restored_key(b)));
@@ -136,6 +136,7 @@ mod tests {
             config_object: String::new(),
             version_floor: Version::ZERO,
             target,
+            standby: None,
         }
     }
 

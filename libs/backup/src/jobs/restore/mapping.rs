@@ -35,20 +35,21 @@ pub(super) fn ranges(restore: &Restore) -> Vec<KeyRange> {
     }
 }
 
+/// Returns the mutation that repeats an entry with its version and fields.
+pub(super) fn exact(Entry { key, version, action }: Entry) -> Mutation {
+    let changed = version.filter(|_| !key.is_system());
+    match action {
+        Action::Set(value) => Mutation::Restore { key, value: Some(value), changed },
+        Action::SetRow(value, fields) => Mutation::restore(key, fields.row(value, changed)),
+        Action::Clear => Mutation::Restore { key, value: None, changed: None },
+        Action::ClearUntil(end) => Mutation::ClearRange(KeyRange::new(key, end)),
+    }
+}
+
 /// Returns the mutation for an entry, or `None` if the restore does not include it.
-pub(super) fn mutation(
-    restore: &Restore,
-    Entry { key, version, action }: Entry,
-) -> Result<Option<Mutation>, Error> {
-    let Some(target) = &restore.target else {
-        let changed = version.filter(|_| !key.is_system());
-        return Ok(Some(match action {
-            Action::Set(value) => Mutation::Restore { key, value: Some(value), changed },
-            Action::SetRow(value, fields) => Mutation::restore(key, fields.row(value, changed)),
-            Action::Clear => Mutation::Restore { key, value: None, changed: None },
-            Action::ClearUntil(end) => Mutation::ClearRange(KeyRange::new(key, end)),
-        }));
-    };
+pub(super) fn mutation(restore: &Restore, entry: Entry) -> Result<Option<Mutation>, Error> {
+    let Some(target) = &restore.target else { return Ok(Some(exact(entry))) };
+    let Entry { key, action, .. } = entry;
     let Some((key, action)) = clipped(target, key, action) else { return Ok(None) };
     let (prefix, into) = match key.is_system() {
         false => (target.prefix.clone(), target.into.clone()),
@@ -134,6 +135,7 @@ mod tests {
                 overwrite: false,
                 range: None,
             }),
+            standby: None,
         };
         mutation(&restore, Entry { key, version: Some(Version(7)), action }).unwrap()
     }

@@ -32,6 +32,9 @@ pub(in crate::jobs) async fn sweep(env: Arc<Env>, mut rows: watch::Receiver<Opti
 async fn remove(env: &Env) -> Result<(), Error> {
     let (key, version) = (JobKind::Restore.key(), env.database.read_version(WITHIN).await?);
     let row = env.database.get_raw(&key, version, WITHIN).await?;
+
+    // The saved rows of a standby are its primary's.
+    let row = row.filter(|_| env.topology().is_ok_and(|it| it.backups().standby().is_none()));
     let job = row.as_ref().and_then(Record::<Restoring>::decode).map(|it| it.job);
     let Some(job) = job.filter(|job| !job.is_running()) else { return Ok(()) };
     let mut clears: Vec<Mutation> = Vec::new();

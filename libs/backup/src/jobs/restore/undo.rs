@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::difference::Change;
 use super::{Restoring, leases, packed};
-use crate::jobs::claim::Claim;
+use crate::jobs::claim::{Claim, Job};
 use crate::jobs::env::{Env, WITHIN};
 use crate::{Error, Store, original_config};
 
@@ -42,10 +42,14 @@ impl Marker {
         restore: &Restore,
     ) -> Result<Option<Marker>, Error> {
         let Some(value) = value else { return Ok(None) };
+        Marker::of_cluster(&value, original_config(store, restore).await?.cluster_id)
+    }
+
+    /// As [`Marker::in_backup`], for a row from the backup of `cluster`.
+    pub(super) fn of_cluster(value: &Value, cluster: ClusterId) -> Result<Option<Marker>, Error> {
         let marker: Marker = serde_json::from_slice(value.as_bytes()).map_err(|error| {
             Error::Refused(format!("cannot read the backup's row {}: {error}", marker_key()))
         })?;
-        let cluster = original_config(store, restore).await?.cluster_id;
         Ok((marker.cluster == cluster).then_some(marker))
     }
 }
@@ -107,8 +111,20 @@ fn steps(changes: &[Change<'_>], was_empty: bool) -> Vec<Step> {
     }
 }
 
+/// A job that may reverse a restore.
+pub(super) trait Undoing: Job {
+    /// Counts steps that have been reversed.
+    fn count_reversed(&mut self, _steps: u64) {}
+}
+
+impl Undoing for Restoring {
+    fn count_reversed(&mut self, steps: u64) {
+        self.rows += steps;
+    }
+}
+
 /// Reverses all saved batches. They cover disjoint ranges, so their order does not matter. Needs no bucket.
-pub(super) async fn run(env: &Env, claim: &Claim<'_, Restoring>) -> Result<(), Error> {
+pub(super) async fn run<J: Undoing>(env: &Env, claim: &Claim<'_, J>) -> Result<(), Error> {
     let batches = key(&[b"batch/"]);
     let mut rest = Some(KeyRange::of_prefix(&batches));
     while let Some(range) = rest {
@@ -126,7 +142,7 @@ pub(super) async fn run(env: &Env, claim: &Claim<'_, Restoring>) -> Result<(), E
     claim.commit(vec![clear()], |_| {}).await.map(drop)
 }
 
-async fn reverse(env: &Env, claim: &Claim<'_, Restoring>, batch: &Key) -> Result<(), Error> {
+async fn reverse<J: Undoing>(env: &Env, claim: &Claim<'_, J>, batch: &Key) -> Result<(), Error> {
     let mut steps: Vec<Step> = packed::unpack(env, batch, READ_ROWS).try_collect().await?;
     if env.runtime.fault("backup.undo_skips_step") {
         steps.pop();
@@ -158,7 +174,7 @@ async fn reverse(env: &Env, claim: &Claim<'_, Restoring>, batch: &Key) -> Result
             }
         }
         commit.mutations.push(Mutation::ClearRange(KeyRange::of_prefix(batch)));
-        if update.commit(commit, |job| job.rows += steps.len() as u64).await? {
+        if update.commit(commit, |job| job.count_reversed(steps.len() as u64)).await? {
             env.runtime.mark("backup.restore_undone");
             return Ok(());
         }

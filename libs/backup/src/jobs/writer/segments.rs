@@ -124,9 +124,13 @@ impl Writer<'_> {
         let setting = config.backups.continuous.as_ref().and_then(|it| it.interval_ms);
         // A successor must still find the buffered changes in the history.
         let longest = Duration::from_millis(config.parameters.history_ms / 2).max(default);
-        let idle =
-            if buffer.changes.is_empty() { IDLE_INTERVAL } else { IDLE_INTERVAL.min(longest) };
-        (setting.map_or(default, Duration::from_millis).min(longest), idle)
+        let busy = setting.map_or(default, Duration::from_millis).min(longest);
+
+        // A standby could not otherwise tell an idle primary from one that is down.
+        if config.backups.has_standby {
+            return (busy, busy);
+        }
+        (busy, if buffer.changes.is_empty() { IDLE_INTERVAL } else { IDLE_INTERVAL.min(longest) })
     }
 
     /// Ends a timeline whose times lie far in the future, because its times cannot go back.

@@ -268,6 +268,12 @@ impl RangeWatch {
 
     /// Fetches one batch of past changes, and subscribes to the feed if it was the last.
     async fn catch_up(&mut self) -> Result<(), Failure> {
+        // The watcher must move to the primary, which it would not do while it waits for a lost shard.
+        let topology = self.feeds.database.topology();
+        if let Some(refusal) = topology.and_then(|it| plinth_api::standby::refusal(it.backups())) {
+            return Err(refusal.into());
+        }
+
         // Every new watch needs one of a few fetch permits, so no permit may be held while waiting for a lost shard.
         if timeout(WITHIN, self.until_readable()).await.is_err() {
             return Err(unavailable(self.contact.lost()));

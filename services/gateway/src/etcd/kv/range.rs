@@ -1,5 +1,6 @@
 //! Range, outside a Txn.
 
+use std::cmp::Ordering;
 use std::time::Duration;
 
 use plinth_client::{ClientError, Freshness, LatestChange, RowRead};
@@ -52,8 +53,17 @@ pub(super) async fn begin(
         scoped.admit_read(&range)?;
     }
 
-    // A single key is read together with the latest version, which saves a round trip.
+    // A standby has only its newest state, and gives it the primary's revision.
     let requested = requested_version(request.revision);
+    if let Some(view) = scoped.standby_view().await? {
+        return match requested.map(|it| it.cmp(&view.primary)) {
+            Some(Ordering::Less) => Err(Status::COMPACTED.into()),
+            Some(Ordering::Greater) => Err(Status::FUTURE_REVISION.into()),
+            _ => Ok(Snapshot { range, at: At::Recent(view.local), revision: view.primary }),
+        };
+    }
+
+    // A single key is read together with the latest version, which saves a round trip.
     let latest = match range.as_single().filter(|_| requested.is_none()) {
         Some(key) => read_key(scoped, reader, request, key).await?,
         None => scoped.latest_change().await?,

@@ -16,7 +16,7 @@ use super::scan::select;
 use super::selection::{Selection, size};
 use crate::core::engine::Scoped;
 use crate::core::reader::Reader;
-use crate::etcd::call::{Call, Effect, Responses};
+use crate::etcd::call::{Call, Responses};
 use crate::etcd::convert::etcd_revision;
 use crate::etcd::error::Error;
 use crate::etcd::output::Output;
@@ -31,7 +31,7 @@ pub(crate) async fn range(
 ) -> Result<Output, Error> {
     call.server().health_checks.note_read(call.peer().address, &request.key);
 
-    let scoped = call.admit(Effect::Read).await?;
+    let scoped = call.admit_range(&request).await?;
     let mut reader = Reader::new(&scoped).await?;
     let (mut first, unfinished) =
         read_first(call, &scoped, &mut reader, request, WHOLE_BYTES).await?;
@@ -56,7 +56,7 @@ pub(crate) async fn range_stream(
     call: Call,
     request: RangeRequest,
 ) -> Result<Responses<RangeStreamResponse>, Error> {
-    let scoped = call.admit(Effect::Read).await?;
+    let scoped = call.admit_range(&request).await?;
     let mut reader = Reader::new(&scoped).await?;
     let (mut last, unfinished) =
         read_first(&call, &scoped, &mut reader, request, PART_BYTES).await?;

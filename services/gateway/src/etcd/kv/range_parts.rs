@@ -69,9 +69,12 @@ impl Remainder {
         source: Source<'_>,
         end: End,
     ) -> Result<(Vec<KeyValue>, Reservation), Error> {
-        let scoped =
+        let mut scoped =
             call.server().gateway.engine().scoped(patiently(|| call.authenticate()).await?);
         scoped.authorize_read(&source.query.range)?;
+        if source.query.request.serializable && matches!(source.query.at, At::Recent(_)) {
+            scoped.accept_stale_data();
+        }
 
         let (part, memory) =
             self.read(&scoped, source, !source.query.request.keys_only, end).await?;

@@ -12,9 +12,9 @@ use plinth_service::Failure;
 use plinth_types::{Key, KeyRange, Version};
 use tokio::time::Instant;
 
-use super::operations;
 use super::pages::{self, Content, ListedRows};
 use super::rows::Presenter;
+use super::{operations, standby_reads};
 use crate::core::engine::Scoped;
 use crate::core::memory::{Reservation, UNCOUNTED_BYTES};
 use crate::core::point_read;
@@ -27,6 +27,9 @@ pub(crate) async fn get(
     key: Key,
     freshness: Freshness,
 ) -> Result<(KeyAnswer, Reservation), Failure> {
+    if let Some(view) = scoped.standby_view().await? {
+        return Box::pin(standby_reads::get(scoped, key, view)).await;
+    }
     let presenter = Presenter::of(scoped.database());
     let (found, reservation) = point_read::latest(scoped, &key, freshness).await?;
     Ok((presenter.answer(key, found)?, reservation))
@@ -71,6 +74,9 @@ async fn list_rows(
     at: Option<Version>,
     content: Content,
 ) -> Result<(ListedRows, Reservation), Failure> {
+    if let Some(view) = scoped.standby_view().await? {
+        return Box::pin(standby_reads::list_rows(scoped, listing, content, view)).await;
+    }
     scoped.admit_read(&listing.range)?;
     let database = scoped.database();
     let mut reservation = scoped.begin_read(0).await?;
@@ -108,6 +114,9 @@ pub(crate) async fn count(
     range: &KeyRange,
     at: Option<Version>,
 ) -> Result<KeyCount, Failure> {
+    if let Some(view) = scoped.standby_view().await? {
+        return standby_reads::count(scoped, range, view).await;
+    }
     scoped.admit_read(range)?;
     let (database, within) = (scoped.database(), scoped.deadline());
     let (version, count) = match at {

@@ -19,7 +19,7 @@ mod writes;
 pub(crate) use activity::{GetSlowRequests, GetTop};
 pub(crate) use input::{IDEMPOTENCY_KEY, Parsed};
 pub(crate) use reads::{
-    AfterKey, Format, GetKey, GetKeys, KeyRead, KeyWatchRequest, RangeWatchRequest,
+    AfterKey, Format, GetKey, GetKeys, KeyRead, KeyWatchRequest, Moment, RangeWatchRequest,
 };
 pub(crate) use returned_items::TransactionBody;
 pub(crate) use sessions::{Envelope, InSession, SessionRead, SessionWrite};

@@ -123,14 +123,28 @@ impl Parse for GetKey {
     }
 }
 
+/// The state that a read asks for.
+#[derive(Clone, Copy)]
+pub(crate) struct Moment {
+    /// The version to read at, instead of the latest.
+    pub(crate) at: Option<Version>,
+    pub(crate) freshness: Freshness,
+}
+
+impl Moment {
+    /// Returns true if a standby may serve the read.
+    pub(crate) fn accepts_stale_data(self) -> bool {
+        self.freshness == Freshness::Stale && self.at.is_none()
+    }
+}
+
 /// `GET /v1/keys`.
 pub(crate) enum GetKeys {
     Read(KeyRead),
-    /// A page, and the version that the request names.
-    List(Listing, Option<Version>),
+    List(Listing, Moment),
     /// A page without values.
-    KeysOnly(Listing, Option<Version>),
-    Count(KeyRange, Option<Version>),
+    KeysOnly(Listing, Moment),
+    Count(KeyRange, Moment),
     /// A page of the keys that have a lease.
     Leases(Listing),
     Watch(RangeWatchRequest),
@@ -139,7 +153,7 @@ pub(crate) enum GetKeys {
 impl Parse for GetKeys {
     fn parse(input: &mut Input<'_>) -> Result<GetKeys, Failure> {
         input.skip_unset(&["reverse", "previous", "watch", "leases", "keys_only", "count"]);
-        // Ranges are always strict, which satisfies every level.
+        // A primary reads ranges strictly, which satisfies every level.
         let freshness = Freshness::parse(input)?;
         if let Some(key) = input.optional_key()? {
             return Ok(GetKeys::Read(KeyRead {
@@ -155,14 +169,14 @@ impl Parse for GetKeys {
             }
             if input.flag("count")? {
                 let range = input.range()?.unwrap_or_else(KeyRange::user_keys);
-                return Ok(GetKeys::Count(range, at(input)?));
+                return Ok(GetKeys::Count(range, Moment { at: at(input)?, freshness }));
             }
             let (listing, at) = (Listing::parse(input)?, at(input)?);
             if listing.version.zip(at).is_some_and(|(of_cursor, at)| of_cursor != at) {
                 return Err(invalid("at", "the cursor belongs to a listing at another version"));
             }
             let kind = if input.flag("keys_only")? { GetKeys::KeysOnly } else { GetKeys::List };
-            return Ok(kind(listing, at));
+            return Ok(kind(listing, Moment { at, freshness }));
         }
         let range = input.range()?.unwrap_or_else(KeyRange::user_keys);
         if !KeyRange::user_keys().covers(&range) {

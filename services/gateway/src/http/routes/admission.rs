@@ -16,7 +16,7 @@ use crate::core::admission::WritePermit;
 use crate::core::engine::Scoped;
 use crate::core::write_queue::{PendingWrite, WriteSlot};
 use crate::http::execute::interactive::Interactive;
-use crate::http::parse::IDEMPOTENCY_KEY;
+use crate::http::parse::{IDEMPOTENCY_KEY, Moment};
 use crate::http::request::{IdempotencyKey, Plan, Precheck, outcome_unknown};
 use crate::http::state::HttpGateway;
 
@@ -131,6 +131,19 @@ impl Admitted {
             gatekeeper.throttle(&principal).await.map_err(refuse)?;
         }
         Ok(self.gateway.engine().scoped(principal))
+    }
+
+    /// As [`Admitted::authenticate`], for a read that a standby may be able to serve.
+    pub(super) async fn authenticate_read(
+        &self,
+        request: &(impl Precheck + Sync + ?Sized),
+        moment: Moment,
+    ) -> Result<Scoped<'_>, Failure> {
+        let mut scoped = self.authenticate(request).await?;
+        if moment.accepts_stale_data() {
+            scoped.accept_stale_data();
+        }
+        Ok(scoped)
     }
 
     /// Waits until a plan may run. One that only reads never waits.

@@ -18,7 +18,7 @@ use crate::http::execute::leased_keys;
 use crate::http::execute::reads;
 use crate::http::execute::writes;
 use crate::http::parse::documented::{DeleteQuery, GetQuery, KeyQuery, ListQuery, PutQuery};
-use crate::http::parse::{Atomic, Delete, GetKey, GetKeys, KeyRead, Parsed, Put};
+use crate::http::parse::{Atomic, Delete, GetKey, GetKeys, KeyRead, Moment, Parsed, Put};
 use crate::http::request::{IdempotencyKey, Plan};
 use crate::http::respond;
 use crate::http::state::HttpGateway;
@@ -63,7 +63,7 @@ async fn get_key(admitted: Admitted, Parsed(request): Parsed<GetKey>) -> Result<
     match request {
         GetKey::Read(KeyRead { key, freshness, at, format }) => {
             let request = async {
-                let scoped = admitted.authenticate(&key).await?;
+                let scoped = admitted.authenticate_read(&key, Moment { at, freshness }).await?;
                 let (answer, reservation) = match at {
                     None => reads::get(&scoped, key, freshness).await?,
                     Some(version) => Box::pin(reads::get_at(&scoped, key, version)).await?,
@@ -93,27 +93,27 @@ async fn get_keys(
 ) -> Result<Response, Failure> {
     match request {
         GetKeys::Read(read) => get_key(admitted, Parsed(GetKey::Read(read))).await,
-        GetKeys::List(listing, at) => {
+        GetKeys::List(listing, moment) => {
             let request = async {
+                let scoped = admitted.authenticate_read(&listing.range, moment).await?;
+                let (page, reservation) = reads::list(&scoped, listing, moment.at).await?;
+                Ok(respond::until_sent(reservation, respond::json(page.version, page)))
+            };
+            admitted.observe("list", pin!(request)).await
+        }
+        GetKeys::KeysOnly(listing, moment) => {
+            let request = async {
+                let scoped = admitted.authenticate_read(&listing.range, moment).await?;
                 let (page, reservation) =
-                    reads::list(&admitted.authenticate(&listing.range).await?, listing, at).await?;
+                    Box::pin(reads::list_keys(&scoped, listing, moment.at)).await?;
                 Ok(respond::until_sent(reservation, respond::json(page.version, page)))
             };
             admitted.observe("list", pin!(request)).await
         }
-        GetKeys::KeysOnly(listing, at) => {
+        GetKeys::Count(range, moment) => {
             let request = async {
-                let scoped = admitted.authenticate(&listing.range).await?;
-                let (page, reservation) = Box::pin(reads::list_keys(&scoped, listing, at)).await?;
-                Ok(respond::until_sent(reservation, respond::json(page.version, page)))
-            };
-            admitted.observe("list", pin!(request)).await
-        }
-        GetKeys::Count(range, at) => {
-            let request = async {
-                let count =
-                    Box::pin(reads::count(&admitted.authenticate(&range).await?, &range, at))
-                        .await?;
+                let scoped = admitted.authenticate_read(&range, moment).await?;
+                let count = Box::pin(reads::count(&scoped, &range, moment.at)).await?;
                 Ok(respond::json(count.version, count))
             };
             admitted.observe("count", pin!(request)).await

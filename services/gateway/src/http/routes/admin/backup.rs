@@ -38,12 +38,20 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
         .administrator(routes!(restore, cancel_restore).fails(LED).fails(REFUSALS).fails(SUBMITTED))
 }
 
-async fn agent(gateway: &HttpGateway) -> Result<&Agent, Failure> {
+pub(super) async fn agent(gateway: &HttpGateway) -> Result<&Agent, Failure> {
     gateway.started().await.map(|_| gateway.backups())
 }
 
-fn answer<T>(result: Result<T, Error>) -> Answer<T> {
+pub(super) fn answer<T>(result: Result<T, Error>) -> Answer<T> {
     result.map(Json).map_err(|error| Problem::from(error).into())
+}
+
+/// Responds with the result of reading the jobs' state, unless that takes too long.
+pub(super) async fn within_limit<T>(read: impl Future<Output = Result<T, Error>>) -> Answer<T> {
+    let detail = "the state of backups cannot be read; see `plinth status`";
+    answer(
+        timeout(STATUS_LIMIT, read).await.map_err(|_| Failure::new(ErrorCode::NotReady, detail))?,
+    )
 }
 
 async fn cancel(gateway: &HttpGateway, kind: JobKind) -> Answer<Nothing> {
@@ -53,13 +61,7 @@ async fn cancel(gateway: &HttpGateway, kind: JobKind) -> Answer<Nothing> {
 /// Returns the state of the continuous backup, and of the latest one-off backup, verification and restore.
 #[utoipa::path(get, path = "/v1/backup", operation_id = "get_backup", tag = "backup", responses((status = 200, body = BackupStatus)))]
 async fn status(State(gateway): State<HttpGateway>) -> Answer<BackupStatus> {
-    let status = timeout(STATUS_LIMIT, agent(&gateway).await?.status()).await.map_err(|_| {
-        Failure::new(
-            ErrorCode::NotReady,
-            "the state of backups cannot be read; see `plinth status`",
-        )
-    })?;
-    answer(status)
+    within_limit(agent(&gateway).await?.status()).await
 }
 
 /// Checks a destination and starts the continuous backup, or changes its settings.

@@ -11,6 +11,7 @@ mod members;
 mod nodes;
 mod shards;
 mod space;
+mod standby;
 mod users;
 
 use plinth_service::Routes;
@@ -24,6 +25,7 @@ pub(super) fn routes() -> Routes<HttpGateway> {
         .merge(check::routes())
         .merge(shards::routes())
         .merge(backup::routes())
+        .merge(standby::routes())
         .merge(import::routes())
         .merge(members::routes())
         .merge(users::routes())

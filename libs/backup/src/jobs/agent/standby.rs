@@ -1,0 +1,159 @@
+//! Reports on a standby, and turns an operator's requests into changes of its configuration.
+
+use plinth_api::standby::{
+    ClusterRole, LEASE_GRACE_MS, MAX_LEASE_GRACE_MS, PromoteRequest, StandbyState, StandbyStatus,
+};
+use plinth_system_config::backup::{
+    BackupChange, BackupError, Backups, Promotion, Restore, StandbyChange,
+};
+use plinth_types::Version;
+
+use super::{Agent, refused};
+use crate::jobs::primary;
+use crate::jobs::restore::standby;
+use crate::jobs::rows::Rows;
+use crate::{Error, format_point};
+
+/// A planned promotion is refused if the standby is further behind than this, plus the interval between uploads. It would
+/// pause writes for long, or wait for a primary that is down.
+const MAX_BEHIND_MS: u64 = 8_000;
+/// Versions must leave room for the cluster's further life.
+const MAX_VERSION: Version = Version(1 << 62);
+
+impl Agent {
+    /// Returns the standby's state as it was read last, or `None` if the cluster is no standby. Never waits.
+    #[must_use]
+    pub fn last_standby_status(&self) -> Option<StandbyStatus> {
+        let rows = self.rows.borrow().clone();
+        let topology = self.env.database.topology()?;
+        standby::status(&rows.unwrap_or_default(), topology.backups(), self.env.runtime.unix_ms())
+    }
+
+    /// Returns whether the cluster is a primary or a standby, and its current state.
+    ///
+    /// # Errors
+    /// The cluster is unavailable.
+    pub async fn role(&self) -> Result<ClusterRole, Error> {
+        self.read_role().await.map(|(role, _)| role)
+    }
+
+    async fn read_role(&self) -> Result<(ClusterRole, Backups), Error> {
+        let rows = Rows::read(&self.env).await?;
+        let backups = self.env.topology()?.backups().clone();
+        let origin = backups.origin.as_ref().filter(|it| it.promoted.is_some());
+        let standby = standby::status(&rows, &backups, self.env.runtime.unix_ms());
+        let promoted_at = origin.filter(|_| standby.is_none()).map(|it| it.point);
+        Ok((ClusterRole { standby, has_standby: backups.has_standby, promoted_at }, backups))
+    }
+
+    async fn require_standby(&self) -> Result<(StandbyStatus, Restore), Error> {
+        let (role, backups) = self.read_role().await?;
+        role.standby.zip(backups.restore).ok_or_else(|| refused(&BackupError::NoStandby))
+    }
+
+    /// Begins a promotion, which any gateway continues. Returns the standby's state before it.
+    ///
+    /// # Errors
+    /// The cluster is no standby or has no consistent state, or a planned promotion finds it too far behind.
+    pub async fn promote(&self, request: PromoteRequest) -> Result<StandbyStatus, Error> {
+        let promotion = Promotion {
+            name: self.env.random_id(),
+            is_forced: request.force,
+            lease_grace_ms: request.lease_grace_ms.unwrap_or(LEASE_GRACE_MS),
+            min_version: request.min_version.unwrap_or_default(),
+        };
+        if promotion.lease_grace_ms > MAX_LEASE_GRACE_MS || promotion.min_version >= MAX_VERSION {
+            return Err(Error::Settings(format!(
+                "lease_grace_ms must be at most {MAX_LEASE_GRACE_MS}, and min_version below {MAX_VERSION}"
+            )));
+        }
+
+        let (status, restore) = self.require_standby().await?;
+        let default_ms = self.env.limits.segment_interval.as_millis() as u64;
+        let interval_ms = restore.standby.and_then(|it| it.interval_ms).unwrap_or(default_ms);
+        check_promotion(&status, request.force, MAX_BEHIND_MS + interval_ms)?;
+
+        if !request.dry_run {
+            let change = StandbyChange::RequestPromotion(promotion);
+            self.order(BackupChange::Standby { id: restore.id, change }).await?;
+        }
+        Ok(status)
+    }
+
+    /// Lets a primary that was replaced by force discard its last commits, and follow its successor.
+    ///
+    /// # Errors
+    /// The cluster is no standby.
+    pub async fn demote(&self) -> Result<StandbyStatus, Error> {
+        let (status, restore) = self.require_standby().await?;
+        self.order(BackupChange::Standby { id: restore.id, change: StandbyChange::Discard })
+            .await?;
+        Ok(status)
+    }
+
+    /// Returns once a gateway that has just started may serve: no standby has been promoted meanwhile, the bucket does not
+    /// tell, or the cluster has become a standby.
+    pub async fn confirm_role(&self) {
+        primary::confirm(&self.env).await;
+    }
+}
+
+/// Refuses a promotion that cannot succeed. The error of a planned one reports what a forced one would lose.
+fn check_promotion(status: &StandbyStatus, force: bool, max_behind_ms: u64) -> Result<(), Error> {
+    let Some(point) = status.point else {
+        let why =
+            "the standby has no complete copy of the primary yet; follow it with `plinth status`";
+        return Err(Error::Refused(why.to_owned()));
+    };
+    let seconds = status.behind_ms / 1_000;
+    let obstacle = match (status.state, &status.error) {
+        _ if force => return Ok(()),
+        (StandbyState::Promoting, _) => return Ok(()),
+        (_, Some(error)) => format!("the standby cannot follow its primary: {}", error.message),
+        (StandbyState::Following, None) if status.behind_ms <= max_behind_ms => return Ok(()),
+        (StandbyState::Following, None) => {
+            format!("the standby has had nothing newer from its primary for {seconds} s")
+        }
+        (state, None) => format!("the standby's state is `{}`", state.as_str()),
+    };
+    Err(Error::Refused(format!(
+        "a planned switch is not possible, because {obstacle}. `plinth promote --force` may lose every commit after {}",
+        format_point(point)
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use plinth_api::backup::JobError;
+    use plinth_system_config::backup::Point;
+    use plinth_types::ClusterId;
+
+    use super::*;
+
+    #[test]
+    fn only_a_current_standby_is_promoted_without_force_and_an_empty_one_never() {
+        let current = StandbyStatus {
+            state: StandbyState::Following,
+            url: String::new(),
+            primary: ClusterId(1),
+            point: Some(Point::default()),
+            behind_ms: 10,
+            percent: None,
+            is_forced: false,
+            gateway: None,
+            error: None,
+            warnings: Vec::new(),
+        };
+        let error = JobError { message: String::new(), needs_operator: false, unix_ms: 0 };
+        let allows = |status: StandbyStatus| {
+            [false, true].map(|force| check_promotion(&status, force, 10).is_ok())
+        };
+
+        assert_eq!(allows(current.clone()), [true, true]);
+        assert_eq!(allows(StandbyStatus { behind_ms: 11, ..current.clone() }), [false, true]);
+        assert_eq!(allows(StandbyStatus { error: Some(error), ..current.clone() }), [false, true]);
+        let state = StandbyState::Reloading;
+        assert_eq!(allows(StandbyStatus { state, ..current.clone() }), [false, true]);
+        assert_eq!(allows(StandbyStatus { point: None, ..current }), [false, false]);
+    }
+}

@@ -1,0 +1,132 @@
+//! A standby: a restore of the whole cluster that follows its backup until it is promoted (ADR 45).
+//!
+//! | module | job |
+//! |---|---|
+//! | `state` | the job's row, and the status that it gives |
+//! | `view` | the row that tells readers which state of the primary the keys have |
+//! | `holder` | the gateway that runs the job |
+//! | `apply` | commits entries so that the keys go from one state of the primary to another |
+//! | `settings` | takes the primary's users and parameters |
+//! | `reload` | loads a snapshot, as its difference from the keys |
+//! | `survey` | finds the primary and its newest timeline |
+//! | `tail` | applies the next segments |
+//! | `demotion`, `promotion` | the two sides of a switch |
+//!
+//! Each module uses only those above it. The operator's requests are in the configuration, and the progress is in the row.
+//!
+//! A planned switch takes these steps. Any gateway continues each of them.
+//!
+//! | standby | bucket | primary |
+//! |---|---|---|
+//! | claims the succession | `successor` | becomes a standby in a new epoch, which commits nothing for clients |
+//! | applies the segments | the last segments | uploads its last commits, and stops its backup |
+//! | waits until it has that version | `end` | names its last version |
+//! | raises its version, opens, and starts its backup | a new timeline | reloads from that, and follows it |
+
+mod apply;
+mod demotion;
+mod holder;
+mod promotion;
+mod reload;
+mod settings;
+mod state;
+mod survey;
+mod tail;
+mod view;
+
+use tokio::time::{Instant, sleep};
+
+use self::holder::Holder;
+use self::state::Phase;
+pub(in crate::jobs) use self::state::{StandbyJob, status};
+use self::survey::Surveyor;
+use self::tail::Tail;
+pub use self::view::{StandbyView, standby_view};
+use crate::jobs::claim::Claim;
+use crate::jobs::env::Env;
+use crate::{Error, Store};
+
+/// The next segment is looked for this many times per segment interval.
+const POLLS: u32 = 8;
+/// The bucket is searched for another timeline or primary once this many segments are overdue, and then as often.
+const SILENT_INTERVALS: u32 = 3;
+
+pub(in crate::jobs) async fn run(env: &Env, claim: &Claim<'_, StandbyJob>) -> Result<(), Error> {
+    let id = claim.job().await.id;
+    loop {
+        let topology = env.topology()?;
+        let Some(holder) = Holder::new(env, claim, &topology.live.recorded.config, &id) else {
+            return promotion::finish(claim).await;
+        };
+
+        // A request must not wait for a bucket that hangs. Every step can be interrupted, since its gateway may die.
+        tokio::select! {
+            biased;
+            () = holder.until_outdated() => {}
+            result = step(&holder) => result?,
+        }
+    }
+}
+
+/// Works until the job's phase changes.
+async fn step(holder: &Holder<'_>) -> Result<(), Error> {
+    holder.check_losses().await?;
+
+    let (job, standby) = (holder.claim.job().await, holder.standby);
+    let forced = standby.promotion.as_ref().filter(|it| it.is_forced && job.state.is_some());
+    match (job.phase, forced) {
+        (Phase::Done, _) => std::future::pending().await,
+        (Phase::Fencing, _) => demotion::fence(holder).await,
+        (Phase::Applying(staged), _) => apply::staged(holder, staged).await,
+        (Phase::Opening(floor), _) => promotion::open(holder, floor).await,
+        (_, Some(promotion)) => promotion::force(holder, promotion).await,
+        (Phase::HandingOver(handover), None) => demotion::hand_over(holder, handover).await,
+        (Phase::Replaced, None) if standby.discards => holder.enter(Phase::Following).await,
+        (Phase::Replaced, None) => std::future::pending().await,
+        (Phase::Reloading(progress), None) => reload::run(holder, *progress).await,
+        (Phase::Following, None) => follow(holder, &holder.open().await?).await,
+    }
+}
+
+/// Applies segments as they appear, until the standby must reload or can be promoted.
+async fn follow(holder: &Holder<'_>, store: &Store) -> Result<(), Error> {
+    let planned = holder.standby.promotion.as_ref().filter(|it| !it.is_forced);
+    if let Some(promotion) = planned {
+        promotion::claim(holder, store, promotion).await?;
+    }
+
+    let (mut tail, mut surveyor) = (Tail::default(), Surveyor::default());
+    let (default, mut next_survey) = (holder.env.limits.segment_interval, Instant::now());
+    let silence = holder.upload_interval() * SILENT_INTERVALS;
+    surveyor.attach(holder, store).await;
+    loop {
+        match tail.advance(holder, store).await {
+            Ok(true) => {
+                next_survey = Instant::now() + silence;
+                continue;
+            }
+            Ok(false) => {}
+            // A newer snapshot leads past a damaged segment.
+            Err(error) if error.is_damage() => {
+                return if surveyor.run(holder, store).await? { Ok(()) } else { Err(error) };
+            }
+            Err(error) => return Err(error),
+        }
+
+        if let Some(promotion) = planned
+            && promotion::check_handover(holder, store, promotion).await?
+        {
+            return Ok(());
+        }
+        if Instant::now() >= next_survey {
+            if surveyor.run(holder, store).await? {
+                return Ok(());
+            }
+            let has_log = holder.claim.job().await.log.is_some();
+            next_survey = Instant::now() + if has_log { silence } else { default };
+        }
+
+        holder.claim.clear_error().await;
+        sleep(default / POLLS).await;
+    }
+}

@@ -1,0 +1,98 @@
+//! The former primary's side of a switch (invariant 7).
+
+use std::time::Duration;
+
+use plinth_system_config::backup::{BackupChange, Point};
+use plinth_types::Mutation;
+use tokio::time::timeout;
+
+use super::holder::{Holder, clear_staged};
+use super::state::{Phase, PrimaryState, StandbyJob};
+use super::{settings, view};
+use crate::jobs::claim::JobKind;
+use crate::jobs::env::WITHIN;
+use crate::jobs::flush;
+use crate::jobs::restore::{Restoring, stage};
+use crate::jobs::rows::Rows;
+use crate::succession::{self, End, Handover};
+use crate::{Error, Store};
+
+/// How long one attempt waits for the last upload, before it looks whether the successor still waits.
+const FLUSH: Duration = Duration::from_secs(5);
+
+/// Makes the cluster's own keys the standby's state, once no client can change them any more.
+pub(super) async fn fence(holder: &Holder<'_>) -> Result<(), Error> {
+    // Clients that have not heard of the demotion can commit until its epoch ends, and this claim with it.
+    let (env, demoted_in) = (holder.env, holder.standby.demoted_in);
+    if Some(holder.config.layout.epoch) <= demoted_in
+        && !env.runtime.fault("standby.hands_over_unfenced")
+    {
+        let _ = timeout(WITHIN, env.await_config(|it| Some(it.layout.epoch) > demoted_in)).await;
+        return Err(Error::Superseded);
+    }
+
+    // The other jobs must not continue after a later promotion, because the keys will have changed.
+    let rows = Rows::read(env).await?;
+    let mut mutations = vec![clear_staged()];
+    for kind in [JobKind::Create, JobKind::Verify, JobKind::Restore, JobKind::DryRun] {
+        mutations.extend(rows.record::<Restoring>(kind).map(|it| stage::clear(&it.job)));
+        mutations.push(Mutation::Clear { key: kind.key() });
+    }
+
+    let point =
+        Point { version: env.database.read_version(WITHIN).await?, unix_ms: env.runtime.unix_ms() };
+    mutations.push(view::show(point.version));
+    let settle = |job: &mut StandbyJob| {
+        job.note(point);
+        job.state = Some(PrimaryState { cluster: holder.config.cluster_id, point });
+        job.parameters = Some(settings::chosen_parameters(&holder.config.parameters));
+        job.phase = Phase::HandingOver(None);
+    };
+    holder.commit(mutations, settle).await
+}
+
+/// Uploads the last commits, and names them in the bucket. `uploaded` is the result of an earlier upload.
+pub(super) async fn hand_over(
+    holder: &Holder<'_>,
+    uploaded: Option<Handover>,
+) -> Result<(), Error> {
+    let store = holder.open().await?;
+    let tenure = &holder.standby.primary;
+    let uploaded = match uploaded {
+        Some(uploaded) => Some(uploaded),
+        None => upload(holder, &store).await?,
+    };
+
+    // The timeline ends before the successor's begins, so a restore need not choose between them.
+    holder.env.change(BackupChange::Stop).await?;
+    let end = match uploaded {
+        Some(handover) => succession::propose_end(&store, tenure, &End::Handover(handover)).await?,
+        None => End::Forced,
+    };
+
+    holder.env.runtime.mark(if end == End::Forced {
+        "standby.replaced"
+    } else {
+        "standby.handed_over"
+    });
+    holder.enter(if end == End::Forced { Phase::Replaced } else { Phase::Following }).await
+}
+
+/// Waits until the backup has every commit. Returns `None` if the successor does not wait for that.
+async fn upload(holder: &Holder<'_>, store: &Store) -> Result<Option<Handover>, Error> {
+    let env = holder.env;
+    let Some(settings) = &holder.config.backups.continuous else { return Ok(None) };
+    if succession::end(store, &holder.standby.primary).await? == Some(End::Forced) {
+        return Ok(None);
+    }
+
+    let is_complete = env.runtime.fault("standby.hands_over_early")
+        || flush::flush(env, settings, None, FLUSH).await.complete;
+    let Some((timeline, version)) = flush::reached(env).await?.filter(|_| is_complete) else {
+        return Err(Error::Unavailable("the backup does not have the last commits yet".to_owned()));
+    };
+
+    let handover = Handover { timeline, version };
+    holder.commit(Vec::new(), |job| job.phase = Phase::HandingOver(Some(handover.clone()))).await?;
+    Ok(Some(handover))
+}

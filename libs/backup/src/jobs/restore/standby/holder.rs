@@ -1,0 +1,101 @@
+//! The gateway that runs a standby's job, with the configuration under which it takes one step.
+
+use std::time::Duration;
+
+use plinth_system_config::backup::{BackupChange, Restore, Standby, StandbyChange};
+use plinth_types::{BACKUP_KEYS, Key, KeyRange, Mutation};
+
+use super::state::{Phase, StandbyJob};
+use super::view;
+use crate::jobs::claim::{Claim, Config};
+use crate::jobs::env::Env;
+use crate::{Error, Store};
+
+pub(super) struct Holder<'a> {
+    pub(super) env: &'a Env,
+    pub(super) claim: &'a Claim<'a, StandbyJob>,
+    pub(super) config: &'a Config,
+    pub(super) restore: &'a Restore,
+    pub(super) standby: &'a Standby,
+}
+
+/// Returns the prefix of the staged lists of entries.
+pub(super) fn staged_prefix() -> Key {
+    Key::from([BACKUP_KEYS, b"standby/staged/"].concat())
+}
+
+pub(super) fn clear_staged() -> Mutation {
+    Mutation::ClearRange(KeyRange::of_prefix(&staged_prefix()))
+}
+
+impl<'a> Holder<'a> {
+    /// Returns `None` unless the configuration is that of the standby with the name `id`.
+    pub(super) fn new(
+        env: &'a Env,
+        claim: &'a Claim<'a, StandbyJob>,
+        config: &'a Config,
+        id: &str,
+    ) -> Option<Holder<'a>> {
+        let restore = config.backups.restore.as_ref().filter(|it| it.id == id)?;
+        Some(Holder { env, claim, config, restore, standby: restore.standby.as_deref()? })
+    }
+
+    /// Waits until an operator's request or the end of the standby calls for another step.
+    pub(super) async fn until_outdated(&self) {
+        let requests = |it: &Standby| (it.since, it.discards, it.promotion.clone());
+        let known = Some(requests(self.standby));
+        self.env.await_config(|it| it.backups.standby().map(requests) != known).await;
+    }
+
+    pub(super) async fn open(&self) -> Result<Store, Error> {
+        self.env.open(&self.restore.location).await
+    }
+
+    /// Returns the interval at which the primary uploads a segment.
+    pub(super) fn upload_interval(&self) -> Duration {
+        self.standby.interval_ms.map_or(self.env.limits.segment_interval, Duration::from_millis)
+    }
+
+    pub(super) async fn change(&self, change: StandbyChange) -> Result<(), Error> {
+        self.env.change(BackupChange::Standby { id: self.restore.id.clone(), change }).await
+    }
+
+    /// Commits mutations together with a change of the job, which counts as progress.
+    pub(super) async fn commit(
+        &self,
+        mutations: Vec<Mutation>,
+        change: impl FnOnce(&mut StandbyJob),
+    ) -> Result<(), Error> {
+        let committed = self.claim.commit(mutations, |record| {
+            change(&mut record.job);
+            record.error = None;
+        });
+        committed.await.map(drop)
+    }
+
+    /// Begins another phase, without any staged entries.
+    pub(super) async fn enter(&self, phase: Phase) -> Result<(), Error> {
+        self.commit(vec![clear_staged()], |job| (job.phase, job.staged) = (phase, 0)).await
+    }
+
+    /// Makes the standby reload after a manual recovery of this cluster, which may have emptied shards.
+    pub(super) async fn check_losses(&self) -> Result<(), Error> {
+        let (job, loss_floor) = (self.claim.job().await, self.config.versions.loss_floor);
+        if job.loss_floor == loss_floor {
+            return Ok(());
+        }
+
+        // A former primary's keys are its own state, whatever it has lost.
+        if matches!(
+            job.phase,
+            Phase::Fencing | Phase::HandingOver(_) | Phase::Replaced | Phase::Opening(_)
+        ) {
+            return self.commit(Vec::new(), |job| job.loss_floor = loss_floor).await;
+        }
+        let forget = |job: &mut StandbyJob| {
+            (job.phase, job.state, job.log, job.staged) = (Phase::Following, None, None, 0);
+            job.loss_floor = loss_floor;
+        };
+        self.commit(vec![clear_staged(), view::remove()], forget).await
+    }
+}

@@ -1,0 +1,215 @@
+//! The stored state of a standby, and the status that it gives. No I/O.
+
+use std::collections::BTreeMap;
+
+use plinth_api::standby::{StandbyState, StandbyStatus};
+use plinth_system_config::backup::{Backups, Point, Restore, Standby, Tenure};
+use plinth_types::{ClusterId, ConfigVersion, Key, VERSIONS_PER_SECOND, Version};
+use serde::{Deserialize, Serialize};
+
+use crate::jobs::claim::{Config, Job, JobKind, Record};
+use crate::jobs::restore::undo::Undoing;
+use crate::jobs::rows::Rows;
+use crate::succession::Handover;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Phase {
+    /// A former primary waits for an epoch without clients' commits.
+    Fencing,
+    /// A former primary uploads its last commits, and then names them in the bucket.
+    HandingOver(Option<Handover>),
+    /// A former primary keeps the commits that its successor lacks.
+    Replaced,
+    Following,
+    Reloading(Box<Reload>),
+    /// The keys are between two states. The staged entries lead to the next, so no bucket is needed.
+    Applying(Staged),
+    /// The standby has its last state, and opens once its version is above this one.
+    Opening(Version),
+    Done,
+}
+
+/// The state of a primary at one committed version.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct PrimaryState {
+    pub(super) cluster: ClusterId,
+    /// The version, and the last time at which it is known to have been current.
+    pub(super) point: Point,
+}
+
+/// The place in a timeline's log at which the standby continues.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct LogPosition {
+    pub(super) timeline: String,
+    /// The number of the next segment. The keys may have its first versions already.
+    pub(super) next: u64,
+    /// The token and end of the segment before it, unless a snapshot came in between.
+    pub(super) previous: Option<(u64, Version)>,
+    /// The segment whose configuration was taken last. A reload takes the newest, before the segments that lead up to it.
+    pub(super) config_segment: u64,
+}
+
+/// The progress of loading a snapshot.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Reload {
+    pub(super) plan: Restore,
+    pub(super) cluster: ClusterId,
+    pub(super) config_segment: u64,
+    /// The next object of the plan.
+    pub(super) position: usize,
+    /// The first key that has not been compared with the snapshot.
+    pub(super) cursor: Key,
+    pub(super) percent: u32,
+}
+
+/// The progress of applying staged entries, and the result.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Staged {
+    /// The next list to apply.
+    pub(super) next: u64,
+    pub(super) state: PrimaryState,
+    pub(super) log: LogPosition,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(in crate::jobs) struct StandbyJob {
+    /// The name of the restore in the configuration.
+    pub(super) id: String,
+    since: ConfigVersion,
+    pub(super) phase: Phase,
+    /// The last tenure in the chain of successors that the standby knows.
+    pub(super) primary: Tenure,
+    /// The state that the keys have, except in [`Phase::Applying`]. `None` while they have none.
+    pub(super) state: Option<PrimaryState>,
+    /// `None` if no segment continues the state.
+    pub(super) log: Option<LogPosition>,
+    /// The number of staged lists of entries.
+    pub(super) staged: u64,
+    /// The point of any primary from which its versions reach furthest.
+    pub(super) furthest: Point,
+    /// The primary's parameters when they were last compared.
+    pub(super) parameters: Option<BTreeMap<String, u64>>,
+    /// This cluster's loss floor when the state was last known to be whole.
+    pub(super) loss_floor: Option<Version>,
+    /// The lasting problems, by their subjects.
+    pub(super) warnings: BTreeMap<String, String>,
+}
+
+impl StandbyJob {
+    fn new(restore: &Restore, standby: &Standby, loss_floor: Option<Version>) -> StandbyJob {
+        StandbyJob {
+            id: restore.id.clone(),
+            since: standby.since,
+            phase: if standby.demoted_in.is_some() { Phase::Fencing } else { Phase::Following },
+            primary: standby.primary.clone(),
+            state: None,
+            log: None,
+            staged: 0,
+            furthest: restore.point,
+            parameters: None,
+            loss_floor,
+            warnings: BTreeMap::new(),
+        }
+    }
+
+    /// Notes that a primary has had a version at a time. Its versions may have advanced with the clock since.
+    pub(super) fn note(&mut self, point: Point) {
+        let lead = |it: Point| {
+            i128::from(it.version.0)
+                - i128::from(it.unix_ms) * i128::from(VERSIONS_PER_SECOND / 1_000)
+        };
+        if self.furthest == Point::default() || lead(point) > lead(self.furthest) {
+            self.furthest = point;
+        }
+    }
+
+    /// Records that the keys have reached a state.
+    pub(super) fn reach(&mut self, state: PrimaryState, log: LogPosition) {
+        self.note(state.point);
+        (self.state, self.log, self.phase) = (Some(state), Some(log), Phase::Following);
+    }
+
+    /// Sets or removes the warning about a subject.
+    pub(super) fn warn(&mut self, subject: &str, warning: Option<String>) {
+        self.warnings.remove(subject);
+        self.warnings.extend(warning.map(|it| (subject.to_owned(), it)));
+    }
+}
+
+impl Job for StandbyJob {
+    fn pending(_: JobKind, config: &Config, stored: Option<StandbyJob>) -> Option<StandbyJob> {
+        let Some((restore, standby)) =
+            config.backups.restore.as_ref().zip(config.backups.standby())
+        else {
+            // The promotion is in force, and the row must still say so.
+            return stored.filter(|it| matches!(it.phase, Phase::Opening(_)));
+        };
+        match stored {
+            Some(stored) if stored.id == restore.id => stored.is_running().then_some(stored),
+            // This gateway's configuration is out of date.
+            Some(stored) if stored.since > standby.since => None,
+            _ => Some(StandbyJob::new(restore, standby, config.versions.loss_floor)),
+        }
+    }
+
+    fn id(&self) -> String {
+        self.id.clone()
+    }
+
+    fn is_running(&self) -> bool {
+        !matches!(self.phase, Phase::Done)
+    }
+
+    /// Only a promotion ends a standby.
+    fn cancel(&mut self) {}
+}
+
+impl Undoing for StandbyJob {}
+
+/// Returns the state of a standby, or `None` if the cluster is none.
+pub(in crate::jobs) fn status(
+    rows: &Rows,
+    backups: &Backups,
+    now_ms: u64,
+) -> Option<StandbyStatus> {
+    let (restore, standby) = backups.restore.as_ref().zip(backups.standby())?;
+    let stored = rows.record::<StandbyJob>(JobKind::Standby).filter(|it| it.job.id == restore.id);
+    let Record { job, gateway, error, .. } =
+        stored.unwrap_or_else(|| Record::new(StandbyJob::new(restore, standby, None)));
+
+    let state = match &job.phase {
+        _ if standby.promotion.is_some() => StandbyState::Promoting,
+        Phase::Opening(_) | Phase::Done => StandbyState::Promoting,
+        Phase::Fencing | Phase::HandingOver(_) => StandbyState::Demoting,
+        Phase::Replaced => StandbyState::Replaced,
+        _ if job.state.is_none() => StandbyState::Loading,
+        Phase::Reloading(_) => StandbyState::Reloading,
+        Phase::Following | Phase::Applying(_) => match job.log {
+            Some(_) => StandbyState::Following,
+            None => StandbyState::Reloading,
+        },
+    };
+    let percent = match (&job.phase, state) {
+        (Phase::Reloading(reload), _) => Some(reload.percent),
+        (Phase::Applying(_), StandbyState::Reloading) => Some(99),
+        (_, StandbyState::Loading | StandbyState::Reloading) => Some(0),
+        _ => None,
+    };
+
+    // A primary that has just been demoted has no point yet.
+    let point = job.state.map(|it| it.point);
+    let as_of_ms = point.unwrap_or(restore.point).unix_ms;
+    Some(StandbyStatus {
+        state,
+        url: restore.location.url.clone(),
+        primary: job.primary.cluster,
+        point,
+        behind_ms: if as_of_ms == 0 { 0 } else { now_ms.saturating_sub(as_of_ms) },
+        percent,
+        is_forced: standby.promotion.as_ref().is_some_and(|it| it.is_forced),
+        gateway,
+        error,
+        warnings: job.warnings.into_values().collect(),
+    })
+}

@@ -1,0 +1,75 @@
+//! The row that tells readers which state of the primary a standby's keys have.
+//!
+//! Every commit that changes the keys also writes it. It has the primary's version, is empty while the keys are between two
+//! states, and is absent while they have never had one.
+
+use std::time::Duration;
+
+use plinth_api::{ErrorCode, Problem};
+use plinth_client::{ClientError, Database};
+use plinth_types::{BACKUP_KEYS, Key, Mutation, Value, Version};
+use tokio::time::{Instant, sleep};
+
+/// The pause between two reads of the row while the keys are between two states.
+const POLL: Duration = Duration::from_millis(20);
+
+fn key() -> Key {
+    Key::from([BACKUP_KEYS, b"standby/view"].concat())
+}
+
+/// Returns the mutation that lets readers see the keys as the primary's state at `version`.
+pub(super) fn show(version: Version) -> Mutation {
+    Mutation::Set { key: key(), value: version.0.to_be_bytes().to_vec().into() }
+}
+
+/// Returns the mutation that makes readers wait.
+pub(super) fn hold() -> Mutation {
+    Mutation::Set { key: key(), value: Value::default() }
+}
+
+/// Returns the mutation that makes readers fail.
+pub(super) fn remove() -> Mutation {
+    Mutation::Clear { key: key() }
+}
+
+/// A state of the primary that can be read at a standby.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StandbyView {
+    /// The standby's own version, at which to read. It stays readable for a few seconds.
+    pub local: Version,
+    /// The version at which the primary had the same keys.
+    pub primary: Version,
+}
+
+/// Returns the newest state that a standby can serve, or `None` if the cluster is no standby. `database` must be
+/// [one for restores](Database::for_restore).
+///
+/// # Errors
+/// The cluster is unavailable, or its keys have no consistent state within the time.
+pub async fn standby_view(
+    database: &Database,
+    within: Duration,
+) -> Result<Option<StandbyView>, ClientError> {
+    let deadline = Instant::now() + within;
+    while database.is_standby() {
+        let local = database.read_version(within).await?;
+        let row = database.get_raw(&key(), local, within).await?;
+
+        let detail = match row.as_ref().map(|it| it.as_bytes().try_into()) {
+            Some(Ok(bytes)) => {
+                return Ok(Some(StandbyView {
+                    local,
+                    primary: Version(u64::from_be_bytes(bytes)),
+                }));
+            }
+            Some(Err(_)) if Instant::now() + POLL < deadline => {
+                sleep(POLL).await;
+                continue;
+            }
+            Some(Err(_)) => "this standby is applying a large change; see `plinth status`",
+            None => "this standby has no complete copy of its primary yet; see `plinth status`",
+        };
+        return Err(ClientError::Refused(Box::new(Problem::new(ErrorCode::NotReady, detail))));
+    }
+    Ok(None)
+}

@@ -1,0 +1,216 @@
+//! The rules for becoming a standby, following a primary, and being promoted.
+
+use std::collections::BTreeMap;
+
+use plinth_types::{ServiceRef, UserName, Version};
+use serde::{Deserialize, Serialize};
+
+use super::backup::BackupError;
+use crate::model::backup::{Continuous, Origin, Point, Restore};
+use crate::model::standby::{Promoted, Promotion, Standby, Tenure};
+use crate::{Authentication, Feature, Issuer, Role, SystemConfig, User};
+
+type Config = SystemConfig<ServiceRef>;
+
+/// The part of a primary's configuration that its standby copies as a whole.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct PrimarySettings {
+    /// The users, by name.
+    pub users: BTreeMap<UserName, User>,
+    /// The identity providers.
+    pub issuers: BTreeMap<String, Issuer>,
+    /// The roles, by name.
+    pub roles: BTreeMap<String, Role>,
+    /// The switch that decides whether users are checked.
+    pub authentication: Authentication,
+    /// True if the parameter of this name is set. It must not take effect later than the users.
+    pub require_credentials: bool,
+    /// The settings of the continuous backup, if it is on.
+    pub backup: Option<Continuous>,
+}
+
+impl PrimarySettings {
+    /// Returns the settings of a primary with this configuration.
+    #[must_use]
+    pub fn of(config: &Config) -> PrimarySettings {
+        PrimarySettings {
+            users: config.users.clone(),
+            issuers: config.issuers.clone(),
+            roles: config.roles.clone(),
+            authentication: config.authentication,
+            require_credentials: config.parameters.require_credentials != 0,
+            backup: config.backups.continuous.clone(),
+        }
+    }
+}
+
+/// A change to the configuration of a standby. Each is idempotent.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum StandbyChange {
+    /// Replaces the users with the primary's.
+    Follow {
+        /// A version of this cluster at which the caller held the standby's job. It orders the changes of different holders.
+        at: Version,
+        /// The primary's settings.
+        settings: Box<PrimarySettings>,
+    },
+    /// Lets a former primary discard the commits that its successor lacks.
+    Discard,
+    /// Begins a promotion, or forces the one in progress.
+    RequestPromotion(Promotion),
+    /// Ends a planned promotion with this name, because another standby was faster.
+    WithdrawPromotion(String),
+    /// Makes later epochs begin above a version, and ends the current one.
+    RaiseVersion(Version),
+    /// Makes the cluster the primary, and starts its backup.
+    Promote {
+        /// The timeline that the standby has followed last.
+        timeline: String,
+        /// The primary's state that it has.
+        point: Point,
+        /// A version at or after the standby's last commit.
+        completed: Version,
+        /// The promotion.
+        promoted: Promoted,
+    },
+}
+
+impl StandbyChange {
+    pub(super) fn describe(&self) -> String {
+        match self {
+            StandbyChange::Follow { .. } => "the standby takes its primary's settings".to_owned(),
+            StandbyChange::Discard => "the former primary may discard its last commits".to_owned(),
+            StandbyChange::RequestPromotion(it) if it.is_forced => {
+                "a forced promotion begins".to_owned()
+            }
+            StandbyChange::RequestPromotion(_) => "a planned promotion begins".to_owned(),
+            StandbyChange::WithdrawPromotion(_) => "the promotion is given up".to_owned(),
+            StandbyChange::RaiseVersion(floor) => format!("versions continue above {floor}"),
+            StandbyChange::Promote { point, .. } => {
+                format!(
+                    "the standby becomes the primary, with the state of version {}",
+                    point.version
+                )
+            }
+        }
+    }
+}
+
+/// Turns a primary into a standby, unless it is no longer in `tenure`. The restore gets the name `id`.
+pub(super) fn demote(
+    config: &mut Config,
+    tenure: &Tenure,
+    id: String,
+    keeps_backup: bool,
+) -> Result<(), BackupError> {
+    if config.backups.standby().is_some() || config.tenure() != *tenure {
+        return Ok(());
+    }
+    config.require(Feature::Standbys).map_err(|error| BackupError::Invalid(error.to_string()))?;
+    let Some(Continuous { location, retention_ms, interval_ms, .. }) =
+        config.backups.continuous.clone()
+    else {
+        return Err(BackupError::Invalid("the continuous backup is off".to_owned()));
+    };
+
+    let standby = Standby {
+        since: config.config_version.next(),
+        primary: tenure.clone(),
+        demoted_in: Some(config.epoch),
+        discards: false,
+        users_at: Some(Version::ZERO),
+        retention_ms,
+        interval_ms,
+        promotion: None,
+    };
+
+    // This replaces any restore of a prefix. The next primary undoes what that has written.
+    config.backups.restore = Some(Restore {
+        id,
+        location,
+        timeline: String::new(),
+        snapshot: 0,
+        last_segment: 0,
+        point: Point::default(),
+        config_object: String::new(),
+        version_floor: Version::ZERO,
+        target: None,
+        standby: Some(Box::new(standby)),
+    });
+    config.backups.has_standby = false;
+    config.backups.continuous.take_if(|_| !keeps_backup);
+    Ok(())
+}
+
+/// Applies a change to the standby whose restore has the name `id`.
+pub(super) fn apply(
+    config: &mut Config,
+    id: &str,
+    change: StandbyChange,
+) -> Result<(), BackupError> {
+    let is_repeated = matches!(&change, StandbyChange::Promote { promoted, .. }
+        if config.backups.promoted().is_some_and(|it| it.name == promoted.name));
+    if is_repeated {
+        return Ok(());
+    }
+    let mut restore = config.backups.restore.take_if(|it| it.id == id);
+    let standby = restore.as_mut().and_then(|it| it.standby.take());
+    let (Some(mut restore), Some(mut standby)) = (restore, standby) else {
+        return Err(BackupError::NoStandby);
+    };
+
+    match change {
+        StandbyChange::Follow { at, settings } => follow(config, &mut standby, at, *settings),
+        StandbyChange::Discard => standby.discards = true,
+        StandbyChange::RequestPromotion(request) => match &mut standby.promotion {
+            // The name may be in the bucket already.
+            Some(current) if request.is_forced && !current.is_forced => {
+                *current = Promotion { name: current.name.clone(), ..request };
+            }
+            Some(_) => {}
+            None => standby.promotion = Some(request),
+        },
+        StandbyChange::WithdrawPromotion(name) => {
+            standby.promotion.take_if(|it| it.name == name && !it.is_forced);
+        }
+        StandbyChange::RaiseVersion(floor) => {
+            restore.version_floor = restore.version_floor.max(floor);
+        }
+        StandbyChange::Promote { timeline, point, completed, promoted } => {
+            let (Restore { location, .. }, Standby { retention_ms, interval_ms, .. }) =
+                (restore, *standby);
+            let (url, since) = (location.url.clone(), config.config_version.next());
+            config.backups.origin =
+                Some(Origin { url, timeline, point, completed, promoted: Some(promoted) });
+            config.backups.continuous =
+                Some(Continuous { since, location, retention_ms, interval_ms });
+            return Ok(());
+        }
+    }
+    config.backups.restore = Some(Restore { standby: Some(standby), ..restore });
+    Ok(())
+}
+
+fn follow(config: &mut Config, standby: &mut Standby, at: Version, settings: PrimarySettings) {
+    // The order of a former holder of the job has come late.
+    if Some(at) < standby.users_at {
+        return;
+    }
+
+    let before = (PrimarySettings::of(config), standby.clone());
+    let PrimarySettings { users, issuers, roles, authentication, require_credentials, backup } =
+        settings;
+    (config.users, config.issuers) = (users, issuers);
+    (config.roles, config.authentication) = (roles, authentication);
+    config.parameters.require_credentials |= u32::from(require_credentials);
+    if let Some(backup) = backup {
+        (standby.retention_ms, standby.interval_ms) = (backup.retention_ms, backup.interval_ms);
+    }
+    standby.demoted_in = None;
+
+    // Most of the primary's configurations differ only in their layout, and need no change here.
+    if standby.users_at.is_none() || before != (PrimarySettings::of(config), standby.clone()) {
+        standby.users_at = Some(at);
+    }
+}

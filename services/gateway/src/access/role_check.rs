@@ -1,0 +1,23 @@
+//! Holds requests back while a gateway that has just started finds out whether a standby has replaced its cluster.
+
+use plinth_client::Topology;
+use tokio::sync::watch;
+
+/// The state of that check. Cheap to clone.
+#[derive(Clone, Default)]
+pub(crate) struct RoleCheck(watch::Sender<bool>);
+
+impl RoleCheck {
+    pub(crate) fn finish(&self) {
+        self.0.send_replace(true);
+    }
+
+    /// Returns true if requests must wait. Those of a cluster without a standby never do.
+    pub(crate) fn is_pending(&self, topology: &Topology) -> bool {
+        topology.backups().has_standby && !*self.0.borrow()
+    }
+
+    pub(crate) async fn until_finished(&self) {
+        drop(self.0.subscribe().wait_for(|is_finished| *is_finished).await);
+    }
+}

@@ -1,0 +1,89 @@
+//! Turns the state of a standby into findings. No I/O.
+
+use plinth_api::diagnosis::Finding;
+use plinth_api::standby::{StandbyState, StandbyStatus};
+use plinth_backup::format_point;
+
+use super::backups::{BEHIND_MS, finding};
+
+pub(super) fn findings(status: &StandbyStatus) -> Vec<Finding> {
+    let warning = |cause: &String| {
+        let effect = "the standby keeps following its primary";
+        finding(
+            "standby_differs",
+            "warning",
+            cause.clone(),
+            effect,
+            "repair the cause before you promote it",
+        )
+    };
+    state(status).into_iter().chain(status.warnings.iter().map(warning)).collect()
+}
+
+fn state(status: &StandbyStatus) -> Option<Finding> {
+    let (url, seconds, percent) =
+        (&status.url, status.behind_ms / 1_000, status.percent.unwrap_or(0));
+    let loss = match status.point {
+        Some(point) => {
+            format!("a forced promotion may lose every commit after {}", format_point(point))
+        }
+        None => "it cannot be promoted yet".to_owned(),
+    };
+    let (paused, wait) =
+        ("neither cluster accepts writes meanwhile", "follow it with `plinth status`");
+
+    Some(match (status.state, &status.error) {
+        (StandbyState::Replaced, _) => finding(
+            "primary_replaced",
+            "critical",
+            format!("a standby of {url} was promoted by force"),
+            "this cluster refuses writes, and keeps commits that the new primary may lack",
+            "save what you need of them with stale reads, and then run `plinth demote`",
+        ),
+        (_, Some(error)) => {
+            let cause = format!("the standby cannot use {url}: {}", error.message);
+            let action = "repair the cause, and the standby continues by itself";
+            finding("standby_failing", "warning", cause, &loss, action)
+        }
+        (StandbyState::Promoting, None) if !status.is_forced => {
+            let cause = "the standby is taking over from its primary".to_owned();
+            let action = "if the primary does not respond, run `plinth promote --force`";
+            finding("switching", "info", cause, paused, action)
+        }
+        (StandbyState::Promoting, None) => finding(
+            "switching",
+            "info",
+            "the standby is being promoted by force".to_owned(),
+            &loss,
+            wait,
+        ),
+        (StandbyState::Demoting, None) => finding(
+            "switching",
+            "info",
+            "this cluster is handing over to its standby".to_owned(),
+            paused,
+            wait,
+        ),
+        (StandbyState::Loading | StandbyState::Reloading, None) => {
+            let cause = match percent {
+                0 => format!(
+                    "the standby is waiting for a snapshot in {url}, or has just begun to load it"
+                ),
+                _ => format!("the standby has loaded {percent}% of a snapshot from {url}"),
+            };
+            finding("standby_loading", "info", cause, &loss, wait)
+        }
+        (StandbyState::Following, None) if status.behind_ms >= BEHIND_MS => {
+            let action =
+                "run `plinth status` at the primary, which may be down or unable to upload";
+            finding(
+                "standby_behind",
+                "warning",
+                format!("the standby is {seconds} s behind"),
+                &loss,
+                action,
+            )
+        }
+        (StandbyState::Following, None) => return None,
+    })
+}

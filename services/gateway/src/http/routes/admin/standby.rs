@@ -1,0 +1,54 @@
+//! The role of the cluster, and the promotion of a standby.
+
+use axum::extract::State;
+use plinth_api::backup::REFUSALS;
+use plinth_api::standby::{ClusterRole, PromoteRequest, StandbyStatus};
+use plinth_api::{ErrorCode, Nothing};
+use plinth_service::{Answer, Fails as _, Failure, Json, LED, Query, Routes};
+use utoipa_axum::routes;
+
+use super::backup::{agent, answer, within_limit};
+use crate::http::state::HttpGateway;
+
+pub(crate) fn routes() -> Routes<HttpGateway> {
+    let read = &[ErrorCode::TransactionTooOld];
+    Routes::new()
+        .anyone(routes!(primary).fails(&[ErrorCode::NotReady]))
+        .observer(routes!(role).fails(LED).fails(read))
+        .administrator(routes!(promote).fails(LED).fails(REFUSALS).fails(read))
+        .administrator(routes!(demote).fails(LED).fails(REFUSALS).fails(read))
+}
+
+/// Passes like `/readyz`, but only in a primary. A load balancer in front of a primary and its standby uses it.
+#[utoipa::path(get, path = "/primary", operation_id = "is_primary", tag = "process", responses((status = 200, body = Nothing)))]
+async fn primary(State(gateway): State<HttpGateway>) -> Answer<Nothing> {
+    let readiness = gateway.readiness();
+    let result = readiness.serves_as_primary().await.and_then(|()| readiness.other_checks());
+    result.map(|()| Json(Nothing {})).map_err(|it| Failure::new(ErrorCode::NotReady, it))
+}
+
+/// Returns whether the cluster is a primary or a standby, and how far a standby is behind.
+#[utoipa::path(get, path = "/v1/standby", operation_id = "get_standby", tag = "backup", responses((status = 200, body = ClusterRole)))]
+async fn role(State(gateway): State<HttpGateway>) -> Answer<ClusterRole> {
+    within_limit(agent(&gateway).await?.role()).await
+}
+
+/// Begins to make a standby the primary, and returns its state before that. `GET /v1/standby` shows when it has ended.
+///
+/// Without `force`, the primary stops accepting writes and hands over, and nothing is lost. That is refused with `unsatisfiable`
+/// unless the standby is current.
+#[utoipa::path(post, path = "/v1/standby/promote", operation_id = "promote_standby", tag = "backup", request_body = PromoteRequest, responses((status = 200, body = StandbyStatus)))]
+async fn promote(
+    State(gateway): State<HttpGateway>,
+    // Refuses `?dry_run`, which other routes take and this one would ignore.
+    _: Query<Nothing>,
+    Json(request): Json<PromoteRequest>,
+) -> Answer<StandbyStatus> {
+    answer(agent(&gateway).await?.promote(request).await)
+}
+
+/// Lets a primary that a forced promotion has replaced discard the commits that its successor lacks, and follow it.
+#[utoipa::path(post, path = "/v1/standby/demote", operation_id = "demote_primary", tag = "backup", responses((status = 200, body = StandbyStatus)))]
+async fn demote(State(gateway): State<HttpGateway>, _: Query<Nothing>) -> Answer<StandbyStatus> {
+    answer(agent(&gateway).await?.demote().await)
+}
