@@ -3,12 +3,13 @@
 
 use std::collections::BTreeMap;
 
+use plinth_system_config::backup::{Backups, Promoted, Promotion, Standby, Tenure};
 use plinth_system_config::{
     Authentication, DecodeError, EnvelopeError, EpochStart, FORMAT_LEVEL, Grant, Issuer,
     JoiningMember, JwksSource, NodeState, Permission, RangeAccess, RangeGrant, Recorded, Role,
     SystemConfig, TokenHash, User, decode_stored, encode_stored,
 };
-use plinth_types::{ServiceRef, StoreId, UserName, Version};
+use plinth_types::{ClusterId, ConfigVersion, Epoch, ServiceRef, StoreId, UserName, Version};
 
 use crate::samples;
 
@@ -81,7 +82,38 @@ fn golden(level: u32) -> Recorded {
         recorded.config.parameters.majority_commit = 1;
         recorded.config.layout.majority = true;
     }
+    if level >= 22 {
+        add_standby(&mut recorded.config.backups);
+    }
     recorded
+}
+
+/// Sets every field of level 22, although no cluster has them all at once.
+fn add_standby(backups: &mut Backups) {
+    let tenure = |cluster, name: &str| Tenure { cluster, name: name.to_owned() };
+    let promotion = Promotion {
+        name: "third".to_owned(),
+        is_forced: true,
+        lease_grace_ms: 30_000,
+        min_version: Version(11),
+    };
+
+    backups.restore.as_mut().unwrap().standby = Some(Box::new(Standby {
+        since: ConfigVersion(40),
+        primary: tenure(samples::CLUSTER, "second"),
+        demoted_in: Some(Epoch(6)),
+        discards: true,
+        users_at: Some(Version(8)),
+        retention_ms: 1_000,
+        interval_ms: Some(5_000),
+        promotion: Some(promotion),
+    }));
+    backups.origin.as_mut().unwrap().promoted = Some(Promoted {
+        name: "second".to_owned(),
+        replaced: tenure(ClusterId(0xc2), "first"),
+        leases_held_until_ms: 12,
+    });
+    backups.has_standby = true;
 }
 
 fn add_accounts(config: &mut SystemConfig<ServiceRef>) {
@@ -123,7 +155,7 @@ fn users() -> BTreeMap<UserName, User> {
     [(name("anonymous"), everybody), (name("worker"), worker)].into()
 }
 
-const CONFIGS: [&[u8]; 22] = [
+const CONFIGS: [&[u8]; 23] = [
     include_bytes!("../golden/config-level-0.json"),
     include_bytes!("../golden/config-level-1.json"),
     include_bytes!("../golden/config-level-2.json"),
@@ -146,8 +178,9 @@ const CONFIGS: [&[u8]; 22] = [
     include_bytes!("../golden/config-level-19.json"),
     include_bytes!("../golden/config-level-20.json"),
     include_bytes!("../golden/config-level-21.json"),
+    include_bytes!("../golden/config-level-22.json"),
 ];
-const RECORDED: [&[u8]; 22] = [
+const RECORDED: [&[u8]; 23] = [
     include_bytes!("../golden/recorded-level-0.json"),
     include_bytes!("../golden/recorded-level-1.json"),
     include_bytes!("../golden/recorded-level-2.json"),
@@ -170,6 +203,7 @@ const RECORDED: [&[u8]; 22] = [
     include_bytes!("../golden/recorded-level-19.json"),
     include_bytes!("../golden/recorded-level-20.json"),
     include_bytes!("../golden/recorded-level-21.json"),
+    include_bytes!("../golden/recorded-level-22.json"),
 ];
 
 #[test]
