@@ -11,9 +11,12 @@ use anyhow::{Context as _, bail, ensure};
 use plinth_api::Target;
 pub use plinth_gateway::token_hash;
 use plinth_system_config::backup::Restore;
-use plinth_system_config::{BOUNDARY_BYTES, MOST_SHARDS, Parameters, ShardMap, User, check_users};
+use plinth_system_config::{
+    BOUNDARY_BYTES, Feature, MOST_SHARDS, Parameters, ShardMap, User, check_users,
+};
 use plinth_types::{ClusterId, Key, NodeId, ServiceKind, ServiceName, ServiceRef, Tag, UserName};
-use serde::{Deserialize, Serialize};
+use serde::ser::SerializeMap as _;
+use serde::{Deserialize, Serialize, Serializer};
 
 /// The coordinator's port with `--join`.
 pub const COORDINATOR_PORT: u16 = 4400;
@@ -76,22 +79,48 @@ pub struct ClusterFile {
     pub users: BTreeMap<UserName, User>,
 }
 
-/// The backup that a new cluster restores.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The backup that a new cluster restores, or follows as a standby.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct FromBackup {
     /// The value of `--at`, by which a repeated command is recognized.
     pub at: Option<String>,
     /// The plan.
+    #[serde(alias = "standby_of")]
     pub restore: Restore,
     /// The shard boundaries that an operator had set in the original. The new cluster begins with them, and keeps them.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    #[serde(default)]
     pub boundaries: BTreeSet<Key>,
     /// True if the backup has users. The cluster file's users are then ignored.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default)]
     pub has_users: bool,
 }
 
+/// A standby's plan is written under another name, so that releases below format level 22 refuse the file. They would
+/// ignore its unknown field, finish the restore, and open a second primary.
+impl Serialize for FromBackup {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let plan_name = if self.is_standby() { "standby_of" } else { "restore" };
+
+        let mut map = serializer.serialize_map(None)?;
+        map.serialize_entry("at", &self.at)?;
+        map.serialize_entry(plan_name, &self.restore)?;
+        if !self.boundaries.is_empty() {
+            map.serialize_entry("boundaries", &self.boundaries)?;
+        }
+        if self.has_users {
+            map.serialize_entry("has_users", &true)?;
+        }
+        map.end()
+    }
+}
+
 impl FromBackup {
+    /// Returns true if the cluster is founded as a standby. It may have been promoted since.
+    #[must_use]
+    pub const fn is_standby(&self) -> bool {
+        self.restore.standby.is_some()
+    }
+
     /// Returns the first shards of the new cluster, if the original had manual boundaries.
     pub(crate) fn shards(&self) -> Option<ShardMap> {
         let starts = std::iter::once(Key::default()).chain(self.boundaries.iter().cloned());
@@ -182,6 +211,12 @@ impl ClusterFile {
     pub(crate) fn first_users(&self) -> BTreeMap<UserName, User> {
         let are_restored = self.from.as_ref().is_some_and(|from| from.has_users);
         if are_restored { BTreeMap::new() } else { self.users.clone() }
+    }
+
+    /// Returns the format level of the first epoch: `wanted`, unless that cannot store a standby.
+    pub(crate) fn first_level(&self, wanted: u32) -> u32 {
+        let is_standby = self.from.as_ref().is_some_and(FromBackup::is_standby);
+        if is_standby { wanted.max(Feature::Standbys.level()) } else { wanted }
     }
 
     /// Every coordinator as a target of calls.
@@ -337,6 +372,30 @@ mod tests {
             cluster.from = Some(FromBackup { at: None, restore, boundaries, has_users });
             let (read, _) = ClusterFile::parse(&serde_json::to_string(&cluster).unwrap()).unwrap();
             assert_eq!(read.first_users(), expected);
+        }
+    }
+
+    #[test]
+    fn the_file_of_a_standby_needs_level_22() {
+        let stored =
+            include_bytes!("../../../libs/system-config/tests/golden/config-level-22.json");
+        let config: plinth_system_config::SystemConfig<ServiceRef> =
+            plinth_system_config::decode_stored(stored).unwrap();
+        let standby = config.backups.restore.unwrap();
+        let plain = Restore { standby: None, ..standby.clone() };
+
+        for (restore, level) in [(plain, 21), (standby, 22)] {
+            let boundaries = BTreeSet::from([Key::from("m")]);
+            let from = Some(FromBackup { at: None, restore, boundaries, has_users: true });
+            let cluster = ClusterFile { from, ..file(&[]) };
+            assert_eq!(cluster.first_level(21), level);
+
+            // Earlier releases require the field `restore`.
+            let written = serde_json::to_value(&cluster).unwrap();
+            assert_eq!(written["from"].get("restore").is_some(), level == 21);
+            let (read, unknown) = ClusterFile::parse(&written.to_string()).unwrap();
+            assert_eq!(read.from, cluster.from);
+            assert!(unknown.is_empty(), "{unknown:?}");
         }
     }
 

@@ -322,7 +322,7 @@ fn director_config(
         parameters,
         shards,
         most_storages,
-        format_level: tuning.first_level,
+        format_level: cluster.first_level(tuning.first_level),
         restore,
         users: cluster.first_users(),
     }

@@ -243,7 +243,7 @@ pub struct InitArgs {
     /// Users of the new cluster, in the format of `plinth users apply`. With --join, pass it to `plinth node` instead
     #[arg(long, value_name = "FILE", requires = "coordinators")]
     pub users_file: Option<PathBuf>,
-    /// The backup to restore.
+    /// The backup to restore or follow.
     #[command(flatten)]
     pub from: FromArgs,
 }

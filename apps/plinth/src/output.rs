@@ -3,6 +3,7 @@
 //! Anything that may contain a key, a value or a reason is printed through this module, which escapes control characters.
 
 mod error;
+mod standby;
 mod stream;
 
 use std::io::{IsTerminal as _, Write as _};
@@ -14,6 +15,7 @@ pub(crate) use plinth_node::errors::with_sources;
 use plinth_telemetry::escape_controls;
 
 pub(crate) use error::{ErrorKind, print_error, set_json_errors};
+pub(crate) use standby::standby_role;
 pub(crate) use stream::{Stream, stderr, stdout};
 
 /// The exit status of a request that the cluster refuses or of a failure.

@@ -11,6 +11,7 @@ use plinth_api::coordinator::{ProcessRow, Processes, Status};
 use plinth_api::diagnosis::Finding;
 use plinth_api::director::{LiveLayout, Placed};
 use plinth_api::gateway::ClusterStatus;
+use plinth_api::standby::StandbyStatus;
 use plinth_api::storage::{KeyValue, RangeRead, ReadAnswer, ReadRequest, ShardConfig};
 use plinth_api::{ErrorCode, Problem};
 use plinth_types::{Epoch, KeyRange, Version};
@@ -65,6 +66,8 @@ pub struct Ready {
     pub etcd: Vec<String>,
     /// URL of the trace store; none where traces go elsewhere.
     pub jaeger: Option<String>,
+    /// Present if the cluster is a standby.
+    pub standby: Option<StandbyStatus>,
     /// Every process.
     pub processes: Vec<ProcessRow>,
 }

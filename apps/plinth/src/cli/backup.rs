@@ -150,28 +150,50 @@ pub struct RestoreArgs {
     pub job: JobArgs,
 }
 
-/// The flags that create a cluster from a backup.
+/// The flags that create a cluster from a backup, as a restored copy or as a standby.
 #[derive(Args, Clone, Debug, Default)]
 #[command(next_help_heading = "Starting from a backup")]
 pub struct FromArgs {
     /// Create the cluster from this backup: s3://bucket/prefix or file:///directory
-    #[arg(long, value_name = "BACKUP", env = "PLINTH_FROM")]
+    #[arg(long, value_name = "BACKUP", group = "origin", env = "PLINTH_FROM")]
     pub from: Option<String>,
+    /// Create a standby of the cluster that writes this continuous backup. Ignored once the cluster exists, whatever its
+    /// role is by then
+    #[arg(
+        long,
+        value_name = "BACKUP",
+        group = "origin",
+        conflicts_with_all = ["at", "min_version"],
+        env = "PLINTH_STANDBY_OF"
+    )]
+    pub standby_of: Option<String>,
     /// Version, or time with a zone such as '2026-12-25 09:30Z'; defaults to the newest state
     #[arg(long, value_name = "POINT", value_parser = point, requires = "from", env = "PLINTH_FROM_AT")]
     pub at: Option<At>,
-    /// Timeline to restore, if several cover the point
-    #[arg(long, value_name = "ID", requires = "from", env = "PLINTH_FROM_TIMELINE")]
+    /// Timeline to restore or to follow first, if several cover the point
+    #[arg(long, value_name = "ID", requires = "origin", env = "PLINTH_FROM_TIMELINE")]
     pub timeline: Option<String>,
     /// Begin above this version, if the original may have gone far beyond its backup
     #[arg(long, value_name = "VERSION", requires = "from", value_parser = clap::value_parser!(u64).range(..1 << 62))]
     pub min_version: Option<u64>,
-    /// Only show what would be restored
-    #[arg(long, requires = "from")]
+    /// Only show what would be restored or followed
+    #[arg(long, requires = "origin")]
     pub dry_run: bool,
     /// How to reach the backup.
     #[command(flatten)]
     pub access: AccessArgs,
+}
+
+impl FromArgs {
+    /// Returns the URL of `--from` or `--standby-of`. An empty one counts as none.
+    pub(crate) fn url(&self) -> Option<&str> {
+        self.from.as_deref().or(self.standby_of.as_deref()).filter(|url| !url.is_empty())
+    }
+
+    /// Returns true if a new cluster is to be a standby.
+    pub(crate) fn is_standby(&self) -> bool {
+        self.standby_of.as_ref().is_some_and(|url| !url.is_empty())
+    }
 }
 
 fn ttl_keys(text: &str) -> Result<TtlKeys, &'static str> {

@@ -304,7 +304,7 @@ pub struct JoinArgs {
     /// have this long to object
     #[arg(long, value_name = "SECONDS", default_value_t = 3, requires = "join", value_parser = clap::value_parser!(u64).range(3..=86_400))]
     pub founding_wait: u64,
-    /// The backup that a new cluster restores.
+    /// The backup that a new cluster restores or follows.
     #[command(flatten)]
     pub from: super::FromArgs,
 }
@@ -422,7 +422,7 @@ pub struct UpArgs {
     /// Set by `--detach` for the process that stays
     #[arg(long, hide = true)]
     pub background: bool,
-    /// The backup to restore.
+    /// The backup to restore or follow.
     #[command(flatten)]
     pub from: super::FromArgs,
 }

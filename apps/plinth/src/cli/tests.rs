@@ -63,6 +63,24 @@ fn only_join_replaces_the_name_and_the_cluster_file() {
     }
 }
 
+#[test]
+fn a_standby_takes_the_flags_of_a_restore_except_those_that_choose_versions() {
+    for command in ["up", "node --join a", "init --dir d --nodes a"] {
+        let parses = |flags: &str| {
+            Cli::try_parse_from(format!("plinth {command} {flags}").split(' ')).is_ok()
+        };
+        assert!(parses("--standby-of s3://b --timeline t --dry-run --key-file k"), "{command}");
+        assert!(parses("--from s3://b --timeline t --dry-run --at 5 --min-version 9"), "{command}");
+
+        for other in ["--from s3://b", "--at 5", "--min-version 9"] {
+            assert!(!parses(&format!("--standby-of s3://b {other}")), "{command} {other}");
+        }
+        for alone in ["--timeline t", "--dry-run", "--at 5"] {
+            assert!(!parses(alone), "{command} {alone}");
+        }
+    }
+}
+
 /// clap waives a required flag that conflicts with a given argument, as --abandon does with a source.
 #[test]
 fn keys_are_kept_only_by_an_abandoned_import() {

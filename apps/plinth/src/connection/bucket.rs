@@ -8,7 +8,7 @@ use anyhow::{Context as _, ensure};
 use plinth_api::backup::RestorePlan;
 use plinth_backup::{
     At, Destinations, Error, RealDestinations, Store, format_point, original_config, plan,
-    restored_config,
+    plan_standby, restored_config,
 };
 use plinth_node::cluster_file::{ClusterFile, FromBackup};
 use plinth_runtime::Runtime;
@@ -77,7 +77,7 @@ pub(crate) fn describe(
     )
 }
 
-/// The backup that a new cluster restores, and the original's parameters and manual shard boundaries.
+/// The backup that a new cluster restores or follows, and the original's parameters and manual shard boundaries.
 pub(crate) struct Source {
     at: Option<At>,
     pub(crate) plan: RestorePlan,
@@ -87,38 +87,52 @@ pub(crate) struct Source {
 }
 
 impl Source {
-    /// Reads the backup of `--from`. Returns `None` without that flag, or if an earlier run of the same command has
-    /// written `cluster_file`: the cluster then resumes its restore, or has finished it.
+    /// Reads the backup of `--from` or `--standby-of`. Returns `None` without these flags, or if an earlier run of the
+    /// same command has written `cluster_file`: the cluster then resumes its restore, or has finished it.
+    ///
+    /// `--standby-of` accepts any existing cluster, because two clusters take turns as the standby.
     pub(crate) fn find(args: &FromArgs, cluster_file: &Path) -> anyhow::Result<Option<Source>> {
-        let Some(url) = args.from.as_deref().filter(|url| !url.is_empty()) else {
+        let Some(url) = args.url() else {
             let is_unused =
                 AccessArgs { key_file: None, ..args.access.clone() } == AccessArgs::default();
-            ensure!(is_unused, "the flags for access to a backup need --from");
+            ensure!(is_unused, "the flags for access to a backup need --from or --standby-of");
             return Ok(None);
         };
+
         let location = location(url, &args.access)?;
         if cluster_file.exists() && !args.dry_run {
             let is_same = |from: FromBackup| {
                 let is_same_timeline =
                     args.timeline.as_ref().is_none_or(|id| *id == from.restore.timeline);
-                from.restore.location.url == url
+                !from.is_standby()
+                    && from.restore.location.url == url
                     && from.at == args.at.map(|at| at.to_string())
                     && is_same_timeline
             };
             ensure!(
-                ClusterFile::read(cluster_file)?.from.is_some_and(is_same),
+                args.is_standby() || ClusterFile::read(cluster_file)?.from.is_some_and(is_same),
                 "{} belongs to an existing cluster, which is never overwritten; restore into an empty directory, or delete this one if it holds only a failed restore",
                 cluster_file.display()
             );
             return Ok(None);
         }
+
         let (mut plan, original, has_users) = with_store(&location, async |store| {
-            let plan = plan(store, args.timeline.as_deref(), args.at.unwrap_or(At::Latest)).await?;
-            // The cluster reads the users last, so find out now whether it can.
-            let restored = restored_config(store, &plan.restore).await?;
+            let timeline = args.timeline.as_deref();
+            let plan = match args.is_standby() {
+                true => plan_standby(store, timeline).await?,
+                false => plan(store, timeline, args.at.unwrap_or(At::Latest)).await?,
+            };
+            let original = original_config(store, &plan.restore).await?;
+
+            // A restored cluster reads the users last, so find out now whether it can. A standby copies its primary's.
+            let accounts = match args.is_standby() {
+                true => original.clone(),
+                false => restored_config(store, &plan.restore).await?,
+            };
             // Users who are not checked must not displace those of `--users-file`, or the cluster would be open.
-            let has_users = !restored.users.is_empty() && restored.checks_users();
-            original_config(store, &plan.restore).await.map(|original| (plan, original, has_users))
+            let has_users = !accounts.users.is_empty() && accounts.checks_users();
+            Ok((plan, original, has_users))
         })?;
         plan.restore.version_floor =
             plan.restore.version_floor.max(Version(args.min_version.unwrap_or(0)));
@@ -131,8 +145,27 @@ impl Source {
         }))
     }
 
+    const fn is_standby(&self) -> bool {
+        self.plan.restore.standby.is_some()
+    }
+
+    /// Describes the state that the new cluster begins with, and whether it follows the backup afterwards.
+    pub(crate) fn describe(&self) -> String {
+        let sequel =
+            if self.is_standby() { ", and then its later changes as a standby" } else { "" };
+        format!("{}{sequel}", describe(&self.plan))
+    }
+
     /// Makes a new cluster restore this backup, with those of the original's parameters that fit its nodes.
-    pub(crate) fn apply(&self, file: &mut ClusterFile) {
+    ///
+    /// # Errors
+    /// The file has users, but the cluster is a standby that would replace them and be open to everybody.
+    pub(crate) fn apply(&self, file: &mut ClusterFile) -> anyhow::Result<()> {
+        ensure!(
+            !self.is_standby() || self.has_users || file.users.is_empty(),
+            "a standby has the users of its primary, which checks none; add the users there, or leave out --users-file"
+        );
+
         let (original, nodes) = (&self.parameters, file.initial_nodes.len() as u32);
         // A cluster with fewer nodes than the default number of copies keeps as many as it can.
         let copies = nodes.max(Parameters::default().replication);
@@ -151,13 +184,14 @@ impl Source {
             boundaries: self.boundaries.clone(),
             has_users: self.has_users,
         });
+        Ok(())
     }
 }
 
-/// Prints the plan of `--from --dry-run`.
+/// Prints the plan of `--dry-run`.
 pub(crate) fn show_plan(source: Option<&Source>) -> std::process::ExitCode {
-    source.iter().for_each(|source| {
-        crate::output::say(&format!("would restore {}", describe(&source.plan)))
-    });
+    source
+        .iter()
+        .for_each(|source| crate::output::say(&format!("would restore {}", source.describe())));
     std::process::ExitCode::SUCCESS
 }

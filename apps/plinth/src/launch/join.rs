@@ -24,7 +24,7 @@ use super::settings;
 use crate::cli::{
     ANYWHERE, DISCOVERY_PORT, FOREMAN_PORT, GATEWAY_PORT, JoinArgs, NodeArgs, WORKER_PORTS,
 };
-use crate::connection::bucket::{Source, describe};
+use crate::connection::bucket::Source;
 use crate::files::users_file::{founding_users, restricts_access};
 
 /// A node with `--join` whose flags are complete and valid.
@@ -188,7 +188,8 @@ async fn advertised(runtime: &Runtime, args: &NodeArgs) -> String {
     }
 }
 
-/// Returns the function with which the founder creates the cluster file. No other node reads the backup of `--from`.
+/// Returns the function with which the founder creates the cluster file. No other node reads the backup of `--from` or
+/// `--standby-of`.
 fn new_cluster(runtime: Runtime, args: JoinArgs) -> NewCluster {
     Box::new(move |nodes| {
         let (runtime, args) = (runtime.clone(), args.clone());
@@ -210,10 +211,12 @@ fn cluster_file(
 
     // The founder has no earlier cluster file to compare the backup with.
     if let Some(source) = Source::find(&args.from, Path::new(""))? {
-        tracing::info!("the new cluster restores {}", describe(&source.plan));
-        source.apply(&mut file);
+        tracing::info!("the new cluster restores {}", source.describe());
+        source.apply(&mut file)?;
     }
     file.parameters.set_initial(&args.set).context("--set")?;
+
+    // A standby of an open primary loses these users, but a node with `--users-file` then refuses anonymous callers.
     file.users = founding_users(args.users_file.as_deref())?;
     Ok(serde_json::to_value(file)?)
 }

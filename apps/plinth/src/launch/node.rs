@@ -59,9 +59,9 @@ pub(crate) fn node(disk: MakeDisk, args: &NodeArgs) -> ExitCode {
     if !args.join.join.is_empty() {
         return join(disk, args, threads);
     }
-    if args.join.from.from.is_some() || !args.join.set.is_empty() {
+    if args.join.from.url().is_some() || !args.join.set.is_empty() {
         note!(
-            "plinth: warning: --from and --set are ignored without --join; the cluster file has these settings"
+            "plinth: warning: --from, --standby-of and --set are ignored without --join; the cluster file has these settings"
         );
     }
 

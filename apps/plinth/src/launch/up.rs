@@ -5,10 +5,12 @@ mod detach;
 mod etcd_settings;
 pub(crate) mod exclusive;
 mod foremen;
+mod gateways;
 mod last_upload;
 pub(crate) mod prepare;
 mod progress;
 mod ready;
+mod standby;
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -22,7 +24,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::cli::UpArgs;
-use crate::connection::bucket::{Source, describe, show_plan};
+use crate::connection::bucket::{Source, show_plan};
 use crate::files::data_dir;
 use crate::{output, signals};
 
@@ -53,8 +55,11 @@ pub(crate) fn up(args: &UpArgs) -> ExitCode {
         Ok(prepared) => prepared,
         Err(error) => return voice.error(output::USAGE, &error),
     };
-    match (&source, &args.from.from) {
-        (Some(source), _) => voice.progress(&format!("restoring {}", describe(&source.plan))),
+    match (&source, args.from.url()) {
+        (Some(source), _) => voice.progress(&format!("restoring {}", source.describe())),
+        (None, Some(_)) if args.from.is_standby() => {
+            voice.progress("--standby-of is ignored, because the cluster exists and keeps its role")
+        }
         (None, Some(url)) => {
             voice.progress(&format!("continuing with the cluster that was created from {url}"))
         }

@@ -10,7 +10,7 @@ use plinth_system_config::Parameters;
 use plinth_types::ClusterId;
 
 use crate::cli::InitArgs;
-use crate::connection::bucket::{Source, describe, show_plan};
+use crate::connection::bucket::{Source, show_plan};
 use crate::files::data_dir::{make_directory, secret};
 use crate::files::{certificates, data_dir, users_file};
 use crate::output::{self, note};
@@ -30,10 +30,9 @@ pub(crate) fn init(args: &InitArgs) -> ExitCode {
     match make(args, source.as_ref(), &Runtime::real()) {
         Ok(file) => {
             if let Some(source) = source {
-                note!(
-                    "plinth: at its first start, the cluster restores {}",
-                    describe(&source.plan)
-                );
+                note!("plinth: at its first start, the cluster restores {}", source.describe());
+            } else if args.from.is_standby() {
+                note!("plinth: --standby-of is ignored, because the cluster file exists");
             }
             note!("plinth: {} contains the files of cluster {}", args.dir.display(), file.cluster);
             ExitCode::SUCCESS
@@ -45,8 +44,8 @@ pub(crate) fn init(args: &InitArgs) -> ExitCode {
 /// Makes only the secrets and certificates. Nodes with `--join` create the cluster file themselves.
 fn init_for_join(args: &InitArgs) -> anyhow::Result<()> {
     ensure!(
-        args.from.from.is_none(),
-        "--from needs --coordinators; with --join, pass it to `plinth node`"
+        args.from.url().is_none(),
+        "--from and --standby-of need --coordinators; with --join, pass them to `plinth node`"
     );
 
     make_directory(&args.dir)?;
@@ -84,7 +83,7 @@ fn make(
             from: None,
             users: users_file::founding_users(args.users_file.as_deref())?,
         };
-        source.iter().for_each(|source| source.apply(&mut file));
+        source.iter().try_for_each(|source| source.apply(&mut file))?;
         file.write(&path)?;
         file
     };

@@ -232,7 +232,7 @@ fn cluster_file(
     }
     let mut file = new_cluster(nodes.unwrap_or(NODES), named, runtime)?;
     file.users = users_file::founding_users(users)?;
-    source.iter().for_each(|source| source.apply(&mut file));
+    source.iter().try_for_each(|source| source.apply(&mut file))?;
     file.write(&path)?;
     Ok(file)
 }

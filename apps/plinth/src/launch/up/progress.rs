@@ -5,10 +5,11 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use plinth_api::coordinator::ProcessRow;
+use plinth_api::standby::{StandbyState, StandbyStatus};
 use serde::Serialize;
 
 use super::cluster::Cluster;
-use crate::output::{FIND_SYSTEM_TRANSACTION, fail, listing, note};
+use crate::output::{FIND_SYSTEM_TRANSACTION, fail, listing, note, standby_role};
 
 /// What `--json` prints.
 #[derive(Clone, Debug, Serialize)]
@@ -25,6 +26,9 @@ pub(crate) struct Report {
     /// The id of the trace of the latest recovery.
     #[serde(skip)]
     pub(crate) recovery_trace: Option<String>,
+    /// Present if the cluster is a standby.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) standby: Option<StandbyStatus>,
     /// Every process.
     pub(crate) processes: Vec<ProcessRow>,
 }
@@ -138,6 +142,17 @@ fn table(report: &Report, cluster: &Cluster) -> String {
     let mut line = |name: &str, value: &str| {
         text.push_str(&format!("  {name:<9} {value}\n"));
     };
+    if let Some(standby) = &report.standby {
+        line("role", &standby_role(standby));
+        if standby.state == StandbyState::Replaced {
+            line(
+                "",
+                "`plinth demote` discards the commits that the new primary lacks, and follows it",
+            );
+        } else {
+            line("follows", &standby.url);
+        }
+    }
     line("gateways", &report.gateways.join("  "));
     if !report.etcd.is_empty() {
         // etcd's clients take their endpoints in this form.
@@ -153,8 +168,8 @@ fn table(report: &Report, cluster: &Cluster) -> String {
     if let Some(gateway) = report.gateways.first() {
         let trust = trust(cluster);
         line("try", &format!("curl {trust}{gateway}/v1/status"));
-        // With a client authority, this anonymous write would be refused.
-        if cluster.etcd_client_ca.is_none() {
+        // With a client authority, or at a standby, this anonymous write would be refused.
+        if cluster.etcd_client_ca.is_none() && report.standby.is_none() {
             line("", &format!("curl {trust}-X PUT {gateway}/v1/keys/hello -d world"));
         }
     }

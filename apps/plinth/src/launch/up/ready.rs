@@ -2,15 +2,18 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{anyhow, bail};
 use plinth_api::backup::{BackupStatus, JobStatus};
 use plinth_api::coordinator::{ProcessRow, Processes, Recoveries};
 use plinth_api::gateway::ClusterStatus;
+use plinth_api::standby::StandbyStatus;
 use plinth_runtime::Runtime;
 use tokio::time::{Instant, sleep};
 
 use super::cluster::Cluster;
+use super::gateways::{first, get};
 use super::progress::{Report, Voice, log_location};
+use super::standby;
 use crate::output::{note, progress_line};
 
 /// Between two looks at the gateways.
@@ -29,6 +32,7 @@ pub(crate) struct Ready {
     gateways: Vec<String>,
     etcd: Vec<String>,
     recovery_trace: Option<String>,
+    standby: Option<StandbyStatus>,
 }
 
 impl Ready {
@@ -41,13 +45,13 @@ impl Ready {
             etcd: self.etcd,
             jaeger,
             recovery_trace: self.recovery_trace,
+            standby: self.standby,
             processes: self.processes,
         }
     }
 }
 
-/// Waits until a gateway says that commits are accepted and the others have started, telling each step on the
-/// way. One that does not start holds nobody up.
+/// Waits until the cluster serves: a primary accepts commits, and a standby has loaded a state of its primary.
 ///
 /// # Errors
 /// It takes longer than `limit`; the message says what was waited for last.
@@ -57,24 +61,44 @@ pub(crate) async fn wait(
     voice: &Voice,
 ) -> anyhow::Result<Ready> {
     let client = cluster.client(ANSWER)?;
+    let started_ms = Runtime::real().unix_ms();
+    let mut ready = until_started(cluster, &client, started_ms, limit, voice).await?;
+
+    if let Some(status) = ready.standby.take() {
+        let loaded =
+            standby::until_loaded(cluster, &client, status, started_ms, limit, voice).await;
+        voice.redraw("");
+        ready.standby = loaded?;
+    }
+    Ok(ready)
+}
+
+/// Waits until a gateway says that commits are accepted and the others have started, telling each step on the
+/// way. One that does not start holds nobody up.
+async fn until_started(
+    cluster: &Cluster,
+    client: &reqwest::Client,
+    started_ms: u64,
+    limit: Duration,
+    voice: &Voice,
+) -> anyhow::Result<Ready> {
     let gateways = cluster.gateways();
     let mut deadline = Instant::now() + limit;
-    let started_ms = Runtime::real().unix_ms();
     let mut told = String::new();
     let mut since = Instant::now();
     let mut hinted = false;
     let mut serving = None;
     loop {
-        let seen: Option<ClusterStatus> = first(&client, &gateways, "/v1/status").await;
+        let seen: Option<ClusterStatus> = first(client, &gateways, "/v1/status").await;
         if cluster.file.from.is_some() && seen.as_ref().is_some_and(is_restoring) {
-            let restored = follow_restore(&client, &gateways, started_ms, limit, voice).await;
+            let restored = follow_restore(client, &gateways, started_ms, limit, voice).await;
             voice.redraw("");
             if restored? {
                 (deadline, since) = (Instant::now() + limit, Instant::now());
             }
         }
         let waits_for = match &seen {
-            Some(status) if is_started(status) => match processes(&client, &gateways).await {
+            Some(status) if is_started(status) => match processes(client, &gateways).await {
                 Ok(processes) => {
                     let serving = *serving.get_or_insert_with(Instant::now);
                     // By their addresses: where the coordinators refuse these nodes, they list others.
@@ -83,12 +107,13 @@ pub(crate) async fn wait(
                         if !status.ready {
                             status.problems.iter().for_each(|it| note!("plinth: warning: {it}"));
                         }
-                        let recovery_trace = recovery_trace(&client, &gateways).await;
+                        let recovery_trace = recovery_trace(client, &gateways).await;
                         return Ok(Ready {
                             processes,
                             gateways,
                             etcd: cluster.etcd_urls(),
                             recovery_trace,
+                            standby: status.standby.clone(),
                         });
                     }
                     "waiting for the other gateways".to_owned()
@@ -181,20 +206,6 @@ async fn follow_restore(
     }
 }
 
-/// Returns the response of the first gateway that gives one.
-async fn first<T: serde::de::DeserializeOwned>(
-    client: &reqwest::Client,
-    gateways: &[String],
-    path: &str,
-) -> Option<T> {
-    for gateway in gateways {
-        if let Ok(document) = get(client, gateway, path).await {
-            return Some(document);
-        }
-    }
-    None
-}
-
 async fn recovery_trace(client: &reqwest::Client, gateways: &[String]) -> Option<String> {
     let all: Recoveries = get(client, gateways.first()?, "/v1/recoveries").await.ok()?;
     all.recoveries.into_iter().next()?.trace_id
@@ -212,15 +223,6 @@ async fn processes(
         }
     }
     Err(last.context("the cluster is ready, and its processes can't be listed"))
-}
-
-async fn get<T: serde::de::DeserializeOwned>(
-    client: &reqwest::Client,
-    base: &str,
-    path: &str,
-) -> anyhow::Result<T> {
-    let answer = client.get(format!("{base}{path}")).send().await?.error_for_status()?;
-    answer.json().await.with_context(|| format!("{base}{path} returned an unexpected response"))
 }
 
 fn describe(status: &ClusterStatus) -> String {
