@@ -80,6 +80,9 @@ pub struct GetArgs {
     /// Read the key as it was at this version
     #[arg(long, value_name = "VERSION")]
     pub at: Option<Version>,
+    /// Accept an outdated value, which a standby also serves
+    #[arg(long, conflicts_with = "at")]
+    pub stale: bool,
 }
 
 /// The flags of `plinth delete`.
@@ -134,6 +137,9 @@ pub struct ListArgs {
     /// List the keys as they were at this version
     #[arg(long, value_name = "VERSION")]
     pub at: Option<Version>,
+    /// Accept outdated keys and counts, which a standby also serves
+    #[arg(long, conflicts_with = "at")]
+    pub stale: bool,
 }
 
 /// The flags of `plinth watch`.

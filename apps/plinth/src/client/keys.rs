@@ -94,6 +94,12 @@ pub(crate) fn watch_path_of(key: &Key) -> String {
     }
 }
 
+/// Returns the query parameter for `--at` or `--stale`, which exclude each other.
+pub(crate) fn state_parameter(at: Option<Version>, is_stale: bool) -> Option<String> {
+    let stale = || is_stale.then(|| "consistency=stale".to_owned());
+    at.map(|version| format!("at={version}")).or_else(stale)
+}
+
 /// The first key after all that begin with a prefix; with none, the end of users' keys.
 pub(crate) fn end_of(prefix: &Key) -> Key {
     // No key of the system is above.
@@ -130,8 +136,8 @@ fn changed(common: &KeyArgs, transaction: TransactionRequest) -> Result<(), Stop
 pub(crate) fn get(args: &GetArgs) -> Result<(), Stop> {
     let key = Key::from(bytes_of(&args.key, &args.common)?);
     let mut path = path_of(&key);
-    if let Some(version) = args.at {
-        path = format!("{path}{}at={version}", if path.contains('?') { '&' } else { '?' });
+    if let Some(parameter) = state_parameter(args.at, args.stale) {
+        path = format!("{path}{}{parameter}", if path.contains('?') { '&' } else { '?' });
     }
     let read = match insist(&args.common.ask, &path, &Sent::Nothing) {
         Err(refused) if refused.is(ErrorCode::KeyNotFound) => {

@@ -12,7 +12,7 @@ use serde::Deserialize;
 
 use super::arguments::bytes_of;
 use super::escapes::escape;
-use super::keys::{Output, end_of};
+use super::keys::{Output, end_of, state_parameter};
 use super::stop::{Stop, usage};
 use crate::cli::{AskArgs, ListArgs};
 use crate::connection::request::{Refused, Sent, insist};
@@ -35,6 +35,7 @@ pub(crate) fn list(args: &ListArgs) -> Result<(), Stop> {
         from,
         to,
         at: args.at,
+        is_stale: args.stale,
         keys_only: args.keys_only,
         ..Listing::new(&args.common.ask, &Key::default(), args.limit, args.reverse)
     };
@@ -81,8 +82,8 @@ fn bounds(args: &ListArgs) -> Result<(Key, Key), Stop> {
 }
 
 fn count(args: &ListArgs, from: &Key, to: &Key) -> Result<(), Stop> {
-    let (range, at) = (range_query(from, to), at_query(args.at));
-    let path = format!("/v1/keys?{range}{at}&count=true");
+    let (range, state) = (range_query(from, to), state_query(args.at, args.stale));
+    let path = format!("/v1/keys?{range}{state}&count=true");
     let counted: KeyCount = insist(&args.common.ask, &path, &Sent::Nothing)?.read()?;
     let mut output = Output::new(&args.common);
     if args.common.ask.json {
@@ -98,8 +99,8 @@ fn range_query(from: &Key, to: &Key) -> String {
     format!("from={from}&to={to}")
 }
 
-fn at_query(at: Option<Version>) -> String {
-    at.map(|version| format!("&at={version}")).unwrap_or_default()
+fn state_query(at: Option<Version>, is_stale: bool) -> String {
+    state_parameter(at, is_stale).map(|it| format!("&{it}")).unwrap_or_default()
 }
 
 fn print_entry(output: &mut Output<'_>, entry: &Entry, as_json: bool) -> io::Result<()> {
@@ -137,6 +138,7 @@ struct AnyPage {
     #[serde(default)]
     keys: Vec<ListedKey>,
     cursor: Option<String>,
+    version: Option<Version>,
 }
 
 /// The pages of the keys with a prefix. It ends after an error.
@@ -150,12 +152,15 @@ pub(crate) struct Listing<'a> {
     cursor: Option<String>,
     /// The version to read at, instead of the latest.
     at: Option<Version>,
+    is_stale: bool,
+    /// The version of the last page.
+    version: Option<Version>,
     keys_only: bool,
 }
 
 pub(crate) struct ListedPage {
     pub(crate) items: Vec<Entry>,
-    /// True if the version of the previous pages has expired, so that this one was read at a later version.
+    /// True if this page was read at a later version than the previous one, which has expired or was a standby's.
     is_newer: bool,
 }
 
@@ -170,6 +175,8 @@ impl<'a> Listing<'a> {
             left,
             cursor: None,
             at: None,
+            is_stale: false,
+            version: None,
             keys_only: false,
         }
     }
@@ -184,7 +191,8 @@ impl<'a> Listing<'a> {
             None => format!("{}&reverse={}", range_query(&self.from, &self.to), self.reverse),
         };
         // With `at`, an expired cursor fails with `history_gone`, so the listing never moves to a later version.
-        let path = format!("/v1/keys?{start}{}&limit={}", at_query(self.at), self.left.min(PAGE));
+        let state = state_query(self.at, self.is_stale);
+        let path = format!("/v1/keys?{start}{state}&limit={}", self.left.min(PAGE));
         if self.keys_only {
             match insist(self.ask, &format!("{path}&keys_only=true"), &Sent::Nothing) {
                 // Gateways of releases before format level 13 do not know the parameter.
@@ -204,12 +212,17 @@ impl<'a> Listing<'a> {
     }
 
     fn advance(&mut self) -> Result<ListedPage, Refused> {
-        let (page, is_newer) = match self.read(self.cursor.as_deref()) {
+        let (page, has_expired) = match self.read(self.cursor.as_deref()) {
             Err(refused) if self.cursor.is_some() && refused.is(ErrorCode::TransactionTooOld) => {
                 (self.read(None)?, true)
             }
             page => (page?, false),
         };
+
+        // A standby keeps no history, and continues a cursor at its newest state.
+        let previous = std::mem::replace(&mut self.version, page.version);
+        let is_newer = has_expired || previous.is_some() && previous != page.version;
+
         let items = page.items.into_iter().map(|item| self.entry(item));
         let items: Vec<Entry> = items.chain(page.keys.into_iter().map(Entry::Key)).collect();
         match items.last() {
@@ -256,6 +269,26 @@ mod tests {
             let newer: Vec<bool> = pages.map(|page| page.unwrap().is_newer).collect();
             assert_eq!(newer, [false, false, true]);
             assert!(server.join().unwrap()[3].contains("from=b%00&"));
+        });
+    }
+
+    #[test]
+    fn a_stale_listing_reports_that_a_standby_has_advanced() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let ask = AskArgs { url: listener.local_addr().unwrap().to_string(), ..AskArgs::default() };
+        let page = |version: &str, cursor: Option<&str>| {
+            let items = [json!({"key": "a", "value": ""})];
+            Some((200, json!({"version": version, "items": items, "cursor": cursor})))
+        };
+        let responses = [page("1", Some("c")), page("1", Some("c")), page("2", None)];
+
+        std::thread::scope(|scope| {
+            let server = scope.spawn(|| serve(&listener, &responses));
+            let pages =
+                Listing { is_stale: true, ..Listing::new(&ask, &Key::default(), None, false) };
+            let newer: Vec<bool> = pages.map(|page| page.unwrap().is_newer).collect();
+            assert_eq!(newer, [false, false, true]);
+            assert!(server.join().unwrap().iter().all(|it| it.contains("&consistency=stale&")));
         });
     }
 

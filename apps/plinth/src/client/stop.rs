@@ -38,7 +38,10 @@ pub(crate) fn end(result: Result<(), Stop>) -> ExitCode {
             fail(FAILURE, &format!("can't write to standard output: {error}"))
         }
         Err(Stop::Refused(mut refused)) => {
-            if refused.is(ErrorCode::NotReady) {
+            if refused.is_from_standby() {
+                refused.message +=
+                    "\nhint: `plinth get` and `plinth list` read a standby with --stale";
+            } else if refused.is(ErrorCode::NotReady) {
                 refused.message += "\nhint: `plinth status` shows why the cluster is unavailable";
             }
             failed(refused)

@@ -3,8 +3,9 @@
 use std::fmt;
 use std::process::ExitCode;
 
-use plinth_api::ErrorCode;
+use plinth_api::{ErrorCode, Problem};
 use reqwest::StatusCode;
+use serde::Deserialize as _;
 use serde_json::Value;
 
 use crate::output::{ErrorKind, FAILURE, USAGE, print_error};
@@ -78,6 +79,8 @@ impl Refused {
             ErrorKind::ConditionFailed
         } else if self.is(ErrorCode::KeyNotFound) || self.is(ErrorCode::NotFound) {
             ErrorKind::NotFound
+        } else if self.is_from_standby() {
+            ErrorKind::Refused
         } else if self.may_pass()
             || self.is_from_proxy()
             || self.is(ErrorCode::Damaged)
@@ -99,7 +102,7 @@ impl Refused {
 
         let (_, problem) = self.answer.as_ref()?;
         match problem.get("retry")?.as_str()? {
-            "same_request" => Some("retry later"),
+            "same_request" if !self.is_from_standby() => Some("retry later"),
             "begin_again" if self.is_retryable() => Some("begin again"),
             _ => None,
         }
@@ -118,6 +121,12 @@ impl Refused {
         self.answer.as_ref().is_some_and(|(status, problem)| {
             matches!(status.as_u16(), 500 | 502..=504 | 520..=530) && problem.get("code").is_none()
         })
+    }
+
+    /// Returns true if a standby has refused a request that only its primary can serve.
+    pub(crate) fn is_from_standby(&self) -> bool {
+        let problem = self.answer.as_ref().and_then(|(_, body)| Problem::deserialize(body).ok());
+        problem.is_some_and(|it| it.is_from_standby())
     }
 
     /// Whether it is because something has changed meanwhile.
@@ -143,8 +152,10 @@ impl Refused {
     }
 
     /// Whether it may be otherwise in a moment: nobody answers, or the cluster says so.
+    ///
+    /// A standby says so for the sake of clients behind a load balancer, but it stays a standby until an operator acts.
     pub(crate) fn may_pass(&self) -> bool {
-        self.silence.is_some() || self.is_retryable()
+        self.silence.is_some() || self.is_retryable() && !self.is_from_standby()
     }
 
     /// Whether nobody knows if it took effect.
@@ -189,6 +200,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_standbys_refusal_is_final_unless_an_earlier_attempt_is_in_doubt() {
+        let problem = Problem::new(ErrorCode::NotReady, "why").with("standby", true);
+        let body = serde_json::to_value(problem).unwrap();
+        let refused = Refused::of_response(ErrorCode::NotReady.status(), body, "why".to_owned());
+        assert!(!refused.may_pass());
+        assert_eq!((refused.kind(), refused.advice()), (ErrorKind::Refused, None));
+
+        let in_doubt = Refused { is_write: true, follows_unknown: true, ..refused };
+        assert_eq!(in_doubt.advice(), Some(CHECK_FIRST));
+    }
+
+    #[test]
     fn the_advice_follows_from_the_outcome_of_all_attempts() {
         for (code, is_write, follows_unknown, advice) in [
             (ErrorCode::NotReady, true, false, Some("retry later")),
@@ -199,7 +222,7 @@ mod tests {
             (ErrorCode::TransactionEnded, true, true, Some(CHECK_FIRST)),
             (ErrorCode::Forbidden, true, false, None),
         ] {
-            let problem = serde_json::to_value(plinth_api::Problem::new(code, "why")).unwrap();
+            let problem = serde_json::to_value(Problem::new(code, "why")).unwrap();
             let last = Refused::of_response(code.status(), problem, "why\nhint".to_owned());
             let mut refused = Refused { is_write, follows_unknown, ..last };
             refused.add_advice();
