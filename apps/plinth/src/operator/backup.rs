@@ -11,6 +11,7 @@ use plinth_api::backup::{
     BackupStarted, BackupStatus, BackupStopped, CreateBackup, JobStarted, JobStatus, StartBackup,
     Timelines, WhichBackup,
 };
+use plinth_api::standby::ClusterRole;
 use plinth_backup::{Error, Verification, format_point};
 use plinth_system_config::backup::Location;
 use serde_json::{Value, json};
@@ -114,7 +115,11 @@ fn stop(ask: &AskArgs) -> Result<(), Refused> {
 
 fn status(ask: &AskArgs) -> Result<(), Refused> {
     let status: BackupStatus = insist(ask, STATUS, &Sent::Nothing)?.read()?;
-    print(ask, &json!(status), &report::status(&status));
+
+    // Gateways of earlier releases know no roles.
+    let role = (!ask.json).then(|| super::status::ask::<ClusterRole>(ask, "/v1/standby")).flatten();
+    let standby = role.and_then(|it| it.standby);
+    print(ask, &json!(status), &report::status(&status, standby.as_ref()));
     Ok(())
 }
 

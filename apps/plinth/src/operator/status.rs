@@ -9,6 +9,7 @@ use plinth_api::coordinator::{ClusterHealth, Nodes, Recoveries};
 use plinth_api::diagnosis::{Census, Finding, NodeReleases, Traffic};
 use plinth_api::director::{LiveLayout, ServiceDisk};
 use plinth_api::gateway::ClusterStatus;
+use plinth_api::standby::ClusterRole;
 use plinth_runtime::Runtime;
 use plinth_types::ServiceRef;
 use serde::Deserialize;
@@ -18,7 +19,7 @@ use super::check::describe_size;
 use super::{document, summary};
 use crate::cli::AskArgs;
 use crate::connection::request::{ANSWER, Answer, Sent, exchange, failed, request};
-use crate::output::{columns, duration, listing, note, say};
+use crate::output::{columns, duration, listing, note, say, standby_role};
 
 /// Prints the cluster's health, its problems and its main figures.
 pub(crate) fn status(args: &AskArgs) -> ExitCode {
@@ -35,10 +36,16 @@ pub(crate) fn status(args: &AskArgs) -> ExitCode {
         return ExitCode::SUCCESS;
     };
     // Without a ready epoch, this request would wait for its deadline.
-    let backup = status.ready.then(|| ask(args, "/v1/backup")).flatten();
+    let is_serving_primary = status.ready && status.standby.is_none();
+    let backup: Option<BackupStatus> =
+        is_serving_primary.then(|| ask(args, "/v1/backup")).flatten();
+    let has_standby = backup.as_ref().is_some_and(|it| it.continuous.is_some())
+        && ask::<ClusterRole>(args, "/v1/standby").is_some_and(|it| it.has_standby);
+
     let seen = Seen {
         status,
         backup,
+        has_standby,
         nodes: ask(args, "/v1/nodes"),
         health: ask(args, "/v1/cluster/health"),
         recoveries: ask(args, "/v1/recoveries"),
@@ -128,6 +135,7 @@ struct Seen {
     recoveries: Option<Recoveries>,
     traffic: Option<Traffic>,
     backup: Option<BackupStatus>,
+    has_standby: bool,
     unix_ms: u64,
 }
 
@@ -142,6 +150,14 @@ impl Seen {
             _ => String::new(),
         };
         say("health", &format!("{health}; epoch {epoch}{phase}"));
+
+        if let Some(standby) = &self.status.standby {
+            say("role", &standby_role(standby));
+            say("follows", &standby.url);
+        } else if self.has_standby {
+            say("role", "primary; a standby has attached itself to the backup");
+        }
+
         // Gateways of earlier releases report no findings.
         problems.iter().skip(findings.len()).for_each(|problem| say("problem", problem));
         let label = |notice: &Finding| if notice.severity == "info" { "notice" } else { "warning" };
@@ -273,6 +289,7 @@ mod tests {
             "coordinators_up": 1, "replication": 3, "write_nodes": 1}});
         let mut seen = Seen {
             backup: None,
+            has_standby: false,
             status: ClusterStatus::deserialize(&status).unwrap(),
             nodes: None,
             health: Some(ClusterHealth::deserialize(&health).unwrap()),

@@ -1,10 +1,11 @@
 //! Formats the status and the timelines of backups.
 
 use plinth_api::backup::{BackupStatus, ContinuousStatus, JobStatus, TimelineSummary};
+use plinth_api::standby::StandbyStatus;
 use plinth_backup::{format_point, format_time};
 use plinth_system_config::backup::{Location, Point};
 
-use crate::output::{columns, listing, size};
+use crate::output::{columns, listing, size, standby_role};
 
 /// Returns the backup's line in `plinth status`.
 pub(crate) fn summary(status: &BackupStatus) -> String {
@@ -45,11 +46,21 @@ fn duration(ms: u64) -> String {
     format!("{}{unit}", ms / scale)
 }
 
-pub(super) fn status(status: &BackupStatus) -> String {
+pub(super) fn status(status: &BackupStatus, standby: Option<&StandbyStatus>) -> String {
     let mut rows = Vec::new();
     let mut row =
         |name: &str, text: Option<String>| rows.extend(text.map(|text| [name.to_owned(), text]));
+
+    if let Some(standby) = standby {
+        row("role", Some(standby_role(standby)));
+        row("follows", Some(standby.url.clone()));
+        row("primary's state", standby.point.map(format_point));
+        let error = standby.error.as_ref();
+        row("error", error.map(|it| format!("{}: {}", format_time(it.unix_ms), it.message)));
+    }
+
     match &status.continuous {
+        None if standby.is_some() => row("backup", Some("off; a promotion starts it".to_owned())),
         None => row("backup", Some("off; start it with `plinth backup start`".to_owned())),
         Some(backup) => {
             let location = &backup.settings.location;
@@ -88,10 +99,10 @@ pub(super) fn status(status: &BackupStatus) -> String {
     ] {
         row(name, job.as_ref().map(describe_job));
     }
-    row(
-        "created from",
-        status.origin.as_ref().map(|it| format!("{} at {}", it.url, format_point(it.point))),
-    );
+    if let Some(origin) = &status.origin {
+        let name = if origin.promoted.is_some() { "promoted from" } else { "created from" };
+        row(name, Some(format!("{} at {}", origin.url, format_point(origin.point))));
+    }
     for error in &status.outdated_users {
         row("warning", Some(error.message.clone()));
     }
