@@ -20,6 +20,7 @@ mod leases;
 mod reports;
 mod shards;
 mod size;
+mod standby;
 mod users;
 
 use std::ffi::OsString;
@@ -57,6 +58,7 @@ pub use launch::{
 pub use leases::{LeaseAction, LeaseArgs, LockArgs};
 pub use reports::{DuArgs, EventsArgs, LeaseListArgs, SlowArgs, TopArgs};
 pub use shards::{BoundaryArgs, ShardsAction, ShardsArgs};
+pub use standby::PromoteArgs;
 pub use users::{AddIssuerArgs, GrantArgs, IssuerAction, UserAction, UsersArgs};
 
 /// A strictly serializable, transactional key-value cluster that keeps its own configuration.
@@ -183,6 +185,10 @@ pub enum Command {
     Backup(BackupArgs),
     /// Restores a prefix from a backup into the running cluster
     Restore(RestoreArgs),
+    /// Makes a standby the primary
+    Promote(PromoteArgs),
+    /// Makes a primary that was replaced by force discard its last commits and follow
+    Demote(AskArgs),
     /// Manages users, grants and tokens
     Users(UsersArgs),
     /// Generates load and measures throughput and latency

@@ -29,7 +29,7 @@ use client::{bench, export, import, keys, reports, shell, watch};
 use launch::{dev, node, process, trace_store, up};
 use operator::{
     backup, certs, check, configuration, document, drill, init, parameters, recover, shards,
-    status, summary, users,
+    standby, status, summary, users,
 };
 
 pub use launch::process::MakeDisk;
@@ -92,6 +92,8 @@ fn run(disk: MakeDisk, command: &Command) -> ExitCode {
         Command::Recover(args) => recover::recover(args),
         Command::Backup(args) => backup::backup(args),
         Command::Restore(args) => backup::restore(args),
+        Command::Promote(args) => standby::promote(args),
+        Command::Demote(args) => standby::demote(args),
         Command::Users(args) => users::users(args),
         Command::Bench(args) => bench::bench(args),
         Command::Put(args) => end(keys::put(args)),

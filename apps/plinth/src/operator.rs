@@ -13,6 +13,7 @@ pub(crate) mod keep;
 pub(crate) mod parameters;
 pub(crate) mod recover;
 pub(crate) mod shards;
+pub(crate) mod standby;
 pub(crate) mod status;
 pub(crate) mod summary;
 pub(crate) mod users;

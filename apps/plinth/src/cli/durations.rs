@@ -22,6 +22,11 @@ pub(super) fn time(text: &str) -> Result<Duration, String> {
         .ok_or_else(|| "expected a duration such as 30m, 12h or 90d".to_owned())
 }
 
+/// As [`time`], but also accepts `0` and `0s`.
+pub(super) fn time_or_zero(text: &str) -> Result<Duration, String> {
+    if matches!(text, "0" | "0s") { Ok(Duration::ZERO) } else { time(text) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

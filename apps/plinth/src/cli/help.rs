@@ -27,7 +27,7 @@ pub(super) const GROUPS: [(&str, &[&str]); 6] = [
         "Administration",
         &[
             "config", "nodes", "shards", "members", "layout", "users", "certs", "check", "health",
-            "recover", "backup", "restore",
+            "recover", "backup", "restore", "promote", "demote",
         ],
     ),
     ("Tools", &["drill", "bench", "jaeger", "completions", "man", "version"]),

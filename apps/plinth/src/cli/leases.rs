@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use plinth_api::leases::{LeaseId, Ttl};
 
 use super::connection::AskArgs;
-use super::durations::{time, ttl};
+use super::durations::{time_or_zero, ttl};
 use super::keys::{KeyArgs, lease_id};
 use super::reports::LeaseListArgs;
 
@@ -78,13 +78,9 @@ pub struct LockArgs {
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = ttl)]
     pub ttl: Ttl,
     /// How long to wait for the lock, such as 30s; 0 tries once. By default there is no limit
-    #[arg(long, value_name = "TIME", value_parser = timeout)]
+    #[arg(long, value_name = "TIME", value_parser = time_or_zero)]
     pub timeout: Option<Duration>,
     /// Internal: become the command, and die with the process that has this id and holds the lock
     #[arg(long, hide = true, value_name = "PID")]
     pub child_of: Option<i32>,
-}
-
-fn timeout(text: &str) -> Result<Duration, String> {
-    if matches!(text, "0" | "0s") { Ok(Duration::ZERO) } else { time(text) }
 }
