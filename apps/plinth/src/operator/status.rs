@@ -9,7 +9,7 @@ use plinth_api::coordinator::{ClusterHealth, Nodes, Recoveries};
 use plinth_api::diagnosis::{Census, Finding, NodeReleases, Traffic};
 use plinth_api::director::{LiveLayout, ServiceDisk};
 use plinth_api::gateway::ClusterStatus;
-use plinth_api::standby::ClusterRole;
+use plinth_api::standby::{ClusterRole, StandbyState};
 use plinth_runtime::Runtime;
 use plinth_types::ServiceRef;
 use serde::Deserialize;
@@ -153,7 +153,9 @@ impl Seen {
 
         if let Some(standby) = &self.status.standby {
             say("role", &standby_role(standby));
-            say("follows", &standby.url);
+            if standby.state != StandbyState::Replaced {
+                say("follows", &standby.url);
+            }
         } else if self.has_standby {
             say("role", "primary; a standby has attached itself to the backup");
         }
