@@ -21,5 +21,6 @@ mod node_state;
 mod rows;
 mod samples;
 mod sharding;
+mod standby;
 mod users;
 mod validation;
