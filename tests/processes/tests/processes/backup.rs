@@ -30,18 +30,18 @@ fn run(command: &mut Command) -> anyhow::Result<String> {
 }
 
 /// Runs a command that needs no cluster.
-fn offline(args: &[&str]) -> anyhow::Result<String> {
+pub(crate) fn offline(args: &[&str]) -> anyhow::Result<String> {
     run(Command::new(executable()?).args(args))
 }
 
 /// Runs a command as the administrator.
-fn plinth(cluster: &Cluster, args: &[&str]) -> anyhow::Result<String> {
+pub(crate) fn plinth(cluster: &Cluster, args: &[&str]) -> anyhow::Result<String> {
     let mut command = Command::new(executable()?);
     command.args(args).args(["--url", &cluster.ready.gateways.join(","), "--admin-token-file"]);
     run(command.arg(cluster.directory().join("admin-token")))
 }
 
-fn fails_with<T>(result: anyhow::Result<T>, expected: &str) -> Outcome {
+pub(crate) fn fails_with<T>(result: anyhow::Result<T>, expected: &str) -> Outcome {
     let message = format!(
         "{:#}",
         result.err().with_context(|| format!("it did not fail with {expected:?}"))?
@@ -50,13 +50,13 @@ fn fails_with<T>(result: anyhow::Result<T>, expected: &str) -> Outcome {
     Ok(())
 }
 
-fn start(directory: &Path, nodes: u32, flags: &[&str]) -> anyhow::Result<Cluster> {
+pub(crate) fn start(directory: &Path, nodes: u32, flags: &[&str]) -> anyhow::Result<Cluster> {
     let mut command = cluster::up(directory, nodes)?;
     command.args(["--no-jaeger", "--gateway-port", &free_port()?.to_string()]).args(flags);
     Cluster::run(command, directory)
 }
 
-fn text(path: &Path) -> anyhow::Result<&str> {
+pub(crate) fn text(path: &Path) -> anyhow::Result<&str> {
     path.to_str().context("the path is not UTF-8")
 }
 
@@ -74,7 +74,7 @@ fn backup_until(
 }
 
 /// Writes a key, and returns its version once that is restorable.
-fn backed_up(cluster: &Cluster, key: &str, value: &str) -> anyhow::Result<Version> {
+pub(crate) fn backed_up(cluster: &Cluster, key: &str, value: &str) -> anyhow::Result<Version> {
     backup_until(cluster, |it| it.latest.is_some())?;
     let written: serde_json::Value =
         serde_json::from_str(&plinth(cluster, &["put", key, value, "--json"])?)?;

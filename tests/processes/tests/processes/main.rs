@@ -45,6 +45,7 @@ mod setup;
 mod shards;
 mod shell;
 mod soak;
+mod standby;
 mod systemd;
 mod tls;
 mod traces;
