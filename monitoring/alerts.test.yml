@@ -172,6 +172,64 @@ tests:
               summary: The newest restorable point is 3m 0s old.
               description: '`plinth backup status` shows the cause.'
 
+  - name: a standby that falls behind is reported once, and a primary is not
+    interval: 15s
+    input_series:
+      - series: 'plinth_standby_behind_seconds{instance="gateway"}'
+        values: -1x20 2x20 15+15x60
+      # A gateway that is cut off keeps an old reading.
+      - series: 'plinth_standby_behind_seconds{instance="cut-off"}'
+        values: -1x20 100+15x80
+      - series: 'plinth_cluster_finding{kind="standby_behind", level="warning", subject="cluster"}'
+        values: _x45 1x55
+    alert_rule_test:
+      - {eval_time: 4m, alertname: PlinthStandbyBehind}
+      - {eval_time: 10m, alertname: PlinthStandbyBehind}
+      - eval_time: 13m26s
+        alertname: PlinthStandbyBehind
+        exp_alerts:
+          - exp_labels: {severity: page}
+            exp_annotations:
+              summary: The standby is 3m 0s behind its primary.
+              description: Run `plinth status` at both clusters. If the primary is lost, see docs/operate/standby.md.
+      - {eval_time: 24m, alertname: PlinthDegraded}
+
+  - name: a healthy standby that refuses its clients wakes nobody, nor does its promotion
+    interval: 15s
+    input_series:
+      - series: 'plinth_standby_behind_seconds{instance="gateway"}'
+        values: 2x79 -1x80
+      - series: 'plinth_backup_behind_seconds{instance="gateway"}'
+        values: -1x79 2x80
+      - series: 'plinth_cluster_available{instance="gateway"}'
+        values: 1x160
+      - series: 'plinth_cluster_finding{kind="none"}'
+        values: 0x160
+      - series: 'plinth_http_requests_total{instance="gateway", service="gateway-1", route="/v1/keys", status="503"}'
+        values: 0+1500x79 120000x80
+      - series: 'plinth_http_requests_total{instance="gateway", service="gateway-1", route="/v1/keys", status="200"}'
+        values: 0x79 15+15x80
+    promql_expr_test:
+      - {eval_time: 40m, expr: 'count_over_time(ALERTS{alertstate="firing"}[40m])'}
+
+  - name: the failing requests of a primary are reported beside a standby
+    interval: 15s
+    input_series:
+      - series: 'plinth_standby_behind_seconds{instance="primary"}'
+        values: -1x40
+      - series: 'plinth_standby_behind_seconds{instance="standby"}'
+        values: 2x40
+      - series: 'plinth_http_requests_total{instance="primary", service="gateway-1", route="/v1/keys", status="503"}'
+        values: 0+15x40
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: PlinthRequestsFail
+        exp_alerts:
+          - exp_labels: {severity: page}
+            exp_annotations:
+              summary: 100% of the requests for keys and transactions fail.
+              description: See `plinth status` and the gateways' logs.
+
   - name: a format level below 9 is a ticket once an upgrade should be over
     interval: 1m
     input_series:
@@ -222,6 +280,8 @@ tests:
       - series: 'plinth_storage_durable_lag_versions{instance="storage"}'
         values: 5000000x19 105000000 5000000x39
       - series: 'plinth_backup_behind_seconds{instance="gateway"}'
+        values: 2x19 70 2x39
+      - series: 'plinth_standby_behind_seconds{instance="standby"}'
         values: 2x19 70 2x39
       - series: 'plinth_http_requests_total{service="gateway-1", route="/v1/keys", status="200"}'
         values: 0+6000x60
@@ -307,6 +367,8 @@ tests:
         values: 0+60x30
       - series: 'plinth_backup_behind_seconds'
         values: 90+60x30
+      - series: 'plinth_standby_behind_seconds{instance="standby"}'
+        values: 90+60x30
     promql_expr_test:
       - eval_time: 20m
         expr: group by (alertname) (ALERTS{alertstate="firing"})
@@ -321,6 +383,7 @@ tests:
           - {labels: '{alertname="PlinthRecoversOften"}', value: 1}
           - {labels: '{alertname="PlinthReplicaDamaged"}', value: 1}
           - {labels: '{alertname="PlinthRequestsFail"}', value: 1}
+          - {labels: '{alertname="PlinthStandbyBehind"}', value: 1}
           - {labels: '{alertname="PlinthStorageLags"}', value: 1}
           - {labels: '{alertname="PlinthTransactionsLimited"}', value: 1}
 

@@ -29,7 +29,7 @@ groups:
           description: '`plinth status` shows the cause, its effect and what to do.'
 
       - alert: PlinthDegraded
-        expr: max by (kind, subject) (plinth_cluster_finding{level="warning", kind!~"overloaded|certificate|backup_behind"}) > 0
+        expr: max by (kind, subject) (plinth_cluster_finding{level="warning", kind!~"overloaded|certificate|backup_behind|standby_behind"}) > 0
         for: 5m
         labels: {severity: ticket}
         annotations:
@@ -37,9 +37,12 @@ groups:
           description: '`plinth status` shows the cause, its effect and what to do.'
 
       - alert: PlinthRequestsFail
+        # A standby refuses most requests by design, and those stay in the range after its promotion.
         expr: |
-          sum(rate(plinth_http_requests_total{service=~"gateway-.*", route=~"/v1/(keys|transactions).*|/v3/kv/.*", status=~"5.."}[5m]))
-            / sum(rate(plinth_http_requests_total{service=~"gateway-.*", route=~"/v1/(keys|transactions).*|/v3/kv/.*"}[5m])) > 0.05
+          sum(
+            rate(plinth_http_requests_total{service=~"gateway-.*", route=~"/v1/(keys|transactions).*|/v3/kv/.*", status=~"5.."}[5m])
+              unless on (instance) max_over_time(plinth_standby_behind_seconds[5m]) >= 0
+          ) / sum(rate(plinth_http_requests_total{service=~"gateway-.*", route=~"/v1/(keys|transactions).*|/v3/kv/.*"}[5m])) > 0.05
         for: 5m
         labels: {severity: page}
         annotations:
@@ -174,6 +177,15 @@ groups:
         annotations:
           summary: The newest restorable point is {{ $value | humanizeDuration }} old.
           description: '`plinth backup status` shows the cause.'
+
+      - alert: PlinthStandbyBehind
+        # An idle primary keeps uploading, so the lag grows only during a load or a failure.
+        expr: min(plinth_standby_behind_seconds >= 0) > 60
+        for: 90s
+        labels: {severity: page}
+        annotations:
+          summary: The standby is {{ $value | humanizeDuration }} behind its primary.
+          description: Run `plinth status` at both clusters. If the primary is lost, see docs/operate/standby.md.
 
       - alert: PlinthFormatLevelUnsafe
         # The level is 0 while a gateway does not know it, which must not restart the wait.
