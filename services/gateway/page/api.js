@@ -6,6 +6,7 @@ const READ_TIMEOUT_MS = 30_000;
 const CLOCK_NOISE_MS = 3000;
 
 let clockOffsetMs = 0;
+let isStandby = false;
 
 /** Returns the Unix time in milliseconds by the gateway's clock, since the browser's may be wrong. */
 export const clusterNow = () => Date.now() + clockOffsetMs;
@@ -15,7 +16,7 @@ function adjustClock(response) {
   if (Math.abs(offsetMs - clockOffsetMs) > CLOCK_NOISE_MS) clockOffsetMs = offsetMs;
 }
 
-/** Returns the response's JSON. A refusal throws an error with the problem's `detail` as its message, and its `code`. */
+/** Returns the response's JSON. A refusal throws an error with the problem's `detail` as its message, its `code` and `facts`. */
 export async function json(path, { method = 'GET', body, timeoutMs = READ_TIMEOUT_MS } = {}) {
   const headers = new Headers({ accept: 'application/json' });
   const token = sessionStorage.getItem('token');
@@ -37,8 +38,27 @@ export async function json(path, { method = 'GET', body, timeoutMs = READ_TIMEOU
   adjustClock(response);
   if (response.ok) return response.json();
   const problem = await response.json().catch(() => ({ detail: `status ${response.status}` }));
-  throw Object.assign(new Error(problem.detail ?? problem.title), { code: problem.code });
+  throw Object.assign(new Error(problem.detail ?? problem.title), { code: problem.code, facts: problem.facts });
 }
+
+/**
+ * Reads keys strictly, or from a standby's copy if the cluster is one. The status cannot decide that: a user's token may not
+ * read it, and it may be from before a switch.
+ */
+export async function readKeys(query) {
+  try {
+    const response = await json(`/v1/keys?${query}`);
+    isStandby = false;
+    return response;
+  } catch (error) {
+    if (!error.facts?.standby) throw error;
+    isStandby = true;
+    return json(`/v1/keys?${query}&consistency=stale`);
+  }
+}
+
+/** Returns true if the latest keys came from a standby, where they may be old and cannot be changed. */
+export const areKeysStale = () => isStandby;
 
 /** Returns true if another token could make a refused request succeed. */
 export const needsToken = (error) => error?.code === 'unauthenticated' || error?.code === 'forbidden';

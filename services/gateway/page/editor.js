@@ -2,7 +2,7 @@
 //
 // Keys travel in base64, never in a path, where a browser would rewrite names such as `..`.
 
-import { json, latestOnly } from './api.js';
+import { areKeysStale, json, latestOnly, readKeys } from './api.js';
 import { SYSTEM, escaped, fromField, fromJson, toField, toJson, unescaped } from './bytes.js';
 import { $, button, el, failure, number, show } from './view.js';
 
@@ -18,7 +18,7 @@ let isWriting = false;
 /** Returns the key with its fields and its whole `value`, which is null if the key does not exist. */
 async function read(key) {
   try {
-    const item = await json(`/v1/keys?key_b64=${encodeURIComponent(btoa(key))}`);
+    const item = await readKeys(`key_b64=${encodeURIComponent(btoa(key))}`);
     return { ...item, key, value: fromJson(item.value) };
   } catch (error) {
     if (error.code === 'key_not_found') return { key, value: null };
@@ -57,15 +57,16 @@ export async function remove(entry) {
 function fill(item) {
   opened = item;
   const isSystem = Boolean(item?.key.startsWith(SYSTEM));
+  const isCopy = item !== null && areKeysStale();
   const { format, text } = toField(item?.value ?? '');
   fields.key.value = escaped(item?.key ?? '');
   fields.value.value = text;
   fields.format.value = format;
   fields.key.readOnly = item !== null;
-  fields.value.readOnly = fields.format.disabled = fields.write.hidden = isSystem;
+  fields.value.readOnly = fields.format.disabled = fields.write.hidden = isSystem || isCopy;
   fields.close.hidden = item === null;
-  $('write-title').textContent = !item ? 'New key' : isSystem ? 'System key, read-only' : 'Edit key';
-  show('write-note', item?.lease_hash ? 'This key expires. Writing it keeps its lease and its deadline.' : '');
+  $('write-title').textContent = !item ? 'New key' : isSystem ? 'System key, read-only' : isCopy ? "Standby's copy, read-only" : 'Edit key';
+  show('write-note', item?.lease_hash && !isCopy ? 'This key expires. Writing it keeps its lease and its deadline.' : '');
 }
 
 /** Loads the current value of a key into the form. */

@@ -1,6 +1,6 @@
 // Shows keys as folders, or the results of a search, with each key's size, version and TTL.
 
-import { latestOnly } from './api.js';
+import { areKeysStale, latestOnly } from './api.js';
 import { SYSTEM, escaped, unescaped } from './bytes.js';
 import { open, remove } from './editor.js';
 import { listFolder, listKey, search, withTtls } from './listing.js';
@@ -57,7 +57,7 @@ function row(entry) {
   const name = whole ? el('code', {}, escaped(whole.slice(folderOf(listing.prefix).length) || whole)) : note('(the empty key)');
   if (entry.folder) return el('tr', { className: 'folder' }, el('th', { scope: 'row', colSpan: 5 }, folderButton(name, entry.folder)));
   const action = (verb, onclick) => button(verb, onclick, `${verb} ${escaped(whole)}`);
-  const actions = whole.startsWith(SYSTEM)
+  const actions = whole.startsWith(SYSTEM) || areKeysStale()
     ? [action('View', () => open(whole))]
     : [action('Edit', () => open(whole)), ' ', action('Remove', () => removeKey(entry))];
   const element = el('tr', {}, el('th', { scope: 'row' }, name), el('td', {}, size(entry.value_bytes)),
@@ -101,6 +101,7 @@ function append({ entries, next, searched = 0 }) {
   listing.next = next;
   listing.searched += searched;
   $('more').hidden = next === null;
+  $('stale-note').hidden = !areKeysStale();
   $('more').textContent = listing.text ? 'Search further' : 'More';
   const count = $('key-list').children.length;
   if (listing.text) report(`Found ${plural(count, 'key')} among ${next === null ? 'all' : 'the first'} ${number(listing.searched)}.`);

@@ -4,7 +4,7 @@
 // An entry is `{ folder }`, or `{ key }` with the key's fields. Unlike a cursor, `next` does not expire while the page
 // stays open.
 
-import { json } from './api.js';
+import { readKeys } from './api.js';
 import { escaped, fromJson, prefixEnd, toQuery } from './bytes.js';
 
 const ENTRIES = 50;
@@ -18,7 +18,7 @@ const SEARCH_REQUESTS = 10;
 const successor = (key) => `${key}\0`;
 
 async function readRange(kind, from, to, limit) {
-  const page = await json(`/v1/keys?${kind}=true&limit=${limit}&from=${toQuery(from)}&to=${toQuery(to)}`);
+  const page = await readKeys(`${kind}=true&limit=${limit}&from=${toQuery(from)}&to=${toQuery(to)}`);
   const items = (page.keys ?? page.leases).map((item) => ({ ...item, key: fromJson(item.key) }));
   return { items, hasMore: Boolean(page.cursor) };
 }

@@ -2,6 +2,7 @@
 
 import { needsToken } from './api.js';
 import { allItems, countItems, drawItem } from './attention.js';
+import { standbyFigure } from './backup.js';
 import { briefEntry, readHistory, timeline } from './events.js';
 import { knownNodes, nodeTable } from './nodes.js';
 import { remark, tokenHint } from './report.js';
@@ -31,6 +32,7 @@ function drawAttention() {
 
 function drawFigures() {
   const { rate, data } = current('status')?.director ?? {};
+  const standby = current('status')?.standby;
   const disk = rate?.fullest_disk;
   const [slowest] = [...(rate?.storages ?? [])].sort((a, b) => b.lag_ms - a.lag_ms);
   const shards = current('shards')?.shards.length;
@@ -45,7 +47,8 @@ function drawFigures() {
     figure('Storage lag', slowest ? ms(slowest.lag_ms) : '–',
       slowest ? `highest on ${slowest.service.split('@')[1]}` : 'of the slowest storage', address('nodes')),
     figure('Rate limit', Number.isFinite(rate?.per_second) ? `${number(rate.per_second)}/s` : rate ? 'none' : '–', 'for commits', address('activity')),
-    figure('Backup', backup, continuous?.latest ? 'behind the cluster' : continuous ? 'no snapshot yet' : current('backup') && 'no continuous backup', address('backup')));
+    standby ? standbyFigure(standby, address('backup'))
+      : figure('Backup', backup, continuous?.latest ? 'behind the cluster' : continuous ? 'no snapshot yet' : current('backup') && 'no continuous backup', address('backup')));
 }
 
 function drawNodes() {

@@ -2,7 +2,6 @@
 
 import './access.js';
 import './activity.js';
-import './backup.js';
 import './configuration.js';
 import './events.js';
 import './keys.js';
@@ -15,6 +14,7 @@ import './space.js';
 import './users.js';
 import { needsToken } from './api.js';
 import { clusterItems } from './attention.js';
+import { describeStandby } from './backup.js';
 import { startRouter } from './router.js';
 import { current, errorOf, receivedAt, value, watch } from './state.js';
 import { $, ago, el, plural, spaced, update } from './view.js';
@@ -26,7 +26,7 @@ function drawHeader() {
   const health = needsToken(error) ? 'needs a token' : error ? 'status unavailable' : status?.health ?? 'loading';
   update('health', health);
   $('health').className = `pill ${TONES[health] ?? 'bad'}`;
-  document.title = `${$('title').textContent} · ${health} · Plinth`;
+  document.title = `${$('title').textContent} · ${status?.standby ? 'standby · ' : ''}${health} · Plinth`;
 
   const problems = clusterItems().length;
   $('problems').hidden = problems === 0;
@@ -35,6 +35,7 @@ function drawHeader() {
 
   const { census, may_lose_for_availability: spare } = current('health') ?? {};
   const words = [
+    status.standby && describeStandby(status.standby),
     census && `${census.nodes.length - census.down.length} of ${census.nodes.length} nodes up`,
     Number.isInteger(spare) && (spare === 0 ? 'tolerates no further failure' : `tolerates ${plural(spare, 'failure')}`),
     `epoch ${status.epoch}`,
@@ -44,6 +45,15 @@ function drawHeader() {
   update('summary', words.filter(Boolean).join(' · '));
 }
 
+/** A healthy standby is `ready` too, so every view says that it is no primary. */
+function drawStandbyNote() {
+  const standby = value('status')?.standby;
+  $('standby-note').hidden = !standby;
+  if (!standby) return;
+  update('standby-note', 'This cluster is a standby of ', el('code', {}, standby.url), '. Change keys and users at the primary.');
+}
+
+watch(null, ['status'], drawStandbyNote);
 watch(null, ['status', 'health'], drawHeader);
 watch(null, ['info'], () => value('info') && update('source', 'Served by', el('br'), value('info').service));
 startRouter();
