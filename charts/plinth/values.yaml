@@ -60,7 +60,7 @@ pruneUsers: true
 # The cluster's parameters, such as {history_ms: 3600000}. One that is removed here keeps its value.
 parameters: {}
 
-# Access to the S3 server, for both `backup` and `restore`.
+# Access to the S3 server, for `backup`, `restore` and `standbyOf`.
 bucket:
   endpoint: ""
   region: ""
@@ -82,6 +82,10 @@ restore:
   # A version or a time, as a string; defaults to the newest state.
   at: ""
   timeline: ""
+
+# The primary's `backup.url`, which a new cluster follows as a standby. A cluster that has data keeps its role.
+# While the cluster is a standby, `users` and `backup` are not applied.
+standbyOf: ""
 
 # An OTLP receiver for traces, such as http://collector:4318.
 otlpEndpoint: ""

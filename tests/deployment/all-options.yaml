@@ -20,6 +20,8 @@ parameters: {history_bytes: 4294967296}
 bucket: {endpoint: "https://{bucket}.s3.example.com", region: north, credentialsSecret: own-s3, encryptionSecret: own-key}
 backup: {url: s3://bucket/new, retention: 30d}
 restore: {url: s3://bucket/old, at: 2026-12-25 09:30Z, timeline: "0123"}
+# It excludes `restore`, so standby.py has its values.
+standbyOf: ""
 otlpEndpoint: http://collector:4318
 traceUi: https://jaeger.example.com
 disruptionBudget: {enabled: false}

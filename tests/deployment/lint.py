@@ -29,6 +29,7 @@ from .chart import (
     run,
 )
 from .founding import check_founding
+from .standby import SKIPPED, STANDBY, check_standby
 from .upgrades import check_upgrades
 
 ALL_OPTIONS: Values = PARSER.load(Path(__file__).with_name("all-options.yaml"))
@@ -66,6 +67,10 @@ REFUSALS: list[tuple[Values, str]] = [
     ({"parameters": {"logs": "many"}}, "/parameters/logs"),
     ({"backup": {"url": "file:///data"}}, "/backup/url"),
     ({"restore": {"at": "1"}}, "need restore.url"),
+    ({"standbyOf": "file:///data"}, "/standbyOf"),
+    (STANDBY | {"restore": {"url": "s3://bucket/old"}}, "either restore.url or standbyOf"),
+    (STANDBY | {"backup": {"url": "s3://bucket/other"}}, "must be empty or equal standbyOf"),
+    (STANDBY | {"users": {"ada": {}}}, "set users.ada.existingSecret"),
     (ALTERNATIVES | {"bucket": {"instanceCredentials": True, "credentialsSecret": "a"}}, "either bucket."),
     ({"otlpEndpoint": "collector:4318"}, "/otlpEndpoint"),
     (MONITORED | {"tls": {"existingSecret": "a"}}, "set serviceMonitor.tlsSecret"),
@@ -92,7 +97,8 @@ def check_pod(pod: Any, objects: list[Any], plinth: str) -> None:
     for container in pod.get("initContainers", []) + pod["containers"]:
         name = container["name"]
         require(container["securityContext"]["readOnlyRootFilesystem"], f"{name} has a writable file system")
-        require("command" not in container, f"{name} replaces the image's entry point")
+        # `check_standby` runs the entry points of the others.
+        require(name in SKIPPED or "command" not in container, f"{name} replaces the image's entry point")
         # The executable refuses an unknown flag or a malformed value before it sees --help.
         run(plinth, *container["args"], "--help")
 
@@ -190,7 +196,8 @@ def check_hooks() -> None:
         require(all(each["resources"] == wanted["resources"] for each in containers), "hooks.resources is ignored")
 
     # With --reuse-values, an existing release has none of the newer values.
-    reused = render_release(dict.fromkeys(["hooks", "nameOverride", "fullnameOverride", "stopWaitSeconds", "traceUi"]))
+    newer = ["hooks", "nameOverride", "fullnameOverride", "stopWaitSeconds", "traceUi", "standbyOf"]
+    reused = render_release(dict.fromkeys(newer))
     fresh = render_release({})
     for kind in ("Job", "StatefulSet"):
         require(find(reused, kind) == find(fresh, kind), f"an existing release gets another {kind}")
@@ -270,13 +277,14 @@ def main(plinth: str) -> None:
     require(version in run(plinth, "--version").split(), f"the chart's appVersion {version} is not the executable's")
 
     examples = re.findall(r"```yaml\n(.*?)```", MANUAL.read_text(), re.DOTALL)
-    for values in ({}, ALL_OPTIONS, ALTERNATIVES, *map(PARSER.load, examples)):
+    for values in ({}, ALL_OPTIONS, ALTERNATIVES, STANDBY, *map(PARSER.load, examples)):
         check_valid(values, plinth)
 
     check_all_options()
     check_applicable()
     check_fenced()
     check_hooks()
+    check_standby()
     check_upgrades()
     check_names()
     check_monitoring(MONITORED)

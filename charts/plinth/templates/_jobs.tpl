@@ -61,9 +61,24 @@ and their retries would undo the change. The kubelet resolves a variable at each
   - {name: VALUES_FENCE, valueFrom: {configMapKeyRef: {name: {{ include "plinth.name" . }}, key: {{ include "plinth.valuesKey" . }}}}}
 {{- end }}
 
+{{/*
+The entry point of a container whose command a standby would refuse. The values cannot tell whether the cluster is one,
+because a switch changes the roles of two releases without an upgrade. If the status cannot be read, the command runs.
+*/}}
+{{- define "plinth.unlessStandby" -}}
+command:
+  - sh
+  - -c
+  - |
+    if plinth status --json | grep -q '"standby":{'; then echo "skipped, because the cluster is a standby"; exit; fi
+    exec plinth "$@"
+  - sh
+{{- end }}
+
 {{/* The container that applies `users`. */}}
 {{- define "plinth.usersContainer" -}}
 - name: users
+  {{- include "plinth.unlessStandby" . | nindent 2 }}
   args: [users, apply, /secrets/users.json{{ if .Values.pruneUsers }}, --prune{{ end }}]
   {{- include "plinth.fencedClient" . | nindent 2 }}
 {{- end }}

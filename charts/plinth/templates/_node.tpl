@@ -72,6 +72,10 @@ spec:
         {{- else if or .Values.restore.at .Values.restore.timeline }}
         {{- fail "restore.at and restore.timeline need restore.url" }}
         {{- end }}
+        {{- with .Values.standbyOf }}
+        - {{ print "--standby-of=" . | quote }}
+        {{- include "plinth.bucketFlags" $ | trim | nindent 8 }}
+        {{- end }}
         {{- range .Values.extraArgs }}
         - {{ quote . }}
         {{- end }}

@@ -10,6 +10,7 @@ template:
         {{- include "plinth.fencedClient" . | nindent 8 }}
       {{- if .Values.restore.url }}
       - name: await-restore
+        {{- include "plinth.unlessStandby" . | nindent 8 }}
         args: [list, plinth-helm-test, --count]
         {{- include "plinth.fencedClient" . | nindent 8 }}
       {{- end }}
@@ -20,6 +21,7 @@ template:
       {{- end }}
       {{- if .Values.backup.url }}
       - name: backup
+        {{- include "plinth.unlessStandby" . | nindent 8 }}
         args:
           - backup
           - start
@@ -46,6 +48,21 @@ template:
 
 {{- if and .Values.backup.url (eq (trimSuffix "/" (toString .Values.backup.url)) (trimSuffix "/" (toString .Values.restore.url))) }}
 {{- fail "backup.url must differ from restore.url; give each cluster its own prefix" }}
+{{- end }}
+{{- with .Values.standbyOf }}
+{{- if $.Values.restore.url }}
+{{- fail "set either restore.url or standbyOf" }}
+{{- end }}
+
+{{- /* The first upgrade after a promotion applies `backup` and `users`, and must cut off neither the old primary nor the clients. */}}
+{{- if ne ($.Values.backup.url | default .) . }}
+{{- fail "backup.url must be empty or equal standbyOf, because a promoted standby continues its primary's backup" }}
+{{- end }}
+{{- range $user, $settings := omit $.Values.users "anonymous" }}
+{{- if not $settings.existingSecret }}
+{{- fail (printf "with standbyOf, set users.%s.existingSecret to a Secret with the user's token at the primary; a generated one would replace that after a promotion" $user) }}
+{{- end }}
+{{- end }}
 {{- end }}
 {{- $spec := include "plinth.configureJob" . }}
 {{- $runsHooks := include "plinth.runsHooks" . }}

@@ -1,4 +1,4 @@
-{{- /* `helm test` writes a key through the Service, and deletes it on the condition that it has that value. */}}
+{{- /* `helm test` writes a key through the Service, and deletes it on the condition that it has that value. A standby only returns its status. */}}
 {{- if include "plinth.runsHooks" . -}}
 {{- /* This pod has no Job, so it takes the pods' labels and annotations too. */}}
 {{- $metadata := include "plinth.hookMetadata" (list . (print (include "plinth.name" .) "-test") "test") | fromYaml -}}
@@ -10,10 +10,12 @@ spec:
   restartPolicy: Never
   initContainers:
     - name: write
+      {{- include "plinth.unlessStandby" . | nindent 6 }}
       args: [put, plinth-helm-test, written, --ttl=10m]
       {{- include "plinth.client" . | nindent 6 }}
   containers:
     - name: delete
+      {{- include "plinth.unlessStandby" . | nindent 6 }}
       args: [delete, plinth-helm-test, --if-value=written]
       {{- include "plinth.client" . | nindent 6 }}
   volumes:
