@@ -6,6 +6,7 @@
         print(cluster.run("get", "hello"))
 
 `harness.grpc` and `harness.etcd` are a client of etcd's API, and `harness.etcd_client` adds reconnection.
+`harness.s3` runs a bucket, and `harness.sites` a primary and its standby.
 
 The package uses only the standard library, so that its callers need no virtual environment. The tests of the Python
 client do not import it, because they are distributed with the client. Rust tests use tests/launcher.
