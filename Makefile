@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .DELETE_ON_ERROR:
 .PHONY: help setup setup-test setup-full up down build test test-full test-slow test-long check fix deny sim soak test-power test-compose test-image test-upgrade \
-  test-kubernetes test-helm test-alerts test-connections test-snapshot test-large test-model bench cost profile scale release package test-package
+  test-kubernetes test-helm test-alerts test-connections test-snapshot test-standby test-large test-model bench cost profile scale release package test-package
 
 # Set-up puts nextest there if the machine has none.
 export PATH := $(CURDIR)/target/tools/bin:$(PATH)
@@ -106,7 +106,7 @@ test-model: ## search every state of a small model of commits and recoveries
 	@tools/setup model
 	tests/model/check $(ONLY)
 
-SECONDS ?= 600
+soak: SECONDS ?= 600
 soak: build ## kill, freeze and wipe real processes
 	PLINTH_SOAK_SECONDS=$(SECONDS) $(if $(SEED),PLINTH_SOAK_SEED=$(SEED)) cargo nextest run --cargo-profile full $(SLOW) --no-capture \
 	  --profile soak --filterset 'package(plinth-test-processes) and test(nothing_acknowledged_is_lost_whatever_is_killed)'
@@ -165,8 +165,15 @@ test-snapshot: setup-full ## save a large snapshot beside writers, and restore i
 	$(BUILD)
 	tools/isolate $(PYTHON) -m large_snapshot $(PLINTH) --gigabytes $(GIGABYTES) $(if $(VALUE_BYTES),--value-bytes $(VALUE_BYTES))
 
-KEYS ?= 20000000
+test-standby: KEYS ?= 1000000
+test-standby: SECONDS ?= 30
+test-standby: setup ## measure a standby's lag, switch to it and back, and promote it by force
+	@tools/s3-server
+	$(if $(EXECUTABLE),,$(BUILD))
+	tools/isolate $(PYTHON) -m standby $(or $(EXECUTABLE),$(PLINTH)) --keys $(KEYS) --seconds $(SECONDS) $(if $(KEEP),--keep $(KEEP))
+
 MEMORY_MIB ?= 1024
+test-large: KEYS ?= 20000000
 test-large: setup ## load more data than fits in memory
 	BENCH_PARTS=large tools/bench/run --large-keys $(KEYS) --memory-mib $(MEMORY_MIB) $(if $(PHASES),--phases $(PHASES))
 

@@ -1,0 +1,1 @@
+"""The long trial of a standby cluster, with real processes."""
