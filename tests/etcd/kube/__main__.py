@@ -5,6 +5,7 @@ move         a cluster moves from etcd to Plinth and back by snapshot, with its 
 kubeadm      kubeadm's preflight checks accept Plinth as an external etcd
 large        an API server holds --gigabytes, restarts, and stays ready through a rolling restart of Plinth
 quiet        watches, locks and elections miss nothing after --minutes of silence, a rolling restart and a full disk
+standby      an API server keeps running through a planned switch to a standby, and a forced promotion
 """
 
 import argparse
@@ -13,7 +14,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from harness import CheckError
+from harness import CheckError, s3
 
 from .control_plane import ControlPlane
 from .deployment import delete_namespace, deploy, scale
@@ -22,6 +23,7 @@ from .large import large
 from .move import move
 from .processes import Plinth, check
 from .quiet import quiet
+from .standby import standby
 
 
 def controllers(plinth: Plinth, kube: ControlPlane, _: argparse.Namespace) -> None:
@@ -35,12 +37,13 @@ def controllers(plinth: Plinth, kube: ControlPlane, _: argparse.Namespace) -> No
 
 
 def main() -> int:
-    trials = {trial.__name__: trial for trial in (controllers, move, kubeadm, large, quiet)}
+    trials = {trial.__name__: trial for trial in (controllers, move, kubeadm, large, quiet, standby)}
     parser = argparse.ArgumentParser("kube", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("plinth", type=Path, help="the executable")
     parser.add_argument("programs", type=Path, help="the directory with Kubernetes' executables")
     parser.add_argument("trials", nargs="+", choices=trials)
     parser.add_argument("--etcd", type=Path, default=Path("target/tools/bin/etcd"), help="etcd, with etcdctl beside it")
+    parser.add_argument("--s3", type=Path, default=s3.PROGRAMS, help="the directory with minio or s3s-fs")
     parser.add_argument("--gigabytes", type=float, default=3, help="needs 5 times the memory, and 8 times the disk")
     parser.add_argument("--minutes", type=float, default=20, help="the minimum time for which clients stay quiet")
     arguments = parser.parse_args()
