@@ -8,6 +8,7 @@ use plinth_types::NodeId;
 use turmoil::Sim;
 
 use crate::cluster::Cluster;
+use crate::scene::Weather;
 
 /// One seed in so many has that.
 const SHARE: u64 = 4;
@@ -38,10 +39,12 @@ impl FalseStart {
     }
 
     /// The nodes lose what they had not synced, and start again at once.
-    pub(crate) fn take_place(&self, sim: &mut Sim<'_>, cluster: &mut Cluster) {
+    pub(crate) fn take_place(&self, sim: &mut Sim<'_>, cluster: &mut Cluster, weather: &Weather) {
         for node in &self.nodes {
             cluster.power_loss(sim, node, false);
             cluster.power_back(sim, node);
+            // The gateway's last response may already be on its way, and start the users.
+            weather.disturb(node, sim.elapsed());
         }
     }
 

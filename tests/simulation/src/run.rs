@@ -296,7 +296,7 @@ fn drive(
             }
             (Stage::Starting, _) => {
                 if let Some(false_start) = false_start.take_if(|start| start.is_due(now)) {
-                    false_start.take_place(sim, cluster);
+                    false_start.take_place(sim, cluster, &seen.weather);
                 }
             }
             (Stage::Healed | Stage::Done, _) => {}
