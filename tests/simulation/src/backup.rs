@@ -10,12 +10,12 @@
 //! | `checks` | compares the backup with each recorded state |
 //! | `rebirth` | starts a new cluster from the backup, while its processes are killed |
 
-mod bucket;
+pub(crate) mod bucket;
 mod checks;
 mod clocks;
 mod rebirth;
 mod restores;
-mod states;
+pub(crate) mod states;
 mod workload;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -37,6 +37,15 @@ use crate::scenario::Scenario;
 
 /// The name under which violations are reported.
 const NAME: &str = "backup";
+
+/// Small objects and commits, so that a few kilobytes make several of each.
+pub(crate) const LIMITS: Limits = Limits {
+    segment_interval: Duration::from_millis(800),
+    object_bytes: 8 << 10,
+    scan_rows: 40,
+    least_log_bytes: 64 << 10,
+    commit_bytes: 3 << 10,
+};
 
 /// The backup of one run, and what it must restore.
 #[derive(Clone)]
@@ -108,12 +117,6 @@ impl Backup {
         }
         tuning.destinations =
             Arc::new(bucket::Faulty { bucket: bucket.clone(), runtime: world.runtime("bucket") });
-        tuning.backup = Limits {
-            segment_interval: Duration::from_millis(800),
-            object_bytes: 8 << 10,
-            scan_rows: 40,
-            least_log_bytes: 64 << 10,
-            commit_bytes: 3 << 10,
-        };
+        tuning.backup = LIMITS;
     }
 }

@@ -38,6 +38,8 @@ const FOREMAN_RESTART: Duration = Duration::from_millis(500);
 pub struct Shape {
     /// How many nodes.
     pub nodes: u32,
+    /// The nodes' names before their numbers. Clusters in one simulation need different ones.
+    pub node_prefix: &'static str,
     /// How many of them have a coordinator: 1, 3 or 5.
     pub coordinators: u32,
     /// How many more have one that the cluster file does not name, and that waits to be let in.
@@ -63,6 +65,7 @@ impl Default for Shape {
     fn default() -> Self {
         Shape {
             nodes: 3,
+            node_prefix: "node",
             coordinators: 3,
             waiting: 0,
             joining: 0,
@@ -141,7 +144,7 @@ impl Cluster {
     /// # Errors
     /// A shape that can't be.
     pub fn new(world: &Simulation, shape: &Shape) -> anyhow::Result<Cluster> {
-        let id = |number: u32| format!("node-{number}").parse::<NodeId>();
+        let id = |number: u32| format!("{}-{number}", shape.node_prefix).parse::<NodeId>();
         let ids: Vec<NodeId> = (1..=shape.nodes).map(id).collect::<Result<_, _>>()?;
         let coordinators = usize::try_from(shape.coordinators)?;
         let waiting = usize::try_from(shape.waiting)?;
@@ -192,6 +195,11 @@ impl Cluster {
     /// Reports every write of the logs to `log_disks`. Must be called before [`Cluster::power_on`].
     pub(crate) fn watch_logs(&mut self, log_disks: LogDisks) {
         self.log_disks = Some(log_disks);
+    }
+
+    /// Sets [`Shape::from`] once the backup exists. Must be called before [`Cluster::power_on`].
+    pub(crate) fn restore_from(&mut self, from: FromBackup) {
+        Arc::make_mut(&mut self.file).from = Some(from);
     }
 
     /// The machines.

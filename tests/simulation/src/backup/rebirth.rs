@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use plinth_api::{ErrorCode, Target};
-use plinth_client::{ClientError, Database, RowOptions};
+use plinth_client::{ClientError, Database};
 use plinth_node::cluster_file::FromBackup;
 use plinth_runtime::{Runtime, Scope};
 use plinth_service::{Peers, Secrets, Sender, Transport};
 use plinth_simulation::{Options, Simulation, When};
 use plinth_system_config::BOUNDARY_BYTES;
-use plinth_types::{Key, KeyRange, LEASE_KEYS, Version};
+use plinth_types::{Key, KeyRange, LEASE_KEYS};
 use tokio::time::sleep;
 
 use super::restores::{INTO, MARKER, UNDO, check_unchanged};
-use super::states::{self, Rows, State, WITHIN, difference};
+use super::states::{self, State, WITHIN, difference};
 use super::{Backup, NAME};
 use crate::cluster::{Cluster, Shape};
 use crate::findings::Findings;
@@ -151,7 +151,7 @@ async fn check(
         }
         Err(_) => (
             state.rows.into_iter().filter(|(key, _)| !key.is_system()).collect(),
-            users_at(&database, completed).await?,
+            states::users_at(&database, completed, END).await?,
         ),
     };
     if let Some(before) = before {
@@ -177,14 +177,4 @@ async fn check(
         }
     }
     gateway.ready(END).await.map(drop).context("after the restore")
-}
-
-async fn users_at(database: &Database, version: Version) -> anyhow::Result<Rows> {
-    let (mut rows, mut rest) = (Rows::new(), Some(KeyRange::user_keys()));
-    while let Some(range) = &rest {
-        let page = database.rows_as_of(range, version, RowOptions::default(), END).await?;
-        rows.extend(page.rows.into_iter().map(|found| (found.key, found.row)));
-        rest = page.rest;
-    }
-    Ok(rows)
 }

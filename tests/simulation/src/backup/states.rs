@@ -11,18 +11,18 @@ use plinth_client::{ClientError, Database, RowOptions};
 use plinth_system_config::backup::Restore;
 use plinth_types::{Key, KeyRange, KeyRow, Row, Version};
 
-pub(super) const WITHIN: Duration = Duration::from_secs(4);
+pub(crate) const WITHIN: Duration = Duration::from_secs(4);
 
-pub(super) type Rows = BTreeMap<Key, Row>;
+pub(crate) type Rows = BTreeMap<Key, Row>;
 
 #[derive(Clone, Debug)]
-pub(super) struct State {
-    pub(super) version: Version,
-    pub(super) rows: Rows,
+pub(crate) struct State {
+    pub(crate) version: Version,
+    pub(crate) rows: Rows,
 }
 
 /// Reads everything that a backup covers in one transaction, which uses neither the feed nor the history.
-pub(super) async fn read(
+pub(crate) async fn read(
     database: &Database,
     version: Option<Version>,
 ) -> Result<State, ClientError> {
@@ -67,6 +67,21 @@ pub(super) async fn read_in_parts(database: &Database) -> Result<State, ClientEr
     let reads = parts.iter().map(|part| transaction.get_row_range(part, RowOptions::default()));
     let rows = try_join_all(reads).await?.into_iter().flat_map(|page| page.rows);
     Ok(State { version, rows: rows.map(|KeyRow { key, row }| (key, row)).collect() })
+}
+
+/// Reads the users' keys from the history.
+pub(crate) async fn users_at(
+    database: &Database,
+    version: Version,
+    within: Duration,
+) -> Result<Rows, ClientError> {
+    let (mut rows, mut rest) = (Rows::new(), Some(KeyRange::user_keys()));
+    while let Some(range) = &rest {
+        let page = database.rows_as_of(range, version, RowOptions::default(), within).await?;
+        rows.extend(page.rows.into_iter().map(|found| (found.key, found.row)));
+        rest = page.rest;
+    }
+    Ok(rows)
 }
 
 /// Restores into memory.
