@@ -10,6 +10,7 @@ use std::sync::{Mutex, PoisonError};
 use serde::{Deserialize, Serialize};
 
 use crate::report::Report;
+use crate::standby::StandbyScript;
 use crate::variant::Variant;
 use crate::{marks, nemesis};
 
@@ -93,6 +94,10 @@ pub struct Focus {
     /// A cluster with few copies, a loss that needs an operator, or an old format level.
     #[arg(long, group = "cluster", conflicts_with = "change_parameters")]
     pub variant: Option<Variant>,
+    /// Only a primary and its standby, with random events and faults or with a script.
+    #[arg(long, group = "cluster", conflicts_with_all = ["change_parameters", "fault"], value_name = "SCRIPT")]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "random")]
+    pub standby: Option<StandbyScript>,
 }
 
 /// How seeds are run.
@@ -185,6 +190,12 @@ impl Campaign {
         Campaign { focus: Focus { variant: Some(variant), ..self.focus }, ..self }
     }
 
+    /// Runs only a primary and its standby in every seed.
+    #[must_use]
+    pub fn with_standby(self, script: StandbyScript) -> Campaign {
+        Campaign { focus: Focus { standby: Some(script), ..self.focus }, ..self }
+    }
+
     /// The same with these kinds of what befalls the cluster alone.
     #[must_use]
     pub fn with_faults(mut self, faults: &[&str]) -> Campaign {
@@ -210,7 +221,8 @@ impl Campaign {
             flags.into_iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag.to_owned());
         let scenario = self.scenario.iter().map(|name| format!("--scenario={name}"));
         let variant = self.focus.variant.map(|variant| format!("--variant={variant}"));
-        scenario.chain(both).chain(overtaking).chain(flags).chain(variant).collect()
+        let standby = self.focus.standby.map(|script| format!("--standby={script}"));
+        scenario.chain(both).chain(overtaking).chain(flags).chain(variant).chain(standby).collect()
     }
 
     /// Runs one seed.

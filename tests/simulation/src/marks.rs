@@ -1,7 +1,7 @@
 //! The rare paths that a campaign has to take. What it never takes, it has not tested.
 
 /// Every mark that is expected to be passed in some seed of a long campaign.
-pub const ALL: [&str; 134] = [
+pub const ALL: [&str; 143] = [
     "backup.expired",
     "backup.half_restore_undone",
     "backup.interrupted",
@@ -125,6 +125,15 @@ pub const ALL: [&str; 134] = [
     "quiet_ranges.expired",
     "quiet_ranges.served",
     "shards.ordered",
+    "standby.handed_over",
+    "standby.leases_held",
+    "standby.listing_checked",
+    "standby.loaded",
+    "standby.promoted_while_reloading",
+    "standby.refused",
+    "standby.replaced",
+    "standby.staged_transaction",
+    "standby.state_checked",
     "storage.answers.damaged",
     "storage.collects_values",
     "storage.copy_again",

@@ -32,6 +32,7 @@ use crate::report::{self, Report};
 use crate::scenario::{self, Scenario, Script};
 use crate::scene::{Scene, Stage, Weather};
 use crate::setup::{RARE, Setup, switch_on};
+use crate::standby::{self, StandbyScript};
 use crate::user::User;
 use crate::variant::Variant;
 use crate::workloads::{self, Workloads};
@@ -68,7 +69,29 @@ pub fn run(seed: u64, setup: &Setup) -> anyhow::Result<(Report, Simulation)> {
     let findings = Findings::default();
     log::watch(&findings);
     catch_panics(findings.clone());
+    if let Some(script) = setup.standby {
+        return standby::run(seed, script, setup, &findings);
+    }
 
+    let (mut report, world) = run_cluster(seed, setup, findings.clone())?;
+    if setup.adds_standby && findings.is_empty() {
+        let (added, _) = standby::run(seed, StandbyScript::Random, &Setup::default(), &findings)?;
+        // Other marks and counts would hide a cluster's run in which too little has happened.
+        report
+            .marks
+            .extend(added.marks.into_iter().filter(|(mark, _)| mark.starts_with("standby.")));
+        report.account.extend(added.account);
+        report.violations = added.violations;
+    }
+    Ok((report, world))
+}
+
+/// Runs the history of one cluster, and then restores its backup.
+fn run_cluster(
+    seed: u64,
+    setup: &Setup,
+    findings: Findings,
+) -> anyhow::Result<(Report, Simulation)> {
     // How slow a network is when it is well belongs to the seed, too.
     let latency = Duration::from_millis(LATENCIES[usize::try_from(latency_of(seed) % 4)?]);
     let scenario = setup.scenario.as_ref();

@@ -9,6 +9,7 @@ use plinth_system_config::Parameters;
 
 use crate::cluster::Shape;
 use crate::scenario::Scenario;
+use crate::standby::StandbyScript;
 use crate::variant::Variant;
 
 /// Which of sixteen seeds is about what is rare.
@@ -52,6 +53,10 @@ pub struct Setup {
     pub scenario: Option<Scenario>,
     /// The variant that this setup belongs to.
     pub variant: Option<Variant>,
+    /// True if a primary and its standby run afterwards, in a simulation of their own.
+    pub adds_standby: bool,
+    /// The script of a primary and its standby that run instead. Only the controls and the kept events apply to them.
+    pub standby: Option<StandbyScript>,
 }
 
 /// Parses `POINT`, which fires always, or `POINT=N`, which fires one time in N.
@@ -78,9 +83,14 @@ pub(crate) fn switch_on(faults: &Faults, control: &str, when: When) {
 impl Setup {
     /// Returns the default setup of a seed. One seed in sixteen has rare faults, and one in seven of the others is a
     /// [`Variant`]. Of the rest, about one in eight each loses a node, drains nodes, changes parameters, changes
-    /// coordinators and changes shards, and one in sixteen each has fixed shards and balances load.
+    /// coordinators and changes shards, and one in sixteen each has fixed shards and balances load. One seed in six
+    /// adds a standby.
     #[must_use]
     pub fn of(seed: u64) -> Setup {
+        Setup { adds_standby: seed % 6 == 2, ..Setup::of_cluster(seed) }
+    }
+
+    fn of_cluster(seed: u64) -> Setup {
         if let Some(variant) = Variant::of(seed).filter(|_| seed % 16 != RARE) {
             return variant.setup(seed);
         }
@@ -272,6 +282,8 @@ impl Default for Setup {
             balances_load: false,
             scenario: None,
             variant: None,
+            adds_standby: false,
+            standby: None,
         }
     }
 }

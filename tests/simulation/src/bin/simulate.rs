@@ -113,6 +113,9 @@ fn main() -> ExitCode {
             let is_free = control.is_empty() && fault.is_empty() && !focus.change_parameters;
             let mut setup = match focus.variant {
                 Some(variant) => variant.setup(seed),
+                None if focus.standby.is_some() => {
+                    Setup { standby: focus.standby, ..Setup::default() }
+                }
                 None if focus.lose_node => Setup::losing_a_node(),
                 None if focus.drain_nodes => Setup::draining_nodes(),
                 None if focus.change_shards => Setup::changing_shards(seed / 4),
@@ -291,7 +294,7 @@ impl Progress<'_> {
     /// which one of them is rare is not.
     fn end(&self) -> bool {
         println!("{}{}", self.summary.text(), self.speed());
-        let chose = !self.campaign.faults.is_empty();
+        let chose = !self.campaign.faults.is_empty() || self.campaign.focus.standby.is_some();
         self.summary.is_well() && (chose || self.summary.rare_kinds().is_empty())
     }
 }

@@ -7,7 +7,7 @@
 use std::path::Path;
 
 use plinth_test_simulation::campaign::{Campaign, Outcome, control_seeds};
-use plinth_test_simulation::{Report, Violation};
+use plinth_test_simulation::{Report, StandbyScript, Violation};
 
 /// Runs one seed at a time, because the tests run beside each other.
 fn campaign() -> Campaign {
@@ -26,8 +26,8 @@ fn assert_every_seed(campaign: &Campaign, what: &str, expected: impl Fn(&Report)
 }
 
 /// `by` has the names of the checks that may notice the control, or prefixes of those names.
-fn assert_noticed(scenario: &str, control: &str, by: &[&str]) {
-    let campaign = campaign().with_scenario(scenario).with_control(control);
+fn assert_noticed(campaign: Campaign, control: &str, by: &[&str]) {
+    let campaign = campaign.with_control(control);
     let notices = |violation: &Violation| by.iter().any(|by| violation.invariant.starts_with(by));
     assert_every_seed(&campaign, &format!("did not notice {control} by {by:?}"), |report| {
         report.fired > 0 && report.violations.iter().any(notices)
@@ -46,7 +46,9 @@ macro_rules! controls {
                 assert_every_seed(&campaign, "failed", |report| report.violations.is_empty());
             }
 
-            $(#[test] fn $name() { assert_noticed(stringify!($scenario), $control, &$by); })+
+            $(#[test] fn $name() {
+                assert_noticed(campaign().with_scenario(stringify!($scenario)), $control, &$by);
+            })+
         }
     )*};
 }
@@ -371,6 +373,42 @@ controls! {
     }
     slow_restore {
         leases_that_expire_during_a_restore: "client.served_while_restoring" by ["backup"];
+    }
+}
+
+/// These run a script of a primary and its standby. `standby.rs` runs each script without a control.
+mod standby {
+    use super::*;
+
+    #[test]
+    fn a_standby_that_splits_transactions() {
+        let campaign = campaign().with_standby(StandbyScript::Follow);
+        assert_noticed(campaign, "standby.splits_transactions", &["standby: state"]);
+    }
+
+    #[test]
+    fn a_standby_that_reloads_in_place() {
+        let campaign = campaign().with_standby(StandbyScript::Reloads);
+        assert_noticed(campaign, "standby.reloads_in_place", &["standby: state"]);
+    }
+
+    #[test]
+    fn a_primary_that_hands_over_before_its_last_upload() {
+        let campaign = campaign().with_standby(StandbyScript::SlowHandover);
+        assert_noticed(campaign, "standby.hands_over_early", &["standby: switch"]);
+    }
+
+    #[test]
+    fn a_primary_that_ignores_its_successor() {
+        let campaign = campaign().with_standby(StandbyScript::Forced);
+        assert_noticed(campaign, "standby.primary_ignores_successor", &["standby: role"]);
+    }
+
+    /// A new standby begins above its primary's versions, so only the switch back needs a raise.
+    #[test]
+    fn a_standby_that_keeps_its_version() {
+        let campaign = campaign().with_standby(StandbyScript::ThereAndBack);
+        assert_noticed(campaign, "standby.keeps_version", &["standby: versions"]);
     }
 }
 

@@ -23,6 +23,7 @@ mod scale;
 mod scaling;
 mod seeds;
 mod sizes;
+mod standby;
 mod start;
 mod testbed;
 mod trial;
