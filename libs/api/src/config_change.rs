@@ -171,7 +171,10 @@ impl ConfigChange {
             self,
             ConfigChange::User(_) | ConfigChange::Accounts(_) | ConfigChange::Issuer(_)
         );
-        if is_of_users && recorded.config.backups.standby().is_some() {
+        // A former primary keeps its own users until it follows its successor.
+        if is_of_users
+            && recorded.config.backups.standby().is_some_and(|it| it.demoted_in.is_none())
+        {
             return Err(backup::refused(&BackupError::Standby).into());
         }
 

@@ -111,10 +111,23 @@ pub fn refusal(backups: &Backups) -> Option<Problem> {
     Some(Problem::new(ErrorCode::NotReady, detail).with(STANDBY, true))
 }
 
+/// Returns the error with which a standby refuses even stale reads, until it has loaded its first state.
+#[must_use]
+pub fn unloaded() -> Problem {
+    let detail = "this cluster is a standby, and has no complete copy of its primary yet; see `plinth status`";
+    Problem::new(ErrorCode::NotReady, detail).with(STANDBY, true)
+}
+
 impl Problem {
     /// Returns true if this is the [`refusal`] of a standby. Only another cluster can serve the request.
     #[must_use]
     pub fn is_from_standby(&self) -> bool {
         self.facts.contains_key(STANDBY)
+    }
+
+    /// Returns true if a stream should outlast the problem. The client of a standby must reconnect to the primary instead.
+    #[must_use]
+    pub fn is_transient(&self) -> bool {
+        self.retryable && !self.is_from_standby()
     }
 }

@@ -9,6 +9,9 @@
 //! An object is created only once, so a tenure has one successor and one end, and all clusters agree on them. The successors
 //! form a chain, whose last tenure is the primary's.
 
+use std::collections::BTreeMap;
+
+use plinth_system_config::Parameters;
 use plinth_system_config::backup::{Point, Tenure};
 use plinth_types::Version;
 use serde::de::DeserializeOwned;
@@ -29,6 +32,17 @@ pub(crate) struct Successor {
     pub(crate) is_forced: bool,
     /// About the version with which it begins, and the time of the claim.
     pub(crate) start: Point,
+    /// Its [parameters](chosen_parameters) at that time.
+    pub(crate) parameters: BTreeMap<String, u64>,
+}
+
+/// Returns the parameters by name, without the sizes that follow the cluster's own number of nodes.
+pub(crate) fn chosen_parameters(parameters: &Parameters) -> BTreeMap<String, u64> {
+    let all: BTreeMap<String, u64> =
+        parameters.all().into_iter().map(|it| (it.name.to_owned(), it.value)).collect();
+    let is_automatic =
+        |name: &str| all.get(&format!("automatic_{name}")).is_some_and(|it| *it != 0);
+    all.clone().into_iter().filter(|(name, _)| !is_automatic(name)).collect()
 }
 
 /// The last commits of a primary that has stopped accepting writes.
@@ -144,7 +158,12 @@ mod tests {
 
     fn claim(name: &str, is_forced: bool) -> Successor {
         let tenure = Tenure { cluster: ClusterId(1), name: name.to_owned() };
-        Successor { tenure, is_forced, start: Point::default() }
+        Successor {
+            tenure,
+            is_forced,
+            start: Point::default(),
+            parameters: [("logs".to_owned(), 3)].into(),
+        }
     }
 
     async fn store() -> Store {
@@ -177,7 +196,7 @@ mod tests {
         let stored = serde_json::to_string(&(claim("b", true), handover, End::Forced)).unwrap();
         let expected = concat!(
             r#"[{"tenure":{"cluster":"00000000000000000000000000000001","name":"b"},"is_forced":true,"#,
-            r#""start":{"version":"0","unix_ms":0}},{"handover":{"timeline":"t","version":"5"}},"forced"]"#
+            r#""start":{"version":"0","unix_ms":0},"parameters":{"logs":3}},{"handover":{"timeline":"t","version":"5"}},"forced"]"#
         );
         assert_eq!(stored, expected);
     }

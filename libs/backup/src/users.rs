@@ -125,6 +125,27 @@ pub async fn restored_config(store: &Store, restore: &Restore) -> Result<Config,
     Ok(config)
 }
 
+/// Returns the newer of a cluster's configurations in a timeline and, if it `has_notices`, in its last notice. Objects that
+/// cannot be used are left out.
+pub(crate) async fn newest_of(
+    store: &Store,
+    cluster: ClusterId,
+    timeline: Option<&Timeline>,
+    has_notices: bool,
+) -> Result<Option<Config>, Error> {
+    let mut found = Vec::new();
+    if let Some(timeline) = timeline {
+        found.push(read_timeline(store, timeline).await);
+    }
+    if has_notices && let Some(name) = last_notices(store).await?.remove(&cluster) {
+        found.push(read_notice(store, &name).await);
+    }
+
+    found.retain(|it| !it.as_ref().is_err_and(Error::needs_operator));
+    let found: Vec<Newest> = found.into_iter().collect::<Result<_, _>>()?;
+    Ok(found.into_iter().map(|it| it.config).max_by_key(Config::stamp))
+}
+
 /// Returns the last timeline of each cluster. Versions order them, since clocks can be wrong.
 fn last_timelines(timelines: &[Timeline]) -> Vec<&Timeline> {
     let mut sorted: Vec<&Timeline> = timelines.iter().collect();

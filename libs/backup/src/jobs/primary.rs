@@ -24,7 +24,7 @@ const RETRY: Duration = Duration::from_millis(200);
 /// The writer reports outages of the bucket, so they are only waited out here.
 pub(super) async fn watch(env: &Env, store: &Store) -> Result<Infallible, Error> {
     let (interval, mut is_announced) = (env.limits.segment_interval, false);
-    let mut next_attachment = Instant::now();
+    let (mut next_attachment, mut reported) = (Instant::now(), None);
     loop {
         let topology = env.topology()?;
         let config = &topology.live.recorded.config;
@@ -40,9 +40,12 @@ pub(super) async fn watch(env: &Env, store: &Store) -> Result<Infallible, Error>
                 result = note_attachment(env, store, config).await;
             }
         }
-        if let Err(error @ Error::Settings(_)) = result {
-            return Err(error);
+        // The backup must go on, even if it no longer protects against a second primary.
+        let problem = result.err().filter(Error::needs_operator).map(|it| it.to_string());
+        if let Some(error) = problem.as_ref().filter(|_| problem != reported) {
+            tracing::warn!(error, "cannot tell whether a standby has been promoted");
         }
+        reported = problem;
 
         let is_eager = env.topology()?.backups().has_standby;
         sleep(if is_eager { interval / 4 } else { interval * SLOW_INTERVALS }).await;
@@ -101,7 +104,8 @@ async fn announce(env: &Env, store: &Store, config: &Config) -> Result<(), Error
 
     let version = env.database.read_version(WITHIN).await?;
     let start = Point { version, unix_ms: env.runtime.unix_ms() };
-    let own = Successor { tenure: config.tenure(), is_forced: true, start };
+    let parameters = succession::chosen_parameters(&config.parameters);
+    let own = Successor { tenure: config.tenure(), is_forced: true, start, parameters };
     succession::force(store, &promoted.replaced, &own).await.map(drop)
 }
 

@@ -28,7 +28,9 @@ pub(super) async fn run(env: &Env, claim: &Claim<'_, Backup>) -> Result<(), Erro
     // A primary that has been replaced must not begin a timeline, or add to its last one.
     let topology = env.topology()?;
     if topology.backups().has_standby {
-        primary::demote_if_succeeded(env, &store, &topology.live.recorded.config).await?;
+        let result =
+            primary::demote_if_succeeded(env, &store, &topology.live.recorded.config).await;
+        result.or_else(|error| if error.needs_operator() { Ok(()) } else { Err(error) })?;
     }
     if !job.is_configured(env.topology()?.backups()) {
         return Ok(());

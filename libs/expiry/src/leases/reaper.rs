@@ -14,6 +14,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use plinth_api::storage::RangeAnswer;
+use plinth_system_config::Recorded;
 use plinth_types::{Key, KeyRange, RangeSet};
 use tokio::sync::watch;
 
@@ -146,8 +147,15 @@ pub(super) async fn run<C: Cluster>(
 
 /// Returns true during the grace period after a promotion, in which the holders of leases move to this cluster.
 fn is_held<C: Cluster>(cluster: &C, timeline: &Timeline) -> bool {
-    let until_ms =
-        cluster.with_config(|it| Some(it.config.backups.promoted()?.leases_held_until_ms));
+    let until_ms = cluster.with_config(|Recorded { config, .. }| {
+        // A later loss may have reset the clock.
+        let origin = config
+            .backups
+            .origin
+            .as_ref()
+            .filter(|it| config.versions.loss_floor < Some(it.completed))?;
+        Some(origin.promoted.as_ref()?.leases_held_until_ms)
+    });
     until_ms.flatten().is_some_and(|until_ms| timeline.now_ms() < until_ms)
 }
 

@@ -251,6 +251,10 @@ impl Recorded {
                 config.backups.continuous =
                     Some(Continuous { since, location, retention_ms, interval_ms });
             }
+            // A former primary must still upload its last commits.
+            BackupChange::Stop if config.backups.standby().is_some() => {
+                return Err(BackupError::Standby);
+            }
             BackupChange::Stop => {
                 (config.backups.continuous, config.backups.has_standby) = (None, false);
             }

@@ -55,6 +55,8 @@ pub enum StandbyChange {
         /// The primary's settings.
         settings: Box<PrimarySettings>,
     },
+    /// Stops the backup of a former primary.
+    StopBackup,
     /// Lets a former primary discard the commits that its successor lacks.
     Discard,
     /// Begins a promotion, or forces the one in progress.
@@ -80,6 +82,7 @@ impl StandbyChange {
     pub(super) fn describe(&self) -> String {
         match self {
             StandbyChange::Follow { .. } => "the standby takes its primary's settings".to_owned(),
+            StandbyChange::StopBackup => "backup stops".to_owned(),
             StandbyChange::Discard => "the former primary may discard its last commits".to_owned(),
             StandbyChange::RequestPromotion(it) if it.is_forced => {
                 "a forced promotion begins".to_owned()
@@ -162,6 +165,7 @@ pub(super) fn apply(
 
     match change {
         StandbyChange::Follow { at, settings } => follow(config, &mut standby, at, *settings),
+        StandbyChange::StopBackup => config.backups.continuous = None,
         StandbyChange::Discard => standby.discards = true,
         StandbyChange::RequestPromotion(request) => match &mut standby.promotion {
             // The name may be in the bucket already.
@@ -178,6 +182,8 @@ pub(super) fn apply(
             restore.version_floor = restore.version_floor.max(floor);
         }
         StandbyChange::Promote { timeline, point, completed, promoted } => {
+            // After a planned switch, the old primary follows.
+            config.backups.has_standby = standby.promotion.as_ref().is_some_and(|it| !it.is_forced);
             let (Restore { location, .. }, Standby { retention_ms, interval_ms, .. }) =
                 (restore, *standby);
             let (url, since) = (location.url.clone(), config.config_version.next());

@@ -459,13 +459,11 @@ fn has_users(topology: &Topology) -> bool {
 /// Returns the keys that a restore makes unavailable, and fails while the whole cluster is being restored.
 fn fence(topology: &Topology) -> Result<Fence, Failure> {
     if !has_users(topology) {
-        let detail = match topology.backups().standby() {
-            Some(_) => {
-                "this cluster is a standby, and has no copy of its primary yet; see `plinth status`"
-            }
-            None => "the cluster is being restored from a backup; see `plinth backup status`",
-        };
-        return Err(Failure::new(ErrorCode::NotReady, detail));
+        let detail = "the cluster is being restored from a backup; see `plinth backup status`";
+        return Err(match topology.backups().standby() {
+            Some(_) => plinth_api::standby::unloaded().into(),
+            None => Failure::new(ErrorCode::NotReady, detail),
+        });
     }
     // The database of a standby refuses everything but stale reads.
     if topology.backups().standby().is_some() {

@@ -64,6 +64,13 @@ fn state(status: &StandbyStatus) -> Option<Finding> {
             paused,
             wait,
         ),
+        (StandbyState::Reloading, None) if percent == 0 && status.behind_ms >= BEHIND_MS => {
+            let cause = format!(
+                "the standby is {seconds} s behind, and its primary has no newer snapshot in {url}"
+            );
+            let action = "run `plinth status` at the primary; if that cluster is lost, run `plinth promote --force` here";
+            finding("standby_behind", "warning", cause, &loss, action)
+        }
         (StandbyState::Loading | StandbyState::Reloading, None) => {
             let cause = match percent {
                 0 => format!(

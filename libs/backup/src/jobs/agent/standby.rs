@@ -106,9 +106,11 @@ fn check_promotion(status: &StandbyStatus, force: bool, max_behind_ms: u64) -> R
         return Err(Error::Refused(why.to_owned()));
     };
     let seconds = status.behind_ms / 1_000;
+    let unnoticed = status.warnings.iter().find(|it| it.starts_with(standby::UNNOTICED));
     let obstacle = match (status.state, &status.error) {
         _ if force => return Ok(()),
         (StandbyState::Promoting, _) => return Ok(()),
+        _ if let Some(warning) = unnoticed => warning.clone(),
         (_, Some(error)) => format!("the standby cannot follow its primary: {}", error.message),
         (StandbyState::Following, None) if status.behind_ms <= max_behind_ms => return Ok(()),
         (StandbyState::Following, None) => {

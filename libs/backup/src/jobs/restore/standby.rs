@@ -40,6 +40,7 @@ use self::holder::Holder;
 use self::state::Phase;
 pub(in crate::jobs) use self::state::{StandbyJob, status};
 use self::survey::Surveyor;
+pub(in crate::jobs) use self::survey::UNNOTICED;
 use self::tail::Tail;
 pub use self::view::{StandbyView, standby_view};
 use crate::jobs::claim::Claim;
@@ -48,6 +49,8 @@ use crate::{Error, Store};
 
 /// The next segment is looked for this many times per segment interval.
 const POLLS: u32 = 8;
+/// Reading it fails the job only after this many attempts in a row, because a job that has failed pauses for seconds.
+const ATTEMPTS: u32 = 3;
 /// The bucket is searched for another timeline or primary once this many segments are overdue, and then as often.
 const SILENT_INTERVALS: u32 = 3;
 
@@ -99,8 +102,11 @@ async fn follow(holder: &Holder<'_>, store: &Store) -> Result<(), Error> {
     let (default, mut next_survey) = (holder.env.limits.segment_interval, Instant::now());
     let silence = holder.upload_interval() * SILENT_INTERVALS;
     surveyor.attach(holder, store).await;
+    let mut failures = 0;
     loop {
-        match tail.advance(holder, store).await {
+        let result = tail.advance(holder, store).await;
+        failures = if result.is_ok() { 0 } else { failures + 1 };
+        match result {
             Ok(true) => {
                 next_survey = Instant::now() + silence;
                 continue;
@@ -109,6 +115,10 @@ async fn follow(holder: &Holder<'_>, store: &Store) -> Result<(), Error> {
             // A newer snapshot leads past a damaged segment.
             Err(error) if error.is_damage() => {
                 return if surveyor.run(holder, store).await? { Ok(()) } else { Err(error) };
+            }
+            Err(Error::Unavailable(_)) if failures < ATTEMPTS => {
+                sleep(default / POLLS).await;
+                continue;
             }
             Err(error) => return Err(error),
         }

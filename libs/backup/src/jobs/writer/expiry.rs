@@ -113,16 +113,17 @@ async fn expire(writer: &Writer<'_>, cutoff: Point) -> Result<(), Error> {
     if kept.point.unix_ms > cutoff.unix_ms && !writer.env.clock().is_settled() {
         return Ok(());
     }
-    // Other clusters' timelines stay, so that a restored cluster never expires the original's backup.
+    // Other clusters' timelines stay, so that a restored cluster never expires the original's backup. A promoted standby
+    // has taken over the backup of its primary.
+    let replaced = writer.env.topology()?.backups().promoted().map(|it| it.replaced.cluster);
+    let is_own = |it: &Timeline| {
+        it.cluster().is_some_and(|id| [own.cluster(), replaced].contains(&Some(id)))
+    };
     for timeline in &timelines {
         let is_old = timeline
             .end()
             .is_some_and(|end| end.unix_ms < cutoff.unix_ms && end.version <= cutoff.version);
-        if timeline.id != own.id
-            && timeline.cluster() == own.cluster()
-            && !timeline.is_once()
-            && is_old
-        {
+        if timeline.id != own.id && is_own(timeline) && !timeline.is_once() && is_old {
             // The last segment goes last, because it identifies a timeline that is half deleted.
             let head = timeline.head.as_ref().map_or(0, |(number, _)| *number);
             delete(writer, timeline, head).await?;

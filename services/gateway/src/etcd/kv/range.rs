@@ -1,6 +1,5 @@
 //! Range, outside a Txn.
 
-use std::cmp::Ordering;
 use std::time::Duration;
 
 use plinth_client::{ClientError, Freshness, LatestChange, RowRead};
@@ -56,9 +55,9 @@ pub(super) async fn begin(
     // A standby has only its newest state, and gives it the primary's revision.
     let requested = requested_version(request.revision);
     if let Some(view) = scoped.standby_view().await? {
-        return match requested.map(|it| it.cmp(&view.primary)) {
-            Some(Ordering::Less) => Err(Status::COMPACTED.into()),
-            Some(Ordering::Greater) => Err(Status::FUTURE_REVISION.into()),
+        return match requested {
+            Some(version) if version < view.unchanged_since => Err(Status::COMPACTED.into()),
+            Some(version) if version > view.primary => Err(Status::FUTURE_REVISION.into()),
             _ => Ok(Snapshot { range, at: At::Recent(view.local), revision: view.primary }),
         };
     }

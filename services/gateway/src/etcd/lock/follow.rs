@@ -76,11 +76,13 @@ impl Follower {
                     return Ok(None);
                 }
                 // The keys can be read although their changes cannot.
-                Err(Failure(problem)) if problem.retryable && self.0.contact().lost().is_none() => {
+                Err(Failure(problem))
+                    if problem.is_transient() && self.0.contact().lost().is_none() =>
+                {
                     sleep(RETRY).await;
                     return Ok(None);
                 }
-                Err(Failure(problem)) if problem.retryable => sleep(RETRY).await,
+                Err(Failure(problem)) if problem.is_transient() => sleep(RETRY).await,
                 Err(failure) => return Err(failure.into()),
             }
         }

@@ -266,8 +266,7 @@ impl Driver {
     /// A lost grant ends one watch. Any other failure, such as a revoked token, ends the stream.
     fn fail(&mut self, id: i64, failure: Failure) -> Result<(), Error> {
         if failure.0.code != ErrorCode::Forbidden {
-            let is_cut_off = failure.0.retryable && !failure.0.is_from_standby();
-            return Err(if is_cut_off { cut_off() } else { failure.into() });
+            return Err(if failure.0.is_transient() { cut_off() } else { failure.into() });
         }
         self.machine.cancel(id, cancel_reason(&self.call, failure));
         Ok(())

@@ -111,7 +111,7 @@ impl Slot {
                 Err(Failure(problem)) if problem.code == ErrorCode::HistoryGone => {
                     Some(Stop::Compacted(Box::pin(self.watch.oldest_start(&problem)).await))
                 }
-                Err(Failure(problem)) if problem.retryable && !problem.is_from_standby() => {
+                Err(Failure(problem)) if problem.is_transient() => {
                     sleep(RETRY).await;
                     continue;
                 }

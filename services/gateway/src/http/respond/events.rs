@@ -35,7 +35,7 @@ const UNBUFFERED: (&str, &str) = ("x-accel-buffering", "no");
 /// Fails the request only for a permanent error, because a browser does not reconnect after a refusal.
 fn opened<T>(first: Result<T, Failure>) -> Result<Result<T, Failure>, Failure> {
     match first {
-        Err(failure) if !failure.0.retryable => Err(failure),
+        Err(failure) if !failure.0.is_transient() => Err(failure),
         first => Ok(first),
     }
 }
@@ -77,7 +77,7 @@ pub(crate) async fn values(mut watch: KeyWatch) -> Result<Response, Failure> {
                         }
                     }
                     Ok(None) => {}
-                    Err(failure) if failure.0.retryable => sleep(RETRY).await,
+                    Err(failure) if failure.0.is_transient() => sleep(RETRY).await,
                     Err(_) => return,
                 }
                 if !is_reported && let Some(reason) = contact.lost() {
@@ -125,13 +125,13 @@ pub(crate) async fn changes(
                 match ready {
                     Ok(true) => {}
                     Ok(false) => yield Ok(position(&watch, contact.lost())),
-                    Err(Failure(problem)) if problem.retryable => {
+                    Err(Failure(problem)) if problem.is_transient() => {
                         yield Ok(position(&watch, Some(problem.detail)));
                         sleep(RETRY).await;
                     }
                     Err(Failure(problem)) => {
-                        // A client that has lost access reconnects, perhaps with a newer token.
-                        if !matches!(problem.code, ErrorCode::Unauthenticated | ErrorCode::Forbidden) {
+                        // A client that has lost access reconnects, perhaps with a newer token. So does a standby's client.
+                        if !matches!(problem.code, ErrorCode::Unauthenticated | ErrorCode::Forbidden | ErrorCode::NotReady) {
                             yield Ok(format!("event: problem\ndata: {}\n\n", json(&problem)).into());
                         }
                         return;

@@ -50,21 +50,21 @@ fn cut(entries: Vec<Entry>, commit_bytes: usize) -> Vec<Vec<Entry>> {
     lists
 }
 
-/// Applies the changes that lead from the keys' state at `log` to `state` at `next_log`. They must be in version order.
+/// Applies the changes that lead from the keys' `state` at `log` to `end` at `end_log`. They must be in version order.
 pub(super) async fn changes(
     holder: &Holder<'_>,
     changes: &[Entry],
-    (before, log): (PrimaryState, &LogPosition),
-    (state, next_log): (PrimaryState, LogPosition),
+    (mut state, log): (PrimaryState, &LogPosition),
+    (end, end_log): (Point, LogPosition),
 ) -> Result<(), Error> {
+    assert!(
+        state.point.version <= end.version,
+        "invariant 6: a standby's version never goes back within a timeline"
+    );
     let commit_bytes = holder.env.limits.commit_bytes;
     let cuts_anywhere = holder.env.runtime.fault("standby.splits_transactions");
     let mut transactions =
         changes.chunk_by(|a, b| a.version == b.version && !cuts_anywhere).peekable();
-    let state_after = |entries: &[Entry]| {
-        let version = entries.last().and_then(|it| it.version).unwrap_or(before.point.version);
-        PrimaryState { point: Point { version, ..before.point }, ..state }
-    };
 
     loop {
         // The first transaction is taken whatever its size.
@@ -76,9 +76,16 @@ pub(super) async fn changes(
             entries.extend_from_slice(next);
         }
 
+        let last_change = entries.iter().rfind(|it| !it.key.is_system()).and_then(|it| it.version);
+        state.unchanged_since = last_change.unwrap_or(state.unchanged_since);
+        state.point.version =
+            entries.last().and_then(|it| it.version).unwrap_or(state.point.version);
         let is_last = transactions.peek().is_none();
-        let (state, log) =
-            if is_last { (state, next_log.clone()) } else { (state_after(&entries), log.clone()) };
+        if is_last {
+            state.point = end;
+        }
+
+        let log = if is_last { end_log.clone() } else { log.clone() };
         if bytes > WHOLE_COMMITS * commit_bytes {
             holder.env.runtime.mark("standby.staged_transaction");
             holder.enter(Phase::Following).await?;
@@ -86,7 +93,7 @@ pub(super) async fn changes(
             finish_staging(holder, state, log).await?;
         } else {
             let mut mutations = mutations(entries);
-            mutations.push(view::show(state.point.version));
+            mutations.push(view::show(state));
             holder.commit(mutations, |job| job.reach(state, log)).await?;
         }
         if is_last {
@@ -129,7 +136,7 @@ pub(super) async fn staged(holder: &Holder<'_>, mut progress: Staged) -> Result<
 
         if progress.next >= count {
             let Staged { state, log, .. } = progress;
-            mutations.extend([clear_staged(), view::show(state.point.version)]);
+            mutations.extend([clear_staged(), view::show(state)]);
             let finish = holder.commit(mutations, |job| {
                 job.reach(state, log);
                 job.staged = 0;

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use plinth_system_config::backup::{BackupChange, Point};
+use plinth_system_config::backup::{Point, StandbyChange};
 use plinth_types::Mutation;
 use tokio::time::timeout;
 
 use super::holder::{Holder, clear_staged};
 use super::state::{Phase, PrimaryState, StandbyJob};
-use super::{settings, view};
+use super::{survey, view};
 use crate::jobs::claim::JobKind;
 use crate::jobs::env::WITHIN;
 use crate::jobs::flush;
@@ -24,9 +24,7 @@ const FLUSH: Duration = Duration::from_secs(5);
 pub(super) async fn fence(holder: &Holder<'_>) -> Result<(), Error> {
     // Clients that have not heard of the demotion can commit until its epoch ends, and this claim with it.
     let (env, demoted_in) = (holder.env, holder.standby.demoted_in);
-    if Some(holder.config.layout.epoch) <= demoted_in
-        && !env.runtime.fault("standby.hands_over_unfenced")
-    {
+    if Some(holder.config.layout.epoch) <= demoted_in {
         let _ = timeout(WITHIN, env.await_config(|it| Some(it.layout.epoch) > demoted_in)).await;
         return Err(Error::Superseded);
     }
@@ -41,11 +39,13 @@ pub(super) async fn fence(holder: &Holder<'_>) -> Result<(), Error> {
 
     let point =
         Point { version: env.database.read_version(WITHIN).await?, unix_ms: env.runtime.unix_ms() };
-    mutations.push(view::show(point.version));
+    let state =
+        PrimaryState { cluster: holder.config.cluster_id, point, unchanged_since: point.version };
+    mutations.push(view::show(state));
     let settle = |job: &mut StandbyJob| {
         job.note(point);
-        job.state = Some(PrimaryState { cluster: holder.config.cluster_id, point });
-        job.parameters = Some(settings::chosen_parameters(&holder.config.parameters));
+        job.state = Some(state);
+
         job.phase = Phase::HandingOver(None);
     };
     holder.commit(mutations, settle).await
@@ -64,18 +64,22 @@ pub(super) async fn hand_over(
     };
 
     // The timeline ends before the successor's begins, so a restore need not choose between them.
-    holder.env.change(BackupChange::Stop).await?;
+    holder.change(StandbyChange::StopBackup).await?;
     let end = match uploaded {
         Some(handover) => succession::propose_end(&store, tenure, &End::Handover(handover)).await?,
         None => End::Forced,
     };
 
-    holder.env.runtime.mark(if end == End::Forced {
-        "standby.replaced"
-    } else {
-        "standby.handed_over"
-    });
-    holder.enter(if end == End::Forced { Phase::Replaced } else { Phase::Following }).await
+    // A later promotion of this cluster must exceed the successor's versions, even without the bucket.
+    survey::look(holder, &store).await?;
+    let End::Handover(Handover { version, .. }) = end else {
+        holder.env.runtime.mark("standby.replaced");
+        return holder.enter(Phase::Replaced).await;
+    };
+    holder.env.runtime.mark("standby.handed_over");
+    holder
+        .commit(Vec::new(), |job| (job.phase, job.handed_over) = (Phase::Following, Some(version)))
+        .await
 }
 
 /// Waits until the backup has every commit. Returns `None` if the successor does not wait for that.

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::holder::{Holder, clear_staged};
 use super::state::{Phase, StandbyJob};
 use super::tail::Tail;
-use super::{survey, view};
+use super::{settings, survey, view};
 use crate::jobs::claim::Claim;
 use crate::jobs::env::WITHIN;
 use crate::jobs::restore::undo::{self, Marker};
@@ -35,25 +35,45 @@ async fn own_claim(holder: &Holder<'_>, promotion: &Promotion) -> Result<Success
         tenure: Tenure { cluster: holder.config.cluster_id, name: promotion.name.clone() },
         is_forced: promotion.is_forced,
         start: Point { version, unix_ms: holder.env.runtime.unix_ms() },
+        parameters: succession::chosen_parameters(&holder.config.parameters),
     })
 }
 
-/// Asks the primary to hand over. Gives the promotion up if another standby has asked first.
+/// Asks the primary to hand over. Gives the promotion up if another standby has asked first, or if this one cannot ask.
 pub(super) async fn claim(
     holder: &Holder<'_>,
     store: &Store,
     promotion: &Promotion,
 ) -> Result<(), Error> {
     let (own, primary) = (own_claim(holder, promotion).await?, holder.claim.job().await.primary);
-    if succession::propose_successor(store, &primary, &own).await?.tenure == own.tenure {
-        return Ok(());
+    let proposal = async {
+        // The old primary will follow, and the new one need not wait to find that out.
+        succession::attach(store, &own.tenure).await?;
+        succession::propose_successor(store, &primary, &own).await
+    };
+    match proposal.await {
+        Ok(successor) if successor.tenure == own.tenure => Ok(()),
+        Ok(_) => withdraw(holder, promotion).await,
+        // A standby that may not write must go on following.
+        Err(error)
+            if error.needs_operator()
+                && succession::successor(store, &primary).await?.is_none() =>
+        {
+            holder
+                .claim
+                .save(|job| {
+                    job.warn("promotion", Some(format!("a promotion was given up: {error}")))
+                })
+                .await?;
+            withdraw(holder, promotion).await
+        }
+        Err(error) => Err(error),
     }
-    withdraw(holder, promotion).await
 }
 
 /// Never returns `Ok`, because the new configuration ends the step.
 async fn withdraw<T>(holder: &Holder<'_>, promotion: &Promotion) -> Result<T, Error> {
-    tracing::warn!("the promotion is given up, because another cluster has been promoted");
+    tracing::warn!("the planned promotion is given up");
     holder.change(StandbyChange::WithdrawPromotion(promotion.name.clone())).await?;
     std::future::pending().await
 }
@@ -90,20 +110,34 @@ pub(super) async fn force(holder: &Holder<'_>, promotion: &Promotion) -> Result<
     let (own, first) = (own_claim(holder, promotion).await?, holder.claim.job().await.primary);
     let reach = async {
         let store = holder.open().await.ok()?;
-        let (passed, _) =
+        let (passed, timelines) =
             join(succession::force(&store, &first, &own), survey::look(holder, &store)).await;
         for successor in passed.unwrap_or_default() {
             holder.claim.edit(|job| job.note(successor.start)).await;
         }
-        Some(store)
+        let config = match timelines {
+            Ok(timelines) => survey::newest_config(holder, &store, &timelines).await.ok().flatten(),
+            Err(_) => None,
+        };
+        Some((store, config))
     };
-    let store = match timeout(BUCKET_TIMEOUT, reach).await {
-        Ok(store) => store,
-        Err(_) => timeout(BUCKET_TIMEOUT / 3, holder.open()).await.ok().and_then(Result::ok),
+    let reached = match timeout(BUCKET_TIMEOUT, reach).await {
+        Ok(reached) => reached,
+        // A large bucket is slow to list, but may still give the last segments.
+        Err(_) => timeout(BUCKET_TIMEOUT / 3, holder.open())
+            .await
+            .ok()
+            .and_then(Result::ok)
+            .map(|it| (it, None)),
     };
 
-    if let Some(store) = store {
+    if let Some((store, newest)) = reached {
         catch_up(holder, &store).await?;
+        let adopted = holder.claim.job().await.adopted;
+        if let Some(config) = newest.filter(|it| Some(it.stamp()) > adopted) {
+            let result = settings::adopt(holder, &store, &config).await;
+            result.or_else(|error| if error.needs_operator() { Ok(()) } else { Err(error) })?;
+        }
     }
     begin_opening(holder, promotion).await
 }

@@ -26,7 +26,11 @@ pub(super) async fn run(holder: &Holder<'_>, reload: Reload) -> Result<(), Error
 
     let Reload { plan, cluster, config_segment, .. } = reload;
     let unix_ms = plan.point.unix_ms.min(holder.env.runtime.unix_ms());
-    let state = PrimaryState { cluster, point: Point { unix_ms, ..plan.point } };
+    let state = PrimaryState {
+        cluster,
+        point: Point { unix_ms, ..plan.point },
+        unchanged_since: plan.point.version,
+    };
     let next = plan.last_segment.max(plan.snapshot);
     let log = LogPosition { timeline: plan.timeline, next, previous: None, config_segment };
     apply::finish_staging(holder, state, log).await?;

@@ -6,22 +6,13 @@
 use std::collections::BTreeMap;
 
 use plinth_api::ErrorCode;
-use plinth_system_config::Parameters;
 use plinth_system_config::backup::{PrimarySettings, StandbyChange};
 
 use super::holder::Holder;
 use crate::jobs::claim::Config;
 use crate::jobs::env::Order;
+use crate::succession::chosen_parameters;
 use crate::{Error, Store, original_config};
-
-/// Returns the parameters by name, without the sizes that follow the cluster's own number of nodes.
-pub(super) fn chosen_parameters(parameters: &Parameters) -> BTreeMap<String, u64> {
-    let all: BTreeMap<String, u64> =
-        parameters.all().into_iter().map(|it| (it.name.to_owned(), it.value)).collect();
-    let is_automatic =
-        |name: &str| all.get(&format!("automatic_{name}")).is_some_and(|it| *it != 0);
-    all.clone().into_iter().filter(|(name, _)| !is_automatic(name)).collect()
-}
 
 /// Takes the settings of a primary with this configuration.
 pub(super) async fn adopt(
@@ -40,7 +31,13 @@ pub(super) async fn adopt(
     let at = holder.claim.save(|_| {}).await?;
     let settings = Box::new(PrimarySettings::of(primary));
     holder.change(StandbyChange::Follow { at, settings }).await?;
-    adopt_parameters(holder, store, chosen_parameters(&primary.parameters)).await
+    // The last segments of a primary may be applied after its successor is known.
+    if primary.cluster_id != holder.claim.job().await.primary.cluster {
+        return Ok(());
+    }
+    adopt_parameters(holder, store, chosen_parameters(&primary.parameters)).await?;
+    holder.claim.edit(|job| job.adopted = Some(primary.stamp())).await;
+    Ok(())
 }
 
 async fn adopt_parameters(

@@ -1,16 +1,17 @@
 //! The stored state of a standby, and the status that it gives. No I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use plinth_api::standby::{StandbyState, StandbyStatus};
+use plinth_system_config::Stamp;
 use plinth_system_config::backup::{Backups, Point, Restore, Standby, Tenure};
-use plinth_types::{ClusterId, ConfigVersion, Key, VERSIONS_PER_SECOND, Version};
+use plinth_types::{ClusterId, ConfigVersion, Key, Version};
 use serde::{Deserialize, Serialize};
 
 use crate::jobs::claim::{Config, Job, JobKind, Record};
 use crate::jobs::restore::undo::Undoing;
 use crate::jobs::rows::Rows;
-use crate::succession::Handover;
+use crate::succession::{Handover, Successor};
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -36,6 +37,8 @@ pub(super) struct PrimaryState {
     pub(super) cluster: ClusterId,
     /// The version, and the last time at which it is known to have been current.
     pub(super) point: Point,
+    /// No user's key has changed after this version.
+    pub(super) unchanged_since: Version,
 }
 
 /// The place in a timeline's log at which the standby continues.
@@ -86,10 +89,16 @@ pub(in crate::jobs) struct StandbyJob {
     pub(super) log: Option<LogPosition>,
     /// The number of staged lists of entries.
     pub(super) staged: u64,
-    /// The point of any primary from which its versions reach furthest.
+    /// The highest version that any primary is known to have had, and its time.
     pub(super) furthest: Point,
     /// The primary's parameters when they were last compared.
     pub(super) parameters: Option<BTreeMap<String, u64>>,
+    /// The stamp of the newest configuration that was taken from the primary.
+    pub(super) adopted: Option<Stamp>,
+    /// The timelines that were passed over for another. A primary that was rolled back has left higher versions in them.
+    pub(super) passed: BTreeSet<String>,
+    /// The version that a former primary has handed over, until its successor is known to have it.
+    pub(super) handed_over: Option<Version>,
     /// This cluster's loss floor when the state was last known to be whole.
     pub(super) loss_floor: Option<Version>,
     /// The lasting problems, by their subjects.
@@ -108,6 +117,9 @@ impl StandbyJob {
             staged: 0,
             furthest: restore.point,
             parameters: None,
+            adopted: None,
+            passed: BTreeSet::new(),
+            handed_over: None,
             loss_floor,
             warnings: BTreeMap::new(),
         }
@@ -115,18 +127,22 @@ impl StandbyJob {
 
     /// Notes that a primary has had a version at a time. Its versions may have advanced with the clock since.
     pub(super) fn note(&mut self, point: Point) {
-        let lead = |it: Point| {
-            i128::from(it.version.0)
-                - i128::from(it.unix_ms) * i128::from(VERSIONS_PER_SECOND / 1_000)
-        };
-        if self.furthest == Point::default() || lead(point) > lead(self.furthest) {
+        if point.version > self.furthest.version {
             self.furthest = point;
         }
     }
 
+    /// Records that a successor has become the primary.
+    pub(super) fn succeed(&mut self, successor: Successor) {
+        self.note(successor.start);
+
+        // Its parameters may always have differed from its predecessor's. Only their later changes are followed.
+        (self.primary, self.parameters, self.adopted) =
+            (successor.tenure, Some(successor.parameters), None);
+    }
+
     /// Records that the keys have reached a state.
     pub(super) fn reach(&mut self, state: PrimaryState, log: LogPosition) {
-        self.note(state.point);
         (self.state, self.log, self.phase) = (Some(state), Some(log), Phase::Following);
     }
 

@@ -1,7 +1,8 @@
 //! Finds the primary and its newest timeline, when the next segment is overdue.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use plinth_system_config::backup::Tenure;
 use plinth_types::Key;
 
 use super::holder::Holder;
@@ -9,8 +10,13 @@ use super::settings;
 use super::state::{Phase, Reload, StandbyJob};
 use crate::catalog::{self, Timeline};
 use crate::format::{Object, Segment};
+use crate::jobs::claim::Config;
 use crate::plan::{Among, plan_among};
-use crate::{At, Error, Store, original_config, succession};
+use crate::{At, Error, Store, original_config, succession, users};
+
+/// Begins the warning of a standby that cannot write to the bucket.
+pub(in crate::jobs) const UNNOTICED: &str =
+    "the primary will not notice this standby or its promotion";
 
 /// Remembers what the last survey has found.
 #[derive(Default)]
@@ -24,19 +30,26 @@ impl Surveyor {
     pub(super) async fn attach(&self, holder: &Holder<'_>, store: &Store) {
         let warning = match succession::attach(store, &holder.claim.job().await.primary).await {
             Ok(()) => None,
-            Err(error) if error.needs_operator() => Some(format!(
-                "the primary will not notice this standby or its promotion, and looks behind while it is idle: {error}"
-            )),
+            Err(error) if error.needs_operator() => {
+                Some(format!("{UNNOTICED}, and looks behind while it is idle: {error}"))
+            }
             // Reading the next segment reports an outage.
             Err(_) => return,
         };
         holder.claim.edit(|job| job.warn("attached", warning)).await;
     }
 
-    /// Returns true if a reload has begun.
+    /// Returns true if the job has entered another phase.
     pub(super) async fn run(&mut self, holder: &Holder<'_>, store: &Store) -> Result<bool, Error> {
         let timelines = look(holder, store).await?;
         self.attach(holder, store).await;
+
+        if let Some(config) = newest_config(holder, store, &timelines).await? {
+            if lacks_handover(holder, &config).await {
+                return holder.enter(Phase::Replaced).await.map(|()| true);
+            }
+            settings::adopt(holder, store, &config).await?;
+        }
 
         let job = holder.claim.job().await;
         let chosen = self.choose(&job, &timelines);
@@ -49,7 +62,7 @@ impl Surveyor {
             return unreadable.filter(|_| job.log.is_none()).map_or(Ok(false), Err);
         };
 
-        if let Some(log) = job.log.filter(|it| it.timeline == timeline.id) {
+        if let Some(log) = job.log.as_ref().filter(|it| it.timeline == timeline.id) {
             let error = match store.load::<Segment>(&log.timeline, Object::Segment(log.next)).await
             {
                 Err(error) if error.is_damage() => error,
@@ -60,7 +73,10 @@ impl Surveyor {
                 return Err(error);
             }
         }
-        begin_reload(holder, store, timeline).await.map(|()| true)
+        let others =
+            timelines.iter().filter(|it| it.id != timeline.id && is_candidate(&job.primary, it));
+        let passed = others.map(|it| it.id.clone()).collect();
+        begin_reload(holder, store, timeline, passed).await.map(|()| true)
     }
 
     /// Returns the primary's timeline that goes beyond the standby's state, if there is one.
@@ -75,16 +91,55 @@ impl Surveyor {
                 Some(log) if log.timeline == timeline.id => {
                     return (*number >= log.next).then_some((has_grown, head.to));
                 }
-                _ => job.state.is_none_or(|it| head.to > it.point.version),
+                _ => {
+                    !job.passed.contains(&timeline.id)
+                        && job.state.is_none_or(|it| head.to > it.point.version)
+                }
             };
             (has_grown || is_ahead).then_some((has_grown, head.to))
         };
-        let is_candidate = |it: &&Timeline| {
-            it.cluster() == Some(job.primary.cluster) && !it.is_once() && it.span().is_some()
-        };
-        let ranked = timelines.iter().filter(is_candidate).filter_map(|it| Some((rank(it)?, it)));
+        let ranked = timelines
+            .iter()
+            .filter(|it| is_candidate(&job.primary, it))
+            .filter_map(|it| Some((rank(it)?, it)));
         ranked.max_by_key(|(rank, _)| *rank).map(|(_, timeline)| timeline)
     }
+}
+
+fn is_candidate(primary: &Tenure, timeline: &Timeline) -> bool {
+    timeline.cluster() == Some(primary.cluster) && !timeline.is_once() && timeline.span().is_some()
+}
+
+/// Returns the primary's configuration if the bucket has a newer one than the standby has taken. That may be in a timeline
+/// whose first snapshot is not complete, or in a notice of a primary whose backup is off.
+pub(super) async fn newest_config(
+    holder: &Holder<'_>,
+    store: &Store,
+    timelines: &[Timeline],
+) -> Result<Option<Config>, Error> {
+    let job = holder.claim.job().await;
+    let own = timelines.iter().filter(|it| it.cluster() == Some(job.primary.cluster));
+    let (passed, current): (Vec<&Timeline>, Vec<&Timeline>) =
+        own.partition(|it| job.passed.contains(&it.id));
+    let version = |timeline: &&Timeline| timeline.end().map(|end| end.version);
+
+    // The last notice of a primary that was rolled back may be from before that.
+    let last = current.into_iter().max_by_key(version);
+    let is_rolled_back = passed.iter().map(version).max() > Some(last.as_ref().and_then(version));
+    let config = users::newest_of(store, job.primary.cluster, last, !is_rolled_back).await?;
+
+    // A successor that has not opened yet may have left configurations of an earlier tenure.
+    Ok(config.filter(|it| it.tenure() == job.primary && Some(it.stamp()) > job.adopted))
+}
+
+/// Returns true if this former primary has commits that the primary with this configuration was promoted without.
+async fn lacks_handover(holder: &Holder<'_>, primary: &Config) -> bool {
+    let promoted_with = primary.backups.origin.as_ref().map(|it| it.point.version);
+    if !holder.standby.discards && promoted_with < holder.claim.job().await.handed_over {
+        return true;
+    }
+    holder.claim.edit(|job| job.handed_over = None).await;
+    false
 }
 
 /// Follows the chain of successors, and returns the timelines. Notes the versions of both for a promotion.
@@ -94,11 +149,7 @@ pub(super) async fn look(holder: &Holder<'_>, store: &Store) -> Result<Vec<Timel
         && Some(&next.tenure.name) != own
     {
         tracing::info!(primary = %next.tenure.cluster, "the standby follows another primary");
-        let edit = holder.claim.edit(|job| {
-            job.note(next.start);
-            job.primary = next.tenure;
-        });
-        edit.await;
+        holder.claim.edit(|job| job.succeed(next)).await;
     }
 
     let timelines = catalog::timelines(store).await?;
@@ -116,6 +167,7 @@ async fn begin_reload(
     holder: &Holder<'_>,
     store: &Store,
     timeline: &Timeline,
+    passed: BTreeSet<String>,
 ) -> Result<(), Error> {
     let (Some((_, head)), Some(manifest), Some(cluster)) =
         (&timeline.head, timeline.manifests.values().next_back(), timeline.cluster())
@@ -128,7 +180,13 @@ async fn begin_reload(
     // The users come first, so that a promotion during the reload revives no revoked token.
     let config_segment = head.config_segment;
     plan.config_object = Object::Segment(config_segment).name(&timeline.id);
-    settings::adopt(holder, store, &original_config(store, &plan).await?).await?;
+    let config = original_config(store, &plan).await?;
+    let job = holder.claim.job().await;
+    let is_rolled_back = job.state.is_some_and(|it| head.to < it.point.version);
+    if is_rolled_back || Some(config.stamp()) > job.adopted {
+        settings::adopt(holder, store, &config).await?;
+    }
+    holder.claim.edit(|job| job.passed = passed).await;
 
     tracing::info!(timeline = timeline.id, "the standby loads a snapshot");
     let reload =

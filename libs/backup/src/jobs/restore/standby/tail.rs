@@ -4,7 +4,7 @@ use futures::future::join_all;
 use plinth_system_config::backup::Point;
 
 use super::holder::Holder;
-use super::state::{LogPosition, PrimaryState};
+use super::state::LogPosition;
 use super::{apply, settings};
 use crate::catalog::READERS;
 use crate::format::{Object, Segment};
@@ -68,15 +68,21 @@ impl Tail {
         let (Some(before), Some(log), Some(last)) = (job.state, job.log, segments.last()) else {
             return Ok(false);
         };
-        let point = Point { version: last.to, unix_ms: self.current_at(holder, last) };
+        // An interrupted attempt may have applied more segments than these.
+        let end = if last.to < before.point.version {
+            before.point
+        } else {
+            Point { version: last.to, unix_ms: self.current_at(holder, last) }
+        };
+        holder.claim.edit(|job| job.note(last.end())).await;
         self.is_catching_up = self.missed_ms.take().is_none();
 
-        let (mut next, mut changes, mut config) = (log.clone(), Vec::new(), None);
+        let (mut next, mut changes, mut configs) = (log.clone(), Vec::new(), Vec::new());
         for segment in segments {
             let object = Object::Segment(next.next);
             let fits = match next.previous {
                 Some(previous) => segment.follows(previous),
-                None => (segment.from..=segment.to).contains(&before.point.version),
+                None => segment.from <= before.point.version,
             };
             if !fits || !segment.changes.is_sorted_by_key(|it| it.version) {
                 return Err(store.damaged(
@@ -87,7 +93,7 @@ impl Tail {
             }
 
             if let Some(stored) = segment.config.filter(|_| next.next > next.config_segment) {
-                config = Some(decode_config(&object.name(&log.timeline), &stored)?);
+                configs.push(decode_config(&object.name(&log.timeline), &stored)?);
                 next.config_segment = next.next;
             }
             let is_new = |version| version > Some(before.point.version);
@@ -100,11 +106,11 @@ impl Tail {
         }
 
         // The users come first, so that no key is served to a user who had lost its grant before it was written.
-        if let Some(config) = config {
+        for config in configs {
             settings::adopt(holder, store, &config).await?;
         }
-        let state = PrimaryState { point, ..before };
-        apply::changes(holder, &changes, (before, &log), (state, next)).await.map(|()| true)
+
+        apply::changes(holder, &changes, (before, &log), (end, next)).await.map(|()| true)
     }
 
     /// Returns a time at which the end of a segment was the primary's current state.

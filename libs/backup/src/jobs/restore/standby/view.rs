@@ -1,14 +1,16 @@
 //! The row that tells readers which state of the primary a standby's keys have.
 //!
-//! Every commit that changes the keys also writes it. It has the primary's version, is empty while the keys are between two
+//! Every commit that changes the keys also writes it. It has the primary's versions, is empty while the keys are between two
 //! states, and is absent while they have never had one.
 
 use std::time::Duration;
 
-use plinth_api::{ErrorCode, Problem};
+use plinth_api::{ErrorCode, Problem, standby};
 use plinth_client::{ClientError, Database};
 use plinth_types::{BACKUP_KEYS, Key, Mutation, Value, Version};
 use tokio::time::{Instant, sleep};
+
+use super::state::PrimaryState;
 
 /// The pause between two reads of the row while the keys are between two states.
 const POLL: Duration = Duration::from_millis(20);
@@ -17,9 +19,10 @@ fn key() -> Key {
     Key::from([BACKUP_KEYS, b"standby/view"].concat())
 }
 
-/// Returns the mutation that lets readers see the keys as the primary's state at `version`.
-pub(super) fn show(version: Version) -> Mutation {
-    Mutation::Set { key: key(), value: version.0.to_be_bytes().to_vec().into() }
+/// Returns the mutation that lets readers see the keys as this state of the primary.
+pub(super) fn show(state: PrimaryState) -> Mutation {
+    let versions = [state.point.version, state.unchanged_since].map(|it| it.0.to_be_bytes());
+    Mutation::Set { key: key(), value: versions.concat().into() }
 }
 
 /// Returns the mutation that makes readers wait.
@@ -39,6 +42,8 @@ pub struct StandbyView {
     pub local: Version,
     /// The version at which the primary had the same keys.
     pub primary: Version,
+    /// The primary had the same users' keys at all versions from this one on.
+    pub unchanged_since: Version,
 }
 
 /// Returns the newest state that a standby can serve, or `None` if the cluster is no standby. `database` must be
@@ -55,21 +60,23 @@ pub async fn standby_view(
         let local = database.read_version(within).await?;
         let row = database.get_raw(&key(), local, within).await?;
 
-        let detail = match row.as_ref().map(|it| it.as_bytes().try_into()) {
-            Some(Ok(bytes)) => {
-                return Ok(Some(StandbyView {
-                    local,
-                    primary: Version(u64::from_be_bytes(bytes)),
-                }));
+        let problem = match row.as_ref().map(|it| it.as_bytes().as_chunks().0) {
+            Some(&[primary, unchanged_since]) => {
+                let [primary, unchanged_since] =
+                    [primary, unchanged_since].map(u64::from_be_bytes).map(Version);
+                return Ok(Some(StandbyView { local, primary, unchanged_since }));
             }
-            Some(Err(_)) if Instant::now() + POLL < deadline => {
+            Some(_) if Instant::now() + POLL < deadline => {
                 sleep(POLL).await;
                 continue;
             }
-            Some(Err(_)) => "this standby is applying a large change; see `plinth status`",
-            None => "this standby has no complete copy of its primary yet; see `plinth status`",
+            Some(_) => Problem::new(
+                ErrorCode::NotReady,
+                "this standby is applying a large change; see `plinth status`",
+            ),
+            None => standby::unloaded(),
         };
-        return Err(ClientError::Refused(Box::new(Problem::new(ErrorCode::NotReady, detail))));
+        return Err(ClientError::Refused(Box::new(problem)));
     }
     Ok(None)
 }
