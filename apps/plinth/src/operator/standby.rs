@@ -126,7 +126,7 @@ fn await_promotion(ask: &AskArgs) -> Result<ClusterRole, Refused> {
     })?;
 
     if role.standby.is_some() {
-        let why = "the promotion was given up, because another standby was promoted first; this cluster follows that one";
+        let why = "the promotion was given up, because another standby was promoted first, or this one cannot write to the bucket; see `plinth status`";
         return Err(Refused::of_kind(ErrorKind::ConditionFailed, why.to_owned()));
     }
     Ok(role)
