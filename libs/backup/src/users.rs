@@ -250,6 +250,8 @@ fn restrict_issuers(issuers: &mut BTreeMap<String, Issuer>, later: &BTreeMap<Str
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use plinth_system_config::decode_stored;
+
     use super::*;
 
     /// Returns a configuration with users, an issuer and backup settings.
