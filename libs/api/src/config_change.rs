@@ -158,15 +158,8 @@ impl ConfigChange {
         }
     }
 
-    /// Judges the change as a whole, by the configuration that is recorded and by the nodes that report.
-    ///
-    /// # Errors
-    /// Why it must not be made.
-    pub fn judge(
-        &self,
-        recorded: &Recorded,
-        nodes: &ReportedNodes,
-    ) -> Result<JudgedChange, Box<Problem>> {
+    /// Refuses a change of users at a standby, which copies those of its primary.
+    fn check_role(&self, recorded: &Recorded) -> Result<(), Box<Problem>> {
         let is_of_users = matches!(
             self,
             ConfigChange::User(_) | ConfigChange::Accounts(_) | ConfigChange::Issuer(_)
@@ -177,6 +170,19 @@ impl ConfigChange {
         {
             return Err(backup::refused(&BackupError::Standby).into());
         }
+        Ok(())
+    }
+
+    /// Judges the change as a whole, by the configuration that is recorded and by the nodes that report.
+    ///
+    /// # Errors
+    /// Why it must not be made.
+    pub fn judge(
+        &self,
+        recorded: &Recorded,
+        nodes: &ReportedNodes,
+    ) -> Result<JudgedChange, Box<Problem>> {
+        self.check_role(recorded)?;
 
         let before = recorded.config.config_version;
         let (next, what, effect) = match self {

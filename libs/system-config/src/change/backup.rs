@@ -218,6 +218,42 @@ fn mark_import(backups: &mut Backups, import: &Restore, completed: Version) {
     backups.origin.get_or_insert(origin).completed = completed;
 }
 
+/// Returns the refusal of a change that conflicts with this restore.
+fn restoring(restore: &Restore) -> Result<(), BackupError> {
+    match restore.is_import() {
+        true => Err(BackupError::Importing),
+        false if restore.standby.is_some() => Err(BackupError::Standby),
+        false => Err(BackupError::Restoring(restore.location.url.clone())),
+    }
+}
+
+/// Starts the continuous backup, or changes its settings.
+fn start(
+    config: &mut SystemConfig<ServiceRef>,
+    location: Location,
+    retention_ms: u64,
+    interval_ms: Option<u64>,
+) -> Result<(), BackupError> {
+    location.check()?;
+    check_interval(interval_ms, config.format_level)?;
+    if retention_ms < LEAST_RETENTION_MS {
+        let why = format!("retention_ms must be at least {LEAST_RETENTION_MS}");
+        return Err(BackupError::Invalid(why));
+    }
+
+    let backups = &config.backups;
+    backups.whole_restore().or(backups.import()).map_or(Ok(()), restoring)?;
+
+    let is_same = |old: &Continuous| {
+        (&old.location.url, &old.location.key_file) == (&location.url, &location.key_file)
+    };
+    let old = config.backups.continuous.take().filter(is_same);
+    config.backups.has_standby &= old.is_some();
+    let since = old.map_or(config.config_version.next(), |old| old.since);
+    config.backups.continuous = Some(Continuous { since, location, retention_ms, interval_ms });
+    Ok(())
+}
+
 impl Recorded {
     /// Returns the next configuration, or `None` if the change is already in force.
     ///
@@ -226,30 +262,9 @@ impl Recorded {
     pub fn with_backup(&self, change: &BackupChange) -> Result<Option<Recorded>, BackupError> {
         let mut next = self.clone();
         let config = &mut next.config;
-        let restoring = |it: &Restore| match it.is_import() {
-            true => Err(BackupError::Importing),
-            false if it.standby.is_some() => Err(BackupError::Standby),
-            false => Err(BackupError::Restoring(it.location.url.clone())),
-        };
         match change.clone() {
             BackupChange::Start { location, retention_ms, interval_ms } => {
-                location.check()?;
-                check_interval(interval_ms, config.format_level)?;
-                if retention_ms < LEAST_RETENTION_MS {
-                    let why = format!("retention_ms must be at least {LEAST_RETENTION_MS}");
-                    return Err(BackupError::Invalid(why));
-                }
-                let backups = &config.backups;
-                backups.whole_restore().or(backups.import()).map_or(Ok(()), restoring)?;
-                let is_same = |old: &Continuous| {
-                    (&old.location.url, &old.location.key_file)
-                        == (&location.url, &location.key_file)
-                };
-                let old = config.backups.continuous.take().filter(is_same);
-                config.backups.has_standby &= old.is_some();
-                let since = old.map_or(config.config_version.next(), |old| old.since);
-                config.backups.continuous =
-                    Some(Continuous { since, location, retention_ms, interval_ms });
+                start(config, location, retention_ms, interval_ms)?;
             }
             // A former primary must still upload its last commits.
             BackupChange::Stop if config.backups.standby().is_some() => {

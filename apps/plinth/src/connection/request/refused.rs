@@ -162,7 +162,9 @@ impl Refused {
     pub(crate) fn is_unknown(&self) -> bool {
         match &self.answer {
             Some((_, problem)) => {
+                // A standby applies nothing. It only cannot speak for earlier attempts, which the command knows itself.
                 problem.get("outcome").is_some_and(|outcome| outcome == "unknown")
+                    && !self.is_from_standby()
             }
             None => self.silence == Some(Silence::Cut),
         }

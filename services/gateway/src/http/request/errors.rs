@@ -28,12 +28,18 @@ pub(crate) fn outcome_unknown(Failure(problem): Failure) -> Failure {
         | ErrorCode::Damaged
         | ErrorCode::Unauthenticated
         | ErrorCode::Forbidden => Failure(problem),
-        _ => Failure::new(
-            ErrorCode::CommitUnknownResult,
-            format!(
+        _ => {
+            let detail = format!(
                 "the outcome of the commit is not known yet ({}); only a request with the same idempotency key is safe to repeat",
                 problem.detail
-            ),
-        ),
+            );
+            let mut failure = Failure::new(ErrorCode::CommitUnknownResult, detail);
+
+            // The caller must learn that only the primary can tell.
+            if problem.is_from_standby() {
+                failure.0.facts = problem.facts;
+            }
+            failure
+        }
     }
 }
