@@ -209,10 +209,11 @@ fn successors<'a>(
     };
     // Two clusters that take turns as the primary descend from each other. The one that was promoted last is the successor.
     let began = |id: &ClusterId| Some(clusters[id].config.backups.origin.as_ref()?.completed);
+    let is_promoted = clusters[&own].config.backups.promoted().is_some();
     let is_successor = |(id, newest): &(&ClusterId, &Newest)| {
         let mut ancestors = std::iter::successors(parent(id), parent).take(clusters.len());
         ancestors.any(|it| it == own)
-            && began(id) > began(&own)
+            && (!is_promoted || began(id) > began(&own))
             && newest.alive_ms.saturating_add(OUTLIVED_MS) > clusters[&own].alive_ms
     };
     clusters.iter().filter(is_successor).map(|(_, newest)| &newest.config).collect()
@@ -250,7 +251,9 @@ fn restrict_issuers(issuers: &mut BTreeMap<String, Issuer>, later: &BTreeMap<Str
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use plinth_system_config::backup::Promoted;
     use plinth_system_config::decode_stored;
+    use plinth_types::Version;
 
     use super::*;
 
@@ -280,6 +283,26 @@ pub(crate) mod tests {
         let writers = BTreeMap::from([("of 1", ClusterId(1)), ("of 2", ClusterId(2))]);
         let found = successors(ClusterId(1), &clusters, &writers);
         assert_eq!(found.iter().map(|it| it.cluster_id.0).collect::<Vec<_>>(), [2, 3]);
+    }
+
+    #[test]
+    fn of_two_clusters_that_take_turns_only_the_later_one_is_a_successor() {
+        let cluster = |id: u128, origin: &str| {
+            let mut config = Config { cluster_id: ClusterId(id), ..sample() };
+            let promoted = Promoted {
+                name: String::new(),
+                replaced: config.tenure(),
+                leases_held_until_ms: 0,
+            };
+            let last = config.backups.origin.as_mut().unwrap();
+            (last.timeline, last.completed, last.promoted) =
+                (origin.to_owned(), Version(id as u64), Some(promoted));
+            (config.cluster_id, Newest { config, alive_ms: 0 })
+        };
+        let clusters = BTreeMap::from([cluster(1, "of 2"), cluster(2, "of 1")]);
+        let writers = BTreeMap::from([("of 1", ClusterId(1)), ("of 2", ClusterId(2))]);
+        let counts = [1, 2].map(|own| successors(ClusterId(own), &clusters, &writers).len());
+        assert_eq!(counts, [1, 0]);
     }
 
     #[test]

@@ -108,6 +108,13 @@ fn start(
 }
 
 fn stop(ask: &AskArgs) -> Result<(), Refused> {
+    // Gateways of earlier releases know no roles.
+    if super::status::ask::<ClusterRole>(ask, "/v1/standby").is_some_and(|it| it.has_standby) {
+        note!(
+            "plinth: warning: until the backup is on again, its standby gets no changes, and this cluster will not notice a promotion"
+        );
+    }
+
     let stopped: BackupStopped = send(ask, STATUS, &Sent::Delete)?.read()?;
     print(ask, &json!(stopped), "the continuous backup is off; its objects are kept");
     stopped.missing(format_point).map_or(Ok(()), |why| Err(Refused::new(FAILURE, why)))

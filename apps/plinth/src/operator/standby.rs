@@ -96,7 +96,13 @@ fn forecast(standby: &StandbyStatus, is_forced: bool) -> String {
     let age = duration(standby.behind_ms / 1_000);
     match standby.point.filter(|_| is_forced).map(format_point) {
         Some(point) => {
-            format!("a forced promotion may lose every commit after {point}, which is {age} ago")
+            let loss = format!(
+                "a forced promotion may lose every commit after {point}, which is {age} ago"
+            );
+            standby
+                .warnings
+                .iter()
+                .fold(loss, |text, warning| format!("{text}\nwarning: {warning}"))
         }
         None => {
             format!("a planned switch is possible, and loses nothing; the standby is {age} behind")
@@ -201,7 +207,9 @@ fn obstacle(standby: &StandbyStatus) -> String {
     let is_planned = standby.state == StandbyState::Promoting && !standby.is_forced;
     let cause = match &standby.error {
         Some(error) => error.message.clone(),
-        None if is_planned => "the primary has not handed over".to_owned(),
+        None if is_planned => {
+            "the primary has not handed over, which needs its backup to be on".to_owned()
+        }
         None => format!("this cluster is a {}", standby_role(standby)),
     };
 

@@ -14,6 +14,8 @@ use crate::{Error, Store};
 
 /// A primary without a standby reads the bucket at this many segment intervals.
 const SLOW_INTERVALS: u32 = 5;
+/// A promoted cluster looks often for this many intervals, because another standby may have been promoted at the same time.
+const EAGER_INTERVALS: u32 = 15;
 /// How long a gateway that has just started waits for the bucket, before it serves without an answer.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause before a demotion is ordered again.
@@ -25,9 +27,12 @@ const RETRY: Duration = Duration::from_millis(200);
 pub(super) async fn watch(env: &Env, store: &Store) -> Result<Infallible, Error> {
     let (interval, mut is_announced) = (env.limits.segment_interval, false);
     let (mut next_attachment, mut reported) = (Instant::now(), None);
+    let began = Instant::now();
     loop {
         let topology = env.topology()?;
         let config = &topology.live.recorded.config;
+        let is_new =
+            config.backups.promoted().is_some() && began.elapsed() < interval * EAGER_INTERVALS;
         let mut result = Ok(());
         if is_primary(config) {
             result = demote_if_succeeded(env, store, config).await;
@@ -35,7 +40,7 @@ pub(super) async fn watch(env: &Env, store: &Store) -> Result<Infallible, Error>
                 result = announce(env, store, config).await;
                 is_announced = result.is_ok();
             }
-            if result.is_ok() && Instant::now() >= next_attachment {
+            if result.is_ok() && (is_new || Instant::now() >= next_attachment) {
                 next_attachment = Instant::now() + interval * SLOW_INTERVALS;
                 result = note_attachment(env, store, config).await;
             }
@@ -47,7 +52,7 @@ pub(super) async fn watch(env: &Env, store: &Store) -> Result<Infallible, Error>
         }
         reported = problem;
 
-        let is_eager = env.topology()?.backups().has_standby;
+        let is_eager = is_new || env.topology()?.backups().has_standby;
         sleep(if is_eager { interval / 4 } else { interval * SLOW_INTERVALS }).await;
     }
 }

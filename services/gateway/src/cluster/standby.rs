@@ -29,8 +29,10 @@ fn state(status: &StandbyStatus) -> Option<Finding> {
         }
         None => "it cannot be promoted yet".to_owned(),
     };
-    let (paused, wait) =
-        ("neither cluster accepts writes meanwhile", "follow it with `plinth status`");
+    let (paused, wait) = (
+        "writes pause from when the primary steps down until its successor opens",
+        "follow it with `plinth status`",
+    );
 
     Some(match (status.state, &status.error) {
         (StandbyState::Replaced, _) => finding(
@@ -47,7 +49,7 @@ fn state(status: &StandbyStatus) -> Option<Finding> {
         }
         (StandbyState::Promoting, None) if !status.is_forced => {
             let cause = "the standby is taking over from its primary".to_owned();
-            let action = "if the primary does not respond, run `plinth promote --force`";
+            let action = "if this lasts, start the primary's backup in case it is off, or else run `plinth promote --force`";
             finding("switching", "info", cause, paused, action)
         }
         (StandbyState::Promoting, None) => finding(
@@ -60,7 +62,7 @@ fn state(status: &StandbyStatus) -> Option<Finding> {
         (StandbyState::Demoting, None) => finding(
             "switching",
             "info",
-            "this cluster is handing over to its standby".to_owned(),
+            "this cluster is stepping down for its standby".to_owned(),
             paused,
             wait,
         ),

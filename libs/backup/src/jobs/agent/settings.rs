@@ -121,7 +121,8 @@ impl Agent {
             !it.is_once() && it.end().is_some_and(|end| end.unix_ms + RECENT_MS > now_ms)
         };
         let mut writers = timelines.iter().filter(is_live).filter_map(Timeline::cluster);
-        let other_cluster = writers.find(|id| *id != own);
+        let replaced = self.env.topology()?.backups().promoted().map(|it| it.replaced.cluster);
+        let other_cluster = writers.find(|id| *id != own && Some(*id) != replaced);
         Ok(BackupStarted { location, retention_ms: Some(retention_ms), other_cluster })
     }
 

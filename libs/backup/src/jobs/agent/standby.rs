@@ -1,5 +1,7 @@
 //! Reports on a standby, and turns an operator's requests into changes of its configuration.
 
+use std::time::Duration;
+
 use plinth_api::standby::{
     ClusterRole, LEASE_GRACE_MS, MAX_LEASE_GRACE_MS, PromoteRequest, StandbyState, StandbyStatus,
 };
@@ -7,16 +9,20 @@ use plinth_system_config::backup::{
     BackupChange, BackupError, Backups, Promotion, Restore, StandbyChange,
 };
 use plinth_types::Version;
+use tokio::time::timeout;
 
 use super::{Agent, refused};
+use crate::jobs::claim::JobKind;
 use crate::jobs::primary;
-use crate::jobs::restore::standby;
+use crate::jobs::restore::standby::{self, StandbyJob};
 use crate::jobs::rows::Rows;
-use crate::{Error, format_point};
+use crate::{Error, catalog, format_point};
 
 /// A planned promotion is refused if the standby is further behind than this, plus the interval between uploads. It would
 /// pause writes for long, or wait for a primary that is down.
 const MAX_BEHIND_MS: u64 = 8_000;
+/// How long the dry run of a forced promotion waits for the bucket, which may be lost.
+const FORECAST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Versions must leave room for the cluster's further life.
 const MAX_VERSION: Version = Version(1 << 62);
 
@@ -68,16 +74,41 @@ impl Agent {
             )));
         }
 
-        let (status, restore) = self.require_standby().await?;
+        let (mut status, restore) = self.require_standby().await?;
         let default_ms = self.env.limits.segment_interval.as_millis() as u64;
-        let interval_ms = restore.standby.and_then(|it| it.interval_ms).unwrap_or(default_ms);
+        let interval_ms =
+            restore.standby.as_ref().and_then(|it| it.interval_ms).unwrap_or(default_ms);
         check_promotion(&status, request.force, MAX_BEHIND_MS + interval_ms)?;
 
+        if request.force && request.dry_run {
+            let newer = timeout(FORECAST_TIMEOUT, self.newer_state(&restore)).await;
+            status.warnings.extend(newer.ok().and_then(Result::ok).flatten());
+        }
         if !request.dry_run {
             let change = StandbyChange::RequestPromotion(promotion);
             self.order(BackupChange::Standby { id: restore.id, change }).await?;
         }
         Ok(status)
+    }
+
+    /// Returns a warning if the bucket has a newer state than the standby's timeline. A forced promotion does not load it.
+    async fn newer_state(&self, restore: &Restore) -> Result<Option<String>, Error> {
+        let job = Rows::read(&self.env).await?.record::<StandbyJob>(JobKind::Standby);
+        let Some((own, version)) = job.and_then(|it| it.job.position()) else { return Ok(None) };
+        let timelines = catalog::timelines(&self.env.open(&restore.location).await?).await?;
+
+        let (followed, others): (Vec<_>, Vec<_>) =
+            timelines.iter().partition(|it| Some(&it.id) == own.as_ref());
+        let reachable =
+            followed.iter().filter_map(|it| Some(it.end()?.version)).fold(version, Version::max);
+        let ends =
+            others.into_iter().filter(|it| !it.is_once()).filter_map(|it| Some(it.span()?.1));
+        Ok(ends.filter(|end| end.version > reachable).max_by_key(|end| end.version).map(|end| {
+            format!(
+                "the bucket has a newer state, of {}, which a forced promotion leaves out; to keep it, wait until this cluster is following again",
+                format_point(end)
+            )
+        }))
     }
 
     /// Lets a primary that was replaced by force discard its last commits, and follow its successor.

@@ -107,6 +107,8 @@ async fn follow(holder: &Holder<'_>, store: &Store) -> Result<(), Error> {
         let result = tail.advance(holder, store).await;
         failures = if result.is_ok() { 0 } else { failures + 1 };
         match result {
+            // A backlog does not show that the timeline is alive.
+            Ok(true) if tail.is_catching_up() => continue,
             Ok(true) => {
                 next_survey = Instant::now() + silence;
                 continue;

@@ -20,7 +20,7 @@ use crate::succession::{self, End, Successor};
 use crate::{Error, Store};
 
 /// How long a forced promotion waits for one step of the bucket.
-const BUCKET_TIMEOUT: Duration = Duration::from_secs(3);
+const BUCKET_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// Returns a version that no earlier primary has reached (invariant 5).
 async fn floor(holder: &Holder<'_>, promotion: &Promotion) -> Version {

@@ -125,6 +125,11 @@ impl StandbyJob {
         }
     }
 
+    /// Returns the timeline that continues the standby's state, if any, and that state's version.
+    pub(in crate::jobs) fn position(self) -> Option<(Option<String>, Version)> {
+        Some((self.log.map(|it| it.timeline), self.state?.point.version))
+    }
+
     /// Notes that a primary has had a version at a time. Its versions may have advanced with the clock since.
     pub(super) fn note(&mut self, point: Point) {
         if point.version > self.furthest.version {

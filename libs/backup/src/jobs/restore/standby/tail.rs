@@ -16,11 +16,15 @@ use crate::{Error, Store};
 pub(super) struct Tail {
     /// When the next segment was last found missing, unless one has been applied since.
     missed_ms: Option<u64>,
-    /// True if the last two reads have both found segments.
+    /// True if the last segments were found without a wait.
     is_catching_up: bool,
 }
 
 impl Tail {
+    pub(super) const fn is_catching_up(&self) -> bool {
+        self.is_catching_up
+    }
+
     /// Applies the segments that have appeared. Returns false if there is none.
     pub(super) async fn advance(
         &mut self,
