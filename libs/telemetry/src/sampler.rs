@@ -21,10 +21,11 @@ pub const CONFIG_CHANGE: &str = "config_change";
 
 /// Routes that many callers ask all the time and that say nothing about a user's request. A trace
 /// that begins at one of them, or below it, is never sampled.
-pub const QUIET_ROUTES: [&str; 8] = [
+pub const QUIET_ROUTES: [&str; 9] = [
     "/livez",
     "/readyz",
     "/rejoined",
+    "/primary",
     "/version",
     "/metrics",
     "/openapi.json",
