@@ -32,7 +32,7 @@ pub(crate) struct Successor {
     pub(crate) is_forced: bool,
     /// About the version with which it begins, and the time of the claim.
     pub(crate) start: Point,
-    /// Its [parameters](chosen_parameters) at that time.
+    /// The [parameters](chosen_parameters) in which it has differed from its primary.
     pub(crate) parameters: BTreeMap<String, u64>,
 }
 

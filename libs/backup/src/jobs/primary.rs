@@ -7,8 +7,10 @@ use plinth_system_config::Feature;
 use plinth_system_config::backup::{BackupChange, Point};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::claim::Config;
+use super::claim::{Config, JobKind};
 use super::env::{Env, WITHIN};
+use super::restore::standby::StandbyJob;
+use super::rows::Rows;
 use crate::succession::{self, End, Successor};
 use crate::{Error, Store};
 
@@ -109,7 +111,8 @@ async fn announce(env: &Env, store: &Store, config: &Config) -> Result<(), Error
 
     let version = env.database.read_version(WITHIN).await?;
     let start = Point { version, unix_ms: env.runtime.unix_ms() };
-    let parameters = succession::chosen_parameters(&config.parameters);
+    let job = Rows::read(env).await?.record::<StandbyJob>(JobKind::Standby);
+    let parameters = job.map(|it| it.job.own_parameters(config)).unwrap_or_default();
     let own = Successor { tenure: config.tenure(), is_forced: true, start, parameters };
     succession::force(store, &promoted.replaced, &own).await.map(drop)
 }

@@ -45,6 +45,7 @@ pub(super) async fn fence(holder: &Holder<'_>) -> Result<(), Error> {
     let settle = |job: &mut StandbyJob| {
         job.note(point);
         job.state = Some(state);
+        job.parameters = Some(succession::chosen_parameters(&holder.config.parameters));
 
         job.phase = Phase::HandingOver(None);
     };

@@ -35,7 +35,7 @@ async fn own_claim(holder: &Holder<'_>, promotion: &Promotion) -> Result<Success
         tenure: Tenure { cluster: holder.config.cluster_id, name: promotion.name.clone() },
         is_forced: promotion.is_forced,
         start: Point { version, unix_ms: holder.env.runtime.unix_ms() },
-        parameters: succession::chosen_parameters(&holder.config.parameters),
+        parameters: holder.claim.job().await.own_parameters(holder.config),
     })
 }
 

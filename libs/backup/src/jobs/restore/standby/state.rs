@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::jobs::claim::{Config, Job, JobKind, Record};
 use crate::jobs::restore::undo::Undoing;
 use crate::jobs::rows::Rows;
-use crate::succession::{Handover, Successor};
+use crate::succession::{Handover, Successor, chosen_parameters};
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -141,9 +141,18 @@ impl StandbyJob {
     pub(super) fn succeed(&mut self, successor: Successor) {
         self.note(successor.start);
 
-        // Its parameters may always have differed from its predecessor's. Only their later changes are followed.
-        (self.primary, self.parameters, self.adopted) =
-            (successor.tenure, Some(successor.parameters), None);
+        // A value that the successor has chosen for itself is no change of the primary's.
+        self.parameters.get_or_insert_default().extend(successor.parameters);
+        (self.primary, self.adopted) = (successor.tenure, None);
+    }
+
+    /// Returns the parameters in which this cluster differs from its primary.
+    pub(in crate::jobs) fn own_parameters(&self, config: &Config) -> BTreeMap<String, u64> {
+        let mut own = chosen_parameters(&config.parameters);
+        own.retain(|name, value| {
+            self.parameters.as_ref().and_then(|it| it.get(name)) != Some(value)
+        });
+        own
     }
 
     /// Records that the keys have reached a state.
