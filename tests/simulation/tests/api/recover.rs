@@ -133,6 +133,9 @@ fn lose_a_shard(level: u32) {
         ["node-1", "node-2", "node-3"].iter().for_each(|node| bed.wipe(node, "log-"));
         bed.power(3).await;
 
+        // While the nodes are still starting, the plan can be one that loses no keys.
+        let names_losses = |plan: &Value| plan["losses"][0].is_object();
+        admin.until_json("GET /v1/recovery_plan", names_losses).await;
         let losses = recover(admin, None).await;
         assert_eq!(
             ranges(&losses),
