@@ -47,7 +47,7 @@ pub(super) async fn watch(env: &Env, store: &Store) -> Result<Infallible, Error>
                 result = note_attachment(env, store, config).await;
             }
         }
-        // The backup must go on, even if it no longer protects against a second primary.
+        // The backup must continue, even if it no longer protects against a second primary.
         let problem = result.err().filter(Error::needs_operator).map(|it| it.to_string());
         if let Some(error) = problem.as_ref().filter(|_| problem != reported) {
             tracing::warn!(error, "cannot tell whether a standby has been promoted");

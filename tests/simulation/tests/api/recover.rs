@@ -133,7 +133,7 @@ fn lose_a_shard(level: u32) {
         ["node-1", "node-2", "node-3"].iter().for_each(|node| bed.wipe(node, "log-"));
         bed.power(3).await;
 
-        // While the nodes are still starting, the plan can be one that loses no keys.
+        // Just after a start, the coordinator wrongly offers to drop storages that have not reported yet. Skip that plan.
         let names_losses = |plan: &Value| plan["losses"][0].is_object();
         admin.until_json("GET /v1/recovery_plan", names_losses).await;
         let losses = recover(admin, None).await;

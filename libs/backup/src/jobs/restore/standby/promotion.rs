@@ -54,7 +54,7 @@ pub(super) async fn claim(
     match proposal.await {
         Ok(successor) if successor.tenure == own.tenure => Ok(()),
         Ok(_) => withdraw(holder, promotion).await,
-        // A standby that may not write must go on following.
+        // A standby that cannot write to the bucket must keep following.
         Err(error)
             if error.needs_operator()
                 && succession::successor(store, &primary).await?.is_none() =>
