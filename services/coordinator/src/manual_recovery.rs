@@ -25,11 +25,13 @@ use plinth_service::{Author, Failure};
 use plinth_system_config::bootstrap::{
     Decision, Inputs, NoOption, RecoveryOption, decide, recovery_option,
 };
-use plinth_system_config::{BootstrapSource, Recorded, Resumption, Stamp, StorageMember};
+use plinth_system_config::{
+    BootstrapSource, Recorded, Resumption, Stamp, StorageMember, StorageTeam,
+};
 use plinth_types::{ConfigVersion, NodeId, ServiceRef, StoreId, Tag};
 use tokio::time::Instant;
 
-use crate::config::ASK_LIMIT;
+use crate::config::{ASK_LIMIT, REPORT_LIFE};
 use crate::consensus::{Group, Route, no_quorum};
 use crate::founding::bootstrap::describe_missing;
 use crate::founding::{BallotOutcome, Quorum, hold_ballot, inputs, new_founding, plan_ballot};
@@ -38,6 +40,7 @@ use crate::state::{ClusterState, Command};
 
 /// How often a ballot is held before somebody else must be in its way.
 const BALLOTS: usize = 3;
+const COLLECTING: &str = "the coordinators are still collecting the nodes' reports; retry shortly";
 
 /// What carries a plan out.
 enum Act {
@@ -107,17 +110,21 @@ async fn draw_up(node: &Arc<Node>, without: Option<&str>) -> Result<(RecoveryPla
 
     if let Some(Ok((group, state))) = leadership {
         let lacking = without_logs::lacking(node, &state).await;
+
+        // Checked before the reports are read, so that a node which settles in between is not planned away.
+        let reported = check_reports(node, &state);
         let mut living = node.registry.reports().living_stores(Instant::now());
         for store in without_configuration(node, &state).await {
             living.remove(&store);
         }
         let forced = match (lacking, without_lost(&state, &living)) {
+            (None, Err(NoChange::Nothing(why))) => return Err(nothing(why)),
+            _ if let Err(why) = reported => return Err(nothing(why)),
             // The plan that abandons the logs also covers the config team, so the operator should not need both.
             (None, Ok(change)) if remaining_logs::are_too_few(&change.recorded, &living) => {
                 return Err(nothing("the recovery is locking the logs; retry shortly".to_owned()));
             }
             (None, Ok(change)) => without_members(change),
-            (None, Err(NoChange::Nothing(why))) => return Err(nothing(why)),
             (lacking, change) => {
                 let gone = without.into_iter().flat_map(|names| names.split(','));
                 let gone = gone.filter_map(|name| name.parse::<NodeId>().ok()).collect();
@@ -140,11 +147,38 @@ async fn draw_up(node: &Arc<Node>, without: Option<&str>) -> Result<(RecoveryPla
     let unconfirmed = leadership.and_then(Result::err);
     let inputs = inputs::gather(&node.founder, node.env.started_at).await?;
     match (recovery_option(&inputs, now_ms), unconfirmed) {
+        (Ok(_), _) if has_just_started(node) => Err(nothing(COLLECTING.to_owned())),
         (Ok(option), _) => Ok(to_found(&inputs, option)),
         // The group is only slow. It may still have lost logs or storages, which the failed read would have shown.
         (Err(NoOption::Alive(_)), Some(failure)) => Err(failure),
         (Err(none), _) => Err(nothing(none.to_string())),
     }
+}
+
+/// Returns true until nodes that were started together with this one have had the time to report.
+fn has_just_started(node: &Node) -> bool {
+    node.env.started_at.elapsed() < REPORT_LIFE
+}
+
+/// Checks that a log or storage which no report shows as running is really unavailable.
+///
+/// # Errors
+/// Its node may not have had the time to report, or is still starting its workers.
+fn check_reports(node: &Node, state: &ClusterState) -> Result<(), String> {
+    let (reports, now) = (node.registry.reports(), Instant::now());
+    if has_just_started(node) || !reports.has_listened(now) {
+        return Err(COLLECTING.to_owned());
+    }
+
+    for layout in state.recorded.iter().chain(&state.ready).map(|it| &it.config.layout) {
+        let storages = layout.storage_teams.iter().flat_map(StorageTeam::everybody);
+        let logs = layout.logs.iter().map(|log| &log.service);
+        let mut services = storages.map(|(_, service)| service).chain(logs);
+        if let Some(service) = services.find(|it| reports.is_starting(now, &it.node)) {
+            return Err(format!("{} is still starting; retry shortly", service.node));
+        }
+    }
+    Ok(())
 }
 
 /// Those of the config team that lack a part of the tag which the logs have dropped, as after their disks were put

@@ -39,7 +39,7 @@ pub(super) fn are_too_few(recorded: &Recorded, living: &BTreeSet<StoreId>) -> bo
 /// Asks the running logs of the recorded layout, if that committed on a majority.
 ///
 /// # Errors
-/// A log on a node that is not among `gone` is starting or silent. Its commits must not be given up unseen.
+/// A log on a node that is not among `gone` is silent. Its commits must not be given up unseen.
 pub(super) async fn ask(
     node: &Node,
     state: &ClusterState,
@@ -47,11 +47,6 @@ pub(super) async fn ask(
 ) -> Result<Vec<RemainingLog>, String> {
     let layout = state.recorded.as_ref().map(|recorded| &recorded.config.layout);
     let Some(layout) = layout.filter(|layout| layout.majority) else { return Ok(Vec::new()) };
-    for LogEntry { service, .. } in &layout.logs {
-        if node.registry.reports().is_starting(Instant::now(), &service.node) {
-            return Err(format!("{} is still starting; retry shortly", service.node));
-        }
-    }
 
     let running = node.registry.reports().running_stores(Instant::now());
     let logs = layout.logs.iter().filter_map(|entry| Some((entry, running.get(&entry.store)?)));

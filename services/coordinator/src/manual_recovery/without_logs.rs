@@ -40,7 +40,7 @@ pub(super) async fn lacking(node: &Node, state: &ClusterState) -> Option<String>
 /// Asks every storage that the recorded layout names and that runs.
 ///
 /// # Errors
-/// A storage is about to start or has not opened its store yet, or a silent node that is not among `gone` may have a
+/// A storage has not opened its store yet, or a silent node that is not among `gone` may have a
 /// tag's last copy. Their data must not be given up unseen.
 pub(super) async fn ask(
     node: &Node,
@@ -49,11 +49,6 @@ pub(super) async fn ask(
 ) -> Result<Told, String> {
     let running: BTreeMap<StoreId, Pid> = node.registry.reports().running_stores(Instant::now());
     let teams = state.recorded.iter().flat_map(|recorded| &recorded.config.layout.storage_teams);
-    for (_, service) in teams.clone().flat_map(StorageTeam::everybody) {
-        if node.registry.reports().is_starting(Instant::now(), &service.node) {
-            return Err(format!("{} is still starting; retry shortly", service.node));
-        }
-    }
     let named: BTreeMap<StoreId, (&ServiceRef, &Pid)> = teams
         .clone()
         .flat_map(StorageTeam::everybody)

@@ -54,7 +54,11 @@ impl Stuck<'_> {
     }
 
     fn plan(&self) -> anyhow::Result<RecoveryPlan> {
-        let output = self.recover(&["--dry-run", "--json"])?;
+        let output = eventually("the nodes' reports", || {
+            let output = self.recover(&["--dry-run", "--json"])?;
+            ensure!(!format!("{output:?}").contains("still collecting"));
+            Ok(output)
+        })?;
         ensure!(output.status.success(), "{output:?}");
         Ok(serde_json::from_slice(&output.stdout)?)
     }

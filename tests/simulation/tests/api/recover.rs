@@ -133,9 +133,6 @@ fn lose_a_shard(level: u32) {
         ["node-1", "node-2", "node-3"].iter().for_each(|node| bed.wipe(node, "log-"));
         bed.power(3).await;
 
-        // Just after a start, the coordinator wrongly offers to drop storages that have not reported yet. Skip that plan.
-        let names_losses = |plan: &Value| plan["losses"][0].is_object();
-        admin.until_json("GET /v1/recovery_plan", names_losses).await;
         let losses = recover(admin, None).await;
         assert_eq!(
             ranges(&losses),
@@ -269,6 +266,35 @@ fn a_shard_survives_on_the_destination_of_an_unfinished_move() {
         client.until(200, "GET /v1/keys/m/key").await;
         put(client, "m/later").await;
         client.until(200, "GET /v1/keys/m/later").await;
+    });
+}
+
+#[test]
+fn a_cluster_that_is_only_starting_offers_no_plan() {
+    with_shards(FORMAT_LEVEL, 3, 3, &[""], async |bed| {
+        put(&bed.anonymous, "a/key").await;
+        for delay_ms in [0, 100, 300, 1_000] {
+            bed.power(0).await;
+            let start = async {
+                for node in 0..3 {
+                    bed.power_on(node).await;
+                    sleep(Duration::from_millis(delay_ms)).await;
+                }
+                bed.anonymous.until(200, "GET /v1/keys/a/key").await;
+            };
+            let ask = async {
+                loop {
+                    let reply = bed.service.send("GET /v1/recovery_plan").await;
+                    assert_ne!(reply.status, 200, "nodes {delay_ms} ms apart: {}", reply.body);
+                    sleep(Duration::from_millis(5)).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                () = start => {}
+                () = ask => {}
+            }
+        }
     });
 }
 
