@@ -44,6 +44,11 @@ impl Error {
         self.cause().is_some_and(|cause| cause.0.code == code)
     }
 
+    /// Returns true if the cluster has refused the call because it is a standby.
+    pub(crate) fn is_from_standby(&self) -> bool {
+        self.cause().is_some_and(|cause| cause.0.is_from_standby())
+    }
+
     /// Returns 401 or 403 if the error refuses the caller, rather than its request.
     pub(crate) fn refusal(&self) -> Option<StatusCode> {
         if self.status.code == Code::PermissionDenied || self.has_cause(ErrorCode::Forbidden) {

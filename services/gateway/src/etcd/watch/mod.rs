@@ -24,14 +24,14 @@ use super::error::Error;
 use super::output::Streamed;
 use super::patience::patiently;
 use driver::Driver;
+use open::refuses_watch;
 
 pub(super) async fn watch(
     call: Call,
     requests: Requests<WatchRequest>,
 ) -> Result<WatchStream, Error> {
     match patiently(|| call.admit(Effect::Read)).await {
-        Err(error) if error.refusal().is_none() => Err(error),
-        // As in etcd, a caller without valid credentials is refused each watch, rather than the stream.
+        Err(error) if !refuses_watch(&error) => Err(error),
         _ => Ok(WatchStream(requests)),
     }
 }

@@ -54,7 +54,7 @@ pub(super) async fn prepare(
     let ranges = ranges_to_probe(&requests);
     if !ranges.is_empty()
         && let Err(error) = Box::pin(opener.find_quiet_revisions(ranges)).await
-        && error.refusal().is_none()
+        && !refuses_watch(&error)
     {
         return Err(error);
     }
@@ -63,8 +63,15 @@ pub(super) async fn prepare(
     for request in requests {
         commands.push(match request?.request {
             Some(WatchAction::Create(create)) => match opener.create(&create).await {
-                // As in etcd, missing or outdated credentials refuse the watch, and leave the stream open.
-                Err(error) if error.refusal().is_some() => {
+                // Behind a load balancer, the client's next attempt to resume reaches the new primary.
+                Err(error)
+                    if error.is_from_standby()
+                        && create.start_revision != 0
+                        && is_switching(&call) =>
+                {
+                    return Err(error);
+                }
+                Err(error) if refuses_watch(&error) => {
                     call.audit(&error);
                     Command::Refuse(error.status().to_string(), Version(0))
                 }
@@ -76,6 +83,19 @@ pub(super) async fn prepare(
         });
     }
     Ok(commands)
+}
+
+/// Returns true if an error cancels a new watch, and leaves its stream open. etcd does so for missing or outdated credentials.
+/// A standby does too, because clients reopen a failed stream without telling their program.
+pub(super) fn refuses_watch(error: &Error) -> bool {
+    error.refusal().is_some() || error.is_from_standby()
+}
+
+/// Returns true if the cluster is being promoted, or has stepped down and does not follow its successor yet.
+fn is_switching(call: &Call) -> bool {
+    let topology = call.server().gateway.readiness().topology();
+    let standby = topology.as_ref().and_then(|it| it.backups().standby());
+    standby.is_none_or(|it| it.promotion.is_some() || it.demoted_in.is_some())
 }
 
 struct Opener<'a> {
