@@ -15,7 +15,7 @@ pub const MAX_LEASE_GRACE_MS: u64 = 3_600_000;
 /// The fact that marks a standby's refusal.
 const STANDBY: &str = "standby";
 
-/// What a standby is doing.
+/// The activity of a standby.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum StandbyState {
@@ -51,7 +51,7 @@ impl StandbyState {
 /// The state of a standby.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct StandbyStatus {
-    /// What the standby is doing.
+    /// The standby's current activity.
     pub state: StandbyState,
     /// The URL of the backup that it follows.
     pub url: String,

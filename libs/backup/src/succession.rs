@@ -6,8 +6,8 @@
 //! | `successor` | the standby that is promoted | The primary must stop accepting writes. |
 //! | `end` | the primary, or a standby that does not wait for it | The tenure has ended, with or without its last commits. |
 //!
-//! An object is created only once, so a tenure has one successor and one end, and all clusters agree on them. The successors
-//! form a chain, whose last tenure is the primary's.
+//! `successor` and `end` are created only once and never deleted, so all clusters agree on them. The successors form a chain,
+//! whose last tenure is the primary's.
 
 use std::collections::BTreeMap;
 
@@ -69,6 +69,11 @@ fn name(tenure: &Tenure, object: &str) -> String {
 /// Tells a primary that it has a standby.
 pub(crate) async fn attach(store: &Store, primary: &Tenure) -> Result<(), Error> {
     settle(store, &name(primary, ATTACHED), &()).await
+}
+
+/// Withdraws the notice of all standbys. Those that still run [attach] themselves again.
+pub(crate) async fn detach(store: &Store, primary: &Tenure) -> Result<(), Error> {
+    store.bucket.delete(vec![name(primary, ATTACHED)]).await
 }
 
 pub(crate) async fn is_attached(store: &Store, primary: &Tenure) -> Result<bool, Error> {

@@ -107,6 +107,8 @@ pub enum BackupAction {
     List(WhichArgs),
     /// Reads a whole backup; exits with 1 if an object is missing or damaged. Given BACKUP, it needs no cluster
     Verify(JobArgs),
+    /// Makes a primary forget a standby that is stopped for good. Standbys that still run attach themselves again
+    Detach,
 }
 
 /// The flags of `plinth restore`.

@@ -14,6 +14,7 @@ use plinth_api::backup::{
 use plinth_api::standby::ClusterRole;
 use plinth_backup::{Error, Verification, format_point};
 use plinth_system_config::backup::Location;
+use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -41,6 +42,7 @@ pub(crate) fn backup(BackupArgs { ask, action }: &BackupArgs) -> ExitCode {
         BackupAction::Create { job, no_encryption } => create(ask, job, *no_encryption),
         BackupAction::List(which) => list(ask, which),
         BackupAction::Verify(args) => verify(ask, args),
+        BackupAction::Detach => detach(ask),
     })
 }
 
@@ -118,6 +120,14 @@ fn stop(ask: &AskArgs) -> Result<(), Refused> {
     let stopped: BackupStopped = send(ask, STATUS, &Sent::Delete)?.read()?;
     print(ask, &json!(stopped), "the continuous backup is off; its objects are kept");
     stopped.missing(format_point).map_or(Ok(()), |why| Err(Refused::new(FAILURE, why)))
+}
+
+fn detach(ask: &AskArgs) -> Result<(), Refused> {
+    let response = insist(ask, "/v1/standby/detach", &Sent::Idempotent(Method::POST))?;
+    let text =
+        "this cluster now has no standby; one that still runs attaches itself again within 20 s";
+    print(ask, &response.document, text);
+    Ok(())
 }
 
 fn status(ask: &AskArgs) -> Result<(), Refused> {

@@ -1,5 +1,7 @@
 //! A primary and its standby, which share a backup in a directory.
 
+mod mishaps;
+
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -39,6 +39,7 @@ const START_BACKUP: Endpoint<StartBackup, Nothing> = Endpoint::put("/v1/backup")
 const ADD_USER: Endpoint<NewUser, Nothing> = Endpoint::post("/v1/users");
 const PROMOTE: Endpoint<PromoteRequest, Nothing> = Endpoint::post("/v1/standby/promote");
 const DEMOTE: Endpoint<Nothing, Nothing> = Endpoint::post("/v1/standby/demote");
+const DETACH: Endpoint<Nothing, Nothing> = Endpoint::post("/v1/standby/detach");
 
 /// The time limit of an administrator's request. It exceeds every limit on the way, so no earlier attempt takes effect late.
 const ADMIN_REQUEST: Duration = Duration::from_secs(25);
@@ -123,6 +124,14 @@ impl<'a> Operator<'a> {
                 Ok(())
             }
             Event::Expiry => self.expire_next_segment().boxed_local().await,
+            Event::Detach => {
+                self.primary.call(&DETACH, &Nothing {}, ADMIN_REQUEST).await?;
+                until("the primary to forget its standby", async || {
+                    ensure!(!self.primary.topology()?.backups().has_standby, "it has one");
+                    Ok(())
+                })
+                .await
+            }
             Event::LostCoordinators => {
                 self.trial.direct(Directive::LoseCoordinators(self.standby.side)).await;
                 self.trial.direct(Directive::Repair(self.standby.side)).await;

@@ -32,7 +32,7 @@ const DRAWN_EVENTS: usize = 5;
 pub enum StandbyScript {
     /// The seed chooses the clusters, the events and the faults.
     Random,
-    /// The standby only follows.
+    /// The standby only follows, and is detached by mistake.
     Follow,
     /// Two planned switches.
     ThereAndBack,
@@ -82,6 +82,8 @@ pub(super) enum Event {
     Expiry,
     /// All of the standby's coordinators lose their disks.
     LostCoordinators,
+    /// The primary is told to forget its standby, which still runs.
+    Detach,
 }
 
 /// The reason why a primary does not learn of a forced promotion at once.
@@ -110,7 +112,7 @@ impl Plan {
                 let events = (0..DRAWN_EVENTS).map(|_| EVENTS[below(random, EVENTS.len())]);
                 (SIZES[below(random, SIZES.len())], events.collect())
             }
-            StandbyScript::Follow => ([1, 1], vec![Event::Work, Event::Work]),
+            StandbyScript::Follow => ([1, 1], vec![Event::Work, Event::Detach, Event::Work]),
             StandbyScript::ThereAndBack => ([1, 3], vec![Event::Switch, Event::Switch]),
             StandbyScript::SlowHandover => ([1, 1], vec![Event::SlowSwitch]),
             StandbyScript::Reloads => {

@@ -16,7 +16,7 @@ use crate::jobs::claim::JobKind;
 use crate::jobs::primary;
 use crate::jobs::restore::standby::{self, StandbyJob};
 use crate::jobs::rows::Rows;
-use crate::{Error, catalog, format_point};
+use crate::{Error, catalog, format_point, succession};
 
 /// A planned promotion is refused if the standby is further behind than this, plus the interval between uploads. It would
 /// pause writes for long, or wait for a primary that is down.
@@ -120,6 +120,32 @@ impl Agent {
         self.order(BackupChange::Standby { id: restore.id, change: StandbyChange::Discard })
             .await?;
         Ok(status)
+    }
+
+    /// Makes a primary forget its standbys, and returns its role afterwards. A standby that still runs attaches itself again.
+    ///
+    /// # Errors
+    /// The cluster is a standby, or it or the bucket is unavailable.
+    pub async fn detach(&self) -> Result<ClusterRole, Error> {
+        let (role, backups) = self.read_role().await?;
+        if role.standby.is_some() {
+            let why =
+                "this cluster is a standby; stop it for good, and then detach it at its primary";
+            return Err(Error::Refused(why.to_owned()));
+        }
+        let tenure = self.env.topology()?.live.recorded.config.tenure();
+        let Some(settings) = &backups.continuous else { return Ok(role) };
+        let store = self.env.open(&settings.location).await?;
+
+        // Without a standby, a gateway that starts no longer looks for a successor, so none may be pending.
+        if succession::successor(&store, &tenure).await?.is_some() {
+            let why = "a standby has been promoted, and this cluster is about to step down";
+            return Err(Error::Refused(why.to_owned()));
+        }
+
+        succession::detach(&store, &tenure).await?;
+        self.order(BackupChange::NoteStandby { since: settings.since, has_standby: false }).await?;
+        Ok(ClusterRole { has_standby: false, ..role })
     }
 
     /// Returns once a gateway that has just started may serve: no standby has been promoted meanwhile, the bucket does not

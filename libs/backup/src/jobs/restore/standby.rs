@@ -53,6 +53,8 @@ const POLLS: u32 = 8;
 const ATTEMPTS: u32 = 3;
 /// The bucket is searched for another timeline or primary once this many segments are overdue, and then as often.
 const SILENT_INTERVALS: u32 = 3;
+/// The standby attaches itself again at this many segment intervals, in case an operator has detached another one.
+const ATTACH_INTERVALS: u32 = 5;
 
 pub(in crate::jobs) async fn run(env: &Env, claim: &Claim<'_, StandbyJob>) -> Result<(), Error> {
     let id = claim.job().await.id;
@@ -101,9 +103,13 @@ async fn follow(holder: &Holder<'_>, store: &Store) -> Result<(), Error> {
     let (mut tail, mut surveyor) = (Tail::default(), Surveyor::default());
     let (default, mut next_survey) = (holder.env.limits.segment_interval, Instant::now());
     let silence = holder.upload_interval() * SILENT_INTERVALS;
-    surveyor.attach(holder, store).await;
-    let mut failures = 0;
+    let (mut next_attachment, mut failures) = (Instant::now(), 0);
     loop {
+        if Instant::now() >= next_attachment {
+            surveyor.attach(holder, store).await;
+            next_attachment = Instant::now() + default * ATTACH_INTERVALS;
+        }
+
         let result = tail.advance(holder, store).await;
         failures = if result.is_ok() { 0 } else { failures + 1 };
         match result {

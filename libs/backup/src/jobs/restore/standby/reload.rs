@@ -1,4 +1,4 @@
-//! Loads a snapshot and the log up to its end, as their difference from the standby's keys.
+//! Loads a snapshot, and the segments that make it consistent. Only the rows that differ from the standby's are written.
 //!
 //! The same steps serve a new standby, one that has missed a part of the log, and a former primary. The latter two have most
 //! rows already, so they stage only what has changed.

@@ -1,4 +1,4 @@
-//! The role of the cluster, and the promotion of a standby.
+//! The role of the cluster, and the promotion and removal of a standby.
 
 use axum::extract::State;
 use plinth_api::backup::REFUSALS;
@@ -17,6 +17,7 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
         .observer(routes!(role).fails(LED).fails(read))
         .administrator(routes!(promote).fails(LED).fails(REFUSALS).fails(read))
         .administrator(routes!(demote).fails(LED).fails(REFUSALS).fails(read))
+        .administrator(routes!(detach).fails(LED).fails(REFUSALS).fails(read))
 }
 
 /// Passes like `/readyz`, but only in a primary. A load balancer in front of a primary and its standby uses it.
@@ -51,4 +52,10 @@ async fn promote(
 #[utoipa::path(post, path = "/v1/standby/demote", operation_id = "demote_primary", tag = "backup", responses((status = 200, body = StandbyStatus)))]
 async fn demote(State(gateway): State<HttpGateway>, _: Query<Nothing>) -> Answer<StandbyStatus> {
     answer(agent(&gateway).await?.demote().await)
+}
+
+/// Makes a primary forget its standbys, so that it no longer uploads while it is idle. A standby that still runs attaches itself again.
+#[utoipa::path(post, path = "/v1/standby/detach", operation_id = "detach_standbys", tag = "backup", responses((status = 200, body = ClusterRole)))]
+async fn detach(State(gateway): State<HttpGateway>, _: Query<Nothing>) -> Answer<ClusterRole> {
+    answer(agent(&gateway).await?.detach().await)
 }
