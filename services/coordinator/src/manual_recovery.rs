@@ -109,10 +109,12 @@ async fn draw_up(node: &Arc<Node>, without: Option<&str>) -> Result<(RecoveryPla
     };
 
     if let Some(Ok((group, state))) = leadership {
-        let lacking = without_logs::lacking(node, &state).await;
+        let gone = without.into_iter().flat_map(|names| names.split(','));
+        let gone = gone.filter_map(|name| name.parse::<NodeId>().ok()).collect();
 
-        // Checked before the reports are read, so that a node which settles in between is not planned away.
-        let reported = check_reports(node, &state);
+        // A node may settle or appear while the workers are asked, so the reports are checked before and after.
+        let reported = check_reports(node, &state, &gone);
+        let lacking = without_logs::lacking(node, &state).await;
         let mut living = node.registry.reports().living_stores(Instant::now());
         for store in without_configuration(node, &state).await {
             living.remove(&store);
@@ -126,9 +128,6 @@ async fn draw_up(node: &Arc<Node>, without: Option<&str>) -> Result<(RecoveryPla
             }
             (None, Ok(change)) => without_members(change),
             (lacking, change) => {
-                let gone = without.into_iter().flat_map(|names| names.split(','));
-                let gone = gone.filter_map(|name| name.parse::<NodeId>().ok()).collect();
-
                 // Only a director that is stalled in `locking` has the storages save the logs' commits.
                 let logs = match lacking {
                     Some(_) => remaining_logs::ask(node, &state, &gone).await.map_err(nothing)?,
@@ -141,6 +140,7 @@ async fn draw_up(node: &Arc<Node>, without: Option<&str>) -> Result<(RecoveryPla
                     .map_err(nothing)?
             }
         };
+        check_reports(node, &state, &gone).map_err(nothing)?;
         return Ok(to_force(group, forced));
     }
 
@@ -163,8 +163,8 @@ fn has_just_started(node: &Node) -> bool {
 /// Checks that a log or storage which no report shows as running is really unavailable.
 ///
 /// # Errors
-/// Its node may not have had the time to report, or is still starting its workers.
-fn check_reports(node: &Node, state: &ClusterState) -> Result<(), String> {
+/// Its node may not have had the time to report, or is still starting its workers and is not among `gone`.
+fn check_reports(node: &Node, state: &ClusterState, gone: &BTreeSet<NodeId>) -> Result<(), String> {
     let (reports, now) = (node.registry.reports(), Instant::now());
     if has_just_started(node) || !reports.has_listened(now) {
         return Err(COLLECTING.to_owned());
@@ -173,9 +173,12 @@ fn check_reports(node: &Node, state: &ClusterState) -> Result<(), String> {
     for layout in state.recorded.iter().chain(&state.ready).map(|it| &it.config.layout) {
         let storages = layout.storage_teams.iter().flat_map(StorageTeam::everybody);
         let logs = layout.logs.iter().map(|log| &log.service);
-        let mut services = storages.map(|(_, service)| service).chain(logs);
-        if let Some(service) = services.find(|it| reports.is_starting(now, &it.node)) {
-            return Err(format!("{} is still starting; retry shortly", service.node));
+        let mut nodes = storages.map(|(_, service)| service).chain(logs).map(|it| &it.node);
+        if let Some(starting) = nodes.find(|it| reports.is_starting(now, it) && !gone.contains(it))
+        {
+            return Err(format!(
+                "{starting} is still starting; retry shortly. If nothing changes, add it to `plinth recover --without` for a plan that gives up its workers which do not run"
+            ));
         }
     }
     Ok(())
