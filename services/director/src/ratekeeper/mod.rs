@@ -46,6 +46,8 @@ const PERIOD_PER_STORAGE: Duration = Duration::from_millis(5);
 const ROUND_PATIENCE: Duration = Duration::from_millis(100);
 /// How long a service may take to respond.
 const CALL_LIMIT: Duration = Duration::from_secs(2);
+/// A node whose disk has not been reported for this long cannot stand in for a full one. A late response does not count.
+const NODE_ABSENCE: Duration = Duration::from_secs(5);
 
 /// The result of a call.
 enum Response {
@@ -70,6 +72,8 @@ struct Ratekeeper {
     asked_disks: BTreeSet<ServiceRef>,
     disks: BTreeMap<ServiceRef, DiskSpace>,
     disks_due: Instant,
+    /// When at least three nodes last reported their disks.
+    had_spare_node: Instant,
     /// The last report of each log, while any storage trails its team.
     backlogs: BTreeMap<ServiceRef, Vec<log::MemberBacklog>>,
     trends: BacklogTrends,
@@ -90,6 +94,7 @@ pub(crate) fn start(ctx: &EpochContext, current: &CurrentPlan) {
         asked_disks: BTreeSet::new(),
         disks: BTreeMap::new(),
         disks_due: Instant::now(),
+        had_spare_node: Instant::now(),
         backlogs: BTreeMap::new(),
         trends: BacklogTrends::default(),
         room: DiskLimits::default(),
@@ -258,9 +263,19 @@ impl Ratekeeper {
     }
 
     fn judge_disks(&mut self, plan: &Plan) {
-        let mut next = self.room.next(&self.disks, plan.parameters().replication);
+        let nodes: BTreeSet<_> = self.disks.keys().map(|service| &service.node).collect();
+        if nodes.len() > 2 {
+            self.had_spare_node = Instant::now();
+        }
+
+        // A cluster with three copies does not commit to one disk, so neither of its last two nodes may fill up.
+        let replication = plan.parameters().replication;
+        let needs_each = replication > 2 && self.had_spare_node.elapsed() > NODE_ABSENCE;
+        let copies = if needs_each { 1 } else { replication };
+
+        let mut next = self.room.next(&self.disks, copies);
         if plan.recorded.shards.is_split() {
-            next.refuse_only_for_one_team(plan.layout(), plan.parameters().replication);
+            next.refuse_only_for_one_team(plan.layout(), copies);
         }
         match (&next.refusal, &self.room.refusal) {
             (Some(why), None) => tracing::error!(why, "commits that add data are refused"),

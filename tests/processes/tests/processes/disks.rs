@@ -372,6 +372,37 @@ fn expect_alarms(cluster: &Cluster, port: u16, expected: &[&str]) -> Outcome {
     })
 }
 
+/// If the disk filled up, only one node could run a log, and not even deletions would commit.
+#[test]
+fn one_nearly_full_disk_refuses_data_while_another_node_is_down() -> Outcome {
+    let directory = tempfile::tempdir()?;
+    fs::create_dir(directory.path().join("node-3"))?;
+    let mount =
+        format!("mount -t tmpfs -o size={SMALL} none node-3; fallocate -l 195m node-3/other");
+    let Some(command) = mounted(directory.path(), &mount)? else { return Ok(()) };
+    let cluster = Cluster::run(command, directory.path())?;
+    let gateway = cluster.gateway()?;
+    eventually("status names the disk", || {
+        ensure!(cluster.status()?.problems.iter().any(|it| it.contains("MiB left")));
+        Ok(())
+    })?;
+    cluster.put(gateway, "before", "written")?;
+
+    let mut second_node = cluster.processes()?;
+    second_node.retain(|row| row.node.as_str() == "node-2");
+    second_node.iter().try_for_each(|row| signal(row.os_pid, Signal::STOP))?;
+    eventually("data is refused", || {
+        let response = cluster.http().put(format!("{gateway}/v1/keys/more")).body("v").send()?;
+        ensure!(response.status() == 507, "{response:?}");
+        Ok(())
+    })?;
+    eventually("a deletion", || cluster.delete(gateway, "before"))?;
+
+    second_node.iter().try_for_each(|row| signal(row.os_pid, Signal::CONT))?;
+    takes_writes(&cluster, gateway, "after")?;
+    cluster.kill_all()
+}
+
 #[test]
 fn a_node_whose_disk_is_full_holds_nobody_up_and_is_used_again() -> Outcome {
     let directory = tempfile::tempdir()?;
