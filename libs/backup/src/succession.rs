@@ -24,6 +24,9 @@ const ATTACHED: &str = "attached";
 const SUCCESSOR: &str = "successor";
 const END: &str = "end";
 
+/// A standby that runs attaches itself again at this many segment intervals.
+pub(crate) const ATTACH_INTERVALS: u32 = 5;
+
 /// The claim of a standby that is being promoted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Successor {

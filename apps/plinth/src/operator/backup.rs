@@ -124,8 +124,7 @@ fn stop(ask: &AskArgs) -> Result<(), Refused> {
 
 fn detach(ask: &AskArgs) -> Result<(), Refused> {
     let response = insist(ask, "/v1/standby/detach", &Sent::Idempotent(Method::POST))?;
-    let text =
-        "this cluster now has no standby; one that still runs attaches itself again within 20 s";
+    let text = "this cluster forgets its standbys within a minute, unless one of them still runs";
     print(ask, &response.document, text);
     Ok(())
 }

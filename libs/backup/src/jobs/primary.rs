@@ -18,6 +18,9 @@ use crate::{Error, Store};
 const SLOW_INTERVALS: u32 = 5;
 /// A promoted cluster looks often for this many intervals, because another standby may have been promoted at the same time.
 const EAGER_INTERVALS: u32 = 15;
+/// A primary forgets its standby once none has been attached for this many intervals. That leaves a standby that runs the
+/// time to attach itself again, even if its gateway has just failed.
+const FORGET_INTERVALS: u32 = 4 * succession::ATTACH_INTERVALS;
 /// How long a gateway that has just started waits for the bucket, before it serves without an answer.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause before a demotion is ordered again.
@@ -30,6 +33,8 @@ pub(super) async fn watch(env: &Env, store: &Store) -> Result<Infallible, Error>
     let (interval, mut is_announced) = (env.limits.segment_interval, false);
     let (mut next_attachment, mut reported) = (Instant::now(), None);
     let began = Instant::now();
+    // The last time at which a standby may have been attached.
+    let mut attached = began;
     loop {
         let topology = env.topology()?;
         let config = &topology.live.recorded.config;
@@ -44,9 +49,13 @@ pub(super) async fn watch(env: &Env, store: &Store) -> Result<Infallible, Error>
             }
             if result.is_ok() && (is_new || Instant::now() >= next_attachment) {
                 next_attachment = Instant::now() + interval * SLOW_INTERVALS;
-                result = note_attachment(env, store, config).await;
+                result = note_attachment(env, store, config, &mut attached).await;
             }
         }
+        if result.is_err() {
+            attached = Instant::now();
+        }
+
         // The backup must continue, even if it no longer protects against a second primary.
         let problem = result.err().filter(Error::needs_operator).map(|it| it.to_string());
         if let Some(error) = problem.as_ref().filter(|_| problem != reported) {
@@ -117,8 +126,19 @@ async fn announce(env: &Env, store: &Store, config: &Config) -> Result<(), Error
     succession::force(store, &promoted.replaced, &own).await.map(drop)
 }
 
-async fn note_attachment(env: &Env, store: &Store, config: &Config) -> Result<(), Error> {
+async fn note_attachment(
+    env: &Env,
+    store: &Store,
+    config: &Config,
+    attached: &mut Instant,
+) -> Result<(), Error> {
     let has_standby = succession::is_attached(store, &config.tenure()).await?;
+    if has_standby {
+        *attached = Instant::now();
+    } else if attached.elapsed() < env.limits.segment_interval * FORGET_INTERVALS {
+        return Ok(());
+    }
+
     match &config.backups.continuous {
         Some(settings) if has_standby != config.backups.has_standby => {
             env.change(BackupChange::NoteStandby { since: settings.since, has_standby }).await

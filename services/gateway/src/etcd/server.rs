@@ -10,7 +10,7 @@ use plinth_system_config::Feature;
 use plinth_types::ServiceRef;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{Mutex, Semaphore, watch};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::health_checks::HealthChecks;
@@ -26,6 +26,8 @@ use crate::gateway::Gateway;
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest pause between two surveys of the members.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(60);
+/// The time that a load balancer may take to leave a primary that has stepped down.
+const SWITCH_TIME: Duration = Duration::from_secs(60);
 
 pub(super) struct Server {
     pub(super) gateway: Gateway,
@@ -58,6 +60,8 @@ pub(super) struct Server {
     pub(super) snapshot_turn: Arc<Mutex<()>>,
     pub(super) stopping: CancellationToken,
     is_cut_off: watch::Sender<bool>,
+    /// When a probe last found that the cluster is a primary.
+    last_primary: watch::Sender<Option<Instant>>,
 }
 
 impl Server {
@@ -87,6 +91,7 @@ impl Server {
             snapshot_turn: Arc::default(),
             stopping: CancellationToken::new(),
             is_cut_off: watch::Sender::new(false),
+            last_primary: watch::Sender::new(None),
             gateway,
         });
         let scope = server.gateway.context().scope();
@@ -97,6 +102,14 @@ impl Server {
 
     pub(super) fn config(&self) -> &EtcdConfig {
         &self.gateway.config().etcd
+    }
+
+    /// Returns true if a standby is being promoted, or has only just stopped being the primary.
+    pub(super) fn is_switching(&self) -> bool {
+        let topology = self.gateway.readiness().topology();
+        let standby = topology.as_ref().and_then(|it| it.backups().standby());
+        standby.is_none_or(|it| it.promotion.is_some())
+            || self.last_primary.borrow().is_some_and(|at| at.elapsed() < SWITCH_TIME)
     }
 
     /// Learns the other members before any client asks, because by then the gateway may be cut off.
@@ -117,6 +130,11 @@ impl Server {
     /// A probe waits as long as a request does, so an ordinary recovery does not count as a lost leader.
     async fn probe(self: Arc<Self>) {
         loop {
+            let topology = self.gateway.readiness().topology();
+            if topology.is_some_and(|it| it.backups().standby().is_none()) {
+                self.last_primary.send_replace(Some(Instant::now()));
+            }
+
             let version =
                 self.gateway.readiness().read_version(self.gateway.config().deadline).await;
             let is_cut_off = version.is_err();

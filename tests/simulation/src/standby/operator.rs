@@ -54,6 +54,8 @@ const HELD_UPLOADS: Duration = Duration::from_secs(8);
 /// The time in which a replaced primary steps down once it can read the claim: the longest pause of a failed job, two
 /// takeovers of jobs, and a recovery.
 const STEP_DOWN: Duration = Duration::from_secs(25);
+/// The time in which a primary forgets a standby that is detached: 25 segment intervals and a margin.
+const FORGET: Duration = Duration::from_secs(22);
 /// The lag of an idle primary's standby must stay below this for [`IDLE`].
 const IDLE_LAG_MS: u64 = 2_500;
 const IDLE: Duration = Duration::from_secs(4);
@@ -124,14 +126,7 @@ impl<'a> Operator<'a> {
                 Ok(())
             }
             Event::Expiry => self.expire_next_segment().boxed_local().await,
-            Event::Detach => {
-                self.primary.call(&DETACH, &Nothing {}, ADMIN_REQUEST).await?;
-                until("the primary to forget its standby", async || {
-                    ensure!(!self.primary.topology()?.backups().has_standby, "it has one");
-                    Ok(())
-                })
-                .await
-            }
+            Event::Detach => self.detach().boxed_local().await,
             Event::LostCoordinators => {
                 self.trial.direct(Directive::LoseCoordinators(self.standby.side)).await;
                 self.trial.direct(Directive::Repair(self.standby.side)).await;
@@ -295,6 +290,27 @@ impl<'a> Operator<'a> {
 
         // The observer checks meanwhile that the standby keeps its earlier state.
         until_commits(site, 10).await
+    }
+
+    /// Detaches the standby while it runs, which the primary must outlast, and then while it is down.
+    async fn detach(&self) -> anyhow::Result<()> {
+        let (trial, primary) = (self.trial, self.primary);
+        primary.call(&DETACH, &Nothing {}, ADMIN_REQUEST).await?;
+        let end = now() + FORGET;
+        while now() < end {
+            ensure!(primary.topology()?.backups().has_standby, "the standby was forgotten");
+            sleep(POLL).await;
+        }
+
+        trial.direct(Directive::PowerOff(self.standby.side)).await;
+        primary.call(&DETACH, &Nothing {}, ADMIN_REQUEST).await?;
+        within(FORGET, "the primary to forget its standby", async || {
+            ensure!(!primary.topology()?.backups().has_standby, "it has one");
+            Ok(())
+        })
+        .await?;
+        trial.direct(Directive::Repair(self.standby.side)).await;
+        Ok(())
     }
 
     /// Keeps the standby down until the first segment that it has not seen has expired.

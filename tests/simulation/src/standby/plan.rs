@@ -32,8 +32,10 @@ const DRAWN_EVENTS: usize = 5;
 pub enum StandbyScript {
     /// The seed chooses the clusters, the events and the faults.
     Random,
-    /// The standby only follows, and is detached by mistake.
+    /// The standby only follows.
     Follow,
+    /// The standby is detached while it runs, and while it is down.
+    Detach,
     /// Two planned switches.
     ThereAndBack,
     /// A planned switch during which the primary's uploads hang.
@@ -82,7 +84,7 @@ pub(super) enum Event {
     Expiry,
     /// All of the standby's coordinators lose their disks.
     LostCoordinators,
-    /// The primary is told to forget its standby, which still runs.
+    /// The primary is told to forget its standby, first while that runs.
     Detach,
 }
 
@@ -112,7 +114,8 @@ impl Plan {
                 let events = (0..DRAWN_EVENTS).map(|_| EVENTS[below(random, EVENTS.len())]);
                 (SIZES[below(random, SIZES.len())], events.collect())
             }
-            StandbyScript::Follow => ([1, 1], vec![Event::Work, Event::Detach, Event::Work]),
+            StandbyScript::Follow => ([1, 1], vec![Event::Work, Event::Work]),
+            StandbyScript::Detach => ([1, 1], vec![Event::Detach]),
             StandbyScript::ThereAndBack => ([1, 3], vec![Event::Switch, Event::Switch]),
             StandbyScript::SlowHandover => ([1, 1], vec![Event::SlowSwitch]),
             StandbyScript::Reloads => {

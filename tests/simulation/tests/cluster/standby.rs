@@ -36,6 +36,11 @@ fn a_standby_serves_only_whole_transactions_of_its_primary() {
 }
 
 #[test]
+fn a_primary_forgets_a_detached_standby_only_if_that_has_stopped() {
+    assert_passes(StandbyScript::Detach, &[]);
+}
+
+#[test]
 fn a_switch_there_and_back_loses_nothing() {
     let marks = [("standby.handed_over", 2), ("standby.loaded", 3), ("standby.leases_held", 1)];
     assert_passes(StandbyScript::ThereAndBack, &marks);

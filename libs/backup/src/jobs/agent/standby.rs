@@ -122,30 +122,24 @@ impl Agent {
         Ok(status)
     }
 
-    /// Makes a primary forget its standbys, and returns its role afterwards. A standby that still runs attaches itself again.
+    /// Withdraws the standbys' notice from the bucket. The primary forgets them unless one attaches itself again soon.
     ///
     /// # Errors
-    /// The cluster is a standby, or it or the bucket is unavailable.
-    pub async fn detach(&self) -> Result<ClusterRole, Error> {
-        let (role, backups) = self.read_role().await?;
-        if role.standby.is_some() {
-            let why =
-                "this cluster is a standby; stop it for good, and then detach it at its primary";
-            return Err(Error::Refused(why.to_owned()));
-        }
-        let tenure = self.env.topology()?.live.recorded.config.tenure();
-        let Some(settings) = &backups.continuous else { return Ok(role) };
-        let store = self.env.open(&settings.location).await?;
-
-        // Without a standby, a gateway that starts no longer looks for a successor, so none may be pending.
-        if succession::successor(&store, &tenure).await?.is_some() {
-            let why = "a standby has been promoted, and this cluster is about to step down";
-            return Err(Error::Refused(why.to_owned()));
+    /// The cluster is a standby or its backup is off, or it or the bucket is unavailable.
+    pub async fn detach(&self) -> Result<(), Error> {
+        let refuse = |why: &str| Err(Error::Refused(why.to_owned()));
+        if self.role().await?.standby.is_some() {
+            return refuse(
+                "this cluster is a standby; stop it for good, and then detach it at its primary",
+            );
         }
 
-        succession::detach(&store, &tenure).await?;
-        self.order(BackupChange::NoteStandby { since: settings.since, has_standby: false }).await?;
-        Ok(ClusterRole { has_standby: false, ..role })
+        let topology = self.env.topology()?;
+        let config = &topology.live.recorded.config;
+        let Some(settings) = &config.backups.continuous else {
+            return refuse("the continuous backup is off; detach its standbys while it is on");
+        };
+        succession::detach(&self.env.open(&settings.location).await?, &config.tenure()).await
     }
 
     /// Returns once a gateway that has just started may serve: no standby has been promoted meanwhile, the bucket does not

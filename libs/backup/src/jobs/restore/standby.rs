@@ -45,6 +45,7 @@ use self::tail::Tail;
 pub use self::view::{StandbyView, standby_view};
 use crate::jobs::claim::Claim;
 use crate::jobs::env::Env;
+use crate::succession::ATTACH_INTERVALS;
 use crate::{Error, Store};
 
 /// The next segment is looked for this many times per segment interval.
@@ -53,8 +54,6 @@ const POLLS: u32 = 8;
 const ATTEMPTS: u32 = 3;
 /// The bucket is searched for another timeline or primary once this many segments are overdue, and then as often.
 const SILENT_INTERVALS: u32 = 3;
-/// The standby attaches itself again at this many segment intervals, in case an operator has detached another one.
-const ATTACH_INTERVALS: u32 = 5;
 
 pub(in crate::jobs) async fn run(env: &Env, claim: &Claim<'_, StandbyJob>) -> Result<(), Error> {
     let id = claim.job().await.id;
@@ -88,8 +87,34 @@ async fn step(holder: &Holder<'_>) -> Result<(), Error> {
         (Phase::HandingOver(handover), None) => demotion::hand_over(holder, handover).await,
         (Phase::Replaced, None) if standby.discards => holder.enter(Phase::Following).await,
         (Phase::Replaced, None) => std::future::pending().await,
-        (Phase::Reloading(progress), None) => reload::run(holder, *progress).await,
-        (Phase::Following, None) => follow(holder, &holder.open().await?).await,
+        (Phase::Reloading(progress), None) => {
+            stay_attached(holder, &holder.open().await?, reload::run(holder, *progress)).await
+        }
+        (Phase::Following, None) => {
+            let store = holder.open().await?;
+            stay_attached(holder, &store, follow(holder, &store)).await
+        }
+    }
+}
+
+/// Attaches the standby again and again while `work` runs, in case an operator detaches the primary's other standbys.
+async fn stay_attached(
+    holder: &Holder<'_>,
+    store: &Store,
+    work: impl Future<Output = Result<(), Error>>,
+) -> Result<(), Error> {
+    survey::attach(holder, store).await;
+    let repeat = async {
+        loop {
+            sleep(holder.env.limits.segment_interval * ATTACH_INTERVALS).await;
+            survey::attach(holder, store).await;
+        }
+    };
+
+    tokio::select! {
+        biased;
+        result = Box::pin(work) => result,
+        never = repeat => never,
     }
 }
 
@@ -103,13 +128,8 @@ async fn follow(holder: &Holder<'_>, store: &Store) -> Result<(), Error> {
     let (mut tail, mut surveyor) = (Tail::default(), Surveyor::default());
     let (default, mut next_survey) = (holder.env.limits.segment_interval, Instant::now());
     let silence = holder.upload_interval() * SILENT_INTERVALS;
-    let (mut next_attachment, mut failures) = (Instant::now(), 0);
+    let mut failures = 0;
     loop {
-        if Instant::now() >= next_attachment {
-            surveyor.attach(holder, store).await;
-            next_attachment = Instant::now() + default * ATTACH_INTERVALS;
-        }
-
         let result = tail.advance(holder, store).await;
         failures = if result.is_ok() { 0 } else { failures + 1 };
         match result {

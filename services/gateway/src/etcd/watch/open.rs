@@ -67,7 +67,7 @@ pub(super) async fn prepare(
                 Err(error)
                     if error.is_from_standby()
                         && create.start_revision != 0
-                        && is_switching(&call) =>
+                        && call.server().is_switching() =>
                 {
                     return Err(error);
                 }
@@ -78,7 +78,11 @@ pub(super) async fn prepare(
                 command => command?,
             },
             Some(WatchAction::Cancel(cancel)) => Command::Cancel(cancel.watch_id),
-            Some(WatchAction::Progress(_)) => Command::Progress(opener.latest().await?.last_change),
+            Some(WatchAction::Progress(_)) => match opener.latest().await {
+                // A standby has no watches to report on, and their cancellations must still be sent.
+                Err(error) if error.is_from_standby() => continue,
+                latest => Command::Progress(latest?.last_change),
+            },
             None => continue,
         });
     }
@@ -89,13 +93,6 @@ pub(super) async fn prepare(
 /// A standby does too, because clients reopen a failed stream without telling their program.
 pub(super) fn refuses_watch(error: &Error) -> bool {
     error.refusal().is_some() || error.is_from_standby()
-}
-
-/// Returns true if the cluster is being promoted, or has stepped down and does not follow its successor yet.
-fn is_switching(call: &Call) -> bool {
-    let topology = call.server().gateway.readiness().topology();
-    let standby = topology.as_ref().and_then(|it| it.backups().standby());
-    standby.is_none_or(|it| it.promotion.is_some() || it.demoted_in.is_some())
 }
 
 struct Opener<'a> {

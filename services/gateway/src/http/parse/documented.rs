@@ -86,7 +86,7 @@ pub(crate) struct ListQuery {
     #[serde(default)]
     #[param(nullable)]
     key_b64: Option<String>,
-    /// The required freshness of a read of one key. Range reads are always strict.
+    /// The required freshness of a read of one key. Range reads are strict, except on a standby.
     #[serde(default)]
     #[param(inline)]
     consistency: Consistency,

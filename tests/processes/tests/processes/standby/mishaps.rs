@@ -163,31 +163,30 @@ fn of_two_standbys_that_are_promoted_by_force_one_remains_the_primary() -> Outco
 }
 
 #[test]
-fn a_primary_forgets_only_the_standbys_that_have_stopped() -> Outcome {
+fn only_the_standbys_that_have_stopped_stay_detached() -> Outcome {
     let (sites, east) = Sites::with_primary()?;
     let west = sites.start_standby("west")?;
     until_current(&east, &west)?;
     fails_with(plinth(&west, &["backup", "detach"]), "detach it at its primary")?;
 
     // The writes keep the standby from searching the bucket, which would attach it too.
-    done(&east, &["backup", "detach"], "has no standby")?;
+    done(&east, &["backup", "detach"], "forgets its standbys")?;
     let notice = std::fs::read_dir(sites.path("backup/standby"))?.next().context("no tenure")??;
     let notice = notice.path().join("attached");
     eventually("the standby attaches itself again", || {
         plinth(&east, &["put", "busy", "1"])?;
-        ensure!(notice.exists() && role(&east)?.has_standby);
+        assert!(role(&east)?.has_standby, "the primary has forgotten a standby that runs");
+        ensure!(notice.exists());
         Ok(())
     })?;
 
     west.stop()?;
     for _ in 0..2 {
-        done(&east, &["backup", "detach"], "has no standby")?;
+        done(&east, &["backup", "detach"], "forgets its standbys")?;
     }
     ensure!(!notice.exists());
-    eventually("a primary without a standby", || {
-        ensure!(!role(&east)?.has_standby);
-        Ok(())
-    })?;
+    plinth(&east, &["backup", "stop"])?;
+    fails_with(plinth(&east, &["backup", "detach"]), "backup is off")?;
     east.stop()
 }
 

@@ -26,23 +26,10 @@ pub(super) struct Surveyor {
 }
 
 impl Surveyor {
-    /// Tells the primary that it has a standby. A standby that may only read the bucket still follows it.
-    pub(super) async fn attach(&self, holder: &Holder<'_>, store: &Store) {
-        let warning = match succession::attach(store, &holder.claim.job().await.primary).await {
-            Ok(()) => None,
-            Err(error) if error.needs_operator() => {
-                Some(format!("{UNNOTICED}, and looks behind while it is idle: {error}"))
-            }
-            // Reading the next segment reports an outage.
-            Err(_) => return,
-        };
-        holder.claim.edit(|job| job.warn("attached", warning)).await;
-    }
-
     /// Returns true if the job has entered another phase.
     pub(super) async fn run(&mut self, holder: &Holder<'_>, store: &Store) -> Result<bool, Error> {
         let timelines = look(holder, store).await?;
-        self.attach(holder, store).await;
+        attach(holder, store).await;
 
         if let Some(config) = newest_config(holder, store, &timelines).await? {
             if lacks_handover(holder, &config).await {
@@ -104,6 +91,19 @@ impl Surveyor {
             .filter_map(|it| Some((rank(it)?, it)));
         ranked.max_by_key(|(rank, _)| *rank).map(|(_, timeline)| timeline)
     }
+}
+
+/// Tells the primary that it has a standby. A standby that may only read the bucket still follows it.
+pub(super) async fn attach(holder: &Holder<'_>, store: &Store) {
+    let warning = match succession::attach(store, &holder.claim.job().await.primary).await {
+        Ok(()) => None,
+        Err(error) if error.needs_operator() => {
+            Some(format!("{UNNOTICED}, and looks behind while it is idle: {error}"))
+        }
+        // Reading the next segment reports an outage.
+        Err(_) => return,
+    };
+    holder.claim.edit(|job| job.warn("attached", warning)).await;
 }
 
 fn is_candidate(primary: &Tenure, timeline: &Timeline) -> bool {

@@ -54,8 +54,8 @@ async fn demote(State(gateway): State<HttpGateway>, _: Query<Nothing>) -> Answer
     answer(agent(&gateway).await?.demote().await)
 }
 
-/// Makes a primary forget its standbys, so that it no longer uploads while it is idle. A standby that still runs attaches itself again.
-#[utoipa::path(post, path = "/v1/standby/detach", operation_id = "detach_standbys", tag = "backup", responses((status = 200, body = ClusterRole)))]
-async fn detach(State(gateway): State<HttpGateway>, _: Query<Nothing>) -> Answer<ClusterRole> {
-    answer(agent(&gateway).await?.detach().await)
+/// Makes a primary forget its standbys within a minute, unless one of them still runs. It then no longer uploads while it is idle.
+#[utoipa::path(post, path = "/v1/standby/detach", operation_id = "detach_standbys", tag = "backup", responses((status = 200, body = Nothing)))]
+async fn detach(State(gateway): State<HttpGateway>, _: Query<Nothing>) -> Answer<Nothing> {
+    answer(agent(&gateway).await?.detach().await.map(|()| Nothing {}))
 }
