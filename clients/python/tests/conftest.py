@@ -9,10 +9,12 @@ import functools
 import inspect
 import os
 import socket
+import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
 from typing import Any, TypeVar
 
 import httpx
@@ -54,6 +56,30 @@ class Cluster:
         return next(
             row["os_pid"] for row in self.ask("processes")["processes"] if row["service"].startswith("storage-")
         )
+
+
+class ExtraCluster:
+    """A cluster of one node that a test starts for itself."""
+
+    def __init__(self, executable: Path, directory: Path) -> None:
+        self._executable = executable
+        self._directory = directory
+        with socket.create_server(("127.0.0.1", 0)) as free:
+            self.port = free.getsockname()[1]
+        self.url = f"http://127.0.0.1:{self.port}"
+
+    def run(self, *arguments: str) -> str:
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("PLINTH_")}
+        environment["PLINTH_URL"] = self.url
+        return subprocess.check_output([self._executable, *arguments], cwd=self._directory, env=environment, text=True)
+
+    @contextmanager
+    def running(self, *flags: str) -> Iterator[None]:
+        self.run("up", "--detach", "--nodes=1", "--one-process", "--no-jaeger", f"--gateway-port={self.port}", *flags)
+        try:
+            yield
+        finally:
+            self.run("down")
 
 
 def eventually(what: str, attempt: Callable[[], T]) -> T:
@@ -122,6 +148,14 @@ def cluster() -> Cluster:
     if not url:
         pytest.exit("PLINTH_TEST_URL names no cluster that the tests may use", returncode=2)
     return Cluster(url)
+
+
+@pytest.fixture(scope="module")
+def executable(cluster: Cluster) -> Path:
+    """The program that the cluster under test runs."""
+    return eventually(
+        "a running gateway", lambda: (link := Path(f"/proc/{cluster.gateway()}/exe")).exists() and link.readlink()
+    )
 
 
 @pytest.fixture

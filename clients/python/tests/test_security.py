@@ -1,9 +1,6 @@
 """TLS and users, on a second cluster that runs the same executable as the first."""
 
-import os
-import socket
 import ssl
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -11,23 +8,15 @@ from typing import Any
 import httpx
 import plinth
 import pytest
-from conftest import Cluster, eventually, intercept
+from conftest import Cluster, ExtraCluster, eventually, intercept
 
 
-class SecureCluster:
+class SecureCluster(ExtraCluster):
     def __init__(self, executable: Path, directory: Path) -> None:
-        self._executable = executable
-        self._directory = directory
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            self.port = free.getsockname()[1]
+        super().__init__(executable, directory)
         self.url = f"https://localhost:{self.port}"
         self.ca = directory / "plinth-data/tls/ca.pem"
         self.tokens: dict[str, str] = {}
-
-    def run(self, *arguments: str) -> str:
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("PLINTH_")}
-        environment["PLINTH_URL"] = self.url
-        return subprocess.check_output([self._executable, *arguments], cwd=self._directory, env=environment, text=True)
 
     def add_user(self, name: str, *grants: str) -> None:
         token = self.tokens[name] = self.run("users", "add", name, *grants)
@@ -39,18 +28,12 @@ class SecureCluster:
 
 
 @pytest.fixture(scope="module")
-def secure(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecureCluster]:
-    executable = eventually(
-        "a running gateway", lambda: (link := Path(f"/proc/{cluster.gateway()}/exe")).exists() and link.readlink()
-    )
+def secure(executable: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecureCluster]:
     secure = SecureCluster(executable, tmp_path_factory.mktemp("secure"))
-    secure.run("up", "--detach", "--tls", "--nodes=1", "--one-process", "--no-jaeger", f"--gateway-port={secure.port}")
-    try:
+    with secure.running("--tls"):
         secure.add_user("writer", "--read=app/", "--write=app/")
         secure.add_user("watcher", "--watch=app/")
         yield secure
-    finally:
-        secure.run("down")
 
 
 def test_the_ca_comes_from_the_argument_or_the_environment(

@@ -4,7 +4,7 @@ import base64
 import math
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
-from typing import Any
+from typing import Any, Literal
 from urllib.parse import quote
 
 from plinth import tuples
@@ -13,6 +13,8 @@ Data = str | bytes
 """Bytes, or text, which is encoded as UTF-8. Reads always return bytes."""
 
 Key = Data | tuple[tuples.Element, ...]
+
+Consistency = Literal["strict", "snapshot", "stale"]
 
 Json = Mapping[str, Any]
 

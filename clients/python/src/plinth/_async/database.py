@@ -19,7 +19,7 @@ from plinth._core.lock import LockHolder
 from plinth._core.snapshot import read_snapshot
 from plinth._core.transaction import Attempt, run_transaction
 from plinth._core.watch import KeyWatcher, PrefixWatcher
-from plinth._encoding import Data, Key, Ttl, key_bytes, key_list, prefix_range, to_int
+from plinth._encoding import Consistency, Data, Key, Ttl, key_bytes, key_list, prefix_range, to_int
 from plinth._io.tasks import AsyncIO
 from plinth._results import Change, Commit, Entry, Item, Values, Versioned
 from plinth._settings import FilePath, Settings
@@ -56,7 +56,7 @@ class AsyncDatabase:
         other._gateways = self._gateways.with_timeout(seconds)
         return other
 
-    async def get(self, key: Key, *, consistency: reads.Consistency = "strict", at: int | None = None) -> bytes | None:
+    async def get(self, key: Key, *, consistency: Consistency = "strict", at: int | None = None) -> bytes | None:
         """Returns a key's value, or None if the key is absent. `at` reads it as it was at that version."""
         return await reads.get(self._gateways, key, consistency, at)
 
@@ -68,17 +68,21 @@ class AsyncDatabase:
         """Returns a key's value with the version of its last change, or None if the key is absent."""
         return await reads.get_versioned(self._gateways, key)
 
-    async def get_entry(
-        self, key: Key, *, consistency: reads.Consistency = "strict", at: int | None = None
-    ) -> Entry | None:
+    async def get_entry(self, key: Key, *, consistency: Consistency = "strict", at: int | None = None) -> Entry | None:
         """Returns a key with its value and fields, or None if the key is absent. The arguments are those of `get`."""
         return await reads.get_entry(self._gateways, key, consistency, at)
 
     async def count(
-        self, prefix: Key = b"", *, start: Key | None = None, end: Key | None = None, at: int | None = None
+        self,
+        prefix: Key = b"",
+        *,
+        start: Key | None = None,
+        end: Key | None = None,
+        consistency: Consistency = "strict",
+        at: int | None = None,
     ) -> int:
         """Returns the number of keys that `list` would yield, without reading their values."""
-        return await Listing(prefix, start, end, at=at).count(self._gateways)
+        return await Listing(prefix, start, end, at=at, consistency=consistency).count(self._gateways)
 
     async def read_version(self) -> int:
         """Returns the latest committed version, for later reads with `at`."""
@@ -97,13 +101,14 @@ class AsyncDatabase:
         limit: int | None = None,
         reverse: bool = False,
         one_version: bool = True,
+        consistency: Consistency = "strict",
         at: int | None = None,
     ) -> AsyncGenerator[Item, None]:
         """Yields the keys that have a prefix, with their values, in order.
 
         See `Database.list`.
         """
-        return self._items(Listing(prefix, start, end, limit, reverse, one_version, at))
+        return self._items(Listing(prefix, start, end, limit, reverse, one_version, at, consistency=consistency))
 
     async def _items(self, listing: Listing) -> AsyncGenerator[Item, None]:
         while not listing.done:
@@ -119,11 +124,12 @@ class AsyncDatabase:
         limit: int | None = None,
         reverse: bool = False,
         one_version: bool = True,
+        consistency: Consistency = "strict",
         at: int | None = None,
         keys_only: bool = False,
     ) -> AsyncGenerator[Entry, None]:
         """Like `list`, but yields each key with its fields. With `keys_only`, the values are not transferred."""
-        return self._entries(Listing(prefix, start, end, limit, reverse, one_version, at, keys_only))
+        return self._entries(Listing(prefix, start, end, limit, reverse, one_version, at, keys_only, consistency))
 
     async def _entries(self, listing: Listing) -> AsyncGenerator[Entry, None]:
         while not listing.done:

@@ -17,7 +17,7 @@ from plinth._core.listing import Listing
 from plinth._core.lock import LockHolder
 from plinth._core.snapshot import read_snapshot
 from plinth._core.watch import KeyWatcher, PrefixWatcher
-from plinth._encoding import Data, Key, Ttl, key_bytes, key_list, prefix_range, to_int
+from plinth._encoding import Consistency, Data, Key, Ttl, key_bytes, key_list, prefix_range, to_int
 from plinth._io.threads import BlockingIO, block
 from plinth._results import Change, Commit, Entry, Item, Values, Versioned
 from plinth._settings import FilePath, Settings
@@ -56,7 +56,7 @@ class Database:
         other._gateways = self._gateways.with_timeout(seconds)
         return other
 
-    def get(self, key: Key, *, consistency: reads.Consistency = "strict", at: int | None = None) -> bytes | None:
+    def get(self, key: Key, *, consistency: Consistency = "strict", at: int | None = None) -> bytes | None:
         """Returns a key's value, or None if the key is absent. `at` reads it as it was at that version."""
         return block(reads.get(self._gateways, key, consistency, at))
 
@@ -68,15 +68,21 @@ class Database:
         """Returns a key's value with the version of its last change, or None if the key is absent."""
         return block(reads.get_versioned(self._gateways, key))
 
-    def get_entry(self, key: Key, *, consistency: reads.Consistency = "strict", at: int | None = None) -> Entry | None:
+    def get_entry(self, key: Key, *, consistency: Consistency = "strict", at: int | None = None) -> Entry | None:
         """Returns a key with its value and fields, or None if the key is absent. The arguments are those of `get`."""
         return block(reads.get_entry(self._gateways, key, consistency, at))
 
     def count(
-        self, prefix: Key = b"", *, start: Key | None = None, end: Key | None = None, at: int | None = None
+        self,
+        prefix: Key = b"",
+        *,
+        start: Key | None = None,
+        end: Key | None = None,
+        consistency: Consistency = "strict",
+        at: int | None = None,
     ) -> int:
         """Returns the number of keys that `list` would yield, without reading their values."""
-        return block(Listing(prefix, start, end, at=at).count(self._gateways))
+        return block(Listing(prefix, start, end, at=at, consistency=consistency).count(self._gateways))
 
     def read_version(self) -> int:
         """Returns the latest committed version, for later reads with `at`."""
@@ -95,6 +101,7 @@ class Database:
         limit: int | None = None,
         reverse: bool = False,
         one_version: bool = True,
+        consistency: Consistency = "strict",
         at: int | None = None,
     ) -> Iterator[Item]:
         """Yields the keys that have a prefix, with their values, in order.
@@ -102,8 +109,11 @@ class Database:
         `start` (inclusive) and `end` (exclusive) are whole keys that narrow the range. All pages are read at one
         version, which is `at` or else the latest. `AbortedError` is raised when the cluster no longer keeps it. With
         `one_version=False` and no `at`, the listing continues at a newer version instead.
+
+        A standby requires `consistency="stale"`. It keeps no history, so it refuses `at`, and each page may be from a
+        newer version, even with `one_version=True`.
         """
-        return self._items(Listing(prefix, start, end, limit, reverse, one_version, at))
+        return self._items(Listing(prefix, start, end, limit, reverse, one_version, at, consistency=consistency))
 
     def _items(self, listing: Listing) -> Iterator[Item]:
         while not listing.done:
@@ -118,11 +128,12 @@ class Database:
         limit: int | None = None,
         reverse: bool = False,
         one_version: bool = True,
+        consistency: Consistency = "strict",
         at: int | None = None,
         keys_only: bool = False,
     ) -> Iterator[Entry]:
         """Like `list`, but yields each key with its fields. With `keys_only`, the values are not transferred."""
-        return self._entries(Listing(prefix, start, end, limit, reverse, one_version, at, keys_only))
+        return self._entries(Listing(prefix, start, end, limit, reverse, one_version, at, keys_only, consistency))
 
     def _entries(self, listing: Listing) -> Iterator[Entry]:
         while not listing.done:

@@ -5,7 +5,7 @@ from urllib.parse import quote
 
 from plinth._core.entries import parse_entry
 from plinth._core.gateways import Gateways
-from plinth._encoding import Json, Key, from_json, key_bytes, prefix_range, range_query
+from plinth._encoding import Consistency, Json, Key, from_json, key_bytes, prefix_range, range_query
 from plinth._results import Entry, Item
 from plinth.errors import AbortedError
 
@@ -29,6 +29,7 @@ class Listing:
         one_version: bool = True,
         at: int | None = None,
         keys_only: bool = False,
+        consistency: Consistency = "strict",
     ) -> None:
         lowest, highest = prefix_range(prefix)
         self._start = lowest if start is None else max(lowest, key_bytes(start))
@@ -43,6 +44,8 @@ class Listing:
         self._one_version = one_version or at is not None
         self._at = "" if at is None else f"&at={int(at)}"
         self._form = "&keys_only=true" if keys_only else ""
+        # A cursor does not carry the consistency, so every page repeats it. A standby refuses a page without it.
+        self._consistency = "" if consistency == "strict" else f"&consistency={consistency}"
         self._cursor: str | None = None
         self.version = 0
         """The read version of the latest page."""
@@ -66,16 +69,17 @@ class Listing:
     def path(self) -> str:
         """Returns the path of the next page, relative to the API's root or to a transaction."""
         limit = PAGE_KEYS if self._remaining is None else min(self._remaining, PAGE_KEYS)
+        options = f"{self._form}{self._consistency}"
         if self._cursor:
-            return f"/keys?cursor={quote(self._cursor, safe='')}&limit={limit}{self._form}"
+            return f"/keys?cursor={quote(self._cursor, safe='')}&limit={limit}{options}"
         order = str(self._reverse).lower()
-        return f"/keys?{range_query(self._start, self._end)}&limit={limit}&reverse={order}{self._at}{self._form}"
+        return f"/keys?{range_query(self._start, self._end)}&limit={limit}&reverse={order}{self._at}{options}"
 
     async def count(self, gateways: Gateways) -> int:
         """Returns the number of keys from the position on."""
         if self.done:
             return 0
-        path = f"/v1/keys?{range_query(self._start, self._end)}&count=true{self._at}"
+        path = f"/v1/keys?{range_query(self._start, self._end)}&count=true{self._at}{self._consistency}"
         return int((await gateways.request("GET", path)).json()["count"])
 
     async def next_page(self, gateways: Gateways) -> list[Item]:

@@ -1,17 +1,15 @@
 """Key reads outside a transaction."""
 
-from typing import Final, Literal
+from typing import Final
 
 import httpx
 
 from plinth._core.entries import parse_entry
 from plinth._core.gateways import Gateways
 from plinth._core.transaction import REQUEST_OPERATIONS, is_response_too_large, read_values, reads_body, run_transaction
-from plinth._encoding import Key, key_bytes, quote_base64
+from plinth._encoding import Consistency, Key, key_bytes, quote_base64
 from plinth._results import Entry, Values, Versioned
 from plinth.errors import RefusedError
-
-Consistency = Literal["strict", "snapshot", "stale"]
 
 _VERSION_DIGITS: Final = 20
 
