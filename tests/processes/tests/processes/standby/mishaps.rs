@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::{Context as _, ensure};
 use plinth_api::standby::StandbyState;
 use plinth_test_processes::added::done;
-use plinth_test_processes::cluster::free_port;
+use plinth_test_processes::cluster::coordinator_ports;
 use plinth_test_processes::{Cluster, eventually};
 use tempfile::TempDir;
 
@@ -42,7 +42,7 @@ impl Sites {
     }
 
     fn start_standby(&self, name: &str) -> anyhow::Result<Cluster> {
-        let port = free_port()?.to_string();
+        let port = coordinator_ports(1)?[0].to_string();
         let flags = ["--one-process", "--standby-of", &self.url, "--etcd-port", &port];
         start(&self.path(name), 1, &flags)
     }
@@ -167,12 +167,12 @@ fn only_the_standbys_that_have_stopped_stay_detached() -> Outcome {
     let (sites, east) = Sites::with_primary()?;
     let west = sites.start_standby("west")?;
     until_current(&east, &west)?;
+    let notice = std::fs::read_dir(sites.path("backup/standby"))?.next().context("no tenure")??;
+    let notice = notice.path().join("attached");
     fails_with(plinth(&west, &["backup", "detach"]), "detach it at its primary")?;
 
     // The writes keep the standby from searching the bucket, which would attach it too.
     done(&east, &["backup", "detach"], "forgets its standbys")?;
-    let notice = std::fs::read_dir(sites.path("backup/standby"))?.next().context("no tenure")??;
-    let notice = notice.path().join("attached");
     eventually("the standby attaches itself again", || {
         plinth(&east, &["put", "busy", "1"])?;
         assert!(role(&east)?.has_standby, "the primary has forgotten a standby that runs");
