@@ -54,6 +54,8 @@ const HELD_UPLOADS: Duration = Duration::from_secs(8);
 /// The time in which a replaced primary steps down once it can read the claim: the longest pause of a failed job, two
 /// takeovers of jobs, and a recovery.
 const STEP_DOWN: Duration = Duration::from_secs(25);
+/// After more than 10 s of outages, a restarted gateway does not trust its clock for this long, and expires nothing.
+const CLOCK_DOUBT: Duration = Duration::from_secs(120);
 /// The time in which a primary forgets a standby that is detached: 25 segment intervals and a margin.
 const FORGET: Duration = Duration::from_secs(22);
 /// The lag of an idle primary's standby must stay below this for [`IDLE`].
@@ -325,7 +327,7 @@ impl<'a> Operator<'a> {
             bucket.objects().keys().find(is_next).cloned().context("there is none")
         })
         .await?;
-        until("the next segment to expire", async || {
+        within(CLOCK_DOUBT + TIMEOUT, "the next segment to expire", async || {
             ensure!(!bucket.objects().contains_key(&next), "{next} still exists");
             Ok(())
         })

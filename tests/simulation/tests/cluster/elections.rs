@@ -2,11 +2,15 @@
 
 use std::time::Duration;
 
+use plinth_api::director::LiveLayout;
+use plinth_api::{Endpoint, Nothing};
 use plinth_store::DiskDelays;
 use plinth_types::{ServiceKind, ServiceRef};
 use tokio::time::{Instant, sleep};
 
 use crate::testbed::{PATIENCE, Testbed};
+
+const LAYOUT: Endpoint<Nothing, LiveLayout> = Endpoint::get("/v1/layout");
 
 fn cluster_commits_and_fails_over(round_trip: Duration) {
     let mut testbed = Testbed::start(1, round_trip);
@@ -27,14 +31,31 @@ fn cluster_commits_and_fails_over(round_trip: Duration) {
     assert_ne!(testbed.leadership(&survivor).node, before.node);
 }
 
+fn cluster_replaces_its_director(round_trip: Duration) {
+    let mut testbed = Testbed::start(1, round_trip);
+    let first = testbed.nodes().remove(0);
+    testbed.pass(Duration::from_secs(30));
+    let before = testbed.leadership(&first);
+    let layout = testbed.as_user(&first, async |gateway| gateway.ask(&LAYOUT).await);
+    let director = layout.expect("a layout").recorded.config.layout.director.node;
+
+    assert!(testbed.cluster.power_loss(&mut testbed.sim, &director, true));
+    let survivor = testbed.other_than(&director).remove(0);
+    let outage = testbed.time_to_commit(&survivor);
+    println!("round trip {round_trip:?}: without the director's node, commits wait {outage:?}");
+    assert!(testbed.leadership(&survivor).epoch > before.epoch);
+}
+
 #[test]
 fn cluster_works_with_round_trips_of_70_ms() {
     cluster_commits_and_fails_over(Duration::from_millis(70));
+    cluster_replaces_its_director(Duration::from_millis(70));
 }
 
 #[test]
 fn cluster_works_with_round_trips_of_200_ms() {
     cluster_commits_and_fails_over(Duration::from_millis(200));
+    cluster_replaces_its_director(Duration::from_millis(200));
 }
 
 #[test]
