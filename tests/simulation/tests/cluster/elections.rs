@@ -5,6 +5,8 @@ use std::time::Duration;
 use plinth_api::director::LiveLayout;
 use plinth_api::{Endpoint, Nothing};
 use plinth_store::DiskDelays;
+use plinth_system_config::Parameters;
+use plinth_test_simulation::Shape;
 use plinth_types::{ServiceKind, ServiceRef};
 use tokio::time::{Instant, sleep};
 
@@ -32,7 +34,8 @@ fn cluster_commits_and_fails_over(round_trip: Duration) {
 }
 
 fn cluster_replaces_its_director(round_trip: Duration) {
-    let mut testbed = Testbed::start(1, round_trip);
+    let parameters = Parameters { majority_commit: 1, ..Parameters::default() };
+    let mut testbed = Testbed::of_shape(1, round_trip, &Shape { parameters, ..Shape::default() });
     let first = testbed.nodes().remove(0);
     testbed.pass(Duration::from_secs(30));
     let before = testbed.leadership(&first);
