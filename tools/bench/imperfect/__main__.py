@@ -26,6 +26,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--etcd", type=Path, help="the executable; without it, only Plinth is measured")
     parser.add_argument("--only", default="*", help="names of rows, separated by commas, with * as a wildcard")
     parser.add_argument("--seconds", type=float, help="another length for every fault; targets are then not judged")
+    parser.add_argument("--runs", type=int, default=1, help="the runs of all rows; each is reported and judged")
     parser.add_argument("--output", type=Path, default=Path("target/bench"), help="for the report and the logs")
     parser.add_argument("--json", type=Path, help="the results file of `make bench`, to which the figures are added")
     arguments = parser.parse_args()
@@ -35,6 +36,8 @@ def parse_arguments() -> argparse.Namespace:
         if not (rows := fnmatch.filter(SCENARIOS, pattern)):
             parser.error(f"no row matches {pattern!r}; choose from {', '.join(SCENARIOS)}")
         arguments.rows += [row for row in rows if row not in arguments.rows]
+    if arguments.runs < 1:
+        parser.error("--runs must be at least 1")
     if arguments.seconds is not None and not 0 < arguments.seconds <= 600:
         parser.error("--seconds must be above 0 and at most 600")
 
@@ -54,7 +57,7 @@ def describe(executables: dict[str, str]) -> str:
     )
 
 
-def compare(report: Report, executables: dict[str, str], arguments: argparse.Namespace) -> None:
+def compare(report: Report, executables: dict[str, str], arguments: argparse.Namespace, run: int) -> None:
     outcomes: dict[tuple[str, str], Figures | CheckError] = {}
     for row in arguments.rows:
         for system, executable in executables.items():
@@ -64,13 +67,13 @@ def compare(report: Report, executables: dict[str, str], arguments: argparse.Nam
             # etcd's two followers are alike, so their rows share a trial.
             name = row.replace("-third", "-director") if system == "etcd" else row
             if (system, name) not in outcomes:
-                logs = arguments.output.resolve() / "imperfect" / row / system
+                logs = arguments.output.resolve() / "imperfect" / row / f"{system}-{run}"
                 trial = Trial(row, system, executable, arguments.seconds or SCENARIOS[row].seconds, str(logs))
                 try:
                     outcomes[system, name] = measure(trial)
                 except CheckError as error:
                     outcomes[system, name] = error
-            report.add(row, system, outcomes[system, name], SCENARIOS[row].targets)
+            report.add(row, system, outcomes[system, name], SCENARIOS[row])
 
 
 def main() -> int:
@@ -84,7 +87,8 @@ def main() -> int:
     arguments.output.mkdir(parents=True, exist_ok=True)
     with (arguments.output / "report-imperfect.md").open("w") as file:
         report = Report(file, arguments.json, describe(executables), judges_targets=arguments.seconds is None)
-        compare(report, executables, arguments)
+        for run in range(1, arguments.runs + 1):
+            compare(report, executables, arguments, run)
         return 0 if report.finish() else 1
 
 

@@ -7,7 +7,8 @@ from typing import TextIO
 
 from harness import CheckError
 
-from .figures import Figures, Targets
+from .figures import Figures
+from .scenarios import Scenario
 
 LEGEND = """\
 Times are in milliseconds. A pause is the time between two successful puts, and pauses are those above half a second.
@@ -26,15 +27,16 @@ class Report:
         self._write_cells(COLUMNS)
         self._write_cells(["---"] * len(COLUMNS))
 
-    def add(self, row: str, system: str, outcome: Figures | CheckError, targets: Targets) -> None:
+    def add(self, row: str, system: str, outcome: Figures | CheckError, scenario: Scenario) -> None:
+        label = {"name": row, "description": scenario.description, "system": system}
         if isinstance(outcome, CheckError):
             self._stopped += 1
             self._write_cells([row, system, *[""] * (len(COLUMNS) - 4), "**stopped**", str(outcome)])
-            self._save({"name": row, "system": system, "stopped": str(outcome)})
+            self._save({**label, "stopped": str(outcome)})
             return
 
         is_judged = system == "plinth" and self._judges_targets
-        missed = targets.missed_by(outcome) if is_judged else []
+        missed = scenario.targets.missed_by(outcome) if is_judged else []
         self._missed += bool(missed)
         self._violated += system == "plinth" and bool(outcome.violations)
 
@@ -55,7 +57,7 @@ class Report:
 
         verdict = f"**{problems}**" if problems else "met" if is_judged else ""
         self._write_cells([row, system, *cells, verdict, "; ".join(outcome.notes)])
-        self._save({"name": row, "system": system, **dataclasses.asdict(outcome), "missed": missed})
+        self._save({**label, **dataclasses.asdict(outcome), "missed": missed})
 
     def finish(self) -> bool:
         """Writes the summary, and returns whether the run has passed."""

@@ -20,6 +20,7 @@ T = TypeVar("T")
 
 # The nodes of Raft's leader and of Plinth's director, and the one with neither. An epoch needs only the director's.
 ROLES = "leader", "director", "third"
+ROLE_NAMES = dict(zip(ROLES, ["Raft's leader", "the director's node", "the third node"], strict=True))
 # Each node's share of a processor beside a burst. One Python process can overload nodes this small.
 SMALL_NODE = 0.2
 # The seconds between two uses of the lock. On small nodes, frequent ones would take a large share of the capacity.
@@ -150,6 +151,7 @@ async def leave_watches_unread(stage: Stage) -> None:
 
 @dataclass(frozen=True)
 class Scenario:
+    description: str  # for the manual; each {} stands for a victim
     fault: Action  # The measurement lasts `seconds`, or until this returns if that is later.
     seconds: float
     targets: Targets
@@ -171,7 +173,9 @@ def on_each(name: str, scenario: Scenario, victims: int = 1, elsewhere: Targets 
     rows = {}
     for roles in itertools.combinations(ROLES, victims):
         targets = scenario.targets if "director" in roles else elsewhere
-        rows["-".join([name, *roles])] = dataclasses.replace(scenario, victims=roles, targets=targets)
+        description = scenario.description.format(*(ROLE_NAMES[role] for role in roles))
+        row = dataclasses.replace(scenario, description=description, victims=roles, targets=targets)
+        rows["-".join([name, *roles])] = row
     return rows
 
 
@@ -182,29 +186,42 @@ FLAPPING = Targets(recoveries=3)
 UNNOTICED_FLAPPING = dataclasses.replace(UNNOTICED, return_pause=math.inf)
 BUSY = Targets(recoveries=0, renewal_gap=2)
 UNDISTURBED = dataclasses.replace(BUSY, pause=2, lock_gap=2)
-SLOW_START = Scenario(nothing, 180, Targets(first_commit=120), start_share=0.04)
+SLOW_START = Scenario(
+    "each node starts with 4 % of a processor", nothing, 180, Targets(first_commit=120), start_share=0.04
+)
 
 # Plinth first reconsiders a bad node after 5 s, so a fault lasts long enough for a second recovery to show.
 SCENARIOS = {
-    "healthy": Scenario(nothing, 4, Targets(recoveries=0)),
-    **on_each("kill", Scenario(kill, 8, Targets(pause=0.3, return_pause=RETURN_PAUSE))),
-    **on_each("freeze", Scenario(freeze, 8, SILENCE)),
-    **on_each("deaf", Scenario(deafen, 8, SILENCE)),
-    **on_each("isolated", Scenario(isolate, 8, SILENCE)),
-    **on_each("cut", Scenario(cut, 8, SILENCE), victims=2),
-    **on_each("starved", Scenario(starve, 15, ONE_PAUSE)),
-    **on_each("mtu", Scenario(drop_large_packets, 15, ONE_PAUSE, value_bytes=2000)),
+    "healthy": Scenario("none", nothing, 4, Targets(recoveries=0)),
+    **on_each("kill", Scenario("{} is killed", kill, 8, Targets(pause=0.3, return_pause=RETURN_PAUSE))),
+    **on_each("freeze", Scenario("{} freezes", freeze, 8, SILENCE)),
+    **on_each("deaf", Scenario("{} receives nothing", deafen, 8, SILENCE)),
+    **on_each("isolated", Scenario("{} is cut off", isolate, 8, SILENCE)),
+    **on_each("cut", Scenario("{} cannot reach {}", cut, 8, SILENCE), victims=2),
+    **on_each("starved", Scenario("{} has 3 % of a processor", starve, 15, ONE_PAUSE)),
+    **on_each("mtu", Scenario("{} loses large packets", drop_large_packets, 15, ONE_PAUSE, value_bytes=2000)),
     # Each return of a restarted log begins an epoch, whose director may then be on the flapping node.
-    **on_each("flap", Scenario(flap, 60, FLAPPING), elsewhere=FLAPPING),
-    **on_each("link-flaps", Scenario(flap_link, 60, FLAPPING), elsewhere=UNNOTICED_FLAPPING),
+    **on_each("flap", Scenario("{} is killed every 9 s", flap, 60, FLAPPING), elsewhere=FLAPPING),
+    **on_each(
+        "link-flaps",
+        Scenario("{} is cut off for 2 s in every 5 s", flap_link, 60, FLAPPING),
+        elsewhere=UNNOTICED_FLAPPING,
+    ),
     # A queue that never refuses anything completes its requests in time for the first 7.5 s.
     "overload": Scenario(
-        overload, 16, dataclasses.replace(BUSY, goodput=0.7), prepare=measure_capacity, puts_per_second=10
+        "three times the capacity, on small nodes",
+        overload,
+        16,
+        dataclasses.replace(BUSY, goodput=0.7),
+        prepare=measure_capacity,
+        puts_per_second=10,
     ),
-    "greedy-puts": Scenario(put_greedily, 10, BUSY, prepare=shrink_nodes, puts_per_second=10),
-    "large-deletion": Scenario(delete_prefix, 12, UNDISTURBED, prepare=fill_prefix),
+    "greedy-puts": Scenario(
+        "32 puts of 1 MB in flight, on small nodes", put_greedily, 10, BUSY, prepare=shrink_nodes, puts_per_second=10
+    ),
+    "large-deletion": Scenario("one call deletes 100,000 keys", delete_prefix, 12, UNDISTURBED, prepare=fill_prefix),
     # Plinth closes a connection whose socket has been full for 30 s, and the row includes that moment.
-    "unread-watchers": Scenario(leave_watches_unread, 40, UNDISTURBED),
+    "unread-watchers": Scenario("200 watches are never read", leave_watches_unread, 40, UNDISTURBED),
     "slow-start": SLOW_START,
-    "slow-start-tls": dataclasses.replace(SLOW_START, has_tls=True),
+    "slow-start-tls": dataclasses.replace(SLOW_START, description="the same with TLS", has_tls=True),
 }

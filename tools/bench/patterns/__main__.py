@@ -19,7 +19,7 @@ from harness.tasks import cancel_on_sigterm
 from .loads import PATTERNS
 from .report import Report
 from .results import ResultsFile
-from .row import Rows
+from .row import Rows, medians
 from .servers import Etcd, Plinth, Servers
 from .session import Session
 
@@ -33,6 +33,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("etcd", type=Path, help="the executable")
     parser.add_argument("--only", default=",".join(PATTERNS), help="names of patterns, separated by commas")
     parser.add_argument("--seconds", type=float, help="the length of a timed load (1, or 0.2 with --quick)")
+    parser.add_argument("--runs", type=int, default=1, help="the runs of each pattern; the report has their medians")
     parser.add_argument("--quick", action="store_true", help="a tenth of the data; missed targets are no failure")
     parser.add_argument("--output", type=Path, default=Path("target/bench"), help="for the data and the report")
     parser.add_argument("--json", type=Path, help="the results file of `make bench`, to which the figures are added")
@@ -40,6 +41,8 @@ def parse_arguments() -> argparse.Namespace:
 
     arguments.only = arguments.only.split(",")
     arguments.seconds = arguments.seconds or (0.2 if arguments.quick else 1)
+    if arguments.runs < 1:
+        parser.error("--runs must be at least 1")
     if unknown := [name for name in arguments.only if name not in PATTERNS]:
         parser.error(f"there is no pattern {unknown[0]!r}; choose from {', '.join(PATTERNS)}")
     for executable in arguments.plinth, arguments.etcd:
@@ -55,7 +58,7 @@ def describe(arguments: argparse.Namespace) -> str:
     )
     return (
         f"{plinth} beside {etcd}, on {len(os.sched_getaffinity(0))} processors with a load average of "
-        f"{os.getloadavg()[0]:.1f}. Timed loads last {arguments.seconds:g} s."
+        f"{os.getloadavg()[0]:.1f}. Timed loads last {arguments.seconds:g} s. Runs: {arguments.runs}."
         + (" This is a quick run, with a tenth of the data." if arguments.quick else "")
     )
 
@@ -77,10 +80,11 @@ async def measure(pattern: str, system: type[Servers], executable: Path, argumen
 async def compare(report: Report, arguments: argparse.Namespace) -> None:
     cancel_on_sigterm()
     file = ResultsFile(arguments.json, arguments.seconds, arguments.quick)
+    systems: list[tuple[type[Servers], Path]] = [(Etcd, arguments.etcd), (Plinth, arguments.plinth)]
     for pattern in arguments.only:
         report.begin_pattern(pattern, PATTERNS[pattern].__doc__)
         results = []
-        for system, executable in (Etcd, arguments.etcd), (Plinth, arguments.plinth):
+        for system, executable in systems * arguments.runs:
             try:
                 results.append(await measure(pattern, system, executable, arguments))
             except Exception as error:
@@ -89,8 +93,9 @@ async def compare(report: Report, arguments: argparse.Namespace) -> None:
                 file.add_stopped(pattern, system.__name__)
                 break
         else:
-            report.add_table(*results)
-            file.add(pattern, *results)
+            etcd, plinth = results[::2], results[1::2]
+            report.add_table(medians(etcd), medians(plinth))
+            file.add(pattern, etcd, plinth)
 
 
 def main() -> int:

@@ -4,11 +4,12 @@ import json
 from pathlib import Path
 
 from .loads import PATTERNS
-from .row import Row, Rows, in_order
+from .row import Rows, in_order
 
 
-def summarize(row: Row) -> dict[str, object]:
-    return {"cost_us": row.cost, "is_valid": not (row.failed or row.is_cut_short)}
+def summarize(runs: list[Rows], key: tuple[str, int]) -> list[dict[str, object]]:
+    rows = (run[key] for run in runs)
+    return [{"cost_us": row.cost, "is_valid": not (row.failed or row.is_cut_short)} for row in rows]
 
 
 class ResultsFile:
@@ -19,10 +20,10 @@ class ResultsFile:
         self._settings = {"seconds": seconds, "is_quick": is_quick}
         self._groups: dict[str, dict[str, object]] = {}
 
-    def add(self, pattern: str, etcd: Rows, plinth: Rows) -> None:
+    def add(self, pattern: str, etcd: list[Rows], plinth: list[Rows]) -> None:
         rows = [
-            {"name": name, "size": size, "etcd": summarize(etcd[name, size]), "plinth": summarize(plinth[name, size])}
-            for name, size in in_order(etcd)
+            {"name": key[0], "size": key[1], "etcd": summarize(etcd, key), "plinth": summarize(plinth, key)}
+            for key in in_order(etcd[0])
         ]
         self._save(pattern, {"rows": rows})
 

@@ -1,5 +1,6 @@
 """One figure of a pattern, on one system."""
 
+import dataclasses
 from collections.abc import Awaitable
 from dataclasses import dataclass, field
 
@@ -40,3 +41,17 @@ def in_order(rows: Rows) -> list[tuple[str, int]]:
     """Returns the keys, with all sizes of a name together."""
     names = [name for name, _ in rows]
     return sorted(rows, key=lambda key: (names.index(key[0]), key[1]))
+
+
+def medians(runs: list[Rows]) -> Rows:
+    """Returns each row from the run with its median cost, but with the failures of all runs."""
+    result: Rows = {}
+    for key in runs[0]:
+        rows = sorted((run[key] for run in runs), key=lambda row: row.cost)
+        result[key] = dataclasses.replace(
+            rows[len(rows) // 2],
+            failed=sum(row.failed for row in rows),
+            first_error=next((row.first_error for row in rows if row.first_error), ""),
+            is_cut_short=any(row.is_cut_short for row in rows),
+        )
+    return result

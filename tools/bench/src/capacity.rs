@@ -13,6 +13,15 @@ use crate::{Bench, processes};
 const VALUE_BYTES: usize = 100_000;
 
 pub(crate) async fn run(bench: &Bench) -> anyhow::Result<Value> {
+    println!("## Capacity\n");
+    let mut runs = Vec::new();
+    for _ in 0..bench.extent.runs {
+        runs.push(measure(bench).await?);
+    }
+    Ok(json!({ "gigabytes": bench.extent.gigabytes, "value_bytes": VALUE_BYTES, "runs": runs }))
+}
+
+async fn measure(bench: &Bench) -> anyhow::Result<Value> {
     // With a process per node, the kernel records each node's peak memory.
     let directory = bench.fresh("capacity")?;
     let mut plinth =
@@ -48,11 +57,11 @@ pub(crate) async fn run(bench: &Bench) -> anyhow::Result<Value> {
     plinth.stop().await?;
     std::fs::remove_dir_all(directory)?;
     println!(
-        "## Capacity\n\n{gigabytes} GB at {rate:.1} MB/s, with at most {peak_mib} MiB per node, \
+        "{gigabytes} GB at {rate:.1} MB/s, with at most {peak_mib} MiB per node, \
          {recoveries} recoveries and {retries} retries.\n"
     );
     Ok(json!({
-        "gigabytes": gigabytes, "value_bytes": VALUE_BYTES, "megabytes_per_second": rate,
-        "peak_memory_mib": peak_mib, "recoveries": recoveries, "retries": retries,
+        "megabytes_per_second": rate, "peak_memory_mib": peak_mib,
+        "recoveries": recoveries, "retries": retries,
     }))
 }

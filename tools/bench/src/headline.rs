@@ -66,22 +66,22 @@ fn runs_of<'a>(figures: &'a [Figure], operation: &str, clients: usize) -> [Vec<&
     })
 }
 
-/// Returns a row of the results file for each load, with each system's median run.
+/// Returns a row of the results file for each load, with each system's runs.
 fn summarize(figures: &[Figure]) -> Value {
     let mut rows = Vec::new();
     for (name, _, client_counts, _) in CASES {
         for &clients in client_counts {
             let mut systems = json!({});
             for (contender, runs) in CONTENDERS.into_iter().zip(runs_of(figures, name, clients)) {
-                let Some(median) = figure::median(runs.iter().copied()) else { continue };
-                let rates: Vec<f64> = runs.iter().map(|run| run.per_second).collect();
-                systems[contender.name()] = json!({
-                    "per_second": median.per_second,
-                    "p99_ms": median.p99_ms,
-                    "cpu_us": median.server_cpu_us,
-                    "is_valid": runs.iter().all(|run| run.is_valid()),
-                    "all_per_second": rates,
+                let runs = runs.into_iter().map(|run| {
+                    json!({
+                        "per_second": run.per_second,
+                        "p99_ms": run.p99_ms,
+                        "cpu_us": run.server_cpu_us,
+                        "is_valid": run.is_valid(),
+                    })
                 });
+                systems[contender.name()] = runs.collect();
             }
             rows.push(json!({ "operation": name, "clients": clients, "systems": systems }));
         }

@@ -19,8 +19,8 @@ const MIN_WINDOW: Duration = Duration::from_secs(10);
 pub(crate) async fn run(bench: &Bench) -> anyhow::Result<Value> {
     let window = bench.extent.measure.max(MIN_WINDOW);
     let mut table = Table::new(["system", "CPU time, ms per second", "memory, MiB"]);
-    let mut systems = json!({});
-    for contender in Contender::available(bench) {
+    let mut systems = BTreeMap::<&str, Vec<Value>>::new();
+    for contender in (0..bench.extent.runs).flat_map(|_| Contender::available(bench)) {
         let name = contender.name();
         let directory = bench.fresh(&format!("idle-{name}"))?;
         let mut system = contender.start(bench, &directory).await.context(name)?;
@@ -31,7 +31,10 @@ pub(crate) async fn run(bench: &Bench) -> anyhow::Result<Value> {
         let cpu = cpu_ms_per_second(&servers, window).await.context(name)?;
         let memory = processes::resident(&servers) >> 20;
         table.row([name.to_owned(), format!("{cpu:.1}"), memory.to_string()]);
-        systems[name] = json!({ "cpu_ms_per_second": cpu, "memory_mib": memory });
+        systems
+            .entry(name)
+            .or_default()
+            .push(json!({ "cpu_ms_per_second": cpu, "memory_mib": memory }));
 
         system.stop().await?;
         std::fs::remove_dir_all(directory)?;

@@ -84,7 +84,7 @@ fn percentiles(mut times: Vec<Duration>) -> anyhow::Result<[f64; 2]> {
     Ok([50, 99].map(|percent| times[times.len() * percent / 100].as_secs_f64() * 1e3))
 }
 
-/// Measures new clusters in turn, and returns each system's run with the median rate.
+/// Measures new clusters in turn, and returns each system's runs.
 pub(crate) async fn run(bench: &Bench) -> anyhow::Result<Value> {
     let mut all = BTreeMap::<&str, Vec<MixResult>>::new();
     for _ in 0..bench.extent.runs {
@@ -106,17 +106,16 @@ pub(crate) async fn run(bench: &Bench) -> anyhow::Result<Value> {
     }
 
     let head = ["system", "updates/s", "update, ms: p50, p99", "event, ms: p50, p99", "list, ms"];
-    let (mut table, mut medians) = (Table::new(head), json!({}));
+    let (mut table, results) = (Table::new(head), json!(all));
     let pair = |[median, p99]: [f64; 2]| format!("{median:.1}, {p99:.1}");
     for (name, mut runs) in all {
         runs.sort_by(|a, b| a.updates_per_second.total_cmp(&b.updates_per_second));
         let mix = &runs[(runs.len() - 1) / 2];
         let [rate, list] = [mix.updates_per_second, mix.list_ms].map(|it| format!("{it:.0}"));
         table.row([name.to_owned(), rate, pair(mix.update_ms), pair(mix.event_ms), list]);
-        medians[name] = json!(mix);
     }
     println!("## Like Kubernetes\n\nThe run with the median rate.\n\n{table}");
-    Ok(medians)
+    Ok(results)
 }
 
 async fn measure(bench: &Bench, url: &str) -> anyhow::Result<MixResult> {

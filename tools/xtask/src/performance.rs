@@ -6,6 +6,7 @@ mod blocks;
 mod charts;
 mod format;
 mod results;
+mod samples;
 #[cfg(test)]
 mod tests;
 

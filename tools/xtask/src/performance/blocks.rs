@@ -1,9 +1,12 @@
 //! The generated sentences and tables, in Markdown.
 
-use anyhow::{Context as _, bail};
+use std::collections::BTreeSet;
 
-use super::format::{factor, is_tie, label, mark, measured, or_dash, ratio, table, whole};
-use super::results::{Case, Cost, Results, Throughput};
+use anyhow::{Context as _, bail, ensure};
+
+use super::format::{factor, is_tie, label, mark, measured, ratio, table, whole};
+use super::results::{Case, Cost, Kubernetes, Load, Results, Throughput, Trial};
+use super::samples::Samples;
 
 /// The number of clients that stands for a busy cluster. The Kubernetes load has as many.
 const BUSY_CLIENTS: u32 = 64;
@@ -14,12 +17,14 @@ pub(super) fn render(name: &str, results: &Results) -> anyhow::Result<String> {
         "rates-summary" => rates_summary(results),
         "rates-short" => short_rates(results),
         "rates" => rates(results),
+        "latencies" => latencies(results),
         "cpu" => cpu(results),
         "kubernetes" => kubernetes(results),
         "patterns-summary" => patterns_summary(results)?,
         "patterns" => patterns(results),
         "failures-summary" => failures_summary(results)?,
         "failures" => failures(results),
+        "imperfect" => imperfect(results),
         "starts" => starts(results),
         "idle" => idle(results),
         "capacity-summary" => capacity_summary(results),
@@ -62,15 +67,20 @@ fn dataset(results: &Results) -> String {
     )
 }
 
+/// Explains the notation of [`Samples`].
+fn spread(runs: u32) -> String {
+    format!(
+        "Each figure is the median of {runs} runs, with the lowest and the highest in parentheses."
+    )
+}
+
 fn sampling(results: &Results) -> String {
     let settings = &results.settings;
-    let runs = match settings.runs {
-        1 => "a single measurement".to_owned(),
-        runs => format!("the median of {runs} measurements"),
-    };
     format!(
-        "Each rate is {runs} of {} s, after a warm-up of {} s.",
-        settings.seconds, settings.warm_up_seconds
+        "{} A run lasts {} s, after a warm-up of {} s.",
+        spread(settings.runs),
+        settings.seconds,
+        settings.warm_up_seconds
     )
 }
 
@@ -93,8 +103,12 @@ fn rates_summary(results: &Results) -> String {
     )
 }
 
-fn rate(figure: &Throughput) -> String {
-    format!("{}{}", measured(figure.per_second), mark(figure.is_valid))
+fn cell(runs: &[Throughput], figure: impl Fn(&Throughput) -> Option<f64>) -> String {
+    format!("{}{}", Samples::of(runs, figure), mark(runs.iter().all(|run| run.is_valid)))
+}
+
+fn rate(runs: &[Throughput]) -> String {
+    cell(runs, |run| Some(run.per_second))
 }
 
 fn rate_ratio(value: f64) -> String {
@@ -106,14 +120,14 @@ fn short_rates(results: &Results) -> String {
         load.clients == BUSY_CLIENTS || (load.clients == 1 && load.operation == "put")
     });
     let rows = loads.map(|load| {
-        let [etcd, plinth] = [&load.systems.etcd, &load.systems.per_service].map(rate);
+        let [etcd, plinth] = [&load.systems.etcd, &load.systems.per_service].map(|runs| rate(runs));
         [load.operation.clone(), whole(load.clients), etcd, plinth, rate_ratio(load.ratio())]
     });
     let updates = [
         "watched updates of 2 kB objects, as in Kubernetes".to_owned(),
         whole(BUSY_CLIENTS),
-        measured(results.kubernetes.etcd.updates_per_second),
-        measured(results.kubernetes.per_service.updates_per_second),
+        Samples::of(&results.kubernetes.etcd, |run| run.updates_per_second).to_string(),
+        Samples::of(&results.kubernetes.per_service, |run| run.updates_per_second).to_string(),
         rate_ratio(results.kubernetes.ratio()),
     ];
 
@@ -131,9 +145,7 @@ fn short_rates(results: &Results) -> String {
 fn rates(results: &Results) -> String {
     let rows = results.headline.iter().map(|load| {
         let systems = &load.systems;
-        let [etcd, per_service, per_node] = systems
-            .named()
-            .map(|(_, it)| format!("{} ({})", rate(it), or_dash(it.p99_ms.map(measured))));
+        let [etcd, per_service, per_node] = systems.named().map(|(_, runs)| rate(runs));
         [
             load.operation.clone(),
             whole(load.clients),
@@ -141,7 +153,7 @@ fn rates(results: &Results) -> String {
             per_service,
             rate_ratio(load.ratio()),
             per_node,
-            rate_ratio(systems.per_node.per_second / systems.etcd.per_second),
+            rate_ratio(load.ratio_of(&systems.per_node)),
         ]
     });
     let head = [
@@ -156,23 +168,41 @@ fn rates(results: &Results) -> String {
     format!("{}\n\nThe data is {}.\n{}", table(head, rows), dataset(results), sampling(results))
 }
 
-fn cpu(results: &Results) -> String {
-    let rows = results.headline.iter().filter(|load| load.clients == BUSY_CLIENTS).map(|load| {
-        let [etcd, per_service, per_node] = load
-            .systems
-            .named()
-            .map(|(_, it)| or_dash(it.cpu_us.map(measured)) + mark(it.is_valid));
+fn by_system<'a>(
+    loads: impl Iterator<Item = &'a Load>,
+    figure: impl Fn(&Throughput) -> Option<f64>,
+) -> String {
+    let rows = loads.map(|load| {
+        let [etcd, per_service, per_node] =
+            load.systems.named().map(|(_, runs)| cell(runs, &figure));
         [load.operation.clone(), whole(load.clients), etcd, per_service, per_node]
     });
     table(["operation", "clients", "etcd", "a process per service", "a process per node"], rows)
 }
 
+fn latencies(results: &Results) -> String {
+    by_system(results.headline.iter(), |run| run.p99_ms)
+}
+
+fn cpu(results: &Results) -> String {
+    by_system(results.headline.iter().filter(|load| load.clients == BUSY_CLIENTS), |run| run.cpu_us)
+}
+
 fn kubernetes(results: &Results) -> String {
-    let rows = results.kubernetes.named().map(|(name, it)| {
-        let [update, event] = [it.update_ms, it.event_ms].map(|pair| pair.map(measured).join(", "));
-        [name.to_owned(), measured(it.updates_per_second), update, event, measured(it.list_ms)]
+    let rows = results.kubernetes.named().map(|(name, runs)| {
+        let cell = |figure: fn(&Kubernetes) -> f64| Samples::of(runs, figure).to_string();
+        [
+            name.to_owned(),
+            cell(|run| run.updates_per_second),
+            cell(|run| run.update_ms[0]),
+            cell(|run| run.update_ms[1]),
+            cell(|run| run.event_ms[0]),
+            cell(|run| run.event_ms[1]),
+            cell(|run| run.list_ms),
+        ]
     });
-    table(["system", "updates per second", "update: p50, p99", "event: p50, p99", "list"], rows)
+    let head = ["system", "updates per second", "update, p50", "p99", "event, p50", "p99", "list"];
+    table(head, rows)
 }
 
 fn case_name(case: &Case) -> String {
@@ -187,7 +217,10 @@ fn patterns_summary(results: &Results) -> anyhow::Result<String> {
     let mean = (cases.iter().map(|case| case.ratio().ln()).sum::<f64>() / cases.len() as f64).exp();
 
     let is_valid = groups.iter().all(|group| group.stopped_on.is_none())
-        && cases.iter().all(|case| case.etcd.is_valid && case.plinth.is_valid);
+        && cases
+            .iter()
+            .flat_map(|case| case.etcd.iter().chain(&case.plinth))
+            .all(|run| run.is_valid);
     Ok(format!(
         "Plinth costs more than etcd in {} of {} cases, at worst {:.1} times as much ({}). \
          The geometric mean of the ratios is {}.{}",
@@ -202,7 +235,9 @@ fn patterns_summary(results: &Results) -> anyhow::Result<String> {
 
 fn patterns(results: &Results) -> String {
     let note = |text: String| [text, String::new(), String::new(), String::new()];
-    let cost = |cost: &Cost| measured(cost.cost_us) + mark(cost.is_valid);
+    let cost = |runs: &[Cost]| {
+        Samples::of(runs, |run| run.cost_us).to_string() + mark(runs.iter().all(|run| run.is_valid))
+    };
     let mut rows = Vec::new();
     for group in &results.patterns.groups {
         rows.push(note(format!("*{}*", group.description)));
@@ -215,57 +250,99 @@ fn patterns(results: &Results) -> String {
         }
     }
     format!(
-        "{}\n\nEach figure is a single measurement, of {} s or of a fixed number of operations.{}",
+        "{}\n\n{} A run lasts {} s, or has a fixed number of operations.{}",
         table(["load", "etcd", "Plinth", "ratio"], rows),
+        spread(results.settings.runs),
         results.patterns.seconds,
         if results.patterns.is_quick { " The loads had a tenth of their usual data." } else { "" },
     )
 }
 
 fn failures_summary(results: &Results) -> anyhow::Result<String> {
-    let median = |victim: &str| {
-        let kind = results.failures.kinds.iter().find(|kind| kind.killed == victim);
-        kind.map(|kind| measured(kind.median_ms / 1e3))
-            .with_context(|| format!("no trial killed {victim}"))
+    let pause = |name: &str, system: &str| {
+        let trials = trials_of(results, name, system);
+        ensure!(!trials.is_empty(), "the results lack the fault {name} on {system}");
+        Ok(measured(Samples::of(&trials, |it| it.pause).median()))
     };
     Ok(format!(
-        "When the leader's whole node is killed, commits pause for about {} s, against {} s on etcd \
-         (medians of {} trials).",
-        median("plinth: the leader's whole node")?,
-        median("etcd: leader")?,
-        results.settings.kills,
+        "When the director's node is killed, commits pause for {} s, and when it freezes, for {} s. \
+         The same faults of etcd's leader take {} s and {} s.",
+        pause("kill-director", "plinth")?,
+        pause("freeze-director", "plinth")?,
+        pause("kill-leader", "etcd")?,
+        pause("freeze-leader", "etcd")?,
     ))
+}
+
+fn trials_of<'a>(results: &'a Results, name: &str, system: &str) -> Vec<&'a Trial> {
+    results.imperfect.rows.iter().filter(|it| it.name == name && it.system == system).collect()
+}
+
+fn imperfect(results: &Results) -> String {
+    let (mut seen, mut rows, mut notes) = (BTreeSet::new(), Vec::new(), String::new());
+    let faults = results.imperfect.rows.iter().filter(|it| it.first_commit.is_none());
+    for fault in faults.filter(|it| seen.insert(&it.name)) {
+        let systems = ["plinth", "etcd"].map(|system| trials_of(results, &fault.name, system));
+        let pair = |figure: fn(&Trial) -> Option<f64>| {
+            systems.each_ref().map(|trials| Samples::of(trials, |it| figure(it)).to_string())
+        };
+        let [pause, etcd_pause] = pair(|it| Some(it.pause * 1e3));
+        let [put, etcd_put] = pair(|it| Some(it.put_p50 * 1e3));
+        let failed =
+            systems.each_ref().map(|trials| whole(trials.iter().map(|it| it.failed).sum::<u32>()));
+        rows.push([fault.description.clone(), pause, etcd_pause, put, etcd_put, failed.join(", ")]);
+
+        if fault.goodput.is_some() {
+            let [plinth, etcd] = pair(|it| it.goodput.map(|share| share * 100.0));
+            notes += &format!(
+                "\nUnder that overload, Plinth completes {plinth} % of its capacity in time, and etcd {etcd} %."
+            );
+        }
+        if systems[0].iter().any(|it| !it.violations.is_empty()) {
+            notes += &format!("\n**Plinth broke the ledger in the row {}.**", fault.name);
+        }
+    }
+
+    let head = [
+        "fault",
+        "longest pause, ms",
+        "etcd",
+        "median put, ms",
+        "etcd",
+        "failed requests: Plinth, etcd",
+    ];
+    format!(
+        "{}\n\n{} Failed requests are those of all runs.{notes}",
+        table(head, rows),
+        spread(results.settings.runs)
+    )
 }
 
 fn failures(results: &Results) -> String {
     let rows = results.failures.kinds.iter().map(|kind| {
         let failed: u32 = kind.failed_commits.values().sum();
-        [label(&kind.killed), measured(kind.median_ms), measured(kind.worst_ms), whole(failed)]
+        [label(&kind.killed), Samples::of(&kind.all_ms, |ms| *ms).to_string(), whole(failed)]
     });
     format!(
-        "{}\n\nWithout a failure, commits are {:.0} ms apart. The number of trials per row is {}.\n\
+        "{}\n\nWithout a failure, commits are {:.0} ms apart. {}\n\
          A commit that still awaits its response at the end of a trial does not count as failed in it.",
-        table(["`kill -9` of", "median, ms", "worst, ms", "failed commits"], rows),
+        table(["`kill -9` of", "pause, ms", "failed commits"], rows),
         1e3 / results.failures.commits_per_second,
-        results.settings.kills,
+        spread(results.settings.kills),
     )
 }
 
 fn starts(results: &Results) -> String {
     let rows = results.starts.starts.iter().map(|start| {
-        [
-            label(&start.system),
-            start.from.clone(),
-            measured(start.median_ms),
-            measured(start.worst_ms),
-        ]
+        [label(&start.system), start.from.clone(), Samples::of(&start.all_ms, |ms| *ms).to_string()]
     });
-    table(["system", "start from", "median, ms", "worst, ms"], rows)
+    table(["system", "start from", "time, ms"], rows)
 }
 
 fn idle(results: &Results) -> String {
-    let rows = results.idle.systems.named().map(|(name, usage)| {
-        [name.to_owned(), measured(usage.cpu_ms_per_second), measured(usage.memory_mib)]
+    let rows = results.idle.systems.named().map(|(name, runs)| {
+        let cpu = Samples::of(runs, |run| run.cpu_ms_per_second);
+        [name.to_owned(), cpu.to_string(), Samples::of(runs, |run| run.memory_mib).to_string()]
     });
     let time = format!("CPU time in ms per second, over {} s", results.idle.seconds);
     table(["system", time.as_str(), "memory, MiB"], rows)
@@ -273,7 +350,7 @@ fn idle(results: &Results) -> String {
 
 fn capacity_summary(results: &Results) -> String {
     let capacity = &results.capacity;
-    let caveat = match capacity.recoveries {
+    let caveat = match capacity.runs.iter().map(|run| run.recoveries).sum::<u32>() {
         0 => String::new(),
         1 => " One recovery paused the load.".to_owned(),
         count => format!(" The load was paused by {count} recoveries."),
@@ -282,7 +359,7 @@ fn capacity_summary(results: &Results) -> String {
         "Three nodes stored {} GB in values of {} kB, each with a peak of about {} MiB of resident memory.{caveat}",
         capacity.gigabytes,
         capacity.value_bytes / 1_000,
-        measured(capacity.peak_memory_mib),
+        measured(Samples::of(&capacity.runs, |run| run.peak_memory_mib).median()),
     )
 }
 
@@ -291,10 +368,10 @@ fn capacity(results: &Results) -> String {
     let row = [
         format!("{} GB in values of {} kB", capacity.gigabytes, capacity.value_bytes / 1_000),
         format!("{} GiB", results.settings.memory_gib),
-        format!("{} MiB", measured(capacity.peak_memory_mib)),
-        format!("{} MB/s", measured(capacity.megabytes_per_second)),
-        whole(capacity.recoveries),
-        whole(capacity.retries),
+        format!("{} MiB", Samples::of(&capacity.runs, |run| run.peak_memory_mib)),
+        format!("{} MB/s", Samples::of(&capacity.runs, |run| run.megabytes_per_second)),
+        whole(capacity.runs.iter().map(|run| run.recoveries).sum::<u32>()),
+        whole(capacity.runs.iter().map(|run| run.retries).sum::<u32>()),
     ];
     table(["data", "`--memory`", "a node's peak memory", "rate", "recoveries", "retries"], [row])
 }

@@ -32,11 +32,6 @@ pub(super) fn is_tie(ratio: f64) -> bool {
     factor(ratio) == "1.0"
 }
 
-/// Writes a dash for a figure that could not be measured.
-pub(super) fn or_dash(figure: Option<String>) -> String {
-    figure.unwrap_or_else(|| "–".to_owned())
-}
-
 /// Writes a ratio, in bold if Plinth loses.
 pub(super) fn ratio(ratio: f64, is_loss: bool) -> String {
     if is_loss && !is_tie(ratio) { format!("**{}**", factor(ratio)) } else { factor(ratio) }

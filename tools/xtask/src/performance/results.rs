@@ -1,9 +1,14 @@
-//! The fields of the results file that the manual uses. `tools/bench` writes them.
+//! The fields of the results file that the manual uses. `tools/bench` writes them, with a list of the runs of each measurement.
 
 use std::collections::BTreeMap;
 
 use anyhow::{anyhow, ensure};
 use serde::Deserialize;
+
+use super::samples::Samples;
+
+/// Fewer runs show no spread.
+const MIN_RUNS: u32 = 3;
 
 #[derive(Deserialize)]
 pub(super) struct Results {
@@ -18,6 +23,7 @@ pub(super) struct Results {
     pub(super) starts: Starts,
     pub(super) idle: Idle,
     pub(super) capacity: Capacity,
+    pub(super) imperfect: Imperfect,
 }
 
 impl Results {
@@ -27,6 +33,10 @@ impl Results {
         let results: Results = serde_json::from_str(text)
             .map_err(|error| anyhow!("cannot use the benchmark's results: {error}; {remedy}"))?;
         ensure!(results.patterns.is_complete, "the results lack some patterns; {remedy}");
+
+        let Settings { runs, kills, .. } = results.settings;
+        ensure!(runs.min(kills) >= MIN_RUNS, "the manual needs {MIN_RUNS} runs of each figure");
+        ensure!(results.imperfect.has_default_lengths, "the faults were cut short; {remedy}");
         Ok(results)
     }
 }
@@ -59,24 +69,29 @@ pub(super) struct Settings {
     pub(super) memory_gib: u32,
 }
 
-/// One measurement of etcd and of both deployments of Plinth.
+/// The runs of one measurement, on etcd and on both deployments of Plinth.
 #[derive(Deserialize)]
 pub(super) struct Systems<T> {
-    pub(super) etcd: T,
+    pub(super) etcd: Vec<T>,
     #[serde(rename = "plinth-per-service")]
-    pub(super) per_service: T,
+    pub(super) per_service: Vec<T>,
     #[serde(rename = "plinth-per-node")]
-    pub(super) per_node: T,
+    pub(super) per_node: Vec<T>,
 }
 
 impl<T> Systems<T> {
-    pub(super) fn named(&self) -> [(&'static str, &T); 3] {
+    pub(super) fn named(&self) -> [(&'static str, &[T]); 3] {
         [
             ("etcd", &self.etcd),
             ("Plinth, a process per service", &self.per_service),
             ("Plinth, a process per node", &self.per_node),
         ]
     }
+}
+
+/// Divides Plinth's median by etcd's.
+fn ratio<T>(plinth: &[T], etcd: &[T], figure: impl Fn(&T) -> f64) -> f64 {
+    Samples::of(plinth, &figure).median() / Samples::of(etcd, &figure).median()
 }
 
 #[derive(Deserialize)]
@@ -89,12 +104,16 @@ pub(super) struct Load {
 impl Load {
     /// Returns the rate of Plinth's default deployment, divided by etcd's.
     pub(super) fn ratio(&self) -> f64 {
-        self.systems.per_service.per_second / self.systems.etcd.per_second
+        self.ratio_of(&self.systems.per_service)
+    }
+
+    pub(super) fn ratio_of(&self, plinth: &[Throughput]) -> f64 {
+        ratio(plinth, &self.systems.etcd, |run| run.per_second)
     }
 
     /// Returns true if both rates of the ratio are valid.
     pub(super) fn is_valid(&self) -> bool {
-        self.systems.per_service.is_valid && self.systems.etcd.is_valid
+        self.systems.per_service.iter().chain(&self.systems.etcd).all(|run| run.is_valid)
     }
 }
 
@@ -105,7 +124,7 @@ pub(super) struct Throughput {
     pub(super) p99_ms: Option<f64>,
     /// `None` if no request ended.
     pub(super) cpu_us: Option<f64>,
-    /// True if no request failed and the storages kept up, in every run.
+    /// True if no request failed and the storages kept up.
     pub(super) is_valid: bool,
 }
 
@@ -121,7 +140,7 @@ pub(super) struct Kubernetes {
 impl Systems<Kubernetes> {
     /// Returns the rate of Plinth's default deployment, divided by etcd's.
     pub(super) fn ratio(&self) -> f64 {
-        self.per_service.updates_per_second / self.etcd.updates_per_second
+        ratio(&self.per_service, &self.etcd, |run| run.updates_per_second)
     }
 }
 
@@ -146,13 +165,13 @@ pub(super) struct Case {
     /// An `N` in the name stands for the size.
     pub(super) name: String,
     pub(super) size: u32,
-    pub(super) etcd: Cost,
-    pub(super) plinth: Cost,
+    pub(super) etcd: Vec<Cost>,
+    pub(super) plinth: Vec<Cost>,
 }
 
 impl Case {
     pub(super) fn ratio(&self) -> f64 {
-        self.plinth.cost_us / self.etcd.cost_us
+        ratio(&self.plinth, &self.etcd, |run| run.cost_us)
     }
 }
 
@@ -173,7 +192,7 @@ pub(super) struct Failure {
     /// The system and the process, such as `etcd: leader`.
     pub(super) killed: String,
     pub(super) median_ms: f64,
-    pub(super) worst_ms: f64,
+    pub(super) all_ms: Vec<f64>,
     pub(super) failed_commits: BTreeMap<String, u32>,
 }
 
@@ -186,8 +205,7 @@ pub(super) struct Starts {
 pub(super) struct Start {
     pub(super) system: String,
     pub(super) from: String,
-    pub(super) median_ms: f64,
-    pub(super) worst_ms: f64,
+    pub(super) all_ms: Vec<f64>,
 }
 
 #[derive(Deserialize)]
@@ -206,8 +224,36 @@ pub(super) struct Usage {
 pub(super) struct Capacity {
     pub(super) gigabytes: u32,
     pub(super) value_bytes: u32,
+    pub(super) runs: Vec<Fill>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Fill {
     pub(super) megabytes_per_second: f64,
     pub(super) peak_memory_mib: f64,
     pub(super) recoveries: u32,
     pub(super) retries: u32,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Imperfect {
+    has_default_lengths: bool,
+    /// A trial that stopped lacks its figures, which fails the whole file.
+    pub(super) rows: Vec<Trial>,
+}
+
+/// One run of one fault on one system. Times are in seconds.
+#[derive(Deserialize)]
+pub(super) struct Trial {
+    pub(super) name: String,
+    pub(super) description: String,
+    pub(super) system: String,
+    pub(super) pause: f64,
+    pub(super) put_p50: f64,
+    pub(super) failed: u32,
+    /// Present if the trial measures only the cluster's start.
+    pub(super) first_commit: Option<f64>,
+    /// The share of the capacity that completes in time, under overload.
+    pub(super) goodput: Option<f64>,
+    pub(super) violations: Vec<String>,
 }

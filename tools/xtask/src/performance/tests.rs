@@ -8,32 +8,44 @@ fn systems(etcd: Value, plinth: Value) -> Value {
     json!({ "etcd": etcd, "plinth-per-service": plinth, "plinth-per-node": plinth })
 }
 
+/// Returns made-up trials of the faults that the README quotes, and of an overload.
+fn trials() -> Vec<Value> {
+    let trial = |name: &str, system: &str, pause: f64| {
+        json!({
+            "name": name, "description": format!("a {name}"), "system": system, "pause": pause, "put_p50": 0.004,
+            "failed": 1, "goodput": (name == "overload").then_some(pause), "violations": [],
+        })
+    };
+    let names = ["kill-director", "freeze-director", "kill-leader", "freeze-leader", "overload"];
+    let runs = names.map(|name| {
+        [trial(name, "plinth", 0.2), trial(name, "etcd", 1.2), trial(name, "plinth", 0.4)]
+    });
+    runs.concat()
+}
+
 /// Returns made-up results, in which Plinth wins the reads and loses the writes.
 fn synthetic() -> Value {
     let rate =
         |rate: u32| json!({ "per_second": rate, "p99_ms": 1, "cpu_us": 2, "is_valid": true });
     let load = |name: &str, plinth: u32| {
-        let systems = systems(rate(1_000), rate(plinth));
+        let systems = systems(
+            json!([rate(1_000)]),
+            [plinth * 2, plinth / 2, plinth].map(rate).into_iter().collect(),
+        );
         json!({ "operation": name, "clients": 64, "systems": systems })
     };
-    let cost = |cost: u32| json!({ "cost_us": cost, "is_valid": true });
+    let cost = |cost: u32| json!([{ "cost_us": cost, "is_valid": true }]);
     let case = |size: u32, plinth: u32| {
         let (etcd, plinth) = (cost(4), cost(plinth));
         json!({ "name": "juggle N keys", "size": size, "etcd": etcd, "plinth": plinth })
     };
-    let kill = |name: &str, median: u32| {
-        let failed = json!({ "a": 1, "b": 2 });
-        json!({ "killed": name, "median_ms": median, "worst_ms": 99, "failed_commits": failed })
-    };
     let mix =
-        json!({ "updates_per_second": 1, "update_ms": [2, 3], "event_ms": [4, 5], "list_ms": 6 });
-    let usage = json!({ "cpu_ms_per_second": 1, "memory_mib": 2 });
+        json!([{ "updates_per_second": 1, "update_ms": [2, 3], "event_ms": [4, 5], "list_ms": 6 }]);
+    let usage = json!([{ "cpu_ms_per_second": 1, "memory_mib": 2 }]);
     let group = json!({ "description": "Juggling.", "rows": [case(10, 2), case(1_000, 32)] });
-    let kinds = [
-        kill("etcd: leader", 1_215),
-        kill("plinth: log", 22),
-        kill("plinth: the leader's whole node", 808),
-    ];
+    let kinds = json!([{
+        "killed": "plinth: log", "median_ms": 22, "all_ms": [99, 22, 21], "failed_commits": { "a": 1, "b": 2 },
+    }]);
 
     json!({
         "build": { "version": "plinth 0.0.0", "is_release": false, "description": "made up" },
@@ -43,7 +55,7 @@ fn synthetic() -> Value {
             "syncs_per_second": 1, "load_average": "0",
         },
         "settings": {
-            "keys": 1_234_567, "seconds": 1, "warm_up_seconds": 1, "runs": 1, "kills": 1,
+            "keys": 1_234_567, "seconds": 1, "warm_up_seconds": 1, "runs": 3, "kills": 3,
             "memory_gib": 1,
         },
         "headline": [load("get", 2_000), load("range", 3_000), load("put", 500)],
@@ -53,9 +65,10 @@ fn synthetic() -> Value {
         "starts": { "starts": [] },
         "idle": { "seconds": 1, "systems": systems(usage.clone(), usage) },
         "capacity": {
-            "gigabytes": 1, "value_bytes": 2_000, "megabytes_per_second": 3, "peak_memory_mib": 4,
-            "recoveries": 5, "retries": 6,
+            "gigabytes": 1, "value_bytes": 2_000,
+            "runs": [{ "megabytes_per_second": 3, "peak_memory_mib": 4, "recoveries": 5, "retries": 6 }],
         },
+        "imperfect": { "has_default_lengths": true, "rows": trials() },
     })
 }
 
@@ -71,21 +84,26 @@ fn the_pages_match_the_committed_results() {
 #[test]
 fn blocks_and_charts_show_wins_losses_and_invalid_figures() {
     let mut file = synthetic();
-    file["headline"][2]["systems"]["plinth-per-node"]["is_valid"] = json!(false);
-    file["headline"][2]["systems"]["plinth-per-node"]["p99_ms"] = Value::Null;
+    file["headline"][2]["systems"]["plinth-per-node"][0]["is_valid"] = json!(false);
+    file["headline"][2]["systems"]["etcd"][0]["p99_ms"] = Value::Null;
+    file["imperfect"]["rows"][0]["violations"] = json!(["a lost put"]);
     let results = parse(&file).expect("complete");
 
     for (name, expected) in [
         ("conditions", "is not the build of `make release`: made up."),
         ("rates-summary", "reads at 2.0 to 3.0 times etcd's rate and writes at 0.5 to 1.0"),
-        ("rates-short", "| get | 64 | 1,000 | 2,000 | 2.0 |"),
-        ("rates", "| 500 (1.0) | **0.5** | 500 † (–) | **0.5** |\n\n† A request failed"),
-        ("kubernetes", "| etcd | 1.0 | 2.0, 3.0 | 4.0, 5.0 | 6.0 |"),
+        ("rates-short", "| get | 64 | 1,000 | 2,000 (1,000–4,000) | 2.0 |"),
+        ("rates", "| 500 (250–1,000) † | **0.5** |\n\n† A request failed"),
+        ("latencies", "| put | 64 | – | 1.0 | 1.0 † |"),
+        ("kubernetes", "| etcd | 1.0 | 2.0 | 3.0 | 4.0 | 5.0 | 6.0 |"),
         ("patterns-summary", "1 of 2 cases, at worst 8.0 times as much (juggle 1,000 keys)"),
         ("patterns-summary", "mean of the ratios is 2.0."),
         ("patterns", "| juggle 1,000 keys | 4.0 | 32 | **8.0** |"),
-        ("failures-summary", "about 0.8 s, against 1.2 s on etcd (medians of 1 trials)"),
-        ("failures", "| Plinth: log | 22 | 99 | 3 |"),
+        ("failures-summary", "freezes, for 0.3 s. The same faults of etcd's leader take 1.2 s"),
+        ("imperfect", "| a kill-leader | 300 (200–400) | 1,200 | 4.0 | 4.0 | 2, 1 |"),
+        ("imperfect", "completes 30 (20–40) % of its capacity in time, and etcd 120 %"),
+        ("imperfect", "broke the ledger in the row kill-director"),
+        ("failures", "| Plinth: log | 22 (21–99) | 3 |"),
         ("capacity-summary", "paused by 5 recoveries."),
         ("idle", "| etcd | 1.0 | 2.0 |"),
         ("capacity", "| 1 GB in values of 2 kB | 1 GiB | 4.0 MiB | 3.0 MB/s | 5 | 6 |"),
@@ -123,7 +141,12 @@ fn only_the_text_between_markers_is_replaced() {
 
 #[test]
 fn an_incomplete_run_is_refused() {
-    for (pointer, value) in [("/capacity", Value::Null), ("/patterns/is_complete", json!(false))] {
+    for (pointer, value) in [
+        ("/capacity", Value::Null),
+        ("/patterns/is_complete", json!(false)),
+        ("/settings/runs", json!(2)),
+        ("/imperfect/rows/0/pause", Value::Null),
+    ] {
         let mut file = synthetic();
         *file.pointer_mut(pointer).expect("a field") = value;
         assert!(parse(&file).is_err(), "{pointer}");
