@@ -84,7 +84,7 @@ pub(super) enum Event {
     Expiry,
     /// All of the standby's coordinators lose their disks.
     LostCoordinators,
-    /// The primary is told to forget its standby, first while that runs.
+    /// The operator detaches the standby while it runs, and again while it is down.
     Detach,
 }
 
