@@ -6,6 +6,7 @@ pub(crate) mod directory;
 pub(crate) mod etcd_names;
 pub(crate) mod issuers;
 pub(crate) mod log_quorums;
+pub(crate) mod log_spread;
 pub(crate) mod members;
 pub(crate) mod nodes;
 pub(crate) mod parameters;

@@ -359,6 +359,32 @@ fn logs_that_cannot_spread_delay_the_probe_only_for_a_minute() {
 }
 
 #[test]
+fn the_probe_does_not_wait_for_surplus_logs_that_will_not_move() {
+    let parameters = Parameters { replication: 2, majority_commit: 1, ..Parameters::default() };
+    let shape = Shape { parameters, ..Shape::default() };
+    let result = simulate_on(&shape, 1, Some("director.assumes_backlog"), async |bed| {
+        let is_crowded = async || {
+            let layout = bed.service.until(200, "GET /v1/layout").await;
+            layout.body.contains("log-2@")
+        };
+
+        // The third log moves beside another one, and stays there as a surplus log because of its backlog.
+        bed.power(2).await;
+        bed.anonymous.until(200, "PUT /v1/keys/a v").await;
+        let change = r#"PATCH /v1/config {"parameters":{"logs":2}}"#;
+        bed.service.with("if-match", "*").until(200, change).await;
+        bed.anonymous.until(200, "PUT /v1/keys/a w").await;
+        ensure!(is_crowded().await, "the test needs two logs on one node");
+
+        bed.power(3).await;
+        await_nodes(bed, 3).await?;
+        ensure!(is_crowded().await, "the director has moved the surplus log");
+        Ok(())
+    });
+    result.expect("the test's own checks");
+}
+
+#[test]
 fn every_gateway_asks_for_a_manual_recovery_after_two_disks_are_emptied() {
     for seed in seeds(3) {
         let result = simulate(seed, None, async move |bed| {

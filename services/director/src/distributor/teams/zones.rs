@@ -78,25 +78,14 @@ impl LogSpread {
 
 /// Returns a log with which the next epoch's logs would be spread better. A running one is preferred to a new one.
 pub(super) fn better_log(sites: &Sites<'_>) -> Option<Relocation> {
-    let logs = &sites.recorded.config.layout.logs;
-    let zones = sites.count_by_zone(logs.iter().map(|log| &log.service.node));
-    let crowd = zones.values().copied().max()?;
+    let config = &sites.recorded.config;
+    let logs = || config.layout.logs.iter().map(|log| &log.service);
+    let zones = sites.count_by_zone(logs().map(|log| &log.node));
     let count = |node: &NodeId| zones.get(&sites.zone(node)).copied().unwrap_or(0);
 
-    // With the majority, a recovery prefers a node without a log to a better zone.
-    let is_taken = |node: &NodeId| {
-        sites.recorded.config.parameters.majority_commit != 0
-            && logs.iter().any(|log| log.service.node == *node)
-    };
-
-    // Surplus logs may stay in their zones, so beside them a recovery is only sure to fill a zone that has none.
-    let wanted = sites.recorded.config.parameters.logs as usize;
-    let gets_seat =
-        |node: &NodeId| logs.len() <= wanted || (count(node) == 0 && zones.len() < wanted);
-
     let better = sites.usable().filter(|report| {
-        let node = &report.node;
-        report.settled && crowd >= count(node) + 2 && !is_taken(node) && gets_seat(node)
+        let moved = config.parameters.log_to_move(logs(), &report.node, |node| sites.zone(node));
+        report.settled && moved.is_some()
     });
     let candidates = better.filter_map(|report| Some((&report.node, log_on(sites, report)?)));
     let best = candidates

@@ -68,8 +68,11 @@ impl<'a> Placement<'a> {
 
     /// Returns a log that should move to this node.
     pub(super) fn crowded_log(&self) -> Option<&'a ServiceRef> {
-        let logs = self.copies.recorded().config.layout.logs.iter().map(|it| &it.service);
-        let crowded = logs.clone().find(|log| self.spreads_better(logs.clone(), log));
+        let config = &self.copies.recorded().config;
+        let logs = config.layout.logs.iter().map(|it| &it.service);
+        let zone_of = |node: &NodeId| self.copies.zone(self.reports, node);
+
+        let crowded = config.parameters.log_to_move(logs, self.node, zone_of);
         crowded.filter(|_| self.can_receive(ServiceKind::Log))
     }
 
