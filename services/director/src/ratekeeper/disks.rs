@@ -8,10 +8,42 @@
 //! without it, as if it were off.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use plinth_api::common::DiskSpace;
 use plinth_system_config::{Layout, StorageTeam};
 use plinth_types::{NodeId, ServiceRef};
+
+/// How long a node still counts as present after it last reported its disk, so that one late response refuses no writes.
+const NODE_ABSENCE: Duration = Duration::from_secs(5);
+/// The same for a node that has yet to respond in this epoch. It may have been absent for long.
+const FIRST_RESPONSE: Duration = Duration::from_secs(1);
+
+/// Tracks whether a third node could stand in for one whose disk is full.
+#[derive(Default)]
+pub(crate) struct SpareNode {
+    /// When at least three nodes last reported their disks, since the start of the epoch.
+    last_seen: Option<Duration>,
+}
+
+impl SpareNode {
+    /// Returns true if there is a third node. `awaited` has the nodes with a call in flight.
+    pub(crate) fn update(
+        &mut self,
+        now: Duration,
+        reported: &BTreeSet<&NodeId>,
+        awaited: &BTreeSet<&NodeId>,
+    ) -> bool {
+        if reported.len() > 2 {
+            self.last_seen = Some(now);
+        }
+
+        match self.last_seen {
+            Some(seen) => now <= seen + NODE_ABSENCE,
+            None => now <= FIRST_RESPONSE && reported.union(awaited).count() > 2,
+        }
+    }
+}
 
 /// What follows from the disks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -96,6 +128,24 @@ mod tests {
         assert!(room.refusal.is_some());
         let room = room.next(&disks(&[100, 2_600, 5_000], 100_000), 3);
         assert_eq!((room.refusal, room.short.len()), (None, 1));
+    }
+
+    #[test]
+    fn a_recovery_does_not_make_an_absent_node_count_again() {
+        let nodes: Vec<NodeId> = ["a", "b", "c"].map(|it| it.parse().unwrap()).to_vec();
+        let (two, three) = (nodes[..2].iter().collect(), nodes.iter().collect());
+        let (none, seconds) = (BTreeSet::new(), Duration::from_secs);
+
+        // The third node is down, or does not respond.
+        assert!(!SpareNode::default().update(seconds(0), &two, &none));
+        let mut spare = SpareNode::default();
+        assert!(spare.update(seconds(0), &two, &three));
+        assert!(!spare.update(seconds(2), &two, &three));
+
+        // Once it has responded, it may be late.
+        assert!(spare.update(seconds(3), &three, &none));
+        assert!(spare.update(seconds(8), &two, &none));
+        assert!(!spare.update(seconds(9), &two, &three));
     }
 
     #[test]

@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep_until};
 
 use self::backlogs::{BacklogTrends, total_backlogs};
 use self::controller::{Controller, Report, StorageLoad, Teams, Verdict};
-use self::disks::DiskLimits;
+use self::disks::{DiskLimits, SpareNode};
 use crate::config_commit::CurrentPlan;
 use crate::epoch::context::EpochContext;
 use crate::epoch::plan::Plan;
@@ -46,8 +46,6 @@ const PERIOD_PER_STORAGE: Duration = Duration::from_millis(5);
 const ROUND_PATIENCE: Duration = Duration::from_millis(100);
 /// How long a service may take to respond.
 const CALL_LIMIT: Duration = Duration::from_secs(2);
-/// A node whose disk has not been reported for this long cannot stand in for a full one. A late response does not count.
-const NODE_ABSENCE: Duration = Duration::from_secs(5);
 
 /// The result of a call.
 enum Response {
@@ -72,8 +70,7 @@ struct Ratekeeper {
     asked_disks: BTreeSet<ServiceRef>,
     disks: BTreeMap<ServiceRef, DiskSpace>,
     disks_due: Instant,
-    /// When at least three nodes last reported their disks.
-    had_spare_node: Instant,
+    spare_node: SpareNode,
     /// The last report of each log, while any storage trails its team.
     backlogs: BTreeMap<ServiceRef, Vec<log::MemberBacklog>>,
     trends: BacklogTrends,
@@ -94,7 +91,7 @@ pub(crate) fn start(ctx: &EpochContext, current: &CurrentPlan) {
         asked_disks: BTreeSet::new(),
         disks: BTreeMap::new(),
         disks_due: Instant::now(),
-        had_spare_node: Instant::now(),
+        spare_node: SpareNode::default(),
         backlogs: BTreeMap::new(),
         trends: BacklogTrends::default(),
         room: DiskLimits::default(),
@@ -263,14 +260,13 @@ impl Ratekeeper {
     }
 
     fn judge_disks(&mut self, plan: &Plan) {
-        let nodes: BTreeSet<_> = self.disks.keys().map(|service| &service.node).collect();
-        if nodes.len() > 2 {
-            self.had_spare_node = Instant::now();
-        }
+        let reported = self.disks.keys().map(|service| &service.node).collect();
+        let awaited = self.asked_disks.iter().map(|service| &service.node).collect();
+        let has_spare_node = self.spare_node.update(self.started.elapsed(), &reported, &awaited);
 
         // A cluster with three copies does not commit to one disk, so neither of its last two nodes may fill up.
         let replication = plan.parameters().replication;
-        let needs_each = replication > 2 && self.had_spare_node.elapsed() > NODE_ABSENCE;
+        let needs_each = replication > 2 && !has_spare_node;
         let copies = if needs_each { 1 } else { replication };
 
         let mut next = self.room.next(&self.disks, copies);
