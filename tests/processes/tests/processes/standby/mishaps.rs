@@ -1,7 +1,7 @@
 //! A primary that was rolled back, a standby that cannot reload, and several standbys.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Output};
 
 use anyhow::{Context as _, ensure};
 use plinth_api::standby::StandbyState;
@@ -13,6 +13,9 @@ use tempfile::TempDir;
 use super::{REFUSAL, role, standby_until, until_current, until_equal};
 use crate::Outcome;
 use crate::backup::{backed_up, fails_with, plinth, start, text};
+
+/// The exit status of `timeout` if its command was still running.
+const TIMED_OUT: i32 = 124;
 
 /// The directories of clusters with one node each, and of their backup.
 struct Sites {
@@ -197,11 +200,25 @@ fn etcds_client_learns_why_a_standby_serves_no_watch() -> Outcome {
 
     // If the stream failed instead, etcdctl would reopen it silently until the timeout.
     let endpoint = west.ready.etcd.first().context("there is no etcd port")?;
+    let watch = |revision: &str, seconds: &str| {
+        let arguments = [seconds, "etcdctl", "--endpoints", endpoint, "watch", "early", revision];
+        Command::new("timeout").args(arguments).output()
+    };
+    let is_refused = |output: &Output| String::from_utf8_lossy(&output.stderr).contains(REFUSAL);
     for revision in ["--rev=0", "--rev=1"] {
-        let arguments = ["30", "etcdctl", "--endpoints", endpoint, "watch", "early", revision];
-        let output = Command::new("timeout").args(arguments).output()?;
-        ensure!(String::from_utf8_lossy(&output.stderr).contains(REFUSAL), "{output:?}");
+        let output = watch(revision, "30")?;
+        ensure!(is_refused(&output), "{output:?}");
     }
+
+    for (primary, standby) in [(&east, &west), (&west, &east)] {
+        until_current(primary, standby)?;
+        done(standby, &["promote"], "is now the primary")?;
+    }
+
+    // Just after a switch, a watch that resumes keeps trying, so that a load balancer can lead it to the new primary.
+    let (new, resumed) = (watch("--rev=0", "30")?, watch("--rev=1", "2")?);
+    ensure!(is_refused(&new), "{new:?}");
+    ensure!(resumed.status.code() == Some(TIMED_OUT) && !is_refused(&resumed), "{resumed:?}");
     west.stop()?;
     east.stop()
 }
