@@ -157,7 +157,7 @@ class Release:
     def restarting_without_first(self) -> Iterator[None]:
         # The first pod's successor cannot be scheduled.
         kubectl("cordon", "node")
-        kubectl("delete", f"pod/{NAME}-0", *WAIT)
+        delete_recreated(f"pod/{NAME}-0")
         before = self.container_ids(self.replicas)
         kubectl("rollout", "restart", "statefulset", NAME)
         await_waiting_pod(self.replicas - 1)
@@ -177,7 +177,7 @@ class Release:
     def lose_all_volumes(self) -> None:
         # A pod that started before the last old one has stopped would join the old cluster.
         kubectl("cordon", "node")
-        kubectl("delete", "persistentvolumeclaims,pods", NODES, *WAIT)
+        delete_recreated("persistentvolumeclaims,pods", NODES)
         kubectl("uncordon", "node")
         self._await_pods()
 
@@ -185,11 +185,11 @@ class Release:
         self.backup_url = new_backup_url()
 
     def replace_volume(self, node: int) -> None:
-        kubectl("delete", f"persistentvolumeclaim/data-{NAME}-{node}", f"pod/{NAME}-{node}", *WAIT)
+        delete_recreated(f"persistentvolumeclaim/data-{NAME}-{node}", f"pod/{NAME}-{node}")
         self._await_pods()
 
     def delete_pods(self) -> None:
-        kubectl("delete", "pods", NODES, *WAIT)
+        delete_recreated("pods", NODES)
         self._await_pods()
 
     def listening_ports(self) -> set[int]:
@@ -248,6 +248,21 @@ def kubectl(*arguments: str, stdin: str = "", timeout: float = 2 * TIMEOUT_SECON
 
 def get(*arguments: str) -> Any:
     return json.loads(kubectl("get", *arguments, "--output=json"))
+
+
+def delete_recreated(*objects: str) -> None:
+    """Deletes objects that the StatefulSet creates again, and waits until the old ones are gone.
+
+    `kubectl delete --wait` can miss the deletion, and then waits for the new object of the same name.
+    """
+
+    def uids() -> set[str]:
+        return set(kubectl("get", *objects, "--ignore-not-found", "--output=custom-columns=:.metadata.uid").split())
+
+    old = uids()
+    require(bool(old), f"there are no {' '.join(objects)}")
+    kubectl("delete", *objects, "--wait=false")
+    wait_for("the deleted objects are gone", lambda: old.isdisjoint(uids()), TIMEOUT_SECONDS, interval=1)
 
 
 def containers() -> list[Any]:
