@@ -16,7 +16,7 @@ use plinth_types::{NodeId, ServiceRef};
 
 /// How long a node still counts as present after it last reported its disk, so that one late response refuses no writes.
 const NODE_ABSENCE: Duration = Duration::from_secs(5);
-/// The same for a node that has yet to respond in this epoch. It may have been absent for long.
+/// How long a new epoch waits for a node's first report. This is shorter, because the node may already have been down.
 const FIRST_RESPONSE: Duration = Duration::from_secs(1);
 
 /// Tracks whether a third node could stand in for one whose disk is full.
