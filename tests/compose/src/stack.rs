@@ -280,11 +280,12 @@ impl Stack {
         })
     }
 
-    /// Returns a line for each recovery after `epoch` with its cause, or the reason why they cannot be listed.
+    /// Returns a line for each recovery after `epoch` with its cause, or the reason why they cannot be listed. The latest
+    /// comes last.
     #[must_use]
     pub fn recoveries_after(&self, epoch: u64) -> Vec<String> {
         match self.get::<Recoveries>("/v1/recoveries") {
-            Ok(Recoveries { recoveries, .. }) => (recoveries.iter())
+            Ok(Recoveries { recoveries, .. }) => (recoveries.iter().rev())
                 .filter(|recovery| recovery.epoch.0 > epoch)
                 .map(|it| format!("epoch {} at {} ms: {}", it.epoch, it.started_unix_ms, it.cause))
                 .collect(),

@@ -381,7 +381,11 @@ fn cut_off_node(stack: &Stack, journal: &Journal, cut: &str, gateway: &str) -> O
         Ok(())
     })?;
     println!("  {cut}: epoch {before} → {after}");
-    ensure!(is_needed || after == before, "epoch {before} has ended");
+    ensure!(
+        is_needed || after == before,
+        "epoch {before} has ended: {:#?}",
+        stack.recoveries_after(before)
+    );
     Ok(())
 }
 
