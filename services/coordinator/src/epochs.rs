@@ -1,7 +1,7 @@
 //! Keeps a director running: the leader watches the director of the latest epoch, and appoints another when that epoch ends.
 //!
 //! A new leader adopts a director that is alive. Each appointment has a new epoch, which is durable in Raft before the
-//! director hears of it (invariant 1). A director that has exited or was presumed dead is never appointed again.
+//! director hears of it (invariant 1). A director that has been replaced is never appointed again.
 //!
 //! # Layers
 //!

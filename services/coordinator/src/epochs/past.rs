@@ -16,17 +16,25 @@ use crate::state::ClusterState;
 /// The directors whose epochs this process has seen end. It outlasts a term of leadership.
 #[derive(Default)]
 pub(crate) struct PastDirectors {
-    /// Directors that are never appointed again.
+    /// Directors that must not be appointed or watched again.
     spent: BTreeSet<Incarnation>,
     /// The last appointment that ended. If it was voided, the replicated state no longer names it.
     last_ended: Option<Appointed>,
 }
 
 impl PastDirectors {
-    /// Records that an appointment has ended, so that its director is never appointed again.
+    /// Records that an appointment has ended, so that its director is replaced.
     pub(super) fn retire(&mut self, appointed: &Appointed) {
         self.spent.insert(appointed.pid.incarnation);
         self.last_ended = Some(appointed.clone());
+    }
+
+    /// Withdraws an earlier term's verdict on a director that is still appointed.
+    ///
+    /// The verdict never reached Raft, so this coordinator may have been the one that was cut off. A director that has really
+    /// ended is retired again when it is contacted.
+    pub(super) fn reconsider(&mut self, appointed: &Appointed) {
+        self.spent.remove(&appointed.pid.incarnation);
     }
 
     pub(super) const fn spent(&self) -> &BTreeSet<Incarnation> {
@@ -41,7 +49,7 @@ impl PastDirectors {
         state: &ClusterState,
         reason: String,
     ) -> impl Future<Output = bool> + Send + use<> {
-        // The director that the state names here is spent, perhaps since this coordinator last led.
+        // The director that the state names here is spent.
         let last = state.appointed.as_ref().or(self.last_ended.as_ref()).map(|last| &last.pid);
         let reports = ctx.registry.reports();
         let known = reports.directors(Instant::now()).map(|(_, _, pid)| pid);

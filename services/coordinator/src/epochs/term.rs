@@ -53,6 +53,9 @@ impl<'a> Term<'a> {
         while let Err(failure) = self.prepare(adopt).await {
             self.pause_after(&failure).await;
         }
+        if let Some(appointed) = &self.ctx.group.state().appointed {
+            self.past.reconsider(appointed);
+        }
 
         loop {
             if let Err(failure) = self.step(events).await {

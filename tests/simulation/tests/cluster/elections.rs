@@ -125,3 +125,33 @@ fn leader_that_is_cut_off_is_replaced_quickly_on_a_local_network() {
         assert!(outage < Duration::from_millis(1_300), "seed {seed}: {outage:?}");
     }
 }
+
+/// A leader that is cut off takes the director for dead. It must not act on that when it leads again.
+#[test]
+fn leader_that_was_cut_off_keeps_the_epoch_when_it_is_elected_again() {
+    let parameters = Parameters { majority_commit: 1, ..Parameters::default() };
+    let shape = Shape { parameters, ..Shape::default() };
+    let mut testbed = Testbed::of_shape(1, Duration::from_millis(2), &shape);
+    testbed.pass(Duration::from_secs(20));
+    let first = testbed.leadership(&testbed.nodes()[0]);
+
+    // Each pause lets the leadership leave the director's node, which is therefore never cut off.
+    let mut leader = first.node.clone();
+    for _ in 0..5 {
+        testbed.set_cut_off(&leader, true);
+        // A simulated connection never retransmits. The write makes the proxy give up its link to the cut-off log.
+        testbed.time_to_commit(&testbed.other_than(&leader)[0]);
+        testbed.pass(Duration::from_secs(3));
+        testbed.set_cut_off(&leader, false);
+        testbed.pass(Duration::from_secs(45));
+
+        let now = testbed.leadership(&leader);
+        assert_eq!(now.epoch, first.epoch, "{leader} was cut off, and {} leads", now.node);
+        if now.node == first.node {
+            assert!(now.term > first.term);
+            return;
+        }
+        leader = now.node;
+    }
+    panic!("{} never leads again", first.node);
+}
