@@ -2,7 +2,7 @@
 //! for, and others are refused: at the address of a member that has lost its votes a newcomer may
 //! answer, which must never vote in its name.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -132,6 +132,9 @@ pub(crate) struct Network {
     admission: Admission,
     /// When each member last responded to this one.
     responses: Arc<Mutex<BTreeMap<u64, Instant>>>,
+    /// The members that did not respond to their last heartbeat or entries. A connection cannot keep this, because openraft
+    /// makes a new one for each linearizable read.
+    silent: Arc<Mutex<BTreeSet<u64>>>,
 }
 
 impl Network {
@@ -144,7 +147,14 @@ impl Network {
         progress: ProgressTable,
         admission: Admission,
     ) -> Network {
-        Network { peers, contacts, group_id, own, progress, admission, responses: Arc::default() }
+        let (responses, silent) = (Arc::default(), Arc::default());
+        Network { peers, contacts, group_id, own, progress, admission, responses, silent }
+    }
+
+    /// Records whether a member is silent. Returns true if that has changed.
+    fn set_silent(&self, member: u64, is_silent: bool) -> bool {
+        let mut silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
+        if is_silent { silent.insert(member) } else { silent.remove(&member) }
     }
 
     fn responses(&self) -> MutexGuard<'_, BTreeMap<u64, Instant>> {
@@ -160,7 +170,7 @@ impl Network {
     /// Returns a handle for calls to one member.
     #[must_use]
     pub(crate) fn connect(&self, target: u64, member: &Member) -> Connection {
-        Connection { network: self.clone(), target, member: member.clone(), is_silent: false }
+        Connection { network: self.clone(), target, member: member.clone() }
     }
 }
 
@@ -177,8 +187,6 @@ pub(crate) struct Connection {
     network: Network,
     target: u64,
     member: Member,
-    /// Whether it did not answer when it was last given entries.
-    is_silent: bool,
 }
 
 impl Connection {
@@ -302,13 +310,13 @@ impl RaftNetwork<TypeConfig> for Connection {
         let answer = self.send(&APPEND, message, RPCTypes::AppendEntries, limit).await;
         // Said when it changes: openraft tries again for as long as that lasts.
         let is_silent = matches!(&answer, Err(error) if !matches!(error, RPCError::RemoteError(_)));
-        let was_silent = std::mem::replace(&mut self.is_silent, is_silent);
+        let has_changed = self.network.set_silent(self.target, is_silent);
         let (raft_id, address) = (self.target, &self.member.address);
         match &answer {
-            Err(error) if is_silent && !was_silent => {
+            Err(error) if is_silent && has_changed => {
                 tracing::warn!(raft_id, address, %error, "a coordinator does not answer its leader");
             }
-            _ if was_silent && !is_silent => {
+            _ if has_changed => {
                 tracing::info!(raft_id, address, "a coordinator answers again")
             }
             _ => {}

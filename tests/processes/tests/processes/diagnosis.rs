@@ -131,8 +131,8 @@ impl Operator<'_> {
         Ok(())
     }
 
-    /// Returns the lines at level ERROR in the logs of all workers.
-    fn logged_errors(&self) -> anyhow::Result<Vec<String>> {
+    /// Returns the logs of all workers.
+    fn logs(&self) -> anyhow::Result<String> {
         let mut logs = String::new();
         for machine in 1..=3 {
             for entry in std::fs::read_dir(self.directory.join(format!("node-{machine}")))? {
@@ -142,6 +142,12 @@ impl Operator<'_> {
                 }
             }
         }
+        Ok(logs)
+    }
+
+    /// Returns the lines at level ERROR in the logs of all workers.
+    fn logged_errors(&self) -> anyhow::Result<Vec<String>> {
+        let logs = self.logs()?;
         ensure!(logs.contains("the process ends: shard boundaries change"), "no split is logged");
         Ok(logs.lines().filter(|line| line.contains("ERROR")).map(str::to_owned).collect())
     }
@@ -186,6 +192,25 @@ fn status_names_the_nodes_that_are_down_and_its_remedies_restore_health() -> Out
     let members = operator.sees("members", &["coordinator-1@node-4"])?;
     ensure!(!members.contains("node-3"), "{members}");
     operator.sees("get kept", &["value"]).map(drop)
+}
+
+#[test]
+fn a_coordinator_that_is_down_is_not_logged_for_every_read() -> Outcome {
+    const READS: usize = 50;
+    let directory = tempfile::tempdir()?;
+    let mut operator = Operator::start(directory.path())?;
+    operator.expect("ready", &[], r#"kind="none""#)?;
+    operator.machines.stop(3)?;
+    operator.expect("degraded", &["node_down"], r#"subject="node-3""#)?;
+
+    for _ in 0..READS {
+        operator.sees("config", &["storage_lost_ms"])?;
+    }
+
+    // On a busy machine, the running coordinators may miss a few heartbeats too.
+    let warnings = operator.logs()?.matches("a coordinator does not answer its leader").count();
+    ensure!((1..READS / 2).contains(&warnings), "{warnings} warnings");
+    Ok(())
 }
 
 #[test]
