@@ -25,6 +25,8 @@ pub struct Chaos<'a> {
     shared: &'a Shared,
     random: StdRng,
     port: u16,
+    /// The processes that were killed since the cluster was last healthy.
+    killed: Vec<u32>,
     /// What was done, in order.
     pub acts: Vec<String>,
 }
@@ -34,7 +36,7 @@ impl<'a> Chaos<'a> {
     #[must_use]
     pub fn new(cluster: Cluster, port: u16, shared: &'a Shared, seed: u64) -> Chaos<'a> {
         let random = StdRng::seed_from_u64(seed);
-        Chaos { cluster: Some(cluster), shared, random, port, acts: Vec::new() }
+        Chaos { cluster: Some(cluster), shared, random, port, killed: Vec::new(), acts: Vec::new() }
     }
 
     fn cluster(&self) -> anyhow::Result<&Cluster> {
@@ -70,6 +72,7 @@ impl<'a> Chaos<'a> {
     fn kill(&mut self) -> anyhow::Result<()> {
         let victim = self.victim(|_| true)?;
         let killed = signal(victim.os_pid, Signal::KILL);
+        self.killed.push(victim.os_pid);
         self.did(format!("kill -9 {}", reference(&victim)), &killed);
         Ok(())
     }
@@ -91,7 +94,7 @@ impl<'a> Chaos<'a> {
         let kind = *["log", "coordinator"].choose(&mut self.random).context("a kind")?;
         let who = reference(&self.victim(|row| has_kind(row, kind))?);
         let cluster = self.cluster()?;
-        // What the act before has killed may still be listed.
+        // A process that has ended by itself may still be listed.
         let (victim, directory) = eventually("the victim", || {
             let victim = cluster.process(|row| reference(row) == who)?;
             let directory = data_directory(victim.os_pid)?;
@@ -114,6 +117,7 @@ impl<'a> Chaos<'a> {
             Ok(std::fs::remove_dir_all(&directory)?)
         });
         signal(foreman.os_pid, Signal::CONT)?;
+        self.killed.push(victim.os_pid);
         self.did(format!("lost the disk of {}", reference(&victim)), &wiped);
         wiped
     }
@@ -142,9 +146,15 @@ impl<'a> Chaos<'a> {
     ///
     /// # Errors
     /// That does not come.
-    pub fn wait_until_healthy(&self) -> anyhow::Result<()> {
+    pub fn wait_until_healthy(&mut self) -> anyhow::Result<()> {
+        let killed = std::mem::take(&mut self.killed);
         let cluster = self.cluster()?;
         eventually("a healthy cluster", || {
+            // Health comes from the nodes' last reports, so it says nothing about a kill that no report shows yet.
+            let mut unnoticed = cluster.processes()?;
+            unnoticed.retain(|row| killed.contains(&row.os_pid));
+            ensure!(unnoticed.is_empty(), "killed, but still listed: {unnoticed:?}");
+
             let health: ClusterHealth = cluster.get_json("/v1/cluster/health")?;
             ensure!(health.healthy, "{health:?}");
             Ok(())
