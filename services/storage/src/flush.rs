@@ -2,7 +2,7 @@
 //!
 //! | the shard has | it is flushed |
 //! |---|---|
-//! | changes of the system shard, a full window, or reached its end as a parent | at once |
+//! | changes of the system shard, a full window, a blocked puller, or reached its end as a parent | at once |
 //! | other changes | after `flush_delay`, so that many commits share a sync |
 //! | only a newer version, and is one of several | after 16 times `flush_delay` |
 //!
@@ -68,13 +68,15 @@ impl Flusher {
         // A newcomer's page may be waiting for a version to be durable, even one without mutations.
         let idle_delay = if are_pages_awaited { delay } else { delay * IDLE_FLUSH_FACTOR };
         let system_first = shards.awaits_system_transaction();
-        let urgency = |stream: &Stream| match stream.urgency() {
+        let urgency = |Shard { stream, pull, .. }: &Shard| match stream.urgency() {
             _ if system_first && stream.tag() != Tag::SYSTEM => Urgency::None,
             // Nothing more is pulled before this flush, so there is nothing to wait for.
+            Urgency::Soon | Urgency::Eventually if pull.is_blocked() => Urgency::Now,
+            // The other shards may need the memory.
             Urgency::Soon if self.is_congested(shards, stream) => Urgency::Now,
             urgency => urgency,
         };
-        let urgencies: Vec<_> = shards.streams().map(urgency).collect();
+        let urgencies: Vec<_> = shards.iter().map(urgency).collect();
 
         let (mut alone, mut together) = (Vec::new(), Vec::new());
         for (shard, urgency) in shards.iter_mut().zip(urgencies) {

@@ -75,7 +75,7 @@ enum Stop {
     Finished,
     /// The transactions up to this version need a row from the disk.
     Miss(Version, (Table, Lookup)),
-    /// The next transaction must wait for a flush.
+    /// Memory must be freed before the next transaction.
     NoMemory,
     /// A large transaction has been applied. Its rows must be dropped before the next pass.
     AfterLarge,
@@ -91,6 +91,17 @@ struct Pass {
     other_backlog: usize,
     /// The number of transactions that are applied together, with one budget.
     step: usize,
+}
+
+impl Pass {
+    /// Returns true if memory must be freed before the stream's next transaction.
+    fn lacks_memory(&self, limits: &Limits, stream: &Stream, known_committed: Version) -> bool {
+        // A window may exceed its limit while its changes are not known to be committed, but not by much.
+        let ceiling = limits.window_bytes.saturating_add(limits.window_bytes / 4).max(LARGE_BYTES);
+        let exceeds = |own: usize| own + self.other_backlog > ceiling;
+        stream.is_full(self.window_limit, known_committed)
+            || (exceeds(stream.window_bytes()) && exceeds(stream.backlog_bytes()))
+    }
 }
 
 /// The entries of a pull that are still to be applied.
@@ -289,10 +300,13 @@ impl Ingest {
             pending.entries.clear();
         }
         let env = &self.env;
-        if stream.version() > applied_before {
+        let has_applied = stream.version() > applied_before;
+        if has_applied {
+            self.damaged.remove(&tag);
+        }
+        if has_applied || matches!(stop, Stop::NoMemory) {
             // Rows of applied entries would pile up, and their pins would keep the window from shrinking.
             pending.prefetched = Prefetched::default();
-            self.damaged.remove(&tag);
         }
         let end = if pending.entries.is_empty() { pending.end } else { stream.version() };
         stream.advance(end, known_committed, limit);
@@ -309,9 +323,12 @@ impl Ingest {
             // The rest of the pull is pulled again after the flush.
             _ if stream.is_congested(limit) => pull.block(pending.puller),
             Stop::AfterLarge => self.suspended.push(std::future::ready(pending)),
+            // `advance` has evicted versions that were already durable, so there is nothing to wait for.
+            Stop::NoMemory if !pass.lacks_memory(&env.limits, stream, known_committed) => {
+                self.suspended.push(std::future::ready(pending));
+            }
             Stop::NoMemory => {
                 env.mark("storage.waits_for_memory");
-                pending.prefetched = Prefetched::default();
                 // Only another pull can report this tag's changes as committed. Without any, other tags hold the memory.
                 let must_pull = stream.committed() < end;
                 if must_pull {
@@ -356,14 +373,6 @@ impl Ingest {
         let view = prefetched.over(&env.fetcher);
         stream.keep_references(env.store.is_versioned());
 
-        // A window may exceed its limit while its changes are not known to be committed, but not by much.
-        let ceiling =
-            env.limits.window_bytes.saturating_add(env.limits.window_bytes / 4).max(LARGE_BYTES);
-        let lacks_memory = |stream: &Stream| {
-            let exceeds = |own: usize| own + pass.other_backlog > ceiling;
-            stream.is_full(pass.window_limit, *known_committed)
-                || (exceeds(stream.window_bytes()) && exceeds(stream.backlog_bytes()))
-        };
         // A large transaction that has begun to fetch is finished, or busy neighbours could make it start over forever.
         let is_admitted = prefetched.is_large() && prefetched.bytes() > 0;
 
@@ -372,7 +381,7 @@ impl Ingest {
                 (enter_span(env, entry), env.fault("storage.drops_old_rows"));
             for transactions in stream.unapplied(entry).chunks(pass.step) {
                 // A small transaction can replace large values, so the limit is tested before each.
-                if !is_admitted && lacks_memory(stream) {
+                if !is_admitted && pass.lacks_memory(&env.limits, stream, *known_committed) {
                     return Ok(Stop::NoMemory);
                 }
 

@@ -96,6 +96,10 @@ impl Pull {
         self.state = State::Blocked(puller);
     }
 
+    pub(crate) fn is_blocked(&self) -> bool {
+        matches!(self.state, State::Blocked(_))
+    }
+
     pub(super) fn unblock(&mut self, stream: &Stream) {
         match std::mem::take(&mut self.state) {
             State::Blocked(it) => drop(it.next.send(NextPull::Continue(Pull::position(stream)))),

@@ -1,7 +1,7 @@
 //! Logs that hold what a test puts into them.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::extract::State;
@@ -10,13 +10,33 @@ use plinth_api::log::{
     TagMutations,
 };
 use plinth_api::{ErrorCode, Nothing};
-use plinth_runtime::{Runtime, Scope, ScopeGuard};
+use plinth_runtime::{Faults, Runtime, Scope, ScopeGuard};
 use plinth_service::{Answer, Exit, Failure, Host, HostOptions, Json, Query, Routes, Secrets};
 use plinth_types::{ClusterId, Epoch, Mutation, Pid, Tag, VERSION_GAP, Version};
 use tokio::sync::watch;
 use utoipa_axum::routes;
 
 pub(crate) const CLUSTER: ClusterId = ClusterId(0xc1);
+
+/// Records the rare paths that a storage has taken.
+#[derive(Default)]
+pub(crate) struct Marks(Mutex<Vec<String>>);
+
+impl Marks {
+    pub(crate) fn of(&self, mark: &str) -> usize {
+        self.0.lock().unwrap().iter().filter(|passed| *passed == mark).count()
+    }
+}
+
+impl Faults for Marks {
+    fn fires(&self, _point: &'static str) -> bool {
+        false
+    }
+
+    fn passed(&self, mark: &dyn std::fmt::Display) {
+        self.0.lock().unwrap().push(mark.to_string());
+    }
+}
 
 pub(crate) fn generation(epoch: u64, recovery_version: Version) -> Generation {
     let first_version = Version(epoch * VERSION_GAP);

@@ -1,6 +1,6 @@
 //! Newcomers that take a copy, over HTTP.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_api::commit_proxy::Peer;
@@ -19,31 +19,11 @@ use plinth_types::{
 };
 use tokio::sync::Notify;
 
-use crate::fixture::{Log, generation};
+use crate::fixture::{Log, Marks, generation};
 use crate::service::{
     Running, USER, assignment, joining, new_disk, read, recorded, set, start, start_as,
     start_assigned, start_in, values,
 };
-
-/// The marks that were passed.
-#[derive(Default)]
-struct Marks(Mutex<Vec<String>>);
-
-impl Marks {
-    fn of(&self, mark: &str) -> usize {
-        self.0.lock().unwrap().iter().filter(|passed| *passed == mark).count()
-    }
-}
-
-impl Faults for Marks {
-    fn fires(&self, _point: &'static str) -> bool {
-        false
-    }
-
-    fn passed(&self, mark: &dyn std::fmt::Display) {
-        self.0.lock().unwrap().push(mark.to_string());
-    }
-}
 
 impl Running {
     pub(crate) async fn source(&self) -> CopySource {
