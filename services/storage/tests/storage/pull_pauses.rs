@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use plinth_api::log::Generation;
 use plinth_api::storage::{ASSIGN, READ};
 use plinth_runtime::{Faults, Runtime};
 use plinth_storage::Limits;
@@ -11,7 +12,9 @@ use plinth_system_config::keys;
 use plinth_types::{Tag, Version};
 
 use crate::fixture::{Log, Marks, generation};
-use crate::service::{USER, assignment, new_disk, read, set, start_in, start_with, values};
+use crate::service::{
+    Running, USER, assignment, for_large_entries, new_disk, read, set, start_in, start_with, values,
+};
 
 #[tokio::test]
 async fn a_read_ends_the_pause() {
@@ -33,6 +36,19 @@ async fn a_read_ends_the_pause() {
     assert_eq!(values(&storage.ask(READ, &read(1, two, &["a"])).await.unwrap()), ["2"]);
 }
 
+/// The mark of a pause for memory.
+const WAITS: &str = "storage.waits_for_memory";
+
+/// Starts a storage with a window of 10 kB, and assigns it a log.
+async fn start_with_small_window(log: &Log, first: Generation) -> (Running, Arc<Marks>) {
+    let marks = Arc::new(Marks::default());
+    let runtime = Runtime::real().with_faults(Arc::clone(&marks) as Arc<dyn Faults>);
+    let limits = for_large_entries(Limits { window_bytes: 10_000, ..Limits::default() });
+    let storage = start_in(runtime, "storage-1@node-1", &new_disk(), limits).await;
+    storage.ask(ASSIGN, &assignment(first, &[log])).await.unwrap();
+    (storage, marks)
+}
+
 /// After a flush, most of the window holds durable versions for readers. Evicting them needs no pause.
 #[tokio::test]
 async fn a_backlog_larger_than_the_window_is_applied_without_pauses() {
@@ -41,14 +57,24 @@ async fn a_backlog_larger_than_the_window_is_applied_without_pauses() {
     let versions = [0; 100].map(|_| log.push(USER, set("key", &"x".repeat(500))));
     log.commit();
 
-    let marks = Arc::new(Marks::default());
-    let runtime = Runtime::real().with_faults(Arc::clone(&marks) as Arc<dyn Faults>);
-    let limits = Limits { window_bytes: 10_000, ..Limits::default() };
-    let storage = start_in(runtime, "storage-1@node-1", &new_disk(), limits).await;
-    storage.ask(ASSIGN, &assignment(first, &[&log])).await.unwrap();
-
+    let (storage, marks) = start_with_small_window(&log, first).await;
     storage.status_when(|status| status.tags[1].version >= versions[99]).await;
-    assert_eq!(marks.of("storage.waits_for_memory"), 0);
+    assert_eq!(marks.of(WAITS), 0);
+}
+
+#[tokio::test]
+async fn megabytes_that_cannot_be_flushed_yet_cause_a_pause() {
+    let first = generation(1, Version::ZERO);
+    let log = Log::start("log-1@node-1", first).await;
+    let versions = [0; 25].map(|_| log.push(USER, set("key", &"x".repeat(100_000))));
+
+    let (storage, marks) = start_with_small_window(&log, first).await;
+    storage.status_when(|_| marks.of(WAITS) > 0).await;
+    let status = storage.status_when(|_| true).await;
+    assert!(status.tags[1].version < versions[24], "{status:?}");
+
+    log.commit();
+    storage.status_when(|status| status.tags[1].version >= versions[24]).await;
 }
 
 /// Makes the next request fetch its rows from the disk.
