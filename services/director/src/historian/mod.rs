@@ -5,33 +5,31 @@
 
 mod findings;
 mod outages;
+mod replicas;
 mod retention;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_api::commit_proxy::Peer;
 use plinth_api::events::{ClusterEvent, FindingsReport};
-use plinth_api::storage::{READ, RangeRead, ReadRequest};
 use plinth_api::{ErrorCode, Nothing};
 use plinth_service::{Failure, Mailbox};
-use plinth_types::{ConfigVersion, Mutation, Version};
+use plinth_types::{ConfigVersion, Mutation};
 use tokio::time::{Instant, sleep, timeout};
 
 use self::findings::{Arrival, OpenFindings};
+use self::replicas::TIMEOUT;
+pub(crate) use self::replicas::reconcile;
 use crate::config_commit::CurrentPlan;
 use crate::config_commit::persist::commit_system;
 use crate::epoch::context::EpochContext;
 
 /// The delay before each attempt to load the history. It leaves the storages to the clients that waited for the recovery.
 const LOAD_DELAY: Duration = Duration::from_secs(1);
-/// The time limit of one read or commit.
-const TIMEOUT: Duration = Duration::from_secs(2);
 /// The history is trimmed at the start of an epoch, and after this many new events.
 const TRIM_AFTER: u64 = 50;
 /// The longest interval between two checks whether a trim is due.
 const TRIM_PERIOD: Duration = Duration::from_secs(10);
-const PAGE_ROWS: u32 = 500;
 const WAITING_REPORTS: usize = 64;
 
 /// Runs the historian until the epoch ends.
@@ -148,33 +146,11 @@ impl Historian {
 
 /// Reads the history, oldest first, from any member of the config team. The result includes all earlier epochs.
 async fn load(ctx: &EpochContext, current: &CurrentPlan) -> Option<Vec<ClusterEvent>> {
-    let (plan, directory) = (Arc::clone(&current.borrow()), ctx.live.directory());
-    for member in plan.layout().config_team() {
-        let Some(pid) = directory.pid_of(&member.service).cloned() else { continue };
-        let storage = Peer { service: member.service.clone(), pid };
-        if let Some(events) = load_from(ctx, &storage, plan.versions.first).await {
-            return Some(events);
+    let plan = Arc::clone(&current.borrow());
+    for storage in replicas::members(ctx, &plan) {
+        if let Some(rows) = replicas::read(ctx, &plan, &storage).await {
+            return Some(rows.iter().filter_map(|row| ClusterEvent::decode(&row.value)).collect());
         }
     }
     None
-}
-
-async fn load_from(
-    ctx: &EpochContext,
-    storage: &Peer,
-    version: Version,
-) -> Option<Vec<ClusterEvent>> {
-    let (mut range, mut events) = (ClusterEvent::rows(), Vec::new());
-    loop {
-        let ranges = vec![RangeRead { range: range.clone(), limit: PAGE_ROWS, reverse: false }];
-        let request =
-            ReadRequest { epoch: ctx.epoch, version, newest: true, keys: Vec::new(), ranges };
-        let page = ctx.call(storage, READ, &request, TIMEOUT).await.ok()?.ranges.pop()?;
-        events.extend(page.items.iter().filter_map(|row| ClusterEvent::decode(&row.value)));
-
-        if !page.more {
-            return Some(events);
-        }
-        range.from = page.items.last()?.key.successor();
-    }
 }

@@ -29,6 +29,7 @@ use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::Fatal;
 use crate::epoch::plan::Plan;
 use crate::epoch::registry::WorkerStatus;
+use crate::historian;
 
 /// Returns what the transaction tells of the recovery; nothing where a test of the checks leaves it out.
 pub(crate) async fn run(
@@ -62,6 +63,11 @@ pub(crate) async fn run(
             "the system transaction got version {version} and not the epoch's first, {}",
             plan.versions.first
         )));
+    }
+
+    // An operator's layout without logs stays the ready one until an epoch gets past this point.
+    if read.ready().is_some_and(|ready| ready.config.layout.logs.is_empty()) {
+        historian::reconcile(ctx, plan, timeout).await?;
     }
     Ok(Some(last_recovery))
 }

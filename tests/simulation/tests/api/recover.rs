@@ -270,6 +270,39 @@ fn a_shard_survives_on_the_destination_of_an_unfinished_move() {
 }
 
 #[test]
+fn a_member_of_the_config_team_that_was_behind_gets_the_events_it_missed() {
+    const STANDS_STILL: &str = "storage.stands_still";
+    with_shards(FORMAT_LEVEL, 3, 3, &["", "m"], async |bed| {
+        let (admin, faults) = (&bed.service, bed.world.faults());
+        faults.switch_on_at("storage-1@node-1", STANDS_STILL, When::Always);
+        // The pulls in flight fetch the first change.
+        for method in ["DELETE", "PUT", "DELETE", "PUT"] {
+            admin.until(200, &format!("{method} /v1/shards/pause")).await;
+        }
+        let before = admin.until(200, "GET /v1/events").await.json();
+
+        bed.power(0).await;
+        faults.switch_off_at("storage-1@node-1", STANDS_STILL);
+        ["node-1", "node-2", "node-3"].iter().for_each(|node| bed.wipe(node, "log-"));
+        bed.power(3).await;
+        recover(admin, None).await;
+        put(&bed.anonymous, "a/key").await;
+
+        admin.until(200, "POST /v1/check").await;
+        let has_ended = |it: &Value| it["running"].is_null() && it["last"]["fast"] == true;
+        let check = admin.until_json("GET /v1/check", has_ended).await;
+        assert!(!faults.marks().contains_key("director.check.differs"), "{check}");
+
+        let after = admin.until(200, "GET /v1/events").await.json();
+        let events = |it: &Value| it["events"].as_array().expect("a list").clone();
+        assert!(events(&before).len() > 4, "{before}");
+        for event in events(&before) {
+            assert!(events(&after).iter().any(|it| it["id"] == event["id"]), "{event} is lost");
+        }
+    });
+}
+
+#[test]
 fn a_cluster_that_is_only_starting_offers_no_plan() {
     with_shards(FORMAT_LEVEL, 3, 3, &[""], async |bed| {
         put(&bed.anonymous, "a/key").await;

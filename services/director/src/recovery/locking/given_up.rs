@@ -2,7 +2,7 @@
 //! logs of some tag are left. What the storages have on disk is then all that there is.
 //!
 //! The layout names the storages that go on, and they have the same: a storage that is behind was left out,
-//! and is given a copy. The configuration's own tag is rewritten as a whole by the system transaction, so
+//! and is given a copy. The recovery rewrites the system shard, both its configuration and its events, so
 //! there it does not matter how far each of them is. Logs that still run are locked all the same, so that
 //! nobody commits in an earlier epoch any more.
 
