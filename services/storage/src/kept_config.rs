@@ -125,6 +125,8 @@ impl KeptConfig {
                 && !stream.is_retired()
             {
                 batch.put(records::META, records::assigned_key(stream.tag()), Bytes::new());
+                // A manual recovery can make a storage a member again without a new copy.
+                batch.delete(records::META, records::released_key(stream.tag()));
             }
         }
         Ok(batch)

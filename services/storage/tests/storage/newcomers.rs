@@ -265,6 +265,27 @@ fn rejoining(
     Assignment { config_version: ConfigVersion(config_version), ..assignment }
 }
 
+/// A layout that was rebuilt from the workers' data does this.
+#[tokio::test]
+async fn a_release_ends_for_good_if_the_storage_becomes_a_member_without_a_copy() {
+    let (first, disk) = (generation(1, Version::ZERO), new_disk());
+    let log = Log::start("log-1@node-1", first).await;
+    let storage = member(&log, &disk, first, 10).await;
+
+    let again = Assignment { config_version: ConfigVersion(3), ..assignment(first, &[&log]) };
+    for (version, assigned) in [(2, without_user_tag(&log, first, 2)), (3, again)] {
+        storage.ask(ASSIGN, &assigned).await.unwrap();
+        let recorded = recorded(1, version);
+        let keep = KeepRequest { epoch: Epoch(1), director: Incarnation(1), recorded };
+        storage.ask(KEEP, &keep).await.unwrap();
+    }
+
+    disk.power_loss(&*Runtime::real().random());
+    drop(storage);
+    let storage = start(&disk).await;
+    assert_eq!(storage.status_when(|_| true).await.released, [].into());
+}
+
 #[tokio::test]
 async fn a_release_is_reported_and_survives_restarts_until_a_new_copy_begins() {
     let (first, disks) = (generation(1, Version::ZERO), [new_disk(), new_disk()]);
