@@ -84,9 +84,15 @@ pub struct Held {
     pub version: Version,
     /// Its tags.
     pub tags: Vec<Tag>,
+    /// The version that a storage has reached in each tag.
+    pub tag_versions: BTreeMap<Tag, Version>,
+    /// The tags whose teams a storage has left. It keeps their data, but no longer applies commits to it.
+    pub released: Vec<Tag>,
     /// Which keys belong to which tag, as the rows of the system shard say; none where a worker does
     /// not hold that shard, or its rows can't be read.
     pub shards: Option<ShardMap>,
+    /// The version at which `shards` was read. The storage's other tags may be further.
+    pub shards_version: Version,
     /// The cluster's format level, which storages from release 0.2.0 on record apart from the configuration.
     pub format_level: Option<u32>,
     /// The start of the newest epoch that a storage knows, which it also records apart from the configuration.

@@ -179,14 +179,7 @@ fn layout(
         tag,
         // One whose copy is not whole holds nothing.
         joining: Vec::new(),
-        members: storages
-            .iter()
-            .filter(|(_, held)| held.tags.contains(&tag))
-            .map(|(manifest, _)| StorageMember {
-                store: manifest.store,
-                service: manifest.service.clone(),
-            })
-            .collect(),
+        members: members(storages, tag),
     };
     let here = |kind| ServiceRef::new(ServiceName::new(kind, 1), node.clone());
     Layout {
@@ -213,6 +206,27 @@ fn layout(
         majority: false,
         storage_teams: tags.iter().copied().map(team).collect(),
     }
+}
+
+/// Returns the storages that form a tag's team.
+///
+/// A storage that has left the team is omitted: the logs have not kept the commits that it lacks, and in the config team it
+/// would raise the majority without contributing to it. It stays if it is ahead of the rest, which may have been dropped
+/// earlier and never told.
+fn members(storages: &[Worker<'_>], tag: Tag) -> Vec<StorageMember<ServiceRef>> {
+    let holders = storages.iter().filter(|(_, held)| held.tags.contains(&tag));
+    let has_left = |held: &Held| held.released.contains(&tag);
+    let version = |held: &Held| held.tag_versions.get(&tag).copied().unwrap_or_default();
+    let remaining = holders.clone().filter(|(_, held)| !has_left(held));
+    let furthest = remaining.map(|(_, held)| version(held)).max();
+
+    holders
+        .filter(|(_, held)| !has_left(held) || Some(version(held)) > furthest)
+        .map(|(manifest, _)| StorageMember {
+            store: manifest.store,
+            service: manifest.service.clone(),
+        })
+        .collect()
 }
 
 /// Makes a rebuilt layout safe to recover if its epoch committed on a majority, which no worker records. The same rules are
@@ -246,9 +260,9 @@ fn assume_majority(layout: &mut Layout<ServiceRef>, logs: &[Worker<'_>], storage
 fn shards(storages: &[Worker<'_>], tags: &BTreeSet<Tag>) -> Result<ShardMap, String> {
     let readable = storages.iter().filter_map(|(_, held)| {
         let shards = held.shards.as_ref().filter(|shards| shards.problems().is_empty())?;
-        Some((held.generation, held.version, shards))
+        Some((held.shards_version, shards))
     });
-    if let Some((.., shards)) = readable.max_by_key(|(epoch, version, _)| (*epoch, *version)) {
+    if let Some((_, shards)) = readable.max_by_key(|(version, _)| *version) {
         return Ok(shards.clone());
     }
     let first = ShardMap::initial();

@@ -199,6 +199,7 @@ fn a_rebuilt_layout_takes_the_newest_logs_and_the_newest_rows() {
     {
         let storage = held(&mut inputs, ServiceKind::Storage, on);
         (storage.generation, storage.shards) = (Epoch(epoch), Some(shards));
+        storage.shards_version = Version(epoch * 100);
     }
     let option = recovery_option(&inputs, 0).unwrap();
     let recorded = option.recorded.unwrap();
@@ -208,6 +209,47 @@ fn a_rebuilt_layout_takes_the_newest_logs_and_the_newest_rows() {
     let older = Doubt::OlderLog { log: log_keeper(3), epoch, newest };
     assert!(option.doubts.contains(&older), "{:?}", option.doubts);
     assert_eq!(option.doubts.len(), 5);
+}
+
+#[test]
+fn the_rebuilt_shards_are_those_of_the_newest_system_shard() {
+    let mut inputs = only_logs(&corrupt());
+    let mut newer = ShardMap::initial();
+    newer.0.insert(1, ("m".into(), Tag(1)));
+
+    // The storage with the outdated rows is ahead in its other tag.
+    for (on, version, shards_version, shards) in
+        [(1, 900, 800, newer.clone()), (2, 1_000, 100, ShardMap::initial())]
+    {
+        let storage = held(&mut inputs, ServiceKind::Storage, on);
+        (storage.version, storage.shards_version) = (Version(version), Version(shards_version));
+        storage.shards = Some(shards);
+    }
+
+    assert_eq!(recovery_option(&inputs, 0).unwrap().recorded.unwrap().shards, newer);
+}
+
+#[test]
+fn a_storage_that_has_left_a_team_returns_only_if_it_is_ahead_of_the_rest() {
+    let config_team = |left: &[u32], versions: [u64; 3]| {
+        let mut inputs = only_logs(&corrupt());
+        for (on, version) in (1..).zip(versions) {
+            let storage = held(&mut inputs, ServiceKind::Storage, on);
+            storage.tag_versions.insert(Tag(0), Version(version));
+            storage.released.extend(left.contains(&on).then_some(Tag(0)));
+        }
+
+        let layout = recovery_option(&inputs, 0).unwrap().recorded.unwrap().config.layout.clone();
+        assert_eq!(layout.storage_teams[1].members.len(), 3, "nobody has left the other team");
+        let is_member =
+            |on: &u32| layout.config_team().iter().any(|it| it.store == storage_store(*on));
+        (1..=3).filter(is_member).collect::<Vec<_>>()
+    };
+
+    assert_eq!(config_team(&[], [100, 200, 300]), [1, 2, 3]);
+    assert_eq!(config_team(&[1, 2], [100, 300, 300]), [3]);
+    assert_eq!(config_team(&[1, 2], [100, 300, 200]), [2, 3]);
+    assert_eq!(config_team(&[1, 2, 3], [100, 200, 300]), [1, 2, 3]);
 }
 
 #[test]

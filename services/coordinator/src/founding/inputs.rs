@@ -12,8 +12,8 @@ use plinth_service::{Context, Failure};
 use plinth_system_config::bootstrap::{
     ForemanReport, Held, Inputs, Kept, Known, Manifest, RaftReport, RaftState, WorkerReport,
 };
-use plinth_system_config::{Recorded, recorded_from_rows, shards_from_rows};
-use plinth_types::{ClusterId, Epoch, NodeId, ServiceKind, ServiceRef, StoreId};
+use plinth_system_config::{Recorded, ShardMap, recorded_from_rows, shards_from_rows};
+use plinth_types::{ClusterId, Epoch, NodeId, ServiceKind, ServiceRef, StoreId, Version};
 use tokio::time::Instant;
 
 use super::founder::Founder;
@@ -270,9 +270,7 @@ async fn ask_worker(context: &Context, service: &ServiceRef, target: &Target) ->
             generation: status.generations.last().map_or(Epoch::ZERO, |last| last.epoch),
             version: status.end,
             tags: status.tags.iter().map(|extent| extent.tag).collect(),
-            shards: None,
-            format_level: None,
-            epoch_start: None,
+            ..Held::default()
         });
         return WorkerResponse { kept, spoiled: None, held };
     }
@@ -285,7 +283,9 @@ async fn ask_worker(context: &Context, service: &ServiceRef, target: &Target) ->
             let rows = shard.shards.iter();
             shards_from_rows(rows.map(|row| (row.key.as_bytes(), &row.value.0))).ok()
         };
-        let shards = shard.as_ref().ok().and_then(rows).filter(|shards| !shards.0.is_empty());
+        let shards = shard.as_ref().ok().and_then(|shard| {
+            Some((shard.version, rows(shard).filter(|shards| !shards.0.is_empty())?))
+        });
         let kept = known(shard.map(|shard| {
             let config = shard.config?;
             let rows = shard.shards.iter().map(|row| (row.key.as_bytes(), &row.value.0));
@@ -296,32 +296,29 @@ async fn ask_worker(context: &Context, service: &ServiceRef, target: &Target) ->
     let status = async { peers.call(target, &storage::STATUS, &nothing, None, ASK_LIMIT).await };
     let (kept, ((shard, shards), status)) = join(kept, join(shard, status)).await;
 
-    let held = status.ok().map(|status| {
-        let durable = status.tags.iter().map(|tag| tag.durable_epoch).max().unwrap_or_default();
-        Held {
-            epoch: durable.max(status.epoch),
-            generation: durable,
-            version: status
-                .tags
-                .iter()
-                .map(|tag| tag.version.max(tag.durable))
-                .max()
-                .unwrap_or_default(),
-            // An incomplete copy does not count.
-            tags: status
-                .tags
-                .iter()
-                .filter(|tag| tag.copying.is_none())
-                .map(|tag| tag.tag)
-                .collect(),
-            shards,
-            format_level: status.format_level,
-            epoch_start: status.epoch_start,
-        }
-    });
-
+    let held = status.ok().map(|status| held_by_storage(&status, shards));
     let (kept, spoiled) = newer(kept, shard);
     WorkerResponse { kept, spoiled, held }
+}
+
+fn held_by_storage(status: &storage::Status, shards: Option<(Version, ShardMap)>) -> Held {
+    let version = |tag: &storage::TagStatus| tag.version.max(tag.durable);
+    let durable = status.tags.iter().map(|tag| tag.durable_epoch).max().unwrap_or_default();
+    let (shards_version, shards) = shards.unzip();
+    let complete = status.tags.iter().filter(|tag| tag.copying.is_none());
+
+    Held {
+        epoch: durable.max(status.epoch),
+        generation: durable,
+        version: status.tags.iter().map(version).max().unwrap_or_default(),
+        tags: complete.map(|tag| tag.tag).collect(),
+        tag_versions: status.tags.iter().map(|tag| (tag.tag, version(tag))).collect(),
+        released: status.released.iter().copied().collect(),
+        shards,
+        shards_version: shards_version.unwrap_or_default(),
+        format_level: status.format_level,
+        epoch_start: status.epoch_start,
+    }
 }
 
 fn known(response: Result<Option<Result<Recorded, String>>, CallError>) -> Known<Kept> {

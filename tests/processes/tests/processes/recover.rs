@@ -1,5 +1,6 @@
 //! What the cluster can't decide, and an operator does: `plinth recover`.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::{Command, Output};
 
@@ -7,7 +8,7 @@ use anyhow::{Context as _, ensure};
 use plinth_api::coordinator::RecoveryPlan;
 use plinth_api::gateway::{ClusterStatus, Written};
 use plinth_api::storage::Status;
-use plinth_system_config::{BootstrapSource, Parameters, SystemConfig};
+use plinth_system_config::{BootstrapSource, Layout, Parameters, SystemConfig};
 use plinth_test_processes::cluster::{Cluster, Starting, free_port};
 use plinth_test_processes::kills::{Ending, Killer};
 use plinth_test_processes::{added, eventually, executable, stores};
@@ -126,7 +127,10 @@ fn has_risk(plan: &RecoveryPlan, words: &str) -> Outcome {
 
 /// A cluster of two epochs that was stopped, with its configuration.
 fn stopped(directory: &Path) -> anyhow::Result<SystemConfig<ServiceRef>> {
-    let cluster = Cluster::start(directory)?;
+    stop_after_a_recovery(Cluster::start(directory)?)
+}
+
+fn stop_after_a_recovery(cluster: Cluster) -> anyhow::Result<SystemConfig<ServiceRef>> {
     cluster.put(cluster.gateway()?, "kept", "value")?;
     let epoch = cluster.epoch()?;
     cluster.begin_recovery("a second epoch")?;
@@ -269,6 +273,50 @@ fn a_layout_is_rebuilt_from_manifests_alone_if_the_operator_says_so() -> Outcome
     let old = format!("{gateway}/v1/keys/kept?at={}", config.layout.first_version);
     ensure!(cluster.http().get(old).send()?.status() == 410);
     cluster.stop()
+}
+
+/// A storage keeps its copy of the system shard when it leaves the config team, and that copy falls behind.
+#[test]
+fn a_rebuilt_config_team_has_no_former_member() -> Outcome {
+    let directory = tempfile::tempdir()?;
+    let cluster = Cluster::start(directory.path())?;
+    cluster.until_healthy()?;
+    let shrunk = Command::new(executable()?)
+        .args(["config", "set", "config_team=2", "--url", cluster.gateway()?, "--admin-token-file"])
+        .arg(directory.path().join("admin-token"))
+        .output()?;
+    ensure!(shrunk.status.success(), "{shrunk:?}");
+    eventually("a storage that has left the team", || {
+        let mut released = 0;
+        for url in cluster.storages()?.values() {
+            let status: Status = cluster.http().get(format!("{url}/v1/status")).send()?.json()?;
+            released += usize::from(status.released.contains(&Tag::SYSTEM));
+        }
+        ensure!(released == 1, "{released} have left");
+        Ok(())
+    })?;
+    let config = stop_after_a_recovery(cluster)?;
+    assert_eq!(config.layout.config_team().len(), 2);
+
+    for node in NODES {
+        stores::spoil_configuration(directory.path(), "storage-1", node)?;
+        stores::spoil_configuration(directory.path(), "log-1", node)?;
+    }
+    wipe_coordinators(directory.path(), &NODES)?;
+    let stuck = Stuck::start(directory.path())?;
+    stuck.until_it_says("no configuration can be read anywhere")?;
+    let (plan, rebuilt) = eventually("a plan with every worker", || {
+        let plan = stuck.plan()?;
+        let layout = plan.recorded.as_ref().context("no configuration")?.config.layout.clone();
+        ensure!(config.layout.durable().all(|(_, it, _)| layout.names_store(it)), "{layout:#?}");
+        Ok((plan, layout))
+    })?;
+
+    let team = |layout: &Layout<ServiceRef>| -> BTreeSet<_> {
+        layout.config_team().iter().map(|member| member.store).collect()
+    };
+    assert_eq!(team(&rebuilt), team(&config.layout));
+    stuck.carry_out(&plan)?.stop()
 }
 
 /// The storages of two nodes are lost for good, so a majority of the config team never returns.
