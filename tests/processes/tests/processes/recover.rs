@@ -155,6 +155,19 @@ fn stop_after_a_recovery(cluster: Cluster) -> anyhow::Result<SystemConfig<Servic
     Ok(config)
 }
 
+/// Damages every copy of a stopped cluster's configuration, and starts the cluster.
+fn start_without_a_configuration(directory: &Path) -> anyhow::Result<Stuck<'_>> {
+    for node in NODES {
+        stores::spoil_configuration(directory, "storage-1", node)?;
+        stores::spoil_configuration(directory, "log-1", node)?;
+    }
+    wipe_coordinators(directory, &NODES)?;
+
+    let stuck = Stuck::start(directory)?;
+    stuck.until_it_says("no configuration can be read anywhere")?;
+    Ok(stuck)
+}
+
 fn has_its_data(cluster: &Cluster) -> Outcome {
     for key in ["kept", "late"] {
         let value = eventually("a read", || cluster.get(cluster.gateway()?, key))?;
@@ -222,13 +235,7 @@ fn a_configuration_that_nothing_shows_to_be_the_newest_is_the_operators_to_choos
 fn a_layout_is_rebuilt_from_manifests_alone_if_the_operator_says_so() -> Outcome {
     let directory = tempfile::tempdir()?;
     let config = stopped(directory.path())?;
-    for node in NODES {
-        stores::spoil_configuration(directory.path(), "storage-1", node)?;
-        stores::spoil_configuration(directory.path(), "log-1", node)?;
-    }
-    wipe_coordinators(directory.path(), &NODES)?;
-    let stuck = Stuck::start(directory.path())?;
-    stuck.until_it_says("no configuration can be read anywhere")?;
+    let stuck = start_without_a_configuration(directory.path())?;
     let durable = |config: &SystemConfig<ServiceRef>| {
         let durable = config.layout.durable();
         let mut durable: Vec<_> = durable.map(|(_, store, who)| (store, who.clone())).collect();
@@ -298,13 +305,7 @@ fn a_rebuilt_config_team_has_no_former_member() -> Outcome {
     let config = stop_after_a_recovery(cluster)?;
     assert_eq!(config.layout.config_team().len(), 2);
 
-    for node in NODES {
-        stores::spoil_configuration(directory.path(), "storage-1", node)?;
-        stores::spoil_configuration(directory.path(), "log-1", node)?;
-    }
-    wipe_coordinators(directory.path(), &NODES)?;
-    let stuck = Stuck::start(directory.path())?;
-    stuck.until_it_says("no configuration can be read anywhere")?;
+    let stuck = start_without_a_configuration(directory.path())?;
     let (plan, rebuilt) = eventually("a plan with every worker", || {
         let plan = stuck.plan()?;
         let layout = plan.recorded.as_ref().context("no configuration")?.config.layout.clone();
