@@ -39,14 +39,14 @@ fn pipeline(nodes: usize) -> (u32, u32) {
     (logs, proxies)
 }
 
-/// Returns the size of a config team whose members can be on nodes in these zones, with `spare` nodes left over.
-fn team<'a>(zones: impl Iterator<Item = &'a Zone>, spare: u32) -> u32 {
+/// Returns the size of a config team whose members can be on nodes in these zones.
+fn team<'a>(zones: impl Iterator<Item = &'a Zone>) -> u32 {
     let mut nodes: BTreeMap<&Zone, u32> = BTreeMap::new();
     zones.for_each(|zone| *nodes.entry(zone).or_default() += 1);
     // Three members in three zones survive the loss of any zone. Five do so only if no zone gets more than two.
     let places: u32 = nodes.values().map(|count| (*count).min(LARGE_TEAM / 2)).sum();
     let is_spread = places >= LARGE_TEAM || nodes.len() < SMALL_TEAM as usize;
-    let has_nodes = nodes.values().sum::<u32>() >= LARGE_TEAM + spare;
+    let has_nodes = nodes.values().sum::<u32>() >= LARGE_TEAM;
     if has_nodes && is_spread { LARGE_TEAM } else { SMALL_TEAM }
 }
 
@@ -75,9 +75,8 @@ fn least(supply: &Supply) -> Sizes {
     // Workers that were started by hand do not count: after a failure, a foreman must be able to make up the number.
     let (logs, proxies) =
         (makers(supply, ServiceKind::Log), makers(supply, ServiceKind::CommitProxy));
-    // One node stays spare, so that a lost member can be replaced.
     let storages = supply.0.iter().filter(|it| it.room(ServiceKind::Storage) > 0);
-    [replication, pipeline(logs).0, pipeline(proxies).1, team(storages.map(|it| &it.zone), 1)]
+    [replication, pipeline(logs).0, pipeline(proxies).1, team(storages.map(|it| &it.zone))]
 }
 
 impl Parameters {
@@ -231,7 +230,7 @@ impl Recorded {
         hosts.extend(supply.0.iter().filter(|it| it.room(kind) > 0).map(|it| (&it.node, &it.zone)));
         hosts.retain(|node, _| config.node_state(node).is_in_use());
 
-        let most = [u32::MAX, logs, proxies, team(hosts.into_values(), 0)];
+        let most = [u32::MAX, logs, proxies, team(hosts.into_values())];
         let usable = config.usable(supply);
         let mut next = config.parameters.bounded(least(&usable), most);
         next.cover_majority(&usable);
