@@ -16,6 +16,8 @@ pub(crate) const ELECTION: [Duration; 2] = [Duration::from_millis(150), Duration
 pub(crate) const LEADER_LEASE: Duration = ELECTION[1];
 /// How long a heartbeat or a vote may take. A new connection with TLS needs three round trips of up to 200 ms.
 pub(crate) const RAFT_CALL_LIMIT: Duration = Duration::from_millis(1_000);
+/// How long a request to call back may take: the call itself, the call back, and the calls to the other voters.
+pub(crate) const CALL_BACK_LIMIT: Duration = RAFT_CALL_LIMIT.saturating_mul(3);
 /// How long a message with entries or with a piece of a snapshot may take.
 pub(crate) const RAFT_TRANSFER_LIMIT: Duration = Duration::from_millis(2_000);
 /// A leader that a quorum has not acknowledged for so long answers `no_quorum` at once.

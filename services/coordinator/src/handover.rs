@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::config::{LEADER_LEASE, LEADER_POLL, QUORUM_PATIENCE, TRANSFER_TIMEOUT};
 use crate::consensus::Group;
 use crate::node::Node;
+use crate::raft::Voters;
 
 /// A cluster that has been recovering for this long is not waited for.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -115,6 +116,35 @@ pub(crate) async fn place_leadership(node: &Node, group: &Group) {
     }
 }
 
+/// Transfers the leadership if the other coordinators cannot call this one, even during a recovery. Never returns.
+pub(crate) async fn leave_if_unreachable(node: &Node, group: &Group) {
+    let runtime = node.env.context.runtime();
+    let own = BTreeSet::from([node.env.context.service().node.clone()]);
+    let mut states = group.states.clone();
+    let mut attempts = 0;
+    loop {
+        // A deliberate fault: the leader stays as long as its own calls succeed.
+        let is_checked = !runtime.fault("coordinator.asks_for_no_call_back");
+        let epoch = states.borrow().epoch;
+        if is_checked && Voters::new(&group.raft, &group.network).should_give_way().await {
+            tracing::warn!("the other coordinators cannot call this one; giving up the leadership");
+            runtime.mark("coordinator.left_unreachable_node");
+            group.contact.abstain();
+            group.ask_successor(&own, attempts).await;
+            attempts += 1;
+            continue;
+        }
+
+        // Commits wait for a new director, so an appointment brings the next check forward.
+        let appointed = async {
+            if states.wait_for(|state| state.epoch != epoch).await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        };
+        let _ = timeout(runtime.until_tick(PLACEMENT_PERIOD), appointed).await;
+    }
+}
+
 /// Makes one attempt to move the leadership to `target`. The caller repeats it until the request reaches the new leader, which
 /// learns from it that it was chosen.
 ///
@@ -175,8 +205,8 @@ fn check_successor(node: &Node, group: &Group, target: &NodeId) -> Result<(), Fa
     Ok(())
 }
 
-/// Returns true if another node's reports arrive. Raft keeps a leader that can call the others although nobody can call it,
-/// but no recovery succeeds under such a leader.
+/// Returns true if another node's reports arrive. A leader needs them to appoint a director. While the other coordinators run
+/// release 0.4, which does not call back, they are also the only sign that this one can be called.
 pub(crate) fn hears_other_nodes(node: &Node) -> bool {
     let own = &node.env.context.service().node;
     node.registry.reports().nodes(Instant::now()).any(|it| it.node != *own)

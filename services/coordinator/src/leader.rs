@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use crate::config::LEADER_POLL;
 use crate::consensus::Group;
 use crate::epochs::{Event, PastDirectors};
-use crate::handover::{place_leadership, transfer_leadership};
+use crate::handover::{leave_if_unreachable, place_leadership, transfer_leadership};
 use crate::node::Node;
 use crate::startup::StartupPhase;
 use crate::state::Command;
@@ -30,6 +30,7 @@ pub(crate) async fn run(node: Arc<Node>, mut events: mpsc::Receiver<Event>) {
             () = node.membership.drive(&group) => {}
             () = transfer_leadership(&node, &group) => {}
             () = place_leadership(&node, &group) => {}
+            () = leave_if_unreachable(&node, &group) => {}
         }
         node.appointer.step_down();
     }

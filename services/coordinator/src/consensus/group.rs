@@ -142,7 +142,7 @@ impl Group {
         self.metrics().borrow().vote.leader_id.term
     }
 
-    /// Asks a voter that has the whole log and is not on an `unfit` node to stand for election at once (Ongaro's dissertation,
+    /// Asks a voter that responds, has the whole log and is not on an `unfit` node to stand for election at once (Ongaro's dissertation,
     /// section 3.10). Each attempt asks the next such voter. Returns true if it stands.
     pub(crate) async fn ask_successor(&self, unfit: &BTreeSet<NodeId>, attempt: usize) -> bool {
         let data = self.raft.data_metrics().borrow().clone();
@@ -150,6 +150,7 @@ impl Group {
         let mut voters = self.members();
         voters.retain(|voter| {
             !unfit.contains(&voter.service.node)
+                && self.network.has_responded(voter.raft_id, QUORUM_PATIENCE)
                 && replicated.get(&voter.raft_id) == Some(&data.last_log)
         });
 

@@ -14,8 +14,9 @@ use crate::founding::find_duplicate;
 use crate::handover::hears_other_nodes;
 use crate::node::Node;
 use crate::raft::{
-    AppendAnswer, AppendMessage, PreVoteAnswer, PreVoteMessage, ProgressAnswer, ProgressMessage,
-    ProgressQuery, SnapshotAnswer, SnapshotMessage, VoteAnswer, VoteMessage, grants_pre_vote,
+    AppendAnswer, AppendMessage, CallBackAnswer, CallBackMessage, PreVoteAnswer, PreVoteMessage,
+    ProgressAnswer, ProgressMessage, ProgressQuery, SnapshotAnswer, SnapshotMessage, VoteAnswer,
+    VoteMessage, Voters, grants_pre_vote,
 };
 
 /// The group that a message is for, under the identity that it is for. Another one is refused.
@@ -104,6 +105,24 @@ pub(super) async fn transfer(
     let is_fit = node.startup.is_decided() && hears_other_nodes(&node);
     let granted = has_same_log && is_fit && group.raft.trigger().elect().await.is_ok();
     Ok(Json(PreVoteAnswer { granted }))
+}
+
+/// `POST /v1/raft/call_back`.
+#[utoipa::path(
+    post,
+    path = "/v1/raft/call_back",
+    tag = "raft",
+    summary = "Calls the sender, and reports whether it has responded",
+    request_body = Object,
+    responses((status = 200, body = Object))
+)]
+pub(super) async fn call_back(
+    State(node): State<Shared>,
+    Json(request): Json<CallBackMessage>,
+) -> Answer<CallBackAnswer> {
+    let group = group_of(&node, request.group_id, request.to)?;
+    let voters = Voters::new(&group.raft, &group.network);
+    Ok(Json(voters.call_back(request.message.caller).await))
 }
 
 /// `POST /v1/raft/vote`.

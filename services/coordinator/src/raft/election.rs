@@ -18,7 +18,7 @@ use openraft::error::Fatal;
 use plinth_runtime::Runtime;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Member, Network, PreVoteRequest, Raft};
+use super::{Member, Network, PreVoteRequest, Raft, Voters};
 use crate::config::{ELECTION, LEADER_LEASE, QUORUM_PATIENCE, RAFT_CALL_LIMIT};
 
 /// How long a member refuses pre-votes after it has voted.
@@ -44,8 +44,8 @@ struct Contact {
     last: Instant,
     /// The number of a leader's messages that Raft is working on.
     in_progress: usize,
-    /// Until this time, the member does not stand for election.
-    abstains_until: Option<Instant>,
+    /// True if the member has given up the leadership because the others could not call it.
+    abstains: bool,
 }
 
 /// Marks a leader's message as in progress until it is dropped.
@@ -55,7 +55,7 @@ impl LeaderContact {
     /// Starts the measurement now.
     #[must_use]
     pub(crate) fn new() -> LeaderContact {
-        let contact = Contact { last: Instant::now(), in_progress: 0, abstains_until: None };
+        let contact = Contact { last: Instant::now(), in_progress: 0, abstains: false };
         LeaderContact(Arc::new(Mutex::new(contact)))
     }
 
@@ -76,13 +76,17 @@ impl LeaderContact {
         Receiving(self)
     }
 
-    /// Keeps this member from standing in the election that follows its own term.
+    /// Keeps this member from standing for election until the others can call it again, or cannot do without it.
     pub(crate) fn abstain(&self) {
-        self.lock().abstains_until = Some(Instant::now() + REFUSAL_MEMORY);
+        self.lock().abstains = true;
+    }
+
+    fn end_abstention(&self) {
+        self.lock().abstains = false;
     }
 
     fn is_abstaining(&self) -> bool {
-        self.lock().abstains_until.is_some_and(|until| Instant::now() < until)
+        self.lock().abstains
     }
 
     /// Returns the time since the last contact.
@@ -173,9 +177,13 @@ impl ElectionTimer {
             let is_running = if timeout(RAFT_CALL_LIMIT, self.pre_vote()).await != Ok(true) {
                 refused_at = (began.elapsed() >= REFUSAL).then(Instant::now).or(refused_at);
                 metrics.has_changed().is_ok()
-            } else if refused_at.take().is_some_and(|at| at.elapsed() < REFUSAL_MEMORY)
-                || self.contact.is_abstaining()
-            {
+            } else if self.contact.is_abstaining() {
+                if !Voters::new(&self.raft, &self.network).should_give_way().await {
+                    self.contact.end_abstention();
+                }
+                sleep(OTHERS_LEAD).await;
+                true
+            } else if refused_at.take().is_some_and(|at| at.elapsed() < REFUSAL_MEMORY) {
                 sleep(OTHERS_LEAD).await;
                 true
             } else {
@@ -246,7 +254,7 @@ impl ElectionTimer {
 }
 
 /// Returns whether `granted` has a majority of each set of voters. There are two sets while the membership changes.
-fn is_quorum(voter_sets: &[BTreeSet<u64>], granted: &BTreeSet<u64>) -> bool {
+pub(super) fn is_quorum(voter_sets: &[BTreeSet<u64>], granted: &BTreeSet<u64>) -> bool {
     voter_sets.iter().all(|voters| 2 * voters.intersection(granted).count() > voters.len())
 }
 

@@ -1,5 +1,6 @@
 //! Raft: openraft on our store, our network, our clock, tasks and randomness.
 
+mod call_back;
 mod config;
 mod election;
 mod log;
@@ -18,14 +19,15 @@ use plinth_store::{Batch, Table};
 use plinth_types::ServiceRef;
 use serde::{Deserialize, Serialize};
 
+pub(crate) use call_back::Voters;
 pub(crate) use config::config;
 pub(crate) use election::{ElectionTimer, LeaderContact, grants_pre_vote};
 pub(crate) use log::LogStore;
 pub(crate) use machine::{Machine, peek, voters};
 pub(crate) use network::{
-    AppendAnswer, AppendMessage, Grouped, Network, PROGRESS, PreVoteAnswer, PreVoteMessage,
-    PreVoteRequest, ProgressAnswer, ProgressMessage, ProgressQuery, SnapshotAnswer,
-    SnapshotMessage, VoteAnswer, VoteMessage,
+    AppendAnswer, AppendMessage, CallBackAnswer, CallBackMessage, Grouped, Network, PROGRESS,
+    PreVoteAnswer, PreVoteMessage, PreVoteRequest, ProgressAnswer, ProgressMessage, ProgressQuery,
+    SnapshotAnswer, SnapshotMessage, VoteAnswer, VoteMessage,
 };
 pub(crate) use progress::{Admission, Progress, ProgressTable, StoredProgress, Trust};
 pub(crate) use world::{World, with_random};

@@ -15,7 +15,8 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
     VoteRequest, VoteResponse,
 };
-use plinth_api::{CallError, Endpoint, ErrorCode, Target, TransportError};
+use plinth_api::common::INFO;
+use plinth_api::{CallError, Endpoint, ErrorCode, Nothing, Target, TransportError};
 use plinth_service::Peers;
 use plinth_types::{GroupId, Pid, ServiceRef};
 use serde::de::DeserializeOwned;
@@ -71,6 +72,28 @@ pub(crate) struct PreVoteAnswer {
     pub(crate) granted: bool,
 }
 
+/// Asks the receiver to call the sender.
+pub(crate) type CallBackMessage = Grouped<CallBackRequest>;
+
+/// Names the member that wants to be called.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct CallBackRequest {
+    /// The sender's Raft id.
+    pub(crate) caller: u64,
+}
+
+/// The result of calling a member back.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(tag = "result", rename_all = "snake_case")]
+pub(crate) enum CallBackAnswer {
+    /// The caller has responded.
+    Reached,
+    /// The caller has not responded, but enough other voters have to elect the receiver.
+    ReachedOnlyOthers,
+    /// Neither the caller nor a majority has responded.
+    ReachedNoMajority,
+}
+
 /// Asks what a member has shown, before that one takes part again.
 pub(crate) type ProgressMessage = Grouped<ProgressQuery>;
 
@@ -107,6 +130,8 @@ pub(crate) const VOTE: Endpoint<VoteMessage, VoteAnswer> = Endpoint::post("/v1/r
 const PRE_VOTE: Endpoint<PreVoteMessage, PreVoteAnswer> = Endpoint::post("/v1/raft/pre_vote");
 /// `POST /v1/raft/transfer`.
 const TRANSFER: Endpoint<PreVoteMessage, PreVoteAnswer> = Endpoint::post("/v1/raft/transfer");
+/// `POST /v1/raft/call_back`.
+const CALL_BACK: Endpoint<CallBackMessage, CallBackAnswer> = Endpoint::post("/v1/raft/call_back");
 /// `POST /v1/raft/snapshot`.
 pub(crate) const SNAPSHOT: Endpoint<SnapshotMessage, SnapshotAnswer> =
     Endpoint::post("/v1/raft/snapshot");
@@ -257,6 +282,27 @@ impl Connection {
         let message =
             Grouped { group_id: self.network.group_id, to: self.target, shown: None, message };
         self.call(&TRANSFER, &message, RAFT_CALL_LIMIT).await.is_ok_and(|answer| answer.granted)
+    }
+
+    /// Asks the member to call this one. Returns `None` if it is silent or refuses.
+    pub(super) async fn ask_to_call_back(&self, limit: Duration) -> Option<CallBackAnswer> {
+        let message = CallBackRequest { caller: self.network.own };
+        let message =
+            Grouped { group_id: self.network.group_id, to: self.target, shown: None, message };
+        match self.call(&CALL_BACK, &message, limit).await {
+            Ok(answer) => Some(answer),
+            // Releases up to 0.4 lack the route. Delete this when upgrades from them end.
+            Err(error) if error.code() == Some(ErrorCode::NotFound) => {
+                Some(CallBackAnswer::Reached)
+            }
+            Err(_) => None,
+        }
+    }
+
+    /// Returns true if any response comes from the member. Even a refusal shows that the network works.
+    pub(super) async fn responds(&self) -> bool {
+        let response = self.call(&INFO, &Nothing {}, RAFT_CALL_LIMIT).await;
+        matches!(response, Ok(_) | Err(CallError::Problem(_)))
     }
 
     async fn send<Req, Resp, E>(

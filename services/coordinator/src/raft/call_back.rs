@@ -1,0 +1,127 @@
+//! Finds out whether the other members can call this one.
+//!
+//! Raft needs only the leader's own calls, so it keeps a leader that cannot receive requests or cannot respond to them. No
+//! recovery succeeds under such a leader, because directors must call it. A member cannot see that its responses are lost, so it
+//! asks the other voters to call it back.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use openraft::StoredMembership;
+use tokio::time::{sleep, timeout};
+
+use super::election::is_quorum;
+use super::network::{CallBackAnswer, Connection};
+use super::{Member, Network, Raft};
+use crate::config::{CALL_BACK_LIMIT, RAFT_CALL_LIMIT};
+
+/// The time between two attempts to reach a member.
+const ATTEMPT_PERIOD: Duration = Duration::from_millis(250);
+
+/// The voters of the group, as one of them calls the others.
+pub(crate) struct Voters<'a> {
+    network: &'a Network,
+    own: u64,
+    config: Arc<StoredMembership<u64, Member>>,
+}
+
+impl<'a> Voters<'a> {
+    pub(crate) fn new(raft: &Raft, network: &'a Network) -> Voters<'a> {
+        let metrics = raft.server_metrics();
+        let metrics = metrics.borrow();
+        Voters { network, own: metrics.id, config: Arc::clone(&metrics.membership_config) }
+    }
+
+    fn others(&self) -> Vec<(u64, Connection)> {
+        let membership = self.config.membership();
+        let others = membership.voter_ids().filter(|id| *id != self.own);
+        others
+            .filter_map(|id| Some((id, self.network.connect(id, membership.get_node(&id)?))))
+            .collect()
+    }
+
+    fn is_quorum(&self, members: &BTreeSet<u64>) -> bool {
+        is_quorum(self.config.membership().get_joint_config(), members)
+    }
+
+    /// Returns true if no majority can call this member, and another voter could lead in its place. Silence is no evidence, so
+    /// a member that is cut off altogether, or whose peers are down, gets false.
+    pub(crate) async fn should_give_way(&self) -> bool {
+        let mut answers = FuturesUnordered::new();
+        for (id, voter) in self.others() {
+            answers.push(async move { (id, voter.ask_to_call_back(CALL_BACK_LIMIT).await) });
+        }
+
+        // A voter takes a second to give up, so those that can call this member have responded before it.
+        let mut callers = BTreeSet::from([self.own]);
+        while !self.is_quorum(&callers) {
+            match answers.next().await {
+                Some((id, Some(CallBackAnswer::Reached))) => {
+                    callers.insert(id);
+                }
+                Some((_, Some(CallBackAnswer::ReachedOnlyOthers))) => return true,
+                Some((_, Some(CallBackAnswer::ReachedNoMajority) | None)) => {}
+                None => return false,
+            }
+        }
+
+        // Dropping the slower calls would close their connections, and the next check would have to open new ones.
+        let _ = timeout(RAFT_CALL_LIMIT, answers.count()).await;
+        false
+    }
+
+    /// Calls a member at its request. If that fails, finds out whether this one could lead without it.
+    pub(crate) async fn call_back(&self, caller: u64) -> CallBackAnswer {
+        // This member's log may not name the caller yet.
+        let Some(member) = self.config.membership().get_node(&caller) else {
+            return CallBackAnswer::Reached;
+        };
+        if reaches(&self.network.connect(caller, member)).await {
+            return CallBackAnswer::Reached;
+        }
+
+        let mut calls = FuturesUnordered::new();
+        for (id, voter) in self.others().into_iter().filter(|(id, _)| *id != caller) {
+            calls.push(async move { (id, reaches(&voter).await) });
+        }
+        let mut reached = BTreeSet::from([self.own]);
+        while let Some((id, is_reached)) = calls.next().await {
+            if is_reached {
+                reached.insert(id);
+            }
+            if self.is_quorum(&reached) {
+                return CallBackAnswer::ReachedOnlyOthers;
+            }
+        }
+        CallBackAnswer::ReachedNoMajority
+    }
+}
+
+/// Returns true if a member responds within [`RAFT_CALL_LIMIT`]. The attempts overlap, so that neither one broken connection nor
+/// a slow handshake decides the result.
+async fn reaches(member: &Connection) -> bool {
+    let mut attempts = FuturesUnordered::new();
+    let first_response = async {
+        loop {
+            attempts.push(member.responds());
+            tokio::select! {
+                biased;
+                () = until_true(&mut attempts) => return,
+                () = sleep(ATTEMPT_PERIOD) => {}
+            }
+        }
+    };
+    timeout(RAFT_CALL_LIMIT, first_response).await.is_ok()
+}
+
+async fn until_true(attempts: &mut FuturesUnordered<impl Future<Output = bool>>) {
+    while let Some(has_responded) = attempts.next().await {
+        if has_responded {
+            return;
+        }
+    }
+    std::future::pending().await
+}
