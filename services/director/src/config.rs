@@ -102,8 +102,8 @@ pub(crate) const REPLAY_LIMIT: Duration = Duration::from_secs(60);
 pub(crate) const RECRUIT_SILENCE: Duration = Duration::from_secs(2);
 /// How many bytes a log copies in a second at least.
 pub(crate) const REPLAY_SPEED: u64 = 4 << 20;
-/// How long a recovery waits for a storage to take up the epoch or to keep the configuration. One
-/// that takes longer goes on beside the recovery.
+/// How long a recovery waits for a storage to take up the epoch, and a change for one to keep the configuration. One
+/// that takes longer goes on beside them.
 pub(crate) const STORAGE_PATIENCE: Duration = Duration::from_millis(300);
 /// The first pause before a busy component is asked again; doubled each time, up to [`RETRY`].
 pub(crate) const BUSY_PAUSE: Duration = Duration::from_millis(5);

@@ -60,6 +60,7 @@ pub(crate) enum Command {
     Pop(PopRequest, Reply<Nothing>),
     Confirm(Epoch, Reply<Nothing>),
     Keep(Box<KeepRequest>, Reply<Nothing>),
+    KeepBeforeNextEntry(Box<KeepRequest>, Reply<Nothing>),
     Kept(Reply<Kept>),
     Probe(ProbeRequest, Reply<ProbeAnswer>),
     Status(Reply<Status>),
@@ -75,7 +76,8 @@ impl Command {
             Command::Assign(_, reply)
             | Command::Pop(_, reply)
             | Command::Confirm(_, reply)
-            | Command::Keep(_, reply) => {
+            | Command::Keep(_, reply)
+            | Command::KeepBeforeNextEntry(_, reply) => {
                 answer(reply, Err(refusal.clone()));
             }
             Command::Push(_, _, reply) => answer(reply, Err(refusal.clone())),
@@ -275,10 +277,11 @@ impl Driver {
                 if result.is_ok() {
                     self.machine.take_members();
                 }
-                if self.context.runtime().fault("log.forgets_newcomers") {
-                    self.machine.forget_newcomers();
-                }
-                self.promise(result, Promise::Done, reply);
+                self.promise_kept(result, reply);
+            }
+            Command::KeepBeforeNextEntry(request, reply) => {
+                let result = self.machine.keep_before_next_entry(*request);
+                self.promise_kept(result, reply);
             }
             Command::Kept(reply) => {
                 let kept = self.machine.config().map(Option::<&_>::cloned);
@@ -335,6 +338,14 @@ impl Driver {
                 self.keep_promises();
             }
         }
+    }
+
+    /// Responds once a configuration is written. A full disk is thus reported even if no sync was requested.
+    fn promise_kept(&mut self, result: Result<(), Refusal>, reply: Reply<Nothing>) {
+        if self.context.runtime().fault("log.forgets_newcomers") {
+            self.machine.forget_newcomers();
+        }
+        self.promise(result, Promise::Done, reply);
     }
 
     fn lock(&mut self, request: LockRequest, reply: Reply<LockAnswer>) {

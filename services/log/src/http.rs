@@ -152,11 +152,25 @@ async fn probe(
     handle.answer(|reply| Command::Probe(request, reply)).await
 }
 
+#[derive(Clone, Copy, Debug, Default, serde::Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+struct KeepQuery {
+    /// True if the log may respond before the sync. The configuration is then durable no later than the next entry.
+    #[serde(default)]
+    before_next_entry: bool,
+}
+
 /// Stores a configuration on disk.
-#[utoipa::path(put, path = "/v1/system_config", tag = "log", request_body = KeepRequest,
+#[utoipa::path(put, path = "/v1/system_config", tag = "log", params(KeepQuery), request_body = KeepRequest,
     responses((status = 200, body = Nothing)))]
-async fn keep(State(handle): State<Handle>, Json(request): Json<KeepRequest>) -> Answer<Nothing> {
-    handle.answer(|reply| Command::Keep(Box::new(request), reply)).await
+async fn keep(
+    State(handle): State<Handle>,
+    Query(query): Query<KeepQuery>,
+    Json(request): Json<KeepRequest>,
+) -> Answer<Nothing> {
+    let command =
+        if query.before_next_entry { Command::KeepBeforeNextEntry } else { Command::Keep };
+    handle.answer(|reply| command(Box::new(request), reply)).await
 }
 
 /// Applies a change to the stored configuration.
@@ -168,7 +182,7 @@ async fn keep_delta(
 ) -> Answer<Nothing> {
     let request =
         request.complete(&handle.ask(Command::Kept).await?).map_err(|problem| *problem)?;
-    keep(State(handle), Json(request)).await
+    keep(State(handle), Query(KeepQuery::default()), Json(request)).await
 }
 
 /// Returns the stored configuration.

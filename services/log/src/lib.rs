@@ -37,7 +37,7 @@
 //! | A truncates 110. C keeps its data, and joins although it ends below RV. D was not in the previous layout, and so starts empty. | `machine::take_up` |
 //! | C and D catch up as across a gap. The director has named B as a *survivor*, which serves pages up to RV even if it never joins. | `machine::catch_up` |
 //! | A log that gains a tag, or is new in a layout that waits for all logs, copies that data before it joins, page by page. | `copy`, `driver::assignment`, `machine::merge` |
-//! | Once a quorum of every tag has reached RV, the director records the layout and has the logs keep it. Storages that it does not name stop counting. | `machine::members` |
+//! | Once a quorum of every tag has reached RV, the director records the layout and has the logs keep it, with the sync of the first push. Storages that it does not name stop counting. | `machine::members` |
 //! | The first push leads from RV to the generation's first version. Once that is committed, the logs drop the tags that only the previous layout gave them. | `machine::pushes`, `machine::pops` |
 //!
 //! A restarted log stays closed until it joins the next epoch. A log with a damaged directory joins none, but still returns its

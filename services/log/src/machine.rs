@@ -279,4 +279,19 @@ impl Machine {
         self.rows.push(Row::Config(bytes));
         Ok(())
     }
+
+    /// Keeps a configuration and takes its members, without a sync of their own. Rows reach the disk in order, so both are
+    /// durable no later than the next entry.
+    ///
+    /// # Errors
+    /// As [`Machine::keep`].
+    pub fn keep_before_next_entry(&mut self, request: KeepRequest) -> Result<(), Refusal> {
+        let was_urgent = self.rows.is_urgent();
+        self.keep(request)?;
+        self.take_members();
+        if !was_urgent {
+            self.rows.defer_sync();
+        }
+        Ok(())
+    }
 }

@@ -62,7 +62,7 @@ pub(crate) async fn record(
 }
 
 /// Has every log keep the plan's configuration on disk.
-pub(crate) async fn keep_at_logs(ctx: &EpochContext, plan: &Plan) -> Result<(), Fatal> {
+async fn keep_at_logs(ctx: &EpochContext, plan: &Plan) -> Result<(), Fatal> {
     let kept = plan.recruits.logs.iter().map(|log| keep_at_log(ctx, plan, &log.peer));
     try_join_all(kept).await.map(drop)
 }

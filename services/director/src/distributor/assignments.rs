@@ -20,6 +20,7 @@ use crate::epoch::fatal::Fatal;
 use crate::epoch::plan::Plan;
 use crate::epoch::registry::{Registry, WorkerStatus};
 use crate::epoch::storages::{Assigned, assign_storage, keep_at_storage};
+use crate::recovery::recording_layout::Keeping;
 
 /// How long the assignment of a newcomer is held back, where a simulation wants a slow network.
 const LATE_JOIN: Duration = Duration::from_secs(1);
@@ -88,6 +89,12 @@ impl AssignedStorages {
         due
     }
 
+    /// Forgets that a process has taken up the epoch, so that it is given it again. Returns false if it has a successor.
+    fn forget(&mut self, store: StoreId, process: &Pid) -> bool {
+        let is_current = self.assigned.get(&store).is_some_and(|(pid, _)| pid == process);
+        is_current && self.assigned.remove(&store).is_some()
+    }
+
     /// A storage was given the epoch, or was not. Returns what the live layout should say.
     fn took(&mut self, outcome: AssignmentOutcome) -> Option<(ServiceRef, Pid)> {
         let AssignmentOutcome { store, told, pid } = outcome;
@@ -122,6 +129,7 @@ pub(crate) fn start(
     ctx: &EpochContext,
     current: &CurrentPlan,
     assigned: Assigned,
+    keeping: Keeping,
     told_by: &Registry,
 ) -> watch::Receiver<Acknowledged> {
     let wanted = wanted(&current.borrow(), told_by);
@@ -133,7 +141,7 @@ pub(crate) fn start(
     let (scope, ctx, current) = (ctx.service.scope().clone(), ctx.clone(), current.clone());
     let (acknowledged, receiver) = watch::channel(Acknowledged::new());
     let task = async move {
-        let fatal = assign(&ctx, &current, assigned_storages, &acknowledged).await;
+        let fatal = assign(&ctx, &current, assigned_storages, keeping, &acknowledged).await;
         ctx.fail(fatal);
     };
     drop(scope.spawn("assigning", task));
@@ -144,11 +152,13 @@ async fn assign(
     ctx: &EpochContext,
     current: &CurrentPlan,
     mut assigned_storages: AssignedStorages,
+    mut keeping: Keeping,
     acknowledged: &watch::Sender<Acknowledged>,
 ) -> Fatal {
     let mut registry = ctx.registry();
     let mut plans = current.subscribe();
     let mut under_way = FuturesUnordered::new();
+    let first_stamp = current.borrow().recorded.stamp();
     loop {
         let nodes = registry.borrow_and_update().clone();
         let plan = Arc::clone(&plans.borrow_and_update());
@@ -177,6 +187,14 @@ async fn assign(
                     ctx.live.place(&service, Some(pid));
                 },
                 Err(fatal) => return fatal,
+            },
+            Some((store, peer, is_kept)) = keeping.next() => match is_kept {
+                Ok(false) => if assigned_storages.forget(store, &peer.pid) {
+                    ctx.live.place(&peer.service, None);
+                },
+                // Otherwise the storage has a newer configuration of this epoch already.
+                Err(fatal) if current.borrow().recorded.stamp() == first_stamp => return fatal,
+                Ok(true) | Err(_) => {}
             },
             changed = registry.changed() => if changed.is_err() {
                 return Fatal::new("the registry is no longer followed");

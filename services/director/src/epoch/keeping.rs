@@ -2,15 +2,20 @@
 
 use plinth_api::commit_proxy::Peer;
 use plinth_api::log::{KEEP_DELTA, KeepRequest};
-use plinth_api::{CallError, Endpoint, Nothing};
+use plinth_api::{CallError, Endpoint, Nothing, Target};
 use serde_json::value::{RawValue, to_raw_value};
 
 use crate::config::ASSIGN_LIMIT;
 use crate::epoch::context::EpochContext;
 use crate::epoch::plan::Plan;
 
+type EncodedRequest = Box<RawValue>;
+
 /// [`plinth_api::log::KEEP`] for a request that is already encoded.
-const KEEP_ENCODED: Endpoint<Box<RawValue>, Nothing> = Endpoint::put("/v1/system_config");
+const KEEP_ENCODED: Endpoint<EncodedRequest, Nothing> = Endpoint::put("/v1/system_config");
+
+/// Logs of release 0.4 and earlier ignore the query, and sync before they respond.
+const BEFORE_NEXT_ENTRY: &str = "/v1/system_config?before_next_entry=true";
 
 /// Has a log or storage keep the plan's configuration on disk.
 pub(crate) async fn keep(ctx: &EpochContext, plan: &Plan, peer: &Peer) -> Result<(), CallError> {
@@ -23,10 +28,27 @@ pub(crate) async fn keep(ctx: &EpochContext, plan: &Plan, peer: &Peer) -> Result
             Err(error) => tracing::debug!(service = %peer.service, %error, "a delta was refused"),
         }
     }
+    ctx.call(peer, KEEP_ENCODED, whole(plan)?, ASSIGN_LIMIT).await.map(drop)
+}
+
+/// Has a log write the plan's configuration, which is then durable no later than its next entry.
+pub(crate) async fn keep_before_next_entry(
+    ctx: &EpochContext,
+    plan: &Plan,
+    log: &Peer,
+) -> Result<(), CallError> {
+    let (peers, target) = (ctx.service.peers(), Target::from(&log.pid));
+    let epoch = Some(ctx.epoch);
+    peers
+        .call_at(&target, &KEEP_ENCODED, BEFORE_NEXT_ENTRY, whole(plan)?, epoch, ASSIGN_LIMIT)
+        .await
+        .map(drop)
+}
+
+fn whole(plan: &Plan) -> Result<&EncodedRequest, CallError> {
     let encode = || {
         to_raw_value::<KeepRequest>(&plan.keep_request())
             .map_err(|error| CallError::Request(error.to_string()))
     };
-    let whole = plan.keep_requests.whole.get_or_init(encode).as_ref().map_err(Clone::clone)?;
-    ctx.call(peer, KEEP_ENCODED, whole, ASSIGN_LIMIT).await.map(drop)
+    plan.keep_requests.whole.get_or_init(encode).as_ref().map_err(Clone::clone)
 }

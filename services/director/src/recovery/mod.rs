@@ -70,10 +70,10 @@ pub(crate) async fn recover(ctx: &EpochContext) -> Result<Infallible, Fatal> {
     let recording =
         recording_layout::run(ctx, &plan, &read.coordinated, assigned, reshaped.as_slice());
     let recording = monitoring::guard(ctx, &plan, Duration::ZERO, recording);
-    let assigned = ctx.phase(Phase::RecordingLayout, recording).await?;
+    let (assigned, keeping) = ctx.phase(Phase::RecordingLayout, recording).await?;
 
     let current = watch::Sender::new(Arc::new(plan.clone()));
-    let acknowledged = assignments::start(ctx, &current, assigned, &told_by);
+    let acknowledged = assignments::start(ctx, &current, assigned, keeping, &told_by);
     ctx.phase(Phase::Monitoring, monitoring::run(ctx, &current)).await?;
     let proving = system_transaction::run(ctx, &plan, &read, reshaped);
     let last_recovery = ctx.phase(Phase::SystemTransaction, proving).await?;

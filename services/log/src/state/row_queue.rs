@@ -64,6 +64,16 @@ impl RowQueue {
         self.sequence += 1;
     }
 
+    /// Returns true if a queued row must be synced.
+    pub(crate) const fn is_urgent(&self) -> bool {
+        self.urgent
+    }
+
+    /// Lets all queued rows wait for a later sync, as if they had been queued lazily.
+    pub(crate) fn defer_sync(&mut self) {
+        self.urgent = false;
+    }
+
     /// Takes the rows for the next write, which brings the disk to `end`.
     pub(crate) fn take(&mut self, end: Version) -> Option<(Vec<Row>, Mark)> {
         if self.rows.is_empty() {

@@ -1,0 +1,198 @@
+//! Bounds the pause of a recovery while the coordinators' leader has a lasting fault, or while a disk that it needs is slow.
+//!
+//! Every trial has a new cluster whose commits wait for a majority of the logs. No fault is repaired.
+
+use std::time::Duration;
+
+use plinth_simulation::{CUT_CALLEE, CUT_CALLER, NO_INCOMING, UNRESPONSIVE, When};
+use plinth_store::DiskDelays;
+use plinth_system_config::Parameters;
+use plinth_test_simulation::Shape;
+use plinth_types::{NodeId, ServiceKind};
+
+use crate::trial::{NEAR, Role, Trial, live_layout, ms};
+
+const NO_CALL_BACK: &str = "coordinator.asks_for_no_call_back";
+
+/// The target for a recovery under a leader that cannot be called.
+const UNREACHABLE_PAUSE: Duration = ms(3_000);
+
+fn start(nodes: u32, role: Role, control: Option<&str>) -> Trial {
+    let parameters = Parameters { majority_commit: 1, ..Parameters::default() };
+    let shape = Shape { nodes, coordinators: nodes, parameters, ..Shape::default() };
+    Trial::of_shape(&shape, NEAR, role, control)
+}
+
+fn switch_on_at_coordinator(trial: &Trial, node: &NodeId, point: &str) {
+    let coordinator = format!("coordinator-1@{node}");
+    trial.testbed.world.faults().switch_on_at(&coordinator, point, When::Always);
+}
+
+fn switch_on_at_node(trial: &Trial, node: &NodeId, point: &str) {
+    for kind in ServiceKind::ALL {
+        for number in 1..10 {
+            let service = format!("{kind}-{number}@{node}");
+            trial.testbed.world.faults().switch_on_at(&service, point, When::Always);
+        }
+    }
+}
+
+/// Kills the sequencer `delay` after a fault has begun, and returns the longest pause.
+fn pause_without_sequencer(
+    trial: &mut Trial,
+    delay: Duration,
+    fault: impl FnOnce(&mut Trial),
+) -> Duration {
+    let layout = live_layout(&mut trial.testbed, &trial.entry).recorded.config.layout;
+    fault(trial);
+    trial.testbed.pass(delay);
+
+    assert!(trial.testbed.cluster.kill(&layout.sequencer));
+    trial.testbed.pass(UNREACHABLE_PAUSE + ms(2_000));
+    trial.pauses()[0]
+}
+
+/// Returns the longest pause if the leader's coordinator has a fault point.
+fn pause_under_leader(nodes: u32, point: &str, delay: Duration, control: Option<&str>) -> Duration {
+    let mut trial = start(nodes, Role::Leader, control);
+    let pause = pause_without_sequencer(&mut trial, delay, |trial| {
+        switch_on_at_coordinator(trial, &trial.victim, point);
+    });
+    println!("{nodes} nodes, {point}, killed after {delay:?}: {pause:?}");
+    pause
+}
+
+#[test]
+fn leader_that_cannot_be_called_holds_up_no_recovery() {
+    let mut misses = Vec::new();
+    for point in [UNRESPONSIVE, NO_INCOMING] {
+        for (nodes, delay) in [(3, ms(0)), (3, ms(700)), (3, ms(2_000)), (5, ms(0))] {
+            if pause_under_leader(nodes, point, delay, None) > UNREACHABLE_PAUSE {
+                misses.push((point, nodes, delay));
+            }
+        }
+    }
+    assert!(misses.is_empty(), "{misses:?}");
+}
+
+#[test]
+fn leader_that_asks_for_no_call_back_holds_up_the_recovery() {
+    for point in [UNRESPONSIVE, NO_INCOMING] {
+        assert!(pause_under_leader(3, point, ms(0), Some(NO_CALL_BACK)) > UNREACHABLE_PAUSE);
+    }
+}
+
+#[test]
+fn leaders_node_that_cannot_be_called_holds_up_no_recovery() {
+    let mut misses = Vec::new();
+    for point in [UNRESPONSIVE, NO_INCOMING] {
+        for delay in [ms(0), ms(2_000)] {
+            let mut trial = start(3, Role::Leader, None);
+            let pause = pause_without_sequencer(&mut trial, delay, |trial| {
+                switch_on_at_node(trial, &trial.victim, point);
+            });
+            println!("{point}, killed after {delay:?}: {}", trial.account());
+            if pause > UNREACHABLE_PAUSE {
+                misses.push((point, delay));
+            }
+        }
+    }
+    assert!(misses.is_empty(), "{misses:?}");
+}
+
+#[test]
+fn leader_that_cannot_be_called_never_leads_again() {
+    for point in [UNRESPONSIVE, NO_INCOMING] {
+        let mut trial = start(5, Role::Leader, None);
+        switch_on_at_coordinator(&trial, &trial.victim, point);
+        trial.testbed.pass(ms(10_000));
+
+        // Each of these elections is another chance for it.
+        for _ in 0..6 {
+            let leader = trial.testbed.leadership(&trial.entry).node;
+            assert_ne!(leader, trial.victim);
+            let coordinator = format!("coordinator-1@{leader}").parse().expect("a service");
+            assert!(trial.testbed.cluster.kill(&coordinator));
+            trial.testbed.pass(ms(4_000));
+        }
+        let marks = trial.testbed.world.faults().marks();
+        assert_eq!(marks.get("coordinator.left_unreachable_node"), Some(&1), "{point}");
+    }
+}
+
+/// The calls that fail between the leader's node and one other node.
+#[derive(Clone, Copy, Debug)]
+enum Cut {
+    ToLeader,
+    FromLeader,
+    Both,
+}
+
+#[test]
+fn leader_that_is_cut_from_one_node_holds_up_no_recovery() {
+    let mut misses = Vec::new();
+    for cut in [Cut::ToLeader, Cut::FromLeader, Cut::Both] {
+        for is_directors_node in [true, false] {
+            let mut trial = start(3, Role::Leader, None);
+            let (leader, director) = (trial.victim.clone(), trial.peer.clone());
+            let other = if is_directors_node { director } else { trial.entry.clone() };
+            match cut {
+                Cut::ToLeader => cut_calls(&trial, &other, &leader),
+                Cut::FromLeader => cut_calls(&trial, &leader, &other),
+                Cut::Both => trial.testbed.sim.hold(leader.as_str(), other.as_str()),
+            }
+            trial.testbed.pass(ms(5_000));
+
+            let settled = trial.testbed.leadership(&trial.entry);
+            let pause = pause_without_sequencer(&mut trial, Duration::ZERO, |_| ());
+            println!("{cut:?}, {other}: {}", trial.account());
+            let term = trial.testbed.leadership(&trial.entry).term;
+            if pause > UNREACHABLE_PAUSE || term > settled.term + 2 {
+                misses.push((cut, is_directors_node));
+            }
+        }
+    }
+    assert!(misses.is_empty(), "{misses:?}");
+}
+
+fn cut_calls(trial: &Trial, from: &NodeId, to: &NodeId) {
+    switch_on_at_node(trial, from, CUT_CALLER);
+    switch_on_at_node(trial, to, CUT_CALLEE);
+}
+
+#[test]
+fn leader_stays_if_the_others_cannot_do_without_it() {
+    let mut trial = start(3, Role::Leader, None);
+    let before = trial.testbed.leadership(&trial.victim);
+    switch_on_at_coordinator(&trial, &trial.entry, UNRESPONSIVE);
+    switch_on_at_coordinator(&trial, &trial.peer, CUT_CALLER);
+    switch_on_at_coordinator(&trial, &trial.victim, CUT_CALLEE);
+    trial.testbed.pass(ms(15_000));
+    assert_eq!(trial.testbed.leadership(&trial.victim), before);
+}
+
+const SLOW_SYNC: Duration = ms(300);
+const SLOW_DISK_PAUSE: Duration = ms(2_500);
+
+#[test]
+fn slow_disk_lengthens_a_recovery_by_few_syncs() {
+    let mut misses = Vec::new();
+    for is_leader_slow in [false, true] {
+        for delay in [ms(1_000), ms(10_100)] {
+            let mut trial = start(3, Role::Director, None);
+            let slow = if is_leader_slow { trial.peer.clone() } else { trial.entry.clone() };
+            let delays = DiskDelays { sync: SLOW_SYNC..=SLOW_SYNC, ..DiskDelays::default() };
+            trial.testbed.cluster.set_disk(&slow, delays, false);
+            trial.testbed.pass(delay);
+
+            println!("killing at {:?}", trial.testbed.sim.elapsed());
+            trial.inject(crate::trial::Fault::Killed);
+            trial.testbed.pass(ms(12_000));
+            println!("{slow} is slow for {delay:?}, {}", trial.account());
+            if trial.pauses()[0] > SLOW_DISK_PAUSE || trial.recoveries().len() != 1 {
+                misses.push((is_leader_slow, delay));
+            }
+        }
+    }
+    assert!(misses.is_empty(), "{misses:?}");
+}
