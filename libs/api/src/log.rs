@@ -380,6 +380,9 @@ pub struct MemberBacklog {
     pub popped: Version,
     /// The approximate size of the data that the member does not have on disk yet, in bytes.
     pub bytes: u64,
+    /// The approximate number of batches with that data. Releases up to 0.4.0 omit it.
+    #[serde(default)]
+    pub batches: u64,
 }
 
 /// The status of a log.

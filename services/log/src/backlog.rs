@@ -48,6 +48,7 @@ struct Chunk {
     /// The version of the last one.
     last: Version,
     bytes: u64,
+    entries: u64,
     /// The tag's running total of stored bytes before this chunk, and after it.
     stored: (u64, u64),
 }
@@ -77,6 +78,7 @@ impl Sizes {
                 Some(chunk) if chunk.bytes < CHUNK && entry.version < chunk.last.plus(GAP) => {
                     chunk.last = entry.version;
                     chunk.bytes += bytes;
+                    chunk.entries += 1;
                     chunk.stored.1 = stored.1;
                 }
                 Some(_) | None => {
@@ -84,6 +86,7 @@ impl Sizes {
                         first: entry.version,
                         last: entry.version,
                         bytes,
+                        entries: 1,
                         stored,
                     });
                 }
@@ -135,8 +138,17 @@ impl Sizes {
     /// Bytes of a tag above a version, about.
     #[must_use]
     pub fn above(&self, tag: Tag, version: Version) -> u64 {
+        self.chunks_above(tag, version).map(|chunk| chunk.bytes).sum()
+    }
+
+    /// Returns the approximate number of entries with a tag's mutations above a version.
+    pub(crate) fn entries_above(&self, tag: Tag, version: Version) -> u64 {
+        self.chunks_above(tag, version).map(|chunk| chunk.entries).sum()
+    }
+
+    fn chunks_above(&self, tag: Tag, version: Version) -> impl Iterator<Item = &Chunk> {
         let chunks = self.0.get(&tag).into_iter().flatten().rev();
-        chunks.take_while(|chunk| chunk.last > version).map(|chunk| chunk.bytes).sum()
+        chunks.take_while(move |chunk| chunk.last > version)
     }
 }
 
@@ -173,6 +185,7 @@ mod tests {
         for version in 10..20 {
             small.add(&entry(version, 1));
         }
+        assert_eq!(small.entries_above(Tag(1), Version(0)), 10);
         assert_eq!([0, 12, 19].map(|after| next(&small, after)), [Some(10), Some(13), None]);
         small.drop_above(Version(15));
         assert_eq!([14, 15].map(|after| next(&small, after)), [Some(15), None]);

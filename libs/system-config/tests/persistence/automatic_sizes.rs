@@ -25,9 +25,14 @@ fn order(recorded: &mut Recorded, on: u32, standing: NodeState) {
 
 #[test]
 fn sizes_grow_with_the_nodes_that_report() {
-    for (count, expected) in
-        [(1, [3, 1, 3]), (5, [3, 1, 3]), (6, [4, 2, 5]), (12, [6, 4, 5]), (500, [16, 12, 5])]
-    {
+    for (count, expected) in [
+        (1, [3, 1, 3]),
+        (4, [3, 1, 3]),
+        (5, [4, 1, 5]),
+        (6, [4, 2, 5]),
+        (12, [6, 4, 5]),
+        (500, [16, 12, 5]),
+    ] {
         assert_eq!(sizes(&cluster(count).config.parameters), expected, "{count} new nodes");
         assert_eq!(sizes(&cluster(1).resized(&nodes(count))), expected, "grown to {count}");
     }
@@ -121,15 +126,15 @@ fn size_that_was_set_stays_until_it_is_made_automatic_again() {
         recorded.with_parameters(recorded.propose(&changes(of), &nodes(5)).unwrap().parameters)
     };
     let grown = |recorded: &Recorded| sizes(&recorded.resized(&nodes(12)));
-    let fixed = changed(&cluster(5), &[("logs", 3)]);
+    let fixed = changed(&cluster(4), &[("logs", 3)]);
     assert_eq!(grown(&fixed), [3, 4, 5]);
     assert_eq!(grown(&changed(&fixed, &[("automatic_logs", 1)])), [6, 4, 5]);
     // What was read is sent back, unchanged or with another size.
-    assert_eq!(grown(&changed(&cluster(5), &[("logs", 3), ("automatic_logs", 1)])), [6, 4, 5]);
-    assert_eq!(grown(&changed(&cluster(5), &[("logs", 4), ("automatic_logs", 1)])), [4, 4, 5]);
+    assert_eq!(grown(&changed(&cluster(4), &[("logs", 3), ("automatic_logs", 1)])), [6, 4, 5]);
+    assert_eq!(grown(&changed(&cluster(4), &[("logs", 4), ("automatic_logs", 1)])), [4, 4, 5]);
 
     let copies = changed(&cluster(5), &[("replication", 5)]);
-    assert_eq!(sizes(&copies.resized(&nodes(5))), [5, 1, 3]);
+    assert_eq!(sizes(&copies.resized(&nodes(5))), [5, 1, 5]);
 }
 
 #[test]

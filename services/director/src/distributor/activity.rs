@@ -92,6 +92,7 @@ mod tests {
     fn backlogs_add_up_over_shards_but_not_over_logs() {
         let (store, mut activity, start) = (StoreId(1), Activity::default(), Instant::now());
         let reports = [(1, 60), (1, 50), (2, 60), (2, 60)].map(|(tag, bytes)| MemberBacklog {
+            batches: 0,
             tag: Tag(tag),
             store,
             popped: Version(1),
@@ -108,6 +109,7 @@ mod tests {
         let (store, mut activity, start) = (StoreId(1), Activity::default(), Instant::now());
         let mut look = |second, system, user| {
             let backlog = |tag, popped, bytes| MemberBacklog {
+                batches: 0,
                 tag: Tag(tag),
                 store,
                 popped: Version(popped),

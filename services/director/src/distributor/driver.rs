@@ -120,7 +120,10 @@ impl Distributor {
         }
 
         // A change makes the observation stale, so it ends the round.
-        let step = teams::next(&view).or_else(|| balance::next(&view, self.ctx.elapsed()));
+        let mut step = teams::next(&view).or_else(|| balance::next(&view, self.ctx.elapsed()));
+        if self.ctx.service.runtime().fault("director.doubles_copies") {
+            step = step.or_else(|| teams::faults::double_copy(&view));
+        }
         let is_settled = step.is_none();
         match step {
             Some(Step::Change(change)) => {

@@ -1,15 +1,19 @@
-//! Collects the storages' measurements of their shards.
+//! Collects the storages' measurements of their shards, and the free space on the disks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
+use plinth_api::Nothing;
 use plinth_api::commit_proxy::Peer;
+use plinth_api::common::INFO;
 use plinth_api::shards::{MEASURE, MeasureRequest, MeasuredShard, Measurement, WRITE_COST};
-use plinth_types::{NodeId, StoreId, Tag};
+use plinth_types::{NodeId, ServiceKind, StoreId, Tag};
 use tokio::time::Instant;
 
-use super::teams::{LoadHistory, Loads, Reading, ShardSize, Sizes, View, can_spread, target_bytes};
+use super::teams::{
+    LoadHistory, Loads, Reading, ShardSize, Sizes, View, can_spread, is_unsettled, target_bytes,
+};
 use crate::config::{PROBE_LIMIT, REPLICATION_PERIOD};
 use crate::epoch::context::EpochContext;
 
@@ -33,18 +37,58 @@ impl Meter {
         self.sizes.clone()
     }
 
-    /// Measures again if that is due. A single shard is left alone until it could be split.
+    /// Measures what the next decision needs. `logs` are those that have just responded.
     pub(super) async fn refresh(
         &mut self,
         ctx: &EpochContext,
         view: &View<'_>,
         storages: &BTreeMap<StoreId, Peer>,
+        logs: &[Peer],
+    ) {
+        let is_unsettled = is_unsettled(view);
+        self.measure_shards(ctx, view, storages, is_unsettled).await;
+
+        // Only members report their disks with their shards, and a copy may go to a storage that has just started.
+        self.sizes.log_disks.clear();
+        if is_unsettled {
+            let responding = storages.iter().filter(|(store, _)| view.statuses.contains_key(store));
+            self.measure_disks(ctx, responding.map(|(_, peer)| peer).chain(logs).collect()).await;
+        }
+
+        if ctx.service.runtime().fault("director.ignores_free_space") {
+            self.sizes.disks.clear();
+            self.sizes.log_disks.clear();
+        }
+    }
+
+    async fn measure_disks(&mut self, ctx: &EpochContext, peers: Vec<&Peer>) {
+        let calls = peers.into_iter().map(|peer| async move {
+            let info = ctx.call(peer, INFO, &Nothing {}, PROBE_LIMIT).await.ok()?;
+            Some((peer.service.clone(), info.disk?))
+        });
+        for (service, disk) in join_all(calls).await.into_iter().flatten() {
+            if service.kind() == ServiceKind::Log {
+                self.sizes.log_disks.insert(service, disk);
+            } else {
+                self.sizes.disks.insert(service.node, disk);
+            }
+        }
+    }
+
+    /// Measures the shards if that is due. A single shard is left alone until it could be split, or may have to be copied.
+    async fn measure_shards(
+        &mut self,
+        ctx: &EpochContext,
+        view: &View<'_>,
+        storages: &BTreeMap<StoreId, Peer>,
+        is_unsettled: bool,
     ) {
         let (recorded, now) = (view.recorded, Instant::now());
         self.sources.extend(recorded.config.sharding.moves.iter().map(|it| (it.from.clone(), now)));
         self.sources.retain(|_, at| now < *at + COMPACTION);
         self.sizes.compacting = self.sources.keys().cloned().collect();
-        if !recorded.shards.is_split() && !can_spread(view) {
+        if !recorded.shards.is_split() && !can_spread(view) && !is_unsettled {
+            self.sizes.disks.clear();
             self.sizes.load = LoadHistory::default();
             self.measured_at = None;
             self.counters.clear();

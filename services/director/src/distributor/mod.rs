@@ -16,6 +16,9 @@
 //! | The copy is on disk, and every log can continue it. The newcomer takes the lost member's place. | `teams::newcomers` | a member |
 //! | Node 3 returns. No layout names its storage any more, so its foreman removes the directory. | `teams::cleanup`, `foremen` | |
 //!
+//! Without node 4, nothing is copied, and the logs keep the member's data until node 3 returns. If that becomes too much,
+//! the member leaves every team but the config team (`teams::repair`), and copies its shards again when it returns.
+//!
 //! Drains and moves use the same two changes. Logs and shard boundaries cannot change within an epoch, so the distributor
 //! ends the epoch for them. Each round begins by looking for a failed or missing log (`teams::log_repair`).
 //!
@@ -34,6 +37,7 @@
 //!
 //! - A newcomer becomes a member only with a whole copy that the logs can continue (9 and 10 in `ARCHITECTURE.md`).
 //! - A member leaves only in exchange for such a newcomer, or while another member is current.
+//! - No node gets a second copy of a tag.
 //! - A change begins only while a majority of the config team can confirm it. Otherwise it would end every epoch.
 
 mod activity;

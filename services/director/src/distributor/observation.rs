@@ -42,6 +42,8 @@ pub(super) struct Observer {
     gone: BTreeMap<StoreId, Instant>,
     /// Each storage's latest process, and the time at which it first responded.
     lives: BTreeMap<StoreId, (Incarnation, Instant)>,
+    /// The time since which each node has reported without a break.
+    present: BTreeMap<NodeId, Instant>,
     pub(super) copies: CopyTracker,
     moves: MoveTracker,
     logs: LogTracker,
@@ -69,6 +71,7 @@ pub(super) struct Observation {
     blocked: BTreeMap<Tag, Duration>,
     outrun: BTreeSet<StoreId>,
     backlogs: BTreeMap<StoreId, u64>,
+    batches: BTreeMap<StoreId, u64>,
     retained: BTreeMap<(StoreId, Tag), Version>,
     busy: BTreeSet<StoreId>,
     check: CheckStatus,
@@ -103,6 +106,7 @@ impl Observation {
             blocked: &self.blocked,
             outrun: &self.outrun,
             backlogs: &self.backlogs,
+            batches: &self.batches,
             retained: &self.retained,
             busy: &self.busy,
             check: &self.check,
@@ -145,6 +149,8 @@ impl Observer {
         let (named, now) = (plan.storages(), Instant::now());
         let mut log_troubles = self.logs.note(&plan.recruits.logs, &logs, &nodes, now);
         log_troubles.retain(|_, _| plan.layout().majority);
+        let responding = plan.recruits.logs.iter().zip(&logs).filter(|(_, it)| it.is_some());
+        let responding_logs: Vec<Peer> = responding.map(|(log, _)| log.peer.clone()).collect();
         let LogBacklogs { reports, by_tag, backlogs, retained, held } = log_backlogs(&plan, logs);
 
         // A storage that pops from the logs is alive, even if it is too busy to respond.
@@ -173,8 +179,11 @@ impl Observer {
         unable.extend(ctx.health.impaired());
         unable.extend(ctx.nodes().nodes().filter(|it| it.stopping).map(|it| it.node.clone()));
 
+        let mut gone = self.note_gone(&named, &alive, now);
+        self.excuse_returned(&mut gone, &named, &nodes, now);
+
         let mut observed = Observation {
-            gone: self.note_gone(&named, &alive, now),
+            gone,
             retained: self.note_retained(&joining_tags(plan.layout()), retained),
             unfit: self.copies.unfit(now),
             damaged: foremen.damaged().clone(),
@@ -189,6 +198,7 @@ impl Observer {
             storages,
             statuses,
             backlogs,
+            batches: max_batches(&reports),
             busy,
             held,
             log_troubles,
@@ -201,7 +211,7 @@ impl Observer {
         observed.stalled = self.copies.note_progress(&observed.view(), now);
         observed.blocked = self.moves.note(&observed.view(), now);
         observed.outrun = self.copies.note_backlogs(&observed.view(), &by_tag);
-        self.meter.refresh(ctx, &observed.view(), &observed.storages).await;
+        self.meter.refresh(ctx, &observed.view(), &observed.storages, &responding_logs).await;
         observed.sizes = self.meter.sizes();
         observed
     }
@@ -253,6 +263,27 @@ impl Observer {
         }
         let silent = self.gone.iter().filter(|(store, _)| !answering.contains_key(store));
         silent.map(|(store, since)| (*store, now - *since)).collect()
+    }
+
+    /// Counts a storage's silence only from the return of its node. It needs time to open its store after a reboot, and would
+    /// otherwise be replaced there at once.
+    fn excuse_returned(
+        &mut self,
+        gone: &mut BTreeMap<StoreId, Duration>,
+        named: &BTreeMap<StoreId, ServiceRef>,
+        nodes: &Registry,
+        now: Instant,
+    ) {
+        self.present.retain(|node, _| nodes.node(node).is_some());
+        for report in nodes.nodes() {
+            self.present.entry(report.node.clone()).or_insert(now);
+        }
+
+        for (store, silence) in gone {
+            if let Some(since) = named.get(store).and_then(|it| self.present.get(&it.node)) {
+                *silence = (*silence).min(now - *since);
+            }
+        }
     }
 
     /// Returns the problems that the previous observation had too, so that one slow response is not reported.
@@ -346,6 +377,16 @@ fn log_backlogs(plan: &Plan, statuses: Vec<Option<log::Status>>) -> LogBacklogs 
     LogBacklogs { backlogs: total_backlogs(&reports), reports, by_tag, retained, held }
 }
 
+/// Returns the most batches that any log keeps for each storage. Its tags share batches, so their numbers are not added.
+fn max_batches(reports: &[log::MemberBacklog]) -> BTreeMap<StoreId, u64> {
+    let mut batches: BTreeMap<StoreId, u64> = BTreeMap::new();
+    for report in reports {
+        let largest = batches.entry(report.store).or_default();
+        *largest = report.batches.max(*largest);
+    }
+    batches
+}
+
 /// Returns the version after which the logs keep each newcomer's tag for it. A newcomer is left out unless every log of
 /// the tag has reported it: a silent log may have dropped more, and may be the one that survives the next recovery.
 fn retained_for_newcomers(
@@ -427,13 +468,35 @@ mod tests {
     }
 
     #[test]
+    fn a_storage_gets_time_to_start_when_its_node_returns() {
+        let named = BTreeMap::from([(StoreId(13), service("storage-1@node-3"))]);
+        let (mut observer, start) = (Observer::default(), Instant::now());
+        let mut gone = |second, is_present: bool| {
+            let now = start + Duration::from_secs(second);
+            let report = is_present.then(|| crate::samples::node("node-3", "c", &[]));
+            let nodes = Registry::new(Vec::from_iter(report));
+            let mut gone = observer.note_gone(&named, &BTreeMap::new(), now);
+            observer.excuse_returned(&mut gone, &named, &nodes, now);
+            gone[&StoreId(13)].as_secs()
+        };
+
+        assert_eq!([gone(0, true), gone(90, false), gone(91, true), gone(95, true)], [0, 90, 0, 4]);
+        assert_eq!(gone(99, false), 99, "a node that comes and goes excuses nothing");
+    }
+
+    #[test]
     fn a_newcomer_is_confirmed_by_every_log_and_only_while_it_joins() {
         let mut layout = crate::samples::recorded().config.layout;
         let (store, tag, service) = (StoreId(14), Tag(1), service("storage-1@node-4"));
         let newcomer = plinth_system_config::JoiningMember { store, service, replaces: None };
         layout.storage_teams[1].joining.push(newcomer);
-        let reports =
-            [5, 7, 6].map(|it| log::MemberBacklog { tag, store, popped: Version(it), bytes: 0 });
+        let reports = [5, 7, 6].map(|it| log::MemberBacklog {
+            tag,
+            store,
+            popped: Version(it),
+            bytes: 0,
+            batches: 0,
+        });
         assert!(retained_for_newcomers(&layout, &reports[..2]).is_empty());
         let retained = retained_for_newcomers(&layout, &reports);
         assert_eq!(retained, [((store, tag), Version(7))].into());

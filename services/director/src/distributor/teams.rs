@@ -4,7 +4,7 @@
 //!
 //! | modules | decide or own |
 //! |---|---|
-//! | this one; `listing` | the priority of the decisions; their description for operators |
+//! | this one; `listing`; `faults` | the priority of the decisions; their description for operators; deliberate bugs |
 //! | `balance`, `load`, `service_shard` | which splits, merges and moves are ordered |
 //! | `newcomers`, `history`, `copy_progress` | when a copy is complete or is given up; [`CopyTracker`] |
 //! | `moves`; `cleanup` | when an ordered move starts or is withdrawn, and [`MoveTracker`]; what can be deleted, and [`cleanup::SpareLogs`] |
@@ -51,6 +51,7 @@ pub(crate) mod cleanup;
 mod copy_progress;
 mod damage;
 mod drain;
+pub(crate) mod faults;
 mod history;
 mod key_distribution;
 pub(crate) mod listing;
@@ -77,6 +78,7 @@ pub(crate) use self::history::gives_up_history;
 pub(crate) use self::load::Loads;
 pub(crate) use self::load_history::{LoadHistory, Reading};
 pub(crate) use self::moves::MoveTracker;
+use self::placement::Need;
 pub(crate) use self::placement::{can_spread, target_bytes};
 pub(crate) use self::sites::Sites;
 pub(crate) use self::sizes::{ShardSize, Sizes};
@@ -102,12 +104,7 @@ fn most_urgent(view: &View<'_>) -> Option<Step> {
         return Some(Step::Change(change));
     }
 
-    // With one shard, a second copy would only slow the first one down.
-    let (is_split, is_copying) = (view.recorded.shards.is_split(), !view.joining().is_empty());
-    if is_copying && !is_split {
-        return None;
-    }
-    if let Some(change) = repair::remove_surplus(view) {
+    if let Some(change) = repair::remove_surplus(view).or_else(|| repair::remove_duplicate(view)) {
         return Some(Step::Change(change));
     }
 
@@ -115,33 +112,34 @@ fn most_urgent(view: &View<'_>) -> Option<Step> {
     if !view.recorded.config.supports(Feature::StorageReplacement) {
         return None;
     }
-    if !is_copying && let Some(change) = damage::drop_damaged(view) {
+    if view.joining().is_empty()
+        && let Some(change) = damage::drop_damaged(view)
+    {
         return Some(Step::Change(change));
     }
-    let copy = if is_split { next_copy(view) } else { next_storage(view) };
-    copy.or_else(|| moves::start(view))
+    placement::meet_first(view, &needs(view)).or_else(|| moves::start(view))
 }
 
-/// Meets the most urgent need of a cluster with one shard. If that must wait, so do the others.
-fn next_storage(view: &View<'_>) -> Option<Step> {
-    let need = repair::missing_storage(view)
-        .or_else(|| drain::storage_to_move(view))
-        .or_else(|| zones::storage_to_move(view))?;
-    need.meet(view)
-}
-
-/// Meets the most urgent need that can be met now, in a cluster with several shards.
-fn next_copy(view: &View<'_>) -> Option<Step> {
+/// Returns the copies that the teams without a newcomer should get, the most urgent first.
+fn needs<'v>(view: &'v View<'_>) -> Vec<Need<'v>> {
     let idle = || view.teams().filter(|team| team.joining.is_empty());
     let draining = idle().filter_map(|team| drain::copy_to_move(view, team));
     let crowded = idle().filter_map(|team| zones::copy_to_move(view, team));
 
-    let mut needs = repair::missing_copies(view).into_iter().chain(draining).chain(crowded);
-    needs.find_map(|need| need.meet(view))
+    repair::missing_copies(view).into_iter().chain(draining).chain(crowded).collect()
 }
 
-/// Checks the invariants of every decision: no team is left without a current copy, and no change ends the epoch for lack of
-/// a confirmation.
+/// Returns true if a copy is absent, needed or in progress. The next decisions then depend on the free space.
+pub(crate) fn is_unsettled(view: &View<'_>) -> bool {
+    let is_changing = |team: &Team| {
+        let keeping_up = view.here(team).filter(|member| !view.is_full(member.store));
+        keeping_up.count() < team.members.len() || !team.joining.is_empty()
+    };
+    view.teams().any(is_changing) || !needs(view).is_empty()
+}
+
+/// Checks the invariants of every decision: no team is left without a current copy, no node gets a second copy, and no change
+/// ends the epoch for lack of a confirmation.
 fn assert_safe(view: &View<'_>, change: &Change) {
     let current_without = |team: &Team, leaver: StoreId| {
         let others = team.members.iter().filter(|member| member.store != leaver);
@@ -152,13 +150,24 @@ fn assert_safe(view: &View<'_>, change: &Change) {
         Change::Drop { store, .. } => {
             view.teams_of(*store).all(|it| current_without(it, *store) > 0)
         }
-        Change::Leave { store, tag, .. } => view
-            .teams()
-            .any(|team| team.tag == *tag && current_without(team, *store) >= view.copies(*tag)),
+        Change::Leave { store, tag, .. } => view.teams().any(|team| {
+            let is_surplus = current_without(team, *store) >= view.copies(*tag);
+            let mut duplicates = repair::duplicates(view, team);
+            team.tag == *tag && (is_surplus || duplicates.any(|member| member.store == *store))
+        }),
         Change::Forget { tags } => view.teams().all(|team| !tags.contains(&team.tag)),
         Change::Join { .. } | Change::Cancel { .. } | Change::Orders { .. } => true,
     };
 
+    if let Change::Join { service, places, .. } = change {
+        for (tag, replaces) in places {
+            let mut members = view.recorded.config.layout.team(*tag).iter();
+            assert!(
+                members.all(|it| it.service.node != service.node || Some(it.store) == *replaces),
+                "a node would get a second copy: {change:?}"
+            );
+        }
+    }
     assert!(keeps_copies, "a team would lose a copy that it needs: {change:?}");
     assert!(change.is_provable(view), "the config team cannot confirm {change:?}");
 }

@@ -552,7 +552,7 @@ pub(crate) fn first_storages(parameters: &Parameters, shards: &ShardMap) -> usiz
 
 /// The storage teams of a new cluster: the configuration and the service shard on the first of `storages`,
 /// and so is every other tag unless `is_rotated`. In that case each gets the next `replication` storages, regardless of
-/// zones. Only the first storages are known to be spread over zones.
+/// zones. Only the first storages are known to be spread over zones. A team gets fewer members rather than two on one node.
 pub(crate) fn first_teams(
     parameters: &Parameters,
     shards: &ShardMap,
@@ -566,7 +566,11 @@ pub(crate) fn first_teams(
         let is_on_config_team = tag == Tag::SYSTEM || shards.service_shard() == Some(tag);
         let from = if is_on_config_team || !is_rotated { 0 } else { taken };
         taken += if is_on_config_team { 0 } else { size };
-        let members = storages.iter().cycle().skip(from % storages.len().max(1)).take(size);
+
+        let mut nodes = BTreeSet::new();
+        let rotated = storages.iter().cycle().skip(from % storages.len().max(1));
+        let members =
+            rotated.take(storages.len()).filter(|it| nodes.insert(&it.service.node)).take(size);
         StorageTeam { tag, members: members.cloned().collect(), joining: vec![] }
     };
     shards.tags().into_iter().map(team).collect()

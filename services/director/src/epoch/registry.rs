@@ -46,13 +46,13 @@ impl Registry {
     }
 
     /// Returns a registry in which no node reports yet.
-    pub(super) fn of_expired(reports: &[NodeReport]) -> Registry {
+    pub(crate) fn of_expired(reports: &[NodeReport]) -> Registry {
         let expired = reports.iter().map(|node| (node.node.clone(), node.clone())).collect();
         Registry { expired, ..Registry::default() }
     }
 
     /// Returns the registry with the coordinators' current reports. Those of all other nodes have expired.
-    pub(super) fn with_reports(&self, reports: Vec<NodeReport>) -> Registry {
+    pub(crate) fn with_reports(&self, reports: Vec<NodeReport>) -> Registry {
         let nodes = Registry::new(reports).nodes;
         let known = self.expired.iter().chain(&self.nodes);
         let expired = known.filter(|(node, _)| !nodes.contains_key(*node));
@@ -105,6 +105,12 @@ impl Registry {
     pub(crate) fn zone(&self, node: &NodeId) -> Zone {
         let report = self.node(node).or_else(|| self.expired.get(node));
         report.map_or_else(|| Zone::of_node(node), |report| report.zone.clone())
+    }
+
+    /// Returns true if a node reports less than twice its reserve of free space.
+    pub(crate) fn is_nearly_full(&self, node: &NodeId) -> bool {
+        let disk = self.node(node).and_then(|report| report.resources?.disk);
+        disk.is_some_and(|disk| disk.free_bytes < 2 * disk.reserve())
     }
 
     /// Whether the node has reported, and all that it may bring is there.

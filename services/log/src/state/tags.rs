@@ -68,7 +68,8 @@ impl Tags {
         let backlogs = assigned.flat_map(|(&tag, record)| {
             record.members.iter().map(move |(&store, &popped)| {
                 let bytes = self.sizes.above(tag, popped);
-                MemberBacklog { tag, store, popped, bytes }
+                let batches = self.sizes.entries_above(tag, popped);
+                MemberBacklog { tag, store, popped, bytes, batches }
             })
         });
         backlogs.collect()

@@ -8,7 +8,7 @@ use plinth_types::{NodeId, Pid, ServiceRef, StoreId, Tag};
 use super::view::{Team, View};
 
 /// A tag that a newcomer copies, and the member that it replaces, if any.
-pub(super) type Place = (Tag, Option<StoreId>);
+type Place = (Tag, Option<StoreId>);
 
 /// A change of the recorded layout.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,9 +19,9 @@ pub(crate) enum Change {
     Complete { store: StoreId, service: ServiceRef, beside: bool },
     /// A newcomer's copy is given up. The ordered move that it carries out, if any, ends with it unless `is_postponed` is set.
     Cancel { store: StoreId, service: ServiceRef, why: String, is_postponed: bool },
-    /// A member leaves all its teams before it has a replacement.
-    Drop { store: StoreId, service: ServiceRef, why: String },
-    /// A member leaves one team, which has more copies than it should have.
+    /// A member leaves all its teams before it has a replacement, apart from the config team if `keeps_config` is set.
+    Drop { store: StoreId, service: ServiceRef, why: String, keeps_config: bool },
+    /// A member leaves one team, which has more copies than it should have, in all or on that node.
     Leave { store: StoreId, service: ServiceRef, tag: Tag },
     /// Splits, merges or moves are ordered or withdrawn.
     Orders { sharding: Box<Sharding>, what: String },
@@ -76,7 +76,12 @@ impl Change {
                 format!("{service} has a whole copy, beside the others")
             }
             Change::Cancel { service, why, .. } => format!("{service} no longer joins: {why}"),
-            Change::Drop { service, why, .. } => format!("{service} is dropped: {why}"),
+            Change::Drop { service, why, keeps_config: false, .. } => {
+                format!("{service} is dropped: {why}")
+            }
+            Change::Drop { service, why, keeps_config: true, .. } => {
+                format!("{service} is dropped: {why}; it keeps the configuration")
+            }
             Change::Orders { what, .. } => what.clone(),
             Change::Forget { tags } => format!("retired tags have ended: {}", tags.len()),
             Change::Leave { service, tag, .. } => {
@@ -138,6 +143,7 @@ impl Change {
             Change::Leave { store, tag, .. } if *tag == team.tag => {
                 team.drop_member(*store);
             }
+            Change::Drop { keeps_config: true, .. } if team.tag == Tag::SYSTEM => {}
             Change::Drop { store, .. } => {
                 team.joining.retain(|newcomer| newcomer.store != *store);
                 team.drop_member(*store);

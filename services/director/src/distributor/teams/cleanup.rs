@@ -1,11 +1,11 @@
 //! Finds what is no longer needed: retired tags, copies that have left a storage, and storages and logs outside the layout.
-//! No data is deleted while its team lacks a copy.
+//! While a team lacks a copy, its old copies may be an operator's last resort. They are then deleted only for their space.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use plinth_system_config::{Feature, NodeState};
-use plinth_types::{ServiceKind, ServiceRef, StoreId, Tag};
+use plinth_types::{NodeId, ServiceKind, ServiceRef, StoreId, Tag};
 use tokio::time::Instant;
 
 use super::change::Change;
@@ -59,36 +59,54 @@ fn is_complete(view: &View<'_>, team: &Team) -> bool {
     view.here(team).count() >= view.copies(team.tag)
 }
 
+fn has_good_copy(view: &View<'_>, team: &Team) -> bool {
+    team.members.iter().any(|member| view.is_good_copy(member.store, team.tag))
+}
+
+/// Returns true if an old copy on a node is only in the way: the node has a good one too, or cannot take one beside it.
+fn is_obstacle(view: &View<'_>, team: &Team, node: &NodeId) -> bool {
+    let mut on_node = team.members.iter().filter(|member| member.service.node == *node);
+    on_node.any(|member| view.is_good_copy(member.store, team.tag))
+        || (has_good_copy(view, team) && !view.fits(team, node))
+}
+
 /// Returns the storages of the layout that can delete tags which they have left, each with the tags that it must keep.
 pub(crate) fn unswept(view: &View<'_>) -> Vec<(StoreId, BTreeSet<Tag>)> {
     if !view.recorded.config.supports(Feature::Shards) {
         return Vec::new();
     }
-    let mut assigned: BTreeMap<StoreId, BTreeSet<Tag>> = BTreeMap::new();
+    let mut assigned: BTreeMap<(StoreId, &NodeId), BTreeSet<Tag>> = BTreeMap::new();
     for team in &view.recorded.config.layout.storage_teams {
-        for (store, _) in team.everybody() {
-            assigned.entry(store).or_default().insert(team.tag);
+        for (store, service) in team.everybody() {
+            assigned.entry((store, &service.node)).or_default().insert(team.tag);
         }
     }
 
-    let is_spare =
-        |tag: &Tag| view.teams().find(|it| it.tag == *tag).is_none_or(|it| is_complete(view, it));
-    assigned.retain(|store, tags| {
+    // A sweep deletes every tag that a storage has left.
+    assigned.retain(|(store, node), tags| {
         let held = view.statuses.get(store).into_iter().flat_map(|status| &status.tags);
         let left: Vec<Tag> =
             held.map(|it| it.tag).filter(|it| *it != Tag::SYSTEM && !tags.contains(it)).collect();
-        !left.is_empty() && left.iter().all(is_spare)
+        !left.is_empty() && can_delete(view, node, |team| left.contains(&team.tag))
     });
-    assigned.into_iter().collect()
+    assigned.into_iter().map(|((store, _), tags)| (store, tags)).collect()
+}
+
+/// Returns true if a node can delete its old copies of the teams that `is_affected` accepts.
+fn can_delete(view: &View<'_>, node: &NodeId, is_affected: impl Fn(&Team) -> bool) -> bool {
+    let affected = view.teams().filter(|team| is_affected(team));
+    let incomplete: Vec<&Team> = affected.filter(|team| !is_complete(view, team)).collect();
+
+    // A copy of the configuration is too small to be in the way.
+    let mut data = incomplete.iter().filter(|team| team.tag != Tag::SYSTEM);
+    incomplete.is_empty()
+        || (incomplete.iter().all(|team| has_good_copy(view, team))
+            && data.any(|team| is_obstacle(view, team, node)))
 }
 
 /// Returns the storages that have data although the layout does not name them. A storage that has announced itself is left
 /// out, because a foreman can only remove those that it has started.
 pub(crate) fn leftovers(view: &View<'_>) -> Vec<(StoreId, ServiceRef)> {
-    if !view.teams().all(|team| is_complete(view, team)) {
-        return Vec::new();
-    }
-
     let (config, mut leftovers) = (&view.recorded.config, Vec::new());
     let reports = view.sites.registry.nodes();
     for report in reports.filter(|report| config.node_state(&report.node) != NodeState::Removed) {
@@ -96,7 +114,11 @@ pub(crate) fn leftovers(view: &View<'_>) -> Vec<(StoreId, ServiceRef)> {
             let Some(store) = worker.store else { continue };
             let has_data = view.statuses.get(&store).is_some_and(|status| !status.tags.is_empty());
             let is_removable = worker.name.kind == ServiceKind::Storage && !worker.announced;
-            if is_removable && has_data && !config.layout.names_store(store) {
+            if is_removable
+                && has_data
+                && !config.layout.names_store(store)
+                && can_delete(view, &report.node, |_| true)
+            {
                 leftovers.push((store, ServiceRef::new(worker.name, report.node.clone())));
             }
         }

@@ -151,6 +151,16 @@ pub(super) fn failure(view: &View<'_>, store: StoreId) -> Option<String> {
     if view.outrun.contains(&store) {
         return Some("it applies commits more slowly than they arrive".to_owned());
     }
+
+    // A copy's size is only an estimate, and a full disk would also stop the node's log and coordinator.
+    let fills_disk = view.places_of(store).any(|(team, newcomer)| {
+        let is_copying = view.status(store, team.tag).is_some_and(|it| it.copying.is_some());
+        is_copying && view.copy_bytes(team) > 0 && view.sizes.is_exhausted(&newcomer.service.node)
+    });
+    if fills_disk {
+        return Some("its disk is too small for the copy".to_owned());
+    }
+
     let stalled = view.stalled.get(&store).copied().unwrap_or_default();
     (stalled >= view.lost_timeout())
         .then(|| format!("its copy has made no progress for {} s", stalled.as_secs()))

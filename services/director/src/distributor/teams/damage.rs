@@ -11,7 +11,6 @@ use plinth_api::check::{CheckPass, DamageKind, ReplicaDamage};
 use plinth_types::{StoreId, Tag};
 
 use super::change::Change;
-use super::placement::{best_site, replacing};
 use super::view::{Team, View};
 
 /// Returns the change that drops a damaged member, if one can be dropped safely.
@@ -25,16 +24,21 @@ pub(super) fn drop_damaged(view: &View<'_>) -> Option<Change> {
         store: damage.store,
         service: damage.service.clone(),
         why: format!("the replica check found that {damage}"),
+        keeps_config: false,
     });
     changes.find(|change| change.is_provable(view))
 }
 
 fn can_drop(view: &View<'_>, pass: &CheckPass, damage: &ReplicaDamage) -> bool {
     let store = damage.store;
+    let has_site = |team: &Team| {
+        let others = || team.members.iter().filter(|member| member.store != store);
+        view.sites.for_storages().any(|node| others().all(|other| other.service.node != *node))
+    };
     let is_worthwhile = match view.damage(store) {
         Some(DamageKind::Differs) => true,
         // An unreadable replica returns no wrong data, so it is better than none.
-        Some(DamageKind::Unreadable) => best_site(view, &replacing(view, store)).is_some(),
+        Some(DamageKind::Unreadable) => view.teams_of(store).all(has_site),
         Some(DamageKind::NoMajority) | None => false,
     };
     let can_spare = |team: &Team| {

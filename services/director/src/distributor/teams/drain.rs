@@ -7,37 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use plinth_api::foreman::{NodeReport, WorkerState};
-use plinth_types::{NodeId, Pid, ServiceKind, ServiceRef, StoreId};
+use plinth_types::{NodeId, Pid, ServiceKind, ServiceRef};
 use tokio::time::Instant;
 
-use super::change::{Place, Relocation};
-use super::placement::{Need, StorageNeed, best_site, replacing};
+use super::change::Relocation;
+use super::placement::Need;
 use super::sites::{Sites, free_name};
 use super::view::{Team, View};
 use crate::config::SPREAD_AFTER;
-
-/// Returns the storage that replaces a draining member, in a cluster with one shard.
-pub(super) fn storage_to_move(view: &View<'_>) -> Option<StorageNeed> {
-    let mut leavers = view.members().into_iter().filter(|(store, _)| view.is_draining(*store));
-    leavers.find_map(|(store, service)| {
-        let why = format!("{} is being drained", service.node);
-        Some(StorageNeed { places: movable_places(view, store)?, why })
-    })
-}
-
-/// Returns the places of a draining member that one other node can take: all of them, or else one.
-///
-/// The member still serves, so waiting is better than two copies on one node.
-fn movable_places(view: &View<'_>, store: StoreId) -> Option<Vec<Place>> {
-    let has_free_site = |places: &Vec<Place>| {
-        let mut members = places.iter().flat_map(|(tag, _)| view.recorded.config.layout.team(*tag));
-        best_site(view, places).is_some_and(|site| members.all(|it| it.service.node != site))
-    };
-
-    let all = replacing(view, store);
-    let singles = all.clone().into_iter().map(|place| vec![place]);
-    std::iter::once(all).chain(singles).find(has_free_site)
-}
 
 /// Returns the copy that replaces a team's draining member.
 pub(super) fn copy_to_move<'t>(view: &View<'_>, team: &'t Team) -> Option<Need<'t>> {

@@ -127,7 +127,7 @@ pub(crate) fn degraded(view: &View<'_>) -> Vec<String> {
             let absent: String = absent.map(|it| format!(" ({} is not)", it.service)).collect();
             problems.push(format!("{here} of {wanted} copies of tag {tag} are available{absent}"));
         }
-        problems.extend(lacks_space(view, team));
+        problems.extend(waiting_copy(view, team));
 
         // Five members of the config team in three zones keep their majority if any one zone fails.
         let harmless = if tag == Tag::SYSTEM && team.members.len() >= 5 { 2 } else { 1 };
@@ -151,16 +151,26 @@ pub(crate) fn degraded(view: &View<'_>) -> Vec<String> {
     problems
 }
 
-/// Describes the repair or drain of a team, if it waits for free space.
-fn lacks_space(view: &View<'_>, team: &Team) -> Option<String> {
-    let need = repair::missing_copy(view, team)
-        .or_else(|| drain::copy_to_move(view, team))
-        .filter(|_| team.joining.is_empty())?;
-    let (tag, bytes, nodes) = (team.tag, view.sizes.bytes(team.tag), need.candidates(view));
-    (!nodes.is_empty() && nodes.iter().all(|node| !view.sizes.fits(node, bytes))).then(|| {
-        let (why, megabytes) = (&need.why, bytes.div_ceil(1_000_000));
-        format!("new copies of tag {tag} wait for a node with {megabytes} MB of free space above its reserve ({why})")
-    })
+/// Describes the repair or drain of a team, if it waits for free space or for a node.
+fn waiting_copy(view: &View<'_>, team: &Team) -> Option<String> {
+    if !team.joining.is_empty() {
+        return None;
+    }
+    let repair = repair::missing_copy(view, team);
+    let is_repair = repair.is_some();
+    let need = repair.or_else(|| drain::copy_to_move(view, team))?;
+
+    let tag = team.tag;
+    if need.lacks_space(view) {
+        let megabytes = view.copy_bytes(team).div_ceil(1_000_000);
+        return Some(format!(
+            "new copies of tag {tag} wait for a node with {megabytes} MB of free space above its reserve"
+        ));
+    }
+    if is_repair && need.candidates(view).is_empty() {
+        return Some(format!("new copies of tag {tag} wait for a node that has none"));
+    }
+    None
 }
 
 /// Returns a sentence for each of several shards that has no usable copy. The gateway's diagnosis recognises it.

@@ -165,7 +165,8 @@ pub(crate) fn missing_log(
     let hosts = sites.usable().filter(|report| report.settled && helps(&report.node));
     let candidates = hosts.filter_map(|report| Some((&report.node, log_on(sites, report)?)));
     let best = candidates.min_by_key(|(node, log)| {
-        (working.contains(node), count(node), matches!(log, Relocation::Make(_)), *node)
+        let is_new = matches!(log, Relocation::Make(_));
+        (working.contains(node), count(node), sites.registry.is_nearly_full(node), is_new, *node)
     });
     best.map(|(_, log)| log)
 }

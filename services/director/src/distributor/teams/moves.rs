@@ -1,7 +1,7 @@
 //! Carries out the moves that an operator or the balancer has ordered.
 //!
 //! An accepted order outlasts transient trouble. Its destination drops out of [`View::hosts`] whenever it misses a probe,
-//! starts its workers, has yet to report to a new leader, or has just failed a request. The order then waits, for up to
+//! starts its workers, has yet to report to a new leader, or has just failed a request. It may also lack space. The order then waits, for up to
 //! `storage_lost_ms`.
 
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use plinth_types::{NodeId, Tag};
 use tokio::time::Instant;
 
 use super::change::{Step, order};
-use super::placement::Need;
+use super::placement::{Need, meet_on};
 use super::repair;
 use super::view::View;
 
@@ -41,7 +41,7 @@ impl MoveTracker {
 
             let key = (ordered.tag, ordered.to.clone());
             let known = before.get(&key).copied().unwrap_or_default();
-            let unavailable_at = (!is_available(view, &ordered.to)).then_some(now);
+            let unavailable_at = (!is_available(view, ordered)).then_some(now);
             let interval = known.unavailable_at.zip(unavailable_at);
             let total = known.total + interval.map_or(Duration::ZERO, |(from, to)| to - from);
             self.waits.insert(key, Wait { total, unavailable_at });
@@ -54,7 +54,7 @@ impl MoveTracker {
 pub(super) fn start(view: &View<'_>) -> Option<Step> {
     view.recorded.config.sharding.moves.iter().find_map(|ordered| {
         let team = view.teams().find(|it| it.tag == ordered.tag && it.joining.is_empty())?;
-        if !is_available(view, &ordered.to) {
+        if !is_available(view, ordered) {
             let why = reason_to_withdraw(view, ordered)?;
             let what = format!("shard {} stays: {} {why}", ordered.tag, ordered.to);
             return order(view, what, |sharding| sharding.moves.retain(|it| it != ordered));
@@ -64,12 +64,23 @@ pub(super) fn start(view: &View<'_>) -> Option<Step> {
             return None;
         }
         let replaces = Some(team.members.iter().find(|it| it.service.node == ordered.from)?);
-        Need { team, replaces, why: ordered.reason.clone() }.meet_on(view, &ordered.to)
+        let need = Need { team, replaces, why: ordered.reason.clone() };
+
+        // A repair may have put a copy on the destination since the move was ordered.
+        if !need.candidates(view).contains(&&ordered.to) {
+            let what = format!("shard {} stays: {} has a copy already", ordered.tag, ordered.to);
+            return order(view, what, |sharding| sharding.moves.retain(|it| it != ordered));
+        }
+        meet_on(view, &[&need], &ordered.to)
     })
 }
 
-fn is_available(view: &View<'_>, node: &NodeId) -> bool {
-    view.hosts().any(|host| host == node)
+fn is_available(view: &View<'_>, ordered: &Move) -> bool {
+    view.hosts().any(|host| *host == ordered.to) && fits(view, ordered)
+}
+
+fn fits(view: &View<'_>, ordered: &Move) -> bool {
+    view.teams().filter(|team| team.tag == ordered.tag).all(|team| view.fits(team, &ordered.to))
 }
 
 /// Returns a clause about an unavailable destination, or `None` while it may still return.
@@ -82,6 +93,11 @@ fn reason_to_withdraw(view: &View<'_>, ordered: &Move) -> Option<String> {
     }
 
     let blocked = view.blocked.get(&ordered.tag).copied().unwrap_or_default();
-    (blocked >= view.lost_timeout())
-        .then(|| format!("has been unable to receive it for {} s", blocked.as_secs()))
+    if blocked < view.lost_timeout() {
+        return None;
+    }
+    if !fits(view, ordered) {
+        return Some("has too little free space".to_owned());
+    }
+    Some(format!("has been unable to receive it for {} s", blocked.as_secs()))
 }

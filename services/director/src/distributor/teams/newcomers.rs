@@ -31,7 +31,10 @@ fn outcomes(view: &View<'_>, store: StoreId, service: &ServiceRef) -> Vec<Change
 
     // The members that stay cannot confirm that one leaves, but the whole team may confirm an additional member. The
     // least useful one can leave afterwards.
-    let beside = cancel.is_none().then(|| complete(true));
+    let shares_node = view
+        .places_of(store)
+        .any(|(team, _)| team.members.iter().any(|member| member.service.node == service.node));
+    let beside = (cancel.is_none() && !shares_node).then(|| complete(true));
     [complete(false)].into_iter().chain(cancel).chain(beside).collect()
 }
 

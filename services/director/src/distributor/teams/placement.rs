@@ -1,68 +1,20 @@
 //! Chooses the node and the storage for a copy. Repairs, drains, zones and moves decide which copies are needed.
 //!
-//! | cluster | need | copies in progress |
-//! |---|---|---|
-//! | one shard | [`StorageNeed`]: a blank storage takes all tags of the member that it replaces | one |
-//! | several shards | [`Need`]: a node's storage takes one more tag | one for each storage and each tag |
+//! Two rules hold for every copy, however urgent: a node gets at most one copy of a tag, and only if it has the space. A copy
+//! that no node can take waits. A storage receives one copy at a time, and so does a team.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use plinth_api::storage::Status;
 use plinth_system_config::{Feature, MOST_SHARDS};
 use plinth_types::{NodeId, ServiceRef, StoreId, Tag, Zone};
 
-use super::change::{Change, Place, Step};
+use super::change::{Change, Step};
 use super::view::{Member, Team, View};
 
 /// The number of shards that a node should hold. More would balance better, but enlarge every configuration.
 const SHARDS_PER_NODE: u64 = 8;
 
-/// A new storage that a cluster with one shard should get.
-pub(super) struct StorageNeed {
-    pub(super) places: Vec<Place>,
-    pub(super) why: String,
-}
-
-impl StorageNeed {
-    /// Returns the step that lets a blank storage join on the best node, or that creates one there.
-    pub(super) fn meet(self, view: &View<'_>) -> Option<Step> {
-        let StorageNeed { places, why } = self;
-        let site = best_site(view, &places)?;
-        let Some((store, service)) = view.sites.blank_storage(&site) else {
-            return view.sites.new_storage(&site).map(Step::Make);
-        };
-        Change::Join { store, service, places, why }.if_provable(view).map(Step::Change)
-    }
-}
-
-/// Returns the places that a storage takes if it replaces a member in all its teams.
-pub(super) fn replacing(view: &View<'_>, member: StoreId) -> Vec<Place> {
-    view.teams_of(member).map(|team| (team.tag, Some(member))).collect()
-}
-
-/// Returns the best node for a storage that takes these places: by the copies in its zone, and then by its storages.
-pub(super) fn best_site(view: &View<'_>, places: &[Place]) -> Option<NodeId> {
-    let sites = &view.sites;
-    let rank = |node: &NodeId| {
-        let zone = sites.zone(node);
-        let in_zone = |(tag, replaces): &Place| {
-            let team = view.recorded.config.layout.team(*tag).iter();
-            let others = team.filter(|member| Some(member.store) != *replaces);
-            others.filter(|member| sites.zone(&member.service.node) == zone).count()
-        };
-        let crowd = places.iter().map(in_zone).max().unwrap_or(0);
-
-        let is_used = |status: &Status| !status.tags.is_empty();
-        let storages = sites
-            .storages_on(node)
-            .filter(|(store, _)| view.statuses.get(store).is_none_or(is_used))
-            .count();
-        (crowd, storages, sites.blank_storage(node).is_none(), node.clone())
-    };
-    sites.for_storages().min_by_key(|node| rank(node)).cloned()
-}
-
-/// A copy that one team should get, in a cluster with several shards.
+/// A copy that one team should get.
 pub(super) struct Need<'a> {
     pub(super) team: &'a Team,
     pub(super) replaces: Option<&'a Member>,
@@ -82,51 +34,86 @@ impl Need<'_> {
         view.hosts().filter(is_free).collect()
     }
 
+    /// Returns true if some nodes could take the copy, but none has the space.
+    pub(super) fn lacks_space(&self, view: &View<'_>) -> bool {
+        let nodes = self.candidates(view);
+        !nodes.is_empty() && nodes.iter().all(|node| !view.fits(self.team, node))
+    }
+
+    /// Returns the number of copies that stay in a node's zone.
+    fn crowd(&self, view: &View<'_>, node: &NodeId) -> usize {
+        let others = self.team.members.iter().filter(|member| Some(*member) != self.replaces);
+        let zone = view.sites.zone(node);
+        others.filter(|member| view.sites.zone(&member.service.node) == zone).count()
+    }
+
     /// Returns the best node for the copy: by zone, then by free space, then by size. The service shard prefers the config
-    /// team's nodes. Even a repair leaves the reserve alone, because full disks would stop all writes, deletions included.
+    /// team's nodes.
     pub(super) fn destination<'v>(&self, view: &'v View<'_>) -> Option<&'v NodeId> {
         if !view.has_source(self.team) {
             return None;
         }
-        let leaver = self.replaces.map(|member| &member.service.node);
-        let (sizes, bytes) = (view.sizes, view.sizes.bytes(self.team.tag));
+        let bytes = view.copy_bytes(self.team);
+        let in_use: BTreeSet<NodeId> = view.members().into_values().map(|it| it.node).collect();
 
         // Counting a byte for each shard spreads those that are not measured yet.
-        let held = node_totals(view, |tag| sizes.bytes(tag) + 1);
-        let fitting = self.candidates(view).into_iter().filter(|node| sizes.fits(node, bytes));
+        let held = node_totals(view, |tag| view.sizes.bytes(tag) + 1);
+        let fitting = self.candidates(view).into_iter().filter(|node| view.fits(self.team, node));
         fitting.min_by_key(|node| {
             (
-                neighbours(view, self.team, node, leaver),
-                !sizes.has_room(node, bytes),
+                self.crowd(view, node),
+                !view.sizes.has_room(node, bytes),
                 is_apart_from_config(view, self.team.tag, node),
                 held.get(node).copied(),
+                !in_use.contains(*node) && view.sites.blank_storage(node).is_none(),
             )
         })
     }
 
-    /// Returns the step that starts the copy on the best node, or `None` if that has to wait.
-    pub(super) fn meet(self, view: &View<'_>) -> Option<Step> {
-        let node = self.destination(view)?;
-        self.meet_on(view, node)
+    /// Returns true if the copy fits on a node, and would be in no better zone elsewhere.
+    fn suits(&self, view: &View<'_>, node: &NodeId) -> bool {
+        let Some(best) = self.destination(view) else { return false };
+        self.candidates(view).contains(&node)
+            && view.fits(self.team, node)
+            && self.crowd(view, node) == self.crowd(view, best)
     }
+}
 
-    /// Returns the step that starts the copy on this node, or `None` if that has to wait.
-    pub(super) fn meet_on(self, view: &View<'_>, node: &NodeId) -> Option<Step> {
-        // A storage that is only restarting will be back. A second one would split the node's memory for good.
-        let mut storages = view.members().into_iter().chain(view.joining());
-        let existing = storages.find(|(store, it)| it.node == *node && !view.is_lost(*store));
-        if existing.as_ref().is_some_and(|(store, _)| !can_receive(view, *store, self.team.tag)) {
-            return None;
+/// Returns the step that starts the first of these copies that need not wait.
+pub(super) fn meet_first(view: &View<'_>, needs: &[Need<'_>]) -> Option<Step> {
+    needs.iter().find_map(|need| {
+        let node = need.destination(view)?;
+
+        // The only shard moves together with the configuration, which saves two changes.
+        let mut together = vec![need];
+        if !view.recorded.shards.is_split() {
+            let other = needs.iter().find(|other| other.team.tag != need.team.tag);
+            together.extend(other.filter(|other| other.suits(view, node)));
         }
-        let storage: Option<(StoreId, ServiceRef)> =
-            existing.or_else(|| view.sites.blank_storage(node));
-        let Some((store, service)) = storage else {
-            return view.sites.new_storage(node).map(Step::Make);
-        };
+        meet_on(view, &together, node)
+    })
+}
 
-        let places = vec![(self.team.tag, self.replaces.map(|member| member.store))];
-        Change::Join { store, service, places, why: self.why }.if_provable(view).map(Step::Change)
+/// Returns the step that starts these copies on one node, or `None` if that has to wait.
+pub(super) fn meet_on(view: &View<'_>, needs: &[&Need<'_>], node: &NodeId) -> Option<Step> {
+    // A storage that is only restarting will be back. A second one would split the node's memory for good.
+    let mut storages = view.members().into_iter().chain(view.joining());
+    let existing = storages.find(|(store, it)| it.node == *node && !view.is_lost(*store));
+    if let Some((store, _)) = &existing
+        && !needs.iter().all(|need| can_receive(view, *store, need.team.tag))
+    {
+        return None;
     }
+    let storage: Option<(StoreId, ServiceRef)> =
+        existing.or_else(|| view.sites.blank_storage(node));
+    let Some((store, service)) = storage else {
+        return view.sites.new_storage(node).map(Step::Make);
+    };
+
+    let places = needs.iter().map(|need| (need.team.tag, need.replaces.map(|it| it.store)));
+    let why = needs.first()?.why.clone();
+    let join = Change::Join { store, service, places: places.collect(), why };
+    join.if_provable(view).map(Step::Change)
 }
 
 /// Returns true if a storage of the layout can begin to copy one more tag.
@@ -185,6 +172,15 @@ pub(super) fn node_totals<'v>(
 /// Returns true if a node takes part in no ordered move.
 pub(super) fn is_idle(view: &View<'_>, node: &NodeId) -> bool {
     view.recorded.config.sharding.moves.iter().all(|it| it.from != *node && it.to != *node)
+}
+
+/// Returns the team's other members on a member's node. Releases up to 0.4.0 placed copies so when a node was away.
+pub(super) fn on_same_node<'t>(
+    team: &'t Team,
+    member: &'t Member,
+) -> impl Iterator<Item = &'t Member> {
+    let others = team.members.iter().filter(|other| other.store != member.store);
+    others.filter(|other| other.service.node == member.service.node)
 }
 
 /// Returns the number of a team's members in each zone.

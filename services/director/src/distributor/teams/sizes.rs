@@ -3,16 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use plinth_api::common::DiskSpace;
-use plinth_types::{Key, NodeId, Tag};
+use plinth_types::{Key, NodeId, ServiceRef, Tag};
 
 use super::load_history::LoadHistory;
 
-/// The latest measurements. Empty while the cluster has one shard and no node to spread it to.
+/// The latest measurements. Empty while the cluster has one shard with all its copies, and no node to spread it to.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sizes {
     pub(crate) shards: BTreeMap<Tag, ShardSize>,
     pub(crate) load: LoadHistory,
+    /// The disks of each node's storages.
     pub(crate) disks: BTreeMap<NodeId, DiskSpace>,
+    /// The disks of the logs, while a copy is absent, needed or in progress.
+    pub(crate) log_disks: BTreeMap<ServiceRef, DiskSpace>,
     /// Nodes that have just given a shard away. Its space is free only after a compaction.
     pub(crate) compacting: BTreeSet<NodeId>,
 }
@@ -36,6 +39,11 @@ impl Sizes {
     /// Returns true if a node's disk is so full that it should give shards away.
     pub(super) fn is_nearly_full(&self, node: &NodeId) -> bool {
         self.disks.get(node).is_some_and(|disk| disk.free_bytes < 2 * disk.reserve())
+    }
+
+    /// Returns true if a node has used up half of its reserve.
+    pub(super) fn is_exhausted(&self, node: &NodeId) -> bool {
+        self.disks.get(node).is_some_and(|disk| disk.free_bytes < disk.reserve() / 2)
     }
 
     /// Returns true if a node can take a shard without using its reserve.

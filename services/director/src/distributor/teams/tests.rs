@@ -1,3 +1,4 @@
+mod absence;
 mod balance;
 mod copy_progress;
 mod drain;
@@ -26,6 +27,8 @@ use std::time::Duration;
 struct Scene {
     recorded: Recorded,
     reports: Vec<NodeReport>,
+    /// The last reports of the nodes that no longer report.
+    expired: Vec<NodeReport>,
     statuses: BTreeMap<StoreId, Status>,
     gone: BTreeMap<StoreId, Duration>,
     whole: BTreeMap<StoreId, Duration>,
@@ -33,6 +36,7 @@ struct Scene {
     blocked: BTreeMap<Tag, Duration>,
     outrun: BTreeSet<StoreId>,
     backlogs: BTreeMap<StoreId, u64>,
+    batches: BTreeMap<StoreId, u64>,
     team_changes: TeamChanges,
     /// The version after which the logs keep every tag for newcomers, if they have confirmed one.
     retained: Option<Version>,
@@ -104,6 +108,7 @@ impl Scene {
             recorded: recorded(),
             sizes: Sizes::default(),
             reports: reports.collect(),
+            expired: Vec::new(),
             statuses: (11..=13).map(|store| (StoreId(store), whole(store))).collect(),
             gone: BTreeMap::new(),
             whole: BTreeMap::new(),
@@ -111,6 +116,7 @@ impl Scene {
             blocked: BTreeMap::new(),
             outrun: BTreeSet::new(),
             backlogs: BTreeMap::new(),
+            batches: BTreeMap::new(),
             team_changes: TeamChanges::default(),
             retained: Some(Version::ZERO),
             busy: BTreeSet::new(),
@@ -137,7 +143,7 @@ impl Scene {
     }
 
     fn look<T>(&self, see: impl FnOnce(&View<'_>) -> T) -> T {
-        let nodes = Registry::new(self.reports.clone());
+        let nodes = Registry::of_expired(&self.expired).with_reports(self.reports.clone());
         let teams = self.recorded.current_teams();
         let joining = teams.flat_map(|team| team.joining.iter().map(|it| (it.store, team.tag)));
         let retained = joining.filter_map(|copy| Some((copy, self.retained?)));
@@ -160,6 +166,7 @@ impl Scene {
             blocked: &self.blocked,
             outrun: &self.outrun,
             backlogs: &self.backlogs,
+            batches: &self.batches,
             retained: &retained.collect(),
             team_changes: &self.team_changes,
             busy: &self.busy,
@@ -290,7 +297,9 @@ fn a_director_goes_on_from_whatever_its_predecessor_left() {
     assert_eq!(scene.step(), "storage-1@node-4 no longer joins: it has been gone for 30 s");
     assert_eq!(scene.team(1), (vec![11, 12, 13], vec![]));
     scene.gone.remove(&StoreId(21));
-    assert_eq!(scene.next(), Some(Step::Make(service("storage-2@node-1"))));
+    assert_eq!(scene.next(), None);
+    scene.reports.push(report("node-5", vec![]));
+    assert_eq!(scene.next(), Some(Step::Make(service("storage-1@node-5"))));
 }
 
 #[test]
@@ -309,48 +318,6 @@ fn a_member_that_comes_back_in_time_keeps_its_place() {
 }
 
 #[test]
-fn with_nobody_left_in_other_zones_a_copy_moves_in_and_out_again() {
-    let mut scene = Scene::new();
-    scene.reports.retain(|report| report.node.as_str() != "node-4");
-    scene.lose();
-    // Its name is free on another node, and numbers of the layout are not used twice.
-    assert_eq!(scene.next(), Some(Step::Make(service("storage-2@node-1"))));
-    let on_first = report("node-1", vec![storage(1, 11), storage(2, 21)]);
-    scene.reports.retain(|report| report.node.as_str() != "node-1");
-    scene.reports.push(on_first);
-    scene.statuses.insert(StoreId(21), blank(21));
-    scene.step();
-    scene.statuses.insert(StoreId(21), whole(21));
-    scene.step();
-    scene.gone.clear();
-    assert_eq!(scene.team(1), (vec![11, 12, 21], vec![]));
-    assert_eq!(
-        scene.look(degraded),
-        ["2 copies of tag 0 are in zone node-1", "2 copies of tag 1 are in zone node-1"]
-    );
-    // Nowhere else would be better.
-    assert_eq!(scene.next(), None);
-
-    // The node comes back, with what it had: that goes, and a new copy is made there.
-    scene.come_back();
-    assert_eq!(scene.next(), Some(Step::Make(service("storage-2@node-3"))));
-    let back = report("node-3", vec![storage(1, 13), storage(2, 22)]);
-    scene.reports.retain(|report| report.node.as_str() != "node-3");
-    scene.reports.push(back);
-    scene.statuses.insert(StoreId(22), blank(22));
-    let joins = scene.step();
-    assert!(joins.contains("storage-1@node-1 shares its zone with another copy"), "{joins}");
-    assert_eq!(scene.team(1).1, [(22, Some(11))]);
-    scene.statuses.insert(StoreId(22), half(22));
-    assert_eq!(scene.next(), None);
-    scene.statuses.insert(StoreId(22), whole(22));
-    scene.step();
-    assert_eq!(scene.team(1), (vec![12, 21, 22], vec![]));
-    assert_eq!(scene.next(), None);
-    assert_eq!(scene.look(degraded), [""; 0]);
-}
-
-#[test]
 fn a_member_too_far_behind_is_dropped_but_never_the_last_that_is_not() {
     let limit = Parameters::default().max_log_backlog_bytes;
     let mut scene = Scene::new();
@@ -362,13 +329,9 @@ fn a_member_too_far_behind_is_dropped_but_never_the_last_that_is_not() {
         dropped.starts_with("storage-1@node-3 is dropped: it is 1073741825 bytes"),
         "{dropped}"
     );
-    assert_eq!(scene.team(0), (vec![11, 12], vec![]));
-    // It has to take a copy again, in a directory of its own.
-    assert_eq!(scene.next(), Some(Step::Make(service("storage-1@node-4"))));
-    scene.made(blank(21));
-    let joins = scene.step();
-    assert!(joins.contains("there are too few copies"), "{joins}");
-    assert_eq!(scene.team(0).1, [(21, None)]);
+    assert_eq!((scene.team(0).0, scene.team(1).0), (vec![11, 12, 13], vec![11, 12]));
+    scene.backlogs.clear();
+    assert_eq!(scene.step(), "storage-1@node-3 joins the team of tag 1: there are too few copies");
 
     // It says itself that it can't go on: what it had is gone, and the logs have dropped it.
     let mut scene = Scene::new();
@@ -514,7 +477,8 @@ fn foremen_that_can_not_make_a_storage_are_passed_over() {
     let mut scene = Scene::new();
     scene.lose();
     scene.unable.insert("node-4".parse().unwrap());
-    assert_eq!(scene.next(), Some(Step::Make(service("storage-2@node-1"))));
+    scene.reports.push(report("node-5", vec![]));
+    assert_eq!(scene.next(), Some(Step::Make(service("storage-1@node-5"))));
 }
 
 fn fewer_copies(scene: &mut Scene, replication: u32, config_team: u32) {

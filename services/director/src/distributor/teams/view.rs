@@ -14,6 +14,14 @@ use crate::epoch::team_changes::TeamChanges;
 
 /// A busy storage may be this many times `max_log_backlog_bytes` behind. The logs' disks need some bound.
 pub(super) const BUSY_BACKLOG_FACTOR: u64 = 4;
+/// A node that has announced its stop may stay away for this many times `storage_lost_ms`, which allows for a reboot.
+const PLANNED_STOP_FACTOR: u32 = 20;
+/// A backlog below a disk's reserve divided by this is not worth a new copy, however full the disk is.
+const SMALL_BACKLOG_DIVISOR: u64 = 8;
+/// A log indexes each batch in memory, so it keeps at most this many for an absent storage.
+const MAX_BATCHES: u64 = 1 << 20;
+/// A larger `max_log_backlog_bytes` allows one batch for each so many bytes.
+const BYTES_PER_BATCH: u64 = 1 << 10;
 /// A copy is current while it is at most this many versions behind the most advanced member.
 const MAX_CURRENT_LAG: u64 = 2 * VERSIONS_PER_SECOND;
 
@@ -41,6 +49,8 @@ pub(crate) struct View<'a> {
     pub(crate) outrun: &'a BTreeSet<StoreId>,
     /// The bytes that the logs keep for each storage of the layout.
     pub(crate) backlogs: &'a BTreeMap<StoreId, u64>,
+    /// The number of batches with those bytes.
+    pub(crate) batches: &'a BTreeMap<StoreId, u64>,
     /// For each newcomer and tag, a version after which every log keeps the tag for it. Absent until all have confirmed.
     pub(crate) retained: &'a BTreeMap<(StoreId, Tag), Version>,
     /// Storages that are working through their backlog, or that are silent together with most of their team.
@@ -188,7 +198,20 @@ impl View<'_> {
 
     /// Returns true if a storage of the layout is not expected back.
     pub(super) fn is_lost(&self, store: StoreId) -> bool {
-        self.gone(store) >= self.lost_timeout() || self.is_wiped(store)
+        let gone = self.gone(store);
+        let is_overdue = gone >= self.lost_timeout()
+            && (gone >= self.lost_timeout() * PLANNED_STOP_FACTOR || !self.is_rebooting(store));
+        is_overdue || self.is_wiped(store)
+    }
+
+    /// Returns true if a member's node has announced its stop, and the other members of its teams all respond.
+    fn is_rebooting(&self, store: StoreId) -> bool {
+        let mut members = self.teams_of(store).flat_map(|team| &team.members);
+        let Some(own) = members.find(|member| member.store == store) else { return false };
+
+        let mut members = self.teams_of(store).flat_map(|team| &team.members);
+        self.sites.registry.expired().any(|it| it.node == own.service.node && it.stopping)
+            && members.all(|it| it.store == store || !self.gone.contains_key(&it.store))
     }
 
     /// Returns the reason why a storage of the layout [is lost](View::is_lost), if it is.
@@ -200,7 +223,7 @@ impl View<'_> {
     }
 
     /// Returns true if a storage is silent, its foreman reports that its directory is gone, and its node can take a new copy.
-    fn is_wiped(&self, store: StoreId) -> bool {
+    pub(super) fn is_wiped(&self, store: StoreId) -> bool {
         if !self.gone.contains_key(&store) || self.statuses.contains_key(&store) {
             return false;
         }
@@ -216,7 +239,7 @@ impl View<'_> {
             worker.is_none_or(|worker| worker.store.is_some_and(|successor| successor != store))
         });
 
-        // Otherwise the copy could go beside another replica, and would later have to move back.
+        // Otherwise the copy could go to a worse node, and would later have to move back.
         is_gone && self.sites.for_storages().any(|site| site == node)
     }
 
@@ -227,9 +250,56 @@ impl View<'_> {
 
     /// Returns true if a storage needs more than the logs should keep, or more than they have kept.
     pub(super) fn is_lagging(&self, store: StoreId) -> bool {
-        let factor = if self.busy.contains(&store) { BUSY_BACKLOG_FACTOR } else { 1 };
-        let limit = self.recorded.config.parameters.max_log_backlog_bytes.saturating_mul(factor);
-        self.lacks_data(store) || self.backlog(store) > limit
+        let limit = self.recorded.config.parameters.max_log_backlog_bytes;
+        if self.lacks_data(store) {
+            return true;
+        }
+        if self.busy.contains(&store) {
+            return self.backlog(store) > limit.saturating_mul(BUSY_BACKLOG_FACTOR);
+        }
+        if self.gone(store).is_zero() && !self.is_full(store) {
+            return self.backlog(store) > limit;
+        }
+
+        let batches = self.batches.get(&store).copied().unwrap_or(0);
+        self.backlog(store) > limit.min(self.space_for_backlog(store))
+            || batches > MAX_BATCHES.max(limit / BYTES_PER_BATCH)
+    }
+
+    /// Returns the bytes that the logs' disks can keep for a storage that applies nothing.
+    fn space_for_backlog(&self, store: StoreId) -> u64 {
+        // This backlog only grows. It must not bring a log's disk to its reserve, where writes are refused, so it may be
+        // as large as the space that is left above the reserve.
+        let teams = self.teams_of(store).filter(|team| team.tag != Tag::SYSTEM);
+        let logs = teams.flat_map(|team| self.recorded.config.layout.logs_of(team.tag));
+        let disks = logs.filter_map(|log| self.sizes.log_disks.get(&log.service));
+        disks.fold(u64::MAX, |limit, disk| {
+            let spare = disk.free_bytes.saturating_sub(disk.reserve());
+            limit.min(spare.max(disk.reserve() / SMALL_BACKLOG_DIVISOR))
+        })
+    }
+
+    /// Returns true if a storage applies nothing, because its disk is full.
+    pub(super) fn is_full(&self, store: StoreId) -> bool {
+        self.statuses.get(&store).is_some_and(|status| status.is_full)
+    }
+
+    /// Estimates the space for a new copy. It is 0 for the configuration and the service shard, which are small and vital.
+    pub(super) fn copy_bytes(&self, team: &Team) -> u64 {
+        if team.tag == Tag::SYSTEM || self.recorded.shards.service_shard() == Some(team.tag) {
+            return 0;
+        }
+
+        // Rows are measured before compression, but a copy is no larger than all that its source's disk holds.
+        let disks = self.here(team).filter_map(|member| self.sizes.disks.get(&member.service.node));
+        let used = disks.map(|disk| disk.total_bytes.saturating_sub(disk.free_bytes));
+        used.fold(self.sizes.bytes(team.tag), u64::min).max(1)
+    }
+
+    /// Returns true if a node has the space for a new copy. Even a repair leaves the reserve alone, because full disks would
+    /// stop all writes, deletions included.
+    pub(super) fn fits(&self, team: &Team, node: &NodeId) -> bool {
+        self.sizes.fits(node, self.copy_bytes(team))
     }
 
     /// Returns true if a storage has lost its copy in any team that it is a member of.

@@ -4,6 +4,7 @@
 //! can move only in a recovery. The epoch ends once a log stands by in the unused zone: a recovery prefers that log
 //! ([`crate::recovery::recruiting`]), and a foreman that cannot create one then costs no epoch.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use plinth_api::foreman::NodeReport;
@@ -11,7 +12,7 @@ use plinth_types::{NodeId, ServiceKind, ServiceRef, StoreId};
 use tokio::time::Instant;
 
 use super::change::Relocation;
-use super::placement::{Need, StorageNeed, replacing, zones_of};
+use super::placement::{Need, on_same_node, zones_of};
 use super::sites::{Sites, free_name};
 use super::view::{Team, View};
 use crate::config::SPREAD_AFTER;
@@ -20,34 +21,35 @@ use crate::config::SPREAD_AFTER;
 pub(super) fn spreads_better(view: &View<'_>, team: &Team, member: StoreId, node: &NodeId) -> bool {
     let zones = zones_of(view, team);
     let count = |node: &NodeId| zones.get(&view.sites.zone(node)).copied().unwrap_or(0);
-    let from = team.members.iter().find(|one| one.store == member);
-    from.is_some_and(|from| count(&from.service.node) >= count(node) + 2)
+    let Some(from) = team.members.iter().find(|one| one.store == member) else { return false };
+
+    let gains_node = on_same_node(team, from).next().is_some()
+        && team.members.iter().all(|other| other.service.node != *node);
+    gains_node || count(&from.service.node) >= count(node) + 2
 }
 
-/// Returns the storage that replaces a member in a crowded zone, in a cluster with one shard. One node must be better for
-/// all of the member's teams.
-pub(super) fn storage_to_move(view: &View<'_>) -> Option<StorageNeed> {
-    let has_better_site = |member: StoreId| {
-        let mut sites = view.sites.for_storages();
-        sites.any(|site| view.teams_of(member).all(|team| spreads_better(view, team, member, site)))
-    };
-    let (store, service) = view.members().into_iter().find(|(store, _)| has_better_site(*store))?;
-    let why = format!("{service} shares its zone with another copy");
-    Some(StorageNeed { places: replacing(view, store), why })
-}
-
-/// Returns the copy that replaces a member in a team's most crowded zone, if another zone is better.
+/// Returns the copy that replaces a member on a team's most crowded node or in its most crowded zone, if another is better.
 pub(super) fn copy_to_move<'t>(view: &View<'_>, team: &'t Team) -> Option<Need<'t>> {
     let zones = zones_of(view, team);
     let count = |node: &NodeId| zones.get(&view.sites.zone(node)).copied().unwrap_or(0);
-    let member = team.members.iter().max_by_key(|member| count(&member.service.node))?;
-    let crowd = count(&member.service.node);
-    if crowd <= 1 || view.hosts().all(|node| count(node) + 2 > crowd) {
+    if zones.len() == team.members.len() {
         return None;
     }
 
+    // Of two storages on one node, the one with fewer tags leaves, so that it is empty in the end.
+    let member = team.members.iter().max_by_key(|member| {
+        let shares_node = on_same_node(team, member).next().is_some();
+        let tags = if shares_node { view.teams_of(member.store).count() } else { 0 };
+        (shares_node, count(&member.service.node), Reverse(tags))
+    })?;
+    if !view.hosts().any(|node| spreads_better(view, team, member.store, node)) {
+        return None;
+    }
+
+    // The better nodes may lack the space.
     let why = format!("{} shares its zone with another copy", member.service);
-    Some(Need { team, replaces: Some(member), why })
+    let need = Need { team, replaces: Some(member), why };
+    spreads_better(view, team, member.store, need.destination(view)?).then_some(need)
 }
 
 /// Decides when the epoch ends so that its logs are spread better.
@@ -88,8 +90,10 @@ pub(super) fn better_log(sites: &Sites<'_>) -> Option<Relocation> {
         report.settled && moved.is_some()
     });
     let candidates = better.filter_map(|report| Some((&report.node, log_on(sites, report)?)));
-    let best = candidates
-        .min_by_key(|(node, log)| (count(node), matches!(log, Relocation::Make(_)), *node));
+    let best = candidates.min_by_key(|(node, log)| {
+        let is_new = matches!(log, Relocation::Make(_));
+        (count(node), sites.registry.is_nearly_full(node), is_new, *node)
+    });
     best.map(|(_, log)| log)
 }
 

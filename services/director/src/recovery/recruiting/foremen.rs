@@ -110,6 +110,7 @@ impl Foremen {
                 avoided: avoided.contains(&report.node),
                 has_director: report.node == ctx.service.service().node,
                 draining: node_state(&report.node) == NodeState::Draining,
+                is_nearly_full: nodes.is_nearly_full(&report.node),
                 has_config: config_nodes.contains(&report.node),
                 // The epoch can do without this log, so a node gets only one attempt to start it.
                 adds_log: self.added_logs.contains(&report.node)

@@ -49,6 +49,8 @@ pub(crate) struct Site {
     pub(crate) has_director: bool,
     /// Whether it is being drained: it gets something only where nobody else can have it.
     pub(crate) draining: bool,
+    /// Whether its disk is nearly full, so that a new log or storage prefers another node.
+    pub(crate) is_nearly_full: bool,
     /// Whether it has a member of the config team, and so of the service shard, which every batch writes.
     pub(crate) has_config: bool,
     /// Whether it gets a new log beyond the wanted number, because its kept log would otherwise merge a backlog.
@@ -217,6 +219,12 @@ fn place(wanted: Wanted, sites: &[Site], candidates: &[Candidate]) -> Result<Pla
             seating.seat_surplus_logs();
         }
 
+        // A team has one member on each node, so a second storage there is of use only to further shards.
+        if kind == ServiceKind::Storage && count <= wanted.config_team.max(wanted.replication) {
+            let mut nodes = BTreeSet::new();
+            seating.seats.retain(|seat| nodes.insert(seat.service().node.clone()));
+        }
+
         // If the sequencer could not join the director, the others join the sequencer.
         if kind == ServiceKind::Sequencer && home.is_some() {
             home = seating.seats.first().map(|seat| seat.service().node.clone());
@@ -233,7 +241,8 @@ struct Seating<'a> {
     /// Whether nodes that are not being drained are enough.
     can_leave: bool,
     keeps_logs: bool,
-    separates_logs: bool,
+    /// Whether a second worker on a node adds no copy.
+    separates_nodes: bool,
     /// Whether these are logs, and each tag has several.
     replicates_logs: bool,
     sites: &'a [Site],
@@ -261,12 +270,14 @@ struct Rank {
     copies_much: bool,
     /// Whether its node is being drained, and there are enough others.
     leaves: bool,
-    /// Whether its node has a log already, and a second one adds no copy.
+    /// Whether its node has a worker of this kind already, and a second one adds no copy.
     shares_node: bool,
     /// For what is durable: copies in the same zone so far.
     zone: usize,
     /// Whether its node is being drained.
     draining: bool,
+    /// Whether it would put new data on a disk that is nearly full.
+    lacks_space: bool,
     away_from_home: bool,
     /// For what keeps nothing: whether it would sit with a suspect.
     suspect: bool,
@@ -310,7 +321,8 @@ impl<'a> Seating<'a> {
             kind,
             can_leave,
             keeps_logs,
-            separates_logs: wanted.separates_logs && kind == ServiceKind::Log,
+            separates_nodes: kind == ServiceKind::Storage
+                || (wanted.separates_logs && kind == ServiceKind::Log),
             replicates_logs: wanted.replication >= 2 && kind == ServiceKind::Log,
             sites,
             candidates,
@@ -326,7 +338,7 @@ impl<'a> Seating<'a> {
 
     fn rank(&self, site: &Site, choice: Choice, service: ServiceRef) -> Rank {
         let durable = self.kind.is_durable();
-        let shares_node = self.separates_logs && self.by_node.contains_key(&site.node);
+        let shares_node = self.separates_nodes && self.by_node.contains_key(&site.node);
         Rank {
             avoided: site.avoided && self.kind != ServiceKind::Storage,
             is_only_node: self.replicates_logs
@@ -337,6 +349,7 @@ impl<'a> Seating<'a> {
             shares_node,
             zone: if durable { self.by_zone.get(&site.zone).copied().unwrap_or(0) } else { 0 },
             draining: site.draining,
+            lacks_space: durable && choice != Choice::Kept && site.is_nearly_full,
             away_from_home: self.seats.is_empty()
                 && self.home.as_ref().is_some_and(|home| *home != site.node),
             suspect: !durable && site.suspect,
@@ -451,6 +464,7 @@ mod tests {
             avoided: false,
             has_director: false,
             draining: false,
+            is_nearly_full: false,
             has_config: false,
             adds_log: false,
         }

@@ -159,16 +159,9 @@ impl<'a> Placement<'a> {
 
     /// Returns true if the director will move a member's copy, given that this node can take it.
     fn should_move(&self, team: &Team, member: &ServiceRef) -> bool {
-        let gains =
-            |team: &Team| self.spreads_better(team.members.iter().map(|it| &it.service), member);
-        let recorded = self.copies.recorded();
-        if recorded.shards.is_split() {
-            return gains(team);
-        }
-
-        // With one shard, a storage moves with all its tags or not at all.
-        let has_member = |team: &&Team| team.members.iter().any(|it| it.service == *member);
-        recorded.current_teams().filter(has_member).all(gains)
+        let members = || team.members.iter().map(|it| &it.service);
+        let shares_node = members().any(|other| other.node == member.node && other != member);
+        shares_node || self.spreads_better(members(), member)
     }
 
     /// Returns true if the zones of `all` would be more even with `one` of them on this node.

@@ -159,7 +159,8 @@ fn a_drain_waits_instead_of_using_up_a_reserve() {
             StorageMember { store: StoreId(14), service: service("storage-1@node-4") };
     }
     assert_eq!(scene.next(), None);
-    let waiting = "new copies of tag 2 wait for a node with 1074 MB of free space above its reserve (node-1 is being drained)";
+    let waiting =
+        "new copies of tag 2 wait for a node with 1074 MB of free space above its reserve";
     assert!(scene.look(degraded).iter().any(|it| it == waiting), "{:?}", scene.look(degraded));
     scene.sizes.disks.insert(id(4), free(3));
     assert!(matches!(scene.next(), Some(Step::Change(Change::Join { store: StoreId(14), .. }))));
