@@ -1,5 +1,6 @@
 //! What is wrong with a cluster, and how busy it is.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use plinth_types::{NodeId, ServiceRef};
@@ -116,3 +117,26 @@ pub struct TrafficQuery {
 
 /// `GET /v1/traffic`.
 pub const TRAFFIC: Endpoint<TrafficQuery, Traffic> = Endpoint::get("/v1/traffic");
+
+/// Returns how many nodes may fail in the worst case before fewer than `needed` services remain, or `None` if too few remain
+/// already. `services` has the node of each working service.
+pub fn spare_nodes<'a>(
+    services: impl IntoIterator<Item = &'a NodeId>,
+    needed: usize,
+) -> Option<u32> {
+    let mut by_node: BTreeMap<&NodeId, usize> = BTreeMap::new();
+    for node in services {
+        *by_node.entry(node).or_default() += 1;
+    }
+    let mut counts: Vec<usize> = by_node.into_values().collect();
+    let mut spare = counts.iter().sum::<usize>().checked_sub(needed)?;
+
+    // The worst case loses the nodes with the most services first.
+    counts.sort_unstable();
+    let mut nodes = 0;
+    while let Some(count) = counts.pop().filter(|count| *count <= spare) {
+        spare -= count;
+        nodes += 1;
+    }
+    Some(nodes)
+}

@@ -47,15 +47,6 @@ impl LogQuorums {
         self.groups.iter().any(|group| self.is_quorum(group, &counts))
     }
 
-    /// Returns how many of the logs that `counts` accepts can be lost before a recovery cannot lock enough.
-    pub fn spare_logs(&self, counts: impl Fn(usize) -> bool) -> usize {
-        let spare = |group: &Vec<usize>| {
-            let locks = group.len() + 1 - quorum(group.len(), self.is_majority);
-            group.iter().filter(|log| counts(**log)).count().saturating_sub(locks)
-        };
-        self.groups.iter().map(spare).min().unwrap_or(0)
-    }
-
     fn is_quorum(&self, group: &[usize], counts: &impl Fn(usize) -> bool) -> bool {
         group.iter().filter(|log| counts(**log)).count() >= quorum(group.len(), self.is_majority)
     }
@@ -142,18 +133,6 @@ mod tests {
         assert_eq!(covered(true, &[0, 3, 5]), (false, false));
         assert_eq!(covered(false, &[0, 1, 2, 3, 4]), (false, false));
         assert_eq!(covered(false, &[0, 1, 2, 3, 4, 5]), (true, true));
-    }
-
-    #[test]
-    fn a_stuck_log_is_no_spare() {
-        let tags: &[Tag] = &[Tag(0)];
-        let spare = |logs: usize, is_majority: bool, stuck: usize| {
-            LogQuorums::new(std::iter::repeat_n(tags, logs), is_majority)
-                .spare_logs(|log| log >= stuck)
-        };
-
-        assert_eq!([spare(3, true, 0), spare(3, true, 1), spare(3, true, 2)], [1, 0, 0]);
-        assert_eq!([spare(4, true, 1), spare(3, false, 1)], [1, 1]);
     }
 
     #[test]

@@ -1,10 +1,11 @@
 //! Computes how many failures the cluster still tolerates, from the configuration and the nodes' reports.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::iter::repeat_n;
 use std::time::Duration;
 
 use plinth_api::coordinator::ClusterHealth;
-use plinth_api::diagnosis::Census;
+use plinth_api::diagnosis::{Census, spare_nodes};
 use plinth_api::foreman::{NodeReport, WorkerState};
 use plinth_system_config::{Layout, NodeEntry, SystemConfig};
 use plinth_types::{NodeId, ServiceKind, ServiceRef, StoreId};
@@ -42,23 +43,8 @@ struct ReplicaSet {
 impl ReplicaSet {
     /// Returns the number of nodes that may fail in the worst case, or `None` if too few services are running already.
     fn spare(&self) -> Option<u32> {
-        let mut left: usize = self.living.values().sum();
-        if left < self.needed {
-            return None;
-        }
-
-        // The worst case loses the nodes with the most services first.
-        let mut counts: Vec<usize> = self.living.values().copied().collect();
-        counts.sort_unstable_by(|a, b| b.cmp(a));
-        let mut lost = 0;
-        for count in counts {
-            left -= count;
-            if left < self.needed {
-                break;
-            }
-            lost += 1;
-        }
-        Some(lost)
+        let services = self.living.iter().flat_map(|(node, count)| repeat_n(node, *count));
+        spare_nodes(services, self.needed)
     }
 }
 

@@ -5,7 +5,7 @@
 //! for it, and comes from the very process and directory that the layout names. All routes exist in release 0.2.0 or may be
 //! absent, so the survey also works during an upgrade.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -109,6 +109,19 @@ impl CopySurvey {
         let mut all = team.members.iter().filter_map(|it| self.tag_status(it.store, tag));
         let lags = !own.is_idle && all.any(|other| other.version > own.version.plus(MAX_LAG));
         if lags || own.is_copying_history { CopyState::Behind } else { CopyState::Current }
+    }
+
+    /// Returns the members' copies that no recovery or repair could use now.
+    pub(super) fn missing(&self) -> BTreeSet<(Tag, StoreId)> {
+        let mut missing = BTreeSet::new();
+        for team in self.recorded().current_teams() {
+            for member in &team.members {
+                if self.state(team, member.store) == CopyState::Missing {
+                    missing.insert((team.tag, member.store));
+                }
+            }
+        }
+        missing
     }
 
     fn tag_status(&self, store: StoreId, tag: Tag) -> Option<&TagStatus> {

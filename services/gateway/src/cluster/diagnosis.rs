@@ -14,11 +14,12 @@ use plinth_api::foreman::{NodeReport, RESTART_WINDOW};
 use plinth_api::gateway::ClusterStatus;
 use plinth_client::Topology;
 use plinth_system_config::{NodeState, RecoveryPhase};
-use plinth_types::{Epoch, NodeId, ServiceRef};
+use plinth_types::{Epoch, NodeId, ServiceRef, StoreId, Tag};
 
 use super::backups::{IMPORT_UNFENCED, IMPORT_UNFINISHED};
 use super::credentials::open_gateways;
 use super::lagging_logs::{BEHIND, LACKS_COMMITS};
+use super::margin::Margin;
 use super::node_figures::starvation;
 use super::remedies::{Inventory, in_order};
 use super::wording::{CRITICAL, INFO, RECOVER, WARNING, are, list};
@@ -50,6 +51,8 @@ pub(crate) struct Observation {
     pub(crate) probe: Option<Result<(), String>>,
     /// The shortcomings of the copies that the gateway has found, and that the director does not report yet.
     pub(crate) surveyed: Vec<String>,
+    /// The members' copies that the gateway has found unusable.
+    pub(crate) missing_copies: BTreeSet<(Tag, StoreId)>,
     /// The reason why the state of the copies is unknown.
     pub(crate) unverified: Option<String>,
     /// The report of a coordinator that waits for a manual recovery.
@@ -201,26 +204,39 @@ impl Observation {
         health.reasons.extend(reasons.into_iter().map(str::to_owned));
         health.healthy &= health.reasons.is_empty();
 
-        if let Some(spare) = self.spare_logs() {
+        if let Some(Margin { data, availability }) = self.margin() {
+            health.may_lose_for_data = health.may_lose_for_data.min(data);
             health.may_lose_for_availability =
-                health.may_lose_for_availability.map(|it| it.min(spare));
+                health.may_lose_for_availability.min(Some(availability));
         }
     }
 
-    /// Returns how many more logs may fail, if some have stopped working. The coordinators count a frozen log as running.
-    fn spare_logs(&self) -> Option<u32> {
-        let layout = &self.topology.as_ref()?.live.recorded.config.layout;
+    /// Returns how many more nodes may fail, if some copies or logs have stopped working.
+    fn margin(&self) -> Option<Margin> {
+        let recorded = &self.topology.as_ref()?.live.recorded;
         let lagging = self.sentences().filter_map(|it| it.split_once(LACKS_COMMITS));
         let stuck: Vec<ServiceRef> = lagging
             .filter(|(_, reason)| *reason != BEHIND)
             .filter_map(|(log, _)| log.parse().ok())
             .collect();
-        if stuck.is_empty() {
+        if stuck.is_empty() && self.missing_copies.is_empty() {
             return None;
         }
+        Some(Margin::of(recorded, &self.missing_copies, &stuck))
+    }
 
-        let is_working = |log: usize| !stuck.contains(&layout.logs[log].service);
-        u32::try_from(layout.log_quorums().spare_logs(is_working)).ok()
+    /// Returns true if a shard of data lacks a copy, and every running node has one already.
+    fn lacks_node(&self) -> bool {
+        let (Some(topology), Some(census)) = (&self.topology, self.census()) else { return false };
+        let recorded = &topology.live.recorded;
+        let in_use = census.nodes.iter().filter(|it| recorded.config.node_state(it).is_in_use());
+        let running: Vec<&NodeId> = in_use.filter(|node| !census.down.contains(node)).collect();
+
+        recorded.current_teams().filter(|team| team.tag != Tag::SYSTEM).any(|team| {
+            let has_copy = |node: &&NodeId| team.members.iter().any(|it| it.service.node == **node);
+            let wanted = recorded.shards.copies(team.tag, &recorded.config.parameters) as usize;
+            running.len() < wanted && running.iter().all(has_copy)
+        })
     }
 
     /// Returns the status without the releases, the nodes' figures and the notice about the format level.
@@ -295,7 +311,7 @@ impl Observation {
             && self.unavailable_shards().is_none();
         findings
             .extend(self.overload().or_else(|| self.slow_requests.clone().filter(|_| is_serving)));
-        findings.extend(self.redundancy().filter(|_| !is_explained));
+        findings.extend(self.redundancy().filter(|_| !is_explained || self.lacks_space()));
         findings.extend(self.unverified.iter().map(|reason| {
             self.finding("waiting", INFO, format!("the copies are not verified yet: {reason}"))
         }));
@@ -448,8 +464,13 @@ impl Observation {
             effect +=
                 &format!(", but each is stored on {write_nodes} {noun} instead of {replication}");
         }
-        if self.health.as_ref().is_some_and(|it| it.may_lose_for_availability == Some(0)) {
+        if self.health.as_ref().is_some_and(|it| it.may_lose_for_availability == Some(0))
+            || self.margin().is_some_and(|margin| margin.availability == 0)
+        {
             effect += ", and another node failure can stop them";
+        }
+        if self.lacks_node() {
+            effect += "; the missing copies wait, because every running node has one already";
         }
         effect
     }
@@ -554,14 +575,21 @@ self.finding("shard_unavailable", CRITICAL, shards.join("; "))
 
     /// Returns the advice for missing copies if a repair is in progress or cannot begin.
     fn repair_advice(&self) -> Option<&'static str> {
-        let lacking = self.shortcomings(Shortcoming::Redundancy);
         if self.director.as_ref().is_some_and(|it| !it.copies.is_empty()) {
             Some("wait for the copy that is in progress")
-        } else if lacking.iter().any(|sentence| sentence.contains(" of free space ")) {
+        } else if self.lacks_space() {
             Some("add a node or disk space, or delete keys")
+        } else if self.lacks_node() {
+            Some("add a node, because each copy needs its own")
         } else {
             None
         }
+    }
+
+    /// Returns true if a new copy waits for free space.
+    fn lacks_space(&self) -> bool {
+        let lacking = self.shortcomings(Shortcoming::Redundancy);
+        lacking.iter().any(|sentence| sentence.contains(" of free space "))
     }
 
     fn damage(&self) -> Option<Finding> {

@@ -13,6 +13,7 @@ mod format_level;
 mod import_fence;
 mod lagging_logs;
 mod lookup;
+mod margin;
 mod metrics;
 mod node_figures;
 mod observer;

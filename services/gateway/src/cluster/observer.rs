@@ -1,5 +1,6 @@
 //! Collects the observations that the diagnosis needs.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::future::{join, join3};
@@ -111,6 +112,7 @@ impl Observer {
             director,
             probe: None,
             surveyed: Vec::new(),
+            missing_copies: BTreeSet::new(),
             unverified: None,
             request_for_operator: None,
             is_outage_long: false,
@@ -151,7 +153,7 @@ impl Observer {
             // A gateway that is cut off cannot judge the copies.
             let copies = if probe.is_ok() { copies } else { Ok(None) };
             seen.probe = Some(probe);
-            seen.unverified = copies.as_ref().err().cloned();
+            seen.unverified = copies.as_ref().err().filter(|_| !seen.lacks_copy()).cloned();
             return (seen, copies.ok().flatten());
         }
 
@@ -161,9 +163,9 @@ impl Observer {
         (seen, None)
     }
 
-    /// Asks the storages for their copies, unless the director already reports one as missing.
+    /// Asks the storages for their copies.
     async fn survey(&self, seen: &Observation) -> Result<Option<CopySurvey>, String> {
-        let Some(status) = seen.coordinator.as_ref().filter(|_| !seen.lacks_copy()) else {
+        let Some(status) = &seen.coordinator else {
             return Ok(None);
         };
         let stamp = Stamp { epoch: status.epoch, config_version: status.config_version };
@@ -192,7 +194,11 @@ impl Observer {
 /// Adds the nodes' reports to an observation, and the shortcomings that the director has not reported yet.
 fn combine((seen, copies): (Observation, Option<CopySurvey>), nodes: Option<Nodes>) -> Observation {
     let reports = nodes.as_ref().map_or(&[][..], |it| &it.nodes);
+    let missing_copies = copies.as_ref().map(CopySurvey::missing).unwrap_or_default();
+
+    // Once the director reports a missing copy, its description is the better one.
+    let copies = copies.filter(|_| !seen.lacks_copy());
     let mut surveyed = copies.map(|it| it.shortcomings(reports)).unwrap_or_default();
     surveyed.retain(|sentence| seen.director.iter().all(|it| !it.degraded.contains(sentence)));
-    Observation { surveyed, nodes, ..seen }
+    Observation { surveyed, missing_copies, nodes, ..seen }
 }

@@ -2,6 +2,7 @@
 
 #![expect(clippy::expect_used, reason = "a failed expectation fails the test")]
 
+mod absence;
 mod backpressure;
 mod bad_replicas;
 mod check;

@@ -48,6 +48,7 @@ fn healthy() -> Observation {
         director: Some(serde_json::from_value(director).unwrap()),
         probe: Some(Ok(())),
         surveyed: Vec::new(),
+        missing_copies: BTreeSet::new(),
         unverified: None,
         request_for_operator: None,
         is_outage_long: false,
