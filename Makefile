@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .DELETE_ON_ERROR:
 .PHONY: help setup setup-test setup-full up down build test test-full test-slow test-long check fix deny sim soak test-power test-compose test-image test-upgrade \
-  test-kubernetes test-helm test-alerts test-connections test-snapshot test-standby test-large test-model bench cost profile scale release package test-package
+  test-kubernetes test-helm test-alerts test-connections test-snapshot test-standby test-absence test-large test-model bench cost profile scale release package test-package
 
 # Set-up puts nextest there if the machine has none.
 export PATH := $(CURDIR)/target/tools/bin:$(PATH)
@@ -171,6 +171,12 @@ test-standby: setup ## measure a standby's lag, switch to it and back, and promo
 	@tools/s3-server
 	$(if $(EXECUTABLE),,$(BUILD))
 	tools/isolate $(PYTHON) -m standby $(or $(EXECUTABLE),$(PLINTH)) --keys $(KEYS) --seconds $(SECONDS) $(if $(KEEP),--keep $(KEEP))
+
+test-absence: MINUTES ?= 30
+test-absence: DISK_MIB ?= 2048
+test-absence: setup ## keep a node away on disks that are 60 % full, and let it return as another fails
+	$(if $(EXECUTABLE),,$(BUILD))
+	tools/isolate unshare --mount $(PYTHON) -m absence $(or $(EXECUTABLE),$(PLINTH)) --minutes $(MINUTES) --disk-mib $(DISK_MIB)
 
 MEMORY_MIB ?= 1024
 test-large: KEYS ?= 20000000

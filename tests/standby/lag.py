@@ -8,9 +8,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from harness import require, wait_for
+from harness.background import beside
 from harness.sites import MARKER, TIMEOUT_SECONDS, Sites
-
-from .background import beside
 
 # Neither period divides the interval between uploads, so the samples fall on all its phases.
 WRITE_SECONDS, REPORT_SECONDS = 0.23, 0.47

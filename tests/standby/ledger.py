@@ -11,10 +11,10 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from harness import connect, exchange, require, wait_for
+from harness.background import beside
 from harness.sites import NO_RESPONSE, Site, Sites
 
 from . import contents
-from .background import beside
 
 WRITERS = 4
 PREFIX = "ledger/"

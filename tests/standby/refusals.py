@@ -5,10 +5,10 @@ import threading
 import time
 
 from harness import request, require, wait_for
+from harness.background import beside
 from harness.sites import MARKER, NO_RESPONSE, Site, is_refusal_of_standby
 
 from . import contents
-from .background import beside
 
 KEY = "refused"
 RETRY_SECONDS = 0.02
