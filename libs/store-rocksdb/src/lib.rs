@@ -92,6 +92,10 @@ impl Disk for RocksDisk {
         files::list(directory)
     }
 
+    fn size(&self, directory: &Path) -> u64 {
+        files::size(directory)
+    }
+
     fn create_directory(&self, directory: &Path) -> Result<(), StoreError> {
         files::create_directory(directory)
     }

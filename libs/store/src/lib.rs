@@ -340,6 +340,11 @@ pub trait Disk: Send + Sync {
     /// [`StoreError::Io`].
     fn list(&self, directory: &Path) -> Result<Vec<String>, StoreError>;
 
+    /// Returns the bytes in a directory and those below it. Anything that cannot be measured counts as empty.
+    fn size(&self, _directory: &Path) -> u64 {
+        0
+    }
+
     /// Makes a directory and those above it, durably.
     ///
     /// # Errors

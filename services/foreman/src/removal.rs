@@ -4,7 +4,8 @@
 //! linearizably: that the director's epoch is the latest, and that the recorded layout does not name
 //! the directory. It looks twice: before it ends the worker, and when the worker's process has ended.
 //! A storage that does not run can't be taken into a team as a whole copy, so between the second look and
-//! the renaming nothing can come to depend on the directory. It is renamed, and deleted an hour later.
+//! the renaming nothing can come to depend on the directory. It is renamed, and deleted an hour later, or as soon as
+//! a new copy may need its space.
 //!
 //! A storage renames its directory itself where it is damaged. That may be the last copy there is, so it is
 //! deleted only once the layout names it no more: somebody else then has a whole one.
@@ -14,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_api::Nothing;
+use plinth_api::common::DiskSpace;
 use plinth_api::coordinator::COORDINATED_STATE;
 use plinth_api::foreman::RetireWorker;
 use plinth_service::{Context, Failure, Manifest};
@@ -33,7 +35,7 @@ const END: Duration = Duration::from_secs(8);
 /// How long a directory is kept that nothing needs any more.
 const KEPT: Duration = Duration::from_secs(3_600);
 /// Time between two looks at such directories.
-const LOOK: Duration = Duration::from_secs(600);
+const LOOK: Duration = Duration::from_secs(5);
 /// How a removed directory's name begins; the time in milliseconds since 1970 follows.
 const REMOVED: &str = "removed-";
 /// What stands between a worker's name and that time, where the worker found its store damaged.
@@ -144,7 +146,7 @@ pub(crate) fn is_set_aside(entries: &[String], name: ServiceName, store: StoreId
     entries.iter().any(|entry| removed_at(entry).is_some() && entry.ends_with(&whose))
 }
 
-/// Deletes directories that were set aside an hour ago.
+/// Deletes the directories that were set aside an hour ago, and those whose space is needed.
 pub(crate) async fn clean(
     context: Context,
     disk: Arc<dyn Disk>,
@@ -157,7 +159,9 @@ pub(crate) async fn clean(
         for entry in disk.list(&directory).unwrap_or_default() {
             let path = directory.join(&entry);
             let Some(since) = removed_at(&entry).or(damaged_at(&entry)) else { continue };
-            if since.saturating_add(kept_ms) > now
+            let is_due =
+                since.saturating_add(kept_ms) <= now || is_in_the_way(&context, &*disk, &path);
+            if !is_due
                 || (damaged_at(&entry).is_some()
                     && is_named(&context, &coordinators, &*disk, &path).await)
             {
@@ -170,6 +174,13 @@ pub(crate) async fn clean(
         }
         sleep(LOOK).await;
     }
+}
+
+/// Returns true if a directory's successor may not fit beside it. The shards may have grown since, so there is a margin.
+fn is_in_the_way(context: &Context, disk: &dyn Disk, directory: &Path) -> bool {
+    let Some(space) = context.runtime().disk_space(directory) else { return false };
+    let space = DiskSpace { free_bytes: space.free, total_bytes: space.total };
+    space.free_bytes < space.reserve() + 2 * disk.size(directory)
 }
 
 /// Whether the recorded layout names the store of a directory, or may do so.
