@@ -55,10 +55,7 @@ pub(crate) async fn run(
     record(ctx, &plan.recorded, expected, events).await?;
     tracing::info!(stamp = %plan.recorded.stamp(), "layout recorded: {}", super::summary(plan.layout()));
 
-    let logs = plan.recruits.logs.iter().map(|log| {
-        let keep = || keep_before_next_entry(ctx, plan, &log.peer);
-        EpochContext::insist(&log.peer, "keeping the configuration", ASSIGN_LIMIT, keep)
-    });
+    let logs = plan.recruits.logs.iter().map(|log| keep_at_log(ctx, plan, &log.peer));
     try_join_all(logs).await?;
 
     let mut keeping = keep_at_storages(ctx, plan, &assigned);
@@ -71,6 +68,11 @@ pub(crate) async fn run(
 
     ctx.live.publish(&plan.recorded, &directory(ctx, plan, &assigned));
     Ok((assigned, keeping))
+}
+
+async fn keep_at_log(ctx: &EpochContext, plan: &Plan, log: &Peer) -> Result<(), Fatal> {
+    const DOING: &str = "keeping the configuration";
+    EpochContext::insist(log, DOING, ASSIGN_LIMIT, || keep_before_next_entry(ctx, plan, log)).await
 }
 
 fn keep_at_storages(ctx: &EpochContext, plan: &Plan, assigned: &Assigned) -> Keeping {

@@ -215,6 +215,9 @@ fn place(wanted: Wanted, sites: &[Site], candidates: &[Candidate]) -> Result<Pla
             })?;
         }
 
+        if seating.replicates_logs && wanted.separates_logs && count <= wanted.replication.max(3) {
+            seating.unseat_idle_logs();
+        }
         if kind == ServiceKind::Log && wanted.avoids_merges {
             seating.seat_surplus_logs();
         }
@@ -375,6 +378,28 @@ impl<'a> Seating<'a> {
             name.number += 1;
         }
         ServiceRef::new(name, site.node.clone())
+    }
+
+    /// Gives up the new logs beside a kept one that has every tag. They would get no tag, and starting one takes many syncs.
+    fn unseat_idle_logs(&mut self) {
+        let mut kept = Vec::new();
+        for seat in &self.seats {
+            if let Seat::Taken(log) = seat
+                && !log.holds.is_empty()
+            {
+                kept.push(log.clone());
+            }
+        }
+        let tags: BTreeSet<&Tag> = kept.iter().flat_map(|log| &log.holds).collect();
+        let complete = kept.iter().filter(|log| log.holds.len() == tags.len());
+        let complete_nodes: BTreeSet<&NodeId> = complete.map(|log| &log.service.node).collect();
+
+        if complete_nodes.len() >= 2 {
+            self.seats.retain(|seat| {
+                let is_kept = kept.iter().any(|log| log.service == *seat.service());
+                is_kept || !complete_nodes.contains(&seat.service().node)
+            });
+        }
     }
 
     /// Seats the logs that spare the others a merge: every remaining one with data, and the new ones that the sites ask for.
