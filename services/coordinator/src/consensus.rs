@@ -1,5 +1,6 @@
 //! Starts and stops this coordinator's Raft instance, and routes requests to the leader.
 
+mod cuts;
 mod group;
 mod seats;
 
@@ -28,6 +29,7 @@ use crate::raft::{
 };
 use crate::startup::Startup;
 
+pub(crate) use cuts::Cuts;
 pub(crate) use group::{Group, no_quorum};
 pub(crate) use seats::{Seat, Seats, seat_names};
 
@@ -131,7 +133,7 @@ impl Consensus {
     }
 
     /// Forwards a query that this coordinator could also respond to from its own knowledge. Returns `None` if the leader fails
-    /// it, or is slow and has also fallen silent in Raft. The caller's time limit is shorter than that of
+    /// it, or is slow and has also fallen silent in Raft or been replaced. The caller's time limit is shorter than that of
     /// [`Consensus::forward`].
     pub(crate) async fn ask_leader<Req: Serialize, Resp: DeserializeOwned>(
         &self,
@@ -141,7 +143,11 @@ impl Consensus {
     ) -> Option<Resp> {
         let silent = async {
             tokio::time::sleep(SILENT_LEADER_WAIT).await;
-            while self.active().is_some_and(|group| group.contact.silence() < LEADER_LEASE) {
+            let is_heard = |group: Group| {
+                let is_same = matches!(self.route(false), Ok(Route::Remote(now)) if now.service == leader.service);
+                is_same && group.contact.silence() < LEADER_LEASE
+            };
+            while self.active().is_some_and(is_heard) {
                 tokio::time::sleep(LEADER_POLL).await;
             }
         };
@@ -209,6 +215,7 @@ impl Consensus {
             contact: LeaderContact::new(),
             caught_up,
             chosen_term: Arc::default(),
+            cuts: watch::Sender::default(),
         };
         self.group.send_replace(Some(group.clone()));
 

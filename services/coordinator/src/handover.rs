@@ -1,5 +1,5 @@
 //! The coordinators' part in a planned stop: the leader leaves a stopping node, and tells that node when it may stop.
-//! The leader also leaves a node that is excluded or unreachable, or that runs the commit path, and it gives way to a node
+//! The leader also leaves a node that is excluded, unreachable or partly cut off, or that runs the commit path, and it gives way to a node
 //! that an operator chooses.
 //!
 //! A stop's only state is the flag in the foreman's report, so a handover ends with that foreman, and any leader continues it.
@@ -26,6 +26,8 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// follow, which moves the commit path instead.
 const PLACEMENT_CHECKS: usize = 5;
 const PLACEMENT_PERIOD: Duration = Duration::from_secs(1);
+/// The pause between two surveys of the voters' connections.
+const SURVEY_PERIOD: Duration = Duration::from_secs(5);
 
 fn vacated(node: &Node, group: &Group) -> Result<BTreeSet<NodeId>, String> {
     let state = group.state();
@@ -145,6 +147,21 @@ pub(crate) async fn leave_if_unreachable(node: &Node, group: &Group) {
     }
 }
 
+/// Finds the nodes that are partly cut off, so that the leader and the director avoid them. Never returns.
+pub(crate) async fn survey_connections(node: &Node, group: &Group) {
+    let runtime = node.env.context.runtime();
+    loop {
+        // A deliberate fault: the leader stays where one node cannot reach it.
+        if !runtime.fault("coordinator.surveys_no_connections") {
+            let cut = Voters::new(&group.raft, &group.network).find_partly_cut().await;
+            let members = group.members().into_iter().filter(|it| cut.contains(&it.raft_id));
+            let nodes = members.map(|member| member.service.node).collect();
+            group.cuts.send_modify(|cuts| cuts.record(nodes));
+        }
+        sleep(runtime.until_tick(SURVEY_PERIOD)).await;
+    }
+}
+
 /// Makes one attempt to move the leadership to `target`. The caller repeats it until the request reaches the new leader, which
 /// learns from it that it was chosen.
 ///
@@ -236,11 +253,23 @@ fn unfit_nodes(node: &Node, group: &Group) -> Option<BTreeSet<NodeId>> {
     let shares_fate =
         is_whole && runs_director && runs(&config.layout.sequencer) && !group.is_chosen();
 
+    // A node that cannot reach the leader reports that there is none, and fails the operators' requests.
+    let cuts = group.cuts.borrow().clone();
+    let is_partly_cut = cuts.confirmed().contains(own) && !group.is_chosen();
+
     // An excluded or unreachable leader leaves even during a recovery, which it may be holding up.
-    if !shares_fate && !excluded.contains(own) && hears_other_nodes(node) {
+    let must_leave = excluded.contains(own) || !hears_other_nodes(node);
+    if !(must_leave || shares_fate || is_partly_cut) {
         return None;
     }
 
     let leaving = config.nodes.keys().filter(|it| !config.node_state(it).is_in_use());
-    Some(excluded.iter().chain(leaving).chain([own]).cloned().collect())
+    let mut unfit: BTreeSet<NodeId> =
+        excluded.iter().chain(leaving).chain([own]).cloned().collect();
+
+    // A successor that is partly cut off would hand the leadership back.
+    if !must_leave {
+        unfit.extend(cuts.suspected().iter().cloned());
+    }
+    Some(unfit)
 }

@@ -112,6 +112,8 @@ fn routes() -> Routes<Shared> {
         .service(routes!(raft::pre_vote).fails(&[ErrorCode::WrongGroup, ErrorCode::NotReady]))
         .service(routes!(raft::transfer).fails(&[ErrorCode::WrongGroup, ErrorCode::NotReady]))
         .service(routes!(raft::call_back).fails(&[ErrorCode::WrongGroup]))
+        .service(routes!(raft::echo))
+        .service(routes!(raft::survey).fails(&[ErrorCode::WrongGroup]))
         .service(routes!(raft::vote).fails(&[ErrorCode::WrongGroup, ErrorCode::NotReady]))
         .service(routes!(raft::snapshot).fails(&[ErrorCode::WrongGroup, ErrorCode::NotReady]))
         .service(routes!(raft::progress).fails(&[ErrorCode::WrongGroup]))

@@ -6,9 +6,11 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
 use crate::config::LEADER_POLL;
-use crate::consensus::Group;
+use crate::consensus::{Cuts, Group};
 use crate::epochs::{Event, PastDirectors};
-use crate::handover::{leave_if_unreachable, place_leadership, transfer_leadership};
+use crate::handover::{
+    leave_if_unreachable, place_leadership, survey_connections, transfer_leadership,
+};
 use crate::node::Node;
 use crate::startup::StartupPhase;
 use crate::state::Command;
@@ -31,8 +33,10 @@ pub(crate) async fn run(node: Arc<Node>, mut events: mpsc::Receiver<Event>) {
             () = transfer_leadership(&node, &group) => {}
             () = place_leadership(&node, &group) => {}
             () = leave_if_unreachable(&node, &group) => {}
+            () = survey_connections(&node, &group) => {}
         }
         node.appointer.step_down();
+        group.cuts.send_replace(Cuts::default());
     }
 }
 

@@ -15,6 +15,7 @@ use plinth_types::{GroupId, NodeId, ServiceRef};
 use tokio::sync::{OnceCell, watch};
 use tokio::time::{Instant, timeout};
 
+use super::cuts::Cuts;
 use super::seats::{Seat, Seats};
 use crate::config::{QUORUM_PATIENCE, READ_LIMIT, WRITE_LIMIT};
 use crate::raft::{Admission, LeaderContact, Member, Network, PreVoteRequest, ProgressTable, Raft};
@@ -45,6 +46,8 @@ pub(crate) struct Group {
     pub(super) caught_up: Arc<OnceCell<()>>,
     /// The last term in which an operator has chosen this coordinator as the leader; 0 if there is none.
     pub(super) chosen_term: Arc<AtomicU64>,
+    /// The nodes that are partly cut off. Only a leader keeps this current.
+    pub(crate) cuts: watch::Sender<Cuts>,
 }
 
 impl Group {

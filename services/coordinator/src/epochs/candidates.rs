@@ -55,6 +55,7 @@ fn preference(ctx: TermContext<'_>, state: &ClusterState) -> Preference {
         silent,
         excluded: ctx.faults.excluded(),
         stopping: stopping.map(|report| report.node.clone()).collect(),
+        partly_cut: ctx.group.cuts.borrow().confirmed(),
         leader: has_successor.then(|| own.clone()),
         home: state.recorded.as_ref().map(|it| it.config.layout.director.node.clone()),
     }

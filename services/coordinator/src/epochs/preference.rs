@@ -11,6 +11,8 @@ pub(super) struct Preference {
     /// The excluded nodes, with the latest fault last.
     pub(super) excluded: Vec<NodeId>,
     pub(super) stopping: Vec<NodeId>,
+    /// Nodes whose coordinator is connected with fewer of the others than another one is.
+    pub(super) partly_cut: Vec<NodeId>,
     /// The leader's node, if another coordinator could succeed it.
     pub(super) leader: Option<NodeId>,
     /// The last director's node. In a small cluster, the other stateless workers are already running there.
@@ -26,6 +28,8 @@ pub(super) struct Rank {
     /// The position among the excluded nodes.
     fault: Option<usize>,
     is_draining: bool,
+    /// A director there would have to do without the nodes that it cannot reach.
+    is_partly_cut: bool,
     /// With the director on the leader's node, that node's loss would cost an election and then a recovery.
     is_leader: bool,
     is_away: bool,
@@ -40,6 +44,7 @@ impl Preference {
             is_stopping: self.stopping.contains(node),
             fault: self.excluded.iter().position(|it| it == node),
             is_draining: state == NodeState::Draining,
+            is_partly_cut: self.partly_cut.contains(node),
             is_leader: self.leader.as_ref() == Some(node),
             is_away: self.home.as_ref() != Some(node),
         })
@@ -60,10 +65,12 @@ mod tests {
             silent: vec![node("silent")],
             excluded: vec![node("old-fault"), node("new-fault")],
             stopping: vec![node("stopping")],
+            partly_cut: vec![node("cut")],
             leader: Some(node("leader")),
             home: Some(node("home")),
         };
-        let order = ["home", "other", "leader", "old-fault", "new-fault", "stopping", "silent"];
+        let order =
+            ["home", "other", "leader", "cut", "old-fault", "new-fault", "stopping", "silent"];
         let ranks = order.map(|name| preference.rank(&node(name), NodeState::InUse).unwrap());
         assert!(ranks.is_sorted_by(|better, worse| better < worse), "{ranks:?}");
 

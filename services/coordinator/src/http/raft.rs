@@ -3,6 +3,7 @@
 use axum::extract::State;
 use openraft::raft::AppendEntriesResponse;
 use plinth_api::ErrorCode;
+use plinth_api::foreman::Echo;
 use plinth_service::{Answer, Failure, Json};
 use plinth_types::GroupId;
 use tokio::time::timeout;
@@ -15,8 +16,8 @@ use crate::handover::hears_other_nodes;
 use crate::node::Node;
 use crate::raft::{
     AppendAnswer, AppendMessage, CallBackAnswer, CallBackMessage, PreVoteAnswer, PreVoteMessage,
-    ProgressAnswer, ProgressMessage, ProgressQuery, SnapshotAnswer, SnapshotMessage, VoteAnswer,
-    VoteMessage, Voters, grants_pre_vote,
+    ProgressAnswer, ProgressMessage, ProgressQuery, SnapshotAnswer, SnapshotMessage, SurveyAnswer,
+    SurveyMessage, VoteAnswer, VoteMessage, Voters, grants_pre_vote,
 };
 
 /// The group that a message is for, under the identity that it is for. Another one is refused.
@@ -123,6 +124,38 @@ pub(super) async fn call_back(
     let group = group_of(&node, request.group_id, request.to)?;
     let voters = Voters::new(&group.raft, &group.network);
     Ok(Json(voters.call_back(request.message.caller).await))
+}
+
+/// `POST /v1/raft/echo`.
+#[utoipa::path(
+    post,
+    path = "/v1/raft/echo",
+    operation_id = "member_echo",
+    tag = "raft",
+    summary = "Returns the request, to show that large packets pass in both directions",
+    request_body = Echo,
+    responses((status = 200, body = Echo))
+)]
+pub(super) async fn echo(Json(request): Json<Echo>) -> Json<Echo> {
+    Json(request)
+}
+
+/// `POST /v1/raft/survey`.
+#[utoipa::path(
+    post,
+    path = "/v1/raft/survey",
+    tag = "raft",
+    summary = "Counts the voters that this coordinator can call, and that can call it",
+    request_body = Object,
+    responses((status = 200, body = Object))
+)]
+pub(super) async fn survey(
+    State(node): State<Shared>,
+    Json(request): Json<SurveyMessage>,
+) -> Answer<SurveyAnswer> {
+    let group = group_of(&node, request.group_id, request.to)?;
+    let connected = Voters::new(&group.raft, &group.network).count_connected().await;
+    Ok(Json(SurveyAnswer { connected }))
 }
 
 /// `POST /v1/raft/vote`.

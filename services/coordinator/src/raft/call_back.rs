@@ -3,12 +3,15 @@
 //! Raft needs only the leader's own calls, so it keeps a leader that cannot receive requests or cannot respond to them. No
 //! recovery succeeds under such a leader, because directors must call it. A member cannot see that its responses are lost, so it
 //! asks the other voters to call it back.
+//!
+//! A survey compares how many such connections each voter has. It finds a node that is cut off from only some others.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use futures::future::{join, join_all};
 use futures::stream::FuturesUnordered;
 use openraft::StoredMembership;
 use tokio::time::{sleep, timeout};
@@ -71,6 +74,31 @@ impl<'a> Voters<'a> {
         // Dropping the slower calls would close their connections, and the next check would have to open new ones.
         let _ = timeout(RAFT_CALL_LIMIT, answers.count()).await;
         false
+    }
+
+    /// Counts the other voters that this member can call, and that can call it.
+    pub(crate) async fn count_connected(&self) -> usize {
+        let others = self.others();
+        let calls = others.iter().map(|(_, voter)| voter.ask_to_call_back(CALL_BACK_LIMIT));
+        let answers = join_all(calls).await;
+        answers.iter().filter(|answer| matches!(answer, Some(CallBackAnswer::Reached))).count()
+    }
+
+    /// Returns the voters that have fewer connections than another one, which may include this member. A node that is down
+    /// costs all others the same connection, and is not listed.
+    pub(crate) async fn find_partly_cut(&self) -> BTreeSet<u64> {
+        let mut surveys = Vec::new();
+        for (id, voter) in self.others() {
+            surveys.push(async move {
+                Some((id, voter.survey(CALL_BACK_LIMIT + RAFT_CALL_LIMIT).await?))
+            });
+        }
+        let (own, others) = join(self.count_connected(), join_all(surveys)).await;
+
+        let mut counts: BTreeMap<u64, usize> = others.into_iter().flatten().collect();
+        counts.insert(self.own, own);
+        let best = counts.values().copied().max().unwrap_or(own);
+        counts.into_iter().filter(|(_, count)| *count < best).map(|(id, _)| id).collect()
     }
 
     /// Calls a member at its request. If that fails, finds out whether this one could lead without it.

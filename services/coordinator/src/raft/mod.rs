@@ -27,7 +27,7 @@ pub(crate) use machine::{Machine, peek, voters};
 pub(crate) use network::{
     AppendAnswer, AppendMessage, CallBackAnswer, CallBackMessage, Grouped, Network, PROGRESS,
     PreVoteAnswer, PreVoteMessage, PreVoteRequest, ProgressAnswer, ProgressMessage, ProgressQuery,
-    SnapshotAnswer, SnapshotMessage, VoteAnswer, VoteMessage,
+    SnapshotAnswer, SnapshotMessage, SurveyAnswer, SurveyMessage, VoteAnswer, VoteMessage,
 };
 pub(crate) use progress::{Admission, Progress, ProgressTable, StoredProgress, Trust};
 pub(crate) use world::{World, with_random};

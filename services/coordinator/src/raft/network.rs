@@ -15,7 +15,7 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
     VoteRequest, VoteResponse,
 };
-use plinth_api::common::INFO;
+use plinth_api::foreman::Echo;
 use plinth_api::{CallError, Endpoint, ErrorCode, Nothing, Target, TransportError};
 use plinth_service::Peers;
 use plinth_types::{GroupId, Pid, ServiceRef};
@@ -94,6 +94,16 @@ pub(crate) enum CallBackAnswer {
     ReachedNoMajority,
 }
 
+/// Asks the receiver with how many voters it is connected.
+pub(crate) type SurveyMessage = Grouped<Nothing>;
+
+/// The response to a survey.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct SurveyAnswer {
+    /// The number of other voters that the receiver can call, and that can call it.
+    pub(crate) connected: usize,
+}
+
 /// Asks what a member has shown, before that one takes part again.
 pub(crate) type ProgressMessage = Grouped<ProgressQuery>;
 
@@ -132,9 +142,17 @@ const PRE_VOTE: Endpoint<PreVoteMessage, PreVoteAnswer> = Endpoint::post("/v1/ra
 const TRANSFER: Endpoint<PreVoteMessage, PreVoteAnswer> = Endpoint::post("/v1/raft/transfer");
 /// `POST /v1/raft/call_back`.
 const CALL_BACK: Endpoint<CallBackMessage, CallBackAnswer> = Endpoint::post("/v1/raft/call_back");
+/// `POST /v1/raft/survey`.
+const SURVEY: Endpoint<SurveyMessage, SurveyAnswer> = Endpoint::post("/v1/raft/survey");
 /// `POST /v1/raft/snapshot`.
 pub(crate) const SNAPSHOT: Endpoint<SnapshotMessage, SnapshotAnswer> =
     Endpoint::post("/v1/raft/snapshot");
+
+/// `POST /v1/raft/echo`.
+const ECHO: Endpoint<Echo, Echo> = Endpoint::post("/v1/raft/echo");
+
+/// The size of a call back and of its response. A director's calls need more than one packet too.
+const ECHO_BYTES: usize = 2 << 10;
 
 /// How long openraft waits before it tries a member again that could not be reached.
 const RETRY: Duration = Duration::from_millis(100);
@@ -299,9 +317,17 @@ impl Connection {
         }
     }
 
+    /// Returns with how many voters the member is connected, or `None` if it is silent or its release cannot tell.
+    pub(super) async fn survey(&self, limit: Duration) -> Option<usize> {
+        let group_id = self.network.group_id;
+        let message = Grouped { group_id, to: self.target, shown: None, message: Nothing {} };
+        Some(self.call(&SURVEY, &message, limit).await.ok()?.connected)
+    }
+
     /// Returns true if any response comes from the member. Even a refusal shows that the network works.
     pub(super) async fn responds(&self) -> bool {
-        let response = self.call(&INFO, &Nothing {}, RAFT_CALL_LIMIT).await;
+        let request = Echo { padding: " ".repeat(ECHO_BYTES) };
+        let response = self.call(&ECHO, &request, RAFT_CALL_LIMIT).await;
         matches!(response, Ok(_) | Err(CallError::Problem(_)))
     }
 

@@ -2,6 +2,7 @@
 
 use std::future::pending;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -30,6 +31,9 @@ pub(crate) struct Coordinators {
     appointed_at: Instant,
     /// The one that answered last.
     favourite: AtomicUsize,
+    /// The last one that has missed a time limit, and when. Calls skip it for [`COORDINATOR_LIMIT`]: the others pass them on if
+    /// it still leads, and may be about to elect its successor.
+    late: Mutex<Option<(Target, Instant)>>,
 }
 
 impl Coordinators {
@@ -44,7 +48,16 @@ impl Coordinators {
             leader,
             appointed_at: Instant::now(),
             favourite: AtomicUsize::new(0),
+            late: Mutex::default(),
         }
+    }
+
+    fn late(&self) -> MutexGuard<'_, Option<(Target, Instant)>> {
+        self.late.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn was_just_late(&self, target: &Target) -> bool {
+        matches!(&*self.late(), Some((late, at)) if late == target && at.elapsed() < COORDINATOR_LIMIT)
     }
 
     /// Asks one coordinator after the other, beginning with the one that answered last, each within
@@ -169,13 +182,23 @@ impl Coordinators {
             self.known.targets().into_iter().map(|it| (leader.as_ref() != Some(&it)).then_some(it)),
         );
 
+        let has_choice = targets.iter().flatten().count() > 1;
         for offset in 0..targets.len() {
             let index = (first + offset) % targets.len();
             let Some(Some(target)) = targets.get(index) else { continue };
+            if has_choice && self.was_just_late(target) {
+                continue;
+            }
+
             let answer =
                 self.context.peers().call(target, endpoint, request, Some(epoch), limit).await;
             match answer {
-                Err(error) if !is_refusal(&error) => last = error,
+                Err(error) if !is_refusal(&error) => {
+                    if error.is_late() {
+                        *self.late() = Some((target.clone(), Instant::now()));
+                    }
+                    last = error;
+                }
                 answer => {
                     self.favourite.store(index, Ordering::Relaxed);
                     return answer;

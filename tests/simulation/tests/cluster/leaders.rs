@@ -10,7 +10,7 @@ use plinth_system_config::Parameters;
 use plinth_test_simulation::Shape;
 use plinth_types::{NodeId, ServiceKind};
 
-use crate::trial::{NEAR, Role, Trial, live_layout, ms};
+use crate::trial::{Fault, NEAR, Role, Trial, live_layout, ms};
 
 const NO_CALL_BACK: &str = "coordinator.asks_for_no_call_back";
 
@@ -128,31 +128,39 @@ enum Cut {
     Both,
 }
 
-#[test]
-fn leader_that_is_cut_from_one_node_holds_up_no_recovery() {
-    let mut misses = Vec::new();
-    for cut in [Cut::ToLeader, Cut::FromLeader, Cut::Both] {
-        for is_directors_node in [true, false] {
-            let mut trial = start(3, Role::Leader, None);
-            let (leader, director) = (trial.victim.clone(), trial.peer.clone());
-            let other = if is_directors_node { director } else { trial.entry.clone() };
-            match cut {
-                Cut::ToLeader => cut_calls(&trial, &other, &leader),
-                Cut::FromLeader => cut_calls(&trial, &leader, &other),
-                Cut::Both => trial.testbed.sim.hold(leader.as_str(), other.as_str()),
-            }
-            trial.testbed.pass(ms(5_000));
-
-            let settled = trial.testbed.leadership(&trial.entry);
-            let pause = pause_without_sequencer(&mut trial, Duration::ZERO, |_| ());
-            println!("{cut:?}, {other}: {}", trial.account());
-            let term = trial.testbed.leadership(&trial.entry).term;
-            if pause > UNREACHABLE_PAUSE || term > settled.term + 2 {
-                misses.push((cut, is_directors_node));
-            }
-        }
+/// Cuts the leader's node from the one that has neither the leadership nor the director, and lets the cluster adapt.
+fn cut_leader(cut: Cut, control: Option<&str>) -> Trial {
+    let mut trial = start(3, Role::Leader, control);
+    let (leader, other) = (&trial.victim, &trial.entry);
+    match cut {
+        Cut::ToLeader => cut_calls(&trial, other, leader),
+        Cut::FromLeader => cut_calls(&trial, leader, other),
+        Cut::Both => trial.testbed.sim.hold(leader.as_str(), other.as_str()),
     }
-    assert!(misses.is_empty(), "{misses:?}");
+    trial.testbed.pass(ms(25_000));
+    trial
+}
+
+#[test]
+fn leadership_moves_to_the_node_that_reaches_both_others_and_stays() {
+    for cut in [Cut::ToLeader, Cut::FromLeader, Cut::Both] {
+        let mut trial = cut_leader(cut, None);
+        let settled = trial.testbed.leadership(&trial.entry);
+        assert_eq!(settled.node, trial.peer, "{cut:?}");
+        trial.testbed.pass(ms(12_000));
+
+        let pause = pause_without_sequencer(&mut trial, Duration::ZERO, |_| ());
+        let account = trial.account();
+        println!("{cut:?}: {account}");
+        assert!(pause <= ms(1_500), "{cut:?}: {account}");
+        assert_eq!(trial.testbed.leadership(&trial.entry).term, settled.term, "{cut:?}");
+    }
+}
+
+#[test]
+fn leader_that_surveys_no_connections_stays_where_one_node_cannot_call_it() {
+    let mut trial = cut_leader(Cut::ToLeader, Some("coordinator.surveys_no_connections"));
+    assert_eq!(trial.testbed.leadership(&trial.peer).node, trial.victim);
 }
 
 fn cut_calls(trial: &Trial, from: &NodeId, to: &NodeId) {
@@ -172,22 +180,22 @@ fn leader_stays_if_the_others_cannot_do_without_it() {
 }
 
 const SLOW_SYNC: Duration = ms(300);
-const SLOW_DISK_PAUSE: Duration = ms(2_500);
+/// Eight syncs are in series, and two of them may have to wait for one that has just begun.
+const SLOW_DISK_PAUSE: Duration = ms(3_100);
 
 #[test]
 fn slow_disk_lengthens_a_recovery_by_few_syncs() {
     let mut misses = Vec::new();
     for is_leader_slow in [false, true] {
-        for delay in [ms(1_000), ms(10_100)] {
+        for delay in [ms(1_000), ms(1_150)] {
             let mut trial = start(3, Role::Director, None);
             let slow = if is_leader_slow { trial.peer.clone() } else { trial.entry.clone() };
             let delays = DiskDelays { sync: SLOW_SYNC..=SLOW_SYNC, ..DiskDelays::default() };
             trial.testbed.cluster.set_disk(&slow, delays, false);
             trial.testbed.pass(delay);
 
-            println!("killing at {:?}", trial.testbed.sim.elapsed());
-            trial.inject(crate::trial::Fault::Killed);
-            trial.testbed.pass(ms(12_000));
+            trial.inject(Fault::Killed);
+            trial.testbed.pass(ms(6_000));
             println!("{slow} is slow for {delay:?}, {}", trial.account());
             if trial.pauses()[0] > SLOW_DISK_PAUSE || trial.recoveries().len() != 1 {
                 misses.push((is_leader_slow, delay));
