@@ -7,7 +7,7 @@ use plinth_service::Failure;
 
 use super::status::own_status;
 use super::{Forwarded, Served, Shared, served};
-use crate::config::REPORT_LIFE;
+use crate::config::{QUORUM_PATIENCE, REPORT_LIFE};
 use crate::consensus::{Group, Route};
 use crate::registry::health::{HealthInputs, assess};
 
@@ -42,12 +42,18 @@ pub(super) async fn health(
     };
     let rejoining = group.as_ref().map(|group| group.seats().rejoining()).unwrap_or_default();
     let has_majority = group.as_ref().is_some_and(Group::leads_majority);
+    let mut silent = Vec::new();
+    if let Some(group) = group.as_ref().filter(|_| has_majority) {
+        let responding = group.responding(QUORUM_PATIENCE);
+        silent.extend(status.members.iter().filter(|it| !responding.contains(it)).cloned());
+    }
     let recorded = group.and_then(|group| group.state().recorded.clone());
     let nodes = node.registry.nodes();
     let health = assess(&HealthInputs {
         nodes: &nodes,
         voters: &status.members,
         rejoining: &rejoining,
+        silent: &silent,
         has_majority,
         config: recorded.as_ref().map(|recorded| &recorded.config),
         ready,

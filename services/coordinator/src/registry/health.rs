@@ -18,6 +18,8 @@ pub(crate) struct HealthInputs<'a> {
     pub(crate) voters: &'a [ServiceRef],
     /// The voters that have lost their disk, and do not count towards a majority until their rejoin is complete.
     pub(crate) rejoining: &'a [ServiceRef],
+    /// The voters that do not respond to the leader, whatever their foremen report.
+    pub(crate) silent: &'a [ServiceRef],
     /// True if Raft hears from a majority. The reports may show fewer, because a coordinator outlives a foreman that hangs.
     pub(crate) has_majority: bool,
     /// The recorded configuration.
@@ -161,6 +163,12 @@ impl HealthInputs<'_> {
 
         let mut coordinators =
             self.group("coordinators".to_owned(), majority(self.voters.len()), voters, reasons);
+        for voter in self.silent.iter().filter(|voter| self.is_up(voter, None)) {
+            reasons.push(format!("{voter} does not respond to the leader"));
+            if let Some(living) = coordinators.living.get_mut(&voter.node) {
+                *living -= 1;
+            }
+        }
         if self.has_majority {
             coordinators.needed = coordinators.needed.min(coordinators.living.values().sum());
         }

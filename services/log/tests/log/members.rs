@@ -37,6 +37,19 @@ pub(crate) fn keep(
     log.sync();
 }
 
+#[test]
+fn the_first_configuration_needs_no_sync_of_its_own() {
+    let mut log = Log::of_epoch_1();
+    let request = KeepRequest { epoch: Epoch(1), director: director(1), recorded: recorded(1, 1) };
+    log.machine.keep_before_next_entry(request.clone()).unwrap();
+    assert!(!log.machine.take_rows().unwrap().1.urgent());
+
+    // A row that was waiting for a sync still gets it.
+    log.machine.rewrite_state();
+    log.machine.keep_before_next_entry(request).unwrap();
+    assert!(log.machine.take_rows().unwrap().1.urgent());
+}
+
 fn popped(log: &Log) -> Version {
     log.machine.status().tags.iter().find(|extent| extent.tag == USER).unwrap().popped
 }

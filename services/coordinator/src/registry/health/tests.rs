@@ -129,12 +129,32 @@ fn health_of(
         nodes: &nodes,
         voters: &voters,
         rejoining: &[],
+        silent: &[],
         has_majority: false,
         config: Some(config),
         ready: Ok(()),
         recovering: None,
         is_settled: true,
     })
+}
+
+#[test]
+fn a_running_voter_that_does_not_respond_tolerates_no_failure() {
+    let nodes: Vec<NodeReport> = (1..=3).map(report).collect();
+    let voters: Vec<ServiceRef> = (1..=3).map(|n| service(ServiceKind::Coordinator, n)).collect();
+    let health = assess(&HealthInputs {
+        nodes: &nodes,
+        voters: &voters,
+        rejoining: &[],
+        silent: &voters[2..],
+        has_majority: true,
+        config: Some(&config()),
+        ready: Ok(()),
+        recovering: None,
+        is_settled: true,
+    });
+    assert_eq!(health.may_lose_for_availability, Some(0));
+    assert_eq!(health.reasons, [format!("{} does not respond to the leader", voters[2])]);
 }
 
 fn stop(nodes: &mut [NodeReport], number: u32, kind: ServiceKind) {
@@ -242,6 +262,7 @@ fn coordinators_keep_their_majority_although_their_foremen_are_silent() {
             nodes: &[report(1)],
             voters: &voters,
             rejoining: &[],
+            silent: &[],
             has_majority,
             config: Some(&config()),
             ready: Ok(()),
@@ -263,6 +284,7 @@ fn what_is_not_ready_or_not_recorded_promises_nothing() {
         nodes: &nodes,
         voters: &voters,
         rejoining: &[],
+        silent: &[],
         has_majority: false,
         config,
         ready: ready(),

@@ -780,6 +780,16 @@ mod tests {
     }
 
     #[test]
+    fn no_log_is_started_beside_one_that_has_every_tag() {
+        let wanted = Wanted { separates_logs: true, ..WANTED };
+        let count = |second: &[u32], nodes: usize| {
+            let kept = [candidate("log-1@node-1", &[0, 1]), candidate("log-1@node-2", second)];
+            place(wanted, &sites()[..nodes], &kept).unwrap().seats[&ServiceKind::Log].len()
+        };
+        assert_eq!([count(&[0, 1], 2), count(&[0, 1], 3), count(&[0], 2)], [2, 3, 3]);
+    }
+
+    #[test]
     fn a_backlog_keeps_surplus_logs_and_adds_those_that_sites_ask_for() {
         let kept = ["log-1@node-1", "log-1@node-2", "log-1@node-3"].map(|it| candidate(it, &[1]));
         let mut sites = sites();
