@@ -28,6 +28,7 @@ pub mod issuers;
 pub mod layout_updates;
 pub mod leases;
 pub mod log;
+pub mod loss;
 pub mod members;
 pub mod node_faults;
 pub mod nodes;

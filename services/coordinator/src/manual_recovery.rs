@@ -7,9 +7,12 @@
 //! they have ([`without_logs`]), once they have saved the commits of the [`remaining_logs`]. Each is drawn up as a plan
 //! that says what may be lost, and is carried out only if it is still the same.
 //!
+//! A storage may also have commits that a recovery has [`discarded`]. The cluster continues without it until a plan accepts that.
+//!
 //! A plan that may lose commits names the keys ([`losses`]) and skips every version that may be lost. Storages
 //! then refuse all earlier versions, so no watcher, old read or backup timeline continues across the loss.
 
+mod discarded;
 mod losses;
 mod remaining_logs;
 mod without_logs;
@@ -119,14 +122,30 @@ async fn draw_up(node: &Arc<Node>, without: Option<&str>) -> Result<(RecoveryPla
         for store in without_configuration(node, &state).await {
             living.remove(&store);
         }
+
+        // While a recovery waits in `locking`, it has discarded nothing, and the plan keeps all that the storages have.
+        let witnesses = match lacking {
+            Some(_) => Vec::new(),
+            None => discarded::ask(node, &state).await.map_err(nothing)?,
+        };
+        for witness in &witnesses {
+            living.remove(&witness.storage.store);
+        }
+
         let forced = match (lacking, without_lost(&state, &living)) {
-            (None, Err(NoChange::Nothing(why))) => return Err(nothing(why)),
+            (None, Err(NoChange::Nothing(why))) if witnesses.is_empty() => {
+                return Err(nothing(why));
+            }
             _ if let Err(why) = reported => return Err(nothing(why)),
             // The plan that abandons the logs also covers the config team, so the operator should not need both.
             (None, Ok(change)) if remaining_logs::are_too_few(&change.recorded, &living) => {
                 return Err(nothing("the recovery is locking the logs; retry shortly".to_owned()));
             }
-            (None, Ok(change)) => without_members(change),
+            (None, Ok(change)) if witnesses.is_empty() => without_members(&state, change),
+            (None, change @ (Ok(_) | Err(NoChange::Nothing(_)))) => {
+                let base = change.ok().map(|change| without_members(&state, change));
+                discarded::give_up(&state, base, &witnesses, now_ms).map_err(nothing)?
+            }
             (lacking, change) => {
                 // Only a director that is stalled in `locking` has the storages save the logs' commits.
                 let logs = match lacking {
@@ -367,7 +386,7 @@ fn without_lost(state: &ClusterState, living: &BTreeSet<StoreId>) -> Result<Chan
     Ok(Change { expected, recorded: next, lost })
 }
 
-fn without_members(change: Change) -> Forced {
+fn without_members(state: &ClusterState, change: Change) -> Forced {
     let Change { expected, recorded, lost } = change;
     let stay = names(recorded.config.layout.config_team().iter().map(|member| &member.service));
     let mut risks: Vec<String> = lost
@@ -382,6 +401,7 @@ fn without_members(change: Change) -> Forced {
     risks.push(format!(
         "until it is copied again, only {stay} and the logs have the configuration; if they are lost together with the coordinators' disks, an older configuration could be mistaken for the newest"
     ));
+    risks.extend(unheard_evidence(state, &lost));
     Forced {
         expected,
         recorded,
@@ -390,6 +410,22 @@ fn without_members(change: Change) -> Forced {
         risks,
         losses: Vec::new(),
     }
+}
+
+/// Returns the risk that the services which the recovery has not heard have commits that it lacks.
+fn unheard_evidence(state: &ClusterState, lost: &[StorageMember<ServiceRef>]) -> Option<String> {
+    let layout = &state.recorded.as_ref()?.config.layout;
+    let earlier_logs = state.ready.iter().flat_map(|ready| &ready.config.layout.logs);
+    let unused = earlier_logs.filter(|log| !layout.names_store(log.store));
+
+    let unheard = unused.map(|log| &log.service).chain(lost.iter().map(|member| &member.service));
+    let unheard = names(unheard);
+    (!unheard.is_empty()).then(|| {
+        format!(
+            "the recovery has kept the commits up to version {}, which are all unless a log's disk has lost synced writes; in that case, acknowledged commits that are only on {unheard} will be lost",
+            layout.recovery_version
+        )
+    })
 }
 
 fn to_force(group: Group, forced: Forced) -> (RecoveryPlan, Act) {

@@ -20,6 +20,7 @@ use plinth_api::log::{
     PopRequest, ProbeAnswer, ProbeRequest, PullAnswer, PullQuery, PushAnswer, SharedPop,
     SharedPopAnswer, SharedPull, SharedPullAnswer, Status, SyncTimes,
 };
+use plinth_api::loss::KnownCommit;
 use plinth_api::{ErrorCode, Nothing, Problem};
 use plinth_service::{Context, Exit};
 use plinth_store::{Durability, Store, StoreError};
@@ -61,6 +62,7 @@ pub(crate) enum Command {
     Confirm(Epoch, Reply<Nothing>),
     Keep(Box<KeepRequest>, Reply<Nothing>),
     Kept(Reply<Kept>),
+    LearnCommit(KnownCommit, Reply<Nothing>),
     Probe(ProbeRequest, Reply<ProbeAnswer>),
     Status(Reply<Status>),
 }
@@ -75,6 +77,7 @@ impl Command {
             Command::Assign(_, reply)
             | Command::Pop(_, reply)
             | Command::Confirm(_, reply)
+            | Command::LearnCommit(_, reply)
             | Command::Keep(_, reply) => {
                 answer(reply, Err(refusal.clone()));
             }
@@ -283,6 +286,10 @@ impl Driver {
             Command::Kept(reply) => {
                 let kept = self.machine.config().map(Option::<&_>::cloned);
                 answer(reply, kept.map(|recorded| Kept { recorded }));
+            }
+            Command::LearnCommit(KnownCommit { epoch, director, version }, reply) => {
+                let result = self.machine.learn_commit(&LockRequest { epoch, director }, version);
+                self.promise(result, Promise::Done, reply);
             }
             Command::Probe(request, reply) => {
                 if !self.full {

@@ -6,6 +6,7 @@ use plinth_api::log::{
     KeepRequest, Kept, LockAnswer, LockRequest, PopRequest, ProbeAnswer, ProbeRequest, PullAnswer,
     PullQuery, PushAnswer, SharedPop, SharedPopAnswer, SharedPull, SharedPullAnswer, Status,
 };
+use plinth_api::loss::KnownCommit;
 use plinth_api::{ErrorCode, Nothing};
 use plinth_service::{Answer, FENCED, Fails as _, Json, Mailbox, Query, Routes, SharedRoutes};
 use tracing::Span;
@@ -32,6 +33,7 @@ fn routes() -> Routes<Handle> {
     Routes::new()
         .describe("Plinth log", "The ordered, fsynced record of committed batches.")
         .service(routes!(lock).fails(FENCED).fails(WRITE))
+        .service(routes!(known_commit).fails(FENCED).fails(WRITE))
         .service(routes!(assign).fails(FENCED).fails(WRITE))
         .service(routes!(push).fails(FENCED).fails(WRITE).fails(&[ErrorCode::Overloaded]))
         .service(routes!(pull).fails(FENCED).fails(PULL))
@@ -66,6 +68,16 @@ async fn lock(
     Json(request): Json<LockRequest>,
 ) -> Answer<LockAnswer> {
     handle.answer(|reply| Command::Lock(request, reply)).await
+}
+
+/// Stores a version that a storage knows to be committed. The log returns it to every later lock.
+#[utoipa::path(put, path = "/v1/known_commit", tag = "log", request_body = KnownCommit,
+    responses((status = 200, body = Nothing)))]
+async fn known_commit(
+    State(handle): State<Handle>,
+    Json(request): Json<KnownCommit>,
+) -> Answer<Nothing> {
+    handle.answer(|reply| Command::LearnCommit(request, reply)).await
 }
 
 /// Assigns a log to an epoch. The log truncates above the recovery version, copies the data that it lacks, and then accepts

@@ -259,6 +259,18 @@ impl Machine {
         })
     }
 
+    /// Records a version that a storage knows to be committed, so that no later recovery ends below it. The version is durable
+    /// with the rows that are queued now.
+    ///
+    /// # Errors
+    /// The epoch is over, or another director's.
+    pub fn learn_commit(&mut self, lock: &LockRequest, version: Version) -> Result<(), Refusal> {
+        self.generations.check_director(Lock { epoch: lock.epoch, director: lock.director })?;
+        self.positions.advance_known_committed(version);
+        self.rewrite_state();
+        Ok(())
+    }
+
     /// Confirms that the log has joined this epoch, and that no later one has locked it.
     ///
     /// # Errors

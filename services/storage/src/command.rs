@@ -2,7 +2,8 @@
 
 use plinth_api::Nothing;
 use plinth_api::check::{Checkpoint, DataSize, ScrubProgress, ScrubRequest};
-use plinth_api::log::{KeepRequest, Kept, PullAnswer};
+use plinth_api::log::{Generation, KeepRequest, Kept, PullAnswer};
+use plinth_api::loss::LossReport;
 use plinth_api::shards::{MeasureRequest, Measurement, SweepRequest};
 use plinth_api::space::{FolderEstimateRequest, RangeUsage};
 use plinth_api::storage::{
@@ -27,6 +28,9 @@ pub(crate) type Handle = Mailbox<Command>;
 
 pub(crate) enum Command {
     Assign(Assignment, Reply<Nothing>),
+    /// An assignment after missed epochs, with the one among them that has discarded commits of this storage, if any.
+    AssignChecked(Assignment, Option<Generation>, Reply<Nothing>),
+    LossReport(Reply<LossReport>),
     Read(Query, Reply<Delivery>),
     /// Compares a key's committed value with the one that a watcher has seen. Does not wait.
     Compare(RowWatchRequest, Reply<RowWatchAnswer>),
@@ -66,9 +70,10 @@ impl Command {
     pub(crate) fn refuse(self, reason: &'static str) {
         let refusal = Refusal::Starting(reason);
         match self {
-            Command::Assign(_, reply) | Command::Keep(_, reply) | Command::Sweep(_, reply) => {
-                refuse(reply, refusal)
-            }
+            Command::Assign(_, reply)
+            | Command::AssignChecked(_, _, reply)
+            | Command::Keep(_, reply)
+            | Command::Sweep(_, reply) => refuse(reply, refusal),
             Command::Read(_, reply) | Command::Past(_, reply) => refuse(reply, refusal),
             Command::Compare(_, reply) => refuse(reply, refusal),
             Command::AwaitKey(_, reply) => refuse(reply, refusal),
@@ -77,6 +82,7 @@ impl Command {
             | Command::FilteredChanges(_, reply) => refuse(reply, refusal),
             Command::ShardConfig(_, reply) => refuse(reply, refusal),
             Command::Kept(reply) => refuse(reply, refusal),
+            Command::LossReport(reply) => refuse(reply, refusal),
             Command::Status(reply) => refuse(reply, refusal),
             Command::Checkpoint(_, reply) => refuse(reply, refusal),
             Command::Scrub(_, reply) => refuse(reply, refusal),

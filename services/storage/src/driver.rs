@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_api::Nothing;
+use plinth_api::log::Generation;
 use plinth_api::storage::Assignment;
 use plinth_service::{Exit, Reply};
 use plinth_types::Tag;
@@ -22,6 +23,7 @@ use crate::feed::Feed;
 use crate::flush::Flusher;
 use crate::ingest::{Advance, Demand, Ingest};
 use crate::kept_config::KeptConfig;
+use crate::missed_epochs;
 use crate::movement::{CopyReceiver, CopySource, Reshaped, Reshaper, SummarySource, serve_history};
 use crate::read::{PastReader, Reader, ShardConfigReader};
 use crate::records::Found;
@@ -167,7 +169,16 @@ impl Driver {
     fn dispatch(&mut self, command: Command) -> Result<(), Exit> {
         let Driver { shards, statistics, converter, .. } = self;
         match command {
-            Command::Assign(assignment, reply) => self.assign(assignment, reply)?,
+            Command::Assign(assignment, reply) => match shards.missed_since(&assignment) {
+                Some(seen) => {
+                    missed_epochs::check(&self.env, assignment, seen, shards.newest_commit(), reply)
+                }
+                None => self.assign(assignment, None, reply)?,
+            },
+            Command::AssignChecked(assignment, discarding, reply) => {
+                self.assign(assignment, discarding, reply)?
+            }
+            Command::LossReport(reply) => respond(reply, Ok(shards.loss_report())),
             Command::Read(query, reply) => self.reader.read(shards, query, reply),
             Command::Compare(request, reply) => self.reader.compare(shards, request, reply),
             Command::Past(request, reply) if PastReader::is_in_window(shards, &request) => {
@@ -232,9 +243,14 @@ impl Driver {
         Ok(())
     }
 
-    fn assign(&mut self, assignment: Assignment, reply: Reply<Nothing>) -> Result<(), Exit> {
+    fn assign(
+        &mut self,
+        assignment: Assignment,
+        discarding: Option<Generation>,
+        reply: Reply<Nothing>,
+    ) -> Result<(), Exit> {
         let generation = assignment.generation;
-        let tags = match self.shards.assign(assignment, self.reshaper.is_writing())? {
+        let tags = match self.shards.assign(assignment, discarding, self.reshaper.is_writing())? {
             Ok(tags) => tags,
             Err(refusal) => {
                 refuse(reply, refusal);

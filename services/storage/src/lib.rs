@@ -28,7 +28,7 @@
 //! | modules | own |
 //! |---|---|
 //! | `driver`; `routes` | the order of events; the endpoints, which reach the driver through `command` |
-//! | `ingest`, `flush`, `read`, `feed`, `retention`, `collector`, `movement`, `conversion`, `statistics`, `scrub`, `kept_config` | their waiting requests, tasks and disk operations |
+//! | `ingest`, `flush`, `read`, `feed`, `retention`, `collector`, `movement`, `conversion`, `statistics`, `scrub`, `kept_config`, `missed_epochs` | their waiting requests, tasks and disk operations |
 //! | `shards` | the assignment, and one `Shard` with all state of each tag |
 //! | [`stream`], [`window`], [`history`], [`copy`], [`records`], `counts`, `load` | each tag's data and its stored state, without tasks or timers |
 //! | [`large_values`], [`tables`], [`value_keys`], [`row`] | the formats on disk |
@@ -36,7 +36,7 @@
 //! # Invariants
 //!
 //! - what is durable was known to be committed, so no recovery version is ever below it. A storage
-//!   that finds otherwise stops and says so;
+//!   that finds otherwise refuses the epoch, keeps its data, and reports the loss;
 //! - a new epoch begins with what is known to be committed: everything else in memory is dropped
 //!   and pulled again, since a recovery may have dropped it too;
 //! - no version between a recovery version and the epoch's first one is served;
@@ -77,6 +77,7 @@ mod kept_config;
 pub mod large_values;
 mod load;
 mod meters;
+mod missed_epochs;
 mod movement;
 mod mutations;
 pub mod page;

@@ -1,5 +1,6 @@
 //! What a storage refuses, and how the wire says it.
 
+use plinth_api::loss::DiscardedCommits;
 use plinth_api::storage::{OLDEST_VERSION, PARTIAL_HISTORY};
 use plinth_api::{ErrorCode, FenceError, Problem};
 use plinth_runtime::Runtime;
@@ -30,6 +31,9 @@ pub enum Refusal {
     /// The same director assigns the same epoch with another generation.
     #[error("epoch {0} is assigned already, with another generation")]
     Reassigned(Epoch),
+    /// The assignment continues a history that lacks commits of this storage.
+    #[error("version {} is committed here, but epoch {} continues from version {}", .0.newest, .0.epoch, .0.recovery_version)]
+    Discarded(DiscardedCommits),
     /// The version has not arrived.
     #[error("version {asked} has not arrived at this storage, which is at {at}: ask again shortly")]
     Future {
@@ -169,6 +173,7 @@ impl Refusal {
             Refusal::Over { .. } => ErrorCode::StaleEpoch,
             Refusal::Assignment(_) | Refusal::BadConfig(_) => ErrorCode::InvalidRequest,
             Refusal::Reassigned(_) | Refusal::OlderConfig { .. } => ErrorCode::Superseded,
+            Refusal::Discarded(_) => ErrorCode::PreconditionFailed,
             Refusal::Future { .. } => ErrorCode::FutureVersion,
             Refusal::TooOld { .. }
             | Refusal::PastGone { .. }
@@ -208,6 +213,7 @@ impl From<Refusal> for Failure {
         }
         match refusal {
             Refusal::EpochFence(error) => Problem::from(error).into(),
+            Refusal::Discarded(commits) => commits.attach_to(problem).into(),
             Refusal::Over { seen, .. } => problem.with_latest_epoch(seen).into(),
             Refusal::HistoryGone { has_expired: false, .. }
             | Refusal::PastGone { has_expired: false, .. } => {
@@ -218,7 +224,7 @@ impl From<Refusal> for Failure {
     }
 }
 
-/// Something that must never happen did. The storage stops rather than spread it.
+/// A recovery has discarded a committed version, which happens only if a log has lost synced writes.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "tag {tag} has version {version} of epoch {version_epoch} {what}, above the recovery version \

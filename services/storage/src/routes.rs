@@ -10,6 +10,7 @@ mod rows;
 
 use axum::extract::State;
 use plinth_api::log::{KeepDeltaRequest, KeepRequest, Kept};
+use plinth_api::loss::LossReport;
 use plinth_api::shards::{MeasureRequest, Measurement, SweepRequest};
 use plinth_api::space::{FolderEstimateRequest, RangeUsage};
 use plinth_api::storage::{
@@ -48,7 +49,10 @@ pub(crate) fn shared_routes() -> &'static Routes<Handle> {
 fn routes() -> Routes<Handle> {
     Routes::new()
         .describe("Plinth storage", "Applies the logs, and serves reads at a version.")
-        .service(routes!(assign).fails(FENCED).fails(STORED))
+        .service(
+            routes!(assign).fails(FENCED).fails(STORED).fails(&[ErrorCode::PreconditionFailed]),
+        )
+        .service(routes!(loss_report).fails(&[ErrorCode::NotReady]))
         .service(reading(routes!(read)))
         .service(routes!(read_batch).fails(&[ErrorCode::NotReady]))
         .service(reading(routes!(past_read)))
@@ -101,7 +105,8 @@ fn routes() -> Routes<Handle> {
 }
 
 /// Assigns a storage to an epoch. The storage discards versions above the recovery version, and then pulls from the epoch's
-/// logs. A lower epoch, or another director of the same epoch, is refused.
+/// logs. A lower epoch, or another director of the same epoch, is refused. Fails with `precondition_failed` if a recovery has
+/// discarded a version that the storage knows to be committed.
 #[utoipa::path(put, path = "/v1/assignment", tag = "storage", request_body = Assignment,
     responses((status = 200, body = Nothing)))]
 async fn assign(
@@ -109,6 +114,13 @@ async fn assign(
     Json(assignment): Json<Assignment>,
 ) -> Answer<Nothing> {
     handle.answer(|reply| Command::Assign(assignment, reply)).await
+}
+
+/// Returns the discarded commits for which the storage has refused its latest assignment, if any.
+#[utoipa::path(get, path = "/v1/loss_report", tag = "storage",
+    responses((status = 200, body = LossReport)))]
+async fn loss_report(State(handle): State<Handle>) -> Answer<LossReport> {
+    handle.answer(Command::LossReport).await
 }
 
 /// Reads keys and ranges at one version. It waits shortly for a version that has not arrived.

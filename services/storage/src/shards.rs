@@ -13,6 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use plinth_api::EpochFence;
+use plinth_api::log::Generation;
+use plinth_api::loss::{DiscardedCommits, LossReport};
 use plinth_api::storage::{Assignment, CopyStatus, Status, TagAssignment, TagStatus};
 use plinth_service::Exit;
 use plinth_system_config::{EpochStart, Feature};
@@ -43,6 +45,8 @@ pub(crate) struct Shards {
     missing: BTreeSet<Tag>,
     /// The format level that is durable in this store.
     format_level: u32,
+    /// The commits for which the latest assignment was refused.
+    discarded: Option<DiscardedCommits>,
 }
 
 impl Shards {
@@ -72,6 +76,7 @@ impl Shards {
             waiting_children: Vec::new(),
             missing: BTreeSet::new(),
             format_level: 0,
+            discarded: None,
         }
     }
 
@@ -225,11 +230,61 @@ impl Shards {
         self.streams_mut().for_each(|stream| stream.share_memory(count));
     }
 
-    /// Adopts an assignment, and returns the tags to pull or copy. A refusal changes nothing. The outer error means that
-    /// a recovery has dropped a version that was committed here, so the storage must stop.
+    /// Returns the newest version that any tag knows to be committed.
+    pub(crate) fn newest_commit(&self) -> Version {
+        self.streams().map(Stream::known_committed).max().unwrap_or_default()
+    }
+
+    /// Returns the last epoch that this storage took part in, if it has commits and others lie between that and the assignment's.
+    pub(crate) fn missed_since(&self, assignment: &Assignment) -> Option<Epoch> {
+        let seen = self.orders.newest_epoch();
+        let is_at_stake = self.newest_commit() > Version::ZERO && !assignment.tags.is_empty();
+        (is_at_stake && seen.next() < assignment.epoch).then_some(seen)
+    }
+
+    pub(crate) fn loss_report(&self) -> LossReport {
+        LossReport { discarded: self.discarded }
+    }
+
+    /// Refuses an assignment if its recovery, or the missed one in `discarding`, has dropped a version that is committed here.
+    fn check_commits(
+        &mut self,
+        assignment: &Assignment,
+        discarding: Option<Generation>,
+        with_versions: bool,
+    ) -> Result<(), Refusal> {
+        // Data that a new copy replaces no longer matters. Tags that are not assigned are evidence of a loss all the same.
+        let is_replaced = |stream: &Stream| {
+            let mut own = assignment.tags.iter().filter(|assigned| assigned.tag == stream.tag());
+            own.any(|assigned| needs_new_copy(stream, assigned, with_versions))
+        };
+        let kept: Vec<&Stream> = self.streams().filter(|stream| !is_replaced(stream)).collect();
+        let check = |generation| kept.iter().try_for_each(|stream| stream.check(generation));
+        let result = discarding.into_iter().chain([assignment.generation]).try_for_each(check);
+        let Err(breach) = result else {
+            self.discarded = None;
+            return Ok(());
+        };
+
+        if self.discarded.is_none() {
+            tracing::error!(%breach, "an invariant is broken");
+        }
+        let commits = DiscardedCommits {
+            epoch: breach.epoch,
+            recovery_version: breach.recovery_version,
+            newest: self.newest_commit().max(breach.version),
+            refused_epoch: assignment.epoch,
+        };
+        self.discarded = Some(commits);
+        Err(Refusal::Discarded(commits))
+    }
+
+    /// Adopts an assignment, and returns the tags to pull or copy. A refusal changes no data. `discarding` is a missed
+    /// generation that has dropped commits of this storage. The outer error is a bug, at which the storage must stop.
     pub(crate) fn assign(
         &mut self,
         assignment: Assignment,
+        discarding: Option<Generation>,
         is_reshaping: bool,
     ) -> Result<Result<Vec<Tag>, Refusal>, Exit> {
         let with_versions = assignment.row_headers || !self.env.store.rows().is_unconverted();
@@ -237,15 +292,17 @@ impl Shards {
             Ok(fence) => fence,
             Err(refusal) => return Ok(Err(refusal)),
         };
+        if let Err(refusal) = self.check_commits(&assignment, discarding, with_versions) {
+            return Ok(Err(refusal));
+        }
+
         let Plan { followed, ends, waiting, missing } =
             Plan::new(&assignment.tags, |tag| self.stream(tag));
-        let generation = assignment.generation;
         self.orders.accept(assignment, fence);
         (self.waiting_children, self.missing) = (waiting, missing);
         self.iter_mut().for_each(Shard::end_assignment);
         self.show_stalls();
 
-        // New copies begin before the check below, because the data that they discard no longer matters.
         for it in &followed {
             let empty = || Shard::new(Stream::restore(it.tag, Position::default()));
             let stream = &mut self.shards.entry(it.tag).or_insert_with(empty).stream;
@@ -254,8 +311,6 @@ impl Shards {
                 stream.begin_copy(it.ranges.clone(), with_versions);
             }
         }
-        // Tags that are not assigned are checked too: they are evidence of a loss all the same.
-        self.streams().try_for_each(|stream| stream.check(generation)).map_err(breached)?;
 
         for it in &followed {
             self.assign_shard(it, ends.get(&it.tag).copied())?;

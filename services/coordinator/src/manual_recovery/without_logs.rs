@@ -199,7 +199,9 @@ fn keep_only(
     let (tag, before) = (team.tag, std::mem::replace(&mut team.members, staying.to_vec()));
     let gone = before.into_iter().filter(|member| !staying.contains(member));
     let risk = |StorageMember { store, service }| {
-        format!("{service} (store {store}) is left out: its copy of tag {tag} will be ignored")
+        format!(
+            "{service} (store {store}) is left out: its copy of tag {tag} will be ignored, with any later commits that it has"
+        )
     };
     gone.map(risk).collect()
 }
@@ -208,7 +210,7 @@ fn keep_only(
 fn abandon_logs(layout: &mut Layout<ServiceRef>) -> Vec<String> {
     let abandoned = layout.logs.drain(..).map(|log| {
         format!(
-            "{} (store {}) is abandoned; if it may have newer data, bring it back instead",
+            "{} (store {}) is abandoned, and commits that only it has will be lost; if it may have newer data, bring it back instead",
             log.service, log.store
         )
     });

@@ -5,7 +5,7 @@ use std::fmt;
 use plinth_api::commit_proxy::Peer;
 use plinth_api::node_faults::is_gone;
 use plinth_api::{CallError, ErrorCode, TransportError};
-use plinth_types::{Epoch, NodeId, ServiceRef};
+use plinth_types::{Epoch, NodeId, ServiceRef, Version};
 use tokio::sync::watch;
 
 /// Why a director ends. Everything that can go wrong in an epoch comes to this, since nothing is
@@ -28,6 +28,8 @@ pub(crate) struct Fatal {
     pub(crate) is_late: bool,
     /// The director ends the epoch by choice, and nothing has failed.
     pub(crate) is_planned: bool,
+    /// A version that a storage or a late log knows to be committed, and that the locked logs may lack.
+    pub(crate) missing_commit: Option<Version>,
 }
 
 /// A sign that a node, and not just one process, has ended the epoch.
@@ -57,6 +59,7 @@ impl Fatal {
             later: None,
             is_late: false,
             is_planned: false,
+            missing_commit: None,
         }
     }
 

@@ -1,12 +1,13 @@
 //! What the director shows: the phases of its recovery, why it waits, and the latest results of the epoch's tasks.
 
+use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use plinth_api::director::{CopyProgress, DataEstimate, PhaseTime, RateStatus, Status};
 use plinth_api::shards::Shards;
 use plinth_system_config::{PhaseDuration, RecoveryPhase};
-use plinth_types::Epoch;
+use plinth_types::{Epoch, StoreId};
 use tokio::sync::watch;
 
 /// The state shown before an appointment.
@@ -24,6 +25,8 @@ struct Timeline {
     damage: Vec<String>,
     degraded: Vec<String>,
     disks: Vec<String>,
+    /// Descriptions of the storages that have commits which a recovery has discarded.
+    losses: BTreeMap<StoreId, String>,
 }
 
 /// The course of a recovery. Times count from the appointment.
@@ -112,6 +115,11 @@ impl Progress {
         (timeline.copies, timeline.degraded) = (copies, degraded);
     }
 
+    /// Shows for the rest of the epoch that a storage has discarded commits. Returns false if that was shown already.
+    pub(crate) fn show_loss(&self, storage: StoreId, description: String) -> bool {
+        self.timeline().losses.insert(storage, description).is_none()
+    }
+
     pub(crate) fn status(&self) -> Status {
         let timeline = self.timeline();
         let phase = timeline.phases.last().map_or(STANDBY, |(phase, ..)| phase.as_str());
@@ -124,7 +132,7 @@ impl Progress {
             data: timeline.data,
             checked_unix_ms: timeline.checked_unix_ms,
             copies: timeline.copies.clone(),
-            degraded: others.cloned().collect(),
+            degraded: others.chain(timeline.losses.values()).cloned().collect(),
             phases: timeline
                 .phases
                 .iter()

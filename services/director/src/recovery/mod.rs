@@ -21,6 +21,8 @@ use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
+use plinth_api::commit_proxy::Peer;
 use plinth_system_config::{Layout, RecoveryPhase as Phase};
 use plinth_telemetry::untraced;
 use tokio::sync::watch;
@@ -31,6 +33,7 @@ use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::Fatal;
 use crate::epoch::history;
 use crate::epoch::plan::{Frame, Plan, Versions};
+use crate::epoch::storages::report_commit;
 use crate::{checker, historian, ratekeeper, watchdog};
 
 /// Recovers, and then tends the epoch until it ends. There is no other way into the writable state,
@@ -56,7 +59,7 @@ pub(crate) async fn recover(ctx: &EpochContext) -> Result<Infallible, Fatal> {
         Plan::draw_up(&frame, locked.recorded.as_ref(), versions, &locked.logs, recruits)
             .map_err(|error| Fatal::new(error.to_string()))
     });
-    let plan = plan.await?;
+    let plan = remember_commit(ctx, &locked, plan.await).await?;
 
     let merge_time = replaying::merge_time(&plan, &locked.logs);
     let replay =
@@ -64,7 +67,8 @@ pub(crate) async fn recover(ctx: &EpochContext) -> Result<Infallible, Fatal> {
     ctx.phase(Phase::Replaying, replay).await?;
     let started = starting_transaction_system::run(ctx, &plan);
     let started = monitoring::guard(ctx, &plan, Duration::ZERO, started);
-    let (assigned, told_by) = ctx.phase(Phase::StartingTransactionSystem, started).await?;
+    let started = ctx.phase(Phase::StartingTransactionSystem, started).await;
+    let (assigned, told_by) = remember_commit(ctx, &locked, started).await?;
 
     let reshaped = events::reshaped(&plan.recorded, ctx.service.runtime().unix_ms());
     let recording =
@@ -89,6 +93,23 @@ pub(crate) async fn recover(ctx: &EpochContext) -> Result<Infallible, Fatal> {
     }
     ctx.phase(Phase::FullyRecovered, fully_recovered::run(ctx, &current)).await?;
     Err(ctx.failed().await)
+}
+
+/// Passes on the result of a phase. If that has failed for a missing commit, the locked logs first store its version, so that the
+/// next recovery waits for a log that has it.
+async fn remember_commit<T>(
+    ctx: &EpochContext,
+    locked: &locking::Locked,
+    result: Result<T, Fatal>,
+) -> Result<T, Fatal> {
+    if let Some(version) = result.as_ref().err().and_then(|fatal| fatal.missing_commit) {
+        let reports = locked.logs.iter().map(|log| async move {
+            let peer = Peer { service: log.service.clone(), pid: log.pid.clone() };
+            report_commit(ctx, &peer, version).await
+        });
+        join_all(reports).await;
+    }
+    result
 }
 
 async fn frame(

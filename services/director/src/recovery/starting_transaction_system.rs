@@ -8,6 +8,7 @@
 //!
 //! A storage that does not answer stops nothing: after [`crate::config::STORAGE_PATIENCE`] the recovery goes on
 //! without it, and it is assigned once the layout is recorded. A storage on an avoided node is left for then at once.
+//! One that has commits above RV ends the recovery.
 
 use std::sync::Arc;
 

@@ -227,6 +227,10 @@ impl Machine {
             self.finish_merge(copied, recovery_version);
         }
 
+        // An operator has chosen the storages that continue, so no earlier recovery version says which of them are ahead.
+        if !assignment.given_up.is_empty() {
+            self.generations.clear();
+        }
         for extent in &assignment.given_up {
             self.tags.insert(extent.tag, extent.popped);
         }

@@ -45,6 +45,10 @@ impl Orders {
         if asked < seen { Err(Refusal::Over { asked, seen }) } else { Ok(()) }
     }
 
+    pub(super) fn newest_epoch(&self) -> Epoch {
+        self.newest_epoch
+    }
+
     pub(super) fn observe_epoch(&mut self, epoch: Epoch) {
         self.newest_epoch = self.newest_epoch.max(epoch);
     }

@@ -523,7 +523,7 @@ async fn a_log_that_fails_is_left_for_the_next() {
 }
 
 #[tokio::test]
-async fn a_durable_state_above_the_recovery_version_ends_the_storage() {
+async fn a_recovery_version_below_the_durable_state_is_refused() {
     let disk = new_disk();
     let first = generation(1, Version::ZERO);
     let log = Log::start("log-1@node-1", first).await;
@@ -533,12 +533,10 @@ async fn a_durable_state_above_the_recovery_version_ends_the_storage() {
     log.commit();
     storage.status_when(|status| status.tags.iter().all(|tag| tag.durable == version)).await;
     let wrong = assignment(generation(2, version.minus(1)), &[&log]);
-    let answer =
-        storage.peers.call(&Target::from(&storage.pid), &ASSIGN, &wrong, None, PATIENCE).await;
-    assert!(answer.is_err());
-    let exit = tokio::time::timeout(PATIENCE, storage.exit).await.unwrap().unwrap().unwrap();
-    assert_eq!(exit.status, 1);
-    assert!(exit.reason.contains("recovery version"), "{}", exit.reason);
+    assert_eq!(storage.ask(ASSIGN, &wrong).await.unwrap_err(), ErrorCode::PreconditionFailed);
+
+    // The storage keeps running, and joins a recovery that keeps its commits.
+    storage.ask(ASSIGN, &assignment(generation(3, version), &[&log])).await.unwrap();
 }
 
 #[tokio::test]

@@ -11,6 +11,7 @@ mod elections;
 mod hot_range;
 mod interruptions;
 mod joining;
+mod lost_tail;
 mod machines;
 mod majority;
 mod metrics;

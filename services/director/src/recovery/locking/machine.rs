@@ -17,6 +17,9 @@
 //! - With the majority, a shortened log looks like one that is behind. If the locks suffice only with a torn or restarted log,
 //!   the recovery therefore waits a while for the remaining ones, even for suspects. The highest end then covers the loss.
 //!
+//! A storage's known committed version counts like a log's. If the locks suffice only with a torn or restarted log, the recovery
+//! waits to hear a majority of the config team, which it cannot finish without anyway.
+//!
 //! A log counts for the tags that it says it holds, not for all that the layout gives it. An epoch that
 //! died before it recorded a layout may have given it others, and it dropped what it had then.
 
@@ -25,7 +28,7 @@ use std::time::Duration;
 
 use plinth_api::log::LockAnswer;
 use plinth_system_config::Recorded;
-use plinth_types::{Pid, ServiceRef, StoreId, Tag, Version};
+use plinth_types::{Epoch, Pid, ServiceRef, StoreId, Tag, Version};
 
 use crate::epoch::log_plan::LockedLog;
 
@@ -70,6 +73,15 @@ struct Member {
     state: State,
 }
 
+/// The newest commit that a storage knows of.
+#[derive(Clone, Debug)]
+pub(crate) struct Testimony {
+    pub(crate) storage: ServiceRef,
+    /// The newest epoch that the storage has joined.
+    pub(crate) epoch: Epoch,
+    pub(crate) version: Version,
+}
+
 /// What comes of the locks so far.
 #[derive(Clone, Debug)]
 pub(crate) enum Verdict {
@@ -94,6 +106,8 @@ pub(crate) struct Miscount {
     pub(crate) torn: bool,
     /// One log of each tag is enough, although the layout committed on a majority.
     pub(crate) one_lock: bool,
+    /// No storage is asked for its commits.
+    pub(crate) without_storages: bool,
 }
 
 /// Returns the recovery version that these locked logs of a layout support, or `None` if there are none.
@@ -120,6 +134,9 @@ pub(crate) struct LockSet<'a> {
     suspects: &'a BTreeSet<ServiceRef>,
     patience: Patience,
     enough_since: Option<Duration>,
+    testimonies: BTreeMap<StoreId, Testimony>,
+    /// The storages that have not responded, but are running or starting.
+    expected_storages: BTreeSet<StoreId>,
 }
 
 impl<'a> LockSet<'a> {
@@ -135,7 +152,16 @@ impl<'a> LockSet<'a> {
         });
         let members = members.collect();
         let miscount = Miscount::default();
-        LockSet { miscount, recorded, members, suspects, patience, enough_since: None }
+        LockSet {
+            miscount,
+            recorded,
+            members,
+            suspects,
+            patience,
+            enough_since: None,
+            testimonies: BTreeMap::new(),
+            expected_storages: BTreeSet::new(),
+        }
     }
 
     /// The logs that have not answered, by the directory that the layout names.
@@ -162,6 +188,67 @@ impl<'a> LockSet<'a> {
         }
     }
 
+    /// Returns true if a locked log may have lost synced writes, so that the storages should be asked.
+    pub(crate) fn wants_testimony(&self) -> bool {
+        !self.miscount.without_storages
+            && self.answers().any(|(_, _, _, answer)| may_have_lost(answer))
+    }
+
+    pub(crate) fn has_heard(&self, storage: StoreId) -> bool {
+        self.testimonies.contains_key(&storage)
+    }
+
+    pub(crate) fn heard(&mut self, storage: StoreId, testimony: Testimony) {
+        self.testimonies.insert(storage, testimony);
+    }
+
+    /// Records the storages that may still respond.
+    pub(crate) fn expect_storages(&mut self, storages: BTreeSet<StoreId>) {
+        self.expected_storages = storages;
+    }
+
+    /// Returns the highest version that a storage knows to be committed in the layout's history.
+    fn newest_testimony(&self) -> Option<&Testimony> {
+        // Once the layout's epoch has committed, it is too late for anything that its own recovery has discarded.
+        let layout = &self.recorded.config.layout;
+        let has_committed =
+            self.answers().any(|(_, _, _, answer)| answer.end >= layout.first_version);
+
+        let testimonies = self.testimonies.values();
+        let valid =
+            testimonies.filter(|testimony| !has_committed || testimony.epoch >= layout.epoch);
+        valid.max_by_key(|testimony| testimony.version)
+    }
+
+    /// Returns the newest testimony if the locked logs do not reach it.
+    pub(crate) fn unreached_testimony(&self) -> Option<&Testimony> {
+        let reached = recovery_version(self.is_majority(), &self.locked());
+        let reached = reached.unwrap_or(self.recorded.config.layout.recovery_version);
+        self.newest_testimony().filter(|testimony| testimony.version > reached)
+    }
+
+    /// Returns the locked logs of the layout's history that do not know `version` to be committed.
+    pub(crate) fn unaware_of(&self, version: Version) -> Vec<(StoreId, &ServiceRef)> {
+        let epoch = self.recorded.config.layout.epoch;
+        let mut logs = Vec::new();
+        for (store, member, _, answer) in self.answers() {
+            let has_joined = answer.generation.is_some_and(|last| last.epoch >= epoch);
+            if has_joined && answer.known_committed < version {
+                logs.push((store, &member.service));
+            }
+        }
+        logs
+    }
+
+    /// Returns true if the locks rest on a log that may have lost writes, and a majority of the config team is yet to be heard.
+    fn awaits_testimony(&self) -> bool {
+        let team = self.recorded.config.layout.config_team();
+        let heard = team.iter().filter(|member| self.has_heard(member.store)).count();
+        2 * heard <= team.len()
+            && team.iter().any(|member| self.expected_storages.contains(&member.store))
+            && !self.missing_tags(|answer| !may_have_lost(answer)).is_empty()
+    }
+
     /// Every answer of a directory that is the layout's, with the directory. Another directory's
     /// answer says nothing, not even by what it knows to be committed.
     fn answers(&self) -> impl Iterator<Item = (StoreId, &Member, &Pid, &LockAnswer)> {
@@ -177,10 +264,11 @@ impl<'a> LockSet<'a> {
         self.recorded.config.layout.majority
     }
 
-    /// No recovery version is below this: what any log of the layout knows to be committed, and
+    /// No recovery version is below this: what any log or storage of the layout knows to be committed, and
     /// the version that the layout's epoch began from.
     fn least_end(&self) -> Version {
         let known = self.answers().map(|(_, _, _, answer)| answer.known_committed);
+        let known = known.chain(self.newest_testimony().map(|testimony| testimony.version));
         known.fold(self.recorded.config.layout.recovery_version, Version::max)
     }
 
@@ -339,6 +427,10 @@ impl<'a> LockSet<'a> {
             return Verdict::NotEnough { lacking: self.lacking(&missing) };
         }
         let since = *self.enough_since.get_or_insert(now);
+        if now < since + self.patience.torn && self.awaits_testimony() {
+            return Verdict::Grace { until: since + self.patience.torn };
+        }
+
         let is_torn = !self.missing_tags(|answer| !answer.torn_end).is_empty();
         let is_doubtful = is_torn
             || (self.is_majority() && !self.missing_tags(|answer| !answer.restarted).is_empty());
@@ -376,6 +468,10 @@ impl<'a> LockSet<'a> {
             };
             logs.push(format!("{} {state}", member.service));
         }
+        if let Some(Testimony { storage, version, .. }) = self.unreached_testimony() {
+            logs.push(format!("{storage} knows that version {version} is committed"));
+        }
+
         let (missing, logs) = (list(missing), logs.join("; "));
         if self.is_majority() {
             format!("too few undamaged logs that hold tag {missing} are locked: {logs}")
@@ -383,6 +479,11 @@ impl<'a> LockSet<'a> {
             format!("no undamaged log that holds tag {missing} is locked: {logs}")
         }
     }
+}
+
+/// Returns true if a log has been down, or has found its end torn. A running log keeps its end in memory.
+const fn may_have_lost(answer: &LockAnswer) -> bool {
+    answer.restarted || answer.torn_end
 }
 
 fn list<'a>(tags: impl IntoIterator<Item = &'a Tag>) -> String {

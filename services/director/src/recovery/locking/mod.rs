@@ -8,6 +8,7 @@
 mod given_up;
 mod machine;
 mod salvage;
+mod witnesses;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,6 +24,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use self::machine::{LockSet, Miscount, Patience, Verdict, recovery_version};
 use self::salvage::Salvage;
+use self::witnesses::Witnesses;
 use crate::config::{LOCK_LIMIT, PROBE_LIMIT, RETRY};
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::{Fatal, RedactedError, is_superseded};
@@ -166,6 +168,7 @@ async fn lock(ctx: &EpochContext, recorded: &Recorded) -> Result<Outcome, Fatal>
     let mut attempts = FuturesUnordered::new();
     let mut under_way = BTreeSet::new();
     let mut salvage = Salvage::new(ctx, recorded);
+    let mut witnesses = Witnesses::new(ctx, recorded);
     let began = Instant::now();
     // The processes that have said so.
     let mut damaged: BTreeMap<StoreId, Incarnation> = BTreeMap::new();
@@ -187,6 +190,8 @@ async fn lock(ctx: &EpochContext, recorded: &Recorded) -> Result<Outcome, Fatal>
                 WorkerStatus::Coming | WorkerStatus::Unknown => set.hope(store, None),
             }
         }
+        witnesses.begin_calls(&mut set, &nodes);
+
         let wait = match set.judge(ctx.elapsed()) {
             Verdict::Newer(newer) => {
                 ctx.mark("director.layout_was_stale");
@@ -215,6 +220,7 @@ async fn lock(ctx: &EpochContext, recorded: &Recorded) -> Result<Outcome, Fatal>
                 under_way.remove(&attempt.store);
                 took(&mut set, &mut damaged, attempt)?;
             }
+            response = witnesses.next_response() => witnesses.record(&mut set, response),
             Ok(()) = registry.changed() => {}
             () = salvage.finish_call() => {}
             () = sleep(wait) => {}
@@ -241,11 +247,19 @@ async fn suspects(ctx: &EpochContext, recorded: &Recorded) -> BTreeSet<ServiceRe
 /// What is counted wrongly: nothing, outside of a simulation of these faults.
 fn miscount(ctx: &EpochContext) -> Miscount {
     let runtime = ctx.service.runtime();
+    let by_name = runtime.fault("director.counts_logs_by_name");
+    let torn = runtime.fault("director.counts_torn_logs");
+    let one_lock = runtime.fault("director.locks_one_log");
+
+    // The storages would make up for the other faults.
+    let without_storages =
+        runtime.fault("director.ignores_storages") || by_name || torn || one_lock;
     Miscount {
-        by_name: runtime.fault("director.counts_logs_by_name"),
+        by_name,
         as_desired: runtime.fault("director.counts_desired_logs"),
-        torn: runtime.fault("director.counts_torn_logs"),
-        one_lock: runtime.fault("director.locks_one_log"),
+        torn,
+        one_lock,
+        without_storages,
     }
 }
 

@@ -42,7 +42,9 @@ pub(super) async fn lock_new_logs(
     for (log, answer) in try_join_all(locks).await? {
         match (answer, log.store) {
             (Some(answer), Some(store)) => {
-                let held = locked.late(store, &log.pid, answer).map_err(Fatal::new)?;
+                let missing_commit = Some(answer.known_committed);
+                let held = locked.late(store, &log.pid, answer);
+                let held = held.map_err(|reason| Fatal { missing_commit, ..Fatal::new(reason) })?;
                 if !held.is_empty() {
                     ctx.mark("director.kept_a_late_log");
                 }
