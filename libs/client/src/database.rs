@@ -14,7 +14,7 @@ use plinth_expiry::leases::StoredClock;
 use plinth_expiry::leases::inspection::{self, LeaseDetails};
 use plinth_expiry::leases::rows::Lease;
 use plinth_runtime::{Runtime, Scope, ScopeGuard};
-use plinth_service::{KnownCoordinators, Peers, Secret};
+use plinth_service::{KnownCoordinators, Peers, Secret, Transport};
 use plinth_system_config::Feature;
 use plinth_types::{
     Key, KeyRange, LARGE_VALUE_LIMIT, Mutation, NodeId, Row, VALUE_LIMIT, Value, Version,
@@ -196,6 +196,13 @@ impl Database {
     /// Names the cluster's node on which this client runs. Watches then prefer that node's replicas while they are healthy.
     pub fn set_node(&self, node: NodeId) {
         self.owners.replicas.set_node(node);
+    }
+
+    /// Lets this client call the director and the commit proxies through a coordinator while it cannot reach them directly.
+    /// `transport` must be that of the client's peers. The task that chooses the routes lives in `scope`.
+    pub fn use_relays(&self, scope: &Scope, transport: Transport, coordinators: KnownCoordinators) {
+        let task = crate::routes::keep(self.env().clone(), transport, coordinators);
+        drop(scope.spawn("keeping routes", task));
     }
 
     /// The current topology, as far as it is known.

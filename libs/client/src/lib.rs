@@ -65,6 +65,7 @@
 //! | `reads` | `Reads`: one reader for each kind of read, as listed in that module |
 //! | `replicas` | `Replicas`: the storages' health, outages and queues of reads |
 //! | `versions` | `ReadVersions`: the rounds, the newest committed version, and the last change up to each recent version |
+//! | `routes` | the checks of the routes to the director and the commit proxies |
 //! | `env`, `connection`, `origin`, `compat`, `batching` | `Env`: the runtime, the connections and the layout; helpers for connecting, restored clusters, earlier releases and batches |
 //! | `attempts` | `Attempts`: one request's deadline, pauses and last failure |
 //! | `topology`, `timeline`, `error` | `Followed`: the newest layout; the time that a request spends in each stage; the errors |
@@ -92,6 +93,7 @@ mod leases;
 mod origin;
 mod reads;
 mod replicas;
+mod routes;
 pub mod timeline;
 mod topology;
 mod transaction;

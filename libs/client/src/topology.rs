@@ -118,6 +118,8 @@ fn up(service: &Service) -> Option<&Pid> {
 pub struct Followed {
     newest: watch::Receiver<Option<Arc<Topology>>>,
     doubt: Arc<Notify>,
+    /// The address of the director that was asked last. It is marked as changed with every doubt.
+    director: watch::Sender<Option<String>>,
     /// Notified whenever a coordinator is asked for the director.
     pub(crate) searching: Arc<Notify>,
     /// True for the client that restores the cluster. All others are refused until it has finished.
@@ -147,6 +149,12 @@ impl Followed {
     /// otherwise be believed for as long as a poll lasts.
     pub fn doubt(&self) {
         self.doubt.notify_one();
+        self.director.send_modify(|_| {});
+    }
+
+    /// Returns the address of the director that was asked last. It changes whenever the layout is doubted or requested anew.
+    pub(crate) fn doubted_director(&self) -> watch::Receiver<Option<String>> {
+        self.director.subscribe()
     }
 
     /// Waits until an epoch is over. Meant for callers that wait for a peer of that epoch: while nothing
@@ -172,8 +180,10 @@ pub fn follow(scope: &Scope, peers: Peers, coordinators: KnownCoordinators) -> F
     let (sender, newest) = watch::channel(None);
     let doubt = Arc::new(Notify::new());
     let searching = Arc::new(Notify::new());
+    let last_director = watch::Sender::new(None);
     let followed = Followed {
         newest,
+        director: last_director.clone(),
         doubt: Arc::clone(&doubt),
         searching: Arc::clone(&searching),
         is_restorer: false,
@@ -201,6 +211,7 @@ pub fn follow(scope: &Scope, peers: Peers, coordinators: KnownCoordinators) -> F
                         }
                         break;
                     };
+                    last_director.send_replace(Some(director.address.clone()));
                     let asked = Instant::now();
                     if follow_director(&peers, coordinator, &director, &sender, &doubt).await {
 pause = PAUSE;

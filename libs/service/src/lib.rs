@@ -40,6 +40,7 @@ mod mailbox;
 mod monitor;
 mod pool;
 mod rebinding;
+mod relay;
 mod request_info;
 mod request_metrics;
 mod router;

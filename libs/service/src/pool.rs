@@ -174,10 +174,8 @@ impl Pool {
         let mut handshake = None;
         loop {
             let news = self.news.notified();
-            while let Some(mut kept) = self.take(peer) {
-                if kept.ready().await.is_ok() {
-                    return Ok(kept);
-                }
+            if let Some(kept) = self.kept(peer).await {
+                return Ok(kept);
             }
 
             if self.runtime.network().scheme() == "http" {
@@ -200,6 +198,16 @@ impl Pool {
                 () = news => {}
             }
         }
+    }
+
+    /// Returns a connection that was [parked](Pool::park) under this name, if one is still usable.
+    pub(crate) async fn kept(&self, peer: &str) -> Option<Connection> {
+        while let Some(mut kept) = self.take(peer) {
+            if kept.ready().await.is_ok() {
+                return Some(kept);
+            }
+        }
+        None
     }
 
     /// Returns true if the machine of `peer` has accepted a connection, and its process has yet to complete the handshake.
@@ -255,7 +263,7 @@ impl Pool {
         }
     }
 
-    async fn speak_http(&self, stream: Stream) -> Result<Connection, String> {
+    pub(crate) async fn speak_http(&self, stream: Stream) -> Result<Connection, String> {
         let (mut connection, driver) =
             http1::handshake(TokioIo::new(stream)).await.map_err(|e| detail(&e))?;
         let driver = async move {

@@ -3,6 +3,7 @@
 //! Every request bears who sends it and the proof, the cluster, the request id that it is part of
 //! and the trace. It takes no longer than its [`TimeLimit`], connecting included.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context as Task, Poll};
@@ -31,6 +32,7 @@ use crate::author::{Author, HEADER_AUTHOR};
 use crate::cluster_cell::ClusterCell;
 use crate::link::{Link, LinkPool, LinkServer, REQUEST_LIMIT, neighbour};
 use crate::pool::{Connection, Pool, detail};
+use crate::relay::{self, PeerRoute, RouteTable};
 use crate::request_info::current_request_id;
 
 /// The time a request may take that does not say.
@@ -66,6 +68,7 @@ struct Identity {
 pub struct Transport {
     pool: Pool,
     links: Arc<LinkPool>,
+    routes: Arc<RouteTable>,
     runtime: Runtime,
     identity: Arc<Identity>,
 }
@@ -85,7 +88,7 @@ impl Transport {
     ) -> Transport {
         let pool = Pool::new(runtime.clone(), scope);
         let identity = Arc::new(Identity::new(sender, cluster));
-        Transport { pool, links: Arc::default(), runtime, identity }
+        Transport { pool, links: Arc::default(), routes: Arc::default(), runtime, identity }
     }
 
     /// Sends all later calls as HTTP and JSON, even to services in the same process.
@@ -97,7 +100,17 @@ impl Transport {
     /// begins again with each new link, and is 0 without one.
     #[must_use]
     pub fn arrivals_from(&self, peer: &Target) -> u64 {
-        self.links.arrivals(&peer.address)
+        self.links.arrivals(&self.routes.current(&peer.address).key())
+    }
+
+    pub(crate) fn routes(&self) -> &RouteTable {
+        &self.routes
+    }
+
+    /// Fails the calls that wait on a route which has been replaced.
+    pub(crate) fn interrupt(&self, replaced: &PeerRoute<'_>) {
+        self.links.give_up(&replaced.key());
+        self.routes.interrupt();
     }
 
     /// Sends a request and gives its answer's head as soon as it is there. The body streams; the
@@ -112,32 +125,46 @@ impl Transport {
         let limit = Limit::of(&request);
         let peer = address(request.uri());
         let span = self.stamp(&mut request, &peer);
-        let exchange = self.exchange(request, &peer, limit).instrument(span.clone());
+        let route = self.routes.current(&peer);
+        let exchange = pin!(self.exchange(request, &route, limit).instrument(span.clone()));
         // The connection is not kept: it ends with the answer.
-        let result = exchange.await.map(|(answer, _)| answer);
+        let result =
+            self.routes.unless_interrupted(&route, exchange).await.map(|(answer, _)| answer);
         note(&span, result.as_ref().map(Response::status));
         result
     }
 
     /// Sends a request and collects its answer.
-    async fn send(&self, mut request: Request<Bytes>) -> Result<Response<Bytes>, TransportError> {
-        let limit = Limit::of(&request);
+    async fn send(&self, request: Request<Bytes>) -> Result<Response<Bytes>, TransportError> {
         let peer = address(request.uri());
-        let span = self.stamp(&mut request, &peer);
+        let route = self.routes.current(&peer);
+        let sending = pin!(self.send_on(request, &route));
+        self.routes.unless_interrupted(&route, sending).await
+    }
+
+    /// Sends a request on a given route, which need not be the current one.
+    pub(crate) async fn send_on(
+        &self,
+        mut request: Request<Bytes>,
+        route: &PeerRoute<'_>,
+    ) -> Result<Response<Bytes>, TransportError> {
+        let limit = Limit::of(&request);
+        let peer = route.peer;
+        let span = self.stamp(&mut request, peer);
         let exchange = async {
-            let (answer, connection) = self.exchange(request, &peer, limit).await?;
+            let (answer, connection) = self.exchange(request, route, limit).await?;
             let (head, body) = answer.into_parts();
             let body = Limited::new(body, ANSWER_LIMIT).collect();
             match timeout_at(limit.deadline, body).await {
                 Ok(Ok(body)) => {
                     let response = Response::from_parts(head, body.to_bytes());
                     if !may_be_misdirected(&response) {
-                        self.pool.park(&peer, connection);
+                        self.pool.park(&route.key(), connection);
                     }
                     Ok(response)
                 }
-                Ok(Err(error)) => Err(broken(&peer, body_detail(&*error))),
-                Err(_) => Err(limit.timeout(&peer)),
+                Ok(Err(error)) => Err(broken(peer, body_detail(&*error))),
+                Err(_) => Err(limit.timeout(peer)),
             }
         };
         let result = exchange.instrument(span.clone()).await;
@@ -148,11 +175,12 @@ impl Transport {
     /// Makes a link to a process. None where it takes none.
     async fn open_link(
         &self,
-        peer: &str,
+        route: &PeerRoute<'_>,
         process: Incarnation,
         epoch: Option<Epoch>,
         limit: Limit,
     ) -> Result<Option<Link>, TransportError> {
+        let peer = route.peer;
         let refused = |error: http::Error| broken(peer, error.to_string());
         let mut request = Request::get(format!("http://{peer}{LINK_PATH}"))
             .header(header::CONNECTION, "upgrade")
@@ -164,7 +192,8 @@ impl Transport {
             request.headers_mut().insert(HEADER_EPOCH, HeaderValue::from(epoch.0));
         }
         let span = self.stamp(&mut request, peer);
-        let (answer, _connection) = self.exchange(request, peer, limit).instrument(span).await?;
+        let exchange = pin!(self.exchange(request, route, limit).instrument(span));
+        let (answer, _connection) = self.routes.unless_interrupted(route, exchange).await?;
         if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
             return Ok(None);
         }
@@ -175,24 +204,65 @@ impl Transport {
         Ok(Some(link))
     }
 
+    /// Returns a connection on a route. The caller bounds the time.
+    async fn connection(&self, route: &PeerRoute<'_>, limit: Limit) -> Result<Connection, String> {
+        let Some(relay) = route.relay.as_deref() else {
+            return self.pool.connection(route.peer).await;
+        };
+        match self.pool.kept(&route.key()).await {
+            Some(kept) => Ok(kept),
+            None => self.open_tunnel(route.peer, relay, limit).await,
+        }
+    }
+
+    /// Connects to `peer` through the service at `through`, which is itself reached directly.
+    fn open_tunnel<'a>(
+        &'a self,
+        peer: &'a str,
+        through: &'a str,
+        limit: Limit,
+    ) -> BoxFuture<'a, Result<Connection, String>> {
+        let encoded: String = form_urlencoded::byte_serialize(peer.as_bytes()).collect();
+        let request = Request::get(format!("http://{through}{}?peer={encoded}", relay::PATH))
+            .header(header::CONNECTION, "upgrade")
+            .header(header::UPGRADE, relay::PROTOCOL)
+            .body(Bytes::new());
+
+        Box::pin(async move {
+            let mut request = request.map_err(|error| error.to_string())?;
+            let span = self.stamp(&mut request, through);
+            let route = PeerRoute::direct(through);
+            let exchange = self.exchange(request, &route, limit).instrument(span).await;
+            let (response, _connection) = exchange.map_err(|error| error.to_string())?;
+            if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+                return Err(format!("the relay {through} responds {}", response.status()));
+            }
+
+            let tunnel = hyper::upgrade::on(response).await.map_err(|error| detail(&error))?;
+            self.pool.speak_http(Box::new(TokioIo::new(tunnel))).await
+        })
+    }
+
     /// One request on one connection, which carries nothing else until the answer is read.
     async fn exchange(
         &self,
         request: Request<Bytes>,
-        peer: &str,
+        route: &PeerRoute<'_>,
         limit: Limit,
     ) -> Result<(Response<Incoming>, Connection), TransportError> {
+        let peer = route.peer;
+        let key = route.key();
         let refused = |detail: String| TransportError::Connect { peer: peer.to_owned(), detail };
         let mut request = request.map(Full::new);
         for _ in 0..SEND_ATTEMPTS {
-            let connection = timeout_at(limit.deadline, self.pool.connection(peer))
+            let connection = timeout_at(limit.deadline, self.connection(route, limit))
                 .await
                 .map_err(|_| self.still_connecting(peer, "connection", limit))?
                 .map_err(refused)?;
 
             // A user's program cancels a request, such as one that waits for a lock, by closing its connection.
             let is_service = self.identity.from.is_some();
-            let sending = self.pool.send(peer, connection, request, is_service);
+            let sending = self.pool.send(&key, connection, request, is_service);
             match timeout_at(limit.deadline, sending).await {
                 Ok((Ok(answer), connection)) => return Ok((answer, connection)),
                 Err(_) => return Err(limit.timeout(peer)),
@@ -321,11 +391,13 @@ impl Transport {
         let limit = Limit::new(limit);
         let route = [method.as_str(), path];
         let neighbour = self.runtime.neighbours().find::<LinkServer>(process.0);
+        let peer_route = self.routes.current(peer);
+        let key = peer_route.key();
         // Rare and large: boxed, it is no part of every call.
-        let connect = || self.open_link(peer, process, epoch, limit).boxed();
+        let connect = || self.open_link(&peer_route, process, epoch, limit).boxed();
         let way = match neighbour {
             Some(server) => Way::Neighbour(server),
-            None => match timeout_at(limit.deadline, self.links.link(peer, process, connect)).await
+            None => match timeout_at(limit.deadline, self.links.link(&key, process, connect)).await
             {
                 Ok(Ok(link)) => Way::Link(link?),
                 Ok(Err(error)) => return Some(Err(error)),

@@ -59,6 +59,7 @@ fn routes() -> Routes<Shared> {
             "The epoch and the recorded layout, in Raft; the appointment of directors.",
         )
         .browsable()
+        .relaying()
         .observer(routes!(status::status))
         .observer(routes!(status::config).fails(LED))
         .administrator(routes!(config::patch).fails(LED).fails(config::REFUSALS))

@@ -85,6 +85,7 @@ async fn run(host: Host, mut config: Config, etcd: Option<EtcdPort>) -> Exit {
         config.coordinators.clone(),
     );
     database.set_node(context.service().node.clone());
+    database.use_relays(context.scope(), context.transport().clone(), config.coordinators.clone());
     let gateway = match gateway::Gateway::start(
         context.clone(),
         database.clone(),

@@ -213,6 +213,16 @@ impl LinkPool {
         link.map_or(0, |link| link.0.heard.load(Ordering::Relaxed))
     }
 
+    /// Ends the current link to an address, and fails the calls that wait on it.
+    pub(crate) fn give_up(&self, peer: &str) {
+        let slots = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, slot)) = slots.get(peer)
+            && let Some(Ok(link)) = slot.get()
+        {
+            link.0.given_up.notify_one();
+        }
+    }
+
     fn slot(&self, peer: &str, process: Incarnation) -> Slot {
         let mut slots = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let is_usable = |slot: &Slot| match slot.get() {

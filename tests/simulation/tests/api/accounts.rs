@@ -12,6 +12,8 @@ use crate::harness::{Client, Reply, Testbed, simulate, simulate_on};
 
 const SECOND: Duration = Duration::from_secs(1);
 const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];
+/// Keeps the director's layouts from a gateway that cannot reach it directly.
+const NO_RELAYS: &str = "client.uses_no_relays";
 
 // These use the key `a`.
 const READ: &str = r#"POST /v3/kv/range {"key": "YQ=="}"#;
@@ -150,40 +152,48 @@ fn a_revoked_grant_or_changed_password_is_refused_at_every_gateway() -> Result<(
 #[test]
 fn a_gateway_that_is_cut_off_only_from_the_director_obeys_changes_within_a_second()
 -> Result<(), String> {
-    simulate_on(&Shape { nodes: 4, joining: 1, ..Shape::default() }, 8, None, async |bed| {
-        // The fourth node joins a running epoch, so it has no role, and its partition causes no recovery.
-        let (root, ann) = (set_up(bed).await, log_in(bed, "ann", "first").await.at(3));
-        bed.power(4).await;
-        ann.until(200, READ).await;
+    simulate_on(
+        &Shape { nodes: 4, joining: 1, ..Shape::default() },
+        8,
+        Some(NO_RELAYS),
+        async |bed| {
+            // The fourth node joins a running epoch, so it has no role, and its partition causes no recovery.
+            let (root, ann) = (set_up(bed).await, log_in(bed, "ann", "first").await.at(3));
+            bed.power(4).await;
+            ann.until(200, READ).await;
 
-        let coordinator = bed.service.coordinator();
-        let before = coordinator.until(200, "GET /v1/status").await.json();
-        let director = before["director"]["service"].as_str().expect("a director");
-        let node = NODES.into_iter().find(|it| director.ends_with(*it)).expect("its node");
+            let coordinator = bed.service.coordinator();
+            let before = coordinator.until(200, "GET /v1/status").await.json();
+            let director = before["director"]["service"].as_str().expect("a director");
+            let node = NODES.into_iter().find(|it| director.ends_with(*it)).expect("its node");
 
-        // The watch is open before the cut, and the put follows the revocation by a second.
-        let revoke = async {
+            // The watch is open before the cut, and the put follows the revocation by a second.
+            let revoke = async {
+                sleep(SECOND).await;
+                turmoil::partition("node-4", node);
+                root.send(REVOKE).await.json();
+                sleep(SECOND).await;
+                root.send(PUT).await.json();
+                ann.send(STALE_READ).await
+            };
+            let (watch, read) = join(ann.listening(5 * SECOND).send(WATCH), revoke).await;
+            assert!(
+                watch.body.contains("created") && !watch.body.contains("c2VjcmV0"),
+                "{watch:?}"
+            );
+            assert_eq!(read.status, 403, "{read:?}");
+
+            root.send(GRANT).await.json();
+            ann.until(200, STALE_READ).await;
+            root.send(&set_password("second")).await.json();
             sleep(SECOND).await;
-            turmoil::partition("node-4", node);
-            root.send(REVOKE).await.json();
-            sleep(SECOND).await;
-            root.send(PUT).await.json();
-            ann.send(STALE_READ).await
-        };
-        let (watch, read) = join(ann.listening(5 * SECOND).send(WATCH), revoke).await;
-        assert!(watch.body.contains("created") && !watch.body.contains("c2VjcmV0"), "{watch:?}");
-        assert_eq!(read.status, 403, "{read:?}");
+            assert_eq!(ann.send(STALE_READ).await.status, 401);
 
-        root.send(GRANT).await.json();
-        ann.until(200, STALE_READ).await;
-        root.send(&set_password("second")).await.json();
-        sleep(SECOND).await;
-        assert_eq!(ann.send(STALE_READ).await.status, 401);
-
-        let after = coordinator.send("GET /v1/status").await.json();
-        assert_eq!(after["epoch"], before["epoch"], "a new director has ended the cut");
-        Ok(())
-    })
+            let after = coordinator.send("GET /v1/status").await.json();
+            assert_eq!(after["epoch"], before["epoch"], "a new director has ended the cut");
+            Ok(())
+        },
+    )
 }
 
 /// Takes access away while a gateway learns nothing, as if it were frozen. Requests and an event are waiting when it resumes.
@@ -191,6 +201,7 @@ fn revoke_during_a_pause(control: Option<&str>) -> Result<(), String> {
     const PAUSED: &str = "gateway.comparisons_paused";
 
     simulate_on(&Shape { nodes: 4, joining: 1, ..Shape::default() }, 8, control, async |bed| {
+        bed.world.faults().switch_on(NO_RELAYS, When::Always);
         let (root, ann) = (set_up(bed).await, log_in(bed, "ann", "first").await.at(3));
         bed.power(4).await;
         ann.until(200, READ).await;

@@ -25,6 +25,7 @@ mod lost_shard;
 mod merges;
 mod ownership;
 mod recover;
+mod relays;
 mod remedies;
 mod restores;
 mod revisions;

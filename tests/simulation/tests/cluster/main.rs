@@ -17,6 +17,7 @@ mod metrics;
 mod moves;
 mod overload;
 mod pauses;
+mod relays;
 mod replaced;
 mod restarts;
 mod scale;
