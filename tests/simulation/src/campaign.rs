@@ -91,7 +91,7 @@ pub struct Focus {
     /// Five nodes, whose shards are split, merged and moved.
     #[arg(long, group = "cluster")]
     pub change_shards: bool,
-    /// A cluster with few copies, a loss that needs an operator, or an old format level.
+    /// A cluster with few copies, a loss that needs an operator, an old format level, or lasting faults.
     #[arg(long, group = "cluster", conflicts_with = "change_parameters")]
     pub variant: Option<Variant>,
     /// Only a primary and its standby, with random events and faults or with a script.

@@ -20,6 +20,7 @@ use plinth_store::{Disk, DiskDelays, Image, SimulatedDisk};
 use plinth_system_config::{Parameters, keys};
 use plinth_types::{ClusterId, NodeId, ServiceKind, ServiceName, ServiceRef, Zone};
 
+use crate::finite_disk::Capacity;
 use crate::log_disks::LogDisks;
 
 /// Where the coordinators listen, each on its node.
@@ -52,6 +53,8 @@ pub struct Shape {
     pub protected: &'static [&'static str],
     /// How slow the disks are.
     pub disks: DiskDelays,
+    /// True if the disks have a size, and report their free space.
+    pub has_finite_disks: bool,
     /// What the cluster begins with.
     pub parameters: Parameters,
     /// The limits of its services.
@@ -72,6 +75,7 @@ impl Default for Shape {
             zones: &[],
             protected: &[],
             disks: DiskDelays::default(),
+            has_finite_disks: false,
             parameters: Parameters::default(),
             tuning: Tuning::default(),
             from: None,
@@ -85,6 +89,8 @@ pub struct Node {
     pub id: NodeId,
     /// What outlives it.
     pub disk: SimulatedDisk,
+    /// The disk's space, if that is finite.
+    capacity: Option<Capacity>,
     running: Running,
     /// What each of its services sees of the disk.
     views: Arc<Mutex<BTreeMap<ServiceRef, SimulatedDisk>>>,
@@ -114,6 +120,16 @@ impl Node {
         let names = names.iter().filter_map(|name| name.parse().ok());
         let services = names.map(|name| ServiceRef::new(name, self.id.clone()));
         services.filter(|service| service.kind() == ServiceKind::Log).collect()
+    }
+
+    /// Lets other files take all but `free` bytes of a finite disk.
+    pub(crate) fn leave_space(&self, free: u64) {
+        self.capacity.iter().for_each(|capacity| capacity.leave(free));
+    }
+
+    /// Deletes those files.
+    pub(crate) fn clear_space(&self) {
+        self.capacity.iter().for_each(Capacity::clear);
     }
 
     /// Where its gateway answers, `host:port`.
@@ -168,6 +184,7 @@ impl Cluster {
         };
         let node = |id: NodeId| Node {
             disk: world.disk(id.as_str(), shape.disks.clone()),
+            capacity: shape.has_finite_disks.then(Capacity::default),
             id,
             running: Running::default(),
             views: Arc::default(),
@@ -230,7 +247,7 @@ impl Cluster {
     /// Makes every node a host of the simulation, which gives it power.
     pub fn power_on(&mut self, sim: &mut turmoil::Sim<'_>) {
         for node in &mut self.nodes {
-            let (world, disk) = (self.world.clone(), node.disk.clone());
+            let (world, disk) = (self.world.clone(), (node.disk.clone(), node.capacity.clone()));
             let (tuning, zones) = (self.tuning.clone(), self.zones.clone());
             let (file, secrets) = (Arc::clone(&self.file), self.secrets.clone());
             let (id, running, views) =
@@ -448,7 +465,7 @@ fn service(kind: ServiceKind, node: &NodeId) -> ServiceRef {
 /// Each service that starts is a process of its own to the disk, and has a number of its own.
 fn worlds(
     world: Simulation,
-    disk: SimulatedDisk,
+    (disk, capacity): (SimulatedDisk, Option<Capacity>),
     tuning: Tuning,
     views: Arc<Mutex<BTreeMap<ServiceRef, SimulatedDisk>>>,
     log_disks: Option<LogDisks>,
@@ -459,12 +476,16 @@ fn worlds(
         let runtime = world.runtime_of(service.node.as_str(), &service.to_string());
         let view = disk.process();
         views.lock().unwrap_or_else(PoisonError::into_inner).insert(service.clone(), view.clone());
-        let runtime = runtime.with_process_id(number);
+        let mut runtime = runtime.with_process_id(number);
 
-        let disk: Arc<dyn Disk> = match &log_disks {
-            Some(all) if service.kind() == ServiceKind::Log => all.watch(service, view),
-            _ => Arc::new(view),
-        };
+        let mut disk: Arc<dyn Disk> = Arc::new(view);
+        if let Some(capacity) = &capacity {
+            runtime = runtime.with_disks(Arc::new(capacity.clone()));
+            disk = capacity.limit(disk);
+        }
+        if let Some(log_disks) = log_disks.as_ref().filter(|_| service.kind() == ServiceKind::Log) {
+            disk = log_disks.watch(service, disk);
+        }
         World { runtime, disk, tuning: tuning.clone() }
     }
 }

@@ -99,6 +99,8 @@ pub(crate) struct Record {
     /// The nodes on which the disk of a log or a storage was put back: what they say to be durable or
     /// locked may go back.
     pub(crate) rolled_back: BTreeSet<NodeId>,
+    /// The node whose disk had lost something when the random faults ended. Set only in the liveness mode.
+    pub(crate) damaged: Option<NodeId>,
     /// Whether every storage has lost its copy of the configuration, together with the coordinators' disks.
     pub(crate) lost_config: bool,
     /// The configurations that an operator has put in place. The coordinators treat them as ready, although no epoch has

@@ -7,7 +7,7 @@
 //!
 //! [`run`] is one history: the cluster starts, users work on it ([`workloads`]) while the [`nemesis`]
 //! does what can befall machines and networks; then everything is healed, the cluster must converge,
-//! serve, and have kept every promise ([`invariants`]). A history belongs in a process of its own; the
+//! serve, and have kept every promise ([`invariants`]). In some seeds it must first serve while faults last. A history belongs in a process of its own; the
 //! `simulate` executable runs one, or a campaign of many.
 
 mod backup;
@@ -15,10 +15,12 @@ pub mod campaign;
 mod cluster;
 mod false_start;
 mod findings;
+mod finite_disk;
 mod history;
 mod inspector;
 pub mod invariants;
 pub mod knobs;
+mod liveness;
 mod log;
 mod log_disks;
 pub mod marks;
@@ -40,6 +42,7 @@ pub mod workloads;
 pub use cluster::{Cluster, Node, Shape};
 pub use findings::{Findings, Violation};
 pub use history::{History, Moment, Read, Told, Write};
+pub use liveness::Pressure;
 pub use log::log_if_asked;
 pub use report::Report;
 pub use run::run;

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | a user's put is acknowledged, or a log writes an entry with a known committed version | [`acknowledged_is_synced`] |
 //! | the first log begins to keep a new layout, just after that was recorded | [`recovered_is_synced`] |
+//! | a log begins to keep any configuration | [`copies_are_apart`] |
 //! | a log has written anything, or has opened its store | [`logs_share_one_history`] |
 //!
 //! The first two checks use what each log has ever synced, so a disk that is later wiped or rolled back needs no exemption.
@@ -17,7 +18,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use plinth_log::records::{Found, Row};
-use plinth_store::{Disk, Durability, SimulatedDisk};
+use plinth_store::{Disk, Durability};
 use plinth_system_config::{Layout, LogEntry, Recorded, decode_stored};
 use plinth_types::{Epoch, ServiceRef, Version};
 
@@ -25,7 +26,7 @@ use self::watched::WatchedDisk;
 use crate::findings::{Findings, now};
 use crate::invariants::acknowledged_is_synced::{self, SyncedLog};
 use crate::invariants::logs_share_one_history::{self, LogContents};
-use crate::invariants::recovered_is_synced;
+use crate::invariants::{copies_are_apart, recovered_is_synced};
 
 /// The name under which a write that cannot be decoded is reported.
 const UNREADABLE: &str = "log_disks";
@@ -54,7 +55,7 @@ impl LogDisks {
     }
 
     /// Returns a view of a disk through which a log's writes are followed.
-    pub(crate) fn watch(&self, log: &ServiceRef, disk: SimulatedDisk) -> Arc<dyn Disk> {
+    pub(crate) fn watch(&self, log: &ServiceRef, disk: Arc<dyn Disk>) -> Arc<dyn Disk> {
         Arc::new(WatchedDisk { disk, log: log.clone(), log_disks: self.clone() })
     }
 
@@ -107,6 +108,8 @@ impl Observations {
 
     fn recorded(&mut self, recorded: Recorded) {
         let mut layout = recorded.config.layout;
+        let doubled = layout.storage_teams.iter().find_map(copies_are_apart::check);
+        self.note(copies_are_apart::NAME, doubled);
         if self.layout.as_ref().is_some_and(|newest| newest.epoch >= layout.epoch) {
             return;
         }

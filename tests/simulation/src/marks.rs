@@ -1,7 +1,7 @@
 //! The rare paths that a campaign has to take. What it never takes, it has not tested.
 
 /// Every mark that is expected to be passed in some seed of a long campaign.
-pub const ALL: [&str; 142] = [
+pub const ALL: [&str; 145] = [
     "backup.expired",
     "backup.half_restore_undone",
     "backup.interrupted",
@@ -93,6 +93,9 @@ pub const ALL: [&str; 142] = [
     "gateway.etcd_range_in_pieces",
     "gateway.outcome_given_again",
     "heartbeats.delivered",
+    "liveness.killed",
+    "liveness.moved",
+    "liveness.served",
     "log.answers.damaged",
     "log.answers.disk_full",
     "log.answers.superseded",

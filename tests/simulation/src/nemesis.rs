@@ -5,6 +5,7 @@
 mod directed;
 mod kinds;
 mod lags;
+mod lasting;
 mod losses;
 mod rollbacks;
 mod stalls;
@@ -30,6 +31,7 @@ use crate::scene::Weather;
 
 pub(crate) use self::directed::Directive;
 use self::kinds::{KINDS, Kind, ON_DEMAND};
+pub(crate) use self::lasting::LastingFault;
 use self::rollbacks::could_lose_commits;
 
 /// The names of all kinds of fault that a seed may choose.
@@ -63,6 +65,8 @@ enum Undo {
     /// Not an end, but the delayed beginning of a log's pause, which lasts until the given time.
     Pause(ServiceRef, Duration),
     Disk(NodeId),
+    /// Other files have filled the node's disk.
+    Space(NodeId),
     /// A foreman that may still be handing over.
     Handover(ServiceRef),
     /// With how many commits were acknowledged when the image was taken.
@@ -94,6 +98,8 @@ pub struct Nemesis {
     spares_config: bool,
     /// Whether the coordinators' disks are put back, once in a history.
     rolls_back_coordinators: bool,
+    /// Whether other files take most of every disk.
+    has_tight_disks: bool,
     /// The directories that [`Directive::Lose`] has taken.
     taken: Vec<(ServiceRef, Image)>,
     next: Duration,
@@ -146,6 +152,7 @@ impl Nemesis {
             lost_config: false,
             spares_config: false,
             rolls_back_coordinators: false,
+            has_tight_disks: false,
             taken: Vec::new(),
             next: now,
             quiet_until: now,
@@ -236,6 +243,7 @@ impl Nemesis {
         for point in [DROP_REPLY, UNRESPONSIVE, NO_INCOMING] {
             self.world.faults().switch_off(point);
         }
+        self.widen_disks(cluster, sim.elapsed());
         let nodes = names(cluster);
         for (a, b) in pairs(&nodes) {
             sim.release(a.as_str(), b.as_str());
@@ -570,6 +578,10 @@ impl Nemesis {
             }
             Undo::Pause(log, until) => self.pause_log(&log, until),
             Undo::Disk(node) => cluster.set_disk(&node, DiskDelays::default(), false),
+            Undo::Space(node) => {
+                cluster.node(&node).into_iter().for_each(Node::clear_space);
+                self.excuse_history(sim.elapsed());
+            }
             Undo::RollBack(service, image, _) => {
                 self.put_back(cluster, &service, &image, sim.elapsed());
             }

@@ -24,6 +24,7 @@ use crate::history::History;
 use crate::inspector::inspect;
 use crate::invariants::{history_is_kept, replicas_are_identical};
 use crate::knobs;
+use crate::liveness::Liveness;
 use crate::log;
 use crate::nemesis::{Directive, Nemesis};
 use crate::operator::Operator;
@@ -140,6 +141,7 @@ fn run_cluster(
         pace: if scenario.is_some() { 1 } else { pace(&*world.random("pace"), latency) },
         backup: backup.clone(),
         operator: Operator::new(setup, backup.clone(), to_nemesis.clone()),
+        liveness: setup.lasting.map(|pressure| Liveness { pressure, nemesis: to_nemesis.clone() }),
         script: scenario.map(|it| Script::new(it, &world, &setup.controls, to_nemesis)),
     };
     sim.client("users", users.act());
@@ -291,8 +293,9 @@ fn drive(
                 nemesis = Some(seen.nemesis(setup, latency, now));
             }
             (Stage::Working, Some(nemesis)) if setup.scenario.is_some() => {
-                seen.follow_scenario(nemesis, sim, cluster);
+                seen.follow_script(nemesis, sim, cluster);
             }
+            (Stage::Lasting, Some(nemesis)) => seen.follow_script(nemesis, sim, cluster),
             (Stage::Working, Some(nemesis)) if now >= lose_at && doomed.is_some() => {
                 if let Some(doomed) = doomed.take() {
                     lose(world, nemesis, sim, cluster, &doomed);
@@ -300,12 +303,10 @@ fn drive(
             }
             (Stage::Working, Some(nemesis))
                 if now >= heal_at.max(busy_until)
-                    && !nemesis.is_stalling()
+                    && (setup.lasting.is_some() || !nemesis.is_stalling())
                     && is_enough(history, journal, now - heal_at) =>
             {
-                nemesis.heal(sim, cluster);
-                world.faults().switch_off("director.exaggerates_load");
-                stage.send_replace(Stage::Healed);
+                seen.end_random_faults(setup, nemesis, sim, cluster);
             }
             (Stage::Working, Some(nemesis)) => {
                 if seen.follow_operator(nemesis, sim, cluster) {
@@ -322,7 +323,7 @@ fn drive(
                     false_start.take_place(sim, cluster, &seen.weather);
                 }
             }
-            (Stage::Healed | Stage::Done, _) => {}
+            (Stage::Lasting | Stage::Healed | Stage::Done, _) => {}
         }
     }
     nemesis
@@ -361,7 +362,8 @@ impl Seen {
         if setup.drains_nodes || setup.shape.parameters.replication == 1 {
             nemesis.spare_disks();
         }
-        if self.workloads.changes_parameters() {
+        // Without a configuration every log is needed, which no set of sufficient nodes has.
+        if self.workloads.changes_parameters() || setup.lasting.is_some() {
             nemesis.spare_config();
         }
         nemesis
@@ -390,8 +392,26 @@ impl Seen {
         false
     }
 
-    /// Has the nemesis carry out what the scenario has ordered since the last step of the simulation.
-    fn follow_scenario(
+    /// Heals the cluster, or leaves its faults to the liveness mode.
+    fn end_random_faults(
+        &self,
+        setup: &Setup,
+        nemesis: &mut Nemesis,
+        sim: &mut turmoil::Sim<'_>,
+        cluster: &mut Cluster,
+    ) {
+        if setup.lasting.is_some() {
+            self.history.record().damaged = nemesis.damaged();
+            self.stage.send_replace(Stage::Lasting);
+        } else {
+            nemesis.heal(sim, cluster);
+            self.world.faults().switch_off("director.exaggerates_load");
+            self.stage.send_replace(Stage::Healed);
+        }
+    }
+
+    /// Has the nemesis carry out what a scenario or the liveness mode has ordered since the last step of the simulation.
+    fn follow_script(
         &self,
         nemesis: &mut Nemesis,
         sim: &mut turmoil::Sim<'_>,
@@ -500,6 +520,7 @@ struct Users {
     pace: u32,
     backup: Option<Backup>,
     operator: Operator,
+    liveness: Option<Liveness>,
     script: Option<Script>,
 }
 
@@ -534,6 +555,9 @@ impl Users {
                 return Ok(());
             }
         }
+        if let Some(liveness) = &self.liveness {
+            liveness.prepare(&scene).await;
+        }
         self.world.faults().switch_on("director.small_chunks", When::OneIn(2));
         self.stage.send_replace(Stage::Working);
         let spawn = |(name, task)| scope.spawn(name, self.operator.when_allowed(name, task));
@@ -549,6 +573,9 @@ impl Users {
             None => Ok(()),
         };
         self.operator.run(&scene).await;
+        if let Some(liveness) = &self.liveness {
+            liveness.run(&scene).await;
+        }
         scene.until(Stage::Healed).await;
         // A panic among them has been reported.
         let _ = working.await;

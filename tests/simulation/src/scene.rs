@@ -25,6 +25,8 @@ pub enum Stage {
     Starting,
     /// Users work, and things break.
     Working,
+    /// Only sufficient nodes are repaired, and a light load checks that they serve. Most seeds skip this stage.
+    Lasting,
     /// Nothing breaks any more, and what was broken is whole.
     Healed,
     /// All has been looked at.

@@ -8,6 +8,7 @@ use plinth_simulation::{Faults, When};
 use plinth_system_config::Parameters;
 
 use crate::cluster::Shape;
+use crate::liveness::{LIMIT_BYTES, Pressure, STORAGE_LOST_MS};
 use crate::scenario::Scenario;
 use crate::standby::StandbyScript;
 use crate::variant::Variant;
@@ -49,6 +50,8 @@ pub struct Setup {
     pub changes_shards: bool,
     /// Whether the director exaggerates the load until the faults end, so that it splits and moves shards for it.
     pub balances_load: bool,
+    /// If set, the liveness mode follows the random faults, with this limit for an absent storage's backlog.
+    pub lasting: Option<Pressure>,
     /// The script that replaces the seed's choice of workloads and faults.
     pub scenario: Option<Scenario>,
     /// The variant that this setup belongs to.
@@ -82,7 +85,7 @@ pub(crate) fn switch_on(faults: &Faults, control: &str, when: When) {
 
 impl Setup {
     /// Returns the default setup of a seed. One seed in sixteen has rare faults, and one in seven of the others is a
-    /// [`Variant`]. Of the rest, about one in eight each loses a node, drains nodes, changes parameters, changes
+    /// [`Variant`] with an operator or few copies. Two in nine of the remaining seeds have lasting faults. Of the rest, about one in eight each loses a node, drains nodes, changes parameters, changes
     /// coordinators and changes shards, and one in sixteen each has fixed shards and balances load. One seed in six
     /// adds a standby.
     #[must_use]
@@ -93,6 +96,10 @@ impl Setup {
     fn of_cluster(seed: u64) -> Setup {
         if let Some(variant) = Variant::of(seed).filter(|_| seed % 16 != RARE) {
             return variant.setup(seed);
+        }
+        // Nine shares no factor with the other moduli, and these two remainders never add a standby.
+        if matches!(seed % 9, 1 | 4) && seed % 16 != RARE {
+            return Variant::Lasting.setup(seed);
         }
         match seed % 16 {
             0 | 8 => Setup::losing_a_node(),
@@ -125,6 +132,10 @@ impl Setup {
     pub(crate) fn has_backup(&self) -> bool {
         if let Some(scenario) = &self.scenario {
             return scenario.has_backup;
+        }
+        // The time that this saves pays for the lasting faults.
+        if self.lasting.is_some() {
+            return false;
         }
         let allowed = [
             "backup.",
@@ -188,6 +199,44 @@ impl Setup {
             // A config team of two, which is one of them, does not outlive the loss of one.
             knobs: false,
             changes_parameters: Some(false),
+            ..Setup::default()
+        }
+    }
+
+    /// A cluster with the parameters of a new one and finite disks, which must serve while faults last.
+    #[must_use]
+    pub fn lasting(seed: u64) -> Setup {
+        // The highest bits of this product decide about the majority.
+        let draw = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+        let (nodes, coordinators) =
+            [(3, 3), (3, 3), (3, 3), (4, 3), (5, 5), (5, 5)][(draw % 6) as usize];
+        let pressures = [Pressure::None, Pressure::None, Pressure::Backlog, Pressure::Space];
+        let pressure = pressures[(draw / 6 % 4) as usize];
+
+        let mut parameters = Parameters {
+            storage_lost_ms: STORAGE_LOST_MS,
+            // The seed switches it on.
+            majority_commit: 0,
+            ..Parameters::of_new_cluster()
+        };
+        if pressure == Pressure::Backlog {
+            parameters.max_log_backlog_bytes = LIMIT_BYTES;
+        }
+
+        Setup {
+            shape: Shape {
+                nodes,
+                coordinators,
+                parameters,
+                has_finite_disks: true,
+                ..Shape::default()
+            },
+            chaos: Duration::from_secs(3)..=Duration::from_secs(6),
+            // The guarantees name the sufficient nodes for the default parameters.
+            knobs: false,
+            changes_parameters: Some(false),
+            has_fixed_shards: (draw / 24).is_multiple_of(3),
+            lasting: Some(pressure),
             ..Setup::default()
         }
     }
@@ -280,6 +329,7 @@ impl Default for Setup {
             has_fixed_shards: false,
             changes_shards: false,
             balances_load: false,
+            lasting: None,
             scenario: None,
             variant: None,
             adds_standby: false,

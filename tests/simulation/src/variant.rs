@@ -1,4 +1,4 @@
-//! Variants of a seed: clusters with few copies, losses that need an operator, and old format levels.
+//! Variants of a seed: clusters with few copies, losses that need an operator, old format levels, and lasting faults.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,6 +9,8 @@ use crate::setup::Setup;
 
 /// One seed in this many is a variant. It shares no factor with the moduli that choose a seed's latency and setup.
 const SHARE: u64 = 7;
+/// The number of variants that share those seeds. [`Variant::Lasting`] comes after them, and has a larger share of its own.
+const SHARING: u64 = Variant::Lasting as u64;
 /// The faults beside a loss that an operator repairs. None of them destroys data.
 const HARMLESS: [&str; 9] = [
     "kill",
@@ -47,20 +49,22 @@ pub enum Variant {
     /// The cluster is founded at format level 11, and its shards change.
     #[value(name = "level-11")]
     Level11,
+    /// Only a sufficient set of nodes is repaired, and must serve while the other faults last.
+    Lasting,
 }
 
 impl Variant {
     /// Returns the variant that a seed draws by itself.
     pub(crate) fn of(seed: u64) -> Option<Variant> {
         let all = Variant::value_variants();
-        seed.is_multiple_of(SHARE).then(|| all[(seed / SHARE % all.len() as u64) as usize])
+        seed.is_multiple_of(SHARE).then(|| all[(seed / SHARE % SHARING) as usize])
     }
 
     /// Returns the setup of a seed of this variant.
     #[must_use]
     pub fn setup(self, seed: u64) -> Setup {
         // It counts up both in consecutive seeds and in those that draw this variant.
-        let number = seed / (SHARE * Variant::value_variants().len() as u64) + seed % SHARE;
+        let number = seed / (SHARE * SHARING) + seed % SHARE;
         let mut setup = match self {
             // A lost node would take the only copy with it.
             Variant::OneCopy if number % 4 == 2 => copies(1, Setup::changing_shards(0)),
@@ -81,6 +85,7 @@ impl Variant {
             Variant::LostConfig => harmless(Setup::changing_shards(number % 2)),
             Variant::Level4 | Variant::Level7 => Setup { changes_shards: true, ..Setup::default() },
             Variant::Level11 => Setup::changing_shards(number % 2),
+            Variant::Lasting => Setup::lasting(seed),
         };
         if let Some(level) = self.first_level() {
             setup.shape.tuning.first_level = level;
@@ -99,7 +104,7 @@ impl Variant {
 
     /// Returns true if faults continue until an operator has finished.
     pub(crate) const fn has_operator(self) -> bool {
-        !matches!(self, Variant::OneCopy | Variant::TwoCopies)
+        !matches!(self, Variant::OneCopy | Variant::TwoCopies | Variant::Lasting)
     }
 }
 

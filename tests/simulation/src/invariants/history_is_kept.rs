@@ -18,7 +18,7 @@ pub(crate) const PLANNED_SHARE: u32 = 5;
 /// The events of a run that may have destroyed history.
 #[derive(Clone, Debug, Default)]
 pub struct Threats {
-    /// When a director replaced or dropped a failed copy, or an operator gave up commits.
+    /// When a director replaced or dropped a failed copy, an operator gave up commits, or disks were short of space.
     pub(crate) losses: Vec<Duration>,
     /// When a wall clock was set, and how many milliseconds ahead. Storages expire history by their wall clocks.
     pub(crate) clock_steps: Vec<(Duration, i64)>,

@@ -5,6 +5,7 @@ pub mod acknowledged_is_kept;
 pub mod acknowledged_is_synced;
 pub mod config_identity;
 pub mod config_never_goes_back;
+pub mod copies_are_apart;
 pub mod dropped_is_durable;
 pub mod epochs_have_one_director;
 pub mod epochs_increase;

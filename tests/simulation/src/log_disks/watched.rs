@@ -9,14 +9,14 @@ use futures::{FutureExt as _, TryFutureExt as _};
 use plinth_log::records::{self, Row};
 use plinth_store::{
     Batch, Direction, DirectoryLock, Disk, Durability, OpenedJournal, Reader, ScanLimit, Scanned,
-    SimulatedDisk, Store, StoreError, Table,
+    Store, StoreError, Table,
 };
 use plinth_types::ServiceRef;
 
 use super::{LogDisks, UNREADABLE};
 
 pub(super) struct WatchedDisk {
-    pub(super) disk: SimulatedDisk,
+    pub(super) disk: Arc<dyn Disk>,
     pub(super) log: ServiceRef,
     pub(super) log_disks: LogDisks,
 }

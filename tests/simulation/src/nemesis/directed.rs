@@ -12,7 +12,7 @@ use plinth_types::{NodeId, ServiceKind, ServiceRef};
 use turmoil::Sim;
 
 use super::losses::lose_logs;
-use super::{Nemesis, UNNOTICED, Undo};
+use super::{LastingFault, Nemesis, UNNOTICED, Undo};
 use crate::cluster::{Cluster, DATA, directory};
 
 /// How many random blocks are tried to find one of users' rows.
@@ -43,6 +43,16 @@ pub(crate) enum Directive {
     LoseLogs(Option<ServiceRef>),
     /// All nodes lose their power, the coordinators their disks, and the storages their copies of the configuration.
     LoseConfig,
+    /// Ends every fault but those of these nodes and their links.
+    RepairAllBut(Vec<NodeId>),
+    /// Begins a fault of a node. A partial one concerns its link to `peer`.
+    FailForGood {
+        node: NodeId,
+        peer: NodeId,
+        fault: LastingFault,
+    },
+    /// Leaves every disk this many bytes above its reserve.
+    TightenDisks(u64),
     Heal,
     /// Heals the cluster and starts the final checks.
     Finish,
@@ -85,6 +95,11 @@ impl Nemesis {
             Directive::Return => self.return_directories(sim, cluster),
             Directive::LoseLogs(survivor) => lose_logs(cluster, survivor.as_ref()),
             Directive::LoseConfig => self.lose_config(sim, cluster, self.later(now)),
+            Directive::RepairAllBut(faulty) => self.repair_all_but(sim, cluster, faulty),
+            Directive::FailForGood { node, peer, fault } => {
+                self.fail_for_good(sim, cluster, (node, peer), *fault);
+            }
+            Directive::TightenDisks(spare) => self.tighten_disks(cluster, *spare, now),
             Directive::Corrupt(storages) => {
                 storages.iter().for_each(|storage| _ = self.corrupt_rows(cluster, storage));
             }

@@ -82,7 +82,12 @@ impl Nemesis {
         self.one_of(&running(cluster, ServiceKind::Log)).cloned()
     }
 
-    fn switch_on_until(&mut self, service: &ServiceRef, point: &'static str, until: Duration) {
+    pub(super) fn switch_on_until(
+        &mut self,
+        service: &ServiceRef,
+        point: &'static str,
+        until: Duration,
+    ) {
         self.world.faults().switch_on_at(&service.to_string(), point, When::Always);
         self.undo.push((until, Undo::Point(point, service.clone())));
     }

@@ -104,6 +104,7 @@ impl Scenario {
             ["waiting-coordinators", count] => self.shape.waiting = count.parse()?,
             ["latency", ms] => self.latency = millis(ms)?,
             ["workloads", names @ ..] => self.workloads = Workloads::named(names)?,
+            ["finite-disks"] => self.shape.has_finite_disks = true,
             ["throttled"] => knobs::throttle(&mut self.shape.tuning),
             ["backup"] => self.has_backup = true,
             ["restores"] => self.has_restores = true,

@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep};
 use super::roles::Roles;
 use super::{Scenario, millis};
 use crate::backup::{self, Backup};
+use crate::liveness::probes::{self, BULK_INTERVAL};
 use crate::nemesis::Directive;
 use crate::scene::Scene;
 use crate::setup::{parse_point, switch_on};
@@ -113,6 +114,17 @@ impl Script {
             }
             ["check-logs"] => scene.history.record().log_disks.report(&scene.findings),
 
+            // The checks of the liveness mode.
+            ["serves", selector] => {
+                let outcome = probes::serve(scene, &self.roles.nodes(selector)?).await;
+                outcome.err().iter().for_each(|stall| stall.report(scene));
+            }
+            ["bulk", selector, kib] => {
+                let (nodes, bytes) = (self.roles.nodes(selector)?, kib.parse::<usize>()? << 10);
+                let outcome = probes::write_bulk(scene, &nodes, bytes, BULK_INTERVAL).await;
+                outcome.err().iter().for_each(|stall| stall.report(scene));
+            }
+
             // Fault points.
             ["controls"] => {
                 self.controls.iter().for_each(|(point, when)| switch_on(faults, point, *when));
@@ -187,6 +199,7 @@ impl Script {
             ["power-off", selector] => Directive::PowerOff(roles.nodes(selector)?),
             ["slow-disk", selector, ms] => Directive::SlowDisk(roles.nodes(selector)?, millis(ms)?),
             ["cut", one, others] => Directive::Cut(self.node(one)?, roles.nodes(others)?),
+            ["spare-space", kib] => Directive::TightenDisks(kib.parse::<u64>()? << 10),
             ["heal"] => Directive::Heal,
             _ => bail!("unknown step"),
         })

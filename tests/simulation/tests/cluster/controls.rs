@@ -174,6 +174,17 @@ controls! {
     stalled_storage {
         a_feed_that_trusts_a_stalled_replica: "client.feed_trusts_stalled_replica" by ["watches_do_not_stall"];
     }
+    lasting_fault {
+        a_lease_clock_that_runs_slow: "leases.slow_clock" by ["liveness: expiry"];
+        a_feed_that_skips_every_change: "storage.feed_skips_change" by ["liveness: watches"];
+    }
+    moving_fault {
+        a_second_copy_on_one_node: "director.doubles_copies" by ["copies_are_apart"];
+        a_second_copy_that_stops_two_nodes: "director.doubles_copies" by ["liveness: commits"];
+    }
+    tight_disks {
+        a_backlog_that_fills_the_disks: "director.ignores_free_space" by ["liveness: commits"];
+    }
     node_away {
         a_log_whose_locks_are_not_persisted: "log.lock_not_persisted" by ["locks_never_go_back"];
         a_locked_log_that_confirms_an_earlier_epoch:

@@ -157,6 +157,14 @@ fn the_format_level_is_raised_from_4_during_failures() {
     variant_passes(Variant::Level4, 1, &["operator.raised", "model.commit"]);
 }
 
+#[test]
+fn sufficient_nodes_serve_while_faults_last_and_move() {
+    let outcomes = all_well(&campaign().with_variant(Variant::Lasting), 1..=KIND_SEEDS);
+    for mark in ["liveness.served", "liveness.moved", "liveness.killed"] {
+        assert!(passed(&outcomes, mark) > 0, "never {mark}");
+    }
+}
+
 /// Directors are stopped in the middle of recoveries; the disks of a log, of a storage and of all coordinators
 /// go back to what they had before. A worker that has lost something by it is found out and replaced.
 #[test]

@@ -1,0 +1,203 @@
+//! The liveness mode: after the random faults, only a sufficient set of nodes is repaired, and must serve while every
+//! other fault lasts.
+//!
+//! | step | then |
+//! |---|---|
+//! | All but one node, or two of five, are repaired. Those get a further, lasting fault. | [`probes::serve`] |
+//! | In half of the seeds, the sequencer or the director is killed. | the same |
+//! | With a [`Pressure`], users write more than the logs can keep for an absent storage. | the same |
+//! | A faulty node returns, and a sufficient one fails at that moment. | the same |
+//! | The sequencer or the director is killed. | the same |
+//!
+//! The steps run on the users' host, and send their faults to the nemesis.
+
+pub(crate) mod probes;
+
+use std::sync::mpsc::Sender;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::select_ok;
+use plinth_api::coordinator::{COORDINATED_STATE, STATUS};
+use plinth_api::{Client, Nothing, Target};
+use plinth_system_config::Layout;
+use plinth_types::{NodeId, ServiceRef};
+use tokio::time::sleep;
+
+use self::probes::{BULK_INTERVAL, Stall};
+use crate::nemesis::{Directive, LastingFault};
+use crate::scene::{Scene, Stage};
+
+/// The `storage_lost_ms` of these seeds. Each step lasts longer.
+pub(crate) const STORAGE_LOST_MS: u64 = 2_000;
+/// The smallest `max_log_backlog_bytes`, and the space that tight disks have above their reserve.
+pub(crate) const LIMIT_BYTES: u64 = 1 << 20;
+/// The size of the bulk data. Neither a further copy of it nor the backlog of overwriting it fits [`LIMIT_BYTES`].
+const BULK_BYTES: usize = 3 << 19;
+/// How long a coordinator may take to respond.
+const ASK: Duration = Duration::from_millis(300);
+
+/// The limit that the backlog of an absent storage meets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pressure {
+    /// No limit is reached.
+    None,
+    /// The backlog exceeds `max_log_backlog_bytes`.
+    Backlog,
+    /// The disks have no space for the backlog, nor for a further copy of the data.
+    Space,
+}
+
+/// The steps of one run.
+pub(crate) struct Liveness {
+    pub(crate) pressure: Pressure,
+    pub(crate) nemesis: Sender<Directive>,
+}
+
+impl Liveness {
+    /// Writes the data that a further copy would have no space for. Called before any fault.
+    pub(crate) async fn prepare(&self, scene: &Scene) {
+        if self.pressure == Pressure::Space
+            && let Err(stall) =
+                probes::write_bulk(scene, &all_nodes(scene), BULK_BYTES, Duration::ZERO).await
+        {
+            stall.report(scene);
+        }
+    }
+
+    /// Runs the steps once the random faults have ended, and then has the cluster healed.
+    pub(crate) async fn run(&self, scene: &Scene) {
+        scene.until(Stage::Lasting).await;
+        let mut trial = Trial { liveness: self, scene, faulty: Vec::new() };
+        if let Err(stall) = trial.run().await {
+            stall.report(scene);
+        }
+        self.order(Directive::Finish);
+    }
+
+    fn order(&self, directive: Directive) {
+        // The receiver is dropped only when the run is over.
+        let _ = self.nemesis.send(directive);
+    }
+}
+
+struct Trial<'a> {
+    liveness: &'a Liveness,
+    scene: &'a Scene,
+    /// The nodes that are not repaired, in the order in which they were chosen.
+    faulty: Vec<NodeId>,
+}
+
+impl Trial<'_> {
+    async fn run(&mut self) -> Result<(), Stall> {
+        let (scene, pressure) = (self.scene, self.liveness.pressure);
+        let tolerated = (scene.coordinators.len() - 1) / 2;
+        let damaged = scene.history.record().damaged.clone();
+
+        // A node that has lost data is a failure already.
+        self.faulty.extend(damaged.clone());
+        while self.faulty.len() < tolerated {
+            let victim = self.choose_victim().await;
+            self.faulty.push(victim);
+        }
+        self.liveness.order(Directive::RepairAllBut(self.faulty.clone()));
+        if pressure == Pressure::Space {
+            self.liveness.order(Directive::TightenDisks(LIMIT_BYTES));
+        }
+        self.faulty.iter().for_each(|node| self.fail(node));
+        self.serve().await?;
+
+        // A recovery leaves the faulty nodes out of the layout, so the later steps are tried with and without one.
+        if scene.below(2) == 0 {
+            self.kill_a_role().await?;
+        }
+
+        if pressure != Pressure::None {
+            probes::write_bulk(scene, &self.sufficient(), BULK_BYTES, BULK_INTERVAL).await?;
+            self.serve().await?;
+        }
+
+        // Two absent nodes may have had two copies of three. Under pressure, the third can then be the only one.
+        let keeps_copies = tolerated == 1 || pressure == Pressure::None;
+        let returning = self.faulty.iter().position(|node| Some(node) != damaged.as_ref());
+        if let Some(returning) = returning.filter(|_| keeps_copies) {
+            let victim = self.choose_victim().await;
+            self.faulty.remove(returning);
+            self.liveness.order(Directive::RepairAllBut(self.faulty.clone()));
+            self.faulty.push(victim.clone());
+            self.fail(&victim);
+            self.serve().await?;
+            scene.runtime.mark("liveness.moved");
+        }
+
+        self.kill_a_role().await
+    }
+
+    fn sufficient(&self) -> Vec<NodeId> {
+        let mut nodes = all_nodes(self.scene);
+        nodes.retain(|node| !self.faulty.contains(node));
+        nodes
+    }
+
+    fn any_sufficient(&self) -> NodeId {
+        let mut nodes = self.sufficient();
+        nodes.swap_remove(self.scene.below(nodes.len()))
+    }
+
+    /// Returns a sufficient node, and prefers those of the coordinators' leader and the director.
+    async fn choose_victim(&self) -> NodeId {
+        let preferred = match (self.scene.below(3), self.look().await) {
+            (0, Some((leader, _))) => Some(leader.node),
+            (1, Some((_, layout))) => Some(layout.director.node),
+            _ => None,
+        };
+        match preferred {
+            Some(node) if !self.faulty.contains(&node) => node,
+            _ => self.any_sufficient(),
+        }
+    }
+
+    fn fail(&self, node: &NodeId) {
+        let fault = LastingFault::ALL[self.scene.below(LastingFault::ALL.len())];
+        let peer = self.any_sufficient();
+        self.liveness.order(Directive::FailForGood { node: node.clone(), peer, fault });
+    }
+
+    async fn kill_a_role(&self) -> Result<(), Stall> {
+        let Some((_, layout)) = self.look().await else { return Ok(()) };
+        let service = if self.scene.below(2) == 0 { layout.sequencer } else { layout.director };
+
+        self.liveness.order(Directive::Note(format!("killed {service}")));
+        self.liveness.order(Directive::Kill(vec![service]));
+        self.scene.runtime.mark("liveness.killed");
+        self.serve().await
+    }
+
+    async fn serve(&self) -> Result<(), Stall> {
+        // The nemesis acts at the end of this millisecond.
+        sleep(Duration::from_millis(2)).await;
+        let outage = probes::serve(self.scene, &self.sufficient()).await?;
+
+        let note = format!("the sufficient nodes serve, at most {} ms apart", outage.as_millis());
+        self.liveness.order(Directive::Note(note));
+        Ok(())
+    }
+
+    /// Returns the coordinators' leader and the recorded layout, as the first coordinator that responds knows them.
+    async fn look(&self) -> Option<(ServiceRef, Layout<ServiceRef>)> {
+        let peers = &Client::new(self.scene.peers.clone());
+        let ask = async |target: &Target| {
+            let status = peers.call(target, &STATUS, &Nothing {}, None, ASK).await.map_err(drop)?;
+            let state = peers.call(target, &COORDINATED_STATE, &Nothing {}, None, ASK).await;
+            let recorded = state.map_err(drop)?.recorded;
+            status.leader.zip(recorded.map(|recorded| recorded.config.layout)).ok_or(())
+        };
+
+        let all = self.scene.coordinators.iter().map(|(_, target)| ask(target).boxed_local());
+        select_ok(all).await.ok().map(|(found, _)| found)
+    }
+}
+
+fn all_nodes(scene: &Scene) -> Vec<NodeId> {
+    scene.gateways.iter().map(|(node, _)| node.clone()).collect()
+}
