@@ -48,9 +48,25 @@ pub fn check(
         let is_possible = possible.iter().any(|(stamp, parameters)| {
             Some(*stamp) > since && *stamp <= last && **parameters == told.parameters
         });
-        let is_right = told.parameters == *base || is_possible;
+        let is_right = as_set(&told.parameters) == as_set(base) || is_possible;
         (!is_right).then(|| format!("{last} has {:?}, and {base:?} was set last", told.parameters))
     })
+}
+
+/// Returns the parameters without the sizes that the cluster chooses itself.
+fn as_set(parameters: &Parameters) -> Parameters {
+    let mut set = parameters.clone();
+    for (size, is_automatic) in [
+        (&mut set.replication, parameters.automatic_replication),
+        (&mut set.logs, parameters.automatic_logs),
+        (&mut set.commit_proxies, parameters.automatic_commit_proxies),
+        (&mut set.config_team, parameters.automatic_config_team),
+    ] {
+        if is_automatic != 0 {
+            *size = 0;
+        }
+    }
+    set
 }
 
 #[cfg(test)]

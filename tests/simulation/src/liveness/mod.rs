@@ -22,14 +22,19 @@ use plinth_api::coordinator::{COORDINATED_STATE, STATUS};
 use plinth_api::{Client, Nothing, Target};
 use plinth_system_config::Layout;
 use plinth_types::{NodeId, ServiceRef};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use self::probes::{BULK_INTERVAL, Stall};
 use crate::nemesis::{Directive, LastingFault};
 use crate::scene::{Scene, Stage};
+use crate::workloads::CONFIG;
 
-/// The `storage_lost_ms` of these seeds. Each step lasts longer.
+/// The `storage_lost_ms` of these seeds.
 pub(crate) const STORAGE_LOST_MS: u64 = 2_000;
+/// How long the faults last before one moves. That leaves time for any repair to complete.
+const ABSENCE: Duration = Duration::from_millis(3 * STORAGE_LOST_MS);
+/// How long the automatic sizes may take to follow a node that has started late.
+const GROWTH: Duration = Duration::from_secs(30);
 /// The smallest `max_log_backlog_bytes`, and the space that tight disks have above their reserve.
 pub(crate) const LIMIT_BYTES: u64 = 1 << 20;
 /// The size of the bulk data. Neither a further copy of it nor the backlog of overwriting it fits [`LIMIT_BYTES`].
@@ -55,8 +60,15 @@ pub(crate) struct Liveness {
 }
 
 impl Liveness {
-    /// Writes the data that a further copy would have no space for. Called before any fault.
+    /// Waits for the automatic sizes, and writes the data that a further copy would have no space for. Called before
+    /// any fault.
     pub(crate) async fn prepare(&self, scene: &Scene) {
+        // A cluster that never grows fails the later checks.
+        let deadline = Instant::now() + GROWTH;
+        while Instant::now() < deadline && !has_grown(scene).await {
+            sleep(ASK).await;
+        }
+
         if self.pressure == Pressure::Space
             && let Err(stall) =
                 probes::write_bulk(scene, &all_nodes(scene), BULK_BYTES, Duration::ZERO).await
@@ -105,6 +117,7 @@ impl Trial<'_> {
             self.liveness.order(Directive::TightenDisks(LIMIT_BYTES));
         }
         self.faulty.iter().for_each(|node| self.fail(node));
+        let began = Instant::now();
         self.serve().await?;
 
         // A recovery leaves the faulty nodes out of the layout, so the later steps are tried with and without one.
@@ -121,6 +134,7 @@ impl Trial<'_> {
         let keeps_copies = tolerated == 1 || pressure == Pressure::None;
         let returning = self.faulty.iter().position(|node| Some(node) != damaged.as_ref());
         if let Some(returning) = returning.filter(|_| keeps_copies) {
+            sleep_until(began + ABSENCE).await;
             let victim = self.choose_victim().await;
             self.faulty.remove(returning);
             self.liveness.order(Directive::RepairAllBut(self.faulty.clone()));
@@ -196,6 +210,12 @@ impl Trial<'_> {
         let all = self.scene.coordinators.iter().map(|(_, target)| ask(target).boxed_local());
         select_ok(all).await.ok().map(|(found, _)| found)
     }
+}
+
+/// Returns true if the config team is as large as the coordinators' group, and so survives as many failures.
+async fn has_grown(scene: &Scene) -> bool {
+    let config = scene.any_gateway().ask(&CONFIG).await;
+    config.is_ok_and(|config| config.layout.config_team().len() >= scene.coordinators.len())
 }
 
 fn all_nodes(scene: &Scene) -> Vec<NodeId> {

@@ -17,9 +17,9 @@ use crate::user::{Fate, Gateway};
 const OUTAGE: Duration = Duration::from_secs(15);
 /// A gateway works once it has passed every round for this long.
 const STEADY: Duration = Duration::from_secs(3);
-/// The time in which it must get there.
-const SETTLING: Duration = Duration::from_secs(45);
-/// A round that takes longer interrupts the steady time.
+/// No round may fail later than this after a fault.
+const SETTLING: Duration = Duration::from_secs(30);
+/// A round that takes longer has failed.
 const PROMPT: Duration = Duration::from_secs(3);
 /// The TTL of one second, and how late a lease may expire while the cluster is steady.
 const EXPIRY: Duration = Duration::from_secs(1 + 10);
@@ -79,16 +79,24 @@ async fn settle(scene: &Scene, node: &NodeId, gateway: &Gateway) -> Result<Durat
     loop {
         let round_began = Instant::now();
         let outcome = match round(scene, node, gateway).await {
+            Ok(()) if round_began.elapsed() > PROMPT => {
+                let error = anyhow!("a round takes {:?}", round_began.elapsed());
+                Err(Stall { check: "commits", error })
+            }
             Ok(()) => lease.has_expired(gateway).await,
             Err(stall) => Err(stall),
         };
-        if outcome.is_err() || round_began.elapsed() > PROMPT {
-            steady_since = Instant::now();
-        }
 
         match outcome {
             Err(stall) if passed_at.elapsed() > OUTAGE => return Err(stall.at(node)),
-            Err(stall) => tracing::info!("LIVENESS {node}, {}: {:#}", stall.check, stall.error),
+            Err(stall) if began.elapsed() > SETTLING => {
+                let context = format!("{node}'s gateway is still interrupted after {SETTLING:?}");
+                return Err(Stall { error: stall.error.context(context), ..stall });
+            }
+            Err(stall) => {
+                tracing::info!("LIVENESS {node}, {}: {:#}", stall.check, stall.error);
+                steady_since = Instant::now();
+            }
             Ok(has_expired) => {
                 longest = longest.max(passed_at.elapsed());
                 passed_at = Instant::now();
@@ -103,10 +111,6 @@ async fn settle(scene: &Scene, node: &NodeId, gateway: &Gateway) -> Result<Durat
             }
         }
 
-        if began.elapsed() > SETTLING {
-            let error = anyhow!("{node}'s gateway is still interrupted after {SETTLING:?}");
-            return Err(Stall { check: "pauses", error });
-        }
         sleep(PAUSE).await;
     }
 }

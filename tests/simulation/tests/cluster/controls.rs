@@ -177,6 +177,7 @@ controls! {
     lasting_fault {
         a_lease_clock_that_runs_slow: "leases.slow_clock" by ["liveness: expiry"];
         a_feed_that_skips_every_change: "storage.feed_skips_change" by ["liveness: watches"];
+        a_feed_that_skips_some_changes: "storage.feed_skips_change=2" by ["liveness: watches"];
     }
     moving_fault {
         a_second_copy_on_one_node: "director.doubles_copies" by ["copies_are_apart"];
