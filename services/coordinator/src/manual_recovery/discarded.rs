@@ -89,16 +89,18 @@ pub(super) fn give_up(
     // The logs stay, so the commits since that recovery are kept.
     let config = &mut plan.recorded.config;
     let newest = witnesses.iter().map(|witness| witness.commits.newest);
-    let newest = newest.fold(config.layout.first_version, Ord::max);
-    let resumption = Resumption::after_loss(newest, config.versions.epoch_start, now_ms);
+    let newest = newest.max().unwrap_or_default();
+    let restore_at = config.backups.continuous.as_ref().map(|_| newest);
+    let known = newest.max(config.layout.first_version);
+    let resumption = Resumption::after_loss(known, config.versions.epoch_start, now_ms);
     config.layout.first_version = resumption.version();
     config.versions.loss_floor = config.versions.loss_floor.max(resumption.loss_floor());
     plan.risks.extend(losses::consequences(Some(&plan.recorded), resumption));
 
-    // No restore is suggested, because it would undo the later commits.
+    plan.risks.push("the commits made since that recovery are kept, and a restore with --overwrite would undo them".to_owned());
     let kept_through = witnesses.iter().map(|witness| witness.commits.recovery_version).min();
     let from = Key::default();
-    plan.losses.push(Loss { from, to: None, emptied: false, kept_through, restore_at: None });
+    plan.losses.push(Loss { from, to: None, emptied: false, kept_through, restore_at });
     Ok(plan)
 }
 
@@ -130,4 +132,36 @@ fn leave_out(recorded: &mut Recorded, storage: &StorageMember<ServiceRef>) -> Re
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use plinth_types::{Epoch, Tag, Version};
+
+    use super::*;
+    use crate::manual_recovery::tests::{member, stalled};
+
+    fn witness(store: u128) -> Witness {
+        let commits = DiscardedCommits {
+            epoch: Epoch(4),
+            recovery_version: Version(900),
+            newest: Version(950),
+            refused_epoch: Epoch(5),
+        };
+        Witness { storage: member(store), commits }
+    }
+
+    #[test]
+    fn a_witness_leaves_every_team_unless_it_has_the_last_copy() {
+        let plan = give_up(&stalled(), None, &[witness(3)], 0).unwrap();
+        let layout = &plan.recorded.config.layout;
+        for tag in [Tag::SYSTEM, Tag(1)] {
+            assert_eq!(layout.team(tag), [member(1), member(2)]);
+        }
+        assert_eq!(layout.first_version, Version(950).next_era());
+        assert_eq!(plan.losses[0].kept_through, Some(Version(900)));
+
+        let refusal = give_up(&stalled(), None, &[1, 2, 3].map(witness), 0).unwrap_err();
+        assert!(refusal.contains("no other copy"), "{refusal}");
+    }
 }

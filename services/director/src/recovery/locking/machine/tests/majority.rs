@@ -204,3 +204,52 @@ proptest! {
         }
     }
 }
+
+fn testimony(epoch: u64, version: u64) -> Testimony {
+    let storage = service("storage-1@node-2");
+    Testimony { storage, epoch: Epoch(epoch), version: Version(version) }
+}
+
+#[test]
+fn a_commit_that_only_a_storage_knows_needs_another_log() {
+    let (recorded, suspects) = (with_logs(3), BTreeSet::new());
+    let mut set = LockSet::new(&recorded, &suspects, SOON);
+    lock(&mut set, lock_answer(1, 700, 600));
+    lock(&mut set, lock_answer(2, 750, 600));
+    set.heard(StoreId(12), testimony(3, 800));
+
+    let lacking = lacking(&mut set);
+    assert!(lacking.ends_with("storage-1@node-2 knows that version 800 is committed"), "{lacking}");
+    assert_eq!(set.unaware_of(Version(800)).len(), 2);
+
+    lock(&mut set, lock_answer(3, 800, 600));
+    assert!(matches!(set.judge(START), Verdict::Enough));
+}
+
+#[test]
+fn a_commit_that_an_earlier_recovery_has_lost_stops_no_later_one() {
+    let (recorded, suspects) = (with_logs(3), BTreeSet::new());
+    let end = recorded.config.layout.first_version.0;
+    let mut set = LockSet::new(&recorded, &suspects, SOON);
+    for store in 1..=3 {
+        lock(&mut set, lock_answer(store, end, end));
+    }
+
+    set.heard(StoreId(12), testimony(2, end + 1));
+    assert!(matches!(set.judge(START), Verdict::Enough));
+}
+
+#[test]
+fn restarted_logs_wait_only_for_a_majority_of_the_config_team() {
+    let (recorded, suspects) = (with_logs(3), BTreeSet::new());
+    let mut set = LockSet::new(&recorded, &suspects, SOON);
+    for store in 1..=3 {
+        lock(&mut set, LockAnswer { restarted: true, ..lock_answer(store, 900, 800) });
+    }
+    set.expect_storages([11, 12, 13].map(StoreId).into());
+
+    set.heard(StoreId(11), testimony(3, 800));
+    assert!(matches!(set.judge(START), Verdict::Grace { until } if until == SOON.torn));
+    set.heard(StoreId(12), testimony(3, 800));
+    assert!(matches!(set.judge(START), Verdict::Enough));
+}
