@@ -29,6 +29,10 @@ use crate::quorum::Push;
 const PAUSE: Duration = Duration::from_millis(1);
 /// How long a read round waits for the logs that were fastest in the last one, before it asks the others too.
 const CONFIRMATION_DELAY: Duration = Duration::from_millis(2);
+/// A call gets another `peer_timeout_ms` for this many bytes in flight to a log.
+const BYTES_PER_TIMEOUT: usize = 512 << 10;
+/// The longest time limit of a call, as a multiple of `peer_timeout_ms`.
+const MAX_TIMEOUTS: usize = 3;
 
 /// What a call has brought.
 pub(crate) enum Done {
@@ -51,23 +55,21 @@ fn done<T>(work: Work, result: Result<T, PeerFailure>, make: impl FnOnce(Work, T
 }
 
 pub(crate) async fn ask_version(
-    peers: Peers,
+    caller: Caller,
     members: Arc<Assignment>,
     batch: Work,
     request: CommitVersionRequest,
 ) -> Done {
-    let caller = Caller::new(&peers, &members);
     let result = caller.call(&members.sequencer, &COMMIT_VERSION, &request).await;
     done(batch, result, Done::Versioned)
 }
 
 pub(crate) async fn resolve(
-    peers: Peers,
+    caller: Caller,
     members: Arc<Assignment>,
     batch: Work,
     requests: Vec<Resolution>,
 ) -> Done {
-    let caller = Caller::new(&peers, &members);
     let asked = members.resolvers.iter().zip(&requests).map(async |(resolver, request)| {
         let answer = caller.call(&resolver.peer, &RESOLVE, request).await?;
         Ok(answer.verdicts)
@@ -75,9 +77,9 @@ pub(crate) async fn resolve(
     done(batch, try_join_all(asked).await, Done::Resolved)
 }
 
-pub(crate) async fn push(peers: Peers, members: Arc<Assignment>, push: Push) -> Done {
+pub(crate) async fn push(caller: Caller, members: Arc<Assignment>, push: Push) -> Done {
     let (peer, version) = (&members.logs[push.log].peer, push.entry.version);
-    let response = Caller::new(&peers, &members).call(peer, &PUSH, &push.entry).await;
+    let response = caller.call(peer, &PUSH, &push.entry).await;
     let result = response.and_then(|PushAnswer { durable }| {
         if durable >= version {
             return Ok(durable);
@@ -89,12 +91,11 @@ pub(crate) async fn push(peers: Peers, members: Arc<Assignment>, push: Push) -> 
 }
 
 pub(crate) async fn report(
-    peers: Peers,
+    caller: Caller,
     members: Arc<Assignment>,
     batch: Work,
     request: BatchReport,
 ) -> Done {
-    let caller = Caller::new(&peers, &members);
     let result = caller.call(&members.sequencer, &COMMITTED, &request).await;
     done(batch, result, |batch, _| Done::Reported(batch))
 }
@@ -113,12 +114,11 @@ pub(crate) enum Confirmers {
 /// Asks the logs for their confirmation and, at the same time, the sequencer for the version, unless this is the
 /// epoch's only proxy.
 pub(crate) async fn read_version(
-    peers: Peers,
+    caller: Caller,
     members: Arc<Assignment>,
     round: Work,
     confirmers: Confirmers,
 ) -> Done {
-    let caller = Caller::new(&peers, &members);
     let query = ReadVersionQuery { epoch: members.epoch };
     let version = async {
         if members.is_only_proxy {
@@ -189,15 +189,19 @@ async fn confirm_by_quorum<F: Future<Output = Result<(), PeerFailure>>>(
     Ok(if is_unchanged { first } else { confirmed.into() })
 }
 
-struct Caller<'a> {
-    peers: &'a Peers,
+/// Calls an epoch's peers, within one time limit.
+pub(crate) struct Caller {
+    peers: Peers,
     epoch: Epoch,
     limit: Duration,
 }
 
-impl<'a> Caller<'a> {
-    fn new(peers: &'a Peers, members: &Assignment) -> Caller<'a> {
-        let limit = Duration::from_millis(members.peer_timeout_ms);
+impl Caller {
+    /// `backlog` is the number of bytes in flight to a log. A call may wait behind them, on its connection and for the
+    /// processors that handle them. That must slow the writers down, and not end the epoch.
+    pub(crate) fn new(peers: Peers, members: &Assignment, backlog: usize) -> Caller {
+        let factor = (1 + backlog / BYTES_PER_TIMEOUT).min(MAX_TIMEOUTS) as u64;
+        let limit = Duration::from_millis(members.peer_timeout_ms.saturating_mul(factor));
         Caller { peers, epoch: members.epoch, limit }
     }
 

@@ -28,7 +28,7 @@ pub struct Limits {
     /// Batches with transactions that are under way at a time, at least 1.
     pub batches: usize,
     /// Bytes of keys and values under way from which on no further batch begins, at least 1. Logs have
-    /// `peer_timeout_ms` to sync all of them.
+    /// three times `peer_timeout_ms` to sync all of them.
     pub under_way_bytes: usize,
     /// Transactions that may wait for a batch, at least 1.
     pub waiting_transactions: usize,

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep_until};
 use tracing::{Instrument as _, Span};
 
 use crate::Limits;
-use crate::calls::{self, Confirmers, Done};
+use crate::calls::{self, Caller, Confirmers, Done};
 use crate::command::{Command, PeerFailure, Ticket, Work};
 use crate::commit_waits::CommitWaits;
 use crate::faults;
@@ -150,7 +150,7 @@ impl Driver {
         let (members, retries) =
             (Arc::clone(quorum.members()), quorum.retries(self.started.elapsed()));
         for push in retries {
-            self.start(calls::push(self.peers(), Arc::clone(&members), push));
+            self.start(calls::push(self.caller(&members), Arc::clone(&members), push));
         }
     }
 
@@ -304,7 +304,8 @@ impl Driver {
         self.meters.log_bytes_in_flight(in_flight);
         for push in pushes {
             self.start(
-                calls::push(self.peers(), Arc::clone(members), push).instrument(span.clone()),
+                calls::push(self.caller(members), Arc::clone(members), push)
+                    .instrument(span.clone()),
             );
         }
     }
@@ -342,7 +343,8 @@ impl Driver {
                 Command::Begin { batch, tickets, members, request } => {
                     let span = self.begin_span(batch, &tickets, members.epoch);
                     if let Some(request) = request {
-                        let call = calls::ask_version(self.peers(), members, batch, request);
+                        let call =
+                            calls::ask_version(self.caller(&members), members, batch, request);
                         self.start(call.instrument(span));
                     }
                 }
@@ -351,13 +353,13 @@ impl Driver {
                     if let Some(request) = requests.first() {
                         plinth_telemetry::record_version(&span, request.version.0);
                     }
-                    let call = calls::resolve(self.peers(), members, batch, requests);
+                    let call = calls::resolve(self.caller(&members), members, batch, requests);
                     self.start(call.instrument(span));
                 }
                 Command::Push { batch, members, entries } => self.push(batch, &members, entries),
                 Command::Report { batch, members, request } => {
                     let span = self.span_of(batch);
-                    let call = calls::report(self.peers(), members, batch, request);
+                    let call = calls::report(self.caller(&members), members, batch, request);
                     if self.context.runtime().fault("commit_proxy.answer_before_reported") {
                         drop(self.context.scope().spawn("report", faults::late(call)));
                         self.start(std::future::ready(Done::Reported(batch)));
@@ -369,7 +371,8 @@ impl Driver {
                     let spans = tickets.iter().filter_map(|ticket| self.reads.get(ticket));
                     let span = parent(spans.map(|waiting| &waiting.span));
                     let confirmers = self.confirmers(&members);
-                    let call = calls::read_version(self.peers(), members, round, confirmers);
+                    let call =
+                        calls::read_version(self.caller(&members), members, round, confirmers);
                     self.start(call.instrument(span));
                 }
                 Command::AnswerCommit { ticket, result } => {
@@ -395,8 +398,10 @@ impl Driver {
         }
     }
 
-    fn peers(&self) -> plinth_service::Peers {
-        self.context.peers().clone()
+    fn caller(&self, members: &Assignment) -> Caller {
+        let backlog = self.quorum.as_ref().map_or(0, Quorum::bytes_in_flight);
+        let backlog = faults::on_backlog(self.context.runtime(), backlog);
+        Caller::new(self.context.peers().clone(), members, backlog)
     }
 
     fn start(&mut self, call: impl Future<Output = Done> + Send + 'static) {

@@ -85,3 +85,8 @@ pub(crate) fn on_answer<T>(runtime: &Runtime, result: Result<T, Refusal>) -> Res
         result => result,
     }
 }
+
+/// Makes the time limit of calls independent of the bytes in flight.
+pub(crate) fn on_backlog(runtime: &Runtime, bytes: usize) -> usize {
+    if runtime.fault("commit_proxy.ignores_backlog") { 0 } else { bytes }
+}

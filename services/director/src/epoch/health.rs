@@ -93,6 +93,25 @@ impl NodeHealth {
         }
     }
 
+    /// Records that these nodes' heartbeats have nearly missed their timeout. Each node counts as one false alarm, so the
+    /// timeouts grow as if it had ended an epoch. None is excluded.
+    pub(crate) fn count_late_heartbeats(&self, slow: &BTreeSet<NodeId>) {
+        let now = self.origin.elapsed();
+        let mut faults = self.lock();
+        let known = faults.hand_over(now);
+
+        for node in slow {
+            match known.iter().find(|fault| fault.node == *node) {
+                Some(fault) if fault.timeouts > 0 => continue,
+                Some(_) => {}
+                None => faults.warn(node, "its heartbeats were late".to_owned(), now),
+            }
+            tracing::info!(%node, "heartbeats of several nodes are late, so the timeouts grow");
+            faults.count_timeout(node);
+        }
+        faults.renew_timeouts(now);
+    }
+
     /// Returns a configured timeout, lengthened after false alarms.
     pub(super) fn timeout_ms(&self, configured_ms: u64, nodes: &Registry) -> u64 {
         self.lock().timeout_ms(configured_ms, nodes.nodes().count(), self.origin.elapsed())

@@ -6,6 +6,7 @@ pub(crate) mod choosing_version;
 pub(crate) mod fully_recovered;
 mod handover;
 mod heartbeats;
+mod late_heartbeats;
 pub(crate) mod locking;
 pub(crate) mod monitoring;
 pub(crate) mod reading_layout;

@@ -10,8 +10,8 @@
 //! Earlier phases also depend on the components, and run under [`guard`].
 
 use std::future::{Future, pending};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::future::select_all;
@@ -24,6 +24,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
 use super::heartbeats::Heartbeats;
+use super::late_heartbeats::LateHeartbeats;
 use crate::config::{RECRUIT_SILENCE, REGISTRY_PERIOD};
 use crate::config_commit::CurrentPlan;
 use crate::epoch::context::EpochContext;
@@ -81,10 +82,12 @@ pub(crate) async fn run(ctx: &EpochContext, current: &CurrentPlan) -> Result<(),
     let (heard, mut hearing) = mpsc::channel(components.len().max(1));
     let count = components.len();
     let heartbeats = Heartbeats::new(components.iter().map(|it| &it.service.node));
+    let own = ctx.service.service().node.clone();
+    let late = Arc::new(Mutex::new(LateHeartbeats::new(own, Instant::now())));
     for component in components {
         let (ctx, current, heartbeats) = (ctx.clone(), current.clone(), heartbeats.clone());
         let scope = ctx.service.scope().clone();
-        let monitor = Monitor { ctx, component, current, heartbeats };
+        let monitor = Monitor { ctx, component, current, heartbeats, late: Arc::clone(&late) };
         drop(scope.spawn("monitoring", monitor.run(heard.clone())));
     }
     for _ in 0..count {
@@ -100,6 +103,7 @@ struct Monitor {
     component: Peer,
     current: CurrentPlan,
     heartbeats: Heartbeats,
+    late: Arc<Mutex<LateHeartbeats>>,
 }
 
 impl Monitor {
@@ -125,7 +129,7 @@ impl Monitor {
 
     /// Follows the component's heartbeats until they end.
     async fn watch(&self, heard: &mut Option<mpsc::Sender<()>>) -> MonitorEnd {
-        let Monitor { ctx, component, current, heartbeats } = self;
+        let Monitor { ctx, component, current, heartbeats, .. } = self;
         let service = &component.service;
 
         // A change of the parameters holds from the next line on. The first line gets more time, because it may need a new
@@ -145,10 +149,8 @@ impl Monitor {
         let target = Target::from(&component.pid);
         let end = watch(&ctx.service, &target, silence, |line| {
             heartbeats.record(&service.node);
-            // A gap that the configured timeout would not have allowed shows that the nodes are still slow.
-            let gap = last_line.replace(Instant::now()).map(|last| last.elapsed());
-            if gap.is_some_and(|gap| gap > Duration::from_millis(configured_ms())) {
-                ctx.health.renew_timeouts();
+            if let Some(last) = last_line.replace(Instant::now()) {
+                self.note_gap(last.elapsed(), Duration::from_millis(configured_ms()));
             }
 
             if line.epoch > ctx.epoch {
@@ -161,6 +163,22 @@ impl Monitor {
             }
         });
         end.await
+    }
+
+    /// Adapts the timeouts to the time between two heartbeats.
+    fn note_gap(&self, gap: Duration, configured: Duration) {
+        let health = &self.ctx.health;
+
+        // A gap that the configured timeout would not have allowed shows that the nodes are still slow.
+        if gap > configured {
+            health.renew_timeouts();
+        }
+
+        let mut late = self.late.lock().unwrap_or_else(PoisonError::into_inner);
+        let slow = late.record(&self.component.service.node, gap, configured, Instant::now());
+        if !slow.is_empty() {
+            health.count_late_heartbeats(&slow);
+        }
     }
 
     /// Handles a heartbeat. A damaged log keeps running, so that nobody starts it again, and does nothing.

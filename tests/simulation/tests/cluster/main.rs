@@ -4,6 +4,7 @@
 
 mod backpressure;
 mod bad_replicas;
+mod busy_nodes;
 mod check;
 mod controls;
 mod deltas;
