@@ -5,6 +5,7 @@
 mod absence;
 mod backpressure;
 mod bad_replicas;
+mod busy_nodes;
 mod check;
 mod controls;
 mod deltas;
