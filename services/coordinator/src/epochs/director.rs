@@ -27,6 +27,10 @@ use crate::state::ClusterState;
 const VOID_CAUSE: &str = "the appointment is void";
 /// How long the foreman of a dead director has to respond or refuse. Either takes only a round trip or two.
 const FOREMAN_LIMIT: Duration = Duration::from_millis(250);
+/// The first phase of a recovery, as the director's monitor stream names it.
+const READING_LAYOUT: &str = "reading_layout";
+/// How long that phase may last while this leader serves reads. Before a planned recovery, it includes waits of 3.5 s for workers.
+const READING_LIMIT: Duration = Duration::from_secs(5);
 
 /// The director of the latest appointment. Its methods return the epoch's ending, and the caller records it.
 pub(super) struct AppointedDirector<'a> {
@@ -177,6 +181,7 @@ impl<'a> AppointedDirector<'a> {
             view.show_phase(line.state);
         });
         let mut watching = std::pin::pin!(watching);
+        let mut stuck = std::pin::pin!(self.until_stuck(view));
 
         // The epoch ends if the appointment is voided, the director exits or falls silent, or a new epoch is requested.
         let mut states = self.ctx.group.states.clone();
@@ -209,6 +214,11 @@ impl<'a> AppointedDirector<'a> {
                     }
                 }
                 end = &mut watching => break ending_of(&appointed.service, end),
+                () = &mut stuck => {
+                    ctx.env.context.runtime().mark("coordinator.left_stuck_director");
+                    ctx.faults.exclude(&appointed.service.node, "it could not read the layout".to_owned());
+                    break Ending::blameless(format!("{} cannot read the layout", appointed.service));
+                }
                 changed = states.changed() => changed.ok()?,
             }
         };
@@ -218,6 +228,29 @@ impl<'a> AppointedDirector<'a> {
             span.in_scope(|| tracing::info!(%epoch, "the recovery has failed"));
         }
         Some(ending)
+    }
+
+    /// Returns if the director cannot read the layout although this leader serves it, as when its node loses large packets.
+    /// The director would wait for ever, because it cannot tell this from the lack of a majority.
+    async fn until_stuck(&self, view: &SharedView) {
+        let is_reading = || view.get().phase.as_deref() == Some(READING_LAYOUT);
+        // A deliberate fault: heartbeats are all that a director must show.
+        let is_checked = !self.ctx.env.context.runtime().fault("coordinator.keeps_stuck_director");
+
+        let mut served_since = Instant::now();
+        loop {
+            sleep(ASK_LIMIT).await;
+            let is_served = is_reading() && self.ctx.group.read().await.is_ok();
+            if !(is_checked && is_reading()) {
+                return std::future::pending().await;
+            }
+
+            if !is_served {
+                served_since = Instant::now();
+            } else if served_since.elapsed() >= self.ctx.lengthened(READING_LIMIT) {
+                return;
+            }
+        }
     }
 
     /// Records the fault of a lost director's node, unless only that process has failed.

@@ -32,7 +32,8 @@ use crate::epoch::fatal::{Evidence, Fatal};
 use crate::epoch::plan::Plan;
 use crate::watchdog;
 
-/// Runs a phase that comes before `monitoring`, and abandons it if a component ends or falls silent meanwhile.
+/// Runs a phase that comes before `monitoring`, and abandons it if a component ends or falls silent meanwhile, or if a
+/// node loses large packets.
 ///
 /// The time limits of such a phase allow for slow disks and large copies, so they would notice a lost machine only after
 /// up to a minute. `busy` is the time for which the phase itself may keep a component from responding.
@@ -46,6 +47,7 @@ pub(crate) async fn guard<T>(
         biased;
         result = phase => result,
         fatal = untraced(first_lost_recruit(ctx, plan, busy)) => Err(fatal),
+        fatal = untraced(watchdog::first_narrow_node(ctx, plan)) => Err(fatal),
     }
 }
 

@@ -83,6 +83,23 @@ async fn watch_packets(ctx: EpochContext, current: CurrentPlan) {
     }
 }
 
+/// Returns once a recovery must begin again without a node that loses large packets. It depends on every log and on the
+/// coordinators' leader, and would otherwise wait for each of their time limits.
+pub(crate) async fn first_narrow_node(ctx: &EpochContext, plan: &Plan) -> Fatal {
+    let mut turn = 0;
+    loop {
+        sleep(PACKETS_PERIOD).await;
+        if let Some(node) = packets::find_narrow_node(ctx, plan, turn).await
+            && ctx.health.exclude_once(&node, packets::REASON.to_owned())
+            && ctx.health.avoided(&ctx.nodes()).contains(&node)
+        {
+            ctx.mark("director.leaves_narrow_node");
+            return Fatal::new(format!("{node} loses large packets"));
+        }
+        turn += 1;
+    }
+}
+
 async fn watch_processors(ctx: EpochContext, current: CurrentPlan) {
     let mut throttling = Throttling::default();
     loop {
