@@ -176,6 +176,12 @@ impl Disk for FiniteDisk {
         Ok(())
     }
 
+    fn size(&self, directory: &Path) -> u64 {
+        let usage = self.capacity.lock();
+        let below = usage.stores.iter().filter(|(path, _)| path.starts_with(directory));
+        below.map(|(_, store)| store.bytes).sum()
+    }
+
     fn lock(&self, directory: &Path) -> Result<Box<dyn DirectoryLock>, StoreError> {
         self.disk.lock(directory)
     }

@@ -16,6 +16,7 @@ pub(crate) mod probes;
 use std::sync::mpsc::Sender;
 use std::time::Duration;
 
+use clap::ValueEnum as _;
 use futures::FutureExt as _;
 use futures::future::select_ok;
 use plinth_api::coordinator::{COORDINATED_STATE, STATUS};
@@ -172,7 +173,8 @@ impl Trial<'_> {
     }
 
     fn fail(&self, node: &NodeId) {
-        let fault = LastingFault::ALL[self.scene.below(LastingFault::ALL.len())];
+        let faults = LastingFault::value_variants();
+        let fault = faults[self.scene.below(faults.len())];
         let peer = self.any_sufficient();
         self.liveness.order(Directive::FailForGood { node: node.clone(), peer, fault });
     }

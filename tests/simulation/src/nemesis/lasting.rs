@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use clap::ValueEnum;
 use plinth_simulation::{DROP_LARGE, NO_INCOMING, UNRESPONSIVE};
 use plinth_store::DiskDelays;
 use plinth_types::{NodeId, ServiceKind, ServiceName, ServiceRef};
@@ -19,7 +20,7 @@ const NAMES: u32 = 8;
 const LAST_BYTES: u64 = 20 << 10;
 
 /// A lasting fault of one node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum LastingFault {
     /// The node has no power, and its connections are closed.
     Off,
@@ -49,26 +50,6 @@ pub(crate) enum LastingFault {
     RefusingDisk,
     /// Other files leave its disk a few kilobytes.
     FullDisk,
-}
-
-impl LastingFault {
-    pub(crate) const ALL: [LastingFault; 15] = [
-        LastingFault::Off,
-        LastingFault::SilentlyOff,
-        LastingFault::Frozen,
-        LastingFault::Isolated,
-        LastingFault::Deaf,
-        LastingFault::Mute,
-        LastingFault::CutFromOne,
-        LastingFault::MuteToOne,
-        LastingFault::Unresponsive,
-        LastingFault::UnresponsiveCoordinator,
-        LastingFault::Firewalled,
-        LastingFault::LosesLargePackets,
-        LastingFault::SlowDisk,
-        LastingFault::RefusingDisk,
-        LastingFault::FullDisk,
-    ];
 }
 
 impl Undo {

@@ -8,6 +8,7 @@ use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use clap::ValueEnum as _;
 use futures::FutureExt as _;
 use futures::future::select_ok;
 use plinth_api::coordinator::{COORDINATED_STATE, STATUS, Status};
@@ -21,7 +22,7 @@ use super::roles::Roles;
 use super::{Scenario, millis};
 use crate::backup::{self, Backup};
 use crate::liveness::probes::{self, BULK_INTERVAL};
-use crate::nemesis::Directive;
+use crate::nemesis::{Directive, LastingFault};
 use crate::scene::Scene;
 use crate::setup::{parse_point, switch_on};
 use crate::workloads;
@@ -199,6 +200,11 @@ impl Script {
             ["power-off", selector] => Directive::PowerOff(roles.nodes(selector)?),
             ["slow-disk", selector, ms] => Directive::SlowDisk(roles.nodes(selector)?, millis(ms)?),
             ["cut", one, others] => Directive::Cut(self.node(one)?, roles.nodes(others)?),
+            ["fail", node, fault, peer] => Directive::FailForGood {
+                node: self.node(node)?,
+                peer: self.node(peer)?,
+                fault: LastingFault::from_str(fault, false).map_err(anyhow::Error::msg)?,
+            },
             ["spare-space", kib] => Directive::TightenDisks(kib.parse::<u64>()? << 10),
             ["heal"] => Directive::Heal,
             _ => bail!("unknown step"),

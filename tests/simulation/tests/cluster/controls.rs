@@ -179,6 +179,13 @@ controls! {
         a_feed_that_skips_every_change: "storage.feed_skips_change" by ["liveness: watches"];
         a_feed_that_skips_some_changes: "storage.feed_skips_change=2" by ["liveness: watches"];
     }
+    narrow_director {
+        a_leader_that_keeps_a_stuck_director:
+            "coordinator.keeps_stuck_director" by ["liveness: commits"];
+    }
+    narrow_leader {
+        a_recovery_that_tests_no_packets: "director.sends_no_echoes" by ["liveness: commits"];
+    }
     moving_fault {
         a_second_copy_on_one_node: "director.doubles_copies" by ["copies_are_apart"];
         a_second_copy_that_stops_two_nodes: "director.doubles_copies" by ["liveness: commits"];
