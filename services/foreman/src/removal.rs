@@ -20,7 +20,8 @@ use plinth_api::coordinator::COORDINATED_STATE;
 use plinth_api::foreman::RetireWorker;
 use plinth_service::{Context, Failure, Manifest};
 use plinth_store::{Disk, StoreError};
-use plinth_types::{ServiceName, StoreId};
+use plinth_system_config::Recorded;
+use plinth_types::{ServiceKind, ServiceName, StoreId};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
@@ -159,14 +160,23 @@ pub(crate) async fn clean(
         for entry in disk.list(&directory).unwrap_or_default() {
             let path = directory.join(&entry);
             let Some(since) = removed_at(&entry).or(damaged_at(&entry)) else { continue };
-            let is_due =
-                since.saturating_add(kept_ms) <= now || is_in_the_way(&context, &*disk, &path);
-            if !is_due
-                || (damaged_at(&entry).is_some()
-                    && is_named(&context, &coordinators, &*disk, &path).await)
-            {
+            let is_old = since.saturating_add(kept_ms) <= now;
+            if !is_old && !is_in_the_way(&context, &*disk, &path) {
                 continue;
             }
+            if damaged_at(&entry).is_some() {
+                // After an operator has abandoned a shard, this may be the last copy. No new one then waits for its space.
+                let Some(recorded) = layout_without(&context, &coordinators, &*disk, &path).await
+                else {
+                    continue;
+                };
+                let lacks_copy =
+                    recorded.shortfalls().iter().any(|it| it.kind == ServiceKind::Storage);
+                if !is_old && !lacks_copy {
+                    continue;
+                }
+            }
+
             match disk.remove(&path) {
                 Ok(()) => tracing::info!(entry, "a removed worker's directory is deleted"),
                 Err(error) => tracing::warn!(entry, %error, "a directory can't be deleted"),
@@ -183,25 +193,23 @@ fn is_in_the_way(context: &Context, disk: &dyn Disk, directory: &Path) -> bool {
     space.free_bytes < space.reserve() + 2 * disk.size(directory)
 }
 
-/// Whether the recorded layout names the store of a directory, or may do so.
-async fn is_named(
+/// Returns the recorded configuration, unless it names the store of a directory or may do so.
+async fn layout_without(
     context: &Context,
     coordinators: &Targets,
     disk: &dyn Disk,
     directory: &Path,
-) -> bool {
-    let Ok(Some(manifest)) = Manifest::read(disk, directory) else { return true };
+) -> Option<Recorded> {
+    let manifest = Manifest::read(disk, directory).ok()??;
     let targets = coordinators.borrow().clone();
     for coordinator in &targets {
         let held =
             context.peers().call(coordinator, &COORDINATED_STATE, &Nothing {}, None, ASK).await;
         if let Ok(holding) = held {
-            let recorded = holding.recorded.as_ref();
-            return recorded
-                .is_none_or(|recorded| recorded.config.layout.names_store(manifest.store));
+            return holding.recorded.filter(|it| !it.config.layout.names_store(manifest.store));
         }
     }
-    true
+    None
 }
 
 /// When a directory was set aside, by its name.

@@ -371,9 +371,12 @@ fn log_backlogs(plan: &Plan, statuses: Vec<Option<log::Status>>) -> LogBacklogs 
     let retained = retained_for_newcomers(plan.layout(), &reports);
     let by_tag = backlogs_by_tag(&reports);
 
-    // A member is not behind because the logs keep another shard for it while it copies.
-    let (members, joining) = (plan.members(), joining_tags(plan.layout()));
-    reports.retain(|it| !members.contains_key(&it.store) || !joining.contains(&(it.store, it.tag)));
+    // A member is not behind in a shard that it is copying, or that it has left without a log knowing that yet.
+    let members = plan.members();
+    reports.retain(|report| {
+        let mut team = plan.layout().team(report.tag).iter();
+        !members.contains_key(&report.store) || team.any(|member| member.store == report.store)
+    });
     LogBacklogs { backlogs: total_backlogs(&reports), reports, by_tag, retained, held }
 }
 

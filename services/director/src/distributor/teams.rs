@@ -135,7 +135,8 @@ pub(crate) fn is_unsettled(view: &View<'_>) -> bool {
         let keeping_up = view.here(team).filter(|member| !view.is_full(member.store));
         keeping_up.count() < team.members.len() || !team.joining.is_empty()
     };
-    view.teams().any(is_changing) || !needs(view).is_empty()
+    let has_moves = !view.recorded.config.sharding.moves.is_empty();
+    has_moves || view.teams().any(is_changing) || !needs(view).is_empty()
 }
 
 /// Checks the invariants of every decision: no team is left without a current copy, no node gets a second copy, and no change

@@ -116,7 +116,8 @@ impl CopySurvey {
         let mut missing = BTreeSet::new();
         for team in self.recorded().current_teams() {
             for member in &team.members {
-                if self.state(team, member.store) == CopyState::Missing {
+                if matches!(self.state(team, member.store), CopyState::Missing | CopyState::Damaged)
+                {
                     missing.insert((team.tag, member.store));
                 }
             }

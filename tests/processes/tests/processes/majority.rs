@@ -126,8 +126,6 @@ fn fail_and_return(cluster: &Cluster, node: &[ProcessRow]) -> Outcome {
 fn a_follower_that_freezes_and_dies_ends_no_epoch_and_catches_up() -> Outcome {
     let directory = tempfile::tempdir()?;
     let mut cluster = Cluster::start_with(directory.path(), &["--no-jaeger"])?;
-    // The replacement of a storage needs every log, and so would end the epoch on a slow machine.
-    done(&cluster, &["config", "set", "storage_lost_ms=600000"], "is durable")?;
     cluster.until_healthy()?;
     let health: ClusterHealth = cluster.get_json("/v1/cluster/health")?;
     ensure!(has_majority(&cluster)? && health.may_lose_for_data == Some(1), "{health:?}");

@@ -236,32 +236,30 @@ fn by_node<'s>(services: impl Iterator<Item = &'s ServiceRef>) -> Vec<usize> {
     counts
 }
 
-/// Checks that each tag has these numbers of copies on its nodes, one log on each of them, and nobody joining, and that
-/// status reports this health. Commits wait for a majority of three logs, and for both of two.
-fn is_spread(cluster: &Cluster, counts: &[usize], health: &str) -> Outcome {
+/// Checks that each tag has a copy and a log on each of three nodes, and that the cluster is ready and commits on a majority.
+fn is_spread(cluster: &Cluster) -> Outcome {
     let recorded = layout(cluster)?.recorded.config.layout;
     for team in &recorded.storage_teams {
         let members = by_node(team.members.iter().map(|member| &member.service));
-        ensure!(members == counts && team.joining.is_empty(), "{team:?}");
+        ensure!(members == [1, 1, 1] && team.joining.is_empty(), "{team:?}");
         let logs = by_node(recorded.logs_of(team.tag).map(|log| &log.service));
-        ensure!(logs == vec![1; counts.len()], "logs of {}: {logs:?}", team.tag);
+        ensure!(logs == [1, 1, 1], "logs of {}: {logs:?}", team.tag);
     }
-    ensure!(recorded.majority == (counts.len() == 3), "{recorded:?}");
+    ensure!(recorded.majority, "{recorded:?}");
     let status = cluster.status()?;
-    ensure!(status.health == health, "{status:?}");
+    ensure!(status.health == "ready", "{status:?}");
     Ok(())
 }
 
 #[test]
-fn with_one_node_of_three_gone_for_good_there_are_three_copies_on_two_and_it_is_undone() -> Outcome
-{
+fn the_copy_of_one_node_of_three_waits_for_it_and_catches_up() -> Outcome {
     let directory = tempfile::tempdir()?;
     let cluster = start_impatient(directory.path(), 3)?;
     let mut keys: Vec<String> = (0..BEFORE).map(|number| format!("before-{number}")).collect();
     for key in &keys {
         cluster.put(cluster.gateway()?, key, &"x".repeat(1_000))?;
     }
-    eventually("three copies on three nodes", || is_spread(&cluster, &[1, 1, 1], "ready"))?;
+    eventually("three copies on three nodes", || is_spread(&cluster))?;
 
     let (node, aside) = (directory.path().join(LOST), directory.path().join("aside"));
     lose(&cluster, &node, &aside)?;
@@ -269,18 +267,25 @@ fn with_one_node_of_three_gone_for_good_there_are_three_copies_on_two_and_it_is_
     eventually("a first commit", || cluster.put(cluster.gateway()?, "first", "written"))?;
     let first_commit = lost.elapsed();
     keys.push("first".to_owned());
-    eventually("three copies on two nodes", || is_spread(&cluster, &[1, 2], "degraded"))?;
-    let three_copies = lost.elapsed();
-    eprintln!("first commit after {first_commit:?}, three copies after {three_copies:?}");
     ensure!(first_commit < Duration::from_secs(10), "the first commit took {first_commit:?}");
-    is_everywhere(&cluster, &keys)?;
+
+    // The director has given the storage up once it says that a new copy waits.
+    eventually("a copy that waits for a node", || {
+        let director = cluster.status()?.director.context("no director")?;
+        let waits = "new copies of tag 1 wait for a node that has none".to_owned();
+        ensure!(director.degraded.contains(&waits), "{:?}", director.degraded);
+        Ok(())
+    })?;
+    let before = layout(&cluster)?.recorded.config.layout.storage_teams;
 
     come_back(&node, &aside)?;
     let back = Instant::now();
-    eventually("three copies on three nodes", || is_spread(&cluster, &[1, 1, 1], "ready"))?;
+    eventually("three copies on three nodes", || is_spread(&cluster))?;
     let undone = back.elapsed();
     eprintln!("undone {undone:?} after its return");
     ensure!(undone < Duration::from_secs(45), "it took {undone:?}");
+    let after = layout(&cluster)?.recorded.config.layout.storage_teams;
+    ensure!(after == before, "a storage was replaced: {after:?}");
     eventually("a put", || cluster.put(cluster.gateway()?, "last", "it came back"))?;
     keys.push("last".to_owned());
     is_everywhere(&cluster, &keys)?;

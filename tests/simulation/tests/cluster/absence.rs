@@ -74,8 +74,8 @@ fn tolerated(testbed: &mut Testbed, through: &NodeId) -> (Option<u32>, Option<u3
 
 #[test]
 fn two_of_three_commit_when_an_absent_node_returns_as_another_fails() {
-    // The smaller amount stays in the logs, and the larger one exceeds their limit.
-    for (values, is_dropped) in [(5, false), (15, true)] {
+    // The smaller amount stays in the logs, and the larger one exceeds even the limit for a busy storage.
+    for (values, is_dropped) in [(5, false), (45, true)] {
         let mut testbed = start(3);
         let [failing, staying, absent] = <[NodeId; 3]>::try_from(testbed.nodes()).expect("three");
         let before = layout(&mut testbed, &staying);

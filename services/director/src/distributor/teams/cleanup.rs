@@ -94,14 +94,13 @@ pub(crate) fn unswept(view: &View<'_>) -> Vec<(StoreId, BTreeSet<Tag>)> {
 
 /// Returns true if a node can delete its old copies of the teams that `is_affected` accepts.
 fn can_delete(view: &View<'_>, node: &NodeId, is_affected: impl Fn(&Team) -> bool) -> bool {
-    let affected = view.teams().filter(|team| is_affected(team));
+    // Every log and storage keeps the configuration, so an old copy of it is nobody's last resort.
+    let affected = view.teams().filter(|team| team.tag != Tag::SYSTEM && is_affected(team));
     let incomplete: Vec<&Team> = affected.filter(|team| !is_complete(view, team)).collect();
 
-    // A copy of the configuration is too small to be in the way.
-    let mut data = incomplete.iter().filter(|team| team.tag != Tag::SYSTEM);
     incomplete.is_empty()
         || (incomplete.iter().all(|team| has_good_copy(view, team))
-            && data.any(|team| is_obstacle(view, team, node)))
+            && incomplete.iter().any(|team| is_obstacle(view, team, node)))
 }
 
 /// Returns the storages that have data although the layout does not name them. A storage that has announced itself is left

@@ -152,10 +152,10 @@ pub(super) fn failure(view: &View<'_>, store: StoreId) -> Option<String> {
         return Some("it applies commits more slowly than they arrive".to_owned());
     }
 
-    // A copy's size is only an estimate, and a full disk would also stop the node's log and coordinator.
+    // A copy's size is only an estimate, and a disk at its reserve can make the cluster refuse writes.
     let fills_disk = view.places_of(store).any(|(team, newcomer)| {
         let is_copying = view.status(store, team.tag).is_some_and(|it| it.copying.is_some());
-        is_copying && view.copy_bytes(team) > 0 && view.sizes.is_exhausted(&newcomer.service.node)
+        is_copying && view.copy_bytes(team) > 0 && !view.sizes.fits(&newcomer.service.node, 1)
     });
     if fills_disk {
         return Some("its disk is too small for the copy".to_owned());

@@ -20,7 +20,7 @@ use crate::config::SPREAD_AFTER;
 pub(super) fn copy_to_move<'t>(view: &View<'_>, team: &'t Team) -> Option<Need<'t>> {
     let member = team.members.iter().find(|it| !view.sites.is_usable(&it.service.node))?;
     let why = format!("{} is being drained", member.service.node);
-    Some(Need { team, replaces: Some(member), why })
+    Some(Need { team, replaces: Some(member), is_for_spread: false, why })
 }
 
 /// Decides when the epoch ends so that its services leave the draining nodes.

@@ -10,7 +10,7 @@ use plinth_types::{Tag, Version};
 
 use super::change::Change;
 use super::view::{Member, Newcomer, Team, View};
-use super::{repair, zones};
+use super::{placement, repair};
 use crate::epoch::history::{is_long_enough, planned_ms};
 
 /// How long the source may be silent before its history is given up. The newcomer serves no reads until then.
@@ -59,7 +59,7 @@ pub(crate) fn gives_up_history(view: &View<'_>, change: &Change) -> bool {
 fn is_planned(view: &View<'_>, team: &Team, newcomer: &Newcomer, leaver: &Member) -> bool {
     let is_voluntary = view.move_of(team.tag, newcomer).is_some()
         || !view.sites.is_usable(&leaver.service.node)
-        || zones::spreads_better(view, team, leaver.store, &newcomer.service.node);
+        || placement::spreads_better(view, team, leaver.store, &newcomer.service.node);
     let is_healthy = view.gone(leaver.store) < SOURCE_TIMEOUT
         && !view.is_lagging(leaver.store)
         && !view.statuses.get(&leaver.store).is_some_and(|status| status.is_full);

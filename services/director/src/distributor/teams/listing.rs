@@ -8,7 +8,7 @@ use plinth_types::{KeyRange, NodeId, Tag};
 
 use super::placement::{can_spread, target_bytes, zones_of};
 use super::view::{Newcomer, Team, View};
-use super::{drain, history, repair};
+use super::{drain, history, repair, zones};
 
 /// Returns the listing. `data` is the size of a single shard that is not measured.
 pub(crate) fn shards(view: &View<'_>, data: Option<DataEstimate>) -> Shards {
@@ -151,14 +151,16 @@ pub(crate) fn degraded(view: &View<'_>) -> Vec<String> {
     problems
 }
 
-/// Describes the repair or drain of a team, if it waits for free space or for a node.
+/// Describes the new copy that a team needs, if it waits for free space or for a node.
 fn waiting_copy(view: &View<'_>, team: &Team) -> Option<String> {
     if !team.joining.is_empty() {
         return None;
     }
     let repair = repair::missing_copy(view, team);
     let is_repair = repair.is_some();
-    let need = repair.or_else(|| drain::copy_to_move(view, team))?;
+    let need = repair
+        .or_else(|| drain::copy_to_move(view, team))
+        .or_else(|| zones::copy_to_move(view, team))?;
 
     let tag = team.tag;
     if need.lacks_space(view) {

@@ -64,7 +64,7 @@ pub(super) fn start(view: &View<'_>) -> Option<Step> {
             return None;
         }
         let replaces = Some(team.members.iter().find(|it| it.service.node == ordered.from)?);
-        let need = Need { team, replaces, why: ordered.reason.clone() };
+        let need = Need { team, replaces, is_for_spread: false, why: ordered.reason.clone() };
 
         // A repair may have put a copy on the destination since the move was ordered.
         if !need.candidates(view).contains(&&ordered.to) {

@@ -4,7 +4,7 @@ use plinth_types::{ServiceRef, StoreId};
 
 use super::change::Change;
 use super::view::{Newcomer, Team, View};
-use super::{copy_progress, history, repair, zones};
+use super::{copy_progress, history, placement, repair};
 
 /// Returns the first change of a newcomer that the config team can confirm.
 pub(super) fn next(view: &View<'_>) -> Option<Change> {
@@ -76,6 +76,6 @@ fn is_needed(view: &View<'_>, team: &Team, newcomer: &Newcomer) -> bool {
     // A new director does not know how long the member has been gone, so it must see that the member is back.
     !view.is_current(member, team.tag)
         || view.is_lagging(member)
-        || zones::spreads_better(view, team, member, &newcomer.service.node)
+        || placement::spreads_better(view, team, member, &newcomer.service.node)
         || view.is_draining(member)
 }

@@ -18,6 +18,8 @@ const SHARDS_PER_NODE: u64 = 8;
 pub(super) struct Need<'a> {
     pub(super) team: &'a Team,
     pub(super) replaces: Option<&'a Member>,
+    /// True if the copy is only of use in a place that spreads the team better.
+    pub(super) is_for_spread: bool,
     pub(super) why: String,
 }
 
@@ -31,7 +33,14 @@ impl Need<'_> {
             others().all(|it| it.service.node != **node)
                 && !(Some(*node) == leaver && is_leaver_alive())
         };
-        view.hosts().filter(is_free).collect()
+
+        let is_better = |node: &&NodeId| match self.replaces {
+            Some(member) if self.is_for_spread => {
+                spreads_better(view, self.team, member.store, node)
+            }
+            _ => true,
+        };
+        view.hosts().filter(is_free).filter(is_better).collect()
     }
 
     /// Returns true if some nodes could take the copy, but none has the space.
@@ -198,6 +207,17 @@ pub(super) fn neighbours(
     let others = team.members.iter().map(|it| &it.service.node).filter(|it| Some(*it) != except);
     let zone = view.sites.zone(node);
     others.filter(|other| view.sites.zone(other) == zone).count()
+}
+
+/// Returns true if a team is spread better with a copy on `node` in place of a member.
+pub(super) fn spreads_better(view: &View<'_>, team: &Team, member: StoreId, node: &NodeId) -> bool {
+    let zones = zones_of(view, team);
+    let count = |node: &NodeId| zones.get(&view.sites.zone(node)).copied().unwrap_or(0);
+    let Some(from) = team.members.iter().find(|one| one.store == member) else { return false };
+
+    let gains_node = on_same_node(team, from).next().is_some()
+        && team.members.iter().all(|other| other.service.node != *node);
+    gains_node || count(&from.service.node) >= count(node) + 2
 }
 
 /// Returns true if a move puts no more copies of a shard on one node or into one zone.

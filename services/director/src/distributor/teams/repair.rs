@@ -14,15 +14,24 @@ const TOO_FEW: &str = "there are too few copies";
 
 /// Returns the copy that a team lacks, because a member is lost or the team is too small.
 pub(super) fn missing_copy<'t>(view: &View<'_>, team: &'t Team) -> Option<Need<'t>> {
+    let mut replacements = Vec::new();
     for member in &team.members {
         if let Some(reason) = view.loss_reason(member.store) {
             let why = format!("{} {reason}", member.service);
-            return Some(Need { team, replaces: Some(member), why });
+            replacements.push(Need { team, replaces: Some(member), is_for_spread: false, why });
         }
     }
 
+    // One member may have to wait for its node, while another can be rebuilt on its own.
+    let best = replacements
+        .into_iter()
+        .min_by_key(|need| (need.candidates(view).is_empty(), need.lacks_space(view)));
+    if best.is_some() {
+        return best;
+    }
+
     let is_short = team.members.len() < view.copies(team.tag);
-    is_short.then(|| Need { team, replaces: None, why: TOO_FEW.to_owned() })
+    is_short.then(|| Need { team, replaces: None, is_for_spread: false, why: TOO_FEW.to_owned() })
 }
 
 /// Returns the missing copies of the teams without a newcomer, the most urgent first.

@@ -41,11 +41,6 @@ impl Sizes {
         self.disks.get(node).is_some_and(|disk| disk.free_bytes < 2 * disk.reserve())
     }
 
-    /// Returns true if a node has used up half of its reserve.
-    pub(super) fn is_exhausted(&self, node: &NodeId) -> bool {
-        self.disks.get(node).is_some_and(|disk| disk.free_bytes < disk.reserve() / 2)
-    }
-
     /// Returns true if a node can take a shard without using its reserve.
     pub(super) fn fits(&self, node: &NodeId, bytes: u64) -> bool {
         bytes == 0

@@ -251,19 +251,16 @@ impl View<'_> {
     /// Returns true if a storage needs more than the logs should keep, or more than they have kept.
     pub(super) fn is_lagging(&self, store: StoreId) -> bool {
         let limit = self.recorded.config.parameters.max_log_backlog_bytes;
-        if self.lacks_data(store) {
+        let factor = if self.busy.contains(&store) { BUSY_BACKLOG_FACTOR } else { 1 };
+        if self.lacks_data(store) || self.backlog(store) > limit.saturating_mul(factor) {
             return true;
         }
-        if self.busy.contains(&store) {
-            return self.backlog(store) > limit.saturating_mul(BUSY_BACKLOG_FACTOR);
-        }
-        if self.gone(store).is_zero() && !self.is_full(store) {
-            return self.backlog(store) > limit;
-        }
 
+        let applies_nothing = !self.gone(store).is_zero() || self.is_full(store);
         let batches = self.batches.get(&store).copied().unwrap_or(0);
-        self.backlog(store) > limit.min(self.space_for_backlog(store))
-            || batches > MAX_BATCHES.max(limit / BYTES_PER_BATCH)
+        applies_nothing
+            && (self.backlog(store) > self.space_for_backlog(store)
+                || batches > MAX_BATCHES.max(limit / BYTES_PER_BATCH))
     }
 
     /// Returns the bytes that the logs' disks can keep for a storage that applies nothing.

@@ -8,25 +8,14 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use plinth_api::foreman::NodeReport;
-use plinth_types::{NodeId, ServiceKind, ServiceRef, StoreId};
+use plinth_types::{NodeId, ServiceKind, ServiceRef};
 use tokio::time::Instant;
 
 use super::change::Relocation;
-use super::placement::{Need, on_same_node, zones_of};
+use super::placement::{Need, on_same_node, spreads_better, zones_of};
 use super::sites::{Sites, free_name};
 use super::view::{Team, View};
 use crate::config::SPREAD_AFTER;
-
-/// Returns true if a team is spread better with a copy on `node` in place of a member.
-pub(super) fn spreads_better(view: &View<'_>, team: &Team, member: StoreId, node: &NodeId) -> bool {
-    let zones = zones_of(view, team);
-    let count = |node: &NodeId| zones.get(&view.sites.zone(node)).copied().unwrap_or(0);
-    let Some(from) = team.members.iter().find(|one| one.store == member) else { return false };
-
-    let gains_node = on_same_node(team, from).next().is_some()
-        && team.members.iter().all(|other| other.service.node != *node);
-    gains_node || count(&from.service.node) >= count(node) + 2
-}
 
 /// Returns the copy that replaces a member on a team's most crowded node or in its most crowded zone, if another is better.
 pub(super) fn copy_to_move<'t>(view: &View<'_>, team: &'t Team) -> Option<Need<'t>> {
@@ -46,10 +35,8 @@ pub(super) fn copy_to_move<'t>(view: &View<'_>, team: &'t Team) -> Option<Need<'
         return None;
     }
 
-    // The better nodes may lack the space.
     let why = format!("{} shares its zone with another copy", member.service);
-    let need = Need { team, replaces: Some(member), why };
-    spreads_better(view, team, member.store, need.destination(view)?).then_some(need)
+    Some(Need { team, replaces: Some(member), is_for_spread: true, why })
 }
 
 /// Decides when the epoch ends so that its logs are spread better.

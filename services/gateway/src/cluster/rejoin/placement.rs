@@ -146,8 +146,8 @@ impl<'a> Placement<'a> {
                 "waiting for a new copy of tag {tag}, which has {count} of {wanted}"
             ));
         }
-        let mut members = team.members.iter().map(|it| &it.service);
-        members.find(|it| self.should_move(team, it)).map_or(Ok(()), |it| {
+        let members = || team.members.iter().map(|it| &it.service);
+        members().find(|it| self.spreads_better(members(), it)).map_or(Ok(()), |it| {
             Err(format!("waiting for the copies of tag {tag} to spread: {it} shares its zone"))
         })
     }
@@ -155,13 +155,6 @@ impl<'a> Placement<'a> {
     fn has_source(&self, team: &Team) -> bool {
         let mut states = team.members.iter().map(|it| self.copies.state(team, it.store));
         states.any(|it| matches!(it, CopyState::Behind | CopyState::Current))
-    }
-
-    /// Returns true if the director will move a member's copy, given that this node can take it.
-    fn should_move(&self, team: &Team, member: &ServiceRef) -> bool {
-        let members = || team.members.iter().map(|it| &it.service);
-        let shares_node = members().any(|other| other.node == member.node && other != member);
-        shares_node || self.spreads_better(members(), member)
     }
 
     /// Returns true if the zones of `all` would be more even with `one` of them on this node.

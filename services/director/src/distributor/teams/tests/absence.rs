@@ -43,6 +43,7 @@ fn copies_wait_if_every_running_node_has_one() {
 fn absent_member_keeps_only_the_configuration_once_its_backlog_threatens_a_disk() {
     let mut scene = two_of_three();
     scene.backlogs.insert(ABSENT, GIB / 2);
+    scene.busy.insert(ABSENT);
     let log = scene.recorded.config.layout.logs[0].service.clone();
     scene.sizes.log_disks.insert(log.clone(), disk(GIB + GIB / 2));
     assert_eq!(scene.next(), None);
@@ -53,6 +54,7 @@ fn absent_member_keeps_only_the_configuration_once_its_backlog_threatens_a_disk(
 
     // The configuration's own backlog is bounded too, but only by the parameter.
     assert_eq!(scene.next(), None);
+    scene.busy.clear();
     scene.backlogs.insert(ABSENT, GIB + 1);
     scene.step();
     assert_eq!(scene.team(0).0, [11, 12]);
@@ -128,10 +130,10 @@ fn copy_is_given_up_before_it_fills_its_disk() {
     scene.step();
     let tags = vec![tag_status(0, None), tag_status(1, Some(CopyStatus::default()))];
     scene.made(Status { tags, ..whole(21) });
-    scene.sizes.disks.insert(id(4), disk(GIB / 2));
+    scene.sizes.disks.insert(id(4), disk(GIB));
     assert_eq!(scene.next(), None);
 
-    scene.sizes.disks.insert(id(4), disk(GIB / 2 - 1));
+    scene.sizes.disks.insert(id(4), disk(GIB - 1));
     assert!(scene.step().ends_with("no longer joins: its disk is too small for the copy"));
     assert_eq!(scene.look(cleanup::leftovers), [(StoreId(21), service("storage-1@node-4"))]);
 }
@@ -145,6 +147,26 @@ fn member_with_a_damaged_directory_makes_way_if_its_replacement_does_not_fit() {
 
     assert!(scene.step().starts_with("storage-1@node-3 is dropped: it has lost its directory"));
     assert!(scene.step().starts_with("storage-2@node-3 joins the team of tag 0: "));
+}
+
+#[test]
+fn absent_member_does_not_hold_up_the_rebuild_of_another() {
+    let mut scene = Scene::new();
+    scene.recorded.config.parameters.config_team = 5;
+    for number in [4, 5] {
+        let member = StorageMember {
+            store: StoreId(10 + number),
+            service: service(&format!("storage-1@node-{number}")),
+        };
+        scene.recorded.config.layout.storage_teams[0].members.push(member);
+    }
+    scene.made(whole(14));
+    scene.lose();
+
+    // The fifth node has a new disk.
+    scene.reports.push(report("node-5", vec![]));
+    scene.gone.insert(StoreId(15), Duration::ZERO);
+    assert_eq!(scene.next(), Some(Step::Make(service("storage-2@node-5"))));
 }
 
 #[test]
