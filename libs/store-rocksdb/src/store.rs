@@ -12,12 +12,14 @@ use plinth_store::{
     Batch, Direction, DirectoryLock, Durability, EngineCounters, GroupCommit, Reader, ScanLimit,
     Scanned, Store, StoreError, Table,
 };
-use rocksdb::properties::ESTIMATE_PENDING_COMPACTION_BYTES;
+use rocksdb::properties::{
+    CUR_SIZE_ALL_MEM_TABLES, ESTIMATE_PENDING_COMPACTION_BYTES, TOTAL_SST_FILES_SIZE,
+};
 use rocksdb::{DB, DEFAULT_COLUMN_FAMILY_NAME};
 
 use crate::compaction::Compactor;
 use crate::damage::monitor::DamageMonitor;
-use crate::engine::{Engine, GARBAGE_BYTES, classify};
+use crate::engine::{BLOB_BYTES, Engine, GARBAGE_BYTES, classify};
 use crate::ffi::{self, Jobs};
 use crate::files::{self, STORE_LOCK};
 use crate::log_file::{self, WRITE_AHEAD_LOG};
@@ -160,7 +162,13 @@ impl Store for RocksStore {
         // Compactions may have found any part of the reported garbage, so the sum could count it twice.
         let garbage = (engine.blobs.as_ref())
             .map(|blobs| engine.property(blobs.table, GARBAGE_BYTES).max(blobs.reported()));
+        let stored = |table: &Table| {
+            engine.property(table, TOTAL_SST_FILES_SIZE)
+                + engine.property(table, BLOB_BYTES)
+                + engine.property(table, CUR_SIZE_ALL_MEM_TABLES)
+        };
         EngineCounters {
+            stored_bytes: engine.tables().iter().map(stored).sum(),
             stalled: self.writer.stalled(),
             log_bytes: self.writer.log_bytes(),
             flush_bytes: engine.jobs.flush_bytes.load(Relaxed),

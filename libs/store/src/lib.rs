@@ -291,6 +291,8 @@ pub struct EngineCounters {
     pub pending_compaction_bytes: u64,
     /// The bytes of deleted large values that are still in their files.
     pub garbage_bytes: u64,
+    /// The bytes in all tables, after compression and including garbage. Data that is not yet flushed counts as it is in memory.
+    pub stored_bytes: u64,
 }
 
 /// The refusal of a table that was not named when the store was opened.

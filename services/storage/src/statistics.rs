@@ -134,7 +134,9 @@ impl Statistics {
             })
         };
         let shards = shards.streams_mut().filter_map(measure).collect();
-        Ok(Measurement { shards, disk: self.env.disk_space() })
+        let stored_bytes = self.env.store.rows().stored().counters().stored_bytes;
+        let stored_bytes = (stored_bytes > 0).then_some(stored_bytes);
+        Ok(Measurement { shards, disk: self.env.disk_space(), stored_bytes })
     }
 
     fn ensure_sample(&mut self) {

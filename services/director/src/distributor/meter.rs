@@ -140,6 +140,10 @@ impl Meter {
         self.sizes.disks.retain(|node, _| {
             nodes.contains(node) || measurements.values().any(|(it, _)| it == node)
         });
+        let stored =
+            measurements.iter().filter_map(|(store, (_, it))| Some((*store, it.stored_bytes?)));
+        self.sizes.stored = stored.collect();
+
         let before = std::mem::take(&mut self.counters);
         let per_second = |count: u64| (count as f64 / elapsed.as_secs_f64()).round() as u64;
         let mut readings = Vec::new();

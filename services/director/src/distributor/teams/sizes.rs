@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use plinth_api::common::DiskSpace;
-use plinth_types::{Key, NodeId, ServiceRef, Tag};
+use plinth_types::{Key, NodeId, ServiceRef, StoreId, Tag};
 
 use super::load_history::LoadHistory;
 
@@ -14,6 +14,8 @@ pub(crate) struct Sizes {
     pub(crate) load: LoadHistory,
     /// The disks of each node's storages.
     pub(crate) disks: BTreeMap<NodeId, DiskSpace>,
+    /// The bytes that each storage's files take, if it has reported that.
+    pub(crate) stored: BTreeMap<StoreId, u64>,
     /// The disks of the logs, while a copy is absent, needed or in progress.
     pub(crate) log_disks: BTreeMap<ServiceRef, DiskSpace>,
     /// Nodes that have just given a shard away. Its space is free only after a compaction.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use plinth_api::check::{CheckStatus, DamageKind};
+use plinth_api::common::DiskSpace;
 use plinth_api::storage::{Status, TagStatus};
 use plinth_system_config::{JoiningMember, Move, Recorded, StorageMember, StorageTeam};
 use plinth_types::{NodeId, ServiceKind, ServiceRef, StoreId, Tag, VERSIONS_PER_SECOND, Version};
@@ -16,8 +17,10 @@ use crate::epoch::team_changes::TeamChanges;
 pub(super) const BUSY_BACKLOG_FACTOR: u64 = 4;
 /// A node that has announced its stop may stay away for this many times `storage_lost_ms`, which allows for a reboot.
 const PLANNED_STOP_FACTOR: u32 = 20;
-/// A backlog below a disk's reserve divided by this is not worth a new copy, however full the disk is.
-const SMALL_BACKLOG_DIVISOR: u64 = 8;
+/// A backlog of this size is not worth a new copy, however full the disks are.
+const SMALL_BACKLOG_BYTES: u64 = 256 << 10;
+/// On a disk that would be at its reserve anyway, a backlog may take the reserve divided by this.
+const RESERVE_DIVISOR: u64 = 8;
 /// A log indexes each batch in memory, so it keeps at most this many for an absent storage.
 const MAX_BATCHES: u64 = 1 << 20;
 /// A larger `max_log_backlog_bytes` allows one batch for each so many bytes.
@@ -259,21 +262,23 @@ impl View<'_> {
         let applies_nothing = !self.gone(store).is_zero() || self.is_full(store);
         let batches = self.batches.get(&store).copied().unwrap_or(0);
         applies_nothing
-            && (self.backlog(store) > self.space_for_backlog(store)
-                || batches > MAX_BATCHES.max(limit / BYTES_PER_BATCH))
+            && (self.threatens_disk(store) || batches > MAX_BATCHES.max(limit / BYTES_PER_BATCH))
     }
 
-    /// Returns the bytes that the logs' disks can keep for a storage that applies nothing.
-    fn space_for_backlog(&self, store: StoreId) -> u64 {
-        // This backlog only grows. It must not bring a log's disk to its reserve, where writes are refused, so it may be
-        // as large as the space that is left above the reserve.
+    /// Returns true if a storage's backlog has taken half of the space above the reserve of a log's disk. Writes are refused
+    /// at the reserve.
+    fn threatens_disk(&self, store: StoreId) -> bool {
+        let backlog = self.backlog(store);
+        let is_threatened = |disk: &DiskSpace| {
+            if disk.free_bytes + backlog <= disk.reserve() {
+                return backlog > disk.reserve() / RESERVE_DIVISOR;
+            }
+            backlog > SMALL_BACKLOG_BYTES && backlog + disk.reserve() > disk.free_bytes
+        };
+
         let teams = self.teams_of(store).filter(|team| team.tag != Tag::SYSTEM);
         let logs = teams.flat_map(|team| self.recorded.config.layout.logs_of(team.tag));
-        let disks = logs.filter_map(|log| self.sizes.log_disks.get(&log.service));
-        disks.fold(u64::MAX, |limit, disk| {
-            let spare = disk.free_bytes.saturating_sub(disk.reserve());
-            limit.min(spare.max(disk.reserve() / SMALL_BACKLOG_DIVISOR))
-        })
+        logs.filter_map(|log| self.sizes.log_disks.get(&log.service)).any(is_threatened)
     }
 
     /// Returns true if a storage applies nothing, because its disk is full.
@@ -287,10 +292,9 @@ impl View<'_> {
             return 0;
         }
 
-        // Rows are measured before compression, but a copy is no larger than all that its source's disk holds.
-        let disks = self.here(team).filter_map(|member| self.sizes.disks.get(&member.service.node));
-        let used = disks.map(|disk| disk.total_bytes.saturating_sub(disk.free_bytes));
-        used.fold(self.sizes.bytes(team.tag), u64::min).max(1)
+        // Rows are measured before compression, but a copy is no larger than all files of its source.
+        let stored = self.here(team).filter_map(|member| self.sizes.stored.get(&member.store));
+        stored.copied().fold(self.sizes.bytes(team.tag), u64::min).max(1)
     }
 
     /// Returns true if a node has the space for a new copy. Even a repair leaves the reserve alone, because full disks would

@@ -61,6 +61,18 @@ fn absent_member_keeps_only_the_configuration_once_its_backlog_threatens_a_disk(
 }
 
 #[test]
+fn small_backlog_is_dropped_only_if_that_keeps_a_disk_above_its_reserve() {
+    const MIB: u64 = 1 << 20;
+    for (free_bytes, is_dropped) in [(GIB - MIB, true), (GIB - 100 * MIB, false)] {
+        let mut scene = two_of_three();
+        scene.backlogs.insert(ABSENT, 2 * MIB);
+        let log = scene.recorded.config.layout.logs[0].service.clone();
+        scene.sizes.log_disks.insert(log, disk(free_bytes));
+        assert_eq!(scene.next().is_some(), is_dropped, "{free_bytes}");
+    }
+}
+
+#[test]
 fn many_small_batches_are_not_kept_for_an_absent_member() {
     let mut scene = two_of_three();
     scene.batches.insert(ABSENT, 1 << 20);
@@ -118,6 +130,7 @@ fn repair_waits_for_space_but_the_configuration_does_not() {
 fn compressed_data_needs_no_more_space_than_its_source_uses() {
     let mut scene = two_of_three();
     scene.sizes.shards.insert(Tag(1), ShardSize { bytes: 50 * GIB, ..ShardSize::default() });
+    scene.sizes.stored.insert(StoreId(11), 6 * GIB);
     scene.made(blank(21));
     scene.sizes.disks.insert(id(4), disk(7 * GIB));
     assert!(scene.step().starts_with("storage-1@node-4 joins the team of tag 0, 1: "));
