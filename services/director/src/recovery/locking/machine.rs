@@ -188,10 +188,15 @@ impl<'a> LockSet<'a> {
         }
     }
 
+    /// Returns true if a log has been down or has found its end torn, or if an interrupted recovery has cleared those marks.
+    fn may_have_lost(&self, answer: &LockAnswer) -> bool {
+        answer.restarted || answer.torn_end || self.may_be_newer(answer)
+    }
+
     /// Returns true if a locked log may have lost synced writes, so that the storages should be asked.
     pub(crate) fn wants_testimony(&self) -> bool {
         !self.miscount.without_storages
-            && self.answers().any(|(_, _, _, answer)| may_have_lost(answer))
+            && self.answers().any(|(_, _, _, answer)| self.may_have_lost(answer))
     }
 
     pub(crate) fn has_heard(&self, storage: StoreId) -> bool {
@@ -246,7 +251,7 @@ impl<'a> LockSet<'a> {
         let heard = team.iter().filter(|member| self.has_heard(member.store)).count();
         2 * heard <= team.len()
             && team.iter().any(|member| self.expected_storages.contains(&member.store))
-            && !self.missing_tags(|answer| !may_have_lost(answer)).is_empty()
+            && !self.missing_tags(|answer| !self.may_have_lost(answer)).is_empty()
     }
 
     /// Every answer of a directory that is the layout's, with the directory. Another directory's
@@ -479,11 +484,6 @@ impl<'a> LockSet<'a> {
             format!("no undamaged log that holds tag {missing} is locked: {logs}")
         }
     }
-}
-
-/// Returns true if a log has been down, or has found its end torn. A running log keeps its end in memory.
-const fn may_have_lost(answer: &LockAnswer) -> bool {
-    answer.restarted || answer.torn_end
 }
 
 fn list<'a>(tags: impl IntoIterator<Item = &'a Tag>) -> String {

@@ -2,7 +2,7 @@
 //!
 //! With the majority, such a log looks like one that is behind. But a storage may have applied the lost commits, and the recovery
 //! must then wait for a log that has them. A disk loses writes only while its log is down, so nobody is asked unless a locked
-//! log has restarted.
+//! log has restarted, or an interrupted recovery has hidden whether it has.
 //!
 //! The storage may be gone by the next recovery. The locked logs therefore store its version as their own known committed one.
 

@@ -253,3 +253,16 @@ fn restarted_logs_wait_only_for_a_majority_of_the_config_team() {
     set.heard(StoreId(12), testimony(3, 800));
     assert!(matches!(set.judge(START), Verdict::Enough));
 }
+
+#[test]
+fn the_storages_are_asked_again_after_an_interrupted_recovery() {
+    let (recorded, suspects) = (with_logs(3), BTreeSet::new());
+    let mut set = LockSet::new(&recorded, &suspects, SOON);
+    lock(&mut set, lock_answer(1, 900, 800));
+    assert!(!set.wants_testimony());
+
+    let mut joined = lock_answer(2, 900, 800);
+    joined.generation.as_mut().unwrap().epoch = Epoch(4);
+    lock(&mut set, joined);
+    assert!(set.wants_testimony());
+}
