@@ -236,11 +236,16 @@ async fn plinth_gaps(bench: &Bench) -> anyhow::Result<Vec<Gaps>> {
     let mut driving = begin(bench, Protocol::Plinth, &client_gateway)?;
     commits(&driving, STEADY).await?;
 
-    let mut all = Vec::new();
-    for (name, kind, role) in VICTIMS {
-        eprintln!("bench: plinth: kill -9 of {name}, {} times", bench.extent.kills);
-        let mut gaps = Gaps::new(format!("plinth: {name}"));
-        for turn in 0..bench.extent.kills {
+    // The kinds take turns. A few seconds of a busy host or disk would otherwise spoil every sample of one kind, and its median.
+    let mut all = Vec::from(VICTIMS.map(|(name, ..)| Gaps::new(format!("plinth: {name}"))));
+    let mut control = Gaps::new("plinth: nothing".to_owned());
+    for turn in 0..bench.extent.kills {
+        eprintln!(
+            "bench: plinth: kill -9 of each kind, round {} of {}",
+            turn + 1,
+            bench.extent.kills
+        );
+        for ((name, kind, role), gaps) in VICTIMS.into_iter().zip(&mut all) {
             // The previous turn ended with steady commits. Read the roles last, because they can move.
             commits(&driving, MARGIN).await?;
             let rows = plinth.settled().await?;
@@ -271,8 +276,13 @@ async fn plinth_gaps(bench: &Bench) -> anyhow::Result<Vec<Gaps>> {
             since.reverse();
             gaps.add(&mut driving, since);
         }
-        all.push(gaps);
+
+        // The control shows the pauses that the machine causes by itself.
+        driving.reset();
+        commits(&driving, STEADY).await?;
+        control.add(&mut driving, Vec::new());
     }
+    all.push(control);
     drop(driving);
     plinth.stop().await?;
     std::fs::remove_dir_all(directory).ok();

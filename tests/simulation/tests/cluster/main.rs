@@ -12,6 +12,7 @@ mod elections;
 mod hot_range;
 mod interruptions;
 mod joining;
+mod lost_gateway;
 mod machines;
 mod majority;
 mod metrics;
