@@ -4,7 +4,8 @@
 //! linearizably: that the director's epoch is the latest, and that the recorded layout does not name
 //! the directory. It looks twice: before it ends the worker, and when the worker's process has ended.
 //! A storage that does not run can't be taken into a team as a whole copy, so between the second look and
-//! the renaming nothing can come to depend on the directory. It is renamed, and deleted an hour later.
+//! the renaming nothing can come to depend on the directory. It is renamed, and deleted an hour later, or as soon as
+//! a new copy may need its space.
 //!
 //! A storage renames its directory itself where it is damaged. That may be the last copy there is, so it is
 //! deleted only once the layout names it no more: somebody else then has a whole one.
@@ -14,11 +15,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_api::Nothing;
+use plinth_api::common::DiskSpace;
 use plinth_api::coordinator::COORDINATED_STATE;
 use plinth_api::foreman::RetireWorker;
 use plinth_service::{Context, Failure, Manifest};
 use plinth_store::{Disk, StoreError};
-use plinth_types::{ServiceName, StoreId};
+use plinth_system_config::Recorded;
+use plinth_types::{ServiceKind, ServiceName, StoreId};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
@@ -33,7 +36,7 @@ const END: Duration = Duration::from_secs(8);
 /// How long a directory is kept that nothing needs any more.
 const KEPT: Duration = Duration::from_secs(3_600);
 /// Time between two looks at such directories.
-const LOOK: Duration = Duration::from_secs(600);
+const LOOK: Duration = Duration::from_secs(5);
 /// How a removed directory's name begins; the time in milliseconds since 1970 follows.
 const REMOVED: &str = "removed-";
 /// What stands between a worker's name and that time, where the worker found its store damaged.
@@ -144,7 +147,7 @@ pub(crate) fn is_set_aside(entries: &[String], name: ServiceName, store: StoreId
     entries.iter().any(|entry| removed_at(entry).is_some() && entry.ends_with(&whose))
 }
 
-/// Deletes directories that were set aside an hour ago.
+/// Deletes the directories that were set aside an hour ago, and those whose space is needed.
 pub(crate) async fn clean(
     context: Context,
     disk: Arc<dyn Disk>,
@@ -157,12 +160,23 @@ pub(crate) async fn clean(
         for entry in disk.list(&directory).unwrap_or_default() {
             let path = directory.join(&entry);
             let Some(since) = removed_at(&entry).or(damaged_at(&entry)) else { continue };
-            if since.saturating_add(kept_ms) > now
-                || (damaged_at(&entry).is_some()
-                    && is_named(&context, &coordinators, &*disk, &path).await)
-            {
+            let is_old = since.saturating_add(kept_ms) <= now;
+            if !is_old && !is_in_the_way(&context, &*disk, &path) {
                 continue;
             }
+            if damaged_at(&entry).is_some() {
+                // After an operator has abandoned a shard, this may be the last copy. No new one then waits for its space.
+                let Some(recorded) = layout_without(&context, &coordinators, &*disk, &path).await
+                else {
+                    continue;
+                };
+                let lacks_copy =
+                    recorded.shortfalls().iter().any(|it| it.kind == ServiceKind::Storage);
+                if !is_old && !lacks_copy {
+                    continue;
+                }
+            }
+
             match disk.remove(&path) {
                 Ok(()) => tracing::info!(entry, "a removed worker's directory is deleted"),
                 Err(error) => tracing::warn!(entry, %error, "a directory can't be deleted"),
@@ -172,25 +186,30 @@ pub(crate) async fn clean(
     }
 }
 
-/// Whether the recorded layout names the store of a directory, or may do so.
-async fn is_named(
+/// Returns true if a directory's successor may not fit beside it. The shards may have grown since, so there is a margin.
+fn is_in_the_way(context: &Context, disk: &dyn Disk, directory: &Path) -> bool {
+    let Some(space) = context.runtime().disk_space(directory) else { return false };
+    let space = DiskSpace { free_bytes: space.free, total_bytes: space.total };
+    space.free_bytes < space.reserve() + 2 * disk.size(directory)
+}
+
+/// Returns the recorded configuration, unless it names the store of a directory or may do so.
+async fn layout_without(
     context: &Context,
     coordinators: &Targets,
     disk: &dyn Disk,
     directory: &Path,
-) -> bool {
-    let Ok(Some(manifest)) = Manifest::read(disk, directory) else { return true };
+) -> Option<Recorded> {
+    let manifest = Manifest::read(disk, directory).ok()??;
     let targets = coordinators.borrow().clone();
     for coordinator in &targets {
         let held =
             context.peers().call(coordinator, &COORDINATED_STATE, &Nothing {}, None, ASK).await;
         if let Ok(holding) = held {
-            let recorded = holding.recorded.as_ref();
-            return recorded
-                .is_none_or(|recorded| recorded.config.layout.names_store(manifest.store));
+            return holding.recorded.filter(|it| !it.config.layout.names_store(manifest.store));
         }
     }
-    true
+    None
 }
 
 /// When a directory was set aside, by its name.

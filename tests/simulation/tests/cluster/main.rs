@@ -2,6 +2,7 @@
 
 #![expect(clippy::expect_used, reason = "a failed expectation fails the test")]
 
+mod absence;
 mod backpressure;
 mod bad_replicas;
 mod busy_nodes;
@@ -13,6 +14,7 @@ mod hot_range;
 mod interruptions;
 mod joining;
 mod lost_gateway;
+mod lost_tail;
 mod machines;
 mod majority;
 mod metrics;

@@ -4,7 +4,7 @@ use plinth_types::{ServiceRef, StoreId};
 
 use super::change::Change;
 use super::view::{Newcomer, Team, View};
-use super::{copy_progress, history, repair, zones};
+use super::{copy_progress, history, placement, repair};
 
 /// Returns the first change of a newcomer that the config team can confirm.
 pub(super) fn next(view: &View<'_>) -> Option<Change> {
@@ -31,7 +31,10 @@ fn outcomes(view: &View<'_>, store: StoreId, service: &ServiceRef) -> Vec<Change
 
     // The members that stay cannot confirm that one leaves, but the whole team may confirm an additional member. The
     // least useful one can leave afterwards.
-    let beside = cancel.is_none().then(|| complete(true));
+    let shares_node = view
+        .places_of(store)
+        .any(|(team, _)| team.members.iter().any(|member| member.service.node == service.node));
+    let beside = (cancel.is_none() && !shares_node).then(|| complete(true));
     [complete(false)].into_iter().chain(cancel).chain(beside).collect()
 }
 
@@ -73,6 +76,6 @@ fn is_needed(view: &View<'_>, team: &Team, newcomer: &Newcomer) -> bool {
     // A new director does not know how long the member has been gone, so it must see that the member is back.
     !view.is_current(member, team.tag)
         || view.is_lagging(member)
-        || zones::spreads_better(view, team, member, &newcomer.service.node)
+        || placement::spreads_better(view, team, member, &newcomer.service.node)
         || view.is_draining(member)
 }

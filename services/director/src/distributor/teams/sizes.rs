@@ -3,16 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use plinth_api::common::DiskSpace;
-use plinth_types::{Key, NodeId, Tag};
+use plinth_types::{Key, NodeId, ServiceRef, Tag};
 
 use super::load_history::LoadHistory;
 
-/// The latest measurements. Empty while the cluster has one shard and no node to spread it to.
+/// The latest measurements. Empty while the cluster has one shard with all its copies, and no node to spread it to.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sizes {
     pub(crate) shards: BTreeMap<Tag, ShardSize>,
     pub(crate) load: LoadHistory,
+    /// The disks of each node's storages.
     pub(crate) disks: BTreeMap<NodeId, DiskSpace>,
+    /// The disks of the logs, while a copy is absent, needed or in progress.
+    pub(crate) log_disks: BTreeMap<ServiceRef, DiskSpace>,
     /// Nodes that have just given a shard away. Its space is free only after a compaction.
     pub(crate) compacting: BTreeSet<NodeId>,
 }

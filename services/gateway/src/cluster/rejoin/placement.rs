@@ -146,8 +146,8 @@ impl<'a> Placement<'a> {
                 "waiting for a new copy of tag {tag}, which has {count} of {wanted}"
             ));
         }
-        let mut members = team.members.iter().map(|it| &it.service);
-        members.find(|it| self.should_move(team, it)).map_or(Ok(()), |it| {
+        let members = || team.members.iter().map(|it| &it.service);
+        members().find(|it| self.spreads_better(members(), it)).map_or(Ok(()), |it| {
             Err(format!("waiting for the copies of tag {tag} to spread: {it} shares its zone"))
         })
     }
@@ -155,20 +155,6 @@ impl<'a> Placement<'a> {
     fn has_source(&self, team: &Team) -> bool {
         let mut states = team.members.iter().map(|it| self.copies.state(team, it.store));
         states.any(|it| matches!(it, CopyState::Behind | CopyState::Current))
-    }
-
-    /// Returns true if the director will move a member's copy, given that this node can take it.
-    fn should_move(&self, team: &Team, member: &ServiceRef) -> bool {
-        let gains =
-            |team: &Team| self.spreads_better(team.members.iter().map(|it| &it.service), member);
-        let recorded = self.copies.recorded();
-        if recorded.shards.is_split() {
-            return gains(team);
-        }
-
-        // With one shard, a storage moves with all its tags or not at all.
-        let has_member = |team: &&Team| team.members.iter().any(|it| it.service == *member);
-        recorded.current_teams().filter(has_member).all(gains)
     }
 
     /// Returns true if the zones of `all` would be more even with `one` of them on this node.
