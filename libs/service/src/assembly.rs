@@ -11,7 +11,7 @@ use crate::link::LinkServer;
 use crate::request_metrics::RequestMetrics;
 use crate::routes::Routes;
 use crate::shell::{Shell, ShellOptions};
-use crate::{docs, health, relay, router};
+use crate::{docs, health, router};
 
 impl<S> Routes<S> {
     /// The OpenAPI document of these routes and of those that every service has.
@@ -25,7 +25,6 @@ impl<S> Routes<S> {
         let mut parts =
             vec![Arc::clone(&self.document), Arc::clone(&health::shared_routes().document)];
         parts.extend(self.browsable.then(|| Arc::clone(&docs::shared_routes().document)));
-        parts.extend(self.relays.then(|| Arc::clone(&relay::server::shared_routes().document)));
         parts
     }
 }
@@ -55,10 +54,6 @@ impl Routes<()> {
         handlers.extend(health::shared_routes().clone().with_state(common).handlers);
         if self.browsable {
             handlers.extend_from_slice(&docs::shared_routes().handlers);
-        }
-        if self.relays {
-            let routes = relay::server::shared_routes().clone();
-            handlers.extend(routes.with_state(context.clone()).handlers);
         }
         let shell = Arc::new(Shell::new(context, metrics, options));
         Ok((shell.around(router::by_path(handlers)?), links, shell))

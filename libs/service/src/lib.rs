@@ -75,6 +75,7 @@ pub use json::Json;
 pub use known::KnownCoordinators;
 pub use mailbox::{Mailbox, Reply};
 pub use monitor::{MonitorEnd, watch};
+pub use relay::server::serve_tunnel;
 pub use request_info::RequestId;
 pub use request_metrics::{LongPoll, SuccessSeries};
 pub use routes::{Routes, SharedRoutes};

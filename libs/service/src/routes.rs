@@ -28,7 +28,6 @@ pub struct Routes<S = ()> {
     pub(crate) document: Arc<OpenApi>,
     pub(crate) links: LinkRoutes<S>,
     pub(crate) browsable: bool,
-    pub(crate) relays: bool,
 }
 
 impl<S: Clone + Send + Sync + 'static> Default for Routes<S> {
@@ -43,21 +42,13 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
     pub fn new() -> Self {
         let info = InfoBuilder::new().title("Plinth").version(env!("CARGO_PKG_VERSION")).build();
         let document = Arc::new(OpenApiBuilder::new().info(info).build());
-        let links = LinkRoutes::default();
-        Routes { handlers: Vec::new(), document, links, browsable: false, relays: false }
+        Routes { handlers: Vec::new(), document, links: LinkRoutes::default(), browsable: false }
     }
 
     /// Adds a page at `/docs` that shows the document to people.
     #[must_use]
     pub fn browsable(mut self) -> Self {
         self.browsable = true;
-        self
-    }
-
-    /// Lets other services use this one as a relay: see [`Transport::check_route`](crate::Transport::check_route).
-    #[must_use]
-    pub fn relaying(mut self) -> Self {
-        self.relays = true;
         self
     }
 
@@ -137,7 +128,6 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
         document::merge(&mut self.document, other.document);
         self.links.merge(other.links);
         self.browsable |= other.browsable;
-        self.relays |= other.relays;
         self.handlers.extend(other.handlers);
         self
     }
@@ -145,11 +135,11 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
     /// Gives the handlers their state.
     #[must_use]
     pub fn with_state(self, state: S) -> Routes<()> {
-        let Routes { handlers, document, links, browsable, relays } = self;
+        let Routes { handlers, document, links, browsable } = self;
         let links = links.with_state(&state);
         let handlers = handlers.into_iter().map(|Handler { path, methods, access, service }| {
             Handler { path, methods, access, service: service.with_state(state.clone()) }
         });
-        Routes { handlers: handlers.collect(), document, links, browsable, relays }
+        Routes { handlers: handlers.collect(), document, links, browsable }
     }
 }

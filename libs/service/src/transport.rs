@@ -24,7 +24,7 @@ use plinth_api::{
 use plinth_runtime::{Runtime, Scope};
 use plinth_telemetry::ClientCall;
 use plinth_types::{Epoch, Incarnation, ServiceRef};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{Instrument as _, Span};
 
 use crate::Secrets;
@@ -37,6 +37,8 @@ use crate::request_info::current_request_id;
 
 /// The time a request may take that does not say.
 const DEFAULT_LIMIT: Duration = Duration::from_secs(10);
+/// No caller waits longer for a response.
+const LONGEST_CALL: Duration = Duration::from_secs(60);
 /// How often a request is tried on another connection because the one at hand had ended before it
 /// was sent.
 const SEND_ATTEMPTS: usize = 3;
@@ -105,6 +107,20 @@ impl Transport {
 
     pub(crate) fn routes(&self) -> &RouteTable {
         &self.routes
+    }
+
+    /// Closes the link of a route that has been replaced, once its calls have had time to finish.
+    pub(crate) fn retire(&self, replaced: &PeerRoute<'_>) {
+        let (links, routes) = (Arc::clone(&self.links), Arc::clone(&self.routes));
+        let peer = replaced.peer.to_owned();
+        let key = replaced.key().into_owned();
+
+        self.pool.spawn("retiring a route", async move {
+            sleep(LONGEST_CALL).await;
+            if routes.current(&peer).key() != key.as_str() {
+                links.give_up(&key);
+            }
+        });
     }
 
     /// Fails the calls that wait on a route which has been replaced.

@@ -150,7 +150,11 @@ impl Driver {
         let (members, retries) =
             (Arc::clone(quorum.members()), quorum.retries(self.started.elapsed()));
         for push in retries {
-            self.start(calls::push(self.caller(&members), Arc::clone(&members), push));
+            self.start(calls::push(
+                self.log_caller(&members, push.log),
+                Arc::clone(&members),
+                push,
+            ));
         }
     }
 
@@ -304,7 +308,7 @@ impl Driver {
         self.meters.log_bytes_in_flight(in_flight);
         for push in pushes {
             self.start(
-                calls::push(self.caller(members), Arc::clone(members), push)
+                calls::push(self.log_caller(members, push.log), Arc::clone(members), push)
                     .instrument(span.clone()),
             );
         }
@@ -399,7 +403,15 @@ impl Driver {
     }
 
     fn caller(&self, members: &Assignment) -> Caller {
-        let backlog = self.quorum.as_ref().map_or(0, Quorum::bytes_in_flight);
+        self.caller_behind(members, self.quorum.as_ref().map_or(0, Quorum::typical_backlog))
+    }
+
+    /// Returns the caller for a push to one log.
+    fn log_caller(&self, members: &Assignment, log: usize) -> Caller {
+        self.caller_behind(members, self.quorum.as_ref().map_or(0, |quorum| quorum.backlog_of(log)))
+    }
+
+    fn caller_behind(&self, members: &Assignment, backlog: usize) -> Caller {
         let backlog = faults::on_backlog(self.context.runtime(), backlog);
         Caller::new(self.context.peers().clone(), members, backlog)
     }

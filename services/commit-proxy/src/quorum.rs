@@ -147,6 +147,18 @@ impl Quorum {
         self.logs.iter().map(|log| log.bytes).max().unwrap_or(0)
     }
 
+    /// Returns the bytes in flight to one log.
+    pub(crate) fn backlog_of(&self, log: usize) -> usize {
+        self.logs[log].bytes
+    }
+
+    /// Returns the median of the logs' bytes in flight, which one slow log of three does not affect.
+    pub(crate) fn typical_backlog(&self) -> usize {
+        let mut bytes: Vec<usize> = self.logs.iter().map(|log| log.bytes).collect();
+        bytes.sort_unstable();
+        bytes.get(bytes.len() / 2).copied().unwrap_or(0)
+    }
+
     /// Takes a batch's entries, one for each log, and returns the pushes to begin.
     pub(crate) fn push(&mut self, batch: Work, entries: Vec<Entry>) -> Vec<Push> {
         assert_eq!(entries.len(), self.logs.len(), "a batch has an entry for each log");

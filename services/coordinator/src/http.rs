@@ -14,6 +14,7 @@ mod node_state;
 mod nodes;
 mod raft;
 mod status;
+mod tunnel;
 mod users;
 mod voter;
 
@@ -59,7 +60,7 @@ fn routes() -> Routes<Shared> {
             "The epoch and the recorded layout, in Raft; the appointment of directors.",
         )
         .browsable()
-        .relaying()
+        .service(routes!(tunnel::tunnel).fails(&[ErrorCode::NotFound, ErrorCode::PeerUnavailable]))
         .observer(routes!(status::status))
         .observer(routes!(status::config).fails(LED))
         .administrator(routes!(config::patch).fails(LED).fails(config::REFUSALS))

@@ -16,11 +16,11 @@ use crate::Transport;
 
 /// How long the current route is probed alone. Most recoveries end sooner, so the death of a peer seldom costs the relays anything.
 const HEAD_START: Duration = Duration::from_millis(250);
-/// The time limit of a probe. Through a relay, it takes about ten round trips.
+/// The time limit of a probe. Through a relay, it takes about six round trips.
 const PROBE_LIMIT: Duration = Duration::from_secs(2);
 
 impl Transport {
-    /// Tests the route to the peer at `host:port`, and takes another one if only that works. Takes up to about 4 s.
+    /// Tests the route to the peer at `host:port`, and takes another one if only that works. Takes up to about 5 s.
     ///
     /// The candidates are the direct route, which is preferred, and a tunnel through each of `relays`. Calls that are waiting on
     /// a failed route end with [`Broken`](plinth_api::TransportError::Broken). Run only one check of a peer at a time.
@@ -54,6 +54,7 @@ impl Transport {
             // The tunnel still works, so its calls can finish.
             tracing::info!(peer, "a peer is called directly again");
             self.routes().set(&direct);
+            self.retire(&current);
         }
     }
 
@@ -88,8 +89,13 @@ impl Transport {
             }
         }
 
-        // The peer is probably gone, and its relay can be forgotten.
-        if *current == direct { None } else { Some(direct) }
+        // The other routes may have failed at once, so a tunnel gets its full time. Without a response the peer is probably
+        // gone, and its relay can be forgotten.
+        if *current == direct || self.responds(current, PROBE_LIMIT).await {
+            None
+        } else {
+            Some(direct)
+        }
     }
 
     /// Returns true if a process at the peer's address sends any response on this route.

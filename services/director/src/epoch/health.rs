@@ -93,14 +93,18 @@ impl NodeHealth {
         }
     }
 
-    /// Records that these nodes' heartbeats have nearly missed their timeout. Each node counts as one false alarm, so the
-    /// timeouts grow as if it had ended an epoch. None is excluded.
+    /// Records that these nodes' heartbeats keep nearly missing their timeout. That counts as false alarms of two nodes, which
+    /// double the timeouts once, here and at the coordinators. No node is excluded.
     pub(crate) fn count_late_heartbeats(&self, slow: &BTreeSet<NodeId>) {
         let now = self.origin.elapsed();
         let mut faults = self.lock();
         let known = faults.hand_over(now);
+        let mut counted = known.iter().filter(|fault| fault.timeouts > 0).count();
 
         for node in slow {
+            if counted >= 2 {
+                break;
+            }
             match known.iter().find(|fault| fault.node == *node) {
                 Some(fault) if fault.timeouts > 0 => continue,
                 Some(_) => {}
@@ -108,6 +112,7 @@ impl NodeHealth {
             }
             tracing::info!(%node, "heartbeats of several nodes are late, so the timeouts grow");
             faults.count_timeout(node);
+            counted += 1;
         }
         faults.renew_timeouts(now);
     }

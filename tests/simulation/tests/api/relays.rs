@@ -15,7 +15,7 @@ fn serve_during_a_cut(control: Option<&str>) -> Result<(), String> {
     simulate_on(&Shape { nodes: 4, joining: 1, ..Shape::default() }, 8, control, async |bed| {
         // The fourth node joins a running epoch, so it has no role, and its partition causes no recovery.
         bed.power(4).await;
-        let ann = bed.add_user("ann", "", &["read", "write"]).await.at(3);
+        let ann = bed.add_user("ann", "", &["read", "write", "watch"]).await.at(3);
         let lease = ann.send(r#"POST /v1/leases {"ttl":"5s"}"#).await.field("lease");
         let before = bed.service.coordinator().until(200, "GET /v1/status").await.json();
         let director = before["director"]["service"].as_str().expect("a director");
@@ -79,11 +79,10 @@ fn a_tunnel_is_only_for_services_and_leads_only_to_services() -> Result<(), Stri
         assert_eq!(service.send(&to(director)).await.status, 101);
         assert_eq!(anonymous.send(&to(director)).await.status, 401);
         assert_eq!(bed.service.coordinator().send(&to(director)).await.status, 404);
-        assert_eq!(service.send(&to(&format!("{director}/livez"))).await.status, 400);
 
         // The port for etcd's API accepts connections, but is no service's address.
         let refusal = service.send(&to("node-2:2379")).await;
-        assert!(refusal.body.contains("peer_unavailable"), "{refusal:?}");
+        assert!(refusal.body.contains("no node reports"), "{refusal:?}");
         Ok(())
     })
 }

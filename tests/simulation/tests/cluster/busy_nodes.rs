@@ -37,11 +37,11 @@ fn delay(trial: &mut Trial, nodes: &[NodeId], time: Duration) {
     trial.testbed.pass(ms(1_500));
 }
 
-/// Lets the heartbeats of two nodes reach the director late, and then stalls the director's node. Counts the recoveries.
+/// Lets the heartbeats of two nodes reach the director late three times, and then stalls the director's node. Counts the recoveries.
 fn recoveries_after_late_heartbeats(control: Option<&str>) -> (usize, String) {
     let mut trial = start(Role::Director, control);
     let others = trial.testbed.other_than(&trial.victim);
-    for node in others.chunks(1) {
+    for node in others.chunks(1).cycle().take(6) {
         delay(&mut trial, node, LATE);
     }
 

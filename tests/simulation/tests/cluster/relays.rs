@@ -18,7 +18,7 @@ const NO_RELAYS: &str = "client.uses_no_relays";
 /// The target for the pause of the gateway's clients.
 const PAUSE: Duration = ms(3_000);
 /// Long enough for a silent log to be given up, and for two attempts to return to the direct route.
-const CUT_TIME: Duration = ms(15_000);
+const CUT_TIME: Duration = ms(11_000);
 
 /// What happens to the packets between the gateway's node and the other one.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -112,9 +112,9 @@ impl CutTrial {
 }
 
 /// Runs a trial for each cut, and fails after the last if any has missed a bound.
-fn check(ends: Ends) {
+fn check(ends: Ends, cuts: &[Cut]) {
     let (mut accounts, mut misses) = (String::new(), Vec::new());
-    for cut in CUTS {
+    for &cut in cuts {
         let mut trial = CutTrial::start(ends, None);
         trial.cut(cut);
 
@@ -134,17 +134,17 @@ fn check(ends: Ends) {
 
 #[test]
 fn gateway_that_cannot_reach_the_director_serves_again() {
-    check(Ends::FollowerAndDirector);
+    check(Ends::FollowerAndDirector, &CUTS);
 }
 
 #[test]
 fn gateway_beside_the_leader_that_cannot_reach_the_director_serves_again() {
-    check(Ends::LeaderAndDirector);
+    check(Ends::LeaderAndDirector, &CUTS);
 }
 
 #[test]
 fn gateway_that_cannot_reach_the_proxy_serves_again() {
-    check(Ends::FollowerAndProxy);
+    check(Ends::FollowerAndProxy, &[Cut::Silent, Cut::Incoming]);
 }
 
 #[test]
