@@ -13,6 +13,7 @@ mod elections;
 mod hot_range;
 mod interruptions;
 mod joining;
+mod lost_gateway;
 mod lost_tail;
 mod machines;
 mod majority;
