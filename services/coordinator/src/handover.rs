@@ -12,7 +12,7 @@ use plinth_api::coordinator::LeaderMove;
 use plinth_api::foreman::NodeReport;
 use plinth_api::handover::{Handover, has_role, nodes_to_vacate};
 use plinth_service::Failure;
-use plinth_types::{NodeId, ServiceRef};
+use plinth_types::{Epoch, NodeId, ServiceRef};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::config::{LEADER_LEASE, LEADER_POLL, QUORUM_PATIENCE, TRANSFER_TIMEOUT};
@@ -122,13 +122,13 @@ pub(crate) async fn place_leadership(node: &Node, group: &Group) {
 pub(crate) async fn leave_if_unreachable(node: &Node, group: &Group) {
     let runtime = node.env.context.runtime();
     let own = BTreeSet::from([node.env.context.service().node.clone()]);
-    let mut states = group.states.clone();
     let mut attempts = 0;
     loop {
         // A deliberate fault: the leader stays as long as its own calls succeed.
         let is_checked = !runtime.fault("coordinator.asks_for_no_call_back");
-        let epoch = states.borrow().epoch;
-        if is_checked && Voters::new(&group.raft, &group.network).should_give_way().await {
+        let epoch = group.state().epoch;
+        let voters = Voters::new(&group.raft, &group.network);
+        if is_checked && voters.should_give_way(until_appointment(group, epoch)).await {
             tracing::warn!("the other coordinators cannot call this one; giving up the leadership");
             runtime.mark("coordinator.left_unreachable_node");
             group.contact.abstain();
@@ -138,12 +138,16 @@ pub(crate) async fn leave_if_unreachable(node: &Node, group: &Group) {
         }
 
         // Commits wait for a new director, so an appointment brings the next check forward.
-        let appointed = async {
-            if states.wait_for(|state| state.epoch != epoch).await.is_err() {
-                std::future::pending::<()>().await;
-            }
-        };
-        let _ = timeout(runtime.until_tick(PLACEMENT_PERIOD), appointed).await;
+        let _ =
+            timeout(runtime.until_tick(PLACEMENT_PERIOD), until_appointment(group, epoch)).await;
+    }
+}
+
+/// Waits until an epoch after `epoch` is appointed.
+async fn until_appointment(group: &Group, epoch: Epoch) {
+    let mut states = group.states.clone();
+    if states.wait_for(|state| state.epoch != epoch).await.is_err() {
+        std::future::pending::<()>().await;
     }
 }
 

@@ -20,6 +20,7 @@ use plinth_api::log::{
     PopRequest, ProbeAnswer, ProbeRequest, PullAnswer, PullQuery, PushAnswer, SharedPop,
     SharedPopAnswer, SharedPull, SharedPullAnswer, Status, SyncTimes,
 };
+use plinth_api::loss::KnownCommit;
 use plinth_api::{ErrorCode, Nothing, Problem};
 use plinth_service::{Context, Exit};
 use plinth_store::{Durability, Store, StoreError};
@@ -62,6 +63,7 @@ pub(crate) enum Command {
     Keep(Box<KeepRequest>, Reply<Nothing>),
     KeepBeforeNextEntry(Box<KeepRequest>, Reply<Nothing>),
     Kept(Reply<Kept>),
+    LearnCommit(KnownCommit, Reply<Nothing>),
     Probe(ProbeRequest, Reply<ProbeAnswer>),
     Status(Reply<Status>),
 }
@@ -77,6 +79,7 @@ impl Command {
             | Command::Pop(_, reply)
             | Command::Confirm(_, reply)
             | Command::Keep(_, reply)
+            | Command::LearnCommit(_, reply)
             | Command::KeepBeforeNextEntry(_, reply) => {
                 answer(reply, Err(refusal.clone()));
             }
@@ -287,6 +290,10 @@ impl Driver {
                 let kept = self.machine.config().map(Option::<&_>::cloned);
                 answer(reply, kept.map(|recorded| Kept { recorded }));
             }
+            Command::LearnCommit(KnownCommit { epoch, director, version }, reply) => {
+                let result = self.machine.learn_commit(&LockRequest { epoch, director }, version);
+                self.promise(result, Promise::Done, reply);
+            }
             Command::Probe(request, reply) => {
                 if !self.full {
                     self.machine.rewrite_state();
@@ -321,7 +328,7 @@ impl Driver {
         async move { durable.await.map_err(stopping)?.map(drop) }
     }
 
-    /// Answers a refusal at once, and a success when everything queued so far is durable.
+    /// Answers a refusal at once, and a success when everything queued so far is written, and synced unless it was queued lazily.
     fn promise<T>(
         &mut self,
         result: Result<(), Refusal>,

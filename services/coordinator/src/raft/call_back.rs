@@ -51,8 +51,9 @@ impl<'a> Voters<'a> {
     }
 
     /// Returns true if no majority can call this member, and another voter could lead in its place. Silence is no evidence, so
-    /// a member that is cut off altogether, or whose peers are down, gets false.
-    pub(crate) async fn should_give_way(&self) -> bool {
+    /// a member that is cut off altogether, or whose peers are down, gets false. Once that is certain, `hurry` ends the wait
+    /// for the remaining voters.
+    pub(crate) async fn should_give_way(&self, hurry: impl Future<Output = ()>) -> bool {
         let mut answers = FuturesUnordered::new();
         for (id, voter) in self.others() {
             answers.push(async move { (id, voter.ask_to_call_back(CALL_BACK_LIMIT).await) });
@@ -72,7 +73,11 @@ impl<'a> Voters<'a> {
         }
 
         // Dropping the slower calls would close their connections, and the next check would have to open new ones.
-        let _ = timeout(RAFT_CALL_LIMIT, answers.count()).await;
+        tokio::select! {
+            biased;
+            _ = timeout(RAFT_CALL_LIMIT, answers.count()) => {}
+            () = hurry => {}
+        }
         false
     }
 
@@ -107,13 +112,13 @@ impl<'a> Voters<'a> {
         let Some(member) = self.config.membership().get_node(&caller) else {
             return CallBackAnswer::Reached;
         };
-        if reaches(&self.network.connect(caller, member)).await {
+        if reaches(&self.network.connect(caller, member), Probe::Echo).await {
             return CallBackAnswer::Reached;
         }
 
         let mut calls = FuturesUnordered::new();
         for (id, voter) in self.others().into_iter().filter(|(id, _)| *id != caller) {
-            calls.push(async move { (id, reaches(&voter).await) });
+            calls.push(async move { (id, reaches(&voter, Probe::Vote).await) });
         }
         let mut reached = BTreeSet::from([self.own]);
         while let Some((id, is_reached)) = calls.next().await {
@@ -128,13 +133,29 @@ impl<'a> Voters<'a> {
     }
 }
 
+/// The proof that a member must give.
+#[derive(Clone, Copy)]
+enum Probe {
+    /// Its process responds.
+    Echo,
+    /// It can vote. A process that has lost its disk responds, but elects nobody.
+    Vote,
+}
+
+async fn passes(member: &Connection, probe: Probe) -> bool {
+    match probe {
+        Probe::Echo => member.responds().await,
+        Probe::Vote => member.can_vote().await,
+    }
+}
+
 /// Returns true if a member responds within [`RAFT_CALL_LIMIT`]. The attempts overlap, so that neither one broken connection nor
 /// a slow handshake decides the result.
-async fn reaches(member: &Connection) -> bool {
+async fn reaches(member: &Connection, probe: Probe) -> bool {
     let mut attempts = FuturesUnordered::new();
     let first_response = async {
         loop {
-            attempts.push(member.responds());
+            attempts.push(passes(member, probe));
             tokio::select! {
                 biased;
                 () = until_true(&mut attempts) => return,

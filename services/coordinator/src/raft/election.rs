@@ -28,6 +28,10 @@ const REFUSAL: Duration = ELECTION[1];
 /// For this long after such a refusal, a member lets the others stand first, by [`OTHERS_LEAD`].
 const REFUSAL_MEMORY: Duration = RAFT_CALL_LIMIT.saturating_mul(2);
 const OTHERS_LEAD: Duration = ELECTION[1].saturating_mul(2);
+/// How often a member looks whether it abstains, and then whether it still must.
+const ABSTENTION_REVIEW: Duration = Duration::from_secs(1);
+/// After this time without a leader, even a member that abstains stands for election. The others have evidently failed.
+const ABSTENTION_LIMIT: Duration = Duration::from_secs(5);
 /// How often a pre-vote checks whether a leader has got in touch.
 const CONTACT_POLL: Duration = Duration::from_millis(50);
 /// The election timeout doubles with each election that ends without a leader, at most this often.
@@ -137,6 +141,29 @@ pub(crate) struct ElectionTimer {
 impl ElectionTimer {
     /// Runs until Raft stops.
     pub(crate) async fn run(self) {
+        tokio::select! {
+            biased;
+            () = self.hold_elections() => {}
+            () = self.review_abstention() => {}
+        }
+    }
+
+    /// Ends an abstention once the others can call this member again. Never returns.
+    async fn review_abstention(&self) {
+        loop {
+            sleep(self.runtime.until_tick(ABSTENTION_REVIEW)).await;
+            if self.contact.is_abstaining() {
+                // An abstention that has just begun must outlast the successor's election.
+                sleep(REFUSAL_MEMORY).await;
+                let voters = Voters::new(&self.raft, &self.network);
+                if !voters.should_give_way(std::future::pending()).await {
+                    self.contact.end_abstention();
+                }
+            }
+        }
+    }
+
+    async fn hold_elections(&self) {
         let mut metrics = self.raft.server_metrics();
         let mut last_vote = metrics.borrow().vote;
         // The votes that this member has cast, for itself or for others, since it last knew a leader.
@@ -177,13 +204,9 @@ impl ElectionTimer {
             let is_running = if timeout(RAFT_CALL_LIMIT, self.pre_vote()).await != Ok(true) {
                 refused_at = (began.elapsed() >= REFUSAL).then(Instant::now).or(refused_at);
                 metrics.has_changed().is_ok()
-            } else if self.contact.is_abstaining() {
-                if !Voters::new(&self.raft, &self.network).should_give_way().await {
-                    self.contact.end_abstention();
-                }
-                sleep(OTHERS_LEAD).await;
-                true
-            } else if refused_at.take().is_some_and(|at| at.elapsed() < REFUSAL_MEMORY) {
+            } else if refused_at.take().is_some_and(|at| at.elapsed() < REFUSAL_MEMORY)
+                || (self.contact.is_abstaining() && self.contact.silence() < ABSTENTION_LIMIT)
+            {
                 sleep(OTHERS_LEAD).await;
                 true
             } else {

@@ -254,8 +254,20 @@ impl Connection {
         }
     }
 
-    /// Calls it where it answers. What never came to it may be sent elsewhere.
+    /// Makes a call that the member's Raft serves, and records the time of its response.
     async fn call<Req: Serialize, Resp: DeserializeOwned>(
+        &self,
+        endpoint: &Endpoint<Req, Resp>,
+        message: &Req,
+        limit: Duration,
+    ) -> Result<Resp, CallError> {
+        let response = self.call_process(endpoint, message, limit).await?;
+        self.network.responses().insert(self.target, Instant::now());
+        Ok(response)
+    }
+
+    /// Calls it where it answers. What never came to it may be sent elsewhere.
+    async fn call_process<Req: Serialize, Resp: DeserializeOwned>(
         &self,
         endpoint: &Endpoint<Req, Resp>,
         message: &Req,
@@ -268,9 +280,6 @@ impl Connection {
             let answer =
                 peers.call(&Target::address(address), endpoint, message, None, limit).await;
             self.note(address, several, &answer);
-            if answer.is_ok() {
-                self.network.responses().insert(self.target, Instant::now());
-            }
             left -= 1;
             let is_elsewhere = match &answer {
                 Err(CallError::Transport(TransportError::Connect { .. })) => true,
@@ -307,7 +316,7 @@ impl Connection {
         let message = CallBackRequest { caller: self.network.own };
         let message =
             Grouped { group_id: self.network.group_id, to: self.target, shown: None, message };
-        match self.call(&CALL_BACK, &message, limit).await {
+        match self.call_process(&CALL_BACK, &message, limit).await {
             Ok(answer) => Some(answer),
             // Releases up to 0.4 lack the route. Delete this when upgrades from them end.
             Err(error) if error.code() == Some(ErrorCode::NotFound) => {
@@ -321,13 +330,21 @@ impl Connection {
     pub(super) async fn survey(&self, limit: Duration) -> Option<usize> {
         let group_id = self.network.group_id;
         let message = Grouped { group_id, to: self.target, shown: None, message: Nothing {} };
-        Some(self.call(&SURVEY, &message, limit).await.ok()?.connected)
+        Some(self.call_process(&SURVEY, &message, limit).await.ok()?.connected)
+    }
+
+    /// Returns true if the member takes part in elections, however it would vote now.
+    pub(super) async fn can_vote(&self) -> bool {
+        let message = PreVoteRequest { last_log_id: None };
+        let message =
+            Grouped { group_id: self.network.group_id, to: self.target, shown: None, message };
+        self.call(&PRE_VOTE, &message, RAFT_CALL_LIMIT).await.is_ok()
     }
 
     /// Returns true if any response comes from the member. Even a refusal shows that the network works.
     pub(super) async fn responds(&self) -> bool {
         let request = Echo { padding: " ".repeat(ECHO_BYTES) };
-        let response = self.call(&ECHO, &request, RAFT_CALL_LIMIT).await;
+        let response = self.call_process(&ECHO, &request, RAFT_CALL_LIMIT).await;
         matches!(response, Ok(_) | Err(CallError::Problem(_)))
     }
 

@@ -5,7 +5,8 @@
 //! keep a configuration of the epoch, that one is recorded, and its layout says who counts: members
 //! and newcomers that are given a copy. A newcomer counts from the version on that the tag has been
 //! dropped up to; a store that is none of these stops counting. This is durable together with the
-//! configuration, before that is answered. So once every log keeps a configuration
+//! configuration: before the response, or for an epoch's first one no later than the next entry. A log
+//! that restarts before then stays closed, and counts the assignment's members as well. So once every log keeps a configuration
 //! all data is there from where a member's disk ends, for every store that it names.
 
 use std::collections::BTreeSet;

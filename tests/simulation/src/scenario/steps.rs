@@ -8,6 +8,7 @@ use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use clap::ValueEnum as _;
 use futures::FutureExt as _;
 use futures::future::select_ok;
 use plinth_api::coordinator::{COORDINATED_STATE, STATUS, Status};
@@ -20,7 +21,8 @@ use tokio::time::{Instant, sleep};
 use super::roles::Roles;
 use super::{Scenario, millis};
 use crate::backup::{self, Backup};
-use crate::nemesis::Directive;
+use crate::liveness::probes::{self, BULK_INTERVAL};
+use crate::nemesis::{Directive, LastingFault};
 use crate::scene::Scene;
 use crate::setup::{parse_point, switch_on};
 use crate::workloads;
@@ -113,6 +115,17 @@ impl Script {
             }
             ["check-logs"] => scene.history.record().log_disks.report(&scene.findings),
 
+            // The checks of the liveness mode.
+            ["serves", selector] => {
+                let outcome = probes::serve(scene, &self.roles.nodes(selector)?).await;
+                outcome.err().iter().for_each(|stall| stall.report(scene));
+            }
+            ["bulk", selector, kib] => {
+                let (nodes, bytes) = (self.roles.nodes(selector)?, kib.parse::<usize>()? << 10);
+                let outcome = probes::write_bulk(scene, &nodes, bytes, BULK_INTERVAL).await;
+                outcome.err().iter().for_each(|stall| stall.report(scene));
+            }
+
             // Fault points.
             ["controls"] => {
                 self.controls.iter().for_each(|(point, when)| switch_on(faults, point, *when));
@@ -187,6 +200,12 @@ impl Script {
             ["power-off", selector] => Directive::PowerOff(roles.nodes(selector)?),
             ["slow-disk", selector, ms] => Directive::SlowDisk(roles.nodes(selector)?, millis(ms)?),
             ["cut", one, others] => Directive::Cut(self.node(one)?, roles.nodes(others)?),
+            ["fail", node, fault, peer] => Directive::FailForGood {
+                node: self.node(node)?,
+                peer: self.node(peer)?,
+                fault: LastingFault::from_str(fault, false).map_err(anyhow::Error::msg)?,
+            },
+            ["spare-space", kib] => Directive::TightenDisks(kib.parse::<u64>()? << 10),
             ["heal"] => Directive::Heal,
             _ => bail!("unknown step"),
         })
