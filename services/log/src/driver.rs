@@ -78,8 +78,8 @@ impl Command {
             Command::Assign(_, reply)
             | Command::Pop(_, reply)
             | Command::Confirm(_, reply)
-            | Command::Keep(_, reply)
             | Command::LearnCommit(_, reply)
+            | Command::Keep(_, reply)
             | Command::KeepBeforeNextEntry(_, reply) => {
                 answer(reply, Err(refusal.clone()));
             }
