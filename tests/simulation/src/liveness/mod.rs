@@ -81,7 +81,7 @@ impl Liveness {
     /// Runs the steps once the random faults have ended, and then has the cluster healed.
     pub(crate) async fn run(&self, scene: &Scene) {
         scene.until(Stage::Lasting).await;
-        let mut trial = Trial { liveness: self, scene, faulty: Vec::new() };
+        let mut trial = Trial { liveness: self, scene, faulty: Vec::new(), full_disk: None };
         if let Err(stall) = trial.run().await {
             stall.report(scene);
         }
@@ -99,6 +99,8 @@ struct Trial<'a> {
     scene: &'a Scene,
     /// The nodes that are not repaired, in the order in which they were chosen.
     faulty: Vec<NodeId>,
+    /// The last node that was given a full disk.
+    full_disk: Option<NodeId>,
 }
 
 impl Trial<'_> {
@@ -117,7 +119,9 @@ impl Trial<'_> {
         if pressure == Pressure::Space {
             self.liveness.order(Directive::TightenDisks(LIMIT_BYTES));
         }
-        self.faulty.iter().for_each(|node| self.fail(node));
+        for node in self.faulty.clone() {
+            self.fail(&node);
+        }
         let began = Instant::now();
         self.serve().await?;
 
@@ -172,9 +176,19 @@ impl Trial<'_> {
         }
     }
 
-    fn fail(&self, node: &NodeId) {
+    fn fail(&mut self, node: &NodeId) {
         let faults = LastingFault::value_variants();
-        let fault = faults[self.scene.below(faults.len())];
+        let mut fault = faults[self.scene.below(faults.len())];
+
+        // With two full disks, the cluster refuses data by design.
+        if fault == LastingFault::FullDisk {
+            if self.full_disk.as_ref().is_some_and(|other| self.faulty.contains(other)) {
+                fault = LastingFault::RefusingDisk;
+            } else {
+                self.full_disk = Some(node.clone());
+            }
+        }
+
         let peer = self.any_sufficient();
         self.liveness.order(Directive::FailForGood { node: node.clone(), peer, fault });
     }

@@ -46,6 +46,10 @@ impl Disk for WatchedDisk {
         self.disk.remove(path)
     }
 
+    fn size(&self, directory: &Path) -> u64 {
+        self.disk.size(directory)
+    }
+
     fn lock(&self, directory: &Path) -> Result<Box<dyn DirectoryLock>, StoreError> {
         self.disk.lock(directory)
     }
