@@ -595,6 +595,13 @@ self.finding("shard_unavailable", CRITICAL, shards.join("; "))
     fn damage(&self) -> Option<Finding> {
         let damaged = self.shortcomings(Shortcoming::Damage);
 
+        // A rebuild would destroy the only trace of commits that a recovery has lost, so that waits for the operator.
+        if damaged.iter().any(|sentence| sentence.contains(RECOVER)) {
+            let finding = self.finding("replica_damaged", CRITICAL, damaged.join("; "));
+            let effect = "the cluster continues without those commits, and without that storage";
+            return Some(finding.effect(effect).action("run `plinth recover`, and read its plan"));
+        }
+
         // With several shards these may be of different teams, but the precaution does no harm.
         let may_be_all = self.census().is_some_and(|it| damaged.len() >= it.replication as usize)
             || damaged.iter().any(|it| it.ends_with("with no majority"));
