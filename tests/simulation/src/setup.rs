@@ -4,10 +4,12 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use plinth_node::limits::Tuning;
 use plinth_simulation::{Faults, When};
 use plinth_system_config::Parameters;
 
 use crate::cluster::Shape;
+use crate::liveness::probes::VALUE_BYTES;
 use crate::liveness::{LIMIT_BYTES, Pressure, STORAGE_LOST_MS};
 use crate::scenario::Scenario;
 use crate::standby::StandbyScript;
@@ -223,11 +225,18 @@ impl Setup {
             parameters.max_log_backlog_bytes = LIMIT_BYTES;
         }
 
+        // An overwritten large value takes its space for another ten seconds, which alone would fill a tight disk.
+        let mut tuning = Tuning::default();
+        if pressure == Pressure::Space {
+            tuning.storage.inline_bytes = 2 * VALUE_BYTES;
+        }
+
         Setup {
             shape: Shape {
                 nodes,
                 coordinators,
                 parameters,
+                tuning,
                 has_finite_disks: true,
                 ..Shape::default()
             },

@@ -29,7 +29,7 @@ const PAUSE: Duration = Duration::from_millis(400);
 const HEAD_START: Duration = Duration::from_millis(50);
 
 /// The size of a bulk value.
-const VALUE_BYTES: usize = 8 << 10;
+pub(crate) const VALUE_BYTES: usize = 8 << 10;
 /// The time between two bulk writes while faults last, which makes 128 KiB/s.
 pub(crate) const BULK_INTERVAL: Duration = Duration::from_millis(64);
 
