@@ -225,10 +225,13 @@ impl Setup {
             parameters.max_log_backlog_bytes = LIMIT_BYTES;
         }
 
-        // An overwritten large value takes its space for another ten seconds, which alone would fill a tight disk.
+        // Three things would each fill a tight disk: history, the large values that were overwritten in the last ten
+        // seconds, and the garbage that a log tolerates, which is a quarter of its memory.
         let mut tuning = Tuning::default();
         if pressure == Pressure::Space {
+            parameters.history_ms = 2_000;
             tuning.storage.inline_bytes = 2 * VALUE_BYTES;
+            tuning.log.memory_bytes = 128 << 10;
         }
 
         Setup {
