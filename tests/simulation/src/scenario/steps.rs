@@ -145,7 +145,19 @@ impl Script {
             }
             ["off", point] => faults.switch_off(point),
 
-            // Requests of users and operators.
+            _ => self.act(scene, backup, words).await?,
+        }
+        Ok(())
+    }
+
+    /// Makes the request of a user or an operator, or else begins a fault.
+    async fn act(
+        &self,
+        scene: &Scene,
+        backup: Option<&Backup>,
+        words: &[&str],
+    ) -> anyhow::Result<()> {
+        match *words {
             ["commit", mutation] => {
                 let body = format!(r#"{{"mutations":[{mutation}]}}"#);
                 let response = scene.any_gateway().post("/v1/transactions", body.into()).await?;

@@ -143,10 +143,10 @@ fn copy_is_given_up_before_it_fills_its_disk() {
     scene.step();
     let tags = vec![tag_status(0, None), tag_status(1, Some(CopyStatus::default()))];
     scene.made(Status { tags, ..whole(21) });
-    scene.sizes.disks.insert(id(4), disk(GIB));
+    scene.sizes.disks.insert(id(4), disk(GIB + 1));
     assert_eq!(scene.next(), None);
 
-    scene.sizes.disks.insert(id(4), disk(GIB - 1));
+    scene.sizes.disks.insert(id(4), disk(GIB));
     assert!(scene.step().ends_with("no longer joins: its disk is too small for the copy"));
     assert_eq!(scene.look(cleanup::leftovers), [(StoreId(21), service("storage-1@node-4"))]);
 }
@@ -179,6 +179,9 @@ fn absent_member_does_not_hold_up_the_rebuild_of_another() {
     // The fifth node has a new disk.
     scene.reports.push(report("node-5", vec![]));
     scene.gone.insert(StoreId(15), Duration::ZERO);
+    assert!(scene.step().starts_with("storage-1@node-4 joins the team of tag 1: "));
+    let tags = vec![tag_status(0, None), tag_status(1, Some(CopyStatus::default()))];
+    scene.made(Status { tags, ..whole(14) });
     assert_eq!(scene.next(), Some(Step::Make(service("storage-2@node-5"))));
 }
 

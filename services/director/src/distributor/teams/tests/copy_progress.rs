@@ -71,7 +71,8 @@ fn a_newcomer_that_answers_and_makes_no_progress_is_given_up_and_its_node_passed
     assert_eq!(copy.step(), given_up);
     assert_eq!(copy.scene.team(1), (vec![11, 12, 13], vec![]));
     // It would be the best place again, also with a blank storage that it has.
-    let elsewhere = Some(Step::Make(service("storage-2@node-1")));
+    copy.scene.reports.push(report("node-5", vec![]));
+    let elsewhere = Some(Step::Make(service("storage-1@node-5")));
     copy.see(60, keys(5));
     assert_eq!(copy.scene.next(), elsewhere);
     copy.see(60, blank(22));
@@ -155,5 +156,5 @@ fn a_copy_that_the_writes_outrun_is_given_up_unless_no_member_is_good() {
 
     assert!(copy.step().ends_with("it applies commits more slowly than they arrive"));
     copy.see(1, blank(22));
-    assert_eq!(copy.scene.next(), Some(Step::Make(service("storage-2@node-1"))));
+    assert_eq!(copy.scene.next(), None);
 }

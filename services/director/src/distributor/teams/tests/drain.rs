@@ -213,6 +213,7 @@ fn tags_move_separately_if_no_node_lacks_them_all() {
         StorageMember { store: StoreId(21), service: service("storage-1@node-4") };
     scene.stand("node-3", NodeState::Draining);
     assert_eq!(scene.step(), "storage-1@node-4 joins the team of tag 0: node-3 is being drained");
+    scene.made(half(21));
     assert_eq!(scene.step(), "storage-1@node-2 joins the team of tag 1: node-3 is being drained");
 }
 
