@@ -36,10 +36,13 @@ pub(crate) const STORAGE_LOST_MS: u64 = 2_000;
 const ABSENCE: Duration = Duration::from_millis(3 * STORAGE_LOST_MS);
 /// How long the automatic sizes may take to follow a node that has started late.
 const GROWTH: Duration = Duration::from_secs(30);
-/// The smallest `max_log_backlog_bytes`, and the space that tight disks have above their reserve.
+/// The smallest `max_log_backlog_bytes`.
 pub(crate) const LIMIT_BYTES: u64 = 1 << 20;
-/// The size of the bulk data. Neither a further copy of it nor the backlog of overwriting it fits [`LIMIT_BYTES`].
-const BULK_BYTES: usize = 3 << 19;
+/// The space that tight disks have above their reserve. The last seconds of the bulk writes take over a third of it.
+const SPARE_BYTES: u64 = 3 << 20;
+/// The size of the bulk data. Neither a further copy of it nor the backlog of overwriting it fits [`SPARE_BYTES`]. The
+/// backlog also exceeds four times [`LIMIT_BYTES`], which the director allows a storage that has recently made progress.
+const BULK_BYTES: usize = 9 << 19;
 /// How long a coordinator may take to respond.
 const ASK: Duration = Duration::from_millis(300);
 
@@ -117,7 +120,7 @@ impl Trial<'_> {
         }
         self.liveness.order(Directive::RepairAllBut(self.faulty.clone()));
         if pressure == Pressure::Space {
-            self.liveness.order(Directive::TightenDisks(LIMIT_BYTES));
+            self.liveness.order(Directive::TightenDisks(SPARE_BYTES));
         }
         for node in self.faulty.clone() {
             self.fail(&node);

@@ -201,7 +201,7 @@ controls! {
     }
     blackout {
         a_log_that_acknowledges_before_it_syncs:
-            "log.ack_before_sync" by ["found by a service", "locks_never_go_back"];
+            "log.ack_before_sync" by ["convergence", "locks_never_go_back"];
     }
     blackout_before_flush {
         a_log_that_loses_an_entry: "log.lose_entry=3" by ["replicas_are_identical", "registers", "replay"];
@@ -257,11 +257,11 @@ controls! {
             "director.records_before_quorum" by ["recovered_is_synced"];
         a_log_that_clears_before_it_catches_up:
             "log.clears_before_catching_up" by ["found by a service", "acknowledged_is_kept", "convergence"];
-        a_storage_that_flushes_what_one_log_has: "storage.take_all_for_committed" by ["found by a service"];
+        a_storage_that_flushes_what_one_log_has: "storage.take_all_for_committed" by ["convergence"];
     }
     unrecorded_recovery_version {
         a_storage_that_flushes_the_recovery_version_early:
-            "storage.take_all_for_committed" by ["found by a service"];
+            "storage.take_all_for_committed" by ["convergence"];
     }
     void_tail {
         a_log_that_keeps_its_void_tail: "log.keeps_void_tail" by ["logs_share_one_history"];
