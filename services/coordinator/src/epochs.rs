@@ -12,6 +12,7 @@
 //! | this one | `Appointer`: the state that the handlers share with the leader's task |
 //! | `term` | `Term`: the leader's loop, which watches a director, ends its epoch, and appoints the next |
 //! | `director`, `candidates` | nothing: they call the appointed director, and choose the next one |
+//! | `reachability` | nothing: it probes the appointed director |
 //! | `succession`; `past` | `Succession`: the cause, suspects and author that an epoch passes on; `PastDirectors`: the spent directors |
 //! | `context` | nothing: it holds a term's handles, and finds the silent nodes |
 //! | `ending`; `view`; `faults`; `backoff` | `ExitReport`: the director's last report; `SharedView`: the epoch's status; `FaultTable`: the nodes' faults; `Backoff`: the delay after failed epochs |
@@ -25,6 +26,7 @@ mod ending;
 mod faults;
 mod past;
 mod preference;
+mod reachability;
 mod restart;
 mod succession;
 mod term;

@@ -17,6 +17,7 @@ use tracing::Span;
 
 use super::context::TermContext;
 use super::ending::{Ending, EndingKind, Event, ExitReport, Loss};
+use super::reachability::until_unreachable;
 use super::restart;
 use super::succession::Succession;
 use super::view::SharedView;
@@ -182,6 +183,7 @@ impl<'a> AppointedDirector<'a> {
         });
         let mut watching = std::pin::pin!(watching);
         let mut stuck = std::pin::pin!(self.until_stuck(view));
+        let mut unreachable = std::pin::pin!(until_unreachable(ctx, appointed));
 
         // The epoch ends if the appointment is voided, the director exits or falls silent, or a new epoch is requested.
         let mut states = self.ctx.group.states.clone();
@@ -216,8 +218,11 @@ impl<'a> AppointedDirector<'a> {
                 end = &mut watching => break ending_of(&appointed.service, end),
                 () = &mut stuck => {
                     ctx.env.context.runtime().mark("coordinator.left_stuck_director");
-                    ctx.faults.exclude(&appointed.service.node, "it could not read the layout".to_owned());
-                    break Ending::blameless(format!("{} cannot read the layout", appointed.service));
+                    break self.exclude("cannot read the layout");
+                }
+                () = &mut unreachable => {
+                    ctx.env.context.runtime().mark("coordinator.left_unreachable_director");
+                    break self.exclude("cannot be called");
                 }
                 changed = states.changed() => changed.ok()?,
             }
@@ -228,6 +233,13 @@ impl<'a> AppointedDirector<'a> {
             span.in_scope(|| tracing::info!(%epoch, "the recovery has failed"));
         }
         Some(ending)
+    }
+
+    /// Excludes the node of a director that is alive but has this `defect`, and returns the ending of its epoch.
+    fn exclude(&self, defect: &str) -> Ending {
+        let director = &self.appointed.service;
+        self.ctx.faults.exclude(&director.node, format!("its director {defect}"));
+        Ending::blameless(format!("{director} {defect}"))
     }
 
     /// Returns if the director cannot read the layout although this leader serves it, as when its node loses large packets.

@@ -123,6 +123,26 @@ fn leader_that_cannot_be_called_never_leads_again() {
     }
 }
 
+/// Shields only the director, whose heartbeats continue, and restarts the writer's gateway. Returns true if the writer resumes.
+fn resumes_beside_shielded_director(control: Option<&str>) -> bool {
+    let mut trial = start(3, Role::Director, control);
+    let director = live_layout(&mut trial.testbed, &trial.entry).recorded.config.layout.director;
+    trial.testbed.world.faults().switch_on_at(&director.to_string(), NO_INCOMING, When::Always);
+    let gateway = format!("gateway-1@{}", trial.entry).parse().expect("a service");
+    assert!(trial.testbed.cluster.kill(&gateway));
+
+    trial.testbed.pass(ms(10_000));
+    let before = trial.commits.borrow().len();
+    trial.testbed.pass(ms(1_000));
+    trial.commits.borrow().len() > before
+}
+
+#[test]
+fn director_that_cannot_be_called_is_replaced() {
+    assert!(resumes_beside_shielded_director(None));
+    assert!(!resumes_beside_shielded_director(Some("coordinator.keeps_unreachable_director")));
+}
+
 /// The calls that fail between the leader's node and one other node.
 #[derive(Clone, Copy, Debug)]
 enum Cut {
