@@ -23,6 +23,7 @@ use crate::workers::WorkerRecord;
 
 pub(crate) const CLUSTER: &str = "cluster";
 pub(crate) const COORDINATORS: &str = "coordinators.json";
+pub(crate) const RECORDS: &str = "workers.json";
 
 /// How often a directory that another process still has is tried again.
 const TRY_AGAIN: Duration = Duration::from_millis(20);
@@ -108,7 +109,6 @@ pub(crate) struct NodeDirectory {
     path: PathBuf,
     expected: Option<ClusterId>,
     cluster: Option<ClusterId>,
-    kept: Option<Vec<WorkerRecord>>,
     _lock: Box<dyn DirectoryLock>,
 }
 
@@ -127,7 +127,7 @@ impl NodeDirectory {
         {
             return Err(DirectoryError::ForeignCluster { path: path.to_owned(), found, expected });
         }
-        Ok(NodeDirectory { path: path.to_owned(), expected, cluster, kept: None, _lock: lock })
+        Ok(NodeDirectory { path: path.to_owned(), expected, cluster, _lock: lock })
     }
 
     /// The cluster that the directory is bound to.
@@ -158,30 +158,12 @@ impl NodeDirectory {
 
     /// The records of the foreman before.
     pub(crate) fn records(&self, disk: &dyn Disk) -> Result<Vec<WorkerRecord>, DirectoryError> {
-        let path = self.records_path();
+        let path = self.path.join(RECORDS);
         match disk.read_file(&path)? {
             None => Ok(Vec::new()),
             Some(bytes) => serde_json::from_slice(&bytes)
                 .map_err(|error| DirectoryError::Damaged { path, detail: error.to_string() }),
         }
-    }
-
-    /// Keeps the records, where they have changed.
-    pub(crate) fn keep(
-        &mut self,
-        disk: &dyn Disk,
-        records: &[WorkerRecord],
-    ) -> Result<(), DirectoryError> {
-        if self.kept.as_deref() == Some(records) {
-            return Ok(());
-        }
-        let path = self.records_path();
-        let bytes = serde_json::to_vec_pretty(records).map_err(|error| {
-            DirectoryError::Damaged { path: path.clone(), detail: error.to_string() }
-        })?;
-        disk.write_file(&path, &bytes)?;
-        self.kept = Some(records.to_vec());
-        Ok(())
     }
 
     /// The durable workers that have a directory. Where the manifest is damaged there is no store:
@@ -248,10 +230,6 @@ impl NodeDirectory {
 
     fn coordinators_path(&self) -> PathBuf {
         self.path.join(COORDINATORS)
-    }
-
-    fn records_path(&self) -> PathBuf {
-        self.path.join("workers.json")
     }
 }
 

@@ -20,6 +20,7 @@ use crate::coordinators::{Heard, Targets};
 use crate::directory::{DirectoryError, NodeDirectory};
 use crate::handle::{Message, Snapshot};
 use crate::planned_stop::PlannedStop;
+use crate::records_file::RecordsFile;
 use crate::removal;
 use crate::spawner::{Ending, Process, Spawner, WorkerOrder};
 use crate::stop_wait;
@@ -36,6 +37,7 @@ pub(crate) struct Driver {
     context: Context,
     config: Config,
     directory: NodeDirectory,
+    records: RecordsFile,
     spawner: Arc<dyn Spawner>,
     machine: Workers,
     processes: BTreeMap<ServiceName, (u64, mpsc::Sender<()>)>,
@@ -50,7 +52,7 @@ pub(crate) struct Driver {
     is_heard_kept: bool,
     /// Where they answer.
     targets: watch::Sender<Vec<Target>>,
-    /// Whether what runs can't be noted for want of room.
+    /// True while the health check reports a full disk.
     is_full: bool,
     /// Why the coordinators refuse the node, while they do.
     refusal: Option<String>,
@@ -67,11 +69,11 @@ impl Driver {
     ///
     /// # Errors
     /// The directory can't be read or written.
-    pub(crate) fn begin(
+    pub(crate) async fn begin(
         context: Context,
         config: Config,
         directory: NodeDirectory,
-        disk: &dyn Disk,
+        disk: &Arc<dyn Disk>,
         spawner: Arc<dyn Spawner>,
         messages: mpsc::Sender<Message>,
     ) -> Result<(Driver, watch::Receiver<Arc<Snapshot>>, Targets), DirectoryError> {
@@ -80,12 +82,15 @@ impl Driver {
             Workers::new(node, config.kinds.iter().copied().collect(), directory.cluster());
         let first = Arc::new(snapshot(&context, &config, &machine));
         let (snapshot, receiver) = watch::channel(first);
-        let heard = directory.coordinators(disk)?;
+        let records =
+            RecordsFile::new(context.runtime().clone(), Arc::clone(disk), &config.directory);
+        let heard = directory.coordinators(&**disk)?;
         let (targets, coordinators) = watch::channel(heard.targets(&config.coordinators));
         let mut driver = Driver {
             context,
             config,
             directory,
+            records,
             spawner,
             machine,
             processes: BTreeMap::new(),
@@ -102,10 +107,10 @@ impl Driver {
             planned_stop: None,
             waits_to_stop: false,
         };
-        driver.take_stock(disk)?;
+        driver.take_stock(&**disk)?;
         // What can't be noted must not be started first: the next life of this foreman would start it again.
-        driver.keep(disk)?;
-        driver.after_step(disk)?;
+        driver.records.keep(driver.machine.records()).await?;
+        driver.after_step().await?;
         Ok((driver, receiver, coordinators))
     }
 
@@ -199,29 +204,38 @@ impl Driver {
             let tick = self.machine.next_tick().filter(|_| !stop_asked);
             let tick = tick.map(|after| self.epoch + after);
             tokio::select! {
-                biased;
-                () = &mut stopping, if !stop_asked => {
-                    stopped_at = Some(Instant::now());
-                    stop_rest_at = Some(Instant::now() + GATEWAY_GRACE);
-                    self.machine.stop_gateways();
-                }
-                () = &mut signal, if !stop_asked => self.begin_handover(),
-                () = until(handover_ends), if !stop_asked => self.end_handover(),
-                () = until(stop_rest_at) => {}
-                message = inbox.recv() => match message {
-                    Some(message) => self.take(disk, message)?,
-                    None => return Ok(self.last_refusal),
-                },
-                () = until(tick) => self.machine.tick(self.epoch.elapsed()),
-            }
+                           biased;
+                           written = self.records.finish(), if self.records.is_writing() => {
+                               written?;
+                               // The next step tries again.
+                               if self.records.is_full() {
+                                   self.report_full_disk();
+            continue;
+                               }
+                           }
+                           () = &mut stopping, if !stop_asked => {
+                               stopped_at = Some(Instant::now());
+                               stop_rest_at = Some(Instant::now() + GATEWAY_GRACE);
+                               self.machine.stop_gateways();
+                           }
+                           () = &mut signal, if !stop_asked => self.begin_handover(),
+                           () = until(handover_ends), if !stop_asked => self.end_handover(),
+                           () = until(stop_rest_at) => {}
+                           message = inbox.recv() => match message {
+                               Some(message) => self.take(disk, message)?,
+                               None => return Ok(self.last_refusal),
+                           },
+                           () = until(tick) => self.machine.tick(self.epoch.elapsed()),
+                       }
             if stop_rest_at
                 .take_if(|at| *at <= Instant::now() || !self.machine.has_gateway())
                 .is_some()
             {
                 self.machine.stop();
             }
-            self.after_step(disk)?;
+            self.after_step().await?;
         }
+        self.records.finish().await?;
 
         if let (Some(stopped_at), Some(stop)) = (stopped_at, &self.planned_stop)
             && stop.obstacle().is_none()
@@ -428,10 +442,8 @@ impl Driver {
         Ok(is_new)
     }
 
-    /// Notes what runs. A full disk is no reason to end: what was just started would live on, unknown to the next
-    /// foreman, which would start it once more. It is noted with the next step for which there is room.
-    fn keep(&mut self, disk: &dyn Disk) -> Result<(), DirectoryError> {
-        let is_full = !unless_full(self.directory.keep(disk, &self.machine.records()))?;
+    fn report_full_disk(&mut self) {
+        let is_full = self.records.is_full();
         if is_full != self.is_full {
             self.is_full = is_full;
             let full = "the node's disk is full: free some space, or the running workers will be forgotten at the next restart";
@@ -441,10 +453,9 @@ impl Driver {
             self.context
                 .set_check("directory", if is_full { Err(full.to_owned()) } else { Ok(()) });
         }
-        Ok(())
     }
 
-    fn after_step(&mut self, disk: &dyn Disk) -> Result<(), DirectoryError> {
+    async fn after_step(&mut self) -> Result<(), DirectoryError> {
         loop {
             let commands = self.machine.take_commands();
             if commands.is_empty() {
@@ -464,7 +475,8 @@ impl Driver {
                 }
             }
         }
-        self.keep(disk)?;
+        self.records.keep(self.machine.records()).await?;
+        self.report_full_disk();
         let mut next = snapshot(&self.context, &self.config, &self.machine);
         next.report.stopping = self.planned_stop.is_some();
         next.report.waits_to_stop = self.waits_to_stop;

@@ -22,6 +22,7 @@ mod driver;
 mod handle;
 mod http;
 mod planned_stop;
+mod records_file;
 mod registration;
 mod removal;
 mod resources;
@@ -69,8 +70,8 @@ async fn run(host: Host, config: Config, disk: Arc<dyn Disk>, spawner: Arc<dyn S
     };
     let (sender, inbox) = mpsc::channel(config::QUEUE);
     let directory_path = config.directory.clone();
-    let begun = Driver::begin(context.clone(), config, directory, &*disk, spawner, sender.clone());
-    let (mut driver, snapshot, coordinators) = match begun {
+    let begun = Driver::begin(context.clone(), config, directory, &disk, spawner, sender.clone());
+    let (mut driver, snapshot, coordinators) = match begun.await {
         Ok(begun) => begun,
         Err(error) => return exit(&error),
     };
