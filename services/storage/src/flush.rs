@@ -74,6 +74,8 @@ impl Flusher {
             Urgency::Soon | Urgency::Eventually if pull.is_blocked() => Urgency::Now,
             // The other shards may need the memory.
             Urgency::Soon if self.is_congested(shards, stream) => Urgency::Now,
+            // On a slow disk, the flush of the system transaction would have to wait for this one.
+            Urgency::Soon if system_first => Urgency::None,
             urgency => urgency,
         };
         let urgencies: Vec<_> = shards.iter().map(urgency).collect();
