@@ -106,11 +106,17 @@ async fn converge(
             Some(state) if state.version <= latest.version => return Ok((state, status)),
             Some(waiting) => state = Some(waiting),
             None => {
-                read_at = Instant::now();
-                let read = match failure {
-                    Some(ClientError::TooOld) => states::read_in_parts(database).await,
-                    _ => states::read(database, None).await,
+                let read = async {
+                    if !matches!(failure, Some(ClientError::TooOld)) {
+                        read_at = Instant::now();
+                        return states::read(database, None).await;
+                    }
+                    // Finding the parts can outlast the retention period, and does not age the state.
+                    let parts = states::find_parts(database).await?;
+                    read_at = Instant::now();
+                    states::read_in_parts(database, &parts).await
                 };
+                let read = read.await;
                 state = read.map_err(|error| failure = Some(error)).ok();
                 // An idle cluster would upload its next segment only after a minute.
                 scene.any_gateway().put("~backup", "a later change").await;

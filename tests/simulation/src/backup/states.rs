@@ -7,7 +7,7 @@ use futures::TryStreamExt as _;
 use futures::future::try_join_all;
 use plinth_backup::format::{Action, Entry};
 use plinth_backup::{Error, Replay, Store};
-use plinth_client::{ClientError, Database, RowOptions};
+use plinth_client::{ClientError, Database, RowOptions, Transaction};
 use plinth_system_config::backup::Restore;
 use plinth_types::{Key, KeyRange, KeyRow, Row, Version};
 
@@ -26,8 +26,7 @@ pub(crate) async fn read(
     database: &Database,
     version: Option<Version>,
 ) -> Result<State, ClientError> {
-    let transaction = database.begin(WITHIN);
-    transaction.read_system_keys();
+    let transaction = begin(database);
     version.into_iter().for_each(|version| transaction.set_read_version(version));
     let mut rows = Rows::new();
     for range in [KeyRange::user_keys(), KeyRange::backed_up_system_keys()] {
@@ -37,24 +36,22 @@ pub(crate) async fn read(
     Ok(State { version: transaction.read_version().await?, rows })
 }
 
-/// As [`read`] at the latest version, but reads parts of the key space concurrently.
-///
-/// Knobs can make responses so small that a sequential read takes most of a second, and the window so small that it
-/// forgets a version with the backup's next record of its progress.
-pub(super) async fn read_in_parts(database: &Database) -> Result<State, ClientError> {
-    let begin = || {
-        let transaction = database.begin(WITHIN);
-        transaction.read_system_keys();
-        transaction
-    };
+fn begin(database: &Database) -> Transaction {
+    let transaction = database.begin(WITHIN);
+    transaction.read_system_keys();
+    transaction
+}
+
+/// Divides everything that a backup covers into ranges of a few keys.
+pub(super) async fn find_parts(database: &Database) -> Result<Vec<KeyRange>, ClientError> {
     // Any keys will do as boundaries, so each is found at a version of its own.
     let mut parts = Vec::new();
     for range in [KeyRange::user_keys(), KeyRange::backed_up_system_keys()] {
         let mut unread = Some(range);
         while let Some(range) = unread {
             let options = RowOptions { limit: 16, ..RowOptions::default() };
-            let page = match begin().get_row_range(&range, options).await {
-                Err(ClientError::TooOld) => begin().get_row_range(&range, options).await,
+            let page = match begin(database).get_row_range(&range, options).await {
+                Err(ClientError::TooOld) => begin(database).get_row_range(&range, options).await,
                 page => page,
             };
             unread = page?.rest.filter(|rest| !rest.is_empty());
@@ -62,7 +59,18 @@ pub(super) async fn read_in_parts(database: &Database) -> Result<State, ClientEr
             parts.push(KeyRange { from: range.from, to });
         }
     }
-    let transaction = begin();
+    Ok(parts)
+}
+
+/// As [`read`] at the latest version, but reads parts of the key space concurrently.
+///
+/// Knobs can make responses so small that a sequential read takes most of a second, and the window so small that it
+/// forgets a version with the backup's next record of its progress.
+pub(super) async fn read_in_parts(
+    database: &Database,
+    parts: &[KeyRange],
+) -> Result<State, ClientError> {
+    let transaction = begin(database);
     let version = transaction.read_version().await?;
     let reads = parts.iter().map(|part| transaction.get_row_range(part, RowOptions::default()));
     let rows = try_join_all(reads).await?.into_iter().flat_map(|page| page.rows);
