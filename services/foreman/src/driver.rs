@@ -204,29 +204,29 @@ impl Driver {
             let tick = self.machine.next_tick().filter(|_| !stop_asked);
             let tick = tick.map(|after| self.epoch + after);
             tokio::select! {
-                           biased;
-                           written = self.records.finish(), if self.records.is_writing() => {
-                               written?;
-                               // The next step tries again.
-                               if self.records.is_full() {
-                                   self.report_full_disk();
-            continue;
-                               }
-                           }
-                           () = &mut stopping, if !stop_asked => {
-                               stopped_at = Some(Instant::now());
-                               stop_rest_at = Some(Instant::now() + GATEWAY_GRACE);
-                               self.machine.stop_gateways();
-                           }
-                           () = &mut signal, if !stop_asked => self.begin_handover(),
-                           () = until(handover_ends), if !stop_asked => self.end_handover(),
-                           () = until(stop_rest_at) => {}
-                           message = inbox.recv() => match message {
-                               Some(message) => self.take(disk, message)?,
-                               None => return Ok(self.last_refusal),
-                           },
-                           () = until(tick) => self.machine.tick(self.epoch.elapsed()),
-                       }
+                biased;
+                written = self.records.finish(), if self.records.is_writing() => {
+                    written?;
+                    // The next step tries again.
+                    if self.records.is_full() {
+                        self.report_full_disk();
+                        continue;
+                    }
+                }
+                () = &mut stopping, if !stop_asked => {
+                    stopped_at = Some(Instant::now());
+                    stop_rest_at = Some(Instant::now() + GATEWAY_GRACE);
+                    self.machine.stop_gateways();
+                }
+                () = &mut signal, if !stop_asked => self.begin_handover(),
+                () = until(handover_ends), if !stop_asked => self.end_handover(),
+                () = until(stop_rest_at) => {}
+                message = inbox.recv() => match message {
+                    Some(message) => self.take(disk, message)?,
+                    None => return Ok(self.last_refusal),
+                },
+                () = until(tick) => self.machine.tick(self.epoch.elapsed()),
+            }
             if stop_rest_at
                 .take_if(|at| *at <= Instant::now() || !self.machine.has_gateway())
                 .is_some()

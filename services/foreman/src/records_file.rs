@@ -1,8 +1,9 @@
 //! Writes `workers.json`, from which the next foreman learns the workers.
 //!
-//! A write takes two syncs, and a recovery starts several workers in a row. Changes of processes are therefore written in the
-//! background: a worker that the next foreman has not heard of announces itself. A change of stores is written before it is
-//! reported, because only this file shows that a directory has been lost.
+//! A write takes two syncs, and a recovery starts several stateless workers in a row. Their changes are therefore written in the
+//! background. If the foreman is killed meanwhile, the next one only lists such a worker, and starts its own. A durable worker's
+//! store and process are written before they are reported: only this file shows that a directory has been lost, and a second
+//! process could not lock it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use plinth_store::{Disk, StoreError};
 use plinth_types::{ServiceName, StoreId};
 
 use crate::directory::{DirectoryError, RECORDS};
-use crate::workers::WorkerRecord;
+use crate::workers::{ProcessId, WorkerRecord};
 
 /// A write that has begun. It returns the records that are now on disk.
 type Write = BoxFuture<'static, Result<Vec<WorkerRecord>, StoreError>>;
@@ -40,14 +41,16 @@ impl RecordsFile {
         self.is_full
     }
 
-    /// Brings the file up to date. Unless the stores have changed, this only begins a write, or leaves that to the call after
+    /// Brings the file up to date. Unless a durable worker has changed, this only begins a write, or leaves that to the call after
     /// [`RecordsFile::finish`].
     pub(crate) async fn keep(&mut self, records: Vec<WorkerRecord>) -> Result<(), DirectoryError> {
-        if self.written.as_deref().is_none_or(|written| stores(written) != stores(&records)) {
+        if self.written.as_deref().is_none_or(|written| durable(written) != durable(&records)) {
             self.finish().await?;
             self.begin(records)?;
             self.finish().await
-        } else if self.in_flight.is_none() && self.written.as_ref() != Some(&records) {
+        } else if self.in_flight.is_none()
+            && (self.is_full || self.written.as_ref() != Some(&records))
+        {
             self.begin(records)
         } else {
             Ok(())
@@ -87,8 +90,9 @@ impl RecordsFile {
     }
 }
 
-fn stores(records: &[WorkerRecord]) -> Vec<(ServiceName, StoreId)> {
-    records.iter().filter_map(|record| Some((record.name, record.store?))).collect()
+fn durable(records: &[WorkerRecord]) -> Vec<(ServiceName, Option<StoreId>, Option<ProcessId>)> {
+    let durable = records.iter().filter(|record| record.name.kind.is_durable());
+    durable.map(|record| (record.name, record.store, record.process)).collect()
 }
 
 #[cfg(test)]
@@ -96,7 +100,6 @@ mod tests {
     use plinth_store::{DiskDelays, SimulatedDisk};
 
     use super::*;
-    use crate::workers::ProcessId;
 
     fn record(name: &str, store: Option<u128>, os_pid: u32) -> WorkerRecord {
         WorkerRecord {
@@ -109,7 +112,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_change_of_stores_waits_for_the_disk() {
+    async fn only_a_change_of_durable_workers_waits_for_the_disk() {
         let runtime = Runtime::real();
         let disk = SimulatedDisk::new("node-1", runtime.random(), DiskDelays::default(), None);
         let disk = Arc::new(disk);
@@ -123,15 +126,15 @@ mod tests {
         file.keep(first.clone()).await.unwrap();
         assert_eq!(stored(), first);
 
-        let second = vec![record("log-1", Some(1), 11), record("sequencer-1", None, 12)];
+        let second = vec![record("log-1", Some(1), 10), record("sequencer-1", None, 12)];
         file.keep(second.clone()).await.unwrap();
         assert_eq!(stored(), first);
         file.finish().await.unwrap();
         assert_eq!(stored(), second);
 
-        // A write in flight must not overtake that of a new store.
+        // A write in flight must not overtake that of a restarted log.
         file.keep(first).await.unwrap();
-        let third = vec![record("log-1", Some(2), 13)];
+        let third = vec![record("log-1", Some(1), 13)];
         file.keep(third.clone()).await.unwrap();
         assert_eq!(stored(), third);
         assert!(!file.is_writing());
