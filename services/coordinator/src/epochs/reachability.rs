@@ -9,7 +9,7 @@ use futures::future::join_all;
 use plinth_api::common::INFO;
 use plinth_api::coordinator::Appointed;
 use plinth_api::{CallError, Nothing, Target};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::context::TermContext;
 
@@ -25,9 +25,13 @@ pub(super) async fn until_unreachable(ctx: TermContext<'_>, appointed: &Appointe
         sleep(PERIOD).await;
         // A deliberate fault: heartbeats are all that a director must show.
         let is_trusted = ctx.env.context.runtime().fault("coordinator.keeps_unreachable_director");
+        let began = Instant::now();
         if is_trusted || can_call(ctx, &director).await {
             continue;
         }
+
+        // A refused connection or a failed lookup takes no time, and one glitch must not fail both probes.
+        sleep_until(began + PROBE_LIMIT).await;
 
         // A leader that can call nobody could not appoint a successor either.
         let mut witnesses = Vec::new();
