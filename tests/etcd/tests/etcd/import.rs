@@ -90,6 +90,23 @@ fn reads_an_etcd_with_certificates_and_users(plinth: &Plinth) -> Outcome {
     let report =
         cli.with(&["--etcd-user", "root", "--etcd-password-file", &password]).run(&import)?;
     assert!(report.starts_with("would import 1 key"), "{report}");
+
+    // etcd does not list its leases to a user who may not read the keys of all of them.
+    let root = etcdctl.with(&["--user=root:secret"]);
+    let granted = root.run(&["lease", "grant", "600"])?;
+    let leased = format!("put z 1 --lease={}", granted.split(' ').nth(1).expect("an id"));
+    for command in [
+        &leased,
+        "role add reader",
+        "role grant-permission reader read a --prefix",
+        "user add reader:secret",
+        "user grant-role reader reader",
+    ] {
+        root.run(&Vec::from_iter(command.split(' ')))?;
+    }
+    let reader = cli.with(&["--etcd-user", "reader", "--etcd-password-file", &password]);
+    let report = reader.with(&["--prefix=a", "--no-users"]).run(&import)?;
+    assert!(report.starts_with("would import 1 key"), "{report}");
     Ok(())
 }
 

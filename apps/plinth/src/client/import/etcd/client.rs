@@ -83,11 +83,17 @@ impl Client {
         }
     }
 
-    /// Returns the ids of the leases that exist now.
+    /// Returns the ids of the leases that exist now, or none if the caller may not read the keys of all leases. The scan
+    /// then still finds the leases of the imported keys.
     pub(super) fn lease_ids(&mut self) -> Result<Vec<i64>, Refused> {
-        let response: LeaseLeasesResponse =
-            self.call("/etcdserverpb.Lease/LeaseLeases", &LeaseLeasesRequest::default())?;
-        Ok(response.leases.iter().map(|lease| lease.id).collect())
+        self.retry(|channel, token| {
+            let method = "/etcdserverpb.Lease/LeaseLeases";
+            match channel.call::<LeaseLeasesResponse>(method, token, &LeaseLeasesRequest::default())
+            {
+                Err(CallError::Status { code: PERMISSION_DENIED, .. }) => Ok(Vec::new()),
+                response => Ok(response?.leases.iter().map(|lease| lease.id).collect()),
+            }
+        })
     }
 
     /// Returns a lease's times. Its `ttl` is −1 if it has ended.
