@@ -54,9 +54,10 @@ impl Default for EtcdConfig {
             streams: 16_384,
             watches: 32_768,
             txn_operations: 128,
-            // The last release in which MemberList and Alarm need no credentials. kubeadm requires 3.5.24, and Kubernetes
-            // requests watch progress from 3.5.13 on. It tries RangeStream whatever the version.
-            version: "3.5.27".to_owned(),
+            // The release whose permissions the gateway follows. Scanners flag earlier ones, and Go's client 3.7 can reject
+            // those before 3.6. kubeadm requires 3.5.24. Kubernetes infers only that it may request watch progress, from
+            // 3.5.13 on, and tries RangeStream whatever the version.
+            version: "3.7.1".to_owned(),
         }
     }
 }

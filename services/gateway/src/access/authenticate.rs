@@ -170,6 +170,20 @@ impl Users {
         })
     }
 
+    /// Returns the user of a call that began with a session. The call outlasts that session, unless the user is removed,
+    /// expires or gets another password.
+    pub(super) fn continue_session(
+        &self,
+        topology: &Topology,
+        earlier: &KnownUser,
+        now: u64,
+    ) -> Option<KnownUser> {
+        let known = self.table(topology).get(topology, &earlier.name, Proof::Session)?;
+        let is_same =
+            known.user.salt == earlier.user.salt && known.user.password == earlier.user.password;
+        (is_same && is_current(&known, now)).then_some(known)
+    }
+
     pub(super) fn by_name(&self, topology: &Topology, name: &str) -> Option<KnownUser> {
         let name: UserName = name.parse().ok()?;
         self.table(topology).get(topology, &name, Proof::Name)

@@ -22,6 +22,11 @@ impl AccessGuard {
         self.0.get_or_init(|| principal.clone());
     }
 
+    /// Returns the principal of the request's first step, or `None` before that.
+    pub(crate) fn admitted(&self) -> Option<&Principal> {
+        self.0.get()
+    }
+
     /// Runs a request, and checks its caller again before it continues in another epoch.
     pub(crate) async fn run<T, E: From<Failure>>(
         &self,

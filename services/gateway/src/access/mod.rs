@@ -67,6 +67,14 @@ pub(crate) enum Login {
     Refused,
 }
 
+/// The meaning of a request's token in etcd's API.
+pub(crate) enum TokenIdentity {
+    /// The token identifies the caller.
+    Proven(Caller, Option<KnownUser>),
+    /// The request counts as one without a token. This is the token's user, if it has one.
+    Unchecked(Option<KnownUser>),
+}
+
 /// The identity that a request has proved.
 pub(crate) struct Credentials {
     pub(crate) caller: Caller,
@@ -202,32 +210,37 @@ impl Gatekeeper {
         }
     }
 
-    /// Returns the user of a session's token. While users are not checked it returns `None`, and the request counts as one
-    /// without a token, as in etcd.
+    /// Returns the user of a session's token. While users are not checked, the request counts as one without a token, as in
+    /// etcd. `earlier` is the user that an earlier step of the same call has found.
     ///
     /// # Errors
     /// `unauthenticated` if the token is forged or its session has ended, `not_ready` while the users are unknown.
     pub(crate) async fn find_session(
         &self,
         token: &[u8],
+        earlier: Option<&KnownUser>,
         within: Duration,
-    ) -> Result<Option<KnownUser>, Failure> {
+    ) -> Result<TokenIdentity, Failure> {
         let topology = self.topology(within).await?;
         let config = &topology.live.recorded.config;
 
         // Verify even a token that is then ignored, because having one exempts a request from the refusal of web pages.
         let (name, credential) =
             sessions::verify(&self.secrets, config.cluster_id, token).ok_or_else(session_ended)?;
-        if !config.checks_users() {
-            return Ok(None);
-        }
 
-        let name: UserName = name.parse().map_err(|_| session_ended())?;
         let now = self.database.unix_ms();
-        self.users
-            .find_session(&topology, &name, credential, now)
-            .map(Some)
-            .ok_or_else(session_ended)
+        let user = match (earlier, name.parse::<UserName>()) {
+            (Some(earlier), _) if matches!(earlier.proof, Proof::Session) => {
+                self.users.continue_session(&topology, earlier, now)
+            }
+            (_, Ok(name)) => self.users.find_session(&topology, &name, credential, now),
+            (_, Err(_)) => None,
+        };
+
+        if !config.checks_users() {
+            return Ok(TokenIdentity::Unchecked(user));
+        }
+        Ok(TokenIdentity::Proven(Caller::User, Some(user.ok_or_else(session_ended)?)))
     }
 
     /// Returns the principal for a request, waiting up to `within` to learn the users if necessary.
@@ -263,7 +276,7 @@ impl Gatekeeper {
         self.principal(role, within).await
     }
 
-    /// Returns a principal without grants, for a call that needs no credentials.
+    /// Returns a principal without grants, for a caller who is known but is no user.
     pub(crate) async fn without_grants(&self, within: Duration) -> Result<Principal, Failure> {
         let name: UserName = ANONYMOUS.parse().map_err(|_| unknown())?;
         self.principal(Role::User(KnownUser::unproven(name)), within).await
@@ -339,40 +352,55 @@ impl Gatekeeper {
 
     /// Returns the principal with its current grants, for a watch or request that outlives changes to users.
     pub(crate) fn refresh(&self, principal: &Principal) -> Result<Principal, Failure> {
-        let known = match principal.role() {
-            Role::Administrator | Role::Service => return Ok(principal.clone()),
-            Role::Open => None,
-            Role::User(known) => Some(known),
-        };
-        let (topology, now) =
-            (self.config.topology().ok_or_else(unknown)?, self.database.unix_ms());
+        if matches!(principal.role(), Role::Administrator | Role::Service) {
+            return Ok(principal.clone());
+        }
+        let topology = self.config.topology().ok_or_else(unknown)?;
+        let checks_users = topology.live.recorded.config.checks_users();
+        let now = self.database.unix_ms();
 
-        let role = match (known.map(|it| (it, &it.proof)), principal.certificate_name()) {
-            (Some((_, Proof::Token(hash))), _) => {
-                let revoked = || {
-                    Failure::new(
-                        ErrorCode::Unauthenticated,
-                        "the token has expired or been revoked",
-                    )
-                };
-                Role::User(self.users.find_hash(&topology, hash, now).ok_or_else(revoked)?)
-            }
-            (Some((_, Proof::SignedToken(token))), _) => {
-                Role::User(self.users.find_signed(&topology, token.clone(), now)?)
-            }
-            (Some((known, Proof::Session)), _) if topology.live.recorded.config.checks_users() => {
-                let credential = sessions::credential(&known.user);
-                let user = self.users.find_session(&topology, &known.name, &credential, now);
-                Role::User(user.ok_or_else(session_ended)?)
+        let certificate = principal.certificate_name();
+        let without_token = || match certificate {
+            Some(name) => self.certified(&topology, name),
+            None => self.anonymous(&topology),
+        };
+        let Some(known) = principal.identified_user() else {
+            return Ok(Principal::new(without_token()?, None));
+        };
+
+        let user = match &known.proof {
+            Proof::Token(hash) => self.users.find_hash(&topology, hash, now).ok_or_else(|| {
+                Failure::new(ErrorCode::Unauthenticated, "the token has expired or been revoked")
+            }),
+            Proof::SignedToken(token) => self.users.find_signed(&topology, token.clone(), now),
+            Proof::Session if checks_users => {
+                self.users.continue_session(&topology, known, now).ok_or_else(session_ended)
             }
             // Another gateway has forwarded this user's request.
-            (Some((known, Proof::Name)), None) if known.name.as_str() != ANONYMOUS => {
-                Role::User(self.users.find_name(&topology, &known.name, now).ok_or_else(unknown)?)
+            Proof::Name if certificate.is_none() && known.name.as_str() != ANONYMOUS => {
+                self.users.find_name(&topology, &known.name, now).ok_or_else(unknown)
             }
-            (_, Some(name)) => self.certified(&topology, name)?,
-            (_, None) => self.anonymous(&topology)?,
+            Proof::Session | Proof::Name => return Ok(Principal::new(without_token()?, None)),
+        };
+
+        let role = match user {
+            Ok(user) => Role::User(user),
+            // As after the removal of the last user. The caller keeps what it would be allowed without a token.
+            Err(failure) if !checks_users => without_token().map_err(|_| failure)?,
+            Err(failure) => return Err(failure),
         };
         Ok(Principal::new(role, None))
+    }
+
+    /// Returns true if a caller was admitted without a user, because none was needed, and the cluster is no longer open to it.
+    pub(crate) fn needs_login(&self, admitted: &Principal) -> bool {
+        if !matches!(admitted.role(), Role::Open) || admitted.identified_user().is_some() {
+            return false;
+        }
+        match self.refresh(admitted) {
+            Ok(now) => matches!(now.role(), Role::User(known) if known.name.as_str() == ANONYMOUS),
+            Err(Failure(problem)) => !problem.is_transient(),
+        }
     }
 
     fn anonymous(&self, topology: &Topology) -> Result<Role, Failure> {

@@ -110,6 +110,29 @@ impl Passwords {
         hash.ok_or_else(|| Failure::new(ErrorCode::Internal, "cannot hash the password"))
     }
 
+    /// Returns `current` if it is a hash of this password, and otherwise a new hash. Only for callers who may set the
+    /// password, because failures are not limited.
+    ///
+    /// # Errors
+    /// `overloaded` if too many requests of the address are waiting.
+    pub(crate) async fn replace(
+        &self,
+        from: IpAddr,
+        current: Option<PasswordHash>,
+        password: String,
+    ) -> Result<PasswordHash, Failure> {
+        if let Some(current) = current {
+            let address = self.addresses.join(from, WAITING_PER_ADDRESS)?;
+            let candidate = password.clone();
+            let hash = current.clone();
+            let verify = move || bcrypt::verify(candidate, hash.as_str()).unwrap_or(false);
+            if self.work(&address, verify).await {
+                return Ok(current);
+            }
+        }
+        self.hash(from, password).await
+    }
+
     /// Returns true if a password has this hash.
     ///
     /// # Errors

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use plinth_api::ErrorCode;
 use plinth_api::leases::LeaseId;
 use plinth_service::{Failure, KnownUser};
-use plinth_system_config::{AccountChange, Permission, User};
+use plinth_system_config::{AccountChange, Permission, Rights, User};
 use plinth_types::{KeyRange, UserName};
 
 use super::owner::Owner;
@@ -21,6 +21,9 @@ pub(crate) struct Principal {
     fence: Fence,
     /// The common name of the caller's certificate, which identifies it unless it has a token that counts.
     certificate_name: Option<Box<str>>,
+    /// The user behind a token that does not count, because the cluster does not check users. A call that is still open
+    /// when authentication is switched on continues as this user.
+    unchecked_user: Option<Box<KnownUser>>,
 }
 
 /// The keys that nobody may use at present.
@@ -47,7 +50,13 @@ pub(super) enum Role {
 
 impl Principal {
     pub(super) const fn new(role: Role, exhausted: Option<Stored>) -> Principal {
-        Principal { role, exhausted, fence: Fence::None, certificate_name: None }
+        Principal {
+            role,
+            exhausted,
+            fence: Fence::None,
+            certificate_name: None,
+            unchecked_user: None,
+        }
     }
 
     pub(super) fn behind(self, fence: Fence) -> Principal {
@@ -56,6 +65,18 @@ impl Principal {
 
     pub(crate) fn with_certificate(self, name: &str) -> Principal {
         Principal { certificate_name: Some(name.into()), ..self }
+    }
+
+    pub(crate) fn with_unchecked_user(self, user: Option<KnownUser>) -> Principal {
+        Principal { unchecked_user: user.map(Box::new), ..self }
+    }
+
+    /// Returns the user as whom the caller has identified itself, even if that does not count at present.
+    pub(crate) fn identified_user(&self) -> Option<&KnownUser> {
+        match &self.role {
+            Role::User(known) => Some(known),
+            _ => self.unchecked_user.as_deref(),
+        }
     }
 
     pub(super) fn certificate_name(&self) -> Option<&str> {
@@ -95,9 +116,18 @@ impl Principal {
         matches!(&self.role, Role::User(known) if known.user.from_etcd)
     }
 
-    /// Returns the owner of the leases that this caller is granted through etcd's API.
+    /// Returns the owner of the leases that this caller is granted through etcd's API. A user keeps its leases, and so its
+    /// locks, when the cluster stops checking users.
     pub(crate) fn etcd_lease_owner(&self) -> Option<Owner<'_>> {
-        self.owner().filter(|_| !self.shares_leases())
+        match self.identified_user() {
+            Some(known) if known.user.from_etcd => None,
+            Some(known) => Some(Owner::of(&known.name, &known.user)),
+            None => self.owner(),
+        }
+    }
+
+    pub(crate) fn owns_lease(&self, id: LeaseId) -> bool {
+        self.owner().is_some_and(|owner| owner.owns(id))
     }
 
     pub(crate) fn reads_system_keys(&self) -> bool {
@@ -144,12 +174,19 @@ impl Principal {
         }
     }
 
-    /// Requires the right to compact, which is a write grant on `guard`. As in etcd, a user of etcd's needs none.
+    /// Requires the role `root`, or a write grant of the user's own on `guard`. Grants from roles do not count: in etcd, even
+    /// a role with all keys does not allow compaction, and an import must not widen it.
     pub(crate) fn may_compact(&self, guard: &KeyRange) -> Result<(), Failure> {
-        match &self.role {
-            Role::User(known) if known.user.from_etcd => self.check_no_import(),
-            _ => self.may(Permission::Write, guard),
+        if let Some(KnownUser { name, user, .. }) = self.restricted()
+            && !Rights::of(user, &BTreeMap::new()).covers(Permission::Write, guard)
+        {
+            let key = &guard.from;
+            let detail = format!(
+                "{name} may not compact; give it the role root, or run `plinth users grant {name} --write={key}`"
+            );
+            return Err(Failure::new(ErrorCode::Forbidden, detail));
         }
+        self.may(Permission::Write, guard)
     }
 
     /// Fails while an import has not finished.
@@ -176,8 +213,8 @@ impl Principal {
         self.may(Permission::Read, &KeyRange::user_keys())
     }
 
-    /// Requires the right to see and change users and roles through etcd's API.
-    pub(crate) fn may_manage_users(&self) -> Result<(), Failure> {
+    /// Requires the role `root`, which etcd's calls for users, roles and maintenance need. Administrators have it too.
+    pub(crate) fn require_root(&self) -> Result<(), Failure> {
         let Some(known) = self.restricted() else { return Ok(()) };
         Err(Failure::new(
             ErrorCode::Forbidden,
@@ -189,7 +226,7 @@ impl Principal {
     pub(crate) fn may_see_user(&self, name: Option<&UserName>) -> Result<(), Failure> {
         match self.restricted() {
             Some(known) if Some(&known.name) == name => Ok(()),
-            _ => self.may_manage_users(),
+            _ => self.require_root(),
         }
     }
 
@@ -197,7 +234,7 @@ impl Principal {
     pub(crate) fn may_see_role(&self, role: &str) -> Result<(), Failure> {
         match self.restricted() {
             Some(known) if known.user.roles.contains(role) => Ok(()),
-            _ => self.may_manage_users(),
+            _ => self.require_root(),
         }
     }
 
@@ -208,7 +245,7 @@ impl Principal {
         change: &AccountChange,
         users: &BTreeMap<UserName, User>,
     ) -> Result<(), Failure> {
-        self.may_manage_users()?;
+        self.require_root()?;
 
         let mut named = change.users().into_iter();
         match named.find(|name| users.get(*name).is_some_and(User::administers)) {
@@ -273,10 +310,10 @@ impl Principal {
         Err(Failure::new(ErrorCode::Forbidden, "the transaction belongs to another user"))
     }
 
-    /// Returns the ranges of user keys that the caller may not write.
-    pub(crate) fn unwritable(&self) -> Vec<KeyRange> {
+    /// Returns the ranges of user keys for which the caller lacks a permission.
+    pub(crate) fn ungranted(&self, permission: Permission) -> Vec<KeyRange> {
         let Some(known) = self.restricted() else { return Vec::new() };
-        known.rights.keys(Permission::Write).gaps(&KeyRange::user_keys())
+        known.rights.keys(permission).gaps(&KeyRange::user_keys())
     }
 }
 
@@ -365,10 +402,11 @@ mod tests {
     }
 
     #[test]
-    fn only_etcds_users_compact_without_a_grant() {
+    fn compaction_needs_the_root_role_or_a_grant_on_its_key() {
         let guard = KeyRange::single(&"guard".into());
-        let callers = [with_role("tenant"), writer(&["guard"]), writer(&["other"])];
-        assert_eq!(callers.map(|it| it.may_compact(&guard).is_ok()), [true, true, false]);
+        let callers =
+            [with_role(ROOT_ROLE), writer(&["guard"]), with_role("tenant"), writer(&["other"])];
+        assert_eq!(callers.map(|it| it.may_compact(&guard).is_ok()), [true, true, false, false]);
     }
 
     #[test]
@@ -382,14 +420,14 @@ mod tests {
     }
 
     #[test]
-    fn unwritable_ranges_are_the_gaps_between_grants() {
-        let gaps = writer(&["d", "b", "bb"]).unwritable();
+    fn ungranted_ranges_are_the_gaps_between_grants() {
+        let gaps = writer(&["d", "b", "bb"]).ungranted(Permission::Write);
         let is_in_gap = |key: &str| gaps.iter().any(|gap| gap.contains(key.as_bytes()));
         assert_eq!(
             ["", "b", "bz", "c", "d", "e"].map(is_in_gap),
             [true, false, false, true, false, true]
         );
-        assert_eq!(writer(&[""]).unwritable(), []);
-        assert_eq!(writer(&[]).unwritable(), [KeyRange::user_keys()]);
+        assert_eq!(writer(&[""]).ungranted(Permission::Write), []);
+        assert_eq!(writer(&[]).ungranted(Permission::Write), [KeyRange::user_keys()]);
     }
 }

@@ -1,21 +1,31 @@
 //! The ownership and revocation of leases.
 //!
 //! Only its owner and administrators may use a lease. A lease without an owner is available to anyone who knows its
-//! id. In both cases the caller's grants decide which of its keys are listed and whether they may be removed.
+//! id. In both cases the caller's grants decide which of its keys are listed. As in etcd, only a caller who may write all
+//! keys of a lease can renew or revoke it, since both decide how long those keys exist.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
 
 use futures::future::try_join_all;
 use plinth_api::ErrorCode;
 use plinth_api::leases::LeaseId;
-use plinth_client::Transaction;
+use plinth_client::{ClientError, Transaction};
 use plinth_service::Failure;
 use plinth_system_config::Permission;
+use plinth_types::KeyRange;
+use tokio::time::timeout;
 
 use super::engine::Scoped;
 use crate::access::Owner;
-use crate::errors::{BodyError, failed};
+use crate::errors::failed;
 
 /// The gaps between a caller's grants that are searched for a lease's keys at a time.
 const CONCURRENT_READS: usize = 16;
+/// The leases whose keys are checked at a time.
+const CONCURRENT_LEASES: usize = 128;
+/// How long the renewal of a lease's known holder waits for the check of the lease's keys.
+const HOLDER_CHECK_LIMIT: Duration = Duration::from_millis(200);
 
 pub(crate) fn ended(id: LeaseId) -> Failure {
     let detail = format!("there is no lease {id}: it has expired or been revoked");
@@ -46,31 +56,114 @@ pub(crate) fn authorize_lease(
 /// Ends a lease and removes its keys, provided that the caller may write all of them.
 pub(crate) async fn revoke_lease(scoped: &Scoped<'_>, id: LeaseId) -> Result<(), Failure> {
     authorize_lease(scoped, Permission::Write, id)?;
-    authorize_lease_keys(scoped, id).await?;
+    authorize_lease_keys(scoped, Permission::Write, &[id]).await?;
 
     let (database, within) = (scoped.database(), scoped.deadline());
     if database.revoke_lease(id, within).await.map_err(failed)? { Ok(()) } else { Err(ended(id)) }
 }
 
-/// Requires a write grant for every key of a lease.
-pub(crate) async fn authorize_lease_keys(scoped: &Scoped<'_>, id: LeaseId) -> Result<(), Failure> {
-    let unwritable = scoped.principal().unwritable();
-    if unwritable.is_empty() {
+/// Requires that the caller may attach a key to a lease. Its key could otherwise keep another holder from renewing or
+/// revoking that lease. The caller's own lease has no other holder, which saves the read.
+pub(crate) async fn authorize_attachment(scoped: &Scoped<'_>, id: LeaseId) -> Result<(), Failure> {
+    if scoped.principal().owns_lease(id) {
+        return Ok(());
+    }
+    Box::pin(authorize_lease_keys(scoped, Permission::Write, &[id])).await
+}
+
+/// Returns those of the leases that the caller may not renew.
+///
+/// `is_holder` says that the caller owns them all, or has renewed them before. A busy storage must not let such leases
+/// expire, so they count as permitted if their keys cannot be read in time.
+pub(crate) async fn refused_renewals(
+    scoped: &Scoped<'_>,
+    ids: &[LeaseId],
+    is_holder: bool,
+) -> Result<BTreeSet<LeaseId>, Failure> {
+    let gaps = scoped.principal().ungranted(Permission::Write);
+    if gaps.is_empty() {
+        return Ok(BTreeSet::new());
+    }
+
+    let search = Box::pin(async {
+        let mut refused = BTreeSet::new();
+        for ids in ids.chunks(CONCURRENT_LEASES) {
+            refused.extend(leases_with_keys_in(scoped, ids, &gaps).await?);
+        }
+        Ok(refused)
+    });
+    if is_holder {
+        return timeout(HOLDER_CHECK_LIMIT, search).await.unwrap_or(Ok(BTreeSet::new()));
+    }
+    search.await
+}
+
+/// Requires a permission for every key of these leases.
+pub(crate) async fn authorize_lease_keys(
+    scoped: &Scoped<'_>,
+    permission: Permission,
+    ids: &[LeaseId],
+) -> Result<(), Failure> {
+    let gaps = scoped.principal().ungranted(permission);
+    if gaps.is_empty() {
         return Ok(());
     }
 
-    let checked = scoped.database().run(scoped.deadline(), async |transaction: Transaction| {
-        for ranges in unwritable.chunks(CONCURRENT_READS) {
-            let mut reads = Vec::new();
-            for range in ranges {
-                reads.push(transaction.keys_of_lease_in(id, range));
-            }
-            if try_join_all(reads).await?.iter().any(|(keys, _)| !keys.is_empty()) {
-                let detail = format!("lease {id} has keys outside your write grants");
-                return Err(BodyError::from(Failure::new(ErrorCode::Forbidden, detail)));
-            }
+    for ids in ids.chunks(CONCURRENT_LEASES) {
+        if !leases_with_keys_in(scoped, ids, &gaps).await?.is_empty() {
+            return Err(keys_refused(permission));
         }
-        Ok(())
+    }
+    Ok(())
+}
+
+/// Names no lease, because a caller who may not list a lease must not learn its id.
+pub(crate) fn keys_refused(permission: Permission) -> Failure {
+    let detail = format!("a lease has keys outside your {} grants", permission.as_str());
+    Failure::new(ErrorCode::Forbidden, detail)
+}
+
+/// Returns those of the leases that have a key in any of the ranges.
+async fn leases_with_keys_in(
+    scoped: &Scoped<'_>,
+    ids: &[LeaseId],
+    ranges: &[KeyRange],
+) -> Result<Vec<LeaseId>, Failure> {
+    let searched = scoped.database().run(scoped.deadline(), async |transaction: Transaction| {
+        let mut searches = Vec::new();
+        for id in ids {
+            searches.push(has_key_in(&transaction, *id, ranges));
+        }
+        try_join_all(searches).await
     });
-    Ok(checked.await?)
+
+    let results = ids.iter().zip(searched.await.map_err(failed)?);
+    Ok(results.filter(|(_, has_key)| *has_key).map(|(id, _)| *id).collect())
+}
+
+async fn has_key_in(
+    transaction: &Transaction,
+    id: LeaseId,
+    ranges: &[KeyRange],
+) -> Result<bool, ClientError> {
+    // Most leases have few keys, so listing them is cheaper than searching many ranges.
+    if ranges.len() > CONCURRENT_READS {
+        let (keys, more) = transaction.keys_of_lease_in(id, &KeyRange::user_keys()).await?;
+        if !more {
+            let is_inside = |key: &[u8]| ranges.iter().any(|range| range.contains(key));
+            return Ok(keys.iter().any(|key| is_inside(key.as_bytes())));
+        }
+    }
+
+    // A search that finds nothing reads only the lease's own shard, so it does not depend on the shards of its keys.
+    for ranges in ranges.chunks(CONCURRENT_READS) {
+        let mut reads = Vec::new();
+        for range in ranges {
+            reads.push(transaction.keys_of_lease_in(id, range));
+        }
+        if try_join_all(reads).await?.iter().any(|(keys, _)| !keys.is_empty()) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }

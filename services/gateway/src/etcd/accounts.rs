@@ -52,7 +52,7 @@ pub(super) async fn user_add(call: &Call, request: AuthUserAddRequest) -> Change
     let password = match (no_password, password.is_empty() && !hashed_password.is_empty()) {
         (true, _) => None,
         (false, true) => Some(parse_hash(&hashed_password)?),
-        (false, false) => Some(manager.hash(password).await?),
+        (false, false) => Some(manager.hash(password, None).await?),
     };
     let account = Account { password, no_password, ..Account::default() };
     manager.apply(AccountChange::AddUser { user, account }).await
@@ -75,7 +75,13 @@ pub(super) async fn user_change_password(
     let password = match (password.is_empty(), hashed_password.is_empty()) {
         (true, true) => None,
         (true, false) => Some(parse_hash(&hashed_password)?),
-        (false, _) => Some(manager.hash(password).await?),
+        (false, _) => {
+            // Provisioning tools set the same password on every run. Keeping its hash keeps the user's open calls.
+            let topology = call.topology().await?;
+            let known = topology.live.recorded.config.users.get(&user);
+            let current = known.and_then(|known| known.password.clone());
+            Some(manager.hash(password, current).await?)
+        }
     };
     manager.apply(AccountChange::SetPassword { user, password }).await
 }
@@ -134,7 +140,7 @@ struct Manager<'a> {
 
 impl<'a> Manager<'a> {
     async fn of(call: &'a Call) -> Result<Manager<'a>, Error> {
-        caller(call).await?.may_manage_users()?;
+        caller(call).await?.require_root()?;
 
         // Below this level, the coordinators and the director may not know the request.
         let supported = call.topology().await?.live.require(Feature::Roles);
@@ -142,12 +148,16 @@ impl<'a> Manager<'a> {
         Ok(Manager { call })
     }
 
-    async fn hash(&self, password: String) -> Result<PasswordHash, Error> {
+    async fn hash(
+        &self,
+        password: String,
+        current: Option<PasswordHash>,
+    ) -> Result<PasswordHash, Error> {
         if password.len() > PASSWORD_BYTES {
             return Err(Status::PASSWORD_TOO_LONG.into());
         }
         let passwords = self.call.server().gateway.gatekeeper().passwords();
-        Ok(passwords.hash(self.call.peer().address.ip(), password).await?)
+        Ok(passwords.replace(self.call.peer().address.ip(), current, password).await?)
     }
 
     /// Makes a change, and responds once this gateway obeys it, so that a script's next command finds it in force.

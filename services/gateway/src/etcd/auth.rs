@@ -93,7 +93,7 @@ pub(super) async fn user_list(
     call: &Call,
     _: AuthEmptyRequest,
 ) -> Result<AuthUsersResponse, Error> {
-    caller(call).await?.may_manage_users()?;
+    caller(call).await?.require_root()?;
 
     let topology = call.topology().await?;
     let mut users: Vec<String> =
@@ -119,7 +119,7 @@ pub(super) async fn role_list(
     call: &Call,
     _: AuthEmptyRequest,
 ) -> Result<AuthRolesResponse, Error> {
-    caller(call).await?.may_manage_users()?;
+    caller(call).await?.require_root()?;
 
     let topology = call.topology().await?;
     let roles = topology.live.recorded.config.roles.keys().cloned().collect();

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures::stream::BoxStream;
-use http::{HeaderMap, HeaderValue, StatusCode, header};
+use http::{HeaderMap, HeaderValue, StatusCode};
 use plinth_api::ErrorCode;
 use plinth_client::Topology;
 use plinth_etcd::{Message, RangeRequest, ResponseHeader, Status};
@@ -15,7 +15,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::error::Error;
 use super::server::Server;
-use crate::access::{AccessGuard, Credentials, Principal, is_session};
+use crate::access::{AccessGuard, Credentials, Principal, TokenIdentity, is_session};
 use crate::core::admission::WritePermit;
 use crate::core::engine::Scoped;
 use crate::core::memory::{Outgoing, Reservation};
@@ -23,6 +23,11 @@ use crate::core::write_queue::PendingWrite;
 
 /// The term in every header. Patroni rejects a member whose term is below one that it has seen, also after a restore.
 pub(super) const RAFT_TERM: u64 = 1;
+
+/// The headers that may carry a token, of which the first counts. JSON clients prefix gRPC's metadata. `Authorization` comes last,
+/// because it may be meant for a proxy.
+const TOKEN_HEADERS: [&str; 4] =
+    ["token", "grpc-metadata-token", "grpc-metadata-authorization", "authorization"];
 
 /// The client's messages on a stream. Reading is cancel-safe. A client may end them and still expect responses.
 pub(super) type Requests<T> = BoxStream<'static, Result<T, Error>>;
@@ -81,16 +86,14 @@ impl Call {
         headers: &HeaderMap,
         timeout: Option<Duration>,
     ) -> Call {
-        // JSON clients prefix gRPC's metadata.
-        let token = headers.get("token").or_else(|| headers.get(header::AUTHORIZATION));
-        let token = token.or_else(|| headers.get("grpc-metadata-token"));
+        let mut tokens = TOKEN_HEADERS.iter().filter_map(|name| headers.get(*name));
         let has_leader =
             headers.get("hasleader").or_else(|| headers.get("grpc-metadata-hasleader"));
         Call(Arc::new(Inner {
             server,
             peer,
             route,
-            token: token.filter(|token| !token.is_empty()).cloned(),
+            token: tokens.find(|token| !token.is_empty()).cloned(),
             requires_leader: has_leader.is_some_and(|value| value == "true"),
             timeout,
             identity: OnceLock::new(),
@@ -116,20 +119,29 @@ impl Call {
         Ok(admission)
     }
 
-    /// As [`Call::admit`], for a call that reveals no more than `/metrics`. As in etcd, it needs no user while users are
-    /// checked, unless the port requires credentials.
+    /// As [`Call::admit`], with the rule of [`Call::authenticate_monitor`].
     pub(super) async fn admit_monitor(&self) -> Result<Admission<'_>, Error> {
-        let (server, gateway) = (self.server(), &self.server().gateway);
-        let checks_users =
-            gateway.readiness().topology().is_some_and(|it| it.live.recorded.config.checks_users());
-        if !checks_users || server.requires_credentials || self.has_token() {
-            return self.admit(Effect::Read).await;
-        }
-
+        let gateway = &self.server().gateway;
         let permit = gateway.request_permit().ok_or(Status::TOO_MANY_REQUESTS)?;
-        let principal = gateway.gatekeeper().without_grants(gateway.config().deadline).await?;
-        server.check_format_level()?;
+        let principal = self.authenticate_monitor().await?;
+        self.server().check_format_level()?;
+        gateway.gatekeeper().throttle(&principal).await?;
         Ok(Admission { scoped: gateway.engine().scoped(principal), _permit: permit, _write: None })
+    }
+
+    /// Authenticates a call that only shows the cluster's state. As in etcd, any user may make it, and so may the holder of
+    /// a certificate that names no user, such as a health check.
+    pub(super) async fn authenticate_monitor(&self) -> Result<Principal, Error> {
+        let gateway = &self.server().gateway;
+        match self.authenticate().await {
+            Err(error)
+                if self.peer().certificate_name.is_some()
+                    && error.has_cause(ErrorCode::Forbidden) =>
+            {
+                Ok(gateway.gatekeeper().without_grants(gateway.config().deadline).await?)
+            }
+            result => result,
+        }
     }
 
     /// As [`Call::admit`], for a step that waits in a bounded queue of its own.
@@ -164,20 +176,17 @@ impl Call {
     pub(super) async fn authenticate(&self) -> Result<Principal, Error> {
         let (server, Inner { peer, identity, .. }) = (self.server(), &*self.0);
         let (gatekeeper, within) = (server.gateway.gatekeeper(), server.gateway.config().deadline);
-        let proven = match self.token() {
-            Some(token) if is_session(token) && !self.may_use_password() => None,
-            Some(token) if is_session(token) => {
-                gatekeeper.find_session(token, within).await?.map(|user| (Caller::User, Some(user)))
-            }
-            Some(token) => Some(server.shell.identify(token).await?),
-            None => None,
+        let (proven, unchecked) = match self.identify_token().await? {
+            TokenIdentity::Proven(caller, user) => (Some((caller, user)), None),
+            TokenIdentity::Unchecked(user) => (None, user),
         };
 
         let (caller, user) = match (proven, &peer.certificate_name) {
             (Some(proven), _) => proven,
             (None, Some(name)) => {
                 identity.get_or_init(|| (Caller::User, named(name)));
-                return Ok(gatekeeper.authenticate_certificate(name, within).await?);
+                let principal = gatekeeper.authenticate_certificate(name, within).await?;
+                return Ok(principal.with_unchecked_user(unchecked));
             }
             (None, None) if server.requires_credentials => return Err(Status::USER_EMPTY.into()),
             (None, None) => (Caller::Anonymous, None),
@@ -192,8 +201,43 @@ impl Call {
             (Err(failure), _) if failure.0.code == ErrorCode::Unauthenticated => {
                 Err(Error::caused(Status::USER_EMPTY, failure))
             }
-            (result, _) => Ok(result?),
+            (result, _) => Ok(result?.with_unchecked_user(unchecked)),
         }
+    }
+
+    /// Finds the user of the token. The later steps of a call follow the rules of an open watch, in `Gatekeeper::refresh`.
+    async fn identify_token(&self) -> Result<TokenIdentity, Error> {
+        let Some(token) = self.token() else { return Ok(TokenIdentity::Unchecked(None)) };
+        let gateway = &self.server().gateway;
+        let earlier = self.access_guard().admitted().and_then(Principal::identified_user);
+
+        if is_session(token) {
+            if !self.may_use_password() {
+                return Ok(TokenIdentity::Unchecked(None));
+            }
+            let within = gateway.config().deadline;
+            return Ok(gateway.gatekeeper().find_session(token, earlier, within).await?);
+        }
+
+        let failure = match self.server().shell.identify(token).await {
+            Ok((caller, user)) => return Ok(TokenIdentity::Proven(caller, user)),
+            Err(failure) => failure,
+        };
+
+        // A call outlasts its token if the cluster no longer checks users, as after the removal of the last one.
+        if earlier.is_some()
+            && failure.0.code == ErrorCode::Unauthenticated
+            && !self.topology().await?.live.recorded.config.checks_users()
+        {
+            return Ok(TokenIdentity::Unchecked(earlier.cloned()));
+        }
+        Err(failure.into())
+    }
+
+    /// Returns true if the call began without a user while none was needed, and one is needed now.
+    pub(super) fn needs_login(&self) -> bool {
+        let Some(admitted) = self.access_guard().admitted() else { return false };
+        self.server().gateway.gatekeeper().needs_login(admitted)
     }
 
     /// Returns false if the port has an authority for clients, and the caller has no certificate. etcd then requires both, so

@@ -87,14 +87,24 @@ pub(super) async fn status(call: &Call, _: StatusRequest) -> Result<StatusRespon
     })
 }
 
-/// Clients list the members before they authenticate. One that may not know the cluster sees only this gateway.
+/// Needs any user. A gateway that cannot tell who is calling, as during its start, lists only itself, unless the cluster's
+/// state is public there.
 pub(super) async fn member_list(
     call: &Call,
     _: MemberListRequest,
 ) -> Result<MemberListResponse, Error> {
     let server = call.server();
-    let may_list = server.shell.may_observe(Caller::Anonymous, server.listens_at)
-        || call.authenticate().await.is_ok();
+    let is_public = server.shell.may_observe(Caller::Anonymous, server.listens_at);
+    let may_list = if is_public && server.gateway.readiness().topology().is_none() {
+        true
+    } else {
+        match call.authenticate_monitor().await {
+            Ok(_) => true,
+            Err(error) if error.refusal().is_some() => return Err(error),
+            Err(_) => is_public,
+        }
+    };
+
     let survey = if may_list { server.survey().await } else { EtcdSurvey::default() };
     let mut urls = survey.urls;
     urls.insert(call.context().service().clone(), server.url.clone());
@@ -168,12 +178,17 @@ pub(super) async fn defragment(
     call: &Call,
     _: DefragmentRequest,
 ) -> Result<DefragmentResponse, Error> {
-    call.admit(Effect::Read).await?;
+    call.admit(Effect::Read).await?.principal().require_root()?;
     Ok(DefragmentResponse { header: call.header(0) })
 }
 
-/// The list needs no credentials, like the findings in `/metrics`.
+/// Any user may list the alarms. The other actions need the role `root`.
 pub(super) async fn alarm(call: &Call, request: AlarmRequest) -> Result<AlarmResponse, Error> {
+    let principal = call.authenticate_monitor().await?;
+    if request.action() != AlarmAction::Get {
+        principal.require_root()?;
+    }
+
     let mut alarms = match request.action() {
         AlarmAction::Get if call.server().health_checks.finish(call.peer().address) => {
             alarms_that_stop_writes(call.server()).await

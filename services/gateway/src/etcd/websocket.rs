@@ -34,7 +34,7 @@ use super::input::Source;
 use super::methods::{self, METHODS, Shape};
 use super::output::Body;
 use super::server::Server;
-use crate::access::is_session;
+use crate::access::{TokenIdentity, is_session};
 use frames::{Frame, Incoming, NORMAL_CLOSURE, Opcode, PROTOCOL_ERROR};
 
 /// The constant of the handshake, from RFC 6455.
@@ -141,7 +141,7 @@ async fn check_origin(server: &Server, headers: &mut HeaderMap) {
     let token = token.strip_prefix(b"Bearer ").unwrap_or(token);
     let has_user = if is_session(token) {
         let (gatekeeper, within) = (server.gateway.gatekeeper(), server.gateway.config().deadline);
-        matches!(gatekeeper.find_session(token, within).await, Ok(Some(_)))
+        matches!(gatekeeper.find_session(token, None, within).await, Ok(TokenIdentity::Proven(..)))
     } else {
         matches!(server.shell.identify(token).await, Ok((_, Some(_))))
     };

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::ensure;
 use etcd_client::{
-    Client, Compare, CompareOp, DeleteOptions, Error, GetOptions, LeaseGrantOptions,
-    LeaseTimeToLiveOptions, Permission, PermissionType, PutOptions, RoleRevokePermissionOptions,
-    Txn, TxnOp, UserAddOptions, WatchOptions,
+    AlarmAction, AlarmType, Client, Compare, CompareOp, DeleteOptions, Error, GetOptions,
+    LeaseGrantOptions, LeaseStatus, LeaseTimeToLiveOptions, Permission, PermissionType, PutOptions,
+    RoleRevokePermissionOptions, Txn, TxnOp, UserAddOptions, WatchOptions,
 };
 use plinth_test_etcd::{Etcd, Plinth};
 use rand::rngs::StdRng;
@@ -18,11 +18,13 @@ use serde_json::{Value, json};
 use crate::Outcome;
 use crate::cases::block_on;
 
-const STEPS: usize = 800;
+const STEPS: usize = 1_000;
 /// The caller who never logs in.
 const NOBODY: &str = "nobody";
 /// Plinth stores the last two names in an escaped form.
 const USERS: [&str; 4] = ["root", "ann", "Bob B", "anonymous"];
+/// A user who never gets a role.
+const GUEST: &str = "guest";
 const ROLES: [&str; 4] = ["root", "one", "two", "tenant/3"];
 const PASSWORDS: [&str; 2] = ["first", " second "];
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
@@ -41,6 +43,7 @@ enum Step {
     Auth(AuthCall),
     Keys(KeyCall),
     Lease(LeaseCall, i64),
+    Cluster(ClusterCall),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -69,6 +72,8 @@ enum KeyCall {
     Put(Name, bool),
     Delete(Range, bool),
     Txn(Name, Name),
+    /// A put with a lease or with `prev_kv`, in a nested Txn.
+    NestedPut(Name, bool, i64),
     Watch(Range),
 }
 
@@ -77,7 +82,18 @@ enum LeaseCall {
     Grant,
     Attach(Name),
     Keys,
+    Renew,
+    List,
     Revoke,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum ClusterCall {
+    Members,
+    Alarms,
+    Disarm,
+    /// Compacts at a revision in the future, which leaves the history alone.
+    Compact,
 }
 
 /// Draws steps, and acts like a client that logs in again when it is told to.
@@ -95,6 +111,7 @@ impl Script {
             AuthCall::UserAdd("root", Some(PASSWORDS[0])),
             AuthCall::UserGrant("root", "root"),
             AuthCall::UserAdd("ann", Some(PASSWORDS[1])),
+            AuthCall::UserAdd(GUEST, Some(PASSWORDS[0])),
             AuthCall::RoleAdd("one"),
             AuthCall::RoleGrant("one", PermissionType::Readwrite, GRANTED[1]),
             AuthCall::UserGrant("ann", "one"),
@@ -113,11 +130,12 @@ impl Script {
             return step;
         }
 
-        let anyone =
-            self.pick(&[NOBODY, "root", "ann", "ann", "ann", USERS[2], USERS[2], USERS[3]]);
+        let anyone = self.pick(&[
+            NOBODY, "root", "ann", "ann", "ann", USERS[2], USERS[2], USERS[3], GUEST, GUEST,
+        ]);
         let (key, other, range) = (self.pick(&KEYS), self.pick(&KEYS), self.pick(&REQUESTED));
         let (with_previous, lease) = (self.pick(&[false, true]), self.pick(&[1, 2]));
-        let step = match self.random.random_range(0..100) {
+        let step = match self.random.random_range(0..125) {
             0..35 => return ("root", Step::Auth(self.auth_call())),
             35..43 => Step::Auth(self.auth_call()),
             43..45 => Step::Auth(AuthCall::LogIn(self.pick(&PASSWORDS))),
@@ -125,12 +143,21 @@ impl Script {
             57..67 => Step::Keys(KeyCall::Put(key, with_previous)),
             67..72 => Step::Keys(KeyCall::Delete(range, with_previous)),
             72..77 => Step::Keys(KeyCall::Txn(key, other)),
-            // etcd 3.5.16 checks only the first key of a watch without an end.
+            // etcd 3.5.30 checks only the first key of a watch without an end.
             77..82 => Step::Keys(KeyCall::Watch(self.pick(&REQUESTED[..6]))),
             82..87 => Step::Lease(LeaseCall::Grant, lease),
             87..94 => Step::Lease(LeaseCall::Attach(key), lease),
             94..97 => Step::Lease(LeaseCall::Keys, lease),
-            _ => Step::Lease(LeaseCall::Revoke, lease),
+            97..100 => Step::Lease(LeaseCall::Revoke, lease),
+            100..107 => Step::Lease(LeaseCall::Renew, lease),
+            107..112 => Step::Lease(LeaseCall::List, lease),
+            112..118 => Step::Keys(KeyCall::NestedPut(key, with_previous, lease)),
+            _ => Step::Cluster(self.pick(&[
+                ClusterCall::Members,
+                ClusterCall::Alarms,
+                ClusterCall::Disarm,
+                ClusterCall::Compact,
+            ])),
         };
         (anyone, step)
     }
@@ -200,7 +227,7 @@ struct Callers(BTreeMap<Name, Client>);
 impl Callers {
     async fn connect(url: &str) -> anyhow::Result<Callers> {
         let mut clients = BTreeMap::new();
-        for name in USERS.into_iter().chain([NOBODY]) {
+        for name in USERS.into_iter().chain([NOBODY, GUEST]) {
             clients.insert(name, Client::connect([url], None).await?);
         }
         Ok(Callers(clients))
@@ -212,13 +239,15 @@ impl Callers {
         let result = match step {
             Step::Auth(call) => auth(client, caller, call).await,
             Step::Keys(call) => keys(client, call).await,
-            Step::Lease(call, id) => lease(client, caller, call, id).await,
+            Step::Lease(call, id) => lease(client, call, id).await,
+            Step::Cluster(call) => cluster(client, call).await,
         };
         match result {
             Ok(text) => Ok(Ok(text)),
             Err(Error::GRpcStatus(status)) => {
                 Ok(Err(format!("{:?}: {}", status.code(), status.message())))
             }
+            Err(Error::LeaseKeepAliveError(error)) => Ok(Err(error)),
             Err(error) => Err(error.into()),
         }
     }
@@ -282,6 +311,13 @@ async fn keys(client: &mut Client, call: KeyCall) -> Result<String, Error> {
             let txn = Txn::new().when([exists]).or_else([TxnOp::put(written, "2", None)]);
             client.txn(txn).await?.succeeded().to_string()
         }
+        KeyCall::NestedPut(key, with_previous, lease) => {
+            let options = PutOptions::new();
+            let options =
+                if with_previous { options.with_prev_key() } else { options.with_lease(lease) };
+            let nested = Txn::new().and_then([TxnOp::put(key, "4", Some(options))]);
+            done(client.txn(Txn::new().and_then([TxnOp::txn(nested)])).await?)
+        }
         KeyCall::Watch((key, end)) => {
             let mut stream = client.watch(key, Some(WatchOptions::new().with_range(end))).await?;
             let first = stream.message().await?.expect("a response");
@@ -290,18 +326,7 @@ async fn keys(client: &mut Client, call: KeyCall) -> Result<String, Error> {
     })
 }
 
-async fn lease(
-    client: &mut Client,
-    caller: Name,
-    call: LeaseCall,
-    id: i64,
-) -> Result<String, Error> {
-    // etcd 3.5.16 serves some of these calls without credentials. Its later releases refuse that, as Plinth does.
-    match client.user_get(caller).await {
-        Err(error) if !error.to_string().contains("user name not found") => return Err(error),
-        _ => {}
-    }
-
+async fn lease(client: &mut Client, call: LeaseCall, id: i64) -> Result<String, Error> {
     Ok(match call {
         LeaseCall::Grant => {
             done(client.lease_grant(600, Some(LeaseGrantOptions::new().with_id(id))).await?)
@@ -314,7 +339,23 @@ async fn lease(
             let lease = client.lease_time_to_live(id, options).await?;
             format!("{} {:?}", lease.granted_ttl(), BTreeSet::from_iter(lease.keys()))
         }
+        LeaseCall::Renew => done(client.lease_keep_alive(id).await?),
+        LeaseCall::List => {
+            let list = client.leases().await?;
+            format!("{:?}", BTreeSet::from_iter(list.leases().iter().map(LeaseStatus::id)))
+        }
         LeaseCall::Revoke => done(client.lease_revoke(id).await?),
+    })
+}
+
+async fn cluster(client: &mut Client, call: ClusterCall) -> Result<String, Error> {
+    Ok(match call {
+        ClusterCall::Members => client.member_list().await?.members().len().to_string(),
+        ClusterCall::Alarms => done(client.alarm(AlarmAction::Get, AlarmType::None, None).await?),
+        ClusterCall::Disarm => {
+            done(client.alarm(AlarmAction::Deactivate, AlarmType::Nospace, None).await?)
+        }
+        ClusterCall::Compact => done(client.compact(i64::MAX, None).await?),
     })
 }
 

@@ -19,6 +19,8 @@ mod import;
 mod kv;
 mod large_ranges;
 mod leases;
+mod open_calls;
+mod permissions;
 mod programs;
 mod runbooks;
 mod security;

@@ -146,6 +146,7 @@ fn a_client_certificate_names_a_user() -> Outcome {
     eventually("kube is known", || kube.fails(&["get", "elsewhere"], DENIED))?;
     kube.run(&["put", "kube/a", "1"])?;
     with(trusted.issue("stranger")?).fails(&["get", "kube/a"], DENIED)?;
+    with(trusted.issue("stranger")?).run(&["endpoint", "health"])?;
     anonymous.fails(&["get", "kube/a"], NO_USER)?;
     with(trusted.issue("probe")?).run(&["user", "get", "probe"])?;
     plinth.cli.run(&["users", "remove", "probe"])?;

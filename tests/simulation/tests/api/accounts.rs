@@ -252,16 +252,23 @@ fn a_gateway_that_trusts_its_users_after_a_pause_is_found() {
 }
 
 #[test]
-fn monitoring_needs_no_user_and_etcds_users_compact() -> Result<(), String> {
+fn monitoring_needs_a_user_and_compaction_needs_root() -> Result<(), String> {
     simulate(9, None, async |bed| {
         let (root, anonymous) = (set_up(bed).await, bed.anonymous.etcd());
-        anonymous.send("POST /v3/maintenance/status {}").await.json();
-        assert_eq!(anonymous.send("POST /v3/lease/leases {}").await.status, 400);
+        let ann = log_in(bed, "ann", "first").await;
+        for path in
+            ["maintenance/status", "maintenance/alarm", "cluster/member/list", "lease/leases"]
+        {
+            let request = format!("POST /v3/{path} {{}}");
+            assert_eq!(anonymous.send(&request).await.status, 400, "{path}");
+            ann.send(&request).await.json();
+        }
 
         let revision = root.send(PUT).await.json()["header"]["revision"].clone();
         let compact = format!("POST /v3/kv/compaction {}", json!({"revision": revision}));
         assert_eq!(anonymous.send(&compact).await.status, 400);
-        log_in(bed, "ann", "first").await.send(&compact).await.json();
+        assert_eq!(ann.send(&compact).await.status, 403);
+        root.send(&compact).await.json();
         Ok(())
     })
 }
@@ -270,10 +277,11 @@ fn monitoring_needs_no_user_and_etcds_users_compact() -> Result<(), String> {
 fn an_open_watch_outlasts_the_switch_but_not_its_grant_or_password() -> Result<(), String> {
     simulate(3, None, async |bed| {
         let root = set_up(bed).await;
-        let new_password = set_password("second");
+        let (same_password, new_password) = (set_password("first"), set_password("second"));
         for (request, undo, ending) in [
             (REVOKE, GRANT, Some("permission denied")),
             (DISABLE, "POST /v3/auth/enable {}", None),
+            (same_password.as_str(), GRANT, None),
             (new_password.as_str(), GRANT, Some("invalid auth token")),
         ] {
             let (root, ann) = (log_in(bed, "root", "top").await, log_in(bed, "ann", "first").await);
@@ -299,6 +307,34 @@ fn an_open_watch_outlasts_the_switch_but_not_its_grant_or_password() -> Result<(
         }
 
         assert_eq!(root.send(READ).await.status, 401, "a session has outlasted the switch");
+        Ok(())
+    })
+}
+
+#[test]
+fn a_watch_that_begins_while_authentication_is_off_continues_only_with_a_user() -> Result<(), String>
+{
+    simulate(10, None, async |bed| {
+        let (root, ann) = (set_up(bed).await, log_in(bed, "ann", "first").await);
+        let anonymous = bed.anonymous.etcd();
+        root.send(DISABLE).await.json();
+        until_all(&anonymous, 200).await;
+
+        let close = async {
+            sleep(SECOND).await;
+            anonymous.send("POST /v3/auth/enable {}").await.json();
+            sleep(SECOND).await;
+            log_in(bed, "root", "top").await.send(PUT).await.json();
+        };
+        let watch =
+            async |client: &Client| client.at(1).listening(8 * SECOND).send(WATCH).await.body;
+        let (of_ann, of_stranger, ()) = join3(watch(&ann), watch(&anonymous), close).await;
+
+        assert!(of_ann.contains("c2VjcmV0"), "{of_ann}");
+        assert!(
+            of_stranger.contains("log in") && !of_stranger.contains("c2VjcmV0"),
+            "{of_stranger}"
+        );
         Ok(())
     })
 }

@@ -11,8 +11,8 @@ use crate::errors::failed;
 use crate::etcd::convert::header;
 use crate::etcd::error::Error;
 
-/// The floor affects all users, so Plinth's own users need a write grant on this key to raise it. Kubernetes' compactor has
-/// one, because it keeps its state there.
+/// The floor affects all users, so raising it needs the role `root` or a write grant on this key. Kubernetes' compactor
+/// keeps its state there.
 const GUARD_KEY: &str = "compact_rev_key";
 
 pub(crate) async fn run(

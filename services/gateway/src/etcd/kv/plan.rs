@@ -33,7 +33,7 @@ use super::selection::Selection;
 use super::steps::{Deletion, Delivery, Step};
 use crate::core::engine::Scoped;
 use crate::core::lease_ids::stored_lease_id;
-use crate::core::leases::authorize_lease_keys;
+use crate::core::leases::authorize_attachment;
 use crate::core::reader::{At, PAGE_ROWS, ROW_OVERHEAD, Reader};
 use crate::etcd::convert::{etcd_key_range, etcd_key_value, requested_version};
 use crate::etcd::error::Error;
@@ -309,9 +309,9 @@ impl<'a, 'r> Plan<'a, 'r> {
             let found = Box::pin(find_lease(self.scoped, &self.transaction, id)).await?;
             stored = found.ok_or(Status::LEASE_NOT_FOUND)?.0;
         }
-        if self.scoped.principal().shares_leases() {
-            // A key of this caller would keep the lease's holder from revoking it.
-            Box::pin(authorize_lease_keys(self.scoped, stored)).await?;
+        // For etcd's users, the leases of all branches were checked before the plan began.
+        if !self.scoped.principal().shares_leases() {
+            authorize_attachment(self.scoped, stored).await?;
         }
         self.leases.insert(id, stored);
         Ok(stored)

@@ -20,6 +20,8 @@ use super::steps::Delivery;
 use super::validate::Footprint;
 use crate::activity::{Access, Subject};
 use crate::core::engine::Scoped;
+use crate::core::lease_ids::stored_lease_id;
+use crate::core::leases::authorize_lease_keys;
 use crate::core::memory::Reservation;
 use crate::etcd::convert::etcd_key_range;
 use crate::etcd::error::Error;
@@ -72,6 +74,10 @@ pub(super) async fn execute(
             Permission::Read => scoped.authorize_read(range)?,
             _ => scoped.principal().may(*permission, range)?,
         }
+    }
+    if scoped.principal().shares_leases() && !footprint.leases.is_empty() {
+        let leases = Vec::from_iter(footprint.leases.iter().map(|id| stored_lease_id(None, *id)));
+        Box::pin(authorize_lease_keys(scoped, Permission::Write, &leases)).await?;
     }
 
     // The first branch counts as attempted, like a conditional write of the HTTP API.

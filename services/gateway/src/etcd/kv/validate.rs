@@ -43,6 +43,8 @@ fn count_parts(txn: &TxnRequest, limit: usize) -> Option<usize> {
 pub(super) struct Footprint {
     /// The grants that the caller needs.
     pub(super) accesses: Vec<(Permission, KeyRange)>,
+    /// The leases to which keys may be attached.
+    pub(super) leases: BTreeSet<i64>,
     /// The keys that decide what is written. A range counts as its first key.
     pub(super) guards: BTreeSet<Key>,
     /// True if a guard's value or lease matters, so that the Txn conflicts with every write of it.
@@ -122,6 +124,9 @@ impl Footprint {
         }
         if put.ignore_lease && put.lease != 0 {
             return Err(Status::LEASE_PROVIDED);
+        }
+        if put.lease != 0 {
+            self.leases.insert(put.lease);
         }
         let key = Key(put.key.clone());
         self.add_write(KeyRange::single(&key), put.prev_kv);

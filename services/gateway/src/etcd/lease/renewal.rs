@@ -7,9 +7,11 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use plinth_client::ENDED_LEASE_WAIT;
 use plinth_etcd::{LeaseKeepAliveRequest, LeaseKeepAliveResponse, Status};
+use plinth_system_config::Permission;
 use tokio::time::{Instant, sleep};
 
-use super::requests::{renew_alone, renew_open};
+use super::requests::{refused_ids, renew_alone, renew_open};
+use crate::core::leases::keys_refused;
 use crate::core::renewals::BATCH_LEASES;
 use crate::etcd::call::{Call, Effect, Requests, Responses};
 use crate::etcd::error::Error;
@@ -22,6 +24,15 @@ const MAX_DELAY: Duration = Duration::from_millis(50);
 /// A renewal waits for at most this fraction of the time that its stream was idle. A client that renews leases one after
 /// another, or opens a stream for each, is therefore not slowed down.
 const IDLE_PER_DELAY: u32 = 10;
+/// A stream forgets which leases it has renewed when they exceed this number, because it never learns of most leases' ends.
+const REMEMBERED_LEASES: usize = 16_384;
+
+/// The outcome of a batch of renewals. A lease in neither field is having its keys removed.
+struct Renewed {
+    responses: BTreeMap<i64, LeaseKeepAliveResponse>,
+    /// The leases that have a key which the caller may not write.
+    refused: BTreeSet<i64>,
+}
 
 pub(in crate::etcd) async fn keep_alive(
     call: Call,
@@ -31,6 +42,8 @@ pub(in crate::etcd) async fn keep_alive(
     Ok(Box::pin(async_stream::try_stream! {
         // The number of unanswered requests for each lease whose keys are being removed, and the time of the first.
         let mut deferred = BTreeMap::<i64, (usize, Instant)>::new();
+        // The leases that this stream has been allowed to renew.
+        let mut held = BTreeSet::<i64>::new();
         loop {
             let idle_since = Instant::now();
             let batch = tokio::select! {
@@ -45,10 +58,16 @@ pub(in crate::etcd) async fn keep_alive(
             // Not all clients reopen a stream that has failed, so a recovery must not end it. The admission ends before
             // the responses are sent, since the client may be slow to read them.
             let delay = delay_after(idle_since.elapsed());
-            let responses = patiently(|| renew(&call, &ids, delay)).await?;
+            let is_holder = ids.is_subset(&held);
+            let Renewed { responses, refused } = patiently(|| renew(&call, &ids, is_holder, delay)).await?;
+
+            if held.len() > REMEMBERED_LEASES {
+                held.clear();
+            }
+            held.extend(responses.values().filter(|response| response.ttl > 0).map(|response| response.id));
 
             let requests = std::mem::take(&mut deferred).into_iter().chain(requested.into_iter().map(|id| (id, (1, Instant::now()))));
-            for (id, (count, since)) in requests {
+            for (id, (count, since)) in requests.filter(|(id, _)| !refused.contains(id)) {
                 let ended = (since.elapsed() >= ENDED_LEASE_WAIT).then_some(LeaseKeepAliveResponse { header: None, id, ttl: 0 });
                 let Some(response) = responses.get(&id).or(ended.as_ref()) else {
                     deferred.entry(id).or_insert((0, since)).0 += count;
@@ -57,6 +76,11 @@ pub(in crate::etcd) async fn keep_alive(
                 for response in repeat_n(response, count).cloned() {
                     yield LeaseKeepAliveResponse { header: call.complete(response.header), ..response };
                 }
+            }
+
+            // A refusal ends the stream, as in etcd. It comes last, so that the client's other leases stay alive.
+            if !refused.is_empty() {
+                Err(keys_refused(Permission::Write))?;
             }
         }
     }))
@@ -70,10 +94,14 @@ fn delay_after(idle: Duration) -> Duration {
 async fn renew(
     call: &Call,
     ids: &BTreeSet<i64>,
+    is_holder: bool,
     delay: Duration,
-) -> Result<BTreeMap<i64, LeaseKeepAliveResponse>, Error> {
+) -> Result<Renewed, Error> {
     // Other clients may hold all permits. After a restart, more streams also renew at once than there are permits.
     let (scoped, _write) = call.admit_without_permit(Effect::Write).await?;
+    let refused = refused_ids(&scoped, ids, is_holder).await?;
+    let ids = &(ids - &refused);
+
     let permit = || call.server().gateway.request_permit().ok_or(Status::TOO_MANY_REQUESTS);
     let mut responses = if ids.len() > SHARED_LEASES {
         let _permit = permit()?;
@@ -88,5 +116,5 @@ async fn renew(
         let _permit = permit()?;
         responses.extend(Box::pin(renew_alone(&scoped, &rest)).await?);
     }
-    Ok(responses)
+    Ok(Renewed { responses, refused })
 }

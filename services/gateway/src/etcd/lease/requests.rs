@@ -25,7 +25,7 @@ use plinth_types::{Key, KeyRange, Version};
 use crate::access::Owner;
 use crate::core::engine::Scoped;
 use crate::core::lease_ids::{etcd_lease_id, stored_lease_id};
-use crate::core::leases::revoke_lease;
+use crate::core::leases::{authorize_lease_keys, refused_renewals, revoke_lease};
 use crate::core::memory::Reservation;
 use crate::core::reader::Reader;
 use crate::core::renewals::{Renewal, renewed_between};
@@ -92,6 +92,26 @@ pub(crate) async fn revoke(
     Ok(LeaseRevokeResponse { header: header(latest.last_change) })
 }
 
+/// Returns those of `ids` that the caller may not renew. [`refused_renewals`] explains `is_holder`.
+pub(super) async fn refused_ids(
+    scoped: &Scoped<'_>,
+    ids: &BTreeSet<i64>,
+    is_holder: bool,
+) -> Result<BTreeSet<i64>, Error> {
+    scoped.principal().may_somewhere(Permission::Write)?;
+    if may_use_all_leases(scoped) {
+        return Ok(BTreeSet::new());
+    }
+
+    // An id may name the caller's own lease, or one without an owner.
+    let mut stored = Vec::from_iter(ids.iter().map(|id| stored_lease_id(None, *id)));
+    if let Some(owner) = scoped.principal().etcd_lease_owner() {
+        stored.extend(ids.iter().map(|id| stored_lease_id(Some(owner), *id)));
+    }
+    let refused = refused_renewals(scoped, &stored, is_holder).await?;
+    Ok(refused.into_iter().map(etcd_lease_id).collect())
+}
+
 /// Renews the caller's open leases, in a commit that is shared with other callers if there is a `delay`. Those without a
 /// response need [`renew_alone`].
 pub(super) async fn renew_open(
@@ -99,8 +119,6 @@ pub(super) async fn renew_open(
     ids: &BTreeSet<i64>,
     delay: Option<Duration>,
 ) -> Result<BTreeMap<i64, LeaseKeepAliveResponse>, Error> {
-    scoped.principal().may_somewhere(Permission::Write)?;
-
     // Imported leases have no owner.
     let owners = [scoped.principal().etcd_lease_owner(), None];
     let owners = if owners[0].is_some() { &owners[..] } else { &owners[1..] };
@@ -133,7 +151,6 @@ pub(super) async fn renew_alone(
     scoped: &Scoped<'_>,
     ids: &BTreeSet<i64>,
 ) -> Result<BTreeMap<i64, LeaseKeepAliveResponse>, Error> {
-    scoped.principal().may_somewhere(Permission::Write)?;
     let (database, within) = (scoped.database(), scoped.deadline());
     let own: BTreeSet<LeaseId> =
         ids.iter().map(|id| stored_lease_id(scoped.principal().etcd_lease_owner(), *id)).collect();
@@ -230,6 +247,7 @@ pub(crate) async fn time_to_live(
 }
 
 /// Lists the leases that were granted through etcd's API: the caller's, or all if its grants are not restricted.
+/// etcd's users share their leases, and get the list only if they may read the keys of all of them.
 pub(crate) async fn leases(
     scoped: &Scoped<'_>,
 ) -> Result<(LeaseLeasesResponse, Reservation), Error> {
@@ -249,6 +267,9 @@ pub(crate) async fn leases(
                 .lease_ids(LeaseId(from)..=last, version, scoped.deadline())
                 .await?;
             from = ids.last().unwrap_or(&last).0 + 1;
+            if scoped.principal().shares_leases() {
+                Box::pin(authorize_lease_keys(scoped, Permission::Read, &ids)).await?;
+            }
             reader.keep(ids.len() * size_of::<LeaseId>()).await?;
             leases.extend(ids.into_iter().map(|id| LeaseStatus { id: etcd_lease_id(id) }));
         }

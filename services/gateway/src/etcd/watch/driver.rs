@@ -13,11 +13,11 @@ use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use plinth_api::ErrorCode;
-use plinth_etcd::{Encoding, WatchRequest, WatchResponse};
+use plinth_etcd::{Code, Encoding, Status, WatchRequest, WatchResponse};
 use plinth_service::Failure;
 use plinth_types::Version;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::machine::{Faults, Machine};
 use super::open::{Command, cancel_reason, prepare};
@@ -38,6 +38,8 @@ const BATCH_WATCHES: usize = 128;
 const BATCH_BYTES: usize = 128 << 10;
 /// The longest that a progress request holds events back.
 const HOLD: Duration = Duration::from_millis(500);
+/// The time within which every gateway obeys a change of users.
+const USERS_SPREAD: Duration = Duration::from_secs(1);
 
 type Batch = Vec<Result<Bytes, Error>>;
 type Batches = mpsc::Sender<Batch>;
@@ -79,9 +81,13 @@ impl Driver {
 
     /// Serves the stream until the client leaves or an error ends it.
     pub(super) async fn run(self, requests: Requests<WatchRequest>, batches: Batches) {
-        if let Err(error) = self.serve(requests, &batches).await {
-            let _ = batches.send(vec![Err(error)]).await;
+        let Err(error) = self.serve(requests, &batches).await else { return };
+
+        // The client may log in at another gateway, which must not tell it that authentication is still off.
+        if *error.status() == log_in_first() {
+            sleep(USERS_SPREAD).await;
         }
+        let _ = batches.send(vec![Err(error)]).await;
     }
 
     async fn serve(
@@ -111,7 +117,7 @@ impl Driver {
                 }
                 Some(commands) = OptionFuture::from(preparing.as_mut()) => {
                     preparing = None;
-                    commands?.into_iter().for_each(|command| self.apply(command));
+                    self.apply_all(commands)?;
                 }
                 Some(requests) = requests.next(), if takes_requests => {
                     preparing = Some(prepare(self.call.clone(), self.group.clone(), requests).boxed());
@@ -151,6 +157,19 @@ impl Driver {
         if !responses.is_empty() {
             permit.send(room.fill(&self.call, &responses).into_iter().map(Ok).collect());
         }
+        Ok(())
+    }
+
+    fn apply_all(&mut self, commands: Result<Vec<Command>, Error>) -> Result<(), Error> {
+        let is_refused = match &commands {
+            Ok(commands) => commands.iter().any(|command| matches!(command, Command::Refuse(..))),
+            Err(error) => error.refusal().is_some(),
+        };
+        if is_refused && self.call.needs_login() {
+            return Err(log_in_first().into());
+        }
+
+        commands?.into_iter().for_each(|command| self.apply(command));
         Ok(())
     }
 
@@ -265,6 +284,9 @@ impl Driver {
 
     /// A lost grant ends one watch. Any other failure, such as a revoked token, ends the stream.
     fn fail(&mut self, id: i64, failure: Failure) -> Result<(), Error> {
+        if self.call.needs_login() {
+            return Err(log_in_first().into());
+        }
         if failure.0.code != ErrorCode::Forbidden {
             return Err(if failure.0.is_transient() { cut_off() } else { failure.into() });
         }
@@ -285,4 +307,13 @@ impl Driver {
         let give_up = self.give_up.unwrap_or_else(|| Instant::now() + PATIENCE);
         self.give_up = self.machine.is_cut_off().then_some(give_up);
     }
+}
+
+/// Returns the error that ends a stream which was opened without a token before authentication was switched on.
+///
+/// A client that has a password gets no token while authentication is off, so it cannot be told from a stranger. After
+/// `Unavailable`, it logs in and resumes its watches where they were, unnoticed by its program. A stranger is then refused.
+fn log_in_first() -> Status {
+    let message = "plinth: the cluster now requires a user; log in, and resume the watches";
+    Status::new(Code::Unavailable, message)
 }

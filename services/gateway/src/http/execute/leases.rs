@@ -13,7 +13,9 @@ use tokio::time::Instant;
 
 use super::idempotency::{before_lookup, look_up};
 use crate::core::engine::Scoped;
-use crate::core::leases::{authorize_lease, claim, ended, new_lease};
+use crate::core::leases::{
+    authorize_attachment, authorize_lease, claim, ended, keys_refused, new_lease, refused_renewals,
+};
 use crate::core::renewals::Renewal;
 use crate::errors::{BodyError, failed};
 use crate::http::request::{IdempotencyKey, outcome_unknown};
@@ -66,6 +68,10 @@ pub(crate) async fn renew_lease(scoped: &Scoped<'_>, id: LeaseId) -> Result<Leas
     require_lease_level(scoped)?;
 
     let began = Instant::now();
+    if !refused_renewals(scoped, &[id], scoped.principal().owns_lease(id)).await?.is_empty() {
+        return Err(keys_refused(Permission::Write));
+    }
+
     let renewals = scoped.renewals().renew(vec![id], None, false).await?;
     if let Some(Renewal { ttl, version, .. }) = renewals.and_then(|mut it| it.pop()).flatten() {
         return Ok(LeaseAnswer { lease: id, ttl, version });
@@ -127,6 +133,7 @@ pub(super) async fn check_leases(
         {
             authorize_lease(scoped, Permission::Write, id)?;
             Box::pin(transaction.lease(id)).await?.ok_or_else(|| ended(id))?;
+            authorize_attachment(scoped, id).await?;
         }
     }
     Ok(())
