@@ -44,10 +44,10 @@ fn describes_the_cluster(etcdctl: &Program, url: &str) -> Outcome {
     // Clients switch to these URLs.
     let members = json(&["member", "list", "-w", "json"])?;
     assert_eq!(members["members"][0]["clientURLs"][0], url);
-    // Kubernetes relies on watch progress only from this release on.
+    // Kubernetes relies on watch progress from 3.5.13 on, and kubeadm requires 3.5.24.
     let status = json(&["endpoint", "status", "-w", "json"])?;
     let version = status[0]["Status"]["version"].as_str().unwrap().split('.').map(str::parse);
-    assert!(version.collect::<Result<Vec<u32>, _>>()? >= vec![3, 5, 13], "{status}");
+    assert!(version.collect::<Result<Vec<u32>, _>>()? >= vec![3, 5, 24], "{status}");
     Ok(())
 }
 

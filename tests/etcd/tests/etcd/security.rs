@@ -171,7 +171,7 @@ fn a_client_certificate_names_a_user() -> Outcome {
         (trusted.issue_with("old", Some(Defect::Version1))?, "X.509 v1"),
     ] {
         let refused = with(files).with(&["--command-timeout=1s"]);
-        refused.fails(&["put", "kube/a", "2"], "connection error")?;
+        refused.fails(&["put", "kube/a", "2"], "latest balancer error")?;
         eventually("the refusal is logged", || refusal_is_logged(&plinth, cause))?;
     }
     assert_eq!(plinth.cli.run(&["get", "kube/a"])?, "1");
