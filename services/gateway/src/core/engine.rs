@@ -13,6 +13,7 @@ use plinth_types::{KeyRange, Version};
 
 use super::counts::Counts;
 use super::large_keys::LargeKeys;
+use super::leases::KnownHolders;
 use super::memory::{Reservation, ResponseBudget};
 use super::renewals::Renewals;
 use super::watch::Watches;
@@ -31,6 +32,7 @@ pub(crate) struct Engine {
     deadline: Duration,
     expiry: LeaseExpiry,
     renewals: Renewals,
+    holders: KnownHolders,
     large_keys: LargeKeys,
     watches: Watches,
     counts: Counts,
@@ -58,6 +60,7 @@ impl Engine {
             deadline: config.deadline,
             expiry: expire_leases(context.scope(), database.clone()),
             renewals: Renewals::start(context.scope(), database.clone(), config.deadline),
+            holders: KnownHolders::default(),
             large_keys: LargeKeys::default(),
             watches: Watches::start(
                 context.scope(),
@@ -134,6 +137,10 @@ impl<'a> Scoped<'a> {
 
     pub(crate) fn renewals(&self) -> &'a Renewals {
         &self.engine.renewals
+    }
+
+    pub(super) fn holders(&self) -> &'a KnownHolders {
+        &self.engine.holders
     }
 
     pub(crate) fn watches(&self) -> &'a Watches {

@@ -5,6 +5,7 @@
 //! keys of a lease can renew or revoke it, since both decide how long those keys exist.
 
 use std::collections::BTreeSet;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::future::try_join_all;
@@ -13,7 +14,7 @@ use plinth_api::leases::LeaseId;
 use plinth_client::{ClientError, Transaction};
 use plinth_service::Failure;
 use plinth_system_config::Permission;
-use plinth_types::KeyRange;
+use plinth_types::{KeyRange, UserName};
 use tokio::time::timeout;
 
 use super::engine::Scoped;
@@ -26,6 +27,33 @@ const CONCURRENT_READS: usize = 16;
 const CONCURRENT_LEASES: usize = 128;
 /// How long the renewal of a lease's known holder waits for the check of the lease's keys.
 const HOLDER_CHECK_LIMIT: Duration = Duration::from_millis(200);
+/// The number at which [`KnownHolders`] begins again, since the gateway does not learn of most leases' ends.
+const REMEMBERED_HOLDERS: usize = 262_144;
+
+/// The users and leases whose last check at this gateway has allowed a renewal.
+#[derive(Default)]
+pub(super) struct KnownHolders(Mutex<BTreeSet<(LeaseId, UserName)>>);
+
+impl KnownHolders {
+    fn contains(&self, user: &UserName, id: LeaseId) -> bool {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).contains(&(id, user.clone()))
+    }
+
+    fn record(&self, user: &UserName, checked: &[LeaseId], refused: &BTreeSet<LeaseId>) {
+        let mut holders = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if holders.len() >= REMEMBERED_HOLDERS {
+            holders.clear();
+        }
+
+        for id in checked {
+            if refused.contains(id) {
+                holders.remove(&(*id, user.clone()));
+            } else {
+                holders.insert((*id, user.clone()));
+            }
+        }
+    }
+}
 
 pub(crate) fn ended(id: LeaseId) -> Failure {
     let detail = format!("there is no lease {id}: it has expired or been revoked");
@@ -73,29 +101,35 @@ pub(crate) async fn authorize_attachment(scoped: &Scoped<'_>, id: LeaseId) -> Re
 
 /// Returns those of the leases that the caller may not renew.
 ///
-/// `is_holder` says that the caller owns them all, or has renewed them before. A busy storage must not let such leases
-/// expire, so they count as permitted if their keys cannot be read in time.
+/// A busy storage must not let leases expire. If their keys cannot be read in time, the caller may therefore renew the
+/// leases that it owns or was last allowed to renew.
 pub(crate) async fn refused_renewals(
     scoped: &Scoped<'_>,
     ids: &[LeaseId],
-    is_holder: bool,
 ) -> Result<BTreeSet<LeaseId>, Failure> {
-    let gaps = scoped.principal().ungranted(Permission::Write);
-    if gaps.is_empty() {
+    let principal = scoped.principal();
+    let gaps = principal.ungranted(Permission::Write);
+    let Some(user) = principal.identified_user().filter(|_| !gaps.is_empty()) else {
         return Ok(BTreeSet::new());
-    }
+    };
 
-    let search = Box::pin(async {
+    let mut search = Box::pin(async {
         let mut refused = BTreeSet::new();
         for ids in ids.chunks(CONCURRENT_LEASES) {
             refused.extend(leases_with_keys_in(scoped, ids, &gaps).await?);
         }
-        Ok(refused)
+        Ok::<_, Failure>(refused)
     });
-    if is_holder {
-        return timeout(HOLDER_CHECK_LIMIT, search).await.unwrap_or(Ok(BTreeSet::new()));
-    }
-    search.await
+    let is_held =
+        |id: &LeaseId| principal.owns_lease(*id) || scoped.holders().contains(&user.name, *id);
+    let refused = match timeout(HOLDER_CHECK_LIMIT, &mut search).await {
+        Ok(refused) => refused?,
+        Err(_) if ids.iter().all(is_held) => return Ok(BTreeSet::new()),
+        Err(_) => search.await?,
+    };
+
+    scoped.holders().record(&user.name, ids, &refused);
+    Ok(refused)
 }
 
 /// Requires a permission for every key of these leases.

@@ -18,12 +18,16 @@ async fn within_a_second(client: &Client, request: &str) -> anyhow::Result<Reply
     Ok(reply)
 }
 
-/// Returns once no storage serves the latest version. A pull that is already waiting still brings its commits.
 async fn stall_storages(bed: &Testbed) -> anyhow::Result<()> {
+    stall_storages_as(bed, &bed.anonymous).await
+}
+
+/// Returns once no storage serves the latest version. A pull that is already waiting still brings its commits.
+async fn stall_storages_as(bed: &Testbed, client: &Client) -> anyhow::Result<()> {
     bed.world.faults().switch_on(STANDS_STILL, When::Always);
     for _ in 0..10 {
-        within_a_second(&bed.anonymous, "PUT /v1/keys/plain v").await?;
-        if timeout(SECOND, bed.anonymous.send("GET /v1/keys/plain")).await.is_err() {
+        within_a_second(client, "PUT /v1/keys/plain v").await?;
+        if timeout(SECOND, client.send("GET /v1/keys/plain")).await.is_err() {
             return Ok(());
         }
     }
@@ -62,6 +66,35 @@ fn renewals_and_plain_writes_need_no_storage() {
         Ok(())
     });
     result.expect("they get through");
+}
+
+#[test]
+fn only_known_holders_renew_while_the_keys_of_their_leases_cannot_be_checked() -> Result<(), String>
+{
+    const RENEW: &str = r#"POST /v3/lease/keepalive {"ID": 7}"#;
+
+    simulate(1, None, async |bed| {
+        // This lease has no owner, so only its key `plain2` protects it.
+        let anonymous = bed.anonymous.etcd();
+        anonymous.send(r#"POST /v3/lease/grant {"ID": 7, "TTL": 60}"#).await.json();
+        anonymous.send(r#"POST /v3/kv/put {"key": "cGxhaW4y", "lease": 7}"#).await.json();
+        let holder = bed.add_user("holder", "plain", &["read", "write"]).await;
+        let stranger = bed.add_user("stranger", "other", &["read", "write"]).await;
+
+        let own = grant(&holder, "60s").await;
+        holder.etcd().send(RENEW).await.json();
+        stall_storages_as(bed, &holder).await?;
+
+        within_a_second(&holder, &format!("PUT /v1/leases/{own}")).await?;
+        let renew = "PUT /v1/leases/00000000000065330000000000000007";
+        within_a_second(&holder, renew).await?;
+        let renewed = timeout(SECOND, stranger.send(renew)).await;
+        ensure!(renewed.is_err(), "{renewed:?}");
+
+        bed.world.faults().switch_off(STANDS_STILL);
+        stranger.until(403, renew).await;
+        Ok(())
+    })
 }
 
 #[test]

@@ -24,8 +24,6 @@ const MAX_DELAY: Duration = Duration::from_millis(50);
 /// A renewal waits for at most this fraction of the time that its stream was idle. A client that renews leases one after
 /// another, or opens a stream for each, is therefore not slowed down.
 const IDLE_PER_DELAY: u32 = 10;
-/// A stream forgets which leases it has renewed when they exceed this number, because it never learns of most leases' ends.
-const REMEMBERED_LEASES: usize = 16_384;
 
 /// The outcome of a batch of renewals. A lease in neither field is having its keys removed.
 struct Renewed {
@@ -42,8 +40,6 @@ pub(in crate::etcd) async fn keep_alive(
     Ok(Box::pin(async_stream::try_stream! {
         // The number of unanswered requests for each lease whose keys are being removed, and the time of the first.
         let mut deferred = BTreeMap::<i64, (usize, Instant)>::new();
-        // The leases that this stream has been allowed to renew.
-        let mut held = BTreeSet::<i64>::new();
         loop {
             let idle_since = Instant::now();
             let batch = tokio::select! {
@@ -58,13 +54,7 @@ pub(in crate::etcd) async fn keep_alive(
             // Not all clients reopen a stream that has failed, so a recovery must not end it. The admission ends before
             // the responses are sent, since the client may be slow to read them.
             let delay = delay_after(idle_since.elapsed());
-            let is_holder = ids.is_subset(&held);
-            let Renewed { responses, refused } = patiently(|| renew(&call, &ids, is_holder, delay)).await?;
-
-            if held.len() > REMEMBERED_LEASES {
-                held.clear();
-            }
-            held.extend(responses.values().filter(|response| response.ttl > 0).map(|response| response.id));
+            let Renewed { responses, refused } = patiently(|| renew(&call, &ids, delay)).await?;
 
             let requests = std::mem::take(&mut deferred).into_iter().chain(requested.into_iter().map(|id| (id, (1, Instant::now()))));
             for (id, (count, since)) in requests.filter(|(id, _)| !refused.contains(id)) {
@@ -91,15 +81,10 @@ fn delay_after(idle: Duration) -> Duration {
     Duration::from_millis((idle / IDLE_PER_DELAY).min(MAX_DELAY).subsec_millis().into())
 }
 
-async fn renew(
-    call: &Call,
-    ids: &BTreeSet<i64>,
-    is_holder: bool,
-    delay: Duration,
-) -> Result<Renewed, Error> {
+async fn renew(call: &Call, ids: &BTreeSet<i64>, delay: Duration) -> Result<Renewed, Error> {
     // Other clients may hold all permits. After a restart, more streams also renew at once than there are permits.
     let (scoped, _write) = call.admit_without_permit(Effect::Write).await?;
-    let refused = refused_ids(&scoped, ids, is_holder).await?;
+    let refused = refused_ids(&scoped, ids).await?;
     let ids = &(ids - &refused);
 
     let permit = || call.server().gateway.request_permit().ok_or(Status::TOO_MANY_REQUESTS);

@@ -92,11 +92,10 @@ pub(crate) async fn revoke(
     Ok(LeaseRevokeResponse { header: header(latest.last_change) })
 }
 
-/// Returns those of `ids` that the caller may not renew. [`refused_renewals`] explains `is_holder`.
+/// Returns those of `ids` that the caller may not renew.
 pub(super) async fn refused_ids(
     scoped: &Scoped<'_>,
     ids: &BTreeSet<i64>,
-    is_holder: bool,
 ) -> Result<BTreeSet<i64>, Error> {
     scoped.principal().may_somewhere(Permission::Write)?;
     if may_use_all_leases(scoped) {
@@ -108,7 +107,7 @@ pub(super) async fn refused_ids(
     if let Some(owner) = scoped.principal().etcd_lease_owner() {
         stored.extend(ids.iter().map(|id| stored_lease_id(Some(owner), *id)));
     }
-    let refused = refused_renewals(scoped, &stored, is_holder).await?;
+    let refused = refused_renewals(scoped, &stored).await?;
     Ok(refused.into_iter().map(etcd_lease_id).collect())
 }
 

@@ -68,7 +68,7 @@ pub(crate) async fn renew_lease(scoped: &Scoped<'_>, id: LeaseId) -> Result<Leas
     require_lease_level(scoped)?;
 
     let began = Instant::now();
-    if !refused_renewals(scoped, &[id], scoped.principal().owns_lease(id)).await?.is_empty() {
+    if !refused_renewals(scoped, &[id]).await?.is_empty() {
         return Err(keys_refused(Permission::Write));
     }
 
