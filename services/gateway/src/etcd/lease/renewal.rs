@@ -7,9 +7,11 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use plinth_client::ENDED_LEASE_WAIT;
 use plinth_etcd::{LeaseKeepAliveRequest, LeaseKeepAliveResponse, Status};
+use plinth_system_config::Permission;
 use tokio::time::{Instant, sleep};
 
-use super::requests::{renew_alone, renew_open};
+use super::requests::{refused_ids, renew_alone, renew_open};
+use crate::core::leases::keys_refused;
 use crate::core::renewals::BATCH_LEASES;
 use crate::etcd::call::{Call, Effect, Requests, Responses};
 use crate::etcd::error::Error;
@@ -22,6 +24,13 @@ const MAX_DELAY: Duration = Duration::from_millis(50);
 /// A renewal waits for at most this fraction of the time that its stream was idle. A client that renews leases one after
 /// another, or opens a stream for each, is therefore not slowed down.
 const IDLE_PER_DELAY: u32 = 10;
+
+/// The outcome of a batch of renewals. A lease in neither field is having its keys removed.
+struct Renewed {
+    responses: BTreeMap<i64, LeaseKeepAliveResponse>,
+    /// The leases that have a key which the caller may not write.
+    refused: BTreeSet<i64>,
+}
 
 pub(in crate::etcd) async fn keep_alive(
     call: Call,
@@ -45,10 +54,10 @@ pub(in crate::etcd) async fn keep_alive(
             // Not all clients reopen a stream that has failed, so a recovery must not end it. The admission ends before
             // the responses are sent, since the client may be slow to read them.
             let delay = delay_after(idle_since.elapsed());
-            let responses = patiently(|| renew(&call, &ids, delay)).await?;
+            let Renewed { responses, refused } = patiently(|| renew(&call, &ids, delay)).await?;
 
             let requests = std::mem::take(&mut deferred).into_iter().chain(requested.into_iter().map(|id| (id, (1, Instant::now()))));
-            for (id, (count, since)) in requests {
+            for (id, (count, since)) in requests.filter(|(id, _)| !refused.contains(id)) {
                 let ended = (since.elapsed() >= ENDED_LEASE_WAIT).then_some(LeaseKeepAliveResponse { header: None, id, ttl: 0 });
                 let Some(response) = responses.get(&id).or(ended.as_ref()) else {
                     deferred.entry(id).or_insert((0, since)).0 += count;
@@ -57,6 +66,11 @@ pub(in crate::etcd) async fn keep_alive(
                 for response in repeat_n(response, count).cloned() {
                     yield LeaseKeepAliveResponse { header: call.complete(response.header), ..response };
                 }
+            }
+
+            // A refusal ends the stream, as in etcd. It comes last, so that the client's other leases stay alive.
+            if !refused.is_empty() {
+                Err(keys_refused(Permission::Write))?;
             }
         }
     }))
@@ -67,13 +81,12 @@ fn delay_after(idle: Duration) -> Duration {
     Duration::from_millis((idle / IDLE_PER_DELAY).min(MAX_DELAY).subsec_millis().into())
 }
 
-async fn renew(
-    call: &Call,
-    ids: &BTreeSet<i64>,
-    delay: Duration,
-) -> Result<BTreeMap<i64, LeaseKeepAliveResponse>, Error> {
+async fn renew(call: &Call, ids: &BTreeSet<i64>, delay: Duration) -> Result<Renewed, Error> {
     // Other clients may hold all permits. After a restart, more streams also renew at once than there are permits.
     let (scoped, _write) = call.admit_without_permit(Effect::Write).await?;
+    let refused = refused_ids(&scoped, ids).await?;
+    let ids = &(ids - &refused);
+
     let permit = || call.server().gateway.request_permit().ok_or(Status::TOO_MANY_REQUESTS);
     let mut responses = if ids.len() > SHARED_LEASES {
         let _permit = permit()?;
@@ -88,5 +101,5 @@ async fn renew(
         let _permit = permit()?;
         responses.extend(Box::pin(renew_alone(&scoped, &rest)).await?);
     }
-    Ok(responses)
+    Ok(Renewed { responses, refused })
 }
