@@ -162,7 +162,7 @@ def executable(cluster: Cluster) -> Path:
 def database(cluster: Cluster) -> Iterator[plinth.Database]:
     """The blocking client, with no key left of the last test."""
     with plinth.Database(cluster.url, timeout=PATIENCE) as database:
-        database.run(lambda transaction: transaction.delete_prefix(""))
+        database.run(lambda transaction: transaction.delete_range(b"", b"\xff"))
         yield database
 
 

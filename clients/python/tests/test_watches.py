@@ -119,7 +119,7 @@ def test_a_range_deletion_stays_within_the_watched_prefix(db: Any, database: pli
     database.run(lambda tx: [tx.put(f"{prefix}/{number}", "") for prefix in "abc" for number in range(500)])
     items, changes = db.list_and_watch("b/", timeout=PATIENCE)
     assert len(items) == 500
-    database.run(lambda tx: tx.delete_prefix(""))
+    database.run(lambda tx: tx.delete_range(b"", b"\xff"))
     while items:
         change = next(changes)
         assert b"b/" <= change.key <= (change.end or change.key) <= b"b0"

@@ -2,6 +2,7 @@
 
 import base64
 import math
+import warnings
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from typing import Any, Literal
@@ -49,6 +50,15 @@ def prefix_range(prefix: Key) -> tuple[bytes, bytes]:
     stem = start.rstrip(b"\xff")
     # User keys end before 0xff.
     return start, stem[:-1] + bytes([stem[-1] + 1]) if stem else b"\xff"
+
+
+def deleted_range(prefix: Key) -> tuple[bytes, bytes]:
+    """Returns the range that `delete_prefix` deletes, and warns its caller of an empty prefix."""
+    start, end = prefix_range(prefix)
+    if not start:
+        message = r'the prefix is empty, which deletes every key; if you mean that, call delete_range(b"", b"\xff")'
+        warnings.warn(message, RuntimeWarning, stacklevel=3)
+    return start, end
 
 
 def to_json(data: Data) -> Json:

@@ -5,7 +5,7 @@ from abc import ABC, abstractmethod
 from types import EllipsisType
 from typing import Any, Final, Literal, Protocol
 
-from plinth._encoding import Data, Json, Key, Ttl, key_bytes, key_json, prefix_range, to_json, ttl_seconds
+from plinth._encoding import Data, Json, Key, Ttl, deleted_range, key_bytes, key_json, to_json, ttl_seconds
 from plinth.tuples import Versionstamp
 
 Operation = Literal["min", "max", "and", "or", "xor", "append_if_fits", "compare_and_clear"]
@@ -70,8 +70,8 @@ class Writes(ABC):
         self._mutate("clear_range", **{"from": key_json(start), "to": key_json(end)})
 
     def delete_prefix(self, prefix: Key) -> None:
-        """Deletes all keys that begin with the prefix."""
-        self.delete_range(*prefix_range(prefix))
+        """Deletes all keys that begin with the prefix. An empty one deletes every key, with a `RuntimeWarning`."""
+        self.delete_range(*deleted_range(prefix))
 
     def add(self, key: Key, number: int) -> None:
         """Adds to an eight-byte counter. Additions never conflict with each other."""

@@ -19,7 +19,7 @@ from plinth._core.lock import LockHolder
 from plinth._core.snapshot import read_snapshot
 from plinth._core.transaction import Attempt, run_transaction
 from plinth._core.watch import KeyWatcher, PrefixWatcher
-from plinth._encoding import Consistency, Data, Key, Ttl, key_bytes, key_list, prefix_range, to_int
+from plinth._encoding import Consistency, Data, Key, Ttl, deleted_range, key_bytes, key_list, to_int
 from plinth._io.tasks import AsyncIO
 from plinth._results import Change, Commit, Entry, Item, Values, Versioned
 from plinth._settings import FilePath, Settings
@@ -169,8 +169,8 @@ class AsyncDatabase:
         return await self.commit(single_delete_range(start, end), idempotency_key)
 
     async def delete_prefix(self, prefix: Key, *, idempotency_key: str | None = None) -> Commit:
-        """Deletes the keys that `list(prefix)` would yield. An empty prefix deletes every key."""
-        return await self.delete_range(*prefix_range(prefix), idempotency_key=idempotency_key)
+        """Deletes the keys that `list(prefix)` would yield. An empty prefix deletes every key, with a warning."""
+        return await self.delete_range(*deleted_range(prefix), idempotency_key=idempotency_key)
 
     async def add(self, key: Key, number: int, *, idempotency_key: str | None = None) -> Commit:
         """Adds to a counter, which `get_int` reads."""

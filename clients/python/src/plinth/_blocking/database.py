@@ -17,7 +17,7 @@ from plinth._core.listing import Listing
 from plinth._core.lock import LockHolder
 from plinth._core.snapshot import read_snapshot
 from plinth._core.watch import KeyWatcher, PrefixWatcher
-from plinth._encoding import Consistency, Data, Key, Ttl, key_bytes, key_list, prefix_range, to_int
+from plinth._encoding import Consistency, Data, Key, Ttl, deleted_range, key_bytes, key_list, to_int
 from plinth._io.threads import BlockingIO, block
 from plinth._results import Change, Commit, Entry, Item, Values, Versioned
 from plinth._settings import FilePath, Settings
@@ -175,8 +175,8 @@ class Database:
         return self.commit(single_delete_range(start, end), idempotency_key)
 
     def delete_prefix(self, prefix: Key, *, idempotency_key: str | None = None) -> Commit:
-        """Deletes the keys that `list(prefix)` would yield. An empty prefix deletes every key."""
-        return self.delete_range(*prefix_range(prefix), idempotency_key=idempotency_key)
+        """Deletes the keys that `list(prefix)` would yield. An empty prefix deletes every key, with a warning."""
+        return self.delete_range(*deleted_range(prefix), idempotency_key=idempotency_key)
 
     def add(self, key: Key, number: int, *, idempotency_key: str | None = None) -> Commit:
         """Adds to a counter, which `get_int` reads."""
