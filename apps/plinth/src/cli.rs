@@ -5,6 +5,7 @@ mod bench;
 mod certs;
 mod check;
 mod configuration;
+mod confirmation;
 mod connection;
 mod drill;
 mod dump;
@@ -40,6 +41,7 @@ pub use configuration::{
     ConfigAction, ConfigArgs, KeepArgs, MembersAction, MembersArgs, NodesAction, NodesArgs,
     OrderArgs, RaiseArgs, SetArgs,
 };
+pub use confirmation::ConfirmArgs;
 pub(crate) use connection::GATEWAY;
 pub use connection::{AskArgs, HealthArgs};
 pub use drill::{DrillAction, DrillArgs, FaultArgs, FreezeArgs, LocalClusterArgs};
@@ -58,7 +60,7 @@ pub use launch::{
 pub use leases::{LeaseAction, LeaseArgs, LockArgs};
 pub use reports::{DuArgs, EventsArgs, LeaseListArgs, SlowArgs, TopArgs};
 pub use shards::{BoundaryArgs, ShardsAction, ShardsArgs};
-pub use standby::PromoteArgs;
+pub use standby::{DemoteArgs, PromoteArgs};
 pub use users::{AddIssuerArgs, GrantArgs, IssuerAction, UserAction, UsersArgs};
 
 /// A strictly serializable, transactional key-value cluster that keeps its own configuration.
@@ -188,7 +190,7 @@ pub enum Command {
     /// Makes a standby the primary
     Promote(PromoteArgs),
     /// Makes a primary that was replaced by force discard its last commits and follow
-    Demote(AskArgs),
+    Demote(DemoteArgs),
     /// Manages users, grants and tokens
     Users(UsersArgs),
     /// Generates load and measures throughput and latency
@@ -197,7 +199,7 @@ pub enum Command {
     Put(PutArgs),
     /// Prints the value of a key; exits with 1 if there is none
     Get(GetArgs),
-    /// Deletes a key, or all keys with a prefix
+    /// Deletes a key, the keys with a prefix, or all keys
     Delete(DeleteArgs),
     /// Prints the keys with a prefix or in a range, and their values
     List(ListArgs),
@@ -284,6 +286,9 @@ pub struct RecoverArgs {
     /// Nodes that are gone for good, separated by commas. Shards that only they hold are given up
     #[arg(long, value_delimiter = ',', value_name = "NODES")]
     pub without: Vec<NodeId>,
+    /// Whether to ask.
+    #[command(flatten)]
+    pub confirm: ConfirmArgs,
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! How commands reach a running cluster.
 
 pub(crate) mod bucket;
+pub(crate) mod confirm;
 pub(crate) mod endpoints;
 pub(crate) mod local;
 pub(crate) mod request;

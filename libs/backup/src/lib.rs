@@ -35,6 +35,7 @@ mod envelope;
 mod error;
 pub mod format;
 mod jobs;
+pub mod mistakes;
 mod plan;
 mod replay;
 mod store;

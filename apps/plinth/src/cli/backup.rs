@@ -9,8 +9,9 @@ use plinth_api::backup::TtlKeys;
 use plinth_backup::{At, parse_time};
 use plinth_types::Version;
 
+use super::confirmation::ConfirmArgs;
 use super::connection::AskArgs;
-use super::durations::time;
+use super::durations::{retention, time};
 
 /// How a backup is reached. Gateways read the files, so these must have the same path on every gateway's machine.
 #[derive(Args, Clone, Debug, Default, PartialEq, Eq)]
@@ -78,7 +79,7 @@ pub enum BackupAction {
         #[arg(value_name = "BACKUP")]
         backup: String,
         /// How far back the backup stays restorable, such as 12h or 30d; defaults to the last setting, or else to 7d
-        #[arg(long, value_name = "DURATION", value_parser = time)]
+        #[arg(long, value_name = "DURATION", value_parser = retention)]
         retention: Option<Duration>,
         /// Time between uploads while there are changes, from 1s to 30s; defaults to the current setting, or else to 2s
         #[arg(long, value_name = "DURATION", value_parser = time)]
@@ -86,12 +87,15 @@ pub enum BackupAction {
         /// Do not encrypt, although the cluster's other backups are encrypted
         #[arg(long, conflicts_with = "key_file")]
         no_encryption: bool,
+        /// Whether to ask.
+        #[command(flatten)]
+        confirm: ConfirmArgs,
         /// How to reach it.
         #[command(flatten)]
         access: AccessArgs,
     },
     /// Stops the continuous backup after a last upload, and keeps its objects
-    Stop,
+    Stop(ConfirmArgs),
     /// Shows the restorable points, and the progress of backups and restores
     Status,
     /// Makes a one-off backup, which never expires
@@ -117,13 +121,16 @@ pub struct RestoreArgs {
     /// Which cluster to restore into.
     #[command(flatten)]
     pub ask: AskArgs,
-    /// Keys to restore; '' selects all. For a whole new cluster, use `plinth up --from` or `plinth init --from`
-    #[arg(long, value_name = "PREFIX", required_unless_present_any = ["cancel", "from", "to"])]
+    /// Keys to restore. For a whole new cluster, use `plinth up --from` or `plinth init --from`
+    #[arg(long, value_name = "PREFIX", required_unless_present_any = ["cancel", "all", "from", "to"])]
     pub prefix: Option<OsString>,
+    /// Restore all keys. --overwrite needs this flag whenever it replaces every key of the cluster
+    #[arg(long, conflicts_with_all = ["from", "to"])]
+    pub all: bool,
     /// Prefix that replaces --prefix in the restored keys
     #[arg(long, value_name = "PREFIX")]
     pub into: Option<OsString>,
-    /// Restore only the keys from this one on
+    /// Restore only the keys from this one on. The backup is the argument BACKUP
     #[arg(long, value_name = "KEY", conflicts_with = "into")]
     pub from: Option<OsString>,
     /// Restore only the keys before this one
@@ -147,6 +154,9 @@ pub struct RestoreArgs {
     /// Only count the keys that would be restored, replaced, deleted and left out
     #[arg(long, conflicts_with = "cancel")]
     pub dry_run: bool,
+    /// Whether to ask.
+    #[command(flatten)]
+    pub confirm: ConfirmArgs,
     /// The backup, and whether to wait.
     #[command(flatten)]
     pub job: JobArgs,

@@ -1,8 +1,11 @@
 //! The flags of `plinth bench`.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+
+use super::durations::precise;
 
 /// The flags of `plinth bench`.
 #[derive(Args, Clone, Debug)]
@@ -34,12 +37,12 @@ pub struct BenchArgs {
     /// Number of connections, each with one request in flight
     #[arg(long, default_value_t = 64)]
     pub connections: usize,
-    /// How long to measure, in seconds
-    #[arg(long, value_name = "SECONDS", default_value_t = 10.0, value_parser = seconds)]
-    pub duration: f64,
-    /// How long to send before measuring, in seconds
-    #[arg(long, value_name = "SECONDS", default_value_t = 1.0, value_parser = seconds)]
-    pub warm_up: f64,
+    /// How long to measure
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = precise)]
+    pub duration: Duration,
+    /// How long to send before measuring
+    #[arg(long, value_name = "TIME", default_value = "1s", value_parser = precise)]
+    pub warm_up: Duration,
     /// Open loop: send this many requests per second, and measure latency from the scheduled time. By default each
     /// connection sends as soon as it has a response
     #[arg(long, value_name = "PER_SECOND")]
@@ -77,9 +80,9 @@ pub struct BenchArgs {
     /// Choose keys from a Zipf distribution with this exponent, such as 0.99, instead of uniformly
     #[arg(long, value_name = "EXPONENT")]
     pub zipf: Option<f64>,
-    /// How long a request may take, in seconds
-    #[arg(long, value_name = "SECONDS", default_value_t = 10.0, value_parser = seconds)]
-    pub timeout: f64,
+    /// How long a request may take
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = precise)]
+    pub timeout: Duration,
     /// Seed for the choice of operations, keys and values
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
@@ -115,12 +118,4 @@ pub enum FillOrder {
     Sorted,
     /// Shuffled
     Random,
-}
-
-/// A time in seconds, up to a day.
-fn seconds(text: &str) -> Result<f64, String> {
-    match text.parse::<f64>() {
-        Ok(seconds) if (0.0..=86_400.0).contains(&seconds) => Ok(seconds),
-        _ => Err("expected a number of seconds from 0 to 86400".to_owned()),
-    }
 }

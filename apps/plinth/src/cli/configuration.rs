@@ -3,7 +3,9 @@
 use clap::{Args, Subcommand};
 use plinth_types::{NodeId, ServiceRef};
 
+use super::confirmation::ConfirmArgs;
 use super::connection::AskArgs;
+use super::durations::{UNBOUNDED, seconds};
 
 /// The flags of `plinth config`.
 #[derive(Args, Clone, Debug)]
@@ -53,6 +55,9 @@ pub struct RaiseArgs {
     /// Validate and show the change without applying it
     #[arg(long)]
     pub dry_run: bool,
+    /// Whether to ask.
+    #[command(flatten)]
+    pub confirm: ConfirmArgs,
 }
 
 /// The flags of `plinth nodes`.
@@ -101,11 +106,14 @@ pub struct KeepArgs {
     #[arg(long)]
     pub prepare: bool,
     /// Seconds after which to give up; repeating the command continues the change
-    #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = clap::value_parser!(u32).range(1..))]
-    pub timeout: u32,
+    #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = seconds(1..=UNBOUNDED))]
+    pub timeout: u64,
     /// Show the nodes that would be removed and the first step, without changing anything
     #[arg(long, conflicts_with = "wait")]
     pub dry_run: bool,
+    /// Whether to ask.
+    #[command(flatten)]
+    pub confirm: ConfirmArgs,
 }
 
 /// The flags of an order about a node.
@@ -152,6 +160,9 @@ pub enum MembersAction {
         /// Validate and show the change without applying it
         #[arg(long)]
         dry_run: bool,
+        /// Whether to ask.
+        #[command(flatten)]
+        confirm: ConfirmArgs,
     },
 }
 

@@ -3,7 +3,10 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use plinth_types::ClusterId;
 use tokio::time::Instant;
+
+use super::durations::seconds;
 
 /// Where the commands ask that are not told where.
 pub(crate) const GATEWAY: &str = "http://127.0.0.1:4000";
@@ -21,7 +24,7 @@ pub struct HealthArgs {
     #[arg(long, value_name = "DIR", env = "PLINTH_TLS_DIR")]
     pub tls_dir: Option<PathBuf>,
     /// Seconds to wait for a response
-    #[arg(long, value_name = "SECONDS", default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=60))]
+    #[arg(long, value_name = "SECONDS", default_value_t = 2, value_parser = seconds(1..=60))]
     pub timeout: u64,
 }
 
@@ -37,6 +40,9 @@ pub struct AskArgs {
         env = "PLINTH_URL"
     )]
     pub url: String,
+    /// Id of the intended cluster, as `plinth status` shows it. Any other cluster refuses the command
+    #[arg(long, global = true, value_name = "ID", env = "PLINTH_CLUSTER_ID")]
+    pub cluster_id: Option<ClusterId>,
     /// PEM file with the trusted certificate authorities; found automatically for a local cluster
     #[arg(long, global = true, value_name = "FILE", env = "PLINTH_CA")]
     pub ca: Option<PathBuf>,

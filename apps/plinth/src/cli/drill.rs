@@ -43,7 +43,7 @@ pub struct FreezeArgs {
     #[command(flatten)]
     pub fault: FaultArgs,
     /// Duration of the freeze
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    #[arg(long, default_value_t = 5, value_parser = super::durations::seconds(1..=3600))]
     pub seconds: u64,
 }
 

@@ -7,6 +7,7 @@ use clap::{Args, ValueEnum};
 use plinth_api::leases::Ttl;
 use plinth_types::Version;
 
+use super::confirmation::ConfirmArgs;
 use super::keys::KeyArgs;
 
 const ESCAPED_HELP: &str = r"Use the escapes \xNN, \n, \t and \\ in prefixes";
@@ -92,6 +93,9 @@ pub struct ImportArgs {
     /// With --abandon, keep the partial keys that `plinth status` reports as being served
     #[arg(long, requires = "abandon", conflicts_with_all = ["file", "from_etcd"])]
     pub keep_keys: bool,
+    /// Whether to ask.
+    #[command(flatten)]
+    pub confirm: ConfirmArgs,
     /// A running etcd to import instead of a file
     #[command(flatten)]
     pub etcd: EtcdSourceArgs,

@@ -1,41 +1,157 @@
 //! Parses the flags that take a duration.
+//!
+//! A duration is a number and a unit, such as `30s` or `1.5h`. A bare number is in seconds, unless the flag's name has
+//! another unit.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use plinth_api::leases::Ttl;
-use plinth_types::ParseError;
 
-/// Parses a TTL. A bare number is in seconds, as for etcdctl.
-pub(super) fn ttl(text: &str) -> Result<Ttl, ParseError> {
-    text.parse().ok().and_then(Ttl::new).map_or_else(|| text.parse(), Ok)
+/// The seconds of a flag without an upper bound. Adding them to the present time cannot overflow.
+pub(super) const UNBOUNDED: u64 = u32::MAX as u64 * 86_400;
+
+/// The units, in milliseconds.
+const UNITS: [(&str, f64); 5] =
+    [("ms", 1.0), ("s", 1e3), ("m", 60e3), ("h", 3_600e3), ("d", 86_400e3)];
+
+/// Parses a duration. `bare_unit` applies if the text has no unit.
+fn parse(text: &str, bare_unit: &str) -> Option<Duration> {
+    let number = text.trim_end_matches(char::is_alphabetic);
+    let unit = if number == text { bare_unit } else { &text[number.len()..] };
+
+    let (_, unit_ms) = UNITS.into_iter().find(|(name, _)| *name == unit)?;
+    Duration::try_from_secs_f64(number.parse::<f64>().ok()? * unit_ms / 1e3).ok()
 }
 
-/// A time such as `12h` or `90d`.
+/// Returns a parser for a whole number of seconds within these bounds.
+pub(super) fn seconds(
+    bounds: RangeInclusive<u64>,
+) -> impl Fn(&str) -> Result<u64, String> + Clone + Send + Sync + 'static {
+    move |text| match parse(text, "s") {
+        Some(time) if time.subsec_nanos() == 0 && bounds.contains(&time.as_secs()) => {
+            Ok(time.as_secs())
+        }
+        _ => {
+            let limits = match (*bounds.start(), *bounds.end()) {
+                (0, UNBOUNDED) => String::new(),
+                (min, UNBOUNDED) => format!(" of at least {min}s"),
+                (min, max) => format!(" from {min}s to {max}s"),
+            };
+            Err(format!("expected a duration{limits} in whole seconds, such as 30, 30s or 5m"))
+        }
+    }
+}
+
+/// Parses a positive duration.
 pub(super) fn time(text: &str) -> Result<Duration, String> {
-    let units = [("s", 1), ("m", 60), ("h", 3_600), ("d", 86_400)];
-    let seconds = units.iter().find_map(|(unit, seconds)| {
-        text.strip_suffix(unit)?.parse::<u32>().ok().map(|number| u64::from(number) * seconds)
-    });
-    let seconds = seconds.filter(|seconds| *seconds > 0);
-    seconds
-        .map(Duration::from_secs)
-        .ok_or_else(|| "expected a duration such as 30m, 12h or 90d".to_owned())
+    seconds(1..=UNBOUNDED)(text).map(Duration::from_secs)
 }
 
-/// As [`time`], but also accepts `0` and `0s`.
+/// As [`time`], but also accepts zero.
 pub(super) fn time_or_zero(text: &str) -> Result<Duration, String> {
-    if matches!(text, "0" | "0s") { Ok(Duration::ZERO) } else { time(text) }
+    seconds(0..=UNBOUNDED)(text).map(Duration::from_secs)
+}
+
+/// Parses a backup's retention period. It needs a unit: `30` is meant as days, and as seconds it would delete the backup's
+/// history.
+pub(super) fn retention(text: &str) -> Result<Duration, String> {
+    if text.parse::<f64>().is_ok() {
+        return Err(format!("a retention period needs a unit, such as {text}d or {text}h"));
+    }
+    time(text)
+}
+
+/// Parses a TTL.
+pub(super) fn ttl(text: &str) -> Result<Ttl, &'static str> {
+    let seconds = seconds(0..=UNBOUNDED)(text).ok();
+    seconds
+        .and_then(Ttl::new)
+        .ok_or("expected whole seconds from 1s to 366d, such as 30, 30s or 5m")
+}
+
+/// Parses a duration of up to a day, which may have fractions of a second.
+pub(super) fn precise(text: &str) -> Result<Duration, &'static str> {
+    match parse(text, "s") {
+        Some(time) if time <= Duration::from_secs(86_400) => Ok(time),
+        _ => Err("expected a duration from 0 to 86400 seconds, such as 30, 30s or 500ms"),
+    }
+}
+
+/// Parses the threshold for slow requests, and returns it in milliseconds.
+pub(super) fn slow_request_ms(text: &str) -> Result<usize, &'static str> {
+    let is_whole = |time: &Duration| time.subsec_nanos().is_multiple_of(1_000_000);
+    match parse(text, "ms").filter(is_whole).map(|time| time.as_millis()) {
+        Some(ms @ 1..=60_000) => Ok(ms as usize),
+        _ => Err("expected whole milliseconds from 1 to 60000, such as 100, 100ms or 2s"),
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use clap::Parser as _;
+
     use super::*;
+    use crate::cli::Cli;
+
+    /// Returns the parsed command, or `None` if it is refused. `value` replaces the `%` in the line.
+    fn parsed(line: &str, value: &str) -> Option<String> {
+        let line = format!("plinth {}", line.replace('%', value));
+        Cli::try_parse_from(line.split(' ')).ok().map(|cli| format!("{cli:?}"))
+    }
 
     #[test]
-    fn times_have_a_unit() {
-        assert_eq!(time("90d"), Ok(Duration::from_secs(90 * 86_400)));
-        for wrong in ["", "90", "0s", "-1h", "h", "1y"] {
-            assert!(time(wrong).is_err(), "{wrong}");
+    fn every_flag_takes_seconds_with_or_without_a_unit() {
+        for line in [
+            "backup start s3://b --interval %",
+            "bench --duration %",
+            "bench --timeout %",
+            "bench --warm-up %",
+            "drill freeze --seconds %",
+            "health --timeout %",
+            "import file --etcd-ttl %",
+            "lease grant %",
+            "lock job --timeout % true",
+            "lock job --ttl % true",
+            "node --join a --founding-wait %",
+            "node --join a --lock-patience %",
+            "node --join a --stop-wait %",
+            "nodes keep a --timeout %",
+            "promote --lease-grace %",
+            "put k v --ttl %",
+            "top --seconds %",
+            "up --ready-timeout %",
+            "users add a --expires-in %",
+        ] {
+            let bare = parsed(line, "30").expect(line);
+            for same in ["30s", "0.5m", "30000ms"] {
+                assert_eq!(parsed(line, same).as_ref(), Some(&bare), "{line}: {same}");
+            }
+            for wrong in ["", "s", "-30", "30y", "30 s", "inf", "NaN", "1e300"] {
+                assert_eq!(parsed(line, wrong), None, "{line}: {wrong}");
+            }
         }
+    }
+
+    #[test]
+    fn a_bare_number_is_never_taken_in_a_surprising_unit() {
+        assert_eq!(["250", "250ms", "0.25s"].map(slow_request_ms), [Ok(250); 3]);
+
+        assert_eq!(retention("30d"), Ok(Duration::from_secs(30 * 86_400)));
+        assert_eq!(parsed("backup start s3://b --retention %", "30"), None);
+
+        assert!(parsed("events --since %", "30").is_some());
+        assert_eq!(parsed("events --since %", "1798000000"), None);
+    }
+
+    #[test]
+    fn bounds_and_fractions_are_refused_instead_of_rounded() {
+        let accepts = |text| seconds(5..=60)(text).is_ok();
+        assert!(accepts("5") && accepts("1m"));
+        assert!(!accepts("4") && !accepts("61s") && !accepts("5500ms"));
+
+        assert!(time("0").is_err() && ttl("367d").is_err());
+        assert_eq!(time_or_zero("0"), Ok(Duration::ZERO));
+        assert_eq!(precise("0.25"), Ok(Duration::from_millis(250)));
     }
 }

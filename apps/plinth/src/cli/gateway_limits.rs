@@ -18,7 +18,7 @@ pub struct GatewayLimitArgs {
     #[arg(long, value_name = "COUNT", env = "PLINTH_MAX_WATCHES", value_parser = count())]
     pub max_watches: Option<usize>,
     /// Duration from which `plinth slow` lists a request; defaults to 100
-    #[arg(long, value_name = "MS", env = "PLINTH_SLOW_REQUEST_MS", value_parser = count().range(1..=60_000))]
+    #[arg(long, value_name = "MS", env = "PLINTH_SLOW_REQUEST_MS", value_parser = super::durations::slow_request_ms)]
     pub slow_request_ms: Option<usize>,
     /// Those of etcd's API.
     #[command(flatten)]

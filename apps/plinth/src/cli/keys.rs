@@ -7,6 +7,7 @@ use clap::Args;
 use plinth_api::leases::{LeaseId, Ttl};
 use plinth_types::Version;
 
+use super::confirmation::ConfirmArgs;
 use super::connection::AskArgs;
 
 /// The flags that all of them have.
@@ -92,13 +93,20 @@ pub struct DeleteArgs {
     #[command(flatten)]
     pub common: KeyArgs,
     /// The key, or the prefix with --prefix
-    pub key: OsString,
-    /// Delete all keys with this prefix
-    #[arg(long, conflicts_with_all = ["if_value", "if_version"])]
+    #[arg(required_unless_present = "all")]
+    pub key: Option<OsString>,
+    /// Delete all keys with this prefix, which must not be empty
+    #[arg(long, group = "range", conflicts_with_all = ["if_value", "if_version"])]
     pub prefix: bool,
-    /// Only print how many keys --prefix would remove
-    #[arg(long, requires = "prefix", conflicts_with_all = ["if_value", "if_version"])]
+    /// Delete every key of the cluster. A script must add --yes
+    #[arg(long, group = "range", conflicts_with_all = ["key", "if_value", "if_version"])]
+    pub all: bool,
+    /// Only print how many keys --prefix or --all would remove
+    #[arg(long, requires = "range", conflicts_with_all = ["if_value", "if_version"])]
     pub dry_run: bool,
+    /// Whether to ask.
+    #[command(flatten)]
+    pub confirm: ConfirmArgs,
     /// The conditions
     #[command(flatten)]
     pub conditions: ConditionArgs,

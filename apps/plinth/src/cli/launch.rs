@@ -9,6 +9,7 @@ use plinth_service::StateReads;
 use plinth_tls::Plaintext;
 use plinth_types::{NodeId, ServiceKind, ServiceName, Zone};
 
+use super::durations::{UNBOUNDED, seconds};
 use super::gateway_limits::GatewayLimitArgs;
 
 /// Where a service listens that is not told where: at any port, on loopback.
@@ -302,7 +303,7 @@ pub struct JoinArgs {
     pub users_file: Option<PathBuf>,
     /// Seconds for which the nodes of --join must all be empty before they found a cluster. Members that are not listed
     /// have this long to object
-    #[arg(long, value_name = "SECONDS", default_value_t = 3, requires = "join", value_parser = clap::value_parser!(u64).range(3..=86_400))]
+    #[arg(long, value_name = "SECONDS", default_value_t = 3, requires = "join", value_parser = seconds(3..=86_400))]
     pub founding_wait: u64,
     /// The backup that a new cluster restores or follows.
     #[command(flatten)]
@@ -347,12 +348,12 @@ pub struct NodeArgs {
     #[arg(long)]
     pub parent_pipe: bool,
     /// Seconds to wait for an exiting process to release the data directory
-    #[arg(long, default_value_t = 0, value_name = "SECONDS")]
+    #[arg(long, default_value_t = 0, value_name = "SECONDS", value_parser = seconds(0..=UNBOUNDED))]
     pub lock_patience: u64,
     /// After SIGTERM, keep running for up to this many seconds while the cluster needs this node because another is
     /// down. A second signal ends the wait
-    #[arg(long, default_value_t = 0, value_name = "SECONDS", env = "PLINTH_STOP_WAIT")]
-    pub stop_wait: u32,
+    #[arg(long, default_value_t = 0, value_name = "SECONDS", env = "PLINTH_STOP_WAIT", value_parser = seconds(0..=UNBOUNDED))]
+    pub stop_wait: u64,
 }
 
 /// The flags that `plinth up` and `plinth dev` share.
@@ -374,7 +375,7 @@ pub struct StartArgs {
     #[arg(long)]
     pub json: bool,
     /// Seconds to wait for the cluster to become ready
-    #[arg(long, value_name = "SECONDS", default_value_t = 120)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 120, value_parser = seconds(0..=UNBOUNDED))]
     pub ready_timeout: u64,
     /// Memory and threads.
     #[command(flatten)]

@@ -7,7 +7,7 @@ use plinth_api::events::KINDS;
 use plinth_runtime::Runtime;
 
 use super::connection::AskArgs;
-use super::durations::time;
+use super::durations::{seconds, time};
 use super::keys::KeyArgs;
 
 /// The flags of `plinth slow`.
@@ -33,8 +33,8 @@ pub struct TopArgs {
     #[arg(long, value_name = "RATE", default_value = "total", value_parser = ["total", "reads", "writes", "conflicts"])]
     pub by: String,
     /// Average over this many recent seconds, from 5 to 60
-    #[arg(long, default_value_t = 30, value_parser = value_parser!(u32).range(5..=60))]
-    pub seconds: u32,
+    #[arg(long, default_value_t = 30, value_parser = seconds(5..=60))]
+    pub seconds: u64,
     /// Maximum number of rows in each table
     #[arg(long, value_name = "COUNT", default_value_t = 10, value_parser = value_parser!(u32).range(1..=500))]
     pub limit: u32,
@@ -95,9 +95,13 @@ pub struct LeaseListArgs {
 
 /// Parses a time, or an age by this machine's clock.
 fn unix_ms(text: &str) -> Result<u64, &'static str> {
+    // A bare number that is so large is a Unix time or a version, and no age.
+    let is_timestamp = text.parse::<u64>().is_ok_and(|number| number > 10_000_000);
     match time(text) {
-        Ok(age) => Ok(Runtime::real().unix_ms().saturating_sub(age.as_secs() * 1_000)),
-        Err(_) => plinth_backup::parse_time(text).ok_or(
+        Ok(age) if !is_timestamp => {
+            Ok(Runtime::real().unix_ms().saturating_sub(age.as_secs() * 1_000))
+        }
+        _ => plinth_backup::parse_time(text).ok_or(
             "expected an age such as 12h, or a time with a zone such as '2026-12-25 09:30Z'",
         ),
     }

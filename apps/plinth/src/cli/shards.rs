@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use clap::{Args, Subcommand};
 use plinth_types::NodeId;
 
+use super::confirmation::ConfirmArgs;
 use super::connection::AskArgs;
 
 /// The flags of `plinth shards`.
@@ -42,13 +43,13 @@ pub enum ShardsAction {
     Pause,
     /// Resumes automatic splits, merges and balancing
     Resume,
-    /// Replaces a shard that has lost all its copies with an empty one
+    /// Replaces a shard that has lost all its copies with an empty one. A script must add --yes
     Abandon {
         /// The shard's number
         shard: u32,
-        /// Confirm that the shard's keys are to be given up; without it, only the consequences are shown
-        #[arg(long)]
-        yes: bool,
+        /// Whether to ask.
+        #[command(flatten)]
+        confirm: ConfirmArgs,
     },
 }
 

@@ -1,10 +1,11 @@
-//! The flags of `plinth promote`.
+//! The flags of `plinth promote` and `plinth demote`.
 
 use std::time::Duration;
 
 use clap::Args;
 use plinth_types::Version;
 
+use super::confirmation::ConfirmArgs;
 use super::connection::AskArgs;
 use super::durations::time_or_zero;
 
@@ -33,4 +34,18 @@ pub struct PromoteArgs {
     /// Return once the promotion has begun; `plinth status` shows its progress
     #[arg(long)]
     pub no_wait: bool,
+    /// Whether to ask.
+    #[command(flatten)]
+    pub confirm: ConfirmArgs,
+}
+
+/// The flags of `plinth demote`.
+#[derive(Args, Clone, Debug)]
+pub struct DemoteArgs {
+    /// Which cluster to demote, and how to print
+    #[command(flatten)]
+    pub ask: AskArgs,
+    /// Whether to ask.
+    #[command(flatten)]
+    pub confirm: ConfirmArgs,
 }

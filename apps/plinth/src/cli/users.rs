@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use plinth_types::UserName;
 
+use super::confirmation::ConfirmArgs;
 use super::connection::AskArgs;
 use super::durations::time;
 
@@ -77,11 +78,17 @@ pub enum UserAction {
         /// Keep the previous token valid until the next rotation
         #[arg(long)]
         keep_last: bool,
+        /// Whether to ask.
+        #[command(flatten)]
+        confirm: ConfirmArgs,
     },
     /// Removes a user and invalidates its tokens
     Remove {
         /// The user
         name: UserName,
+        /// Whether to ask.
+        #[command(flatten)]
+        confirm: ConfirmArgs,
     },
     /// Gives users exactly the grants, limits and tokens in a file, and adds those that are missing
     Apply {
@@ -91,11 +98,14 @@ pub enum UserAction {
         /// Remove the users that the file does not name
         #[arg(long)]
         prune: bool,
+        /// Whether to ask.
+        #[command(flatten)]
+        confirm: ConfirmArgs,
     },
     /// Switches authentication on, so that callers have only the grants of their users, even if there are none
     Enable,
     /// Switches authentication off and keeps the users, so that anyone may read and write all keys
-    Disable,
+    Disable(ConfirmArgs),
     /// Lists or changes the identity providers whose tokens (JWT) are accepted
     Issuer {
         /// What to do; by default show them
@@ -113,6 +123,9 @@ pub enum IssuerAction {
     Remove {
         /// The issuer
         issuer: String,
+        /// Whether to ask.
+        #[command(flatten)]
+        confirm: ConfirmArgs,
     },
 }
 

@@ -4,11 +4,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use comfy_table::{CellAlignment, Table, presets};
 use plinth_client::{Database, Secret};
 use plinth_load::{
-    Amount, Import, Keys, Load, LoadError, Mix, OperationReport, Order, Pace, Protocol, Report,
-    drive,
+    Amount, Import, Keys, Load, LoadError, Mix, Operation, OperationReport, Order, Pace, Protocol,
+    Report, drive,
 };
 use plinth_node::tls::Tls;
 use plinth_runtime::Runtime;
@@ -19,7 +18,7 @@ use crate::cli::{AskArgs, BenchArgs, BenchTarget, FillOrder};
 use crate::connection::request::find_token;
 use crate::connection::{endpoints, token};
 use crate::files::{certificates, data_dir};
-use crate::output::{self, FAILURE, note};
+use crate::output::{self, FAILURE, columns, listing, note};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -147,12 +146,12 @@ fn load(args: &BenchArgs) -> Load {
     Load {
         connections: args.connections,
         pace: args.rate.map_or(Pace::Closed, Pace::Open),
-        amount: Amount::Time(Duration::from_secs_f64(args.duration)),
-        warm_up: Duration::from_secs_f64(args.warm_up),
+        amount: Amount::Time(args.duration),
+        warm_up: args.warm_up,
         key_choice: args.zipf.map_or(Keys::Uniform, Keys::Zipfian),
         keys: args.keys,
         value_size: args.value_size,
-        timeout: Duration::from_secs_f64(args.timeout),
+        timeout: args.timeout,
         seed: args.seed,
         server_processes: args.server_pids.clone(),
         ..Load::new(protocol, urls, mix)
@@ -161,43 +160,21 @@ fn load(args: &BenchArgs) -> Load {
 
 /// A report for people.
 fn describe(report: &Report) -> String {
-    let mut table = Table::new();
-    table.load_preset(presets::NOTHING);
-    table.set_header([
-        "operation",
-        "done",
-        "failed",
-        "mean ms",
-        "p50",
-        "p90",
-        "p99",
-        "p99.9",
-        "max",
-    ]);
-    for column in table.column_iter_mut().skip(1) {
-        column.set_cell_alignment(CellAlignment::Right);
-    }
-    for (operation, OperationReport { succeeded, errors, latency }) in &report.operations {
-        let failed: u64 = errors.values().sum();
-        let mut row =
-            vec![operation.as_str().to_owned(), succeeded.to_string(), failed.to_string()];
-        if let Some(latency) = latency {
-            row.extend(
-                [
-                    latency.mean_ms,
-                    latency.p50_ms,
-                    latency.p90_ms,
-                    latency.p99_ms,
-                    latency.p999_ms,
-                    latency.max_ms,
-                ]
+    let row = |(operation, result): (&Operation, &OperationReport)| {
+        let failed: u64 = result.errors.values().sum();
+        let [mean, p50, p90, p99, p999, max] = match &result.latency {
+            Some(ms) => [ms.mean_ms, ms.p50_ms, ms.p90_ms, ms.p99_ms, ms.p999_ms, ms.max_ms]
                 .map(|ms| format!("{ms:.2}")),
-            );
-        }
-        table.add_row(row);
-    }
-    let mut text = format!("{table}\n\n");
-    let mut line = |name: &str, value: String| text.push_str(&format!("{name:<24} {value}\n"));
+            None => Default::default(),
+        };
+        let name = operation.as_str().to_owned();
+        [name, result.succeeded.to_string(), failed.to_string(), mean, p50, p90, p99, p999, max]
+    };
+    let header = ["operation", "done", "failed", "mean ms", "p50", "p90", "p99", "p99.9", "max"];
+    let operations = listing(header, report.operations.iter().map(row));
+
+    let mut totals = Vec::new();
+    let mut line = |name: &str, value: String| totals.push([name.to_owned(), value]);
     line("requests a second", format!("{:.0}", report.per_second));
     line("seconds", format!("{:.1}", report.seconds));
     line("longest gap", format!("{:.0} ms without a success", report.longest_gap_ms));
@@ -214,6 +191,58 @@ fn describe(report: &Report) -> String {
     if let Some(cpu) = cpu(report.generator_cpu_us) {
         line("processor, generator", cpu);
     }
-    text.truncate(text.trim_end().len());
-    text
+
+    // Scripts find these lines by their first word, so they are not indented.
+    let totals = columns(totals);
+    let totals: Vec<&str> = totals.lines().map(str::trim_start).collect();
+    format!("{operations}\n\n{}", totals.join("\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use plinth_load::Distribution;
+
+    use super::*;
+
+    #[test]
+    fn a_report_has_a_row_for_each_operation_and_total() {
+        let latency = Distribution {
+            mean_ms: 1.0,
+            p50_ms: 0.5,
+            p90_ms: 2.0,
+            p99_ms: 3.0,
+            p999_ms: 4.0,
+            max_ms: 12.345,
+        };
+        let gets = OperationReport { succeeded: 20, errors: [].into(), latency: Some(latency) };
+        let errors = [("conflict".to_owned(), 3)].into();
+        let puts = OperationReport { succeeded: 0, errors, latency: None };
+        let mix = Mix { get: 1, put: 1, transaction: 0, range: 0, update: 0 };
+        let report = Report {
+            load: Load::new(Protocol::Plinth, Vec::new(), mix),
+            seconds: 2.0,
+            succeeded: 20,
+            failed: 3,
+            unanswered: 1,
+            per_second: 10.0,
+            operations: [(Operation::Get, gets), (Operation::Put, puts)].into(),
+            longest_gap_ms: 7.0,
+            generator_cpu_us: Some(30.0),
+            server_cpu_us: None,
+        };
+
+        let expected = [
+            " operation  done  failed  mean ms  p50   p90   p99   p99.9  max",
+            " get        20    0       1.00     0.50  2.00  3.00  4.00   12.35",
+            " put        0     3",
+            "",
+            "requests a second      10",
+            "seconds                2.0",
+            "longest gap            7 ms without a success",
+            "failed: conflict       3",
+            "unanswered at the end  1",
+            "processor, generator   30 µs a request",
+        ];
+        assert_eq!(describe(&report), expected.join("\n"));
+    }
 }

@@ -15,6 +15,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+use plinth_api::gateway::Page;
 use plinth_client::LEASED_KEY_LIMIT;
 use plinth_dump::{Format, ReadError, Reader, Record};
 use plinth_types::{KEY_LIMIT, Key, LARGE_VALUE_LIMIT};
@@ -24,10 +26,12 @@ use self::file::InputFile;
 use self::leases::SharedLeases;
 use self::pipeline::{BatchFailure, Pipeline};
 use super::arguments::bytes_of;
+use super::escapes::escape;
 use super::progress::{Progress, Totals, counted};
 use super::stop::Stop;
 use crate::cli::{ImportArgs, ImportFormat};
-use crate::connection::request::{GatewayPool, Refused};
+use crate::connection::confirm::confirm;
+use crate::connection::request::{GatewayPool, Refused, Sent, insist};
 use crate::output::{FAILURE, USAGE, note, say};
 use crate::signals::on_interrupt;
 
@@ -108,7 +112,25 @@ fn check(input: &mut Input<'_>) -> Result<Totals, Refused> {
     Err(Refused::new(FAILURE, message))
 }
 
+/// Describes the overwriting of keys, unless the import's target is known to be empty.
+fn overwriting(input: &Input<'_>) -> Option<String> {
+    let target = input.new_prefix.as_ref().unwrap_or(&input.prefix);
+    let path = format!("/v1/keys?prefix={}&limit=1", percent_encode(target, NON_ALPHANUMERIC));
+    let page = insist(&input.args.common.ask, &path, &Sent::Nothing).and_then(|page| page.read());
+    if page.is_ok_and(|page: Page| page.items.is_empty()) {
+        return None;
+    }
+
+    let scope = match target.as_slice() {
+        [] => String::new(),
+        prefix => format!(" with the prefix '{}'", escape(prefix)),
+    };
+    Some(format!("overwrite any existing keys{scope} that {} also has", input.name))
+}
+
 fn write(input: &mut Input<'_>) -> Result<Totals, Refused> {
+    confirm(&input.args.common.ask, input.args.confirm, || Ok(overwriting(input)))?;
+
     let pool = GatewayPool::new(&input.args.common.ask)?;
     let leases = SharedLeases::new(&pool);
     let imported = Arc::new(AtomicU64::new(input.args.skip));

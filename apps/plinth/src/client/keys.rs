@@ -21,11 +21,13 @@ use super::arguments::bytes_of;
 use super::arguments::contents;
 use super::conditions;
 use super::escapes::escape;
-use super::stop::Stop;
+use super::progress::counted;
+use super::stop::{Stop, usage};
 use super::transaction::commit;
 use crate::cli::{AddArgs, AskArgs, DeleteArgs, GetArgs, KeyArgs, PutArgs};
+use crate::connection::confirm::{confirm, confirm_even_in_scripts};
 use crate::connection::request::{ANSWER, Refused, Sent, exchange, insist};
-use crate::output::{ErrorKind, FAILURE, Stream, stdout};
+use crate::output::{ErrorKind, FAILURE, Stream, note, stdout};
 
 /// Where keys and values are printed.
 pub(crate) struct Output<'a> {
@@ -237,17 +239,16 @@ pub(crate) fn add(args: &AddArgs) -> Result<(), Stop> {
     output.finish()
 }
 
-/// Removes a key that is there, or all that begin with a prefix.
+/// Removes a key that is there, the keys with a prefix, or all keys.
 pub(crate) fn delete(args: &DeleteArgs) -> Result<(), Stop> {
-    let key = Key::from(bytes_of(&args.key, &args.common)?);
+    let key = Key::from(bytes_of(args.key.as_deref().unwrap_or_default(), &args.common)?);
     if args.dry_run {
-        return preview(args, &key);
+        return print_preview(args, &key);
     }
-    if args.prefix {
-        let clear = Change::ClearRange(RangeClearing { to: end_of(&key), from: key });
-        let transaction = TransactionRequest { mutations: vec![clear], ..Default::default() };
-        return changed(&args.common, transaction);
+    if args.prefix || args.all {
+        return delete_prefix(args, &key);
     }
+
     let mutations = vec![Change::Clear(Clearing { key: key.clone() })];
     let checks = conditions::checks(&key, &args.conditions, &args.common)?;
     if !checks.is_empty() {
@@ -270,13 +271,56 @@ pub(crate) fn delete(args: &DeleteArgs) -> Result<(), Stop> {
     }
 }
 
-/// Says how many keys begin with a prefix.
-fn preview(args: &DeleteArgs, prefix: &Key) -> Result<(), Stop> {
+fn delete_prefix(args: &DeleteArgs, prefix: &Key) -> Result<(), Stop> {
+    // `--yes` must not allow this, because a script that has it can also have an unset variable.
+    if prefix.as_bytes().is_empty() && !args.all {
+        let message = "the prefix is empty; to delete every key, use `plinth delete --all`";
+        return Err(usage(message.to_owned()));
+    }
+
+    let ask = &args.common.ask;
+    let effect = || format!("delete {}", describe_keys(ask, prefix));
+    if args.all {
+        confirm_even_in_scripts(ask, args.confirm, || Ok(effect()))?;
+    } else {
+        confirm(ask, args.confirm, || Ok(Some(effect())))?;
+    }
+
+    // The keys are counted apart from the deletion, which would otherwise conflict with every writer.
+    let deleted = (!ask.json).then(|| describe_keys(ask, prefix));
+    let clear = Change::ClearRange(RangeClearing { from: prefix.clone(), to: end_of(prefix) });
+    changed(&args.common, TransactionRequest { mutations: vec![clear], ..Default::default() })?;
+    if let Some(deleted) = deleted {
+        note!("plinth: deleted {deleted} at {}", ask.url);
+    }
+    Ok(())
+}
+
+/// Names the keys with a prefix, and their number if the user may read them.
+fn describe_keys(ask: &AskArgs, prefix: &Key) -> String {
+    let keys = match preview(ask, prefix) {
+        Ok(DeletePreview { would_delete, more: true, .. }) => {
+            format!("{would_delete} or more keys")
+        }
+        Ok(DeletePreview { would_delete, .. }) => counted(would_delete, "key"),
+        Err(_) => "any keys".to_owned(),
+    };
+    match prefix.as_bytes() {
+        [] => format!("everything ({keys})"),
+        bytes => format!("{keys} with the prefix '{}'", escape(bytes)),
+    }
+}
+
+/// Counts the keys that begin with a prefix.
+fn preview(ask: &AskArgs, prefix: &Key) -> Result<DeletePreview, Refused> {
     let encode = |key: &Key| percent_encode(key.as_bytes(), NON_ALPHANUMERIC).to_string();
     let (from, to) = (encode(prefix), encode(&end_of(prefix)));
     let path = format!("/v1/keys?from={from}&to={to}&dry_run=true");
-    let answer = exchange(&args.common.ask, &path, &Sent::Delete, ANSWER)?;
-    let preview: DeletePreview = answer.read()?;
+    exchange(ask, &path, &Sent::Delete, ANSWER)?.read()
+}
+
+fn print_preview(args: &DeleteArgs, prefix: &Key) -> Result<(), Stop> {
+    let preview = preview(&args.common.ask, prefix)?;
     let mut output = Output::new(&args.common);
     if args.common.ask.json {
         output.json(&preview)?;

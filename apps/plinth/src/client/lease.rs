@@ -49,6 +49,9 @@ pub(crate) fn lease(args: &LeaseArgs) -> Result<(), Stop> {
                 Err(refused) if refused.is(ErrorCode::NotFound) && refused.follows_unknown => {}
                 result => drop(result?),
             }
+            if !ask.json {
+                output::note!("plinth: revoked lease {lease}, and deleted its keys");
+            }
         }
         LeaseAction::List(ref flags) => reports::leases::list(ask, flags)?,
         LeaseAction::Show { lease } => {

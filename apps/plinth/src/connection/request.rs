@@ -6,8 +6,9 @@ mod refused;
 
 use std::time::Duration;
 
-use plinth_api::HEADER_TRACE;
+use plinth_api::{HEADER_CLUSTER, HEADER_TRACE};
 use reqwest::blocking::{Client, RequestBuilder};
+use reqwest::header::{HeaderMap, HeaderValue};
 use reqwest::{Method, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -192,8 +193,18 @@ impl Asked<'_> {
         }
         let trusted = tls::trusting(args.ca.as_deref(), &bases)
             .map_err(|error| Refused::new(USAGE, format!("{error:#}")))?;
+
+        // The services of any other cluster refuse a request with this header.
+        let mut headers = HeaderMap::new();
+        if let Some(id) = args.cluster_id
+            && let Ok(id) = HeaderValue::try_from(id.to_string())
+        {
+            headers.insert(HEADER_CLUSTER, id);
+        }
+
         // As `health`: through a proxy 127.0.0.1 would be another machine's.
         let client = Client::builder()
+            .default_headers(headers)
             .timeout(limit)
             .no_proxy()
             .tls_backend_preconfigured(trusted)

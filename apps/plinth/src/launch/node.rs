@@ -169,7 +169,7 @@ async fn run(world: World, launch: Launch, args: NodeArgs, statics: Vec<ServiceN
     let is_one_process = args.one_process;
     let expects_users = world.tuning.expects_users;
     let lock_patience = Duration::from_secs(args.lock_patience);
-    let stop_wait = Duration::from_secs(args.stop_wait.into());
+    let stop_wait = Duration::from_secs(args.stop_wait);
     let kinds = args.foreman.makes.clone().unwrap_or(plinth_foreman::Config::KINDS.to_vec());
     let shared = launch.tls.as_ref().map(|tls| share_with_workers(&tls.credentials)).transpose();
     let shared = match shared {

@@ -13,15 +13,16 @@ use plinth_api::backup::{
 };
 use plinth_api::standby::ClusterRole;
 use plinth_backup::{Error, Verification, format_point};
-use plinth_system_config::backup::Location;
+use plinth_system_config::backup::{Continuous, Location};
 use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 pub(crate) use self::report::summary;
 pub(crate) use self::restore::restore;
-use crate::cli::{AccessArgs, AskArgs, BackupAction, BackupArgs, JobArgs, WhichArgs};
+use crate::cli::{AccessArgs, AskArgs, BackupAction, BackupArgs, ConfirmArgs, JobArgs, WhichArgs};
 use crate::connection::bucket::{location, with_store};
+use crate::connection::confirm::confirm;
 use crate::connection::request::{Answer, Refused, Sent, exchange, failed, insist};
 use crate::output::{ErrorKind, FAILURE, USAGE, note, progress_line, redraw, say, size};
 
@@ -34,10 +35,16 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 pub(crate) fn backup(BackupArgs { ask, action }: &BackupArgs) -> ExitCode {
     exit(match action.as_ref().unwrap_or(&BackupAction::Status) {
-        BackupAction::Start { backup, retention, interval, no_encryption, access } => {
-            start(ask, backup, *retention, *interval, *no_encryption, access)
-        }
-        BackupAction::Stop => stop(ask),
+        BackupAction::Start {
+            backup,
+            retention,
+            interval,
+            no_encryption,
+            access,
+            confirm: flags,
+        } => confirm(ask, *flags, || loss_by_start(ask, backup, *retention))
+            .and_then(|()| start(ask, backup, *retention, *interval, *no_encryption, access)),
+        BackupAction::Stop(flags) => stop(ask, *flags),
         BackupAction::Status => status(ask),
         BackupAction::Create { job, no_encryption } => create(ask, job, *no_encryption),
         BackupAction::List(which) => list(ask, which),
@@ -79,6 +86,35 @@ fn named(WhichArgs { backup, access }: &WhichArgs) -> Result<Option<Location>, R
     }
 }
 
+fn continuous(ask: &AskArgs) -> Result<Option<Continuous>, Refused> {
+    let status: BackupStatus = insist(ask, STATUS, &Sent::Nothing)?.read()?;
+    Ok(status.continuous.map(|backup| backup.settings))
+}
+
+/// Describes what new settings take away from the running backup, if anything.
+fn loss_by_start(
+    ask: &AskArgs,
+    url: &str,
+    retention: Option<Duration>,
+) -> Result<Option<String>, Refused> {
+    let Some(current) = continuous(ask)? else { return Ok(None) };
+    if current.location.url != url {
+        return Ok(Some(format!(
+            "stop the backup to {}, and begin one to {url}",
+            current.location.url
+        )));
+    }
+
+    match retention.map(|retention| retention.as_secs() * 1_000) {
+        Some(new_ms) if new_ms < current.retention_ms => Ok(Some(format!(
+            "shorten the retention of {url} from {} to {}, which deletes its older points",
+            report::duration(current.retention_ms),
+            report::duration(new_ms)
+        ))),
+        _ => Ok(None),
+    }
+}
+
 fn start(
     ask: &AskArgs,
     url: &str,
@@ -109,13 +145,17 @@ fn start(
     Ok(())
 }
 
-fn stop(ask: &AskArgs) -> Result<(), Refused> {
+fn stop(ask: &AskArgs, flags: ConfirmArgs) -> Result<(), Refused> {
     // Gateways of earlier releases know no roles.
     if super::status::ask::<ClusterRole>(ask, "/v1/standby").is_some_and(|it| it.has_standby) {
         note!(
             "plinth: warning: until the backup is on again, its standby gets no changes, and this cluster will not notice a promotion"
         );
     }
+
+    confirm(ask, flags, || {
+        Ok(continuous(ask)?.map(|backup| format!("stop the backup to {}", backup.location.url)))
+    })?;
 
     let stopped: BackupStopped = send(ask, STATUS, &Sent::Delete)?.read()?;
     print(ask, &json!(stopped), "the continuous backup is off; its objects are kept");

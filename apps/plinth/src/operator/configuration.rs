@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use super::{keep, status};
 use crate::cli::{AskArgs, HealthArgs, MembersAction, NodesAction, OrderArgs, RaiseArgs, SetArgs};
+use crate::connection::confirm::confirm;
 use crate::connection::request::{ANSWER, Answer, Refused, Sent, exchange, failed};
 use crate::connection::tls;
 use crate::output::{FAILURE, FIND_SYSTEM_TRANSACTION, USAGE, columns, say};
@@ -86,6 +87,16 @@ pub(crate) fn raise(args: &AskArgs, raise: &RaiseArgs) -> ExitCode {
         Ok(level) => level,
         Err(refused) => return failed(refused),
     };
+
+    let effect = format!(
+        "raise the format level to {level}, which earlier releases may not open; that cannot be undone"
+    );
+    if !raise.dry_run
+        && let Err(refused) = confirm(args, raise.confirm, || Ok(Some(effect)))
+    {
+        return failed(refused);
+    }
+
     let body = serde_json::json!({ "level": level, "without": raise.without });
     let query = if raise.dry_run { "?dry_run=true" } else { "" };
     let path = format!("/v1/format_level{query}");
@@ -196,7 +207,11 @@ pub(crate) fn order_member(args: &AskArgs, action: &MembersAction) -> ExitCode {
             body = serde_json::json!({ "service": service, "address": address });
             (format!("/v1/members{}", query(*dry_run)), Sent::Post(&body))
         }
-        MembersAction::Remove { service, dry_run } => {
+        MembersAction::Remove { service, dry_run, confirm: flags } => {
+            let effect = format!("remove {service} from the coordinators");
+            if !dry_run && let Err(refused) = confirm(args, *flags, || Ok(Some(effect))) {
+                return failed(refused);
+            }
             (format!("/v1/members/{service}{}", query(*dry_run)), Sent::Delete)
         }
     };

@@ -13,6 +13,7 @@ use reqwest::Method;
 
 use super::change::{CHANGE, send};
 use crate::cli::{AddIssuerArgs, AskArgs, IssuerAction};
+use crate::connection::confirm::confirm;
 use crate::connection::request::{ANSWER, Refused, Sent, exchange};
 use crate::output::listing;
 use crate::output::{USAGE, note, say};
@@ -34,7 +35,8 @@ pub(crate) fn issuers(args: &AskArgs, action: Option<&IssuerAction>) -> Result<(
                 "tokens from {issuer} for {audience} are accepted; the claim {claim} identifies the user"
             )
         }
-        Some(IssuerAction::Remove { issuer }) => {
+        Some(IssuerAction::Remove { issuer, confirm: flags }) => {
+            confirm(args, *flags, || Ok(Some(format!("refuse all tokens from {issuer}"))))?;
             exchange(args, &path(issuer), &Sent::Delete, CHANGE)?;
             format!("tokens from {issuer} are no longer accepted")
         }
@@ -60,7 +62,7 @@ fn show(args: &AskArgs) -> Result<(), Refused> {
         let count = keys.get(&name).map_or(issuer.keys.len(), |report| report.used.len());
         let url = issuer.jwks.map_or_else(|| "-".to_owned(), |jwks| jwks.url);
         let mappings = issuer.subjects.iter().map(|(subject, user)| format!("{subject}={user}"));
-        let mappings = mappings.collect::<Vec<_>>().join("\n");
+        let mappings = mappings.collect::<Vec<_>>().join(", ");
         [name, count.to_string(), issuer.audience, issuer.claim, url, mappings]
     });
     say(&listing(["issuer", "keys", "audience", "claim", "JWKS URL", "mappings"], rows));

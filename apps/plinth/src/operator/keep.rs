@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use super::change::CHANGE;
 use crate::cli::{AskArgs, KeepArgs};
+use crate::connection::confirm::confirm;
 use crate::connection::request::{ANSWER, Refused, Sent, exchange, failed};
 use crate::output::{FAILURE, USAGE, note, say};
 use crate::signals::on_interrupt;
@@ -50,6 +51,12 @@ pub(crate) fn keep(args: &AskArgs, flags: &KeepArgs) -> ExitCode {
         Err(reason) => return failed(Refused::new(USAGE, reason)),
     };
 
+    if !flags.dry_run
+        && let Err(refused) = confirm(args, flags.confirm, || removals(args, &goal))
+    {
+        return failed(refused);
+    }
+
     // A container's first process ignores SIGTERM by default. A cancelled job would then work against its successor.
     on_interrupt(|| "interrupted; repeat the command to continue".to_owned());
 
@@ -67,6 +74,16 @@ pub(crate) fn keep(args: &AskArgs, flags: &KeepArgs) -> ExitCode {
     result.map_or_else(failed, |()| ExitCode::SUCCESS)
 }
 
+/// Describes the removal of the nodes that the goal leaves out, if there are any.
+fn removals(args: &AskArgs, goal: &Goal) -> Result<Option<String>, Refused> {
+    let mut report = Report::default();
+    advance(args, goal, true, &mut report)?;
+    if report.leaving.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(format!("drain and remove {}", list(&report.leaving))))
+}
+
 /// Takes steps until the goal is reached, and prints each new step or obstacle.
 fn converge(
     args: &AskArgs,
@@ -74,7 +91,7 @@ fn converge(
     goal: &Goal,
     report: &mut Report,
 ) -> Result<(), Refused> {
-    let deadline = Instant::now() + Duration::from_secs(flags.timeout.into());
+    let deadline = Instant::now() + Duration::from_secs(flags.timeout);
     let args = AskArgs { cutoff: Some(deadline), ..args.clone() };
     let mut refused_since = None;
 

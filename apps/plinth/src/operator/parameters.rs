@@ -102,6 +102,8 @@ mod tests {
         let config = json!({"parameters": {"storage_lost_ms": 45_000}});
         assert_eq!(annotate(&config, false), None);
         let shown = annotate(&config, true).unwrap();
-        assert!(shown.contains("(default 30000)"), "{shown}");
+        let row = shown.lines().find(|row| row.contains("storage_lost_ms")).unwrap();
+        let words = Vec::from_iter(row.split_whitespace());
+        assert_eq!(words, ["parameters.storage_lost_ms", "45000", "(default", "30000)"]);
     }
 }

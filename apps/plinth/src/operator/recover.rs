@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use super::shards::{TTL_KEYS_ADVICE, quoted, restore_command};
 use super::status;
 use crate::cli::RecoverArgs;
+use crate::connection::confirm::confirm;
 use crate::connection::request::{Refused, failed, request};
 use crate::output::{FAILURE, say};
 
@@ -88,6 +89,9 @@ fn try_to_recover(args: &RecoverArgs) -> Result<(), Refused> {
     if !args.ask.json {
         say(&in_words(&plan).trim_end());
     }
+    let effect = format!("apply plan {id}, with its risks and losses");
+    confirm(&args.ask, args.confirm, || Ok(Some(effect)))?;
+
     let request_body = serde_json::to_value(CarryOut { id, without })
         .map_err(|error| Refused::new(FAILURE, format!("cannot encode the request: {error}")))?;
     let done = request(&args.ask, CARRY_OUT.path, Some(&request_body), CARRYING_OUT)?;

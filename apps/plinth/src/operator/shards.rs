@@ -13,10 +13,11 @@ use plinth_types::{Key, Tag};
 use serde_json::json;
 
 use super::change::CHANGE;
-use crate::cli::{AskArgs, BoundaryArgs, ShardsAction, ShardsArgs};
+use crate::cli::{AskArgs, BoundaryArgs, ConfirmArgs, ShardsAction, ShardsArgs};
 use crate::client::escapes::{escape, unescape};
+use crate::connection::confirm::confirm_even_in_scripts;
 use crate::connection::request::{Refused, Sent, exchange, failed};
-use crate::output::{ErrorKind, FAILURE, USAGE, listing, say, size};
+use crate::output::{ErrorKind, USAGE, listing, say, size};
 
 pub(super) const TTL_KEYS_ADVICE: &str =
     "A restore leaves out keys that had a TTL, unless you add `--ttl-keys restore`.";
@@ -64,7 +65,7 @@ fn run(ask: &AskArgs, action: &ShardsAction) -> Result<(), Refused> {
             order(ask, PAUSE_PATH, &put, "balancing is paused")
         }
         ShardsAction::Resume => order(ask, PAUSE_PATH, &Sent::Delete, "balancing is resumed"),
-        ShardsAction::Abandon { shard, yes } => abandon(ask, Tag(*shard), *yes),
+        ShardsAction::Abandon { shard, confirm } => abandon(ask, Tag(*shard), *confirm),
     }
 }
 
@@ -90,11 +91,11 @@ fn order(ask: &AskArgs, path: &str, sent: &Sent<'_>, done: &str) -> Result<(), R
     Ok(())
 }
 
-fn abandon(ask: &AskArgs, tag: Tag, is_confirmed: bool) -> Result<(), Refused> {
+fn abandon(ask: &AskArgs, tag: Tag, flags: ConfirmArgs) -> Result<(), Refused> {
     let listing = list(ask)?;
     if listing.service_shard.as_ref().is_some_and(|shard| shard.shard == tag) {
         let effect = format!("no user's key is lost, but {SERVICE_KEYS_LOST}");
-        return confirm_abandon(ask, tag, is_confirmed, &effect, "");
+        return confirm_abandon(ask, tag, flags, &effect, "");
     }
     let shard = listing.shards.into_iter().find(|shard| shard.shard == tag);
     let shard = shard
@@ -120,27 +121,29 @@ fn abandon(ask: &AskArgs, tag: Tag, is_confirmed: bool) -> Result<(), Refused> {
     let remedy = format!(
         " {TTL_KEYS_ADVICE} To restore the lost keys from a backup, keep writers out of that range and run\n  {restore}"
     );
-    confirm_abandon(ask, tag, is_confirmed, &effect, &remedy)
+    confirm_abandon(ask, tag, flags, &effect, &remedy)
 }
 
-/// Orders the abandonment if it is confirmed, and otherwise fails with its effect.
+/// Orders the abandonment if it is confirmed.
 fn confirm_abandon(
     ask: &AskArgs,
     tag: Tag,
-    is_confirmed: bool,
+    flags: ConfirmArgs,
     effect: &str,
     remedy: &str,
 ) -> Result<(), Refused> {
-    if !is_confirmed {
-        let advice = format!("if shard {tag} is abandoned, {effect}. Repeat with --yes to proceed");
-        return Err(Refused::new(FAILURE, advice));
-    }
+    confirm_even_in_scripts(ask, flags, || Ok(format!("abandon shard {tag}: {effect}")))?;
+
     let done = format!("shard {tag} is abandoned: {effect}.{remedy}");
     order(ask, ABANDON.path, &Sent::Post(&json!(AbandonShard { shard: tag })), &done)
 }
 
 /// Returns the command that restores a range of keys from the continuous backup.
 pub(super) fn restore_command(from: &Key, to: Option<&Key>) -> String {
+    if from.as_bytes().is_empty() && to.is_none() {
+        return "plinth restore --all".to_owned();
+    }
+
     let to = to.map(|to| format!(" --to {}", quoted(to)));
     format!("plinth restore -e --from {}{}", quoted(from), to.unwrap_or_default())
 }

@@ -13,7 +13,8 @@ use serde::Serialize;
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::cli::{AskArgs, PromoteArgs};
+use crate::cli::{AskArgs, DemoteArgs, PromoteArgs};
+use crate::connection::confirm::confirm;
 use crate::connection::request::{ANSWER, Answer, Refused, Sent, exchange, failed, insist};
 use crate::output::{ErrorKind, duration, note, say, standby_role};
 
@@ -35,8 +36,8 @@ pub(crate) fn promote(args: &PromoteArgs) -> ExitCode {
 }
 
 /// Makes a primary that was replaced by force follow its successor.
-pub(crate) fn demote(ask: &AskArgs) -> ExitCode {
-    run_demotion(ask).map_or_else(failed, |()| ExitCode::SUCCESS)
+pub(crate) fn demote(args: &DemoteArgs) -> ExitCode {
+    run_demotion(args).map_or_else(failed, |()| ExitCode::SUCCESS)
 }
 
 fn print(ask: &AskArgs, document: &impl Serialize, text: &str) {
@@ -76,6 +77,13 @@ fn run_promotion(args: &PromoteArgs) -> Result<(), Refused> {
         }
         if ask.json { note!("plinth: {forecast}") } else { say(&forecast) }
     }
+
+    let effect = if args.force {
+        "make this standby the primary by force, and lose the commits that it lacks"
+    } else {
+        "make this standby the primary, and stop writes at the present one"
+    };
+    confirm(ask, args.confirm, || Ok(Some(effect.to_owned())))?;
 
     // A repeated request joins the promotion in progress. It is refused if that has ended in the meantime.
     let role = match insist(ask, PROMOTE, &Sent::Named(&request(false))) {
@@ -138,7 +146,8 @@ fn await_promotion(ask: &AskArgs) -> Result<ClusterRole, Refused> {
     Ok(role)
 }
 
-fn run_demotion(ask: &AskArgs) -> Result<(), Refused> {
+fn run_demotion(args: &DemoteArgs) -> Result<(), Refused> {
+    let ask = &args.ask;
     let role = read_role(ask)?;
     let Some(standby) = &role.standby else {
         let why = "this cluster is a primary; run `plinth promote` at its standby, and this one steps down by itself";
@@ -153,6 +162,9 @@ fn run_demotion(ask: &AskArgs) -> Result<(), Refused> {
         print(ask, &role, &text);
         return Ok(());
     }
+
+    let effect = "discard the commits that the new primary lacks";
+    confirm(ask, args.confirm, || Ok(Some(effect.to_owned())))?;
 
     insist(ask, DEMOTE, &Sent::Idempotent(Method::POST))?;
     let role = poll(ask, "demotion", has_own_commits)?;

@@ -226,6 +226,7 @@ impl Seen {
         let mut rows = Vec::new();
         let mut say = |name: &str, value: String| rows.push([name.to_owned(), value]);
         if let Some(coordinator) = &self.status.coordinator {
+            say("cluster", coordinator.cluster.to_string());
             let (version, source) = (coordinator.config_version, &coordinator.bootstrap.source);
             say("configuration", format!("number {version}; source: {source}"));
             let has_quorum = self.census().is_none_or(Census::has_quorum);

@@ -15,6 +15,7 @@ use super::change::{CHANGE, send};
 use super::issuers;
 use crate::cli::{AskArgs, GrantArgs, UserAction, UsersArgs};
 use crate::client::escapes::unescape;
+use crate::connection::confirm::confirm;
 use crate::connection::request::{ANSWER, Refused, Sent, exchange, failed};
 use crate::output::{USAGE, listing, note, say};
 
@@ -132,7 +133,10 @@ fn act(args: &AskArgs, action: &UserAction) -> Result<(), Refused> {
             warn_after_adding(args, name);
             Ok(())
         }
-        UserAction::Token { name, keep_last } => {
+        UserAction::Token { name, keep_last, confirm: flags } => {
+            if !keep_last {
+                confirm(args, *flags, || Ok(Some(format!("invalidate the tokens of {name}"))))?;
+            }
             let query = if *keep_last { "?keep_last=true" } else { "" };
             let path = format!("/v1/users/{name}/token{query}");
             told(args, &send(args, Method::POST, &path, &serde_json::json!({}))?)
@@ -153,7 +157,8 @@ fn act(args: &AskArgs, action: &UserAction) -> Result<(), Refused> {
             };
             amend(args, name, &amendment)
         }
-        UserAction::Remove { name } => {
+        UserAction::Remove { name, confirm: flags } => {
+            confirm(args, *flags, || removal(args, name).map(Some))?;
             let answer = exchange(args, &format!("/v1/users/{name}"), &Sent::Delete, CHANGE)?;
             if let UserRemoved { warning: Some(warning) } = answer.read()? {
                 note!("plinth: warning: {warning}");
@@ -163,11 +168,29 @@ fn act(args: &AskArgs, action: &UserAction) -> Result<(), Refused> {
             }
             Ok(())
         }
-        UserAction::Apply { file, prune } => apply::apply(args, file, *prune),
+        UserAction::Apply { file, prune, confirm } => apply::apply(args, file, *prune, *confirm),
         UserAction::Enable => switch(args, true),
-        UserAction::Disable => switch(args, false),
+        UserAction::Disable(flags) => {
+            let effect = "switch authentication off, so that no grants are checked";
+            confirm(args, *flags, || Ok(Some(effect.to_owned())))?;
+            switch(args, false)
+        }
         UserAction::Issuer { action } => issuers::issuers(args, action.as_ref()),
     }
+}
+
+/// Describes the removal of a user.
+fn removal(args: &AskArgs, name: &UserName) -> Result<String, Refused> {
+    let mut listed = list(args)?;
+    let was_open = listed.is_open();
+    listed.users.retain(|user| user.name != *name);
+
+    if listed.is_open() && !was_open {
+        return Ok(format!(
+            "remove the user {name}, after which anyone may read and write all keys"
+        ));
+    }
+    Ok(format!("remove the user {name}, and invalidate its tokens"))
 }
 
 fn switch(args: &AskArgs, enabled: bool) -> Result<(), Refused> {

@@ -102,7 +102,7 @@ pub(super) fn unfenced_import_finding() -> Finding {
     let cause = format!(
         "{UNFINISHED_IMPORT}, and a manual recovery or an earlier release has left it without a fence"
     );
-    let action = "stop the clients, run `plinth delete --prefix ''`, and import again; or accept the present keys with \
+    let action = "stop the clients, run `plinth delete --all`, and import again; or accept the present keys with \
                   `plinth import --abandon --keep-keys`";
     finding(IMPORT_UNFENCED, "critical", cause, "clients are served a part of etcd's keys", action)
 }

@@ -97,7 +97,7 @@ pub(crate) fn version_floor(revision: Version) -> Result<Version, Failure> {
 fn fence_lost() -> Failure {
     refused(
         "the import has lost its fence to a gateway of an earlier release or to a manual recovery, so clients can see \
-         its partial keys; stop them, complete any upgrade, run `plinth delete --prefix ''`, and import again",
+         its partial keys; stop them, complete any upgrade, run `plinth delete --all`, and import again",
     )
 }
 
@@ -223,7 +223,7 @@ impl Importer<'_> {
             (Phase::Filling, _) => "another import has begun meanwhile",
             (_, Some(_)) => {
                 "the cluster has keys, and an earlier import has not finished; clients may have written since, so if the \
-                 keys are only that import's, remove them with `plinth delete --prefix ''`"
+                 keys are only that import's, remove them with `plinth delete --all`"
             }
             (_, None) => "the cluster already has keys; import etcd into an empty cluster",
         }))

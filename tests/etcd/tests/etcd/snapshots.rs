@@ -110,7 +110,7 @@ fn a_snapshot_goes_to_etcd_and_back() -> Outcome {
     root.run(&["snapshot", "save", &file])?;
     root.run(&["lease", "revoke", granted.split(' ').nth(1).unwrap()])?;
 
-    plinth.cli.run(&["delete", "--prefix", ""])?;
+    plinth.cli.run(&["delete", "--all", "--yes"])?;
     damaged_files_store_nothing(&plinth, &file)?;
     dry_runs_report_users(&plinth, &etcd, &file)?;
     an_import_keeps_the_protection(&plinth, &file)?;
@@ -154,7 +154,7 @@ fn a_killed_import_is_never_served_and_versions_do_not_go_back() -> Outcome {
     block_on(resumed_watch_is_told(&plinth.url(), last_seen))?;
 
     let far = last_seen + 5_000_000_000_000;
-    plinth.cli.run(&["delete", "--prefix", ""])?;
+    plinth.cli.run(&["delete", "--all", "--yes"])?;
     plinth.cli.run(&["import", &file, "--min-version", &far.to_string()])?;
     block_on(resumed_watch_is_told(&plinth.url(), far))
 }
@@ -235,7 +235,7 @@ fn empty(plinth: &Plinth) -> Outcome {
     if !output.status.success() {
         let message = String::from_utf8(output.stderr)?;
         ensure!(message.contains("keeps those that it has"), "{message}");
-        plinth.cli.run(&["delete", "--prefix", ""])?;
+        plinth.cli.run(&["delete", "--all", "--yes"])?;
     }
     ensure!(plinth.cli.run(&["list"])?.is_empty(), "keys are left");
     Ok(())

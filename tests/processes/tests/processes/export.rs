@@ -98,7 +98,7 @@ fn bytes_and_leases_survive(shell: &Shell<'_>) -> Outcome {
     shell.succeeds("import original")?;
     for file in ["all.jsonl", "all.csv.gz"] {
         shell.succeeds(&format!("export --output {file}"))?;
-        shell.succeeds("delete --prefix ")?;
+        shell.succeeds("delete --all --yes")?;
         shell.succeeds(&format!("import {file}"))?;
         let mut exported = shell.export("--format jsonl")?;
         ensure!(exported[3]["lease"].is_string() && exported[3]["lease"] == exported[4]["lease"]);

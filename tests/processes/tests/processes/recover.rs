@@ -429,7 +429,7 @@ fn a_cluster_without_any_storage_keeps_its_configuration_if_the_operator_says_so
     has_risk(&plan, "all keys of tag 1 are lost")?;
     eventually("the command that restores them", || {
         let words = String::from_utf8(stuck.recover(&[])?.stdout)?;
-        ensure!(words.contains("plinth restore -e --from '' BACKUP"), "{words}");
+        ensure!(words.contains("plinth restore --all BACKUP"), "{words}");
         Ok(())
     })?;
     let cluster = stuck.carry_out(&plan)?;

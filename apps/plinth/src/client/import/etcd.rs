@@ -38,6 +38,7 @@ use crate::client::arguments::bytes_of;
 use crate::client::progress::{Progress, Totals, counted};
 use crate::client::stop::Stop;
 use crate::client::transaction::new_name;
+use crate::connection::confirm::confirm;
 use crate::connection::request::{GatewayPool, Refused, Sent};
 use crate::output::{FAILURE, USAGE, note, say};
 use crate::signals::on_interrupt;
@@ -72,6 +73,11 @@ pub(super) fn import_snapshot(args: &ImportArgs, file: InputFile) -> Result<(), 
 
 /// Gives up an unfinished import.
 pub(super) fn abandon(args: &ImportArgs) -> Result<(), Refused> {
+    if !args.keep_keys {
+        let effect = "end any unfinished import, and delete its keys";
+        confirm(&args.common.ask, args.confirm, || Ok(Some(effect.to_owned())))?;
+    }
+
     let pool = GatewayPool::new(&args.common.ask)?;
     let path = if args.keep_keys { "/v1/import?keep_keys=true" } else { "/v1/import" };
     let step: ImportStep = pool.send(path, &Sent::Idempotent(Method::DELETE))?.read()?;

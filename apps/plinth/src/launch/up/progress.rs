@@ -131,13 +131,17 @@ pub(super) fn log_location(cluster: &Cluster) -> String {
     }
 }
 
-/// The table for people.
-fn table(report: &Report, cluster: &Cluster) -> String {
-    let rows = report.processes.iter().map(|row| {
+fn process_table(processes: &[ProcessRow]) -> String {
+    let rows = processes.iter().map(|row| {
         let (node, process) = (row.node.to_string(), row.os_pid.to_string());
         [node, row.service.clone(), row.role.clone(), process, row.url.clone()]
     });
-    let table = listing(["node", "service", "role", "process", "url"], rows);
+    listing(["node", "service", "role", "process", "url"], rows)
+}
+
+/// The table for people.
+fn table(report: &Report, cluster: &Cluster) -> String {
+    let table = process_table(&report.processes);
     let mut text = format!("{table}\n\nready after {} ms\n", report.ready_ms);
     let mut line = |name: &str, value: &str| {
         text.push_str(&format!("  {name:<9} {value}\n"));
@@ -186,4 +190,25 @@ fn table(report: &Report, cluster: &Cluster) -> String {
         );
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_process_has_a_row() {
+        let process = ProcessRow {
+            service: "log-1".to_owned(),
+            node: "node-1".parse().unwrap(),
+            os_pid: 42,
+            url: "http://127.0.0.1:4501".to_owned(),
+            role: "serving".to_owned(),
+        };
+        let expected = [
+            " node    service  role     process  url",
+            " node-1  log-1    serving  42       http://127.0.0.1:4501",
+        ];
+        assert_eq!(process_table(&[process]), expected.join("\n"));
+    }
 }

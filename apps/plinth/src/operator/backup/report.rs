@@ -39,7 +39,7 @@ pub(super) fn job_encryption(job: &JobStatus) -> String {
     job.encrypted.map(|it| format!(", {}", encryption(it))).unwrap_or_default()
 }
 
-fn duration(ms: u64) -> String {
+pub(super) fn duration(ms: u64) -> String {
     let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s")];
     let (scale, unit) =
         units.into_iter().find(|(scale, _)| ms.is_multiple_of(*scale)).unwrap_or((1, "ms"));
@@ -97,7 +97,9 @@ pub(super) fn status(status: &BackupStatus, standby: Option<&StandbyStatus>) -> 
         ("verification", &status.verify),
         ("restore", &status.restore),
     ] {
-        row(name, job.as_ref().map(describe_job));
+        for (index, line) in job.iter().flat_map(describe_job).enumerate() {
+            row(if index == 0 { name } else { "" }, Some(line));
+        }
     }
     if let Some(origin) = &status.origin {
         let name = if origin.promoted.is_some() { "promoted from" } else { "created from" };
@@ -109,7 +111,8 @@ pub(super) fn status(status: &BackupStatus, standby: Option<&StandbyStatus>) -> 
     columns(rows)
 }
 
-fn describe_job(job: &JobStatus) -> String {
+/// Returns a line for the job, and one for each of its results and problems.
+fn describe_job(job: &JobStatus) -> Vec<String> {
     let percent = job
         .percent
         .filter(|_| job.state == "running")
@@ -121,17 +124,17 @@ fn describe_job(job: &JobStatus) -> String {
     let keys = job.keys.map(super::restore::describe_keys);
     let error = job.error.iter().map(|error| &error.message);
     let problems = keys.iter().chain(error).chain(&job.problems).chain(&job.warnings);
-    problems.fold(first, |text, problem| format!("{text}\n{problem}"))
+    std::iter::once(first).chain(problems.cloned()).collect()
 }
 
 pub(super) fn timelines(timelines: &[TimelineSummary]) -> String {
     if timelines.is_empty() {
         return "there is no backup here".to_owned();
     }
-    let point = |point: Option<Point>| {
-        point.map_or("-".to_owned(), |it| {
-            format!("{}\nversion {}", format_time(it.unix_ms), it.version)
-        })
+    let time = |point: Option<Point>| point.map_or("-".to_owned(), |at| format_time(at.unix_ms));
+    let versions = |timeline: &TimelineSummary| match timeline.earliest.zip(timeline.latest) {
+        Some((first, last)) => format!("{} to {}", first.version, last.version),
+        None => "-".to_owned(),
     };
     let rows = timelines.iter().map(|it| {
         let kind =
@@ -142,13 +145,14 @@ pub(super) fn timelines(timelines: &[TimelineSummary]) -> String {
             it.id.clone(),
             kind.to_owned(),
             cluster,
-            point(it.earliest),
-            point(it.latest),
+            time(it.earliest),
+            time(it.latest),
             format!("{}{}", if it.sampled { "about " } else { "" }, size(it.bytes)),
+            versions(it),
         ]
     });
-    let mut lines =
-        vec![listing(["timeline", "kind", "cluster", "restorable from", "to", "size"], rows)];
+    let header = ["timeline", "kind", "cluster", "restorable from", "to", "size", "versions"];
+    let mut lines = vec![listing(header, rows)];
     let mut spans: Vec<(Point, Point)> = timelines
         .iter()
         .filter(|it| !it.once)

@@ -5,17 +5,20 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::process::ExitCode;
 
 use plinth_api::backup::{JobStatus, KeyCounts, PlannedRestore, RestoreRequest};
-use plinth_backup::At;
-use plinth_types::Key;
+use plinth_backup::{At, mistakes};
+use plinth_types::{Key, KeyRange};
 use serde_json::{Value, json};
 
 use super::{Select, cancel, exit, failure, follow, named, print, send, unless_cancelled};
 use crate::cli::{AskArgs, RestoreArgs};
 use crate::client::escapes::unescape;
 use crate::connection::bucket::describe;
+use crate::connection::confirm::{confirm, confirm_even_in_scripts};
 use crate::connection::request::{Refused, Sent};
 use crate::output::{FAILURE, USAGE, note};
 use crate::signals::on_interrupt;
+
+const PATH: &str = "/v1/backup/restore";
 
 const OLDER_GATEWAY: &str = "this gateway runs an earlier release, whose --overwrite deletes the target first and \
     does not restore keys with a TTL; finish the upgrade first to avoid this";
@@ -47,51 +50,127 @@ fn request(args: &RestoreArgs) -> Result<RestoreRequest, Refused> {
     })
 }
 
-fn restore_prefix(args: &RestoreArgs) -> Result<(), Refused> {
-    let (ask, path, select): (_, _, Select) =
-        (&args.ask, "/v1/backup/restore", |status| status.restore);
-    if args.job.cancel {
-        return cancel(ask, path, select);
-    }
-    let request = request(args)?;
-    if !args.dry_run {
-        on_interrupt(|| INTERRUPTED.to_owned());
+/// Refuses flags that select other keys than the user is likely to mean.
+fn check_selection(args: &RestoreArgs, request: &RestoreRequest) -> Result<(), Refused> {
+    if let Some(bound) = mistakes::bound_with_url(request) {
+        let message = format!(
+            "--{bound} is a key here, not a backup; name the backup without a flag, as in `plinth restore URL --prefix PREFIX`"
+        );
+        return Err(Refused::new(USAGE, message));
     }
 
-    let response: Value = send(ask, path, &Sent::Post(&json!(request)))?.read()?;
+    if mistakes::replaces_all_keys(request) && !args.all {
+        let message = "the prefix or bound is empty, so --overwrite would replace every key of the cluster; if you mean that, use --all";
+        return Err(Refused::new(USAGE, message.to_owned()));
+    }
+
+    if args.all && !request.prefix.as_bytes().is_empty() && args.into.is_none() {
+        return Err(Refused::new(USAGE, "give either --all or --prefix".to_owned()));
+    }
+    Ok(())
+}
+
+/// Confirms an overwrite, with the counts of a dry run if the cluster finishes that soon.
+fn confirm_overwrite(args: &RestoreArgs, request: &RestoreRequest) -> Result<(), Refused> {
+    let effect = || {
+        let dry_run = RestoreRequest { dry_run: true, ..request.clone() };
+        let planned = plan(&args.ask, &dry_run)?;
+        Ok(forecast(request, &planned))
+    };
+
+    if mistakes::replaces_all_keys(request) {
+        confirm_even_in_scripts(&args.ask, args.confirm, effect)
+    } else {
+        confirm(&args.ask, args.confirm, || effect().map(Some))
+    }
+}
+
+/// Starts a restore or its dry run.
+fn plan(ask: &AskArgs, request: &RestoreRequest) -> Result<PlannedRestore, Refused> {
+    let body = json!(request);
+    let response = match send(ask, PATH, &Sent::Post(&body)) {
+        // `--all` has been checked. The parameter is sent only on demand, because gateways up to 0.4.0 refuse it.
+        Err(refused) if refused.is_about("all") => {
+            send(ask, &format!("{PATH}?all=true"), &Sent::Post(&body))
+        }
+        response => response,
+    };
+
+    let response: Value = response?.read()?;
     let is_older = response.get("is_counting").is_none();
     let mut planned: PlannedRestore =
         serde_json::from_value(response).map_err(|error| failure(error.into()))?;
     // An older gateway refuses `ttl_keys` as an unknown field, but cannot warn by itself.
-    if args.overwrite && is_older {
+    if request.overwrite && is_older {
         planned.warnings.push(OLDER_GATEWAY.to_owned());
     }
-    planned.warnings.iter().for_each(|warning| note!("plinth: warning: {warning}"));
-    let (restore, into) = (&planned.plan.restore, request.into.as_ref().unwrap_or(&request.prefix));
-    let replacing = if args.overwrite { ", replacing its present keys," } else { "" };
-    let (source, target) = match restore.target.as_ref().and_then(|it| it.range.as_ref()) {
-        Some(range) => {
-            let to = range.to.clone().unwrap_or_default();
-            (String::new(), format!("the keys from '{}' to '{to}'", range.from))
-        }
-        None => (format!("'{}' into ", request.prefix), format!("'{into}'")),
+    Ok(planned)
+}
+
+/// Names the keys that a restore writes.
+fn describe_target(request: &RestoreRequest, planned: &PlannedRestore) -> String {
+    match range(planned) {
+        Some(KeyRange { from, to: Some(to) }) => format!("the keys from '{from}' to '{to}'"),
+        Some(KeyRange { from, to: None }) => format!("the keys from '{from}' to the end"),
+        None => format!("'{}'", request.into.as_ref().unwrap_or(&request.prefix)),
+    }
+}
+
+fn range(planned: &PlannedRestore) -> Option<&KeyRange> {
+    planned.plan.restore.target.as_ref()?.range.as_ref()
+}
+
+fn describe_restore(request: &RestoreRequest, planned: &PlannedRestore) -> String {
+    let source = match range(planned) {
+        Some(_) => String::new(),
+        None => format!("'{}' into ", request.prefix),
     };
-    let what = format!("{source}{target}{replacing} in {}", describe(&planned.plan));
+    let target = describe_target(request, planned);
+    let replacing = if request.overwrite { ", replacing its present keys," } else { "" };
+    format!("{source}{target}{replacing} in {}", describe(&planned.plan))
+}
+
+/// Describes the result of a dry run, after the word "would".
+fn forecast(request: &RestoreRequest, planned: &PlannedRestore) -> String {
+    let counts = planned.keys.map(|keys| format!("\nwould leave {}", describe_keys(keys)));
+    format!("restore {}{}", describe_restore(request, planned), counts.unwrap_or_default())
+}
+
+fn restore_prefix(args: &RestoreArgs) -> Result<(), Refused> {
+    let ask = &args.ask;
+    let select: Select = |status| status.restore;
+    if args.job.cancel {
+        return cancel(ask, PATH, select);
+    }
+
+    let request = request(args)?;
+    check_selection(args, &request)?;
+    if !args.dry_run {
+        if args.overwrite {
+            confirm_overwrite(args, &request)?;
+        }
+        on_interrupt(|| INTERRUPTED.to_owned());
+    }
+
+    let mut planned = plan(ask, &request)?;
+    planned.warnings.iter().for_each(|warning| note!("plinth: warning: {warning}"));
+    let id = planned.plan.restore.id.clone();
     if args.dry_run {
         if planned.is_counting && !args.job.no_wait {
-            planned.keys = wait(ask, &restore.id, |status| status.dry_run)?.keys;
+            planned.keys = wait(ask, &id, |status| status.dry_run)?.keys;
             planned.is_counting = false;
         }
-        let counts = planned.keys.map(|keys| format!("\nwould leave {}", describe_keys(keys)));
-        print(ask, &json!(planned), &format!("would restore {what}{}", counts.unwrap_or_default()));
+        print(ask, &json!(planned), &format!("would {}", forecast(&request, &planned)));
         return Ok(());
     }
+
+    let what = describe_restore(&request, &planned);
     if args.job.no_wait {
         print(ask, &json!(planned), &format!("restoring {what}"));
         return Ok(());
     }
     note!("plinth: restoring {what}");
-    let job = wait(ask, &restore.id, select)?;
+    let job = wait(ask, &id, select)?;
     // Only a direct restore can end like this.
     if job.rows == 0 {
         return Err(Refused::new(FAILURE, "the backup has no key in the selection".to_owned()));
@@ -100,6 +179,8 @@ fn restore_prefix(args: &RestoreArgs) -> Result<(), Refused> {
         let advice = "`--ttl-keys restore` includes them";
         note!("plinth: warning: keys with a lease were left out: {}; {advice}", job.leased_keys);
     }
+
+    let target = describe_target(&request, &planned);
     let text = match job.keys {
         Some(keys) => format!("restored {target}: {}", describe_keys(keys)),
         None => format!("restored {target} from {} rows and changes", job.rows),

@@ -18,7 +18,8 @@ use tokio::time::Instant;
 
 use self::plan::{Action, Step, Users, closing_step, plan};
 use super::{ROLES_TAKE_EFFECT, SWITCHED_OFF, list, warn_about_users};
-use crate::cli::AskArgs;
+use crate::cli::{AskArgs, ConfirmArgs};
+use crate::connection::confirm::confirm;
 use crate::connection::request::{Refused, Sent, exchange, insist};
 use crate::connection::token;
 use crate::files::users_file::{self, Declarations};
@@ -45,7 +46,12 @@ struct Configuration {
     redacted: bool,
 }
 
-pub(super) fn apply(args: &AskArgs, file: &Path, prune: bool) -> Result<(), Refused> {
+pub(super) fn apply(
+    args: &AskArgs,
+    file: &Path,
+    prune: bool,
+    flags: ConfirmArgs,
+) -> Result<(), Refused> {
     let invalid = |why: &str| Refused::new(USAGE, format!("{}: {why}", file.display()));
     let declarations = users_file::read(file).map_err(|why| invalid(&why))?;
     let declared = users_file::users(&declarations).map_err(|error| invalid(&error.to_string()))?;
@@ -54,6 +60,9 @@ pub(super) fn apply(args: &AskArgs, file: &Path, prune: bool) -> Result<(), Refu
     }
     let caller = token::named(args).map_err(|why| Refused::new(USAGE, why))?;
     let caller = caller.map(|token| token_hash(token.as_bytes()));
+    if prune {
+        confirm(args, flags, || pruning(args, &declared))?;
+    }
     on_interrupt(|| format!("interrupted; {REPEAT}"));
 
     let deadline = Instant::now() + TIMEOUT;
@@ -108,6 +117,17 @@ pub(super) fn apply(args: &AskArgs, file: &Path, prune: bool) -> Result<(), Refu
         removed.iter().for_each(|name| say(&format_args!("removed {name}")));
     }
     Ok(())
+}
+
+/// Describes the removal of the users that the file leaves out, if there are any.
+fn pruning(args: &AskArgs, declared: &Users) -> Result<Option<String>, Refused> {
+    let current = configuration(args)?.users;
+    let omitted = current.keys().filter(|name| !declared.contains_key(*name));
+    let names: Vec<&str> = omitted.map(UserName::as_str).collect();
+    if names.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(format!("remove these users: {}", names.join(", "))))
 }
 
 fn configuration(args: &AskArgs) -> Result<Configuration, Refused> {

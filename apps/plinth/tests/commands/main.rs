@@ -1,0 +1,9 @@
+//! Runs the executable against a gateway with fixed responses, to compare its output and requests exactly.
+
+#![cfg(feature = "rocksdb")]
+
+mod confirmations;
+mod gateway;
+mod tables;
+
+type Outcome = anyhow::Result<()>;
