@@ -4,7 +4,7 @@
 
 import { areKeysStale, json, latestOnly, readKeys } from './api.js';
 import { SYSTEM, escaped, fromField, fromJson, toField, toJson, unescaped } from './bytes.js';
-import { $, button, el, failure, number, show } from './view.js';
+import { $, button, confirmed, el, failure, number, show } from './view.js';
 
 const PREVIEW_CHARACTERS = 400;
 const form = $('write');
@@ -48,7 +48,7 @@ const commit = (checks, mutation) => json('/v1/transactions', { method: 'POST', 
 /** Removes a listed key if the user confirms it. Returns true if it did, and throws `check_failed` if the key has changed. */
 export async function remove(entry) {
   const seen = entry.mod_version ? entry : await read(entry.key);
-  if (!confirm(`Remove ${escaped(entry.key)}?`)) return false;
+  if (!confirmed(`Remove ${escaped(entry.key)}?`)) return false;
   await commit([unchanged(seen)], { clear: { key: toJson(entry.key) } });
   return true;
 }

@@ -3,7 +3,7 @@
 import { json, latestOnly } from './api.js';
 import { escaped, fromJson, toJson, unescaped } from './bytes.js';
 import { onEnter } from './router.js';
-import { $, button, el, failure, number, show } from './view.js';
+import { $, button, confirmed, el, failure, number, show } from './view.js';
 
 const latest = latestOnly();
 
@@ -17,7 +17,7 @@ async function removeUser(name) {
       ? `${name} is the last user. Removing it OPENS THE CLUSTER: anyone who reaches a gateway can then read and write all keys.\n\n`
         + `${name === 'anonymous' ? '' : 'To keep the cluster closed, first add the user anonymous without grants.\n\n'}Remove ${name} and open the cluster?`
       : `Remove ${name}? Its tokens will no longer be valid.`;
-    if (!confirm(question)) return;
+    if (!confirmed(question)) return;
     const { warning } = await json(`/v1/users/${encodeURIComponent(name)}`, { method: 'DELETE' });
     show('new-token', warning ? el('b', { className: 'warn' }, `Warning: ${warning}`) : '');
     drawUsers();

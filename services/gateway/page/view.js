@@ -97,3 +97,6 @@ export function size(bytes) {
   const power = Math.min(4, Math.floor(Math.log10(Math.max(bytes, 1)) / 3));
   return `${(bytes / 1000 ** power).toFixed(power ? 1 : 0)} ${['B', 'kB', 'MB', 'GB', 'TB'][power]}`;
 }
+
+/** Asks before a removal, and names the cluster, since the tabs of two clusters look alike. */
+export const confirmed = (question) => confirm(`${question}\n\nCluster: ${location.host}`);

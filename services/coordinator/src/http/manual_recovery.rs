@@ -1,6 +1,7 @@
 //! What an operator decides where the cluster can't.
 
 use axum::extract::State;
+use plinth_api::Nothing;
 use plinth_api::coordinator::{
     CARRY_OUT, CarriedOut, CarryOut, PlanQuery, RECOVERY_PLAN_WITHOUT, RecoveryPlan,
 };
@@ -49,6 +50,7 @@ pub(super) async fn recovery_plan(
 pub(super) async fn carry_out(
     State(node): State<Shared>,
     Forwarded(forwarded): Forwarded,
+    _: Query<Nothing>,
     Json(request): Json<CarryOut>,
 ) -> Served<CarriedOut> {
     match node.consensus.route(forwarded) {

@@ -10,7 +10,7 @@ use plinth_api::coordinator::{
 };
 use plinth_api::import::{REVISION_LIMIT, SKIP_VERSIONS, SkipVersions};
 use plinth_api::{ErrorCode, Nothing};
-use plinth_service::{Caller, Failure, Json, config_response, tagged};
+use plinth_service::{Caller, Failure, Json, Query, config_response, tagged};
 use plinth_system_config::{Layout, Recorded, SystemConfig};
 use plinth_types::ServiceRef;
 
@@ -234,6 +234,7 @@ pub(super) async fn recoveries(
 pub(super) async fn begin_recovery(
     State(node): State<Shared>,
     Forwarded(forwarded): Forwarded,
+    _: Query<Nothing>,
     Json(request): Json<BeginRecovery>,
 ) -> Served<Begun> {
     let length = request.reason.chars().count();

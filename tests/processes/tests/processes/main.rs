@@ -35,6 +35,7 @@ mod majority;
 mod manual;
 mod members;
 mod metrics;
+mod mistakes;
 mod model;
 mod nodes;
 mod parameters;

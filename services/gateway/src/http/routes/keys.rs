@@ -18,7 +18,7 @@ use crate::http::execute::leased_keys;
 use crate::http::execute::reads;
 use crate::http::execute::writes;
 use crate::http::parse::documented::{DeleteQuery, GetQuery, KeyQuery, ListQuery, PutQuery};
-use crate::http::parse::{Atomic, Delete, GetKey, GetKeys, KeyRead, Moment, Parsed, Put};
+use crate::http::parse::{Atomic, Delete, GetKey, GetKeys, KeyRead, Moment, NoBody, Parsed, Put};
 use crate::http::request::{IdempotencyKey, Plan};
 use crate::http::respond;
 use crate::http::state::HttpGateway;
@@ -198,8 +198,12 @@ async fn put_key_b64(
     ),
     responses((status = 200, description = "The write is committed", body = Written))
 )]
-async fn delete_key(admitted: Admitted, delete: Parsed<Delete>) -> Result<Response, Failure> {
-    delete_keys(admitted, delete).await
+async fn delete_key(
+    admitted: Admitted,
+    delete: Parsed<Delete>,
+    body: NoBody,
+) -> Result<Response, Failure> {
+    delete_keys(admitted, delete, body).await
 }
 
 /// Removes a range of keys, or a key given in the query.
@@ -214,6 +218,7 @@ async fn delete_key(admitted: Admitted, delete: Parsed<Delete>) -> Result<Respon
 async fn delete_keys(
     admitted: Admitted,
     Parsed(delete): Parsed<Delete>,
+    _: NoBody,
 ) -> Result<Response, Failure> {
     match delete {
         Delete::Apply(plan, key) => write(&admitted, "delete", &plan, key.as_ref()).await,

@@ -6,12 +6,15 @@ use plinth_api::backup::{
     PlannedRestore, REFUSALS, RestoreRequest, StartBackup, Timelines, WhichBackup,
 };
 use plinth_api::{ErrorCode, Nothing, Problem, coordinator};
-use plinth_backup::{Agent, Error, JobKind, LAST_SEGMENT};
+use plinth_backup::{Agent, Error, JobKind, LAST_SEGMENT, mistakes};
 use plinth_service::{Answer, Fails as _, Failure, Json, LED, Query, Routes};
 use plinth_system_config::Feature;
+use serde::Deserialize;
 use tokio::time::{Duration, timeout};
 use utoipa_axum::routes;
 
+use crate::errors::invalid;
+use crate::http::parse::NoBody;
 use crate::http::state::HttpGateway;
 
 /// The failures of a job's submission, beside those of a configuration change.
@@ -68,6 +71,7 @@ async fn status(State(gateway): State<HttpGateway>) -> Answer<BackupStatus> {
 #[utoipa::path(put, path = "/v1/backup", operation_id = "start_backup", tag = "backup", request_body = StartBackup, responses((status = 200, body = BackupStarted)))]
 async fn start(
     State(gateway): State<HttpGateway>,
+    _: Query<Nothing>,
     Json(request): Json<StartBackup>,
 ) -> Answer<BackupStarted> {
     answer(agent(&gateway).await?.start_backup(request).await)
@@ -75,14 +79,22 @@ async fn start(
 
 /// Stops the continuous backup, after waiting up to 10 s for earlier commits to be uploaded. Its objects are kept.
 #[utoipa::path(delete, path = "/v1/backup", operation_id = "stop_backup", tag = "backup", responses((status = 200, body = BackupStopped)))]
-async fn stop(State(gateway): State<HttpGateway>) -> Answer<BackupStopped> {
+async fn stop(
+    State(gateway): State<HttpGateway>,
+    _: Query<Nothing>,
+    _: NoBody,
+) -> Answer<BackupStopped> {
     answer(agent(&gateway).await?.stop_backup().await)
 }
 
 /// Prepares for a stop of the cluster: this gateway refuses writes for 15 s, and waits up to 10 s until the continuous
 /// backup has all earlier commits. Does nothing if that backup is off.
 #[utoipa::path(post, path = "/v1/backup/finish", operation_id = "finish_backup", tag = "backup", responses((status = 200, body = BackupFinished)))]
-async fn finish(State(gateway): State<HttpGateway>) -> Answer<BackupFinished> {
+async fn finish(
+    State(gateway): State<HttpGateway>,
+    _: Query<Nothing>,
+    _: NoBody,
+) -> Answer<BackupFinished> {
     gateway.started().await?;
     Ok(Json(BackupFinished { continuous: gateway.finish_backup(LAST_SEGMENT).await }))
 }
@@ -91,6 +103,7 @@ async fn finish(State(gateway): State<HttpGateway>) -> Answer<BackupFinished> {
 #[utoipa::path(post, path = "/v1/backup/list", operation_id = "list_backup", tag = "backup", request_body = WhichBackup, responses((status = 200, body = Timelines)))]
 async fn list(
     State(gateway): State<HttpGateway>,
+    _: Query<Nothing>,
     Json(which): Json<WhichBackup>,
 ) -> Answer<Timelines> {
     answer(agent(&gateway).await?.list(which.location).await)
@@ -100,6 +113,7 @@ async fn list(
 #[utoipa::path(post, path = "/v1/backup/create", operation_id = "create_backup", tag = "backup", request_body = CreateBackup, responses((status = 200, body = JobStarted)))]
 async fn create(
     State(gateway): State<HttpGateway>,
+    _: Query<Nothing>,
     Json(request): Json<CreateBackup>,
 ) -> Answer<JobStarted> {
     answer(agent(&gateway).await?.create(request).await.map(|id| JobStarted { id }))
@@ -107,7 +121,11 @@ async fn create(
 
 /// Cancels the one-off backup in progress. Its objects are kept, but cannot be restored.
 #[utoipa::path(delete, path = "/v1/backup/create", operation_id = "cancel_create_backup", tag = "backup", responses((status = 200, body = Nothing)))]
-async fn cancel_create(State(gateway): State<HttpGateway>) -> Answer<Nothing> {
+async fn cancel_create(
+    State(gateway): State<HttpGateway>,
+    _: Query<Nothing>,
+    _: NoBody,
+) -> Answer<Nothing> {
     cancel(&gateway, JobKind::Create).await
 }
 
@@ -115,6 +133,7 @@ async fn cancel_create(State(gateway): State<HttpGateway>) -> Answer<Nothing> {
 #[utoipa::path(post, path = "/v1/backup/verify", operation_id = "verify_backup", tag = "backup", request_body = WhichBackup, responses((status = 200, body = JobStarted)))]
 async fn verify(
     State(gateway): State<HttpGateway>,
+    _: Query<Nothing>,
     Json(which): Json<WhichBackup>,
 ) -> Answer<JobStarted> {
     answer(agent(&gateway).await?.verify(which.location).await.map(|id| JobStarted { id }))
@@ -122,19 +141,40 @@ async fn verify(
 
 /// Cancels the verification in progress.
 #[utoipa::path(delete, path = "/v1/backup/verify", operation_id = "cancel_verify_backup", tag = "backup", responses((status = 200, body = Nothing)))]
-async fn cancel_verify(State(gateway): State<HttpGateway>) -> Answer<Nothing> {
+async fn cancel_verify(
+    State(gateway): State<HttpGateway>,
+    _: Query<Nothing>,
+    _: NoBody,
+) -> Answer<Nothing> {
     cancel(&gateway, JobKind::Verify).await
+}
+
+/// The consent to a restore of the whole cluster.
+#[derive(Debug, Default, Deserialize, utoipa::IntoParams)]
+struct RestoreQuery {
+    /// Allow `overwrite` to replace every key of the cluster. Without it, an empty target is taken for an unset variable.
+    #[serde(default)]
+    #[param(required = false)]
+    all: bool,
 }
 
 /// Starts restoring a prefix, or counts its keys in a dry run. Requests for keys of the target fail with `not_ready`
 /// until the restore ends.
-#[utoipa::path(post, path = "/v1/backup/restore", operation_id = "restore_backup", tag = "backup", request_body = RestoreRequest, responses((status = 200, body = PlannedRestore)))]
+#[utoipa::path(post, path = "/v1/backup/restore", operation_id = "restore_backup", tag = "backup", params(RestoreQuery), request_body = RestoreRequest, responses((status = 200, body = PlannedRestore)))]
 async fn restore(
     State(gateway): State<HttpGateway>,
-    // Refuses `?dry_run`, which other routes take and this one would ignore.
-    _: Query<Nothing>,
+    Query(RestoreQuery { all }): Query<RestoreQuery>,
     Json(request): Json<RestoreRequest>,
 ) -> Answer<PlannedRestore> {
+    if let Some(bound) = mistakes::bound_with_url(&request) {
+        let detail = format!("{bound} is a key, not a backup; name the backup in location");
+        return Err(invalid(bound, detail));
+    }
+    if mistakes::replaces_all_keys(&request) && !all {
+        let detail = "the prefix is empty, so overwrite would replace every key of the cluster; if you mean that, add ?all=true";
+        return Err(invalid("all", detail));
+    }
+
     let can_stage = can_stage(&gateway).await?;
     answer(agent(&gateway).await?.restore(request, can_stage).await)
 }
@@ -150,6 +190,10 @@ async fn can_stage(gateway: &HttpGateway) -> Result<bool, Failure> {
 
 /// Cancels the restore of a prefix, and puts its target back as it was.
 #[utoipa::path(delete, path = "/v1/backup/restore", operation_id = "cancel_restore_backup", tag = "backup", responses((status = 200, body = Nothing)))]
-async fn cancel_restore(State(gateway): State<HttpGateway>) -> Answer<Nothing> {
+async fn cancel_restore(
+    State(gateway): State<HttpGateway>,
+    _: Query<Nothing>,
+    _: NoBody,
+) -> Answer<Nothing> {
     cancel(&gateway, JobKind::Restore).await
 }

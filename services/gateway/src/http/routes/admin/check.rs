@@ -5,10 +5,11 @@ use std::time::Duration;
 use axum::extract::State;
 use plinth_api::check::{CheckSpeed, CheckStatus, SET_SPEED, STATUS};
 use plinth_api::{Endpoint, ErrorCode, Nothing, Target};
-use plinth_service::{Answer, Fails as _, Failure, Json, LED, Routes};
+use plinth_service::{Answer, Fails as _, Failure, Json, LED, Query, Routes};
 use serde::Serialize;
 use utoipa_axum::routes;
 
+use crate::http::parse::NoBody;
 use crate::http::state::HttpGateway;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -28,13 +29,21 @@ async fn get_check(State(gateway): State<HttpGateway>) -> Answer<CheckStatus> {
 
 /// Starts comparing all replicas at full speed, unless such a pass is running. Poll `GET /v1/check` for the result.
 #[utoipa::path(post, path = "/v1/check", tag = "cluster", responses((status = 200, body = CheckStatus)))]
-async fn start_check(State(gateway): State<HttpGateway>) -> Answer<CheckStatus> {
+async fn start_check(
+    State(gateway): State<HttpGateway>,
+    _: Query<Nothing>,
+    _: NoBody,
+) -> Answer<CheckStatus> {
     forward(&gateway, &SET_SPEED, &CheckSpeed { fast: true }).await
 }
 
 /// Slows the running pass down to background speed.
 #[utoipa::path(delete, path = "/v1/check", tag = "cluster", responses((status = 200, body = CheckStatus)))]
-async fn cancel_check(State(gateway): State<HttpGateway>) -> Answer<CheckStatus> {
+async fn cancel_check(
+    State(gateway): State<HttpGateway>,
+    _: Query<Nothing>,
+    _: NoBody,
+) -> Answer<CheckStatus> {
     forward(&gateway, &SET_SPEED, &CheckSpeed { fast: false }).await
 }
 

@@ -18,7 +18,7 @@ use plinth_api::diagnosis::{Traffic, TrafficQuery};
 use plinth_api::director::LiveLayout;
 use plinth_api::gateway::ClusterStatus;
 use plinth_api::resources::ResourceHistory;
-use plinth_api::{Answered, ErrorCode, Target, coordinator, director};
+use plinth_api::{Answered, ErrorCode, Nothing, Target, coordinator, director};
 use plinth_service::{
     Answer, Caller, Condition, Fails as _, Failure, Json, LED, Query, Routes, changed,
     config_response, tagged,
@@ -217,6 +217,7 @@ async fn recoveries(
 )]
 async fn begin_recovery(
     State(gateway): State<HttpGateway>,
+    _: Query<Nothing>,
     Json(request): Json<BeginRecovery>,
 ) -> Result<Response, Failure> {
     gateway.coordinators().order(&coordinator::BEGIN_RECOVERY, &request, ORDER).await.map(served)
@@ -245,6 +246,7 @@ async fn recovery_plan(
 )]
 async fn carry_out(
     State(gateway): State<HttpGateway>,
+    _: Query<Nothing>,
     Json(request): Json<CarryOut>,
 ) -> Result<Response, Failure> {
     gateway.coordinators().order(&coordinator::CARRY_OUT, &request, CARRYING_OUT).await.map(served)

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use plinth_api::ErrorCode;
 use plinth_api::import::{
     AccountsOutcome, BeginImport, FinishImport, ImportBatch, ImportStep, ImportedAccounts,
     SKIP_VERSIONS, SkipVersions,
 };
 use plinth_api::users::{CHANGE_ACCOUNTS, ChangeAccounts};
+use plinth_api::{ErrorCode, Nothing};
 use plinth_service::{Answer, Fails as _, Failure, Json, LED, Query, Routes};
 use plinth_types::Version;
 use serde::Deserialize;
@@ -18,6 +18,7 @@ use crate::cluster::{CHANGE, ImportFence};
 use crate::core::import;
 use crate::core::import::accounts::Installation;
 use crate::core::import::{Importer, Phase, Position, version_floor};
+use crate::http::parse::NoBody;
 use crate::http::routes::admission::Admitted;
 use crate::http::routes::codes::{COMMIT, READ};
 use crate::http::state::HttpGateway;
@@ -44,7 +45,11 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
 /// cluster's version is not far above etcd's revision, a recovery raises it. etcd's users and roles are in force when
 /// the request returns.
 #[utoipa::path(post, path = "/v1/import", operation_id = "begin_import", tag = "import", request_body = BeginImport, responses((status = 200, body = ImportStep)))]
-async fn begin(admitted: Admitted, Json(request): Json<BeginImport>) -> Answer<ImportStep> {
+async fn begin(
+    admitted: Admitted,
+    _: Query<Nothing>,
+    Json(request): Json<BeginImport>,
+) -> Answer<ImportStep> {
     let scoped = admitted.authenticate(&()).await?;
     version_floor(request.revision)?;
     let importer = import::importer(&scoped, &request.id).await?;
@@ -67,7 +72,11 @@ async fn begin(admitted: Admitted, Json(request): Json<BeginImport>) -> Answer<I
 
 /// Stores up to 1,000 keys and leases of the import in progress. Watchers do not see them.
 #[utoipa::path(post, path = "/v1/import/batch", operation_id = "write_import_batch", tag = "import", request_body = ImportBatch, responses((status = 200, body = ImportStep)))]
-async fn write(admitted: Admitted, Json(batch): Json<ImportBatch>) -> Answer<ImportStep> {
+async fn write(
+    admitted: Admitted,
+    _: Query<Nothing>,
+    Json(batch): Json<ImportBatch>,
+) -> Answer<ImportStep> {
     let scoped = admitted.authenticate(&()).await?;
     let importer = import::importer(&scoped, &batch.id).await?;
     let steps = Steps { gateway: admitted.gateway(), importer };
@@ -82,7 +91,11 @@ async fn write(admitted: Admitted, Json(batch): Json<ImportBatch>) -> Answer<Imp
 
 /// Finishes the import in progress, and serves its keys. Reads and watches cannot begin at an earlier version.
 #[utoipa::path(post, path = "/v1/import/finish", operation_id = "finish_import", tag = "import", request_body = FinishImport, responses((status = 200, body = ImportStep)))]
-async fn finish(admitted: Admitted, Json(request): Json<FinishImport>) -> Answer<ImportStep> {
+async fn finish(
+    admitted: Admitted,
+    _: Query<Nothing>,
+    Json(request): Json<FinishImport>,
+) -> Answer<ImportStep> {
     let scoped = admitted.authenticate(&()).await?;
     let importer = import::importer(&scoped, &request.id).await?;
     let steps = Steps { gateway: admitted.gateway(), importer };
@@ -101,7 +114,11 @@ struct AbandonQuery {
 /// Deletes the keys and leases of an unfinished import, and serves the empty cluster. Other keys are never deleted: a cluster
 /// that has any is served again, and the request fails with `unsatisfiable`.
 #[utoipa::path(delete, path = "/v1/import", operation_id = "abandon_import", tag = "import", params(AbandonQuery), responses((status = 200, body = ImportStep)))]
-async fn abandon(admitted: Admitted, Query(query): Query<AbandonQuery>) -> Answer<ImportStep> {
+async fn abandon(
+    admitted: Admitted,
+    Query(query): Query<AbandonQuery>,
+    _: NoBody,
+) -> Answer<ImportStep> {
     let scoped = admitted.authenticate(&()).await?;
     let steps = Steps { gateway: admitted.gateway(), importer: import::abandoner(&scoped).await? };
     Ok(Json(ImportStep::at(Box::pin(steps.abandon(query.keep_keys)).await?)))

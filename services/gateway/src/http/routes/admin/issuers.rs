@@ -5,13 +5,14 @@ use plinth_api::Nothing;
 use plinth_api::issuers::{CHANGE_ISSUER, ChangeIssuer, Issuers, KeyReport, refused};
 use plinth_api::users::REFUSALS;
 use plinth_jwt::KeySet;
-use plinth_service::{Answer, Fails as _, Failure, Json, LED, Path, Routes};
+use plinth_service::{Answer, Fails as _, Failure, Json, LED, Path, Query, Routes};
 use plinth_system_config::Issuer;
 use utoipa_axum::routes;
 
 use crate::access::signed_tokens::key_report;
 use crate::cluster::CHANGE;
 use crate::errors::invalid;
+use crate::http::parse::NoBody;
 use crate::http::state::HttpGateway;
 
 pub(crate) fn routes() -> Routes<HttpGateway> {
@@ -49,6 +50,7 @@ async fn issuers(State(gateway): State<HttpGateway>) -> Answer<Issuers> {
 async fn put(
     State(gateway): State<HttpGateway>,
     Path(name): Path<String>,
+    _: Query<Nothing>,
     Json(issuer): Json<Issuer>,
 ) -> Answer<KeyReport> {
     let configured = KeySet::parse(&issuer.keys);
@@ -76,6 +78,11 @@ async fn put(
     params(("issuer" = String, Path, description = "The issuer's `iss` claim, percent-encoded")),
     responses((status = 200, description = "The change is durable, and reaches other gateways within a second", body = Nothing))
 )]
-async fn remove(State(gateway): State<HttpGateway>, Path(name): Path<String>) -> Answer<Nothing> {
+async fn remove(
+    State(gateway): State<HttpGateway>,
+    Path(name): Path<String>,
+    _: Query<Nothing>,
+    _: NoBody,
+) -> Answer<Nothing> {
     change_issuer(&gateway, name, None).await
 }

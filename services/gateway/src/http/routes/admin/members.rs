@@ -12,6 +12,7 @@ use plinth_service::{Fails as _, Failure, Json, LED, Path, Query, Routes};
 use plinth_types::ServiceRef;
 use utoipa_axum::routes;
 
+use crate::http::parse::NoBody;
 use crate::http::respond::served;
 use crate::http::state::HttpGateway;
 
@@ -67,6 +68,7 @@ async fn remove(
     State(gateway): State<HttpGateway>,
     Path(service): Path<ServiceRef>,
     Query(query): Query<PatchQuery>,
+    _: NoBody,
 ) -> Result<Response, Failure> {
     let order = OrderMember { service, address: None, dry_run: query.dry_run };
     gateway.coordinators().order(&ORDER_MEMBER, &order, LIMIT).await.map(served)

@@ -1,4 +1,7 @@
 //! Routes that show or change the cluster. The service shell checks the caller's role before a handler runs.
+//!
+//! A change must not ignore a `dry_run` that it lacks. Its handler therefore extracts a `Query`, if only of `Nothing`, and either
+//! `Json` or `NoBody`.
 
 mod activity;
 mod backup;

@@ -12,6 +12,7 @@ use plinth_types::NodeId;
 use utoipa_axum::routes;
 
 use crate::cluster::CHANGE;
+use crate::http::parse::NoBody;
 use crate::http::respond::served;
 use crate::http::state::HttpGateway;
 
@@ -46,6 +47,7 @@ async fn drain(
     State(gateway): State<HttpGateway>,
     Path(node): Path<NodeId>,
     Query(query): Query<PatchQuery>,
+    _: NoBody,
 ) -> Result<Response, Failure> {
     stand(&gateway, node, NodeState::Draining, query).await
 }
@@ -63,6 +65,7 @@ async fn use_again(
     State(gateway): State<HttpGateway>,
     Path(node): Path<NodeId>,
     Query(query): Query<PatchQuery>,
+    _: NoBody,
 ) -> Result<Response, Failure> {
     stand(&gateway, node, NodeState::InUse, query).await
 }
@@ -80,6 +83,7 @@ async fn remove(
     State(gateway): State<HttpGateway>,
     Path(node): Path<NodeId>,
     Query(query): Query<PatchQuery>,
+    _: NoBody,
 ) -> Result<Response, Failure> {
     stand(&gateway, node, NodeState::Removed, query).await
 }

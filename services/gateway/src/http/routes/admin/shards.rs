@@ -12,6 +12,7 @@ use tokio::time::{Duration, Instant, sleep};
 use utoipa_axum::routes;
 
 use crate::cluster::CHANGE as CHANGE_LIMIT;
+use crate::http::parse::NoBody;
 use crate::http::state::HttpGateway;
 
 const LIST_LIMIT: Duration = Duration::from_secs(3);
@@ -90,6 +91,7 @@ async fn abandon_shard(
 async fn pause_balancing(
     State(gateway): State<HttpGateway>,
     _: Query<Nothing>,
+    _: NoBody,
 ) -> Answer<ShardsChanged> {
     order(&gateway, ShardChange::Pause(true)).await
 }
@@ -99,6 +101,7 @@ async fn pause_balancing(
 async fn resume_balancing(
     State(gateway): State<HttpGateway>,
     _: Query<Nothing>,
+    _: NoBody,
 ) -> Answer<ShardsChanged> {
     order(&gateway, ShardChange::Pause(false)).await
 }

@@ -8,6 +8,7 @@ use plinth_service::{Answer, Fails as _, Failure, Json, LED, Query, Routes};
 use utoipa_axum::routes;
 
 use super::backup::{agent, answer, within_limit};
+use crate::http::parse::NoBody;
 use crate::http::state::HttpGateway;
 
 pub(crate) fn routes() -> Routes<HttpGateway> {
@@ -41,7 +42,6 @@ async fn role(State(gateway): State<HttpGateway>) -> Answer<ClusterRole> {
 #[utoipa::path(post, path = "/v1/standby/promote", operation_id = "promote_standby", tag = "backup", request_body = PromoteRequest, responses((status = 200, body = StandbyStatus)))]
 async fn promote(
     State(gateway): State<HttpGateway>,
-    // Refuses `?dry_run`, which other routes take and this one would ignore.
     _: Query<Nothing>,
     Json(request): Json<PromoteRequest>,
 ) -> Answer<StandbyStatus> {
@@ -50,12 +50,20 @@ async fn promote(
 
 /// Lets a primary that a forced promotion has replaced discard the commits that its successor lacks, and follow it.
 #[utoipa::path(post, path = "/v1/standby/demote", operation_id = "demote_primary", tag = "backup", responses((status = 200, body = StandbyStatus)))]
-async fn demote(State(gateway): State<HttpGateway>, _: Query<Nothing>) -> Answer<StandbyStatus> {
+async fn demote(
+    State(gateway): State<HttpGateway>,
+    _: Query<Nothing>,
+    _: NoBody,
+) -> Answer<StandbyStatus> {
     answer(agent(&gateway).await?.demote().await)
 }
 
 /// Makes a primary forget its standbys within a minute, unless one of them still runs. It then no longer uploads while it is idle.
 #[utoipa::path(post, path = "/v1/standby/detach", operation_id = "detach_standbys", tag = "backup", responses((status = 200, body = Nothing)))]
-async fn detach(State(gateway): State<HttpGateway>, _: Query<Nothing>) -> Answer<Nothing> {
+async fn detach(
+    State(gateway): State<HttpGateway>,
+    _: Query<Nothing>,
+    _: NoBody,
+) -> Answer<Nothing> {
     answer(agent(&gateway).await?.detach().await.map(|()| Nothing {}))
 }

@@ -5,7 +5,7 @@ use plinth_api::users::{
     AmendUser, AuthenticationSwitch, CHANGE_ACCOUNTS, CHANGE_USER, ChangeAccounts, ChangeUser,
     ListedUser, NewUser, REFUSALS, SetToken, UserRemoved, UserToken, Users as ListedUsers, refused,
 };
-use plinth_api::{ErrorCode, coordinator};
+use plinth_api::{ErrorCode, Nothing, coordinator};
 use plinth_service::{Answer, Fails as _, Failure, Json, LED, Path, Query, Routes};
 use plinth_system_config::{ANONYMOUS, AccountChange, Feature, User, UserChange, UserError};
 use plinth_types::UserName;
@@ -14,6 +14,7 @@ use utoipa_axum::routes;
 
 use crate::access::{new_token, token_hash};
 use crate::cluster::CHANGE;
+use crate::http::parse::NoBody;
 use crate::http::state::HttpGateway;
 
 const NOW_OPEN: &str = "the last user was removed, so anyone who reaches a gateway can now read and write all keys; \
@@ -57,6 +58,7 @@ async fn users(State(gateway): State<HttpGateway>) -> Answer<ListedUsers> {
 )]
 async fn switch(
     State(gateway): State<HttpGateway>,
+    _: Query<Nothing>,
     Json(position): Json<AuthenticationSwitch>,
 ) -> Answer<AuthenticationSwitch> {
     if position.enabled {
@@ -85,7 +87,11 @@ async fn switch(
     post, path = "/v1/users", operation_id = "add_user", tag = "users", request_body = NewUser,
     responses((status = 200, description = "The change is durable, and reaches other gateways within a second", body = UserToken))
 )]
-async fn add(State(gateway): State<HttpGateway>, Json(new): Json<NewUser>) -> Answer<UserToken> {
+async fn add(
+    State(gateway): State<HttpGateway>,
+    _: Query<Nothing>,
+    Json(new): Json<NewUser>,
+) -> Answer<UserToken> {
     let NewUser { name, grants, expires_unix_ms, requests_per_second, storage_bytes } = new;
     let (token, hash) = new_token(gateway.context().runtime());
     let is_anonymous = name.as_str() == ANONYMOUS;
@@ -116,6 +122,7 @@ async fn add(State(gateway): State<HttpGateway>, Json(new): Json<NewUser>) -> An
 async fn amend(
     State(gateway): State<HttpGateway>,
     Path(name): Path<UserName>,
+    _: Query<Nothing>,
     Json(amendment): Json<AmendUser>,
 ) -> Answer<ListedUser> {
     gone(change_user(&gateway, name, UserChange::Amend(amendment)).await?).map(Json)
@@ -131,6 +138,8 @@ async fn amend(
 async fn remove(
     State(gateway): State<HttpGateway>,
     Path(name): Path<UserName>,
+    _: Query<Nothing>,
+    _: NoBody,
 ) -> Answer<UserRemoved> {
     change_user(&gateway, name.clone(), UserChange::Remove).await?;
     // Prefer the coordinators' configuration, because this gateway's may lag.
@@ -167,6 +176,7 @@ async fn renew(
     State(gateway): State<HttpGateway>,
     Path(name): Path<UserName>,
     Query(RenewQuery { keep_last }): Query<RenewQuery>,
+    _: NoBody,
 ) -> Answer<UserToken> {
     if name.as_str() == ANONYMOUS {
         let detail = "anonymous stands for callers without a token, and has none";
@@ -189,6 +199,7 @@ async fn renew(
 async fn set_token(
     State(gateway): State<HttpGateway>,
     Path(name): Path<UserName>,
+    _: Query<Nothing>,
     Json(request): Json<SetToken>,
 ) -> Answer<ListedUser> {
     request.check(&name).map_err(|detail| Failure::new(ErrorCode::InvalidRequest, detail))?;
