@@ -127,7 +127,7 @@ mod tests {
             for same in ["30s", "0.5m", "30000ms"] {
                 assert_eq!(parsed(line, same).as_ref(), Some(&bare), "{line}: {same}");
             }
-            for wrong in ["", "s", "-30", "30y", "30 s", "inf", "NaN", "1e300"] {
+            for wrong in ["", "s", "-30", "30y", "30sec", "inf", "NaN", "1e300"] {
                 assert_eq!(parsed(line, wrong), None, "{line}: {wrong}");
             }
         }
