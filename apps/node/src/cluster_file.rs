@@ -14,7 +14,7 @@ use plinth_system_config::backup::Restore;
 use plinth_system_config::{
     BOUNDARY_BYTES, Feature, MOST_SHARDS, Parameters, ShardMap, User, check_users,
 };
-use plinth_types::{ClusterId, Key, NodeId, ServiceKind, ServiceName, ServiceRef, Tag, UserName};
+use plinth_types::{ClusterId, Key, NodeId, ServiceKind, ServiceName, ServiceRef, Tag, UniqueMap, UserName};
 use serde::ser::SerializeMap as _;
 use serde::{Deserialize, Serialize, Serializer};
 
@@ -76,6 +76,7 @@ pub struct ClusterFile {
     pub from: Option<FromBackup>,
     /// The users of a new cluster, with the hashes of their tokens. They too are ignored once the cluster is founded.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(deserialize_with = "UniqueMap::field")]
     pub users: BTreeMap<UserName, User>,
 }
 
@@ -168,10 +169,8 @@ impl ClusterFile {
     /// It can't be read, or what it says can't be; the message says what to do.
     pub fn read(path: &Path) -> anyhow::Result<ClusterFile> {
         let shown = path.display();
-        let text = std::fs::read(path)
+        let text = plinth_runtime::read_user_text(path)
             .with_context(|| format!("the cluster file {shown} can't be read"))?;
-        let text = plinth_service::decode_text(&text)
-            .with_context(|| format!("the cluster file {shown} is not text in UTF-8"))?;
         let (file, unknown) = ClusterFile::parse(&text)
             .with_context(|| format!("the cluster file {shown} is not valid"))?;
         if !unknown.is_empty() {

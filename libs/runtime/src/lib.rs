@@ -8,6 +8,7 @@ mod neighbours;
 mod network;
 mod real;
 mod scope;
+mod text;
 mod ticks;
 
 use std::fmt;
@@ -20,6 +21,7 @@ use tokio::task::JoinError;
 pub use neighbours::{Listed, Neighbours};
 pub use network::{Accept, Handshaking, Io, Listener, Network, Stream};
 pub use scope::{Scope, ScopeGuard, TaskFailure};
+pub use text::{decode_text, read_user_file, read_user_text};
 
 /// A source of random numbers. The real one is the operating system's.
 pub trait Random: Send + Sync {

@@ -51,7 +51,6 @@ mod serve;
 mod shared_shell;
 mod shell;
 mod tagged;
-mod text;
 mod transport;
 
 pub use announce::{AnnouncedStore, STOPPING_CHECK, announce};
@@ -87,7 +86,7 @@ pub use serve::{
 pub use shared_shell::SharedShell;
 pub use shell::{ExcessConnection, PeerAddress};
 pub use tagged::tagged;
-pub use text::decode_text;
+pub use plinth_runtime::decode_text;
 pub use transport::{Sender, Transport};
 
 /// Calls other services.

@@ -10,12 +10,10 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use http::HeaderValue;
-use plinth_runtime::Runtime;
+use plinth_runtime::{Runtime, read_user_text};
 use ring::hmac;
 use subtle::{Choice, ConstantTimeEq as _};
 use tokio::time::Instant;
-
-use crate::decode_text;
 
 /// The shortest secret that is taken, in characters.
 pub const SECRET_MIN: usize = 16;
@@ -100,10 +98,9 @@ impl Secret {
     /// # Errors
     /// The file can't be read, or does not hold a secret.
     pub fn from_file(path: &Path) -> Result<Secret, SecretError> {
-        let text = std::fs::read(path)
+        let text = read_user_text(path)
             .map_err(|source| SecretError::File { path: path.display().to_string(), source })?;
-        let held = decode_text(&text).and_then(|text| Held::parse(&text));
-        let held = held.ok_or_else(|| SecretError::Form { path: path.display().to_string() })?;
+        let held = Held::parse(&text).ok_or_else(|| SecretError::Form { path: path.display().to_string() })?;
         Ok(Secret(Arc::new(Inner { path: Some(path.to_owned()), held: RwLock::new(held) })))
     }
 
@@ -182,8 +179,7 @@ impl Secret {
         if self.held(|held| held.looked.elapsed() < LOOK) {
             return;
         }
-        let text = std::fs::read(path).ok();
-        let read = text.as_deref().and_then(decode_text).and_then(|text| Held::parse(&text));
+        let read = read_user_text(path).ok().and_then(|text| Held::parse(&text));
         let mut held = self.0.held.write().unwrap_or_else(PoisonError::into_inner);
         held.looked = Instant::now();
         if let Some(read) = read.filter(|read| read.texts != held.texts) {

@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use plinth_runtime::read_user_file;
+
 use crate::error::CredentialsError;
 
 /// The trusted authorities, in PEM. There are several while an authority is being replaced.
@@ -59,7 +61,7 @@ impl PemFiles {
         let names = FileNames::used_in(directory).unwrap_or(PLINTH);
         let read = |name: &str| {
             let path = directory.join(name);
-            std::fs::read(&path).map_err(|source| CredentialsError::File {
+            read_user_file(&path).map_err(|source| CredentialsError::File {
                 path: path.display().to_string(),
                 source,
             })

@@ -14,6 +14,7 @@ mod mutation;
 mod numbers;
 mod ranges;
 mod row;
+mod unique_map;
 mod versionstamp;
 mod whole_numbers;
 
@@ -38,5 +39,6 @@ pub use numbers::{
 };
 pub use ranges::RangeSet;
 pub use row::{KeyRow, Row};
+pub use unique_map::UniqueMap;
 pub use versionstamp::Versionstamp;
 pub use whole_numbers::{normalize_whole_numbers, parse_whole_number};

@@ -9,7 +9,7 @@ use plinth_api::ErrorCode;
 use plinth_api::gateway::{TransactionAnswer, TransactionRequest};
 use plinth_runtime::Runtime;
 use plinth_service::decode_text;
-use plinth_types::normalize_whole_numbers;
+use plinth_types::{UniqueMap, normalize_whole_numbers};
 use serde_json::Value;
 
 use super::arguments::contents;
@@ -31,14 +31,13 @@ pub(crate) fn transaction(args: &TransactionArgs) -> Result<(), Stop> {
     // A `Value` rounds floats, and the gateway would accept one that has become whole.
     let normalized = normalize_whole_numbers(text.as_bytes());
     let json = normalized.as_deref().unwrap_or(text.as_bytes());
-    let body: Value = serde_json::from_slice(json).map_err(|error| wrong(error.to_string()))?;
+    let UniqueMap::<String, Value>(fields) =
+        serde_json::from_slice(json).map_err(|error| wrong(error.to_string()))?;
+    let body = Value::Object(fields.into_iter().collect());
     if normalize_whole_numbers(body.to_string().as_bytes()).is_some() {
         return Err(wrong("it has a number that is not an exact integer".to_owned()));
     }
 
-    if !body.is_object() {
-        return Err(wrong("it must be a JSON object".to_owned()));
-    }
     let answer = send(&args.ask, body)?;
     writeln!(stdout(), "{}", answer.document)?;
     Ok(())

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use plinth_node::addresses::is_loopback;
+use plinth_runtime::read_user_file;
 use plinth_tls::{Callers, ClientConfig, Credentials, PLAINTEXT_REFUSAL, Trust};
 
 use super::endpoints;
@@ -27,7 +28,7 @@ pub(crate) fn as_node(directory: &Path) -> anyhow::Result<ClientConfig> {
 pub(crate) fn trusting(ca: Option<&Path>, bases: &[String]) -> anyhow::Result<ClientConfig> {
     if let Some(ca) = ca {
         let shown = ca.display();
-        let pem = std::fs::read(ca).with_context(|| format!("--ca {shown} can't be read"))?;
+        let pem = read_user_file(ca).with_context(|| format!("--ca {shown} can't be read"))?;
         return Trust::Authorities(&pem).config().with_context(|| format!("--ca {shown}"));
     }
     let mut encrypted = bases.iter().filter(|base| base.starts_with("https://")).peekable();
@@ -35,7 +36,7 @@ pub(crate) fn trusting(ca: Option<&Path>, bases: &[String]) -> anyhow::Result<Cl
         return Ok(Trust::Nobody.config()?);
     }
     let own =
-        data_dir::authority(&data_dir::local_cluster()).and_then(|path| std::fs::read(path).ok());
+        data_dir::authority(&data_dir::local_cluster()).and_then(|path| read_user_file(path).ok());
     match own.filter(|_| encrypted.all(|base| is_loopback(base))) {
         Some(pem) => Ok(Trust::Authorities(&pem).config()?),
         None => Ok(Trust::System.config()?),

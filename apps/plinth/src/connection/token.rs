@@ -7,7 +7,7 @@ use std::sync::{Mutex, PoisonError};
 use plinth_api::HEADER_CLUSTER;
 use plinth_node::addresses::is_loopback;
 use plinth_node::cluster_file::ClusterFile;
-use plinth_service::decode_text;
+use plinth_runtime::read_user_text;
 use reqwest::blocking::Client;
 
 use crate::cli::AskArgs;
@@ -42,13 +42,11 @@ pub(crate) fn read(file: &Path) -> Result<String, String> {
     Ok(last.clone())
 }
 
+/// Returns the first token. During a rotation the file has several, and services too send the first.
 fn read_file(file: &Path) -> Result<String, String> {
-    let cannot = |error: &dyn std::fmt::Display| {
-        format!("cannot read the token file {}: {error}", file.display())
-    };
-    let bytes = std::fs::read(file).map_err(|error| cannot(&error))?;
-    let text = decode_text(&bytes).ok_or_else(|| cannot(&"it is not text"))?;
-    Ok(text.trim().to_owned())
+    let text = read_user_text(file)
+        .map_err(|error| format!("cannot read the token file {}: {error}", file.display()))?;
+    Ok(text.trim_start().lines().next().unwrap_or_default().trim_end().to_owned())
 }
 
 /// The administrator's token of the cluster that answers at a URL, where that is one of a default directory on this
@@ -85,6 +83,15 @@ mod tests {
         }
         std::fs::remove_file(&file).unwrap();
         assert_eq!(read(&file).unwrap(), "second");
+    }
+
+    #[test]
+    fn the_first_of_several_tokens_is_sent() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for written in ["new\nold\n", "\u{feff}\r\n new \r\nold"] {
+            std::fs::write(&file, written).unwrap();
+            assert_eq!(read_file(file.path()).unwrap(), "new");
+        }
     }
 
     #[test]

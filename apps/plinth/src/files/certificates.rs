@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use plinth_node::cluster_file::ClusterFile;
-use plinth_runtime::Runtime;
+use plinth_runtime::{Runtime, read_user_text};
 use plinth_tls::{
     Authority, CA_FILE, CERTIFICATE_FILE, Issued, KEY_FILE, MAX_DAYS, PemFiles, Role,
     has_certificate, is_host, validate,
@@ -73,14 +73,14 @@ impl Signer {
         cluster: Option<ClusterFile>,
         runtime: &Runtime,
     ) -> anyhow::Result<Signer> {
-        let bundle = std::fs::read_to_string(directory.join(CA_FILE)).with_context(|| {
+        let bundle = read_user_text(directory.join(CA_FILE)).with_context(|| {
             format!(
                 "{} has no certificate authority; name the cluster's directory with --dir, or create one with `plinth init --tls`",
                 directory.display()
             )
         })?;
         let key_path = key.map_or_else(|| directory.join(CA_KEY_FILE), Path::to_owned);
-        let key = std::fs::read_to_string(&key_path).with_context(|| {
+        let key = read_user_text(&key_path).with_context(|| {
             format!(
                 "the authority's key {} can't be read; restore it, or give its path to `plinth certs` with --ca-key",
                 key_path.display()
@@ -102,7 +102,7 @@ impl Signer {
         let issued = self.authority.sign(holder.as_str(), role, &names, days)?;
         let directory = self.directory.join(holder.as_str());
         // Keep the holder's own bundle: it has a second authority while one is being replaced.
-        let bundle = std::fs::read_to_string(directory.join(CA_FILE));
+        let bundle = read_user_text(directory.join(CA_FILE));
         let bundle = bundle.unwrap_or_else(|_| self.bundle.clone());
         let files =
             PemFiles::new(bundle.as_bytes(), issued.certificate.as_bytes(), issued.key.as_bytes());

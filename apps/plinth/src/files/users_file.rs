@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, anyhow};
 use plinth_api::users::SetToken;
 use plinth_node::cluster_file::token_hash;
+use plinth_runtime::read_user_text;
 use plinth_system_config::{ANONYMOUS, Grant, Permission, User, UserError, check_users};
-use plinth_types::{Key, UserName};
+use plinth_types::{Key, UniqueMap, UserName};
 use serde::Deserialize;
 
 use crate::connection::token;
@@ -58,9 +59,9 @@ pub(crate) type Declarations = BTreeMap<UserName, Declaration>;
 
 /// Reads the file and its tokens, so that a mistake in them is found before anything changes.
 pub(crate) fn read(file: &Path) -> Result<Declarations, String> {
-    let text = std::fs::read(file).map_err(|error| error.to_string())?;
-    let mut declarations: Declarations =
-        serde_json::from_slice(&text).map_err(|error| error.to_string())?;
+    let text = read_user_text(file).map_err(|error| error.to_string())?;
+    let UniqueMap::<UserName, Declaration>(mut declarations) =
+        serde_json::from_str(&text).map_err(|error| error.to_string())?;
 
     let mut owners = BTreeMap::new();
     for (name, declaration) in &mut declarations {
@@ -163,6 +164,7 @@ mod tests {
 
         for (text, expected) in [
             (r#"{"anonymous": {"administer": true}}"#, "can't administer"),
+            (r#"{"a": {}, "b": {}, "a": {"administer": true}}"#, "a is listed twice"),
             (r#"{"a": {"token_file": "missing"}}"#, "cannot read the token file"),
             ("", "EOF"),
         ] {

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, ensure};
 use plinth_node::cluster_file::ClusterFile;
-use plinth_runtime::Runtime;
+use plinth_runtime::{Runtime, read_user_file};
 use plinth_tls::{
     CA_FILE, CERTIFICATE_FILE, CertificateInfo, PemFiles, Role, format_time, has_certificate,
     validate,
@@ -64,7 +64,7 @@ fn renew(directory: &Path, named: &[NodeId], args: &SigningArgs) -> anyhow::Resu
             let path = path.display();
             format!("{path} has no certificate to renew; use `plinth certs issue {holder}`")
         };
-        let chain = CertificateInfo::all(&std::fs::read(&path).with_context(hint)?);
+        let chain = CertificateInfo::all(&read_user_file(&path).with_context(hint)?);
         let old = chain.first().with_context(hint)?;
         signer.sign(holder, role_of(old), &[&old.names[..], &args.names].concat(), args.days)
     };
@@ -84,7 +84,7 @@ fn install(certificates: &[PendingCertificate]) -> anyhow::Result<ExitCode> {
 
 fn show(directory: &Path, json: bool) -> anyhow::Result<ExitCode> {
     let bundle = directory.join(CA_FILE);
-    let trusted = std::fs::read(&bundle).unwrap_or_default();
+    let trusted = read_user_file(&bundle).unwrap_or_default();
     let authorities = CertificateInfo::all(&trusted);
     let mut rows: Vec<Row> = authorities.iter().map(|it| Row::of_authority(&bundle, it)).collect();
     if rows.iter().any(|row| row.problem.is_none()) {

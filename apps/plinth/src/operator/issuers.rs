@@ -7,7 +7,7 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use plinth_api::issuers::{Issuers, KeyReport};
 use plinth_api::users::Users;
 use plinth_jwt::KeySet;
-use plinth_service::decode_text;
+use plinth_runtime::read_user_text;
 use plinth_system_config::{Issuer, JwksSource};
 use reqwest::Method;
 
@@ -108,10 +108,7 @@ fn settings(args: &AddIssuerArgs) -> Result<Issuer, String> {
 }
 
 fn read_text(file: &Path) -> Result<String, String> {
-    let bytes = std::fs::read(file).map_err(|error| format!("{}: {error}", file.display()))?;
-    decode_text(&bytes)
-        .map(String::from)
-        .ok_or_else(|| format!("{} is not text; use PEM or JSON", file.display()))
+    read_user_text(file).map_err(|error| format!("{}: {error}", file.display()))
 }
 
 /// Returns the usable keys of a file. A JWK set may also have keys for other purposes, which are reported and skipped.

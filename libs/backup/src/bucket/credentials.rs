@@ -1,7 +1,7 @@
 //! Finds the credentials for S3. They are read anew whenever a bucket is opened, as it is after every failure.
 
 use object_store::aws::AmazonS3Builder;
-use plinth_service::decode_text;
+use plinth_runtime::read_user_text;
 use plinth_system_config::backup::Location;
 
 use crate::Error;
@@ -19,10 +19,9 @@ pub(super) fn builder(location: &Location) -> Result<AmazonS3Builder, Error> {
     }
     let (source, [id, secret, token]) = match &location.credentials_file {
         Some(path) => {
-            let bytes = std::fs::read(path).map_err(|error| {
+            let text = read_user_text(path).map_err(|error| {
                 Error::Settings(format!("cannot read the credentials file {path}: {error}"))
             })?;
-            let text = decode_text(&bytes).unwrap_or_default();
             let profile = variable("AWS_PROFILE").unwrap_or_else(|| "default".to_owned());
             (
                 format!("the profile {profile} of {path}"),

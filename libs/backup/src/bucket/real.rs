@@ -61,6 +61,8 @@ fn read_key(path: &str) -> Result<EncryptionKey, Error> {
     if !std::fs::metadata(path).map_err(|error| unusable(&error))?.is_file() {
         return Err(unusable(&"it is not a regular file"));
     }
+
+    // Not `read_user_file`: it changes the line endings inside a key, which existing backups were encrypted with.
     let bytes = std::fs::read(path).map_err(|error| unusable(&error))?;
     // A key in text must survive being copied with another encoding or line ending.
     let text = decode_text(&bytes).filter(|text| text.is_ascii());

@@ -1,6 +1,8 @@
 //! Where the shell's lines come from: a terminal, or a pipe or file.
 
-use std::io::{self, IsTerminal as _, Write as _};
+use std::io::{self, BufRead as _, BufReader, IsTerminal as _, Read, Write as _};
+
+use encoding_rs_io::DecodeReaderBytesBuilder;
 
 use crate::cli::AskArgs;
 
@@ -10,6 +12,7 @@ use super::{completion::complete, editor::Editor};
 pub(super) struct Input<'a> {
     is_terminal: bool,
     editor: Option<Editor<'a>>,
+    lines: BufReader<Box<dyn Read>>,
 }
 
 impl Input<'_> {
@@ -17,7 +20,15 @@ impl Input<'_> {
         let is_terminal = io::stdin().is_terminal();
         // A terminal that can't do it has lines all the same.
         let editor = || Editor::new(Box::new(|line| complete(ask, line))).ok();
-        Input { is_terminal, editor: is_terminal.then(editor).flatten() }
+
+        // A script may have a byte-order mark, or be in UTF-16. It is decoded as it arrives, because a pipe may stay open.
+        let lines = BufReader::new(if is_terminal {
+            Box::new(io::stdin()) as Box<dyn Read>
+        } else {
+            let mut decoder = DecodeReaderBytesBuilder::new();
+            Box::new(decoder.utf8_passthru(true).strip_bom(true).build(io::stdin()))
+        });
+        Input { is_terminal, editor: is_terminal.then(editor).flatten(), lines }
     }
 
     /// Whether a person writes them.
@@ -35,7 +46,7 @@ impl Input<'_> {
             let _ = write!(io::stdout(), "{prompt}").and_then(|()| io::stdout().flush());
         }
         let mut line = String::new();
-        let read = io::stdin().read_line(&mut line).ok()?;
+        let read = self.lines.read_line(&mut line).ok()?;
         (read > 0).then_some(line)
     }
 }

@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::Context as _;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use plinth_api::backup::{BackupFinished, BackupStopped};
@@ -49,10 +48,9 @@ pub(super) fn take_report(data_dir: &Path) -> Option<String> {
 /// Asks every gateway, since each must stop acknowledging writes. Returns the worst result, or `None` without a backup.
 async fn ask_gateways(cluster: &Cluster) -> anyhow::Result<Option<BackupStopped>> {
     let client = cluster.client(LIMIT)?;
-    let token = std::fs::read_to_string(cluster.token_path())
-        .context("cannot read the administrator's token")?;
+    let token = token::read(&cluster.token_path()).map_err(anyhow::Error::msg)?;
     let ask = async |base: String| {
-        let request = client.post(format!("{base}/v1/backup/finish")).bearer_auth(token.trim());
+        let request = client.post(format!("{base}/v1/backup/finish")).bearer_auth(&token);
         request.send().await?.error_for_status()?.json::<BackupFinished>().await
     };
     let mut responses: FuturesUnordered<_> = cluster.gateways().into_iter().map(ask).collect();

@@ -203,8 +203,8 @@ fn login(args: &EtcdSourceArgs) -> anyhow::Result<Option<AuthenticateRequest>> {
         return Ok(None);
     };
     let text =
-        std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
-    let password = text.trim_end_matches(['\r', '\n']).to_owned();
+        plinth_runtime::read_user_text(file).with_context(|| format!("cannot read {}", file.display()))?;
+    let password = text.trim_end_matches('\n').to_owned();
     Ok(Some(AuthenticateRequest { name: name.clone(), password }))
 }
 
