@@ -14,7 +14,9 @@ use plinth_system_config::backup::Restore;
 use plinth_system_config::{
     BOUNDARY_BYTES, Feature, MOST_SHARDS, Parameters, ShardMap, User, check_users,
 };
-use plinth_types::{ClusterId, Key, NodeId, ServiceKind, ServiceName, ServiceRef, Tag, UniqueMap, UserName};
+use plinth_types::{
+    ClusterId, Key, NodeId, ServiceKind, ServiceName, ServiceRef, Tag, UniqueMap, UserName,
+};
 use serde::ser::SerializeMap as _;
 use serde::{Deserialize, Serialize, Serializer};
 

@@ -1,16 +1,11 @@
 //! Opens a gateway's port for etcd's API.
 
-use std::io;
-use std::sync::Arc;
-
-use plinth_gateway::{EtcdPort, Handshake};
+use plinth_gateway::EtcdPort;
+pub use plinth_gateway::EtcdTls;
 use plinth_runtime::Runtime;
 use plinth_service::HostError;
-use plinth_tls::UserAcceptor;
-use rustls::CertificateError;
 
 use crate::addresses::host_of;
-use crate::tls::{OLD_CERTIFICATE, is_old_certificate};
 
 /// The checked settings of the port.
 #[derive(Clone)]
@@ -20,7 +15,7 @@ pub struct EtcdLaunch {
     /// The host, address or URL that clients are sent to, if it differs.
     pub advertise: Option<String>,
     /// Accepts TLS connections, if the port is encrypted.
-    pub tls: Option<Arc<UserAcceptor>>,
+    pub tls: Option<EtcdTls>,
     /// True if callers need a certificate or a token.
     pub requires_credentials: bool,
 }
@@ -41,13 +36,12 @@ impl EtcdLaunch {
         let refused = |source| HostError::Bind { address: self.bind.clone(), source };
         let listener = runtime.network().bind(&self.bind).await.map_err(refused)?;
         let url = self.url(gateway_address, listener.local_addr().map_err(refused)?.port());
-        let handshake = self.tls.map(|tls| -> Handshake {
-            Box::new(move |stream| {
-                let tls = Arc::clone(&tls);
-                Box::pin(async move { tls.accept(stream).await.map_err(explain_refusal) })
-            })
-        });
-        Ok(EtcdPort { listener, url, handshake, requires_credentials: self.requires_credentials })
+        Ok(EtcdPort {
+            listener,
+            url,
+            tls: self.tls,
+            requires_credentials: self.requires_credentials,
+        })
     }
 
     fn url(&self, gateway_address: &str, port: u16) -> String {
@@ -63,27 +57,6 @@ impl EtcdLaunch {
         };
         format!("{scheme}://{host}:{port}")
     }
-}
-
-/// Gives a refused client certificate the form that [`Handshake`] describes. Other errors are unchanged.
-fn explain_refusal(error: io::Error) -> io::Error {
-    let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
-    let Some(rustls::Error::InvalidCertificate(cause)) = cause else { return error };
-    let text = match cause {
-        _ if is_old_certificate(cause) => format!("it {OLD_CERTIFICATE}"),
-        // An authority with a trusted name and another key shows as a bad signature.
-        CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            "no authority in --etcd-client-ca has signed it; add its authority to that file, or issue it again".to_owned()
-        }
-        CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-            "it has expired; renew it".to_owned()
-        }
-        CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-            "it is not valid yet; check the clocks".to_owned()
-        }
-        other => format!("{other}; issue an X.509 v3 certificate for client authentication"),
-    };
-    io::Error::new(io::ErrorKind::PermissionDenied, text)
 }
 
 #[cfg(test)]

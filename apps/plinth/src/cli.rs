@@ -34,7 +34,7 @@ use crate::output::{USAGE, fail, note, set_json_errors};
 
 pub use backup::{AccessArgs, BackupAction, BackupArgs, FromArgs, JobArgs, RestoreArgs, WhichArgs};
 pub use bench::{BenchArgs, BenchTarget, FillOrder};
-pub use certs::{CertsAction, CertsArgs, SigningArgs};
+pub use certs::{CertsAction, CertsArgs, ClientFileArgs, ClientsAction, SigningArgs};
 pub use check::CheckArgs;
 pub use configuration::{
     ConfigAction, ConfigArgs, KeepArgs, MembersAction, MembersArgs, NodesAction, NodesArgs,
@@ -153,7 +153,7 @@ pub enum Command {
     Jaeger(JaegerArgs),
     /// Creates the files for a cluster on several machines
     Init(InitArgs),
-    /// Issues, renews and lists TLS certificates
+    /// Manages the TLS certificates of nodes and of etcd's clients
     Certs(CertsArgs),
     /// Checks one service; exits with 0 if it is ready
     Health(HealthArgs),

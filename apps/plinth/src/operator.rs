@@ -4,6 +4,7 @@ pub(crate) mod backup;
 pub(crate) mod certs;
 mod change;
 pub(crate) mod check;
+mod client_certificates;
 pub(crate) mod configuration;
 pub(crate) mod document;
 pub(crate) mod drill;

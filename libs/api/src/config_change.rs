@@ -9,6 +9,7 @@ use plinth_types::{ConfigVersion, Epoch, NodeId};
 use serde::Serialize;
 
 use crate::backup::{self, BackupChanged, ChangeBackup};
+use crate::client_trust::{self, ChangeClientTrust, ClientTrustChanged};
 use crate::config::{
     self, ConfigPatch, ConfigPatched, LevelRaised, Outcome, PatchState, RaiseLevel, level_refused,
 };
@@ -35,6 +36,8 @@ pub enum ConfigChange {
     Accounts(ChangeAccounts),
     /// Of an issuer of users' tokens.
     Issuer(ChangeIssuer),
+    /// Of the certificates that etcd's clients need.
+    ClientTrust(ChangeClientTrust),
     /// Of the backup or the restore.
     Backup(ChangeBackup),
     /// Of the shards.
@@ -88,6 +91,7 @@ enum Effect {
     User(Option<ListedUser>),
     Accounts,
     Issuer,
+    ClientTrust,
     Backup,
     Shards,
     Coordinators,
@@ -109,6 +113,8 @@ pub enum ConfigChanged {
     Accounts(AccountsChanged),
     /// Of an issuer.
     Issuer(IssuerChanged),
+    /// Of the certificates that etcd's clients need.
+    ClientTrust(ClientTrustChanged),
     /// Of the backup or the restore.
     Backup(BackupChanged),
     /// Of the shards.
@@ -126,6 +132,7 @@ impl Outcome for ConfigChanged {
             ConfigChanged::User(answer) => answer.state,
             ConfigChanged::Accounts(answer) => answer.state,
             ConfigChanged::Issuer(answer) => answer.state,
+            ConfigChanged::ClientTrust(answer) => answer.state,
             ConfigChanged::Backup(answer) => answer.state,
             ConfigChanged::Shards(answer) => answer.state,
             // Answered only once it is in storage.
@@ -141,6 +148,7 @@ impl Outcome for ConfigChanged {
             ConfigChanged::User(answer) => answer.config_version,
             ConfigChanged::Accounts(answer) => answer.config_version,
             ConfigChanged::Issuer(answer) => answer.config_version,
+            ConfigChanged::ClientTrust(answer) => answer.config_version,
             ConfigChanged::Backup(answer) => answer.config_version,
             ConfigChanged::Shards(answer) => answer.config_version,
             ConfigChanged::Coordinators(answer) => answer.config_version,
@@ -162,7 +170,10 @@ impl ConfigChange {
     fn check_role(&self, recorded: &Recorded) -> Result<(), Box<Problem>> {
         let is_of_users = matches!(
             self,
-            ConfigChange::User(_) | ConfigChange::Accounts(_) | ConfigChange::Issuer(_)
+            ConfigChange::User(_)
+                | ConfigChange::Accounts(_)
+                | ConfigChange::Issuer(_)
+                | ConfigChange::ClientTrust(_)
         );
         // A former primary keeps its own users until it follows its successor.
         if is_of_users
@@ -226,6 +237,12 @@ impl ConfigChange {
                     .map_err(|error| issuers::refused(&error))?;
                 (next, order.describe(), Effect::Issuer)
             }
+            ConfigChange::ClientTrust(ChangeClientTrust { change }) => {
+                let next = recorded
+                    .with_client_trust(change, &nodes.supply)
+                    .map_err(|error| client_trust::refused(&error))?;
+                (next, change.describe().to_owned(), Effect::ClientTrust)
+            }
             ConfigChange::Backup(ChangeBackup { change }) => {
                 let next = recorded.with_backup(change).map_err(|error| backup::refused(&error))?;
                 (next, change.describe(), Effect::Backup)
@@ -241,13 +258,20 @@ impl ConfigChange {
                 (next, order.what.clone(), Effect::Coordinators)
             }
         };
-        let begins_epoch = matches!(&effect, Effect::Parameters(proposal) if proposal.begins_epoch())
-            || next.as_ref().is_some_and(|next| {
-                let mut enabled = Feature::missing_at(recorded.config.format_level);
-                enabled.any(|feature| feature.begins_epoch() && next.config.supports(feature))
-                    || matches!(self, ConfigChange::Backup(it) if it.change.begins_epoch())
-            });
+        let begins_epoch = self.begins_epoch(&effect, recorded, next.as_ref());
         Ok(JudgedChange { next, what, begins_epoch, before, effect })
+    }
+
+    /// Returns true if the running epoch must end for the change from `recorded` to `next`.
+    fn begins_epoch(&self, effect: &Effect, recorded: &Recorded, next: Option<&Recorded>) -> bool {
+        if matches!(effect, Effect::Parameters(proposal) if proposal.begins_epoch()) {
+            return true;
+        }
+        let Some(next) = next else { return false };
+
+        let mut enabled = Feature::missing_at(recorded.config.format_level);
+        enabled.any(|feature| feature.begins_epoch() && next.config.supports(feature))
+            || matches!(self, ConfigChange::Backup(order) if order.change.begins_epoch())
     }
 }
 
@@ -311,6 +335,9 @@ impl JudgedChange {
                 ConfigChanged::Accounts(AccountsChanged { state, config_version, epoch })
             }
             Effect::Issuer => ConfigChanged::Issuer(IssuerChanged { state, config_version, epoch }),
+            Effect::ClientTrust => {
+                ConfigChanged::ClientTrust(ClientTrustChanged { state, config_version, epoch })
+            }
             Effect::Backup => ConfigChanged::Backup(BackupChanged { state, config_version, epoch }),
             Effect::Shards => ConfigChanged::Shards(ShardsChanged { state, config_version, epoch }),
             Effect::Coordinators => ConfigChanged::Coordinators(MembersRecorded { config_version }),

@@ -11,6 +11,7 @@ mod link;
 pub mod activity;
 pub mod backup;
 pub mod check;
+pub mod client_trust;
 pub mod commit_proxy;
 pub mod common;
 pub mod config;

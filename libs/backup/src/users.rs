@@ -120,6 +120,7 @@ pub async fn restored_config(store: &Store, restore: &Restore) -> Result<Config,
         restrict(&mut config.users, &successor.users);
         restrict_roles(&mut config, successor);
         restrict_issuers(&mut config.issuers, &successor.issuers);
+        restrict_client_trust(&mut config, successor);
         config.parameters.require_credentials |= successor.parameters.require_credentials;
     }
     Ok(config)
@@ -241,6 +242,14 @@ fn restrict_roles(config: &mut Config, later: &Config) {
 
     if !config.users.is_empty() && !config.checks_users() && later.checks_users() {
         config.authentication = Authentication::On;
+    }
+}
+
+/// Removes the authorities of clients that `later` no longer trusts, and adds the certificates that it has revoked.
+fn restrict_client_trust(config: &mut Config, later: &Config) {
+    if let (Some(trust), Some(later)) = (&mut config.client_trust, &later.client_trust) {
+        trust.authorities.retain(|authority| later.authorities.contains(authority));
+        trust.revoked.extend(later.revoked.iter().cloned());
     }
 }
 

@@ -19,9 +19,8 @@ pub fn read_user_file(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
 /// # Errors
 /// The file cannot be read, or is neither UTF-8 nor UTF-16.
 pub fn read_user_text(path: impl AsRef<Path>) -> io::Result<String> {
-    String::from_utf8(read_user_file(path)?).map_err(|_| {
-        io::Error::new(io::ErrorKind::InvalidData, "it is not text; save it as UTF-8")
-    })
+    String::from_utf8(read_user_file(path)?)
+        .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "it is not text; save it as UTF-8"))
 }
 
 fn plain_text(bytes: &[u8]) -> Option<String> {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use http::HeaderMap;
 use plinth_api::backup::{CHANGE_BACKUP, ChangeBackup};
+use plinth_api::client_trust::{CHANGE_CLIENT_TRUST, ChangeClientTrust};
 use plinth_api::config::{PATCH_CONFIG, PatchQuery, RAISE_LEVEL};
 use plinth_api::config_change::{ConfigChange, ConfigChanged, JudgedChange, ReportedNodes};
 use plinth_api::issuers::{CHANGE_ISSUER, ChangeIssuer};
@@ -55,6 +56,12 @@ impl From<ChangeAccounts> for ChangeRequest {
 impl From<ChangeIssuer> for ChangeRequest {
     fn from(order: ChangeIssuer) -> Self {
         ChangeRequest::new(ConfigChange::Issuer(order), None, false)
+    }
+}
+
+impl From<ChangeClientTrust> for ChangeRequest {
+    fn from(order: ChangeClientTrust) -> Self {
+        ChangeRequest::new(ConfigChange::ClientTrust(order), None, false)
     }
 }
 
@@ -145,6 +152,10 @@ impl ChangeRequest {
             ConfigChange::Issuer(order) => {
                 let answer = self.send(peers, target, &CHANGE_ISSUER, order, limit).await?;
                 Ok(answer.map(ConfigChanged::Issuer))
+            }
+            ConfigChange::ClientTrust(order) => {
+                let answer = self.send(peers, target, &CHANGE_CLIENT_TRUST, order, limit).await?;
+                Ok(answer.map(ConfigChanged::ClientTrust))
             }
             ConfigChange::Backup(order) => {
                 let answer = self.send(peers, target, &CHANGE_BACKUP, order, limit).await?;

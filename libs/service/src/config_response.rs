@@ -6,12 +6,15 @@ use serde_json::Value;
 
 use crate::Caller;
 
-/// Returns the configuration as `caller` may see it, with `"redacted": true` if users, roles or issuers were removed from it.
-/// Unlike the stored form, it has every parameter.
+/// Returns the configuration as `caller` may see it, with `"redacted": true` if users, roles, issuers or clients' authorities
+/// were removed from it. Unlike the stored form, it has every parameter.
 #[must_use]
 pub fn config_response(caller: Caller, config: SystemConfig<ServiceRef>) -> Value {
     let entries = |config: &SystemConfig<ServiceRef>| {
-        config.users.len() + config.roles.len() + config.issuers.len()
+        config.users.len()
+            + config.roles.len()
+            + config.issuers.len()
+            + usize::from(config.client_trust.is_some())
     };
     let stored = entries(&config);
     let config = caller.view(config);

@@ -74,6 +74,7 @@ pub use json::Json;
 pub use known::KnownCoordinators;
 pub use mailbox::{Mailbox, Reply};
 pub use monitor::{MonitorEnd, watch};
+pub use plinth_runtime::decode_text;
 pub use relay::server::serve_tunnel;
 pub use request_info::RequestId;
 pub use request_metrics::{LongPoll, SuccessSeries};
@@ -86,7 +87,6 @@ pub use serve::{
 pub use shared_shell::SharedShell;
 pub use shell::{ExcessConnection, PeerAddress};
 pub use tagged::tagged;
-pub use plinth_runtime::decode_text;
 pub use transport::{Sender, Transport};
 
 /// Calls other services.

@@ -100,7 +100,8 @@ impl Secret {
     pub fn from_file(path: &Path) -> Result<Secret, SecretError> {
         let text = read_user_text(path)
             .map_err(|source| SecretError::File { path: path.display().to_string(), source })?;
-        let held = Held::parse(&text).ok_or_else(|| SecretError::Form { path: path.display().to_string() })?;
+        let held = Held::parse(&text)
+            .ok_or_else(|| SecretError::Form { path: path.display().to_string() })?;
         Ok(Secret(Arc::new(Inner { path: Some(path.to_owned()), held: RwLock::new(held) })))
     }
 

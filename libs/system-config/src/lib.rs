@@ -27,6 +27,7 @@ pub mod backup {
 
 pub use bootstrap::{BootstrapSource, BootstrapStatus, Rejected};
 pub use change::accounts::{Account, AccountChange, ROOT_USER};
+pub use change::client_trust::{ClientTrustChange, ClientTrustError};
 pub use change::issuers::{IssuerError, has_private_key};
 pub use change::level::{LevelError, NotReading, Readers, UNSAID_LEVEL};
 pub use change::members::{MembersError, MembersStep, check_majority};
@@ -54,6 +55,7 @@ pub use format::migration::{FORMAT_LEVEL, MigrationError};
 pub use format::rows::{
     recorded_from_rows, shards_from_rows, system_changes, system_mutations, system_rows,
 };
+pub use model::client_trust::ClientTrust;
 pub use model::config::{
     Coordinator, JoiningMember, Layout, LogEntry, NodeEntry, Parameters, Policies, Recorded,
     ResolverEntry, Service, ShardMap, ShardSummary, SpreadPolicy, StorageMember, StorageTeam,

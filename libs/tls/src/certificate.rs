@@ -6,6 +6,7 @@ use std::time::Duration;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use x509_cert::Certificate;
+use x509_cert::der::asn1::BmpString;
 use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
 use x509_cert::der::oid::db::rfc5280::ID_KP_SERVER_AUTH;
 use x509_cert::der::{DateTime, Decode as _, Tag, Tagged as _};
@@ -63,16 +64,24 @@ impl CertificateInfo {
     }
 }
 
-/// Returns the common name of a certificate's subject, if it has exactly one.
+/// Returns the last common name of a certificate's subject, as Go does. In a directory's `DC=corp, CN=Users, CN=app`, the
+/// earlier ones name containers.
 pub(crate) fn common_name(der: &[u8]) -> Option<String> {
     let subject = Certificate::from_der(der).ok()?.tbs_certificate.subject;
-    let attributes = subject.0.iter().flat_map(|part| part.0.iter());
-    let mut names = attributes.filter(|attribute| attribute.oid == COMMON_NAME);
-    let (Some(name), None) = (names.next(), names.next()) else { return None };
-    // The bytes of the other string types are not UTF-8, and could be mistaken for another name.
-    let is_text =
-        matches!(name.value.tag(), Tag::Utf8String | Tag::PrintableString | Tag::Ia5String);
-    String::from_utf8(name.value.value().to_vec()).ok().filter(|_| is_text)
+    let mut attributes = subject.0.iter().flat_map(|part| part.0.iter());
+    let name = &attributes.rfind(|attribute| attribute.oid == COMMON_NAME)?.value;
+
+    // Bytes that are read in the wrong encoding could be mistaken for another name.
+    match name.tag() {
+        Tag::Utf8String | Tag::PrintableString | Tag::Ia5String => {
+            String::from_utf8(name.value().to_vec()).ok()
+        }
+        Tag::TeletexString if name.value().is_ascii() => {
+            String::from_utf8(name.value().to_vec()).ok()
+        }
+        Tag::BmpString => Some(BmpString::from_ucs2(name.value()).ok()?.to_string()),
+        _ => None,
+    }
 }
 
 fn host(name: &GeneralName) -> Option<String> {

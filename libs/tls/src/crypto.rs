@@ -7,14 +7,19 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::{NamedGroup, RootCertStore};
 
+use crate::ecdsa::ALGORITHMS;
 use crate::error::CredentialsError;
 
 #[expect(
     deprecated,
     reason = "the other one is C that takes minutes to build, and has ciphers that resist quantum computers"
 )]
+pub(crate) fn ring_provider() -> CryptoProvider {
+    ring::default_provider()
+}
+
 pub(crate) fn provider() -> Arc<CryptoProvider> {
-    Arc::new(ring::default_provider())
+    Arc::new(CryptoProvider { signature_verification_algorithms: *ALGORITHMS, ..ring_provider() })
 }
 
 /// Returns the provider for a node's calls to other nodes. It does not offer the key exchange P-384.

@@ -22,6 +22,12 @@ pub enum CredentialsError {
     /// The CA bundle can't be used.
     #[error("the authorities can't be used: {0}")]
     Authorities(String),
+    /// A list of revoked certificates can't be parsed.
+    #[error("{path} is not a certificate revocation list in PEM or DER")]
+    RevocationList {
+        /// The file.
+        path: String,
+    },
     /// The files are well-formed, but handshakes with them would fail.
     #[error("{file} {cause}; {remedy}")]
     Unusable {

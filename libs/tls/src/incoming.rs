@@ -6,11 +6,11 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use plinth_runtime::Stream;
+use rustls::HandshakeKind;
 use rustls::pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::{Accept, TlsAcceptor};
 
-use crate::certificate::common_name;
 use crate::plaintext::Plaintext;
 
 /// The first byte of a TLS connection: a handshake record.
@@ -89,22 +89,35 @@ pub(crate) struct Incoming {
     state: State,
     acceptor: TlsAcceptor,
     plaintext: Plaintext,
-    /// The client's verified certificate, once the handshake is complete.
-    certificate: Option<CertificateDer<'static>>,
+    presented: Presented,
+}
+
+/// The certificates of a client that has completed its handshake.
+#[derive(Default)]
+pub(crate) struct Presented {
+    /// The client's certificate, followed by any intermediates. Empty if it has sent none.
+    pub(crate) chain: Vec<CertificateDer<'static>>,
+    /// True if the chain is that of an earlier connection, and has not been verified again.
+    pub(crate) is_resumed: bool,
 }
 
 impl Incoming {
     pub(crate) fn new(stream: Stream, acceptor: TlsAcceptor, plaintext: Plaintext) -> Incoming {
-        Incoming { state: State::First(stream), acceptor, plaintext, certificate: None }
+        Incoming {
+            state: State::First(stream),
+            acceptor,
+            plaintext,
+            presented: Presented::default(),
+        }
     }
 
-    /// Completes the handshake, and returns the stream and the common name of the client's certificate.
-    pub(crate) async fn open(mut self) -> io::Result<(Stream, Option<String>)> {
+    /// Completes the handshake, and returns the stream and the client's certificates.
+    pub(crate) async fn open(mut self) -> io::Result<(Stream, Presented)> {
         poll_fn(|task| self.poll_open(task).map_ok(drop)).await?;
         let State::Open(stream) = self.state else {
             return Err(io::ErrorKind::ConnectionAborted.into());
         };
-        Ok((stream, self.certificate.map(|der| common_name(&der).unwrap_or_default())))
+        Ok((stream, self.presented))
     }
 
     /// The stream that carries the caller's words, once it is known. None where it was sent away.
@@ -134,8 +147,11 @@ impl Incoming {
                 }
                 State::Handshake(accept) => match ready!(Pin::new(accept).poll(task)) {
                     Ok(stream) => {
-                        let chain = stream.get_ref().1.peer_certificates();
-                        self.certificate = chain.and_then(|chain| chain.first().cloned());
+                        let (_, session) = stream.get_ref();
+                        self.presented = Presented {
+                            chain: session.peer_certificates().unwrap_or_default().to_vec(),
+                            is_resumed: session.handshake_kind() == Some(HandshakeKind::Resumed),
+                        };
                         self.state = State::Open(Box::new(stream));
                     }
                     Err(error) => {

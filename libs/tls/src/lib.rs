@@ -11,19 +11,24 @@
 mod authority;
 mod bundle;
 mod certificate;
+mod clients;
 mod credentials;
 mod crypto;
+mod ecdsa;
 mod error;
 mod files;
 mod incoming;
 mod network;
 mod plaintext;
-mod users;
 mod validation;
 mod verifier;
 
 pub use authority::{Authority, AuthorityError, Issued, MAX_DAYS, is_host};
 pub use certificate::{CertificateInfo, format_time};
+pub use clients::acceptor::UserAcceptor;
+pub use clients::policy::{ClientFiles, ClientPolicy};
+pub use clients::refusal::Refusal;
+pub use clients::verifier::ClientVerifier;
 pub use credentials::{Callers, Credentials, CredentialsStatus};
 pub use error::CredentialsError;
 pub use files::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, PemFiles, has_certificate};
@@ -31,7 +36,6 @@ pub use incoming::PLAINTEXT_REFUSAL;
 pub use network::TlsNetwork;
 pub use plaintext::Plaintext;
 pub use rustls::ClientConfig;
-pub use users::UserAcceptor;
 pub use validation::{Role, validate};
 pub use verifier::Trust;
 

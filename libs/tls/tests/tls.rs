@@ -2,14 +2,19 @@
 
 #![allow(clippy::unwrap_used)]
 
+use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_runtime::{Listener, Runtime, Stream};
 use plinth_tls::{
-    Authority, CA_FILE, CERTIFICATE_FILE, Callers, ClientConfig, Credentials, CredentialsError,
-    Issued, KEY_FILE, PemFiles, Plaintext, Role, TlsNetwork, Trust, UserAcceptor,
+    Authority, CA_FILE, CERTIFICATE_FILE, Callers, ClientConfig, ClientFiles, ClientPolicy,
+    Credentials, CredentialsError, Issued, KEY_FILE, PemFiles, Plaintext, Role, TlsNetwork, Trust,
+    UserAcceptor,
 };
+use rcgen::KeyPair;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{HandshakeKind, NamedGroup};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::sleep;
@@ -30,7 +35,7 @@ fn equip(directory: &Path, authority: &Authority) {
 
 fn network(directory: &Path, callers: Callers, plaintext: Plaintext) -> Runtime {
     let credentials = Credentials::read(directory, callers).unwrap();
-    let tls = |plain| std::sync::Arc::new(TlsNetwork::new(plain, credentials, plaintext)) as _;
+    let tls = |plain| Arc::new(TlsNetwork::new(plain, credentials, plaintext)) as _;
     Runtime::real().with_network(tls)
 }
 
@@ -41,7 +46,7 @@ async fn listen(runtime: &Runtime) -> (Listener, String) {
 }
 
 /// Sends a word to the peer, and reads the answer.
-async fn exchange(mut stream: Stream) -> std::io::Result<String> {
+async fn exchange(mut stream: Stream) -> io::Result<String> {
     stream.write_all(b"hello").await?;
     stream.flush().await?;
     let mut answer = String::new();
@@ -50,7 +55,7 @@ async fn exchange(mut stream: Stream) -> std::io::Result<String> {
 }
 
 /// Answers one word.
-async fn answer(mut listener: Listener) -> std::io::Result<String> {
+async fn answer(mut listener: Listener) -> io::Result<String> {
     let (mut stream, _) = listener.accept().await?;
     let mut word = [0; 5];
     stream.read_exact(&mut word).await?;
@@ -59,10 +64,7 @@ async fn answer(mut listener: Listener) -> std::io::Result<String> {
     Ok(String::from_utf8_lossy(&word).into_owned())
 }
 
-async fn talk(
-    caller: &Runtime,
-    called: &Runtime,
-) -> (std::io::Result<String>, std::io::Result<String>) {
+async fn talk(caller: &Runtime, called: &Runtime) -> (io::Result<String>, io::Result<String>) {
     let (listener, address) = listen(called).await;
     let call = async { exchange(caller.network().connect(&address).await?).await };
     tokio::join!(call, answer(listener))
@@ -86,12 +88,13 @@ async fn nodes_use_the_cheapest_key_exchange() {
     let files = PemFiles::read(directory.path()).unwrap();
     let credentials =
         Credentials::new(directory.path(), files, Role::Node, Callers::Services).unwrap();
-    let connector = TlsConnector::from(std::sync::Arc::new(credentials.client_config()));
-    let acceptor = UserAcceptor::new(credentials, Plaintext::Refused, None).unwrap();
+    let connector = TlsConnector::from(Arc::new(credentials.client_config()));
+    let acceptor =
+        UserAcceptor::new(credentials, Plaintext::Refused, ClientPolicy::default()).unwrap();
 
     let (ours, theirs) = tokio::io::duplex(1 << 16);
     let connect = connector.connect("localhost".try_into().unwrap(), ours);
-    let (connected, _accepted) = tokio::join!(connect, acceptor.accept(Box::new(theirs)));
+    let (connected, _accepted) = tokio::join!(connect, acceptor.accept(Box::new(theirs), |_| {}));
 
     let stream = connected.unwrap();
     let (_, session) = stream.get_ref();
@@ -214,12 +217,12 @@ fn what_can_t_be_used_is_named() {
 async fn visit(
     acceptor: &UserAcceptor,
     mut client: ClientConfig,
-) -> std::io::Result<(Vec<u8>, Option<String>)> {
+) -> io::Result<(Vec<u8>, Option<String>)> {
     client.alpn_protocols = vec![b"h2".to_vec()];
     let (ours, theirs) = tokio::io::duplex(1 << 16);
-    let connect = TlsConnector::from(std::sync::Arc::new(client))
-        .connect("localhost".try_into().unwrap(), ours);
-    let (connected, accepted) = tokio::join!(connect, acceptor.accept(Box::new(theirs)));
+    let connect =
+        TlsConnector::from(Arc::new(client)).connect("localhost".try_into().unwrap(), ours);
+    let (connected, accepted) = tokio::join!(connect, acceptor.accept(Box::new(theirs), |_| {}));
     Ok((connected?.get_ref().1.alpn_protocol().unwrap_or_default().to_vec(), accepted?.1))
 }
 
@@ -240,7 +243,8 @@ async fn users_certificates_come_from_a_separate_authority_that_no_service_trust
     let file = user.path().join("users.pem");
     let acceptor = |pem: &str| {
         std::fs::write(&file, pem).unwrap();
-        UserAcceptor::new(of_node.clone(), Plaintext::Refused, Some(&file))
+        let files = ClientFiles { authorities: Some(file.clone()), revoked: None };
+        UserAcceptor::new(of_node.clone(), Plaintext::Refused, files.read().unwrap())
     };
     assert!(acceptor(&both).unwrap_err().to_string().contains("separate authority"));
     let acceptor = acceptor(&users_pem).unwrap();
@@ -258,9 +262,87 @@ async fn users_certificates_come_from_a_separate_authority_that_no_service_trust
     for (pem, admits_ann) in
         [(cluster_pem, true), (authority().certificate().unwrap().certificate, false)]
     {
-        std::fs::write(&file, pem).unwrap();
-        tokio::time::advance(Duration::from_secs(1)).await;
+        let policy = ClientPolicy { authorities: vec![pem], ..ClientPolicy::default() };
+        assert_eq!(acceptor.enforce(policy).is_err(), admits_ann);
         assert_eq!(visit(&acceptor, of_ann.client_config()).await.is_ok(), admits_ann);
         assert!(visit(&acceptor, of_node.client_config()).await.is_err());
     }
+}
+
+/// Opens a connection, and returns the server's end and the client's.
+async fn open(acceptor: &UserAcceptor, client: &Arc<ClientConfig>) -> io::Result<(Stream, Stream)> {
+    let (ours, theirs) = tokio::io::duplex(1 << 16);
+    let connector = TlsConnector::from(Arc::clone(client));
+    let connect = connector.connect("localhost".try_into().unwrap(), ours);
+    let (connected, accepted) = tokio::join!(connect, acceptor.accept(Box::new(theirs), |_| {}));
+    let (mut server, _) = accepted?;
+    let mut client = connected?;
+
+    // The client stores its ticket for a resumption when it reads.
+    server.write_all(b"x").await?;
+    server.flush().await?;
+    client.read_u8().await?;
+    Ok((server, Box::new(client)))
+}
+
+/// Returns true if a read that the client does not serve fails, and false if it waits.
+async fn is_cut_off((server, _): &mut (Stream, Stream)) -> bool {
+    let read = tokio::time::timeout(Duration::from_secs(1), server.read_u8()).await;
+    read.is_ok_and(|byte| byte.is_err())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_policy_closes_only_the_connections_that_it_refuses() {
+    let node = tempfile::tempdir().unwrap();
+    let cluster = authority();
+    equip(node.path(), &cluster);
+    let cluster_pem = cluster.certificate().unwrap().certificate;
+    let credentials = Credentials::read(node.path(), Callers::Anyone).unwrap();
+    let mut policy = ClientPolicy::default();
+    let acceptor = UserAcceptor::new(credentials, Plaintext::Refused, policy.clone()).unwrap();
+
+    let anonymous = Trust::Authorities(cluster_pem.as_bytes()).config().unwrap();
+    let client_of_new_authority = |serial: u64| {
+        let mut root = rcgen::CertificateParams::default();
+        root.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        root.distinguished_name.push(rcgen::DnType::CommonName, format!("authority {serial}"));
+        let root = rcgen::CertifiedIssuer::self_signed(root, KeyPair::generate().unwrap()).unwrap();
+
+        let mut leaf = rcgen::CertificateParams::default();
+        leaf.serial_number = Some(serial.into());
+        let key = KeyPair::generate().unwrap();
+        let chain = vec![leaf.signed_by(&key, &root).unwrap().der().clone()];
+        let key = key.serialize_der().try_into().unwrap();
+        let identity = CertifiedKey::from_der(chain, key, anonymous.crypto_provider()).unwrap();
+
+        let mut client = Trust::Authorities(cluster_pem.as_bytes()).config().unwrap();
+        client.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(identity));
+        (root.pem(), Arc::new(client))
+    };
+    let (ann_authority, ann) = client_of_new_authority(0xa1);
+    let (bob_authority, bob) = client_of_new_authority(0xb2);
+
+    // A client that was not asked for its certificate must connect again.
+    let mut unasked = open(&acceptor, &ann).await.unwrap();
+    policy.authorities = vec![ann_authority.clone(), bob_authority];
+    acceptor.enforce(policy.clone()).unwrap();
+    assert!(is_cut_off(&mut unasked).await);
+
+    let mut of_ann = open(&acceptor, &ann).await.unwrap();
+    let mut of_bob = open(&acceptor, &bob).await.unwrap();
+    let mut of_token = open(&acceptor, &Arc::new(anonymous)).await.unwrap();
+    policy.authorities = vec![ann_authority];
+    acceptor.enforce(policy.clone()).unwrap();
+    assert!(is_cut_off(&mut of_bob).await);
+    assert!(!is_cut_off(&mut of_ann).await);
+
+    // Neither a resumed connection nor a ticket outlasts a revocation.
+    open(&acceptor, &ann).await.unwrap();
+    let mut resumed = open(&acceptor, &ann).await.unwrap();
+    policy.revoked.insert("a1".to_owned());
+    acceptor.enforce(policy).unwrap();
+    assert!(is_cut_off(&mut of_ann).await);
+    assert!(is_cut_off(&mut resumed).await);
+    assert!(open(&acceptor, &ann).await.is_err());
+    assert!(!is_cut_off(&mut of_token).await);
 }

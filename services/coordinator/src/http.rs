@@ -74,6 +74,7 @@ fn routes() -> Routes<Shared> {
         .administrator(routes!(node_state::order).fails(LED).fails(node_state::REFUSALS))
         .administrator(routes!(users::change).fails(LED).fails(plinth_api::users::REFUSALS))
         .administrator(routes!(users::change_issuer).fails(LED).fails(plinth_api::users::REFUSALS))
+        .service(routes!(users::change_client_trust).fails(LED).fails(plinth_api::users::REFUSALS))
         .service(
             routes!(users::change_accounts)
                 .fails(LED)

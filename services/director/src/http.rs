@@ -6,6 +6,7 @@ use axum::extract::State;
 use axum::response::Response;
 use http::HeaderMap;
 use plinth_api::backup::{self, BackupChanged, ChangeBackup};
+use plinth_api::client_trust::{ChangeClientTrust, ClientTrustChanged};
 use plinth_api::config::{ConfigPatch, ConfigPatched, LevelRaised, PatchQuery, RaiseLevel};
 use plinth_api::config_change::ConfigChange;
 use plinth_api::director::{Appointment, Dismissal, LayoutQuery, LiveLayout, Status};
@@ -94,6 +95,11 @@ fn routes() -> Routes<DirectorHandle> {
         )
         .service(
             routes!(change_issuer)
+                .fails(&[ErrorCode::NotReady, ErrorCode::Overloaded])
+                .fails(users::REFUSALS),
+        )
+        .service(
+            routes!(change_client_trust)
                 .fails(&[ErrorCode::NotReady, ErrorCode::Overloaded])
                 .fails(users::REFUSALS),
         )
@@ -350,6 +356,21 @@ async fn change_accounts(
 async fn change_issuer(
     State(handle): State<DirectorHandle>,
     Json(order): Json<ChangeIssuer>,
+) -> Result<Response, Failure> {
+    make(&handle, order).await
+}
+
+/// Changes the certificates that etcd's clients need.
+#[utoipa::path(
+    put,
+    path = "/v1/client_trust",
+    operation_id = "change_client_trust",
+    request_body = ChangeClientTrust,
+    responses((status = 200, description = "The result of the change", body = ClientTrustChanged))
+)]
+async fn change_client_trust(
+    State(handle): State<DirectorHandle>,
+    Json(order): Json<ChangeClientTrust>,
 ) -> Result<Response, Failure> {
     make(&handle, order).await
 }

@@ -110,6 +110,7 @@ pub(crate) fn recorded() -> Recorded {
         policies: Policies::default(),
         users: std::collections::BTreeMap::new(),
         issuers: std::collections::BTreeMap::new(),
+        client_trust: None,
         roles: std::collections::BTreeMap::new(),
         authentication: Default::default(),
         backups: Default::default(),

@@ -1,6 +1,5 @@
 //! What a gateway is told, and its limits.
 
-use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,17 +7,22 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use plinth_api::Target;
 use plinth_backup::{Destinations, MemoryBucket};
-use plinth_runtime::{Listener, Stream};
+use plinth_runtime::Listener;
 use plinth_service::{BODY_BUDGET, KnownCoordinators, PortSettings};
 use plinth_system_config::JwksSource;
+use plinth_tls::{ClientFiles, UserAcceptor};
 
 /// Downloads the document at a JWKS URL, or returns why that failed.
 pub type DownloadJwks = fn(JwksSource) -> BoxFuture<'static, Result<Vec<u8>, String>>;
 
-/// Performs a TLS handshake. Returns the open connection, and the common name of the client's verified certificate.
-/// A refused certificate is an error of kind `PermissionDenied`, whose text gives the cause and the remedy.
-pub type Handshake =
-    Box<dyn Fn(Stream) -> BoxFuture<'static, io::Result<(Stream, Option<String>)>> + Send + Sync>;
+/// The TLS of the port for etcd's API.
+#[derive(Clone)]
+pub struct EtcdTls {
+    /// Performs the handshakes. It begins with the policy of `files`.
+    pub acceptor: Arc<UserAcceptor>,
+    /// The files of `--etcd-client-ca` and `--etcd-client-crl`.
+    pub files: ClientFiles,
+}
 
 /// The port on which a gateway serves etcd's API.
 pub struct EtcdPort {
@@ -27,7 +31,7 @@ pub struct EtcdPort {
     /// The URL at which clients reach it.
     pub url: String,
     /// Adds TLS to each connection.
-    pub handshake: Option<Handshake>,
+    pub tls: Option<EtcdTls>,
     /// True if clients need a certificate or a token even while the cluster has no users, also at the HTTP API.
     pub requires_credentials: bool,
 }

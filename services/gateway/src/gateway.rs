@@ -14,8 +14,8 @@ use tokio::time::Instant;
 use crate::access::Gatekeeper;
 use crate::activity::Recorder;
 use crate::cluster::{
-    Coordinators, EventCache, ForemanContact, Observer, Readiness, RejoinProbe, ReleaseCache,
-    ResourceRecorder, StallClock, export_diagnosis, follow_recorded_users,
+    ClientCertificates, Coordinators, EventCache, ForemanContact, Observer, Readiness, RejoinProbe,
+    ReleaseCache, ResourceRecorder, StallClock, export_diagnosis, follow_recorded_users,
     keep_requiring_credentials, report_findings, start_backups,
 };
 use crate::config::{Config, EtcdPort};
@@ -34,6 +34,7 @@ struct Inner {
     context: Context,
     config: Config,
     etcd_url: Option<String>,
+    client_certificates: Option<ClientCertificates>,
     gatekeeper: Arc<Gatekeeper>,
     engine: Engine,
     observer: Arc<Observer>,
@@ -85,7 +86,11 @@ impl Gateway {
         if is_closed {
             keep_requiring_credentials(&observer);
         }
+        let client_certificates = etcd
+            .and_then(|port| port.tls.clone())
+            .map(|tls| ClientCertificates::start(&observer, gatekeeper.known_config(), tls));
         Ok(Gateway(Arc::new(Inner {
+            client_certificates,
             engine,
             rejoin: RejoinProbe::new(Arc::clone(&observer), foreman),
             observer,
@@ -108,6 +113,11 @@ impl Gateway {
 
     pub(crate) fn etcd_url(&self) -> Option<&str> {
         self.0.etcd_url.as_deref()
+    }
+
+    /// Returns `None` unless this gateway serves etcd's API with TLS.
+    pub(crate) fn client_certificates(&self) -> Option<&ClientCertificates> {
+        self.0.client_certificates.as_ref()
     }
 
     pub(crate) fn gatekeeper(&self) -> &Gatekeeper {

@@ -45,7 +45,7 @@ mod import_row;
 mod usage;
 
 pub use access::token_hash;
-pub use config::{Config, DownloadJwks, EtcdConfig, EtcdPort, Handshake};
+pub use config::{Config, DownloadJwks, EtcdConfig, EtcdPort, EtcdTls};
 pub use http::routes::openapi;
 
 use futures::future::join;

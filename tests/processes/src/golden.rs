@@ -152,6 +152,7 @@ pub fn make(archive: &Path) -> anyhow::Result<()> {
         &["config", "set", "require_credentials=1"],
         "require_credentials",
     )?;
+    add_client_trust(&cluster)?;
     // Now that there are users, the lease and the idempotency key have an owner.
     let owned = cluster.http().put(format!("{}/v1/keys/owned?ttl=24h", cluster.gateway()?));
     owned.header("Idempotency-Key", "golden").body("by a user").send()?.error_for_status()?;
@@ -317,6 +318,15 @@ fn add_users_and_issuer(cluster: &Cluster) -> anyhow::Result<()> {
         json!({"keys": [key.to_string()], "audience": "plinth", "subjects": {"auth0|*": "worker"}});
     let put = cluster.http().put(format!("{}/v1/issuers/login", cluster.gateway()?));
     put.bearer_auth(token.trim()).json(&issuer).send()?.error_for_status()?;
+    Ok(())
+}
+
+/// Adds an authority for etcd's clients, and a revoked certificate. It asks a coordinator, because the cluster has no TLS.
+fn add_client_trust(cluster: &Cluster) -> anyhow::Result<()> {
+    let authority = plinth_tls::Authority::new("clients", &Runtime::real())?.certificate()?;
+    let set = json!({"authorities": [authority.certificate], "revoked": ["1f"]});
+    let put = cluster.http().put(format!("http://127.0.0.1:{}/v1/client_trust", PORTS[0]));
+    cluster.as_service(put)?.json(&json!({"change": {"set": set}})).send()?.error_for_status()?;
     Ok(())
 }
 

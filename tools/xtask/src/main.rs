@@ -59,6 +59,7 @@ const ALL_LIBRARIES: &[&str] = &[
     "plinth-telemetry",
     "plinth-client",
     "plinth-jwt",
+    "plinth-tls",
     "plinth-os",
     "plinth-backup",
     "plinth-etcd",

@@ -3,8 +3,10 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use plinth_tls::MAX_DAYS;
+use plinth_tls::{ClientFiles, MAX_DAYS};
 use plinth_types::NodeId;
+
+use super::connection::AskArgs;
 
 /// The flags of `plinth certs`.
 #[derive(Args, Clone, Debug)]
@@ -46,6 +48,69 @@ pub enum CertsAction {
         #[arg(long)]
         json: bool,
     },
+    /// Checks certificates of etcd's clients as a gateway would; exits with 1 if one is refused. Without
+    /// --etcd-client-ca, it uses the cluster's authorities and revoked certificates
+    Check {
+        /// Files in PEM, each with a client's certificate and any intermediates that the client sends
+        #[arg(value_name = "FILE", required = true)]
+        certificates: Vec<PathBuf>,
+        /// The authorities and the revoked certificates.
+        #[command(flatten)]
+        files: ClientFileArgs,
+        /// As for every command that asks a cluster.
+        #[command(flatten)]
+        ask: AskArgs,
+    },
+    /// Shows or changes the cluster's authorities and revoked certificates for etcd's clients
+    Clients {
+        /// As for every command that asks a cluster.
+        #[command(flatten)]
+        ask: AskArgs,
+        /// What to do; by default show them
+        #[command(subcommand)]
+        action: Option<ClientsAction>,
+    },
+}
+
+/// The changes of `plinth certs clients`.
+#[derive(Clone, Debug, Subcommand)]
+pub enum ClientsAction {
+    /// Replaces the authorities, the revoked certificates, or both. Clients then need a certificate or a token, at every
+    /// gateway
+    Set {
+        /// The new settings.
+        #[command(flatten)]
+        files: ClientFileArgs,
+        /// Proceed although the files lack a current authority or a revoked certificate
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Ends the need for certificates, so that a password is enough
+    Remove {
+        /// Proceed although clients that have only a certificate lose access
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
+/// The files that decide about the certificates of etcd's clients.
+#[derive(Args, Clone, Debug)]
+pub struct ClientFileArgs {
+    /// File with the trusted authorities, in PEM
+    #[arg(long, value_name = "FILE")]
+    pub etcd_client_ca: Option<PathBuf>,
+    /// File with the revoked certificates, as a revocation list in PEM or DER
+    #[arg(long, value_name = "FILE")]
+    pub etcd_client_crl: Option<PathBuf>,
+}
+
+impl ClientFileArgs {
+    pub(crate) fn files(&self) -> ClientFiles {
+        ClientFiles {
+            authorities: self.etcd_client_ca.clone(),
+            revoked: self.etcd_client_crl.clone(),
+        }
+    }
 }
 
 /// The flags that `issue` and `renew` share.

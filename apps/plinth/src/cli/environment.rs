@@ -9,10 +9,11 @@ use clap::Command;
 const OTHERS: [&str; 3] = ["PLINTH_OPTIONS", "PLINTH_TOKEN", plinth_telemetry::LOG_FILE];
 
 /// An empty value of these is an error, or a mistake in a template would turn off authentication or encryption.
-const NEVER_EMPTY: [&str; 5] = [
+const NEVER_EMPTY: [&str; 6] = [
     "PLINTH_ADMIN_TOKEN_FILE",
     "PLINTH_BACKUP_KEY_FILE",
     "PLINTH_ETCD_CLIENT_CA",
+    "PLINTH_ETCD_CLIENT_CRL",
     "PLINTH_SECRET_FILE",
     "PLINTH_TLS_DIR",
 ];

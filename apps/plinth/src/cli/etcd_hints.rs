@@ -23,6 +23,7 @@ const SERVER: &Counterparts = &[
     ("initial-cluster-token", "use --secret-file or PLINTH_SECRET_FILE"),
     ("initial-cluster discovery*", "use --join or PLINTH_JOIN"),
     ("trusted-ca-file client-cert-auth", "use --etcd-client-ca or PLINTH_ETCD_CLIENT_CA"),
+    ("client-crl-file", "use --etcd-client-crl or PLINTH_ETCD_CLIENT_CRL"),
     ("auto-tls peer-auto-tls", "create certificates with `plinth init --tls`, and use --tls-dir or PLINTH_TLS_DIR"),
     ("cert-file key-file client-cert-file client-key-file peer-*", "use --tls-dir or PLINTH_TLS_DIR"),
     ("auth-token* bcrypt-cost", "omit it; see `plinth users`"),
@@ -41,7 +42,7 @@ const SERVER: &Counterparts = &[
     ("corrupt-check-time experimental-corrupt-* experimental-initial-corrupt-check experimental-compact-hash-*", "omit it; `plinth check` always runs in the background"),
     ("force-new-cluster", "use `plinth recover`"),
     ("enable-v2 v2-deprecation proxy*", "omit it; Plinth has no v2 API"),
-    ("cipher-suites tls-min-version tls-max-version client-crl-file client-cert-allowed-hostname cors host-whitelist", "Plinth has no such setting"),
+    ("cipher-suites tls-min-version tls-max-version client-cert-allowed-hostname cors host-whitelist", "Plinth has no such setting"),
     ("experimental-* feature-gates grpc-keepalive-* socket-reuse-* pre-vote strict-reconfig-check initial-election-tick-advance enable-pprof unsafe-no-fsync watch-progress-notify-interval", "Plinth has no such setting"),
 ];
 

@@ -230,9 +230,13 @@ pub struct EtcdArgs {
     #[arg(long, value_name = "ADDRESS", env = "PLINTH_ETCD_ADVERTISE")]
     pub etcd_advertise: Option<String>,
     /// File with the authorities of etcd clients' certificates, whose common names are users. Clients then need a
-    /// certificate or a token. The cluster's own authority is refused
+    /// certificate or a token, at every gateway. The cluster's own authority is refused
     #[arg(long, value_name = "FILE", env = "PLINTH_ETCD_CLIENT_CA")]
     pub etcd_client_ca: Option<PathBuf>,
+    /// File with the revoked certificates of etcd clients, as a revocation list in PEM or DER. Every gateway then refuses
+    /// them
+    #[arg(long, value_name = "FILE", env = "PLINTH_ETCD_CLIENT_CRL")]
+    pub etcd_client_crl: Option<PathBuf>,
 }
 
 impl EtcdArgs {
@@ -413,8 +417,11 @@ pub struct UpArgs {
     /// certificate or a token. Needs TLS and --etcd-port
     #[arg(long, value_name = "FILE")]
     pub etcd_client_ca: Option<PathBuf>,
+    /// File with the revoked certificates of etcd clients, as a revocation list in PEM or DER. Needs TLS and --etcd-port
+    #[arg(long, value_name = "FILE")]
+    pub etcd_client_crl: Option<PathBuf>,
     /// Turn etcd's API off, and forget the --etcd-* flags, which otherwise stay in effect at later starts
-    #[arg(long, conflicts_with = "etcd_client_ca")]
+    #[arg(long, conflicts_with_all = ["etcd_client_ca", "etcd_client_crl"])]
     pub no_etcd: bool,
     /// Run one process per node instead of one per service, which uses less memory
     #[arg(long)]

@@ -15,8 +15,8 @@ use anyhow::Context as _;
 use plinth_node::cluster_file::ClusterFile;
 use plinth_runtime::{Runtime, read_user_text};
 use plinth_tls::{
-    Authority, CA_FILE, CERTIFICATE_FILE, Issued, KEY_FILE, MAX_DAYS, PemFiles, Role,
-    has_certificate, is_host, validate,
+    Authority, CA_FILE, CERTIFICATE_FILE, ClientFiles, ClientPolicy, Issued, KEY_FILE, MAX_DAYS,
+    PemFiles, Role, has_certificate, is_host, validate,
 };
 use plinth_types::{ClusterId, NodeId};
 
@@ -172,4 +172,12 @@ pub(crate) fn of_node(directory: &Path, node: Option<&NodeId>) -> PathBuf {
     }
     let holder = node.cloned().or_else(|| holders(directory).into_iter().next());
     holder.map_or_else(|| directory.to_owned(), |holder| directory.join(holder.as_str()))
+}
+
+/// Reads the files of `--etcd-client-ca` and `--etcd-client-crl`.
+pub(crate) fn client_policy(files: &ClientFiles) -> anyhow::Result<ClientPolicy> {
+    Ok(ClientPolicy {
+        authorities: files.read_authorities().context("--etcd-client-ca cannot be used")?,
+        revoked: files.read_revoked().context("--etcd-client-crl cannot be used")?,
+    })
 }

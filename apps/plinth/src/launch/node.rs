@@ -333,6 +333,7 @@ fn etcd_flags(args: &EtcdArgs) -> impl Iterator<Item = (&'static str, OsString)>
         ("--etcd-bind", args.etcd_bind.clone().map(OsString::from)),
         ("--etcd-advertise", args.etcd_advertise.clone().map(OsString::from)),
         ("--etcd-client-ca", args.etcd_client_ca.clone().map(OsString::from)),
+        ("--etcd-client-crl", args.etcd_client_crl.clone().map(OsString::from)),
     ];
     flags.into_iter().filter_map(|(name, value)| Some((name, value?)))
 }

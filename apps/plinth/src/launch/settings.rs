@@ -6,11 +6,11 @@ use std::sync::Arc;
 use anyhow::{Context as _, bail, ensure};
 use plinth_api::Target;
 use plinth_node::cluster_file::ClusterFile;
-use plinth_node::etcd::EtcdLaunch;
+use plinth_node::etcd::{EtcdLaunch, EtcdTls};
 use plinth_node::launch::Launch;
 use plinth_node::tls::Tls;
 use plinth_service::{Secret, Secrets};
-use plinth_tls::{Callers, UserAcceptor};
+use plinth_tls::{Callers, ClientFiles, UserAcceptor};
 use plinth_types::{ServiceKind, ServiceName, ServiceRef, Zone};
 use tokio::sync::watch;
 
@@ -92,13 +92,25 @@ pub(super) fn etcd_launch(
         authority.is_none() || cluster.secret_file.is_some(),
         "--etcd-client-ca needs a cluster with a secret; set --secret-file too"
     );
-    let acceptor = |tls: &Tls| {
-        UserAcceptor::new(tls.credentials.clone(), tls.plaintext, authority).map(Arc::new)
+    ensure!(
+        args.etcd_client_crl.is_none() || tls.is_some(),
+        "--etcd-client-crl needs TLS; set --tls-dir too"
+    );
+
+    let files = ClientFiles {
+        authorities: args.etcd_client_ca.clone(),
+        revoked: args.etcd_client_crl.clone(),
+    };
+    let etcd_tls = |tls: &Tls| {
+        let policy = certificates::client_policy(&files)?;
+        let acceptor = UserAcceptor::new(tls.credentials.clone(), tls.plaintext, policy)
+            .context("--etcd-client-ca cannot be used")?;
+        anyhow::Ok(EtcdTls { acceptor: Arc::new(acceptor), files })
     };
     Ok(Some(EtcdLaunch {
         bind: bind.to_owned(),
         advertise: args.etcd_advertise.clone(),
-        tls: tls.map(acceptor).transpose().context("--etcd-client-ca cannot be used")?,
+        tls: tls.map(etcd_tls).transpose()?,
         requires_credentials: authority.is_some(),
     }))
 }

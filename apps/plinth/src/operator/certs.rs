@@ -13,7 +13,9 @@ use plinth_tls::{
 use plinth_types::NodeId;
 use serde::Serialize;
 
+use super::client_certificates;
 use crate::cli::{CertsAction, CertsArgs, SigningArgs};
+use crate::connection::request::failed;
 use crate::files::certificates::{PendingCertificate, Signer, holders};
 use crate::files::data_dir;
 use crate::output::listing;
@@ -28,6 +30,13 @@ pub(crate) fn certs(args: &CertsArgs) -> ExitCode {
         }
         CertsAction::Renew { holders, signing } => renew(&directory, holders, signing),
         CertsAction::Show { json } => show(&directory, *json),
+        CertsAction::Check { certificates, files, ask } => {
+            Ok(client_certificates::check(ask, files, certificates).unwrap_or_else(failed))
+        }
+        CertsAction::Clients { ask, action } => {
+            let done = client_certificates::clients(ask, action.as_ref());
+            Ok(done.map_or_else(failed, |()| ExitCode::SUCCESS))
+        }
     };
     result.unwrap_or_else(|error| output::usage(&error))
 }

@@ -23,6 +23,7 @@ impl<S> Redact for SystemConfig<S> {
         // An issuer's mappings name users and people.
         self.issuers.clear();
         self.roles.clear();
+        self.client_trust = None;
     }
 
     fn hide_passwords(&mut self) {

@@ -39,7 +39,7 @@ pub(super) struct History {
     pub(super) destinations: Vec<Destination>,
 }
 
-/// Identifies the users, roles and issuers of a configuration, and whether it is open.
+/// Identifies the users, roles, issuers and clients' authorities of a configuration, and whether it is open.
 pub(super) fn fingerprint(config: &Config) -> u64 {
     let mut json = serde_json::to_vec(&(&config.users, &config.issuers)).unwrap_or_default();
 
@@ -51,6 +51,9 @@ pub(super) fn fingerprint(config: &Config) -> u64 {
         json.extend(
             serde_json::to_vec(&(&config.roles, config.authentication)).unwrap_or_default(),
         );
+    }
+    if let Some(trust) = &config.client_trust {
+        json.extend(serde_json::to_vec(trust).unwrap_or_default());
     }
     digest(&SHA256, &json).as_ref().first_chunk().copied().map_or(0, u64::from_be_bytes)
 }

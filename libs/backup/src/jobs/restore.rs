@@ -224,10 +224,10 @@ async fn end(env: &Env, restore: &Restore) -> Result<(), Error> {
     }
 
     let (id, completed) = (restore.id.clone(), env.database.read_version(WITHIN).await?);
-    let (users, issuers, roles, authentication, require_credentials) = original
+    let (users, issuers, roles, authentication, require_credentials, client_trust) = original
         .map(|it| {
-            let require_credentials = it.parameters.require_credentials != 0;
-            (it.users, it.issuers, it.roles, it.authentication, require_credentials)
+            let is_closed = it.parameters.require_credentials != 0;
+            (it.users, it.issuers, it.roles, it.authentication, is_closed, it.client_trust)
         })
         .unwrap_or_default();
     let end = BackupChange::EndRestore {
@@ -238,6 +238,7 @@ async fn end(env: &Env, restore: &Restore) -> Result<(), Error> {
         require_credentials,
         roles,
         authentication,
+        client_trust,
     };
     env.change(end).await
 }

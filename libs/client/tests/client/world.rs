@@ -372,6 +372,7 @@ impl World {
             policies: Policies::default(),
             users: BTreeMap::new(),
             issuers: BTreeMap::new(),
+            client_trust: None,
             roles: BTreeMap::new(),
             authentication: Default::default(),
             backups: Default::default(),

@@ -99,6 +99,7 @@ pub(super) fn rebuild(
         nodes: nodes(inputs, coordinators),
         users,
         issuers: BTreeMap::new(),
+        client_trust: None,
         roles: BTreeMap::new(),
         authentication: Default::default(),
         backups: Default::default(),

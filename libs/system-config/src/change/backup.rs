@@ -9,7 +9,9 @@ use serde::{Deserialize, Serialize};
 use super::standby::{self, PrimarySettings, StandbyChange};
 use crate::model::backup::{Backups, Continuous, IMPORT_PREFIX, Location, Origin, Restore};
 use crate::model::standby::Tenure;
-use crate::{Authentication, Feature, Issuer, Recorded, Role, SystemConfig, Unsupported, User};
+use crate::{
+    Authentication, ClientTrust, Feature, Issuer, Recorded, Role, SystemConfig, Unsupported, User,
+};
 
 /// The shortest retention period, in milliseconds.
 pub const LEAST_RETENTION_MS: u64 = 1_000;
@@ -109,6 +111,9 @@ pub enum BackupChange {
         /// The switch in the configuration that has these users.
         #[serde(default, skip_serializing_if = "Authentication::is_automatic")]
         authentication: Authentication,
+        /// The certificates that etcd's clients need in that configuration.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        client_trust: Option<ClientTrust>,
     },
     /// Records whether a standby follows the continuous backup.
     NoteStandby {
@@ -295,6 +300,7 @@ impl Recorded {
                 require_credentials,
                 roles,
                 authentication,
+                client_trust,
             } => {
                 let accounts = PrimarySettings {
                     users,
@@ -302,6 +308,7 @@ impl Recorded {
                     roles,
                     authentication,
                     require_credentials,
+                    client_trust,
                     backup: None,
                 };
                 self.end_restore(config, &id, completed, accounts)?;
@@ -354,6 +361,12 @@ impl Recorded {
         if original.require_credentials {
             self.require_for_restore(Feature::RequiredCredentials)?;
             next.parameters.require_credentials = 1;
+        }
+
+        // Authorities that the new cluster already has are newer, but a revoked certificate stays revoked.
+        if let Some(trust) = original.client_trust {
+            self.require_for_restore(Feature::ClientTrust)?;
+            next.client_trust.get_or_insert_with(|| trust.clone()).revoked.extend(trust.revoked);
         }
         Ok(())
     }

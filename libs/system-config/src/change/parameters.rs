@@ -96,6 +96,11 @@ pub enum ChangeError {
         "require_credentials must stay 1 while {0} runs with --etcd-client-ca; remove that flag from every node first"
     )]
     Protected(NodeId),
+    /// An administrator has required certificates, and has not taken that back.
+    #[error(
+        "require_credentials must stay 1 while etcd's clients need certificates; run `plinth certs clients remove` first"
+    )]
+    ClientTrust,
     /// Releases of before could not read it.
     #[error("the configuration could not be written at format level {level}: {reason}")]
     Unwritable {
@@ -113,7 +118,7 @@ impl ChangeError {
         match self {
             ChangeError::Parameter(error) => Some(error.name()),
             ChangeError::TooFewNodes { name, .. } | ChangeError::NoRoom { name, .. } => Some(name),
-            ChangeError::Protected(_) => Some("require_credentials"),
+            ChangeError::Protected(_) | ChangeError::ClientTrust => Some("require_credentials"),
             ChangeError::Nothing | ChangeError::Unwritable { .. } => None,
         }
     }
@@ -126,6 +131,7 @@ impl ChangeError {
             ChangeError::TooFewNodes { .. }
                 | ChangeError::NoRoom { .. }
                 | ChangeError::Protected(_)
+                | ChangeError::ClientTrust
         )
     }
 }
@@ -213,6 +219,9 @@ impl Recorded {
         if after.require_credentials < before.require_credentials {
             let protected = supply.0.iter().find(|it| it.requires_credentials);
             errors.extend(protected.map(|it| ChangeError::Protected(it.node.clone())));
+            if self.config.client_trust.as_ref().is_some_and(|trust| trust.set_by_administrator) {
+                errors.push(ChangeError::ClientTrust);
+            }
         }
         if errors.is_empty() {
             let supply = self.config.usable(supply);
@@ -234,11 +243,14 @@ impl Recorded {
         Ok(Proposal::between(before, after))
     }
 
-    /// The next configuration, which differs in its parameters alone.
+    /// The next configuration, with these parameters. Opening the cluster also ends the need for client certificates.
     #[must_use]
     pub fn with_parameters(&self, parameters: Parameters) -> Recorded {
         let mut next = self.clone();
         next.config.config_version = self.config.config_version.next();
+        if parameters.require_credentials == 0 {
+            next.config.client_trust = None;
+        }
         next.config.parameters = parameters;
         next
     }

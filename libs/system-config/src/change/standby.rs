@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::backup::BackupError;
 use crate::model::backup::{Continuous, Origin, Point, Restore};
 use crate::model::standby::{Promoted, Promotion, Standby, Tenure};
-use crate::{Authentication, Feature, Issuer, Role, SystemConfig, User};
+use crate::{Authentication, ClientTrust, Feature, Issuer, Role, SystemConfig, User};
 
 type Config = SystemConfig<ServiceRef>;
 
@@ -25,6 +25,9 @@ pub struct PrimarySettings {
     pub authentication: Authentication,
     /// True if the parameter of this name is set. It must not take effect later than the users.
     pub require_credentials: bool,
+    /// The certificates that etcd's clients need.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub client_trust: Option<ClientTrust>,
     /// The settings of the continuous backup, if it is on.
     pub backup: Option<Continuous>,
 }
@@ -39,6 +42,7 @@ impl PrimarySettings {
             roles: config.roles.clone(),
             authentication: config.authentication,
             require_credentials: config.parameters.require_credentials != 0,
+            client_trust: config.client_trust.clone(),
             backup: config.backups.continuous.clone(),
         }
     }
@@ -205,10 +209,18 @@ fn follow(config: &mut Config, standby: &mut Standby, at: Version, settings: Pri
     }
 
     let before = (PrimarySettings::of(config), standby.clone());
-    let PrimarySettings { users, issuers, roles, authentication, require_credentials, backup } =
-        settings;
+    let PrimarySettings {
+        users,
+        issuers,
+        roles,
+        authentication,
+        require_credentials,
+        client_trust,
+        backup,
+    } = settings;
     (config.users, config.issuers) = (users, issuers);
     (config.roles, config.authentication) = (roles, authentication);
+    config.client_trust = client_trust;
     config.parameters.require_credentials |= u32::from(require_credentials);
     if let Some(backup) = backup {
         (standby.retention_ms, standby.interval_ms) = (backup.retention_ms, backup.interval_ms);

@@ -117,6 +117,8 @@ features! {
     GroupCommits = 21, "group commits";
     /// The configuration can make a cluster a standby, and a primary notices when a standby succeeds it.
     Standbys = 22, "standby clusters";
+    /// The configuration holds the authorities and the revoked certificates of etcd's clients.
+    ClientTrust = 23, "authorities of etcd's clients that all gateways share";
 }
 
 /// The cluster's format level is too low for a feature.

@@ -8,7 +8,7 @@ use plinth_types::UserName;
 use serde_json::{Map, Value};
 
 /// The newest level of the written form that this release reads and writes.
-pub const FORMAT_LEVEL: u32 = 22;
+pub const FORMAT_LEVEL: u32 = 23;
 
 /// JSON pointers to the fields that level 12 added. Each is left out while it has its default.
 const LEVEL_12_FIELDS: &[&str] = &[
@@ -52,6 +52,7 @@ const STEPS: [Step; FORMAT_LEVEL as usize] = [
     Step { up: written_the_same, down: from_20_to_19 },
     Step { up: written_the_same, down: written_the_same },
     Step { up: written_the_same, down: from_22_to_21 },
+    Step { up: written_the_same, down: from_23_to_22 },
 ];
 
 /// Why a body can't be brought from one level to the next.
@@ -321,6 +322,10 @@ fn from_20_to_19(config: &mut Map<String, Value>) -> Result<(), String> {
 
 fn from_22_to_21(config: &mut Map<String, Value>) -> Result<(), String> {
     refuse_fields(config, LEVEL_22_FIELDS, 21)
+}
+
+fn from_23_to_22(config: &mut Map<String, Value>) -> Result<(), String> {
+    refuse_fields(config, &["/client_trust"], 22)
 }
 
 /// Spelled out, as are the default policies of level 1.

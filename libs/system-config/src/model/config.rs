@@ -12,7 +12,7 @@ use plinth_types::{
 use serde::{Deserialize, Serialize};
 
 use super::backup::Backups;
-use crate::{Authentication, Issuer, NodeState, Role, Sharding, User, VersionMarks};
+use crate::{Authentication, ClientTrust, Issuer, NodeState, Role, Sharding, User, VersionMarks};
 
 /// A service, identified by its process if it is running, and otherwise by its name.
 #[derive(
@@ -67,6 +67,9 @@ pub struct SystemConfig<S = Service> {
     /// The switch that decides whether users are checked. Omitted if `automatic`.
     #[serde(default, skip_serializing_if = "Authentication::is_automatic")]
     pub authentication: Authentication,
+    /// The certificates that etcd's clients need. Omitted if they need none, or if the caller is no administrator.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub client_trust: Option<ClientTrust>,
     /// The continuous backup and the restore in progress. Left out if there are none.
     #[serde(default, skip_serializing_if = "Backups::is_empty")]
     pub backups: Backups,
@@ -207,7 +210,7 @@ pub struct Parameters {
     /// `replication` makes this 0. Left out if 0.
     #[serde(skip_serializing_if = "is_zero")]
     pub automatic_replication: u32,
-    /// 1 if callers need a token or a certificate even while the cluster has no users. A gateway with `--etcd-client-ca`
+    /// 1 if callers need a token or a certificate even while the cluster has no users. An authority for etcd's clients
     /// keeps this at 1. Left out if 0. Applied live.
     #[serde(skip_serializing_if = "is_zero")]
     pub require_credentials: u32,

@@ -1,6 +1,7 @@
 //! The configuration's types, and queries on them. This folder uses no other.
 
 pub(crate) mod backup;
+pub(crate) mod client_trust;
 pub(crate) mod config;
 pub(crate) mod directory;
 pub(crate) mod etcd_names;

@@ -178,6 +178,7 @@ impl<S> SystemConfig<S> {
             issuers: self.issuers.clone(),
             roles: self.roles.clone(),
             authentication: self.authentication,
+            client_trust: self.client_trust.clone(),
             backups: self.backups.clone(),
             sharding: self.sharding.clone(),
             versions: self.versions,

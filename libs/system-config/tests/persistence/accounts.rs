@@ -209,6 +209,7 @@ fn a_restore_brings_roles_and_the_switch_but_opens_no_cluster_that_was_founded_w
             completed: Version(10),
             users: original.config.users.clone(),
             issuers: BTreeMap::new(),
+            client_trust: None,
             require_credentials: false,
             roles: original.config.roles.clone(),
             authentication: original.config.authentication,

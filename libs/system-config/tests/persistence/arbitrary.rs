@@ -210,6 +210,7 @@ pub(crate) fn recorded() -> impl Strategy<Value = Recorded> {
                 nodes,
                 users,
                 issuers,
+                client_trust: None,
                 roles: BTreeMap::new(),
                 authentication: Default::default(),
                 layout,

@@ -119,11 +119,13 @@ fn a_restored_cluster_gets_its_users_as_it_opens_and_only_once() {
         completed: Version(10),
         users,
         issuers: Default::default(),
+        client_trust: Some(crate::golden::client_trust()),
         roles: Default::default(),
         authentication: Default::default(),
-        require_credentials: false,
+        require_credentials: true,
     };
     let mut open = recorded.with_backup(&end).unwrap().unwrap();
+    assert_eq!(open.config.client_trust, Some(crate::golden::client_trust()));
     assert_eq!((open.config.users.len(), &open.config.backups.restore), (1, &None));
     open.config.users.clear();
     assert_eq!(open.with_backup(&end), Ok(None), "a late order must not bring a removed user back");
@@ -144,6 +146,7 @@ fn a_founding_user_without_a_token_keeps_its_restored_ones() {
         completed: Version(10),
         users: named([with_token(1), with_token(2)]),
         issuers: Default::default(),
+        client_trust: None,
         roles: Default::default(),
         authentication: Default::default(),
         require_credentials: false,

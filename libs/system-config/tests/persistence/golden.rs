@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use plinth_system_config::backup::{Backups, Promoted, Promotion, Standby, Tenure};
 use plinth_system_config::{
-    Authentication, DecodeError, EnvelopeError, EpochStart, FORMAT_LEVEL, Grant, Issuer,
-    JoiningMember, JwksSource, NodeState, Permission, RangeAccess, RangeGrant, Recorded, Role,
-    SystemConfig, TokenHash, User, decode_stored, encode_stored,
+    Authentication, ClientTrust, DecodeError, EnvelopeError, EpochStart, FORMAT_LEVEL, Grant,
+    Issuer, JoiningMember, JwksSource, NodeState, Permission, RangeAccess, RangeGrant, Recorded,
+    Role, SystemConfig, TokenHash, User, decode_stored, encode_stored,
 };
 use plinth_types::{ClusterId, ConfigVersion, Epoch, ServiceRef, StoreId, UserName, Version};
 
@@ -85,7 +85,18 @@ fn golden(level: u32) -> Recorded {
     if level >= 22 {
         add_standby(&mut recorded.config.backups);
     }
+    if level >= 23 {
+        recorded.config.client_trust = Some(client_trust());
+    }
     recorded
+}
+
+pub(crate) fn client_trust() -> ClientTrust {
+    ClientTrust {
+        authorities: vec!["-----BEGIN CERTIFICATE-----\n…".to_owned()],
+        revoked: ["1f".to_owned()].into(),
+        set_by_administrator: true,
+    }
 }
 
 /// Sets every field of level 22, although no cluster has them all at once.
@@ -155,7 +166,7 @@ fn users() -> BTreeMap<UserName, User> {
     [(name("anonymous"), everybody), (name("worker"), worker)].into()
 }
 
-const CONFIGS: [&[u8]; 23] = [
+const CONFIGS: [&[u8]; 24] = [
     include_bytes!("../golden/config-level-0.json"),
     include_bytes!("../golden/config-level-1.json"),
     include_bytes!("../golden/config-level-2.json"),
@@ -179,8 +190,9 @@ const CONFIGS: [&[u8]; 23] = [
     include_bytes!("../golden/config-level-20.json"),
     include_bytes!("../golden/config-level-21.json"),
     include_bytes!("../golden/config-level-22.json"),
+    include_bytes!("../golden/config-level-23.json"),
 ];
-const RECORDED: [&[u8]; 23] = [
+const RECORDED: [&[u8]; 24] = [
     include_bytes!("../golden/recorded-level-0.json"),
     include_bytes!("../golden/recorded-level-1.json"),
     include_bytes!("../golden/recorded-level-2.json"),
@@ -204,6 +216,7 @@ const RECORDED: [&[u8]; 23] = [
     include_bytes!("../golden/recorded-level-20.json"),
     include_bytes!("../golden/recorded-level-21.json"),
     include_bytes!("../golden/recorded-level-22.json"),
+    include_bytes!("../golden/recorded-level-23.json"),
 ];
 
 #[test]

@@ -12,6 +12,7 @@ mod bootstrap_members;
 mod bootstrap_rebuild;
 mod bootstrap_table;
 mod change;
+mod client_trust;
 mod codec;
 mod delta;
 mod golden;

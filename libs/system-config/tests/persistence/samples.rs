@@ -63,6 +63,7 @@ pub(crate) fn recorded(epoch: u64, config_version: u64) -> Recorded {
         policies: Policies::default(),
         users: std::collections::BTreeMap::new(),
         issuers: std::collections::BTreeMap::new(),
+        client_trust: None,
         roles: std::collections::BTreeMap::new(),
         authentication: Default::default(),
         backups: Default::default(),

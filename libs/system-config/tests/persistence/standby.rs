@@ -7,7 +7,7 @@ use plinth_system_config::backup::{
 use plinth_system_config::{Recorded, User, encode_stored};
 use plinth_types::{Epoch, Version};
 
-use crate::samples;
+use crate::{client_trust, samples};
 
 /// The name of the standby's restore.
 const ID: &str = "a";
@@ -167,6 +167,7 @@ fn a_standby_is_not_ended_like_a_restore_and_starts_no_backup_or_restore() {
         completed: Version(10),
         users: [("ada".parse().unwrap(), User::default())].into(),
         issuers: Default::default(),
+        client_trust: None,
         roles: Default::default(),
         authentication: Default::default(),
         require_credentials: false,
@@ -213,5 +214,18 @@ fn level_21_refuses_every_field_of_standbys() {
     ] {
         let error = encode_stored(&at_21(recorded)).unwrap_err();
         assert!(error.to_string().contains(field), "{error}");
+    }
+}
+
+#[test]
+fn a_standby_requires_the_certificates_that_its_primary_does() {
+    let with_trust = client_trust::changed(&primary(), &client_trust::report("a", &["1"]));
+    let mut standby = demoted();
+    for (at, primary) in [(1, with_trust), (2, primary())] {
+        let settings = Box::new(PrimarySettings::of(&primary.config));
+        standby =
+            changed(&standby, &of_standby(StandbyChange::Follow { at: Version(at), settings }));
+        assert_eq!(standby.config.client_trust, primary.config.client_trust);
+        assert!(!standby.config.is_open());
     }
 }

@@ -68,6 +68,7 @@ fn restored_leases_belong_to_the_users_of_the_backup_only() {
         completed: Version(10),
         users: users(&[("founding", Some(2)), ("added", None), ("restored", Some(3))]),
         issuers: BTreeMap::new(),
+        client_trust: None,
         roles: BTreeMap::new(),
         authentication: Default::default(),
         require_credentials: false,

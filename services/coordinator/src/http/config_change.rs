@@ -130,6 +130,7 @@ fn check_recordable(
         | ConfigChange::User(_)
         | ConfigChange::Accounts(_)
         | ConfigChange::Issuer(_)
+        | ConfigChange::ClientTrust(_)
         | ConfigChange::Backup(_)
         | ConfigChange::Shards(_)
         | ConfigChange::Coordinators(_) => Ok(()),
@@ -168,6 +169,7 @@ fn command(
         | ConfigChange::User(_)
         | ConfigChange::Accounts(_)
         | ConfigChange::Issuer(_)
+        | ConfigChange::ClientTrust(_)
         | ConfigChange::Backup(_)
         | ConfigChange::Shards(_) => Err(Failure::new(ErrorCode::NotReady, "no epoch is ready")),
     }

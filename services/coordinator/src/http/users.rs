@@ -2,6 +2,7 @@
 
 use axum::extract::State;
 use axum::response::Response;
+use plinth_api::client_trust::{ChangeClientTrust, ClientTrustChanged};
 use plinth_api::issuers::{ChangeIssuer, IssuerChanged};
 use plinth_api::users::{AccountsChanged, ChangeAccounts, ChangeUser, UserChanged};
 use plinth_service::{Failure, Json};
@@ -58,6 +59,23 @@ pub(super) async fn change_issuer(
     State(node): State<Shared>,
     forwarded: Forwarded,
     Json(order): Json<ChangeIssuer>,
+) -> Result<Response, Failure> {
+    carry_out(node, forwarded, order).await
+}
+
+/// Changes the certificates that etcd's clients need, as forwarded by a gateway.
+#[utoipa::path(
+    put,
+    path = "/v1/client_trust",
+    operation_id = "change_client_trust",
+    tag = "users",
+    request_body = ChangeClientTrust,
+    responses((status = 200, description = "The change is durable, or was not needed", body = ClientTrustChanged))
+)]
+pub(super) async fn change_client_trust(
+    State(node): State<Shared>,
+    forwarded: Forwarded,
+    Json(order): Json<ChangeClientTrust>,
 ) -> Result<Response, Failure> {
     carry_out(node, forwarded, order).await
 }

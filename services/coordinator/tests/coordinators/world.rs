@@ -486,6 +486,7 @@ pub(crate) fn configuration(holding: &CoordinatedState, epoch: Epoch) -> Recorde
         policies: Policies::default(),
         users: BTreeMap::new(),
         issuers: BTreeMap::new(),
+        client_trust: None,
         roles: BTreeMap::new(),
         authentication: Default::default(),
         backups: Default::default(),

@@ -134,7 +134,7 @@ impl KnownConfig {
     }
 
     /// Subscribes to the changes from now on.
-    pub(super) fn changes(&self) -> ConfigChanges {
+    pub(crate) fn changes(&self) -> ConfigChanges {
         let mut layouts = self.layouts.clone();
         layouts.mark_unchanged();
         ConfigChanges { layouts, amended: self.amended.subscribe() }
@@ -142,14 +142,14 @@ impl KnownConfig {
 }
 
 /// A subscription to both sources of a [`KnownConfig`].
-pub(super) struct ConfigChanges {
+pub(crate) struct ConfigChanges {
     layouts: watch::Receiver<Option<Arc<Topology>>>,
     amended: watch::Receiver<Option<Arc<Topology>>>,
 }
 
 impl ConfigChanges {
     /// Waits until the configuration may have changed.
-    pub(super) async fn next(&mut self) {
+    pub(crate) async fn next(&mut self) {
         tokio::select! {
             biased;
             Ok(()) = self.layouts.changed() => {}

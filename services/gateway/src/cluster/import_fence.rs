@@ -68,6 +68,7 @@ impl ImportFence<'_> {
             completed,
             users: BTreeMap::new(),
             issuers: BTreeMap::new(),
+            client_trust: None,
             roles: BTreeMap::new(),
             authentication: Default::default(),
             require_credentials: false,

@@ -2,6 +2,7 @@
 
 mod activity;
 mod backups;
+mod client_certificates;
 mod coordinators;
 mod copies;
 mod credentials;
@@ -34,6 +35,7 @@ mod wording;
 
 pub(crate) use activity::{ActivityRequest, ClusterActivity, GatewayActivity};
 pub(crate) use backups::start_backups;
+pub(crate) use client_certificates::ClientCertificates;
 pub(crate) use coordinators::{ASK, CHANGE, Coordinators};
 pub(crate) use credentials::keep_requiring_credentials;
 pub(crate) use etcd_members::{Alarm, EtcdEndpoint, EtcdMembers, EtcdSurvey};

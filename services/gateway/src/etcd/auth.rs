@@ -40,9 +40,9 @@ pub(super) async fn authenticate(
         Err(failure) => return Err(failure.into()),
     };
 
-    if !call.may_use_password() {
+    if call.lacks_certificate().await? {
         let detail =
-            "this gateway runs with --etcd-client-ca, so a password needs a client certificate";
+            "etcd's clients have a trusted authority, so a password needs a client certificate";
         let cause = cause.unwrap_or_else(|| Failure::new(ErrorCode::Unauthenticated, detail));
         return Err(Error::caused(Status::AUTH_FAILED, cause));
     }

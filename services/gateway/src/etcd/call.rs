@@ -120,9 +120,11 @@ impl Call {
     /// checked, unless the port requires credentials.
     pub(super) async fn admit_monitor(&self) -> Result<Admission<'_>, Error> {
         let (server, gateway) = (self.server(), &self.server().gateway);
-        let checks_users =
-            gateway.readiness().topology().is_some_and(|it| it.live.recorded.config.checks_users());
-        if !checks_users || server.requires_credentials || self.has_token() {
+        let is_exempt = gateway.readiness().topology().is_some_and(|it| {
+            let config = &it.live.recorded.config;
+            config.checks_users() && config.client_trust.is_none()
+        });
+        if !is_exempt || server.requires_credentials || self.has_token() {
             return self.admit(Effect::Read).await;
         }
 
@@ -165,7 +167,7 @@ impl Call {
         let (server, Inner { peer, identity, .. }) = (self.server(), &*self.0);
         let (gatekeeper, within) = (server.gateway.gatekeeper(), server.gateway.config().deadline);
         let proven = match self.token() {
-            Some(token) if is_session(token) && !self.may_use_password() => None,
+            Some(token) if is_session(token) && self.lacks_certificate().await? => None,
             Some(token) if is_session(token) => {
                 gatekeeper.find_session(token, within).await?.map(|user| (Caller::User, Some(user)))
             }
@@ -179,7 +181,9 @@ impl Call {
                 identity.get_or_init(|| (Caller::User, named(name)));
                 return Ok(gatekeeper.authenticate_certificate(name, within).await?);
             }
-            (None, None) if server.requires_credentials => return Err(Status::USER_EMPTY.into()),
+            (None, None) if self.lacks_certificate().await? => {
+                return Err(Status::USER_EMPTY.into());
+            }
             (None, None) => (Caller::Anonymous, None),
         };
         identity.get_or_init(|| (caller, user.clone()));
@@ -196,10 +200,14 @@ impl Call {
         }
     }
 
-    /// Returns false if the port has an authority for clients, and the caller has no certificate. etcd then requires both, so
-    /// a password that was moved from there must not be enough.
-    pub(super) fn may_use_password(&self) -> bool {
-        !self.server().requires_credentials || self.peer().certificate_name.is_some()
+    /// Returns true if this gateway or the cluster has an authority for clients, and the caller has no certificate. etcd then
+    /// requires one beside a password, so a password that was moved from there must not be enough.
+    pub(super) async fn lacks_certificate(&self) -> Result<bool, Error> {
+        if self.peer().certificate_name.is_some() {
+            return Ok(false);
+        }
+        Ok(self.server().requires_credentials
+            || self.topology().await?.live.recorded.config.client_trust.is_some())
     }
 
     /// Notes the name with which the caller logs in, for the audit log.

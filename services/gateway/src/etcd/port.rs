@@ -1,16 +1,16 @@
 //! Starts and stops the port, with the limits and the handshake that etcd's clients need, and routes its requests.
 
 use std::convert::Infallible;
-use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use futures::future::{BoxFuture, Either, ready};
+use futures::future::{BoxFuture, ready};
 use http::{Request, Response};
 use plinth_runtime::Stream;
 use plinth_service::{Handler, Peer, Port, PortServer, PortSettings, RequestBody, SharedShell};
 use plinth_telemetry::MetricError;
+use plinth_tls::Refusal;
 use tokio::time::Instant;
 
 use super::authority::WithoutAuthority;
@@ -19,7 +19,8 @@ use super::metrics::EtcdMetrics;
 use super::output::Body;
 use super::server::Server;
 use super::websocket::WebSocket;
-use crate::config::{EtcdPort, Handshake};
+use crate::cluster::ClientCertificates;
+use crate::config::EtcdPort;
 use crate::gateway::Gateway;
 
 /// HTTP/2 streams beyond the limits on calls, for probes, refusals, and responses that are still being written.
@@ -45,7 +46,7 @@ struct RefusalLog {
 }
 
 impl RefusalLog {
-    fn record(&mut self, from: SocketAddr, error: &io::Error) {
+    fn record(&mut self, from: SocketAddr, refusal: &Refusal) {
         let mut left_out = 0;
         if self.window_start.elapsed() >= REFUSAL_WINDOW {
             left_out = self.in_window.saturating_sub(LOGGED_REFUSALS);
@@ -53,7 +54,7 @@ impl RefusalLog {
         }
         self.in_window += 1;
         if self.in_window <= LOGGED_REFUSALS {
-            tracing::warn!(%from, left_out, "refused an etcd client's certificate: {error}");
+            tracing::warn!(%from, left_out, "refused an etcd client's certificate: {refusal}");
         }
     }
 }
@@ -115,7 +116,7 @@ pub(crate) fn serve(
 
     let port = Port {
         listener: port.listener,
-        handshake: Some(handshake(port.handshake)),
+        handshake: Some(handshake(gateway.client_certificates().cloned())),
         settings: settings(&server),
     };
     let calls = Dispatcher::new(Arc::clone(&server), Arc::clone(&metrics));
@@ -141,21 +142,23 @@ fn settings(server: &Server) -> PortSettings {
 }
 
 /// Returns a handshake that adds TLS if the port has it, and then removes the authority from requests.
-fn handshake(tls: Option<Handshake>) -> plinth_service::Handshake {
+fn handshake(tls: Option<ClientCertificates>) -> plinth_service::Handshake {
     let refusals = Arc::new(Mutex::new(RefusalLog { window_start: Instant::now(), in_window: 0 }));
     Box::new(move |stream, from| {
         let refusals = Arc::clone(&refusals);
-        let opening = match &tls {
-            Some(tls) => Either::Left(tls(stream)),
-            None => Either::Right(ready(Ok((stream, None)))),
+        let report = move |refusal: &Refusal| {
+            refusals.lock().unwrap_or_else(PoisonError::into_inner).record(from, refusal);
         };
+        let tls = tls.clone();
 
         Box::pin(async move {
-            let (stream, certificate_name) = opening.await.inspect_err(|error| {
-                if error.kind() == io::ErrorKind::PermissionDenied {
-                    refusals.lock().unwrap_or_else(PoisonError::into_inner).record(from, error);
+            let (stream, certificate_name) = match tls {
+                Some(mut tls) => {
+                    tls.until_informed().await;
+                    tls.acceptor.accept(stream, report).await?
                 }
-            })?;
+                None => (stream, None),
+            };
             Ok((Box::new(WithoutAuthority::new(stream)) as Stream, certificate_name))
         })
     })

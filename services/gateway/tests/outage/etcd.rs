@@ -79,7 +79,7 @@ impl Gateway {
         let port = EtcdPort {
             listener: Box::new(Pipes(accepted)),
             url: url.to_owned(),
-            handshake: None,
+            tls: None,
             requires_credentials: false,
         };
         let config =

@@ -9,6 +9,7 @@ mod accounts;
 mod bad_input;
 mod bursts;
 mod cases;
+mod certificates;
 mod commands;
 mod concurrency;
 mod differences;

@@ -165,9 +165,8 @@ fn a_client_certificate_names_a_user() -> Outcome {
     // The Go client retries a refused handshake until its timeout. In TLS 1.3 it writes before the server has judged its
     // certificate, so it reports either the alert or the closed connection.
     for (files, cause) in [
-        (untrusted.issue("kube")?, "no authority in --etcd-client-ca"),
+        (untrusted.issue("kube")?, "has another key"),
         (trusted.issue_with("kube", Some(Defect::Expired))?, "has expired"),
-        (trusted.issue_with("old", Some(Defect::Version1))?, "X.509 v1"),
     ] {
         let refused = with(files).with(&["--command-timeout=1s"]);
         refused.fails(&["put", "kube/a", "2"], "connection error")?;
@@ -188,7 +187,7 @@ fn a_client_certificate_names_a_user() -> Outcome {
     Ok(())
 }
 
-fn refusal_is_logged(plinth: &Plinth, cause: &str) -> Outcome {
+pub(crate) fn refusal_is_logged(plinth: &Plinth, cause: &str) -> Outcome {
     let mut logs = String::new();
     for entry in std::fs::read_dir(plinth.cluster.directory().join("node-1"))? {
         let path = entry?.path();

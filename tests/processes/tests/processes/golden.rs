@@ -129,7 +129,7 @@ fn every_golden_directory_starts_with_its_data_and_configuration() -> Outcome {
     for known in [
         "level-1", "level-3", "level-4", "journal", "level-5", "level-6", "level-7", "level-8",
         "level-9", "level-10", "level-11", "level-12", "level-13", "level-14", "level-15",
-        "level-16", "level-17", "level-18", "level-20", "level-21", "level-22",
+        "level-16", "level-17", "level-18", "level-20", "level-21", "level-22", "level-23",
     ] {
         ensure!(archives.contains_key(known), "{known} is missing: {archives:?}");
     }
@@ -152,6 +152,8 @@ fn every_golden_directory_starts_with_its_data_and_configuration() -> Outcome {
             ensure!(config.parameters == expected.config.parameters, "{config:#?}");
             ensure!(config.users == expected.config.users, "{config:#?}");
             ensure!(config.issuers == expected.config.issuers, "{config:#?}");
+            ensure!(config.client_trust == expected.config.client_trust, "{config:#?}");
+            ensure!(config.client_trust.is_some() == (level >= 23), "{config:#?}");
             ensure!(config.roles == expected.config.roles, "{config:#?}");
             ensure!(config.authentication == expected.config.authentication, "{config:#?}");
             // An upgraded cluster keeps waiting for all logs.

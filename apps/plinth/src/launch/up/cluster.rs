@@ -31,6 +31,8 @@ pub(crate) struct Cluster {
     pub(crate) etcd_binds: BTreeMap<NodeId, String>,
     /// The authorities of etcd clients' certificates.
     pub(crate) etcd_client_ca: Option<PathBuf>,
+    /// The revocation list of etcd's clients.
+    pub(crate) etcd_client_crl: Option<PathBuf>,
     /// The limits of its gateways.
     pub(crate) limits: GatewayLimitArgs,
     /// The directory with the certificates, where it uses TLS.

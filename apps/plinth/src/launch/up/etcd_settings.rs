@@ -19,6 +19,9 @@ pub(super) struct EtcdSettings {
     pub(super) port: Option<u16>,
     /// An absolute path. The file is not copied, so that gateways notice changes to it.
     pub(super) client_ca: Option<PathBuf>,
+    /// Likewise.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) client_crl: Option<PathBuf>,
     #[serde(default)]
     pub(super) options: EtcdOptionArgs,
 }
@@ -35,20 +38,29 @@ impl EtcdSettings {
         })?;
         let port = args.start.etcd_port.or(remembered.port);
         let options = args.start.limits.etcd.clone().or(remembered.options);
-        let Some(file) = args.etcd_client_ca.as_ref().or(remembered.client_ca.as_ref()) else {
-            return Ok(EtcdSettings { port, client_ca: None, options });
+
+        let resolve_file = |flag: &str, given: Option<&PathBuf>, remembered: Option<&PathBuf>| {
+            let Some(file) = given.or(remembered) else { return Ok(None) };
+            let origin = match given {
+                Some(_) => "",
+                None => " (from an earlier start; --no-etcd forgets it)",
+            };
+            ensure!(port.is_some(), "{flag} needs --etcd-port");
+            ensure!(has_tls, "{flag}{origin} needs TLS; add --tls");
+            let unreadable = || format!("{flag} {}{origin} cannot be read", file.display());
+            file.canonicalize().map(Some).with_context(unreadable)
         };
-        let origin = if args.etcd_client_ca.is_some() {
-            ""
-        } else {
-            " (from an earlier start; --no-etcd forgets it)"
-        };
-        ensure!(port.is_some(), "--etcd-client-ca needs --etcd-port");
-        ensure!(has_tls, "--etcd-client-ca{origin} needs TLS; add --tls");
-        let file = file.canonicalize().with_context(|| {
-            format!("--etcd-client-ca {}{origin} cannot be read", file.display())
-        })?;
-        Ok(EtcdSettings { port, client_ca: Some(file), options })
+        let client_ca = resolve_file(
+            "--etcd-client-ca",
+            args.etcd_client_ca.as_ref(),
+            remembered.client_ca.as_ref(),
+        )?;
+        let client_crl = resolve_file(
+            "--etcd-client-crl",
+            args.etcd_client_crl.as_ref(),
+            remembered.client_crl.as_ref(),
+        )?;
+        Ok(EtcdSettings { port, client_ca, client_crl, options })
     }
 
     /// Fails if the port is taken. The usual advice to omit the flag would not help here.

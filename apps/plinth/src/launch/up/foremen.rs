@@ -234,6 +234,9 @@ fn arguments(
     if let Some(file) = &cluster.etcd_client_ca {
         flag("--etcd-client-ca", path(file.clone()));
     }
+    if let Some(file) = &cluster.etcd_client_crl {
+        flag("--etcd-client-crl", path(file.clone()));
+    }
     cluster.limits.flags().for_each(|(name, value)| flag(name, value));
     flag("--lock-patience", LOCK_PATIENCE.to_owned());
     if let Some(tls) = &cluster.tls {

@@ -10,6 +10,7 @@ use plinth_backup::{LAST_SEGMENT, format_point};
 
 use super::cluster::Cluster;
 
+use crate::connection::token;
 use crate::output::note;
 
 /// How long the gateways may take to respond.

@@ -83,6 +83,7 @@ pub(crate) fn for_up(
     etcd.save(&cluster.data_dir)?;
     cluster.has_log_files = true;
     cluster.etcd_client_ca = etcd.client_ca;
+    cluster.etcd_client_crl = etcd.client_crl;
     cluster.limits.etcd = etcd.options;
     if has_tls {
         let tls = data_dir::tls_path(&cluster.data_dir);
@@ -153,6 +154,7 @@ fn prepare(
         nodes: gateways,
         etcd_binds,
         etcd_client_ca: None,
+        etcd_client_crl: None,
         limits: start.limits.clone(),
         tls: None,
         has_log_files: false,

@@ -55,6 +55,7 @@ fn recorded(now: &[u64], next: &[u64]) -> Recorded {
         policies: Policies::default(),
         users: std::collections::BTreeMap::new(),
         issuers: std::collections::BTreeMap::new(),
+        client_trust: None,
         roles: std::collections::BTreeMap::new(),
         authentication: Default::default(),
         backups: Default::default(),

@@ -48,6 +48,7 @@ fn config() -> SystemConfig<ServiceRef> {
         policies: Policies::default(),
         users: std::collections::BTreeMap::new(),
         issuers: std::collections::BTreeMap::new(),
+        client_trust: None,
         roles: std::collections::BTreeMap::new(),
         authentication: Default::default(),
         backups: Default::default(),

@@ -157,7 +157,8 @@ impl Endpoint {
 
 fn connector(args: &EtcdSourceArgs) -> anyhow::Result<TlsConnector> {
     let read = |path: &Path| {
-        plinth_runtime::read_user_file(path).with_context(|| format!("cannot read {}", path.display()))
+        plinth_runtime::read_user_file(path)
+            .with_context(|| format!("cannot read {}", path.display()))
     };
     let mut config = match &args.etcd_cacert {
         Some(path) => Trust::Authorities(&read(path)?).config().context("--etcd-cacert")?,

@@ -202,8 +202,8 @@ fn login(args: &EtcdSourceArgs) -> anyhow::Result<Option<AuthenticateRequest>> {
     let (Some(name), Some(file)) = (&args.etcd_user, &args.etcd_password_file) else {
         return Ok(None);
     };
-    let text =
-        plinth_runtime::read_user_text(file).with_context(|| format!("cannot read {}", file.display()))?;
+    let text = plinth_runtime::read_user_text(file)
+        .with_context(|| format!("cannot read {}", file.display()))?;
     let password = text.trim_end_matches('\n').to_owned();
     Ok(Some(AuthenticateRequest { name: name.clone(), password }))
 }

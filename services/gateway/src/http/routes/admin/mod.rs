@@ -3,6 +3,7 @@
 mod activity;
 mod backup;
 mod check;
+mod client_trust;
 mod cluster;
 mod events;
 mod import;
@@ -30,6 +31,7 @@ pub(super) fn routes() -> Routes<HttpGateway> {
         .merge(members::routes())
         .merge(users::routes())
         .merge(issuers::routes())
+        .merge(client_trust::routes())
         .merge(space::routes())
         .merge(events::routes())
         .merge(activity::routes())
