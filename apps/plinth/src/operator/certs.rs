@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, ensure};
 use plinth_node::cluster_file::ClusterFile;
-use plinth_runtime::Runtime;
+use plinth_runtime::{Runtime, read_user_file};
 use plinth_tls::{
     CA_FILE, CERTIFICATE_FILE, CertificateInfo, PemFiles, Role, format_time, has_certificate,
     validate,
@@ -13,7 +13,9 @@ use plinth_tls::{
 use plinth_types::NodeId;
 use serde::Serialize;
 
+use super::client_certificates;
 use crate::cli::{CertsAction, CertsArgs, SigningArgs};
+use crate::connection::request::failed;
 use crate::files::certificates::{PendingCertificate, Signer, holders};
 use crate::files::data_dir;
 use crate::output::listing;
@@ -28,6 +30,13 @@ pub(crate) fn certs(args: &CertsArgs) -> ExitCode {
         }
         CertsAction::Renew { holders, signing } => renew(&directory, holders, signing),
         CertsAction::Show { json } => show(&directory, *json),
+        CertsAction::Check { certificates, files, ask } => {
+            Ok(client_certificates::check(ask, files, certificates).unwrap_or_else(failed))
+        }
+        CertsAction::Clients { ask, action } => {
+            let done = client_certificates::clients(ask, action.as_ref());
+            Ok(done.map_or_else(failed, |()| ExitCode::SUCCESS))
+        }
     };
     result.unwrap_or_else(|error| output::usage(&error))
 }
@@ -64,7 +73,7 @@ fn renew(directory: &Path, named: &[NodeId], args: &SigningArgs) -> anyhow::Resu
             let path = path.display();
             format!("{path} has no certificate to renew; use `plinth certs issue {holder}`")
         };
-        let chain = CertificateInfo::all(&std::fs::read(&path).with_context(hint)?);
+        let chain = CertificateInfo::all(&read_user_file(&path).with_context(hint)?);
         let old = chain.first().with_context(hint)?;
         signer.sign(holder, role_of(old), &[&old.names[..], &args.names].concat(), args.days)
     };
@@ -84,7 +93,7 @@ fn install(certificates: &[PendingCertificate]) -> anyhow::Result<ExitCode> {
 
 fn show(directory: &Path, json: bool) -> anyhow::Result<ExitCode> {
     let bundle = directory.join(CA_FILE);
-    let trusted = std::fs::read(&bundle).unwrap_or_default();
+    let trusted = read_user_file(&bundle).unwrap_or_default();
     let authorities = CertificateInfo::all(&trusted);
     let mut rows: Vec<Row> = authorities.iter().map(|it| Row::of_authority(&bundle, it)).collect();
     if rows.iter().any(|row| row.problem.is_none()) {

@@ -188,7 +188,9 @@ impl Call {
                 let principal = gatekeeper.authenticate_certificate(name, within).await?;
                 return Ok(principal.with_unchecked_user(unchecked));
             }
-            (None, None) if server.requires_credentials => return Err(Status::USER_EMPTY.into()),
+            (None, None) if self.lacks_certificate().await? => {
+                return Err(Status::USER_EMPTY.into());
+            }
             (None, None) => (Caller::Anonymous, None),
         };
         identity.get_or_init(|| (caller, user.clone()));
@@ -212,7 +214,7 @@ impl Call {
         let earlier = self.access_guard().admitted().and_then(Principal::identified_user);
 
         if is_session(token) {
-            if !self.may_use_password() {
+            if self.lacks_certificate().await? {
                 return Ok(TokenIdentity::Unchecked(None));
             }
             let within = gateway.config().deadline;
@@ -240,10 +242,14 @@ impl Call {
         self.server().gateway.gatekeeper().needs_login(admitted)
     }
 
-    /// Returns false if the port has an authority for clients, and the caller has no certificate. etcd then requires both, so
-    /// a password that was moved from there must not be enough.
-    pub(super) fn may_use_password(&self) -> bool {
-        !self.server().requires_credentials || self.peer().certificate_name.is_some()
+    /// Returns true if this gateway or the cluster has an authority for clients, and the caller has no certificate. etcd then
+    /// requires one beside a password, so a password that was moved from there must not be enough.
+    pub(super) async fn lacks_certificate(&self) -> Result<bool, Error> {
+        if self.peer().certificate_name.is_some() {
+            return Ok(false);
+        }
+        Ok(self.server().requires_credentials
+            || self.topology().await?.live.recorded.config.client_trust.is_some())
     }
 
     /// Notes the name with which the caller logs in, for the audit log.

@@ -6,6 +6,7 @@
 mod activity;
 mod backup;
 mod check;
+mod client_trust;
 mod cluster;
 mod events;
 mod import;
@@ -33,6 +34,7 @@ pub(super) fn routes() -> Routes<HttpGateway> {
         .merge(members::routes())
         .merge(users::routes())
         .merge(issuers::routes())
+        .merge(client_trust::routes())
         .merge(space::routes())
         .merge(events::routes())
         .merge(activity::routes())
