@@ -9,7 +9,7 @@ use clap::Command;
 const OTHERS: [&str; 3] = ["PLINTH_OPTIONS", "PLINTH_TOKEN", plinth_telemetry::LOG_FILE];
 
 /// An empty value of these is an error, or a mistake in a template would turn off a protection.
-const NEVER_EMPTY: [&str; 6] = [
+const NEVER_EMPTY: [&str; 7] = [
     "PLINTH_ADMIN_TOKEN_FILE",
     "PLINTH_BACKUP_KEY_FILE",
     "PLINTH_CLUSTER_ID",
