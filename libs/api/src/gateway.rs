@@ -301,6 +301,9 @@ impl From<Change> for Action {
             Change::ClearRange(RangeClearing { from, to }) => {
                 Action::ClearRange(KeyRange::new(from, to))
             }
+            Change::Add(operating @ Operating { operand: Operand::Number(_), .. }) => {
+                atomic(AtomicOp::AddToCounter, operating)
+            }
             Change::Add(operating) => atomic(AtomicOp::Add, operating),
             Change::Min(operating) => atomic(AtomicOp::Min, operating),
             Change::Max(operating) => atomic(AtomicOp::Max, operating),

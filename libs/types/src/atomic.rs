@@ -4,7 +4,7 @@
 //! endian, unsigned, and as long as the operand: a shorter value is extended with zeros, a longer
 //! one is cut. A key without a value takes the operand, except that [`AtomicOp::CompareAndClear`]
 //! leaves it without one. An empty value counts as no number for `add`, `or`, `xor` and `max`,
-//! which then give the operand, and as zero for `and` and `min`.
+//! which then give the operand, and as zero for `and` and `min`. [`AtomicOp::AddToCounter`] is Plinth's own.
 
 use std::cmp::Ordering;
 
@@ -35,11 +35,13 @@ pub enum AtomicOp {
     AppendIfFits,
     /// No value if the value equals the operand, else the value.
     CompareAndClear,
+    /// As `add`, but a value stays as it is unless it is empty or as long as the operand. Needs format level 23.
+    AddToCounter,
 }
 
 impl AtomicOp {
     /// Every operation.
-    pub const ALL: [AtomicOp; 8] = [
+    pub const ALL: [AtomicOp; 9] = [
         AtomicOp::Add,
         AtomicOp::Min,
         AtomicOp::Max,
@@ -48,6 +50,7 @@ impl AtomicOp {
         AtomicOp::Xor,
         AtomicOp::AppendIfFits,
         AtomicOp::CompareAndClear,
+        AtomicOp::AddToCounter,
     ];
 
     /// The value afterwards; `None` is no value, before and after.
@@ -63,6 +66,9 @@ impl AtomicOp {
         if self == AtomicOp::CompareAndClear {
             return (before != operand).then(|| before.clone());
         }
+        if self == AtomicOp::AddToCounter && ![0, operand.0.len()].contains(&before.0.len()) {
+            return Some(before.clone());
+        }
         if operand.0.is_empty() {
             return match self {
                 AtomicOp::AppendIfFits => Some(before.clone()),
@@ -73,7 +79,7 @@ impl AtomicOp {
             return taken();
         }
         match self {
-            AtomicOp::Add => Some(add(before, operand)),
+            AtomicOp::Add | AtomicOp::AddToCounter => Some(add(before, operand)),
             AtomicOp::And => Some(bitwise(before, operand, |a, b| a & b)),
             AtomicOp::Or => Some(bitwise(before, operand, |a, b| a | b)),
             AtomicOp::Xor => Some(bitwise(before, operand, |a, b| a ^ b)),
@@ -166,6 +172,17 @@ mod tests {
         check(Add, Some(b"\x01\x02\x03"), b"\x01", Some(b"\x02"));
         check(Add, Some(b""), b"\x07\x00", Some(b"\x07\x00"));
         check(Add, Some(b"\x07"), b"", Some(b""));
+    }
+
+    #[test]
+    fn add_to_counter_leaves_other_values_alone() {
+        use AtomicOp::AddToCounter;
+        check(AddToCounter, Some(b"\x01\x02\x03"), b"\x01\x00", Some(b"\x01\x02\x03"));
+        check(AddToCounter, Some(b"\x07"), b"", Some(b"\x07"));
+        check(AddToCounter, Some(b"\xff\x00"), b"\x01\x00", Some(b"\x00\x01"));
+        check(AddToCounter, Some(b"\xff"), b"\x01\x00", Some(b"\xff"));
+        check(AddToCounter, Some(b""), b"\x01\x00", Some(b"\x01\x00"));
+        check(AddToCounter, None, b"\x01\x00", Some(b"\x01\x00"));
     }
 
     #[test]

@@ -20,7 +20,10 @@ use plinth_api::commit_proxy::{
     COMMIT, CommitRequest, Committed, GROUP_COMMIT, GroupCommitRequest, StampPlace,
 };
 use plinth_api::{ErrorCode, Target};
-use plinth_types::{CommitAttempt, Epoch, Key, KeyRange, Mutation, Version, Versionstamp};
+use plinth_system_config::Feature;
+use plinth_types::{
+    AtomicOp, CommitAttempt, Epoch, Key, KeyRange, Mutation, Version, Versionstamp,
+};
 use tokio::time::{Instant, timeout};
 
 use self::marker::Marker;
@@ -129,6 +132,7 @@ impl Commits {
                 }
             }
             request.epoch = topology.epoch();
+            adapt_additions(&topology, &mut request.mutations);
             if marker.is_none() && !is_marked {
                 marker = Some(self.mark(request));
             }
@@ -308,5 +312,17 @@ fn note_conflict(request: &CommitRequest) {
     // A transaction that began at a cached version may only have missed its caller's previous write.
     if let Some(key) = key.filter(|_| !request.begins) {
         timeline::note_contention(key);
+    }
+}
+
+/// Replaces the addition that storages of release 0.4.0 do not know. Delete this once no cluster is served below format level 23.
+fn adapt_additions(topology: &Topology, mutations: &mut [Mutation]) {
+    if topology.supports(Feature::AddToCounter) {
+        return;
+    }
+    for mutation in mutations {
+        if let Mutation::Atomic { op: op @ AtomicOp::AddToCounter, .. } = mutation {
+            *op = AtomicOp::Add;
+        }
     }
 }

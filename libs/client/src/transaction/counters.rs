@@ -7,7 +7,8 @@ use super::Transaction;
 use crate::error::ClientError;
 
 impl Transaction {
-    /// Adds to a counter, wrapping around on overflow. The key is not read, so additions never conflict.
+    /// Adds to a counter, wrapping around on overflow. The key is not read, so additions never conflict. A value that
+    /// is neither empty nor eight bytes long is no counter, and stays as it is.
     ///
     /// ```no_run
     /// # use std::time::Duration;
@@ -29,7 +30,7 @@ impl Transaction {
     /// # Errors
     /// As [`Transaction::set`].
     pub fn add(&self, key: &Key, number: i64) -> Result<(), ClientError> {
-        self.atomic(key, AtomicOp::Add, &Value::from_counter(number))
+        self.atomic(key, AtomicOp::AddToCounter, &Value::from_counter(number))
     }
 
     /// Returns a counter's value, or 0 if the key is absent.

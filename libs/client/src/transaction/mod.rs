@@ -153,7 +153,8 @@ impl Transaction {
         })
     }
 
-    /// Makes a key's value of what it is at the commit. Nothing is read, so nothing conflicts.
+    /// Applies an operation to the value that a key has at the commit. Nothing is read, so nothing conflicts. Below format
+    /// level 23, [`AtomicOp::AddToCounter`] is committed as [`AtomicOp::Add`].
     ///
     /// # Errors
     /// As [`Transaction::set`].

@@ -34,11 +34,13 @@ fn range() -> impl Strategy<Value = KeyRange> {
 
 fn mutation() -> impl Strategy<Value = Mutation> {
     let value = || prop::collection::vec(0..4_u8, 0..3).prop_map(Value::from);
+    // This cluster's format level is too low for that operation.
+    let ops = Vec::from_iter(AtomicOp::ALL.into_iter().filter(|op| *op != AtomicOp::AddToCounter));
     prop_oneof![
         3 => (key(), value()).prop_map(|(key, value)| Mutation::Set { key, value }),
         1 => key().prop_map(|key| Mutation::Clear { key }),
         1 => range().prop_map(Mutation::ClearRange),
-        3 => (key(), prop::sample::select(&AtomicOp::ALL[..]), value())
+        3 => (key(), prop::sample::select(ops), value())
             .prop_map(|(key, op, operand)| Mutation::Atomic { key, op, operand }),
     ]
 }

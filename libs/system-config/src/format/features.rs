@@ -119,6 +119,8 @@ features! {
     Standbys = 22, "standby clusters";
     /// The configuration holds the authorities and the revoked certificates of etcd's clients.
     ClientTrust = 23, "authorities of etcd's clients that all gateways share";
+    /// Storages apply the addition that changes only counters.
+    AddToCounter = 23, "additions that change only counters";
 }
 
 /// The cluster's format level is too low for a feature.

@@ -50,7 +50,17 @@ fn row() -> Value {
 }
 
 fn mutations() -> Vec<Value> {
-    let ops = ["add", "min", "max", "and", "or", "xor", "append_if_fits", "compare_and_clear"];
+    let ops = [
+        "add",
+        "min",
+        "max",
+        "and",
+        "or",
+        "xor",
+        "append_if_fits",
+        "compare_and_clear",
+        "add_to_counter",
+    ];
     assert_eq!(ops.len(), plinth_types::AtomicOp::ALL.len());
     let mut all = vec![
         json!({"set": {"key": "k", "value": "v"}}),

@@ -280,7 +280,7 @@ fn a_lost_or_damaged_copy_is_rebuilt_at_once_and_the_cluster_is_not_ready_before
         let before = stores(client, "members").await;
         let store = Path::new("/data/node-2/storage-1/store");
         assert!(bed.disk("node-2").corrupt_row(store, USER, b"a"));
-        client.until(200, r#"POST /v1/keys/a/atomic {"op":"add","operand":1}"#).await;
+        client.until(200, r#"POST /v1/keys/a/atomic {"op":"append_if_fits","operand":"!"}"#).await;
         sleep(Duration::from_millis(500)).await;
         expect_no_health_before_repair(client, &before).await;
         Ok(())

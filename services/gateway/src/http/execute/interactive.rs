@@ -12,6 +12,7 @@ use plinth_service::Failure;
 use plinth_system_config::Permission;
 use plinth_types::KeyRange;
 
+use super::counters::check_arithmetic;
 use super::idempotency::{look_up, may_record_reads};
 use super::leases::check_leases;
 use super::operations;
@@ -163,6 +164,7 @@ impl<'a> Interactive<'a> {
         self.scoped.expiry().admit(plan.grants()).await?;
         let reads = check_and_read(&self.scoped, transaction, plan, reservation).await?;
         check_leases(&self.scoped, transaction, &plan.actions).await?;
+        check_arithmetic(transaction, plan).await?;
         // A concurrent commit on another thread must see all of the mutations or none.
         let changed = self.sessions.mutate(number, plan.actions.len() > 1, |transaction| {
             operations::change(transaction, &plan.actions, || new_lease(&self.scoped))

@@ -13,6 +13,7 @@ use plinth_system_config::{Feature, keys};
 use plinth_types::{Key, LARGE_VALUE_LIMIT, Value, Version};
 use tokio::sync::Mutex;
 
+use super::counters::check_arithmetic;
 use super::idempotency::{Lookup, before_lookup, look_up, may_record_reads};
 use super::leases::check_leases;
 use super::operations::{change, check, read};
@@ -126,6 +127,9 @@ async fn commit_plan(
         };
 
         check_leases(scoped, &transaction, &plan.actions).await?;
+        if !plan.arithmetic.is_empty() {
+            Box::pin(check_arithmetic(&transaction, plan)).await?;
+        }
         change(&transaction, &plan.actions, || lease.unwrap_or_else(|| new_lease(scoped)))?;
         let version =
             if plan.actions.is_empty() { transaction.read_version().await? } else { Version::ZERO };

@@ -1,7 +1,9 @@
 //! The checks, reads and mutations of one request.
 
+use std::collections::BTreeMap;
+
 use plinth_api::ErrorCode;
-use plinth_api::gateway::{Action, Change, Checking, Comparison, Reading, Setting};
+use plinth_api::gateway::{Action, Change, Checking, Comparison, Operand, Reading, Setting};
 use plinth_api::leases::KeyLease;
 use plinth_client::FirstRead;
 use plinth_service::Failure;
@@ -33,12 +35,50 @@ impl ReadSpec {
     }
 }
 
+/// An atomic operation that would damage a value of the wrong length.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Arithmetic {
+    /// The operand is a JSON number, so the value must be a counter.
+    OnCounter,
+    /// A number in quotes is added. That means its characters as bytes, and is a mistake unless the value is as long.
+    QuotedNumber,
+}
+
+impl Arithmetic {
+    fn of(change: &Change) -> Option<Arithmetic> {
+        let (Change::Add(operating)
+        | Change::Min(operating)
+        | Change::Max(operating)
+        | Change::And(operating)
+        | Change::Or(operating)
+        | Change::Xor(operating)) = change
+        else {
+            return None;
+        };
+        match (change, &operating.operand) {
+            (_, Operand::Number(_)) => Some(Arithmetic::OnCounter),
+            (Change::Add(_), Operand::Bytes(bytes)) if spells_number(bytes) => {
+                Some(Arithmetic::QuotedNumber)
+            }
+            (_, Operand::Bytes(_)) => None,
+        }
+    }
+}
+
+fn spells_number(bytes: &Value) -> bool {
+    // The bound keeps leading zeros from probing the length of a value.
+    bytes.0.len() <= 20
+        && std::str::from_utf8(bytes.as_bytes()).is_ok_and(|text| text.parse::<i64>().is_ok())
+}
+
 /// A validated transaction, or one step of an interactive transaction.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     pub(crate) checks: Vec<(Key, Expected)>,
     pub(crate) reads: Vec<ReadSpec>,
     pub(crate) actions: Vec<Action>,
+    /// The arithmetic among the actions, by index.
+    pub(crate) arithmetic: BTreeMap<usize, Arithmetic>,
     /// Indexes of the versionstamped actions that came without an offset. Their versionstamps are appended.
     default_offsets: Vec<usize>,
 }
@@ -99,13 +139,16 @@ impl Plan {
         let indexed = changes.iter_mut().enumerate();
         let default_offsets =
             indexed.filter_map(|(index, change)| missing_offset(change).map(|_| index)).collect();
+        let indexed = changes.iter().enumerate();
+        let arithmetic =
+            indexed.filter_map(|(index, change)| Some((index, Arithmetic::of(change)?))).collect();
         let actions = changes.into_iter().map(Action::from).collect();
-        Plan { checks, reads: Vec::new(), actions, default_offsets }
+        Plan { checks, reads: Vec::new(), actions, arithmetic, default_offsets }
     }
 
     /// Returns a plan with one mutation, applied only if `checks` hold.
     pub(crate) fn write(checks: Vec<(Key, Expected)>, action: Action) -> Plan {
-        Plan { checks, reads: Vec::new(), actions: vec![action], default_offsets: Vec::new() }
+        Plan { actions: vec![action], ..Plan::of_changes(checks, Vec::new()) }
     }
 
     /// Returns true if the plan's meaning depends on the parameter `legacy_versionstamps`.
@@ -189,7 +232,8 @@ impl Plan {
         let has_lease = self.actions.iter().any(|action| matches!(action, Action::SetLeased(..)));
         let reads_keys = self.checks.len() + self.reads.len() > 0
             && self.reads.iter().all(|read| read.key().is_some());
-        let is_checked = reads_keys && !self.actions.is_empty() && !has_lease;
+        let is_checked =
+            reads_keys && !self.actions.is_empty() && !has_lease && self.arithmetic.is_empty();
         if is_checked { FirstRead::Cached } else { FirstRead::Latest }
     }
 }
