@@ -13,7 +13,7 @@ use plinth_types::{KeyRange, Version};
 
 use super::counts::Counts;
 use super::large_keys::LargeKeys;
-use super::leases::KnownHolders;
+use super::lease_holders::KnownHolders;
 use super::memory::{Reservation, ResponseBudget};
 use super::renewals::Renewals;
 use super::watch::Watches;

@@ -5,7 +5,6 @@
 //! keys of a lease can renew or revoke it, since both decide how long those keys exist.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::future::try_join_all;
@@ -14,10 +13,11 @@ use plinth_api::leases::LeaseId;
 use plinth_client::{ClientError, Transaction};
 use plinth_service::Failure;
 use plinth_system_config::Permission;
-use plinth_types::{KeyRange, UserName};
+use plinth_types::KeyRange;
 use tokio::time::timeout;
 
 use super::engine::Scoped;
+use super::lease_holders::Holder;
 use crate::access::Owner;
 use crate::errors::failed;
 
@@ -25,34 +25,16 @@ use crate::errors::failed;
 const CONCURRENT_READS: usize = 16;
 /// The leases whose keys are checked at a time.
 const CONCURRENT_LEASES: usize = 128;
-/// How long the renewal of a lease's known holder waits for the check of the lease's keys.
+/// How long [`check_renewals`] waits for the keys of the leases.
 const HOLDER_CHECK_LIMIT: Duration = Duration::from_millis(200);
-/// The number at which [`KnownHolders`] begins again, since the gateway does not learn of most leases' ends.
-const REMEMBERED_HOLDERS: usize = 262_144;
 
-/// The users and leases whose last check at this gateway has allowed a renewal.
+/// The result of a check of renewals that does not wait for a busy storage. A lease in neither field may be renewed.
 #[derive(Default)]
-pub(super) struct KnownHolders(Mutex<BTreeSet<(LeaseId, UserName)>>);
-
-impl KnownHolders {
-    fn contains(&self, user: &UserName, id: LeaseId) -> bool {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).contains(&(id, user.clone()))
-    }
-
-    fn record(&self, user: &UserName, checked: &[LeaseId], refused: &BTreeSet<LeaseId>) {
-        let mut holders = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if holders.len() >= REMEMBERED_HOLDERS {
-            holders.clear();
-        }
-
-        for id in checked {
-            if refused.contains(id) {
-                holders.remove(&(*id, user.clone()));
-            } else {
-                holders.insert((*id, user.clone()));
-            }
-        }
-    }
+pub(crate) struct RenewalCheck {
+    /// The leases with a key that the caller may not write.
+    pub(crate) refused: BTreeSet<LeaseId>,
+    /// The leases that need [`refused_renewals`].
+    pub(crate) undecided: Vec<LeaseId>,
 }
 
 pub(crate) fn ended(id: LeaseId) -> Failure {
@@ -99,37 +81,57 @@ pub(crate) async fn authorize_attachment(scoped: &Scoped<'_>, id: LeaseId) -> Re
     Box::pin(authorize_lease_keys(scoped, Permission::Write, &[id])).await
 }
 
-/// Returns those of the leases that the caller may not renew.
+/// Decides which of the leases the caller may renew.
 ///
 /// A busy storage must not let leases expire. If their keys cannot be read in time, the caller may therefore renew the
 /// leases that it owns or was last allowed to renew.
+pub(crate) async fn check_renewals(
+    scoped: &Scoped<'_>,
+    ids: &[LeaseId],
+) -> Result<RenewalCheck, Failure> {
+    let Some(holder) = Holder::of(scoped.principal()) else { return Ok(RenewalCheck::default()) };
+    let search = Box::pin(refused_renewals(scoped, ids));
+    if let Ok(refused) = timeout(HOLDER_CHECK_LIMIT, search).await {
+        return Ok(RenewalCheck { refused: refused?, undecided: Vec::new() });
+    }
+
+    let mut undecided = ids.to_vec();
+    undecided.retain(|id| {
+        !scoped.principal().owns_lease(*id) && !scoped.holders().contains(&holder, *id)
+    });
+    Ok(RenewalCheck { refused: BTreeSet::new(), undecided })
+}
+
+/// Returns those of the leases that the caller may not renew, however long that takes, and remembers the others.
 pub(crate) async fn refused_renewals(
     scoped: &Scoped<'_>,
     ids: &[LeaseId],
 ) -> Result<BTreeSet<LeaseId>, Failure> {
-    let principal = scoped.principal();
-    let gaps = principal.ungranted(Permission::Write);
-    let Some(user) = principal.identified_user().filter(|_| !gaps.is_empty()) else {
-        return Ok(BTreeSet::new());
-    };
+    let Some(holder) = Holder::of(scoped.principal()) else { return Ok(BTreeSet::new()) };
 
-    let mut search = Box::pin(async {
-        let mut refused = BTreeSet::new();
-        for ids in ids.chunks(CONCURRENT_LEASES) {
-            refused.extend(leases_with_keys_in(scoped, ids, &gaps).await?);
-        }
-        Ok::<_, Failure>(refused)
-    });
-    let is_held =
-        |id: &LeaseId| principal.owns_lease(*id) || scoped.holders().contains(&user.name, *id);
-    let refused = match timeout(HOLDER_CHECK_LIMIT, &mut search).await {
-        Ok(refused) => refused?,
-        Err(_) if ids.iter().all(is_held) => return Ok(BTreeSet::new()),
-        Err(_) => search.await?,
-    };
-
-    scoped.holders().record(&user.name, ids, &refused);
+    let mut refused = BTreeSet::new();
+    for ids in ids.chunks(CONCURRENT_LEASES) {
+        let foreign = leases_with_keys_in(scoped, ids, &holder.gaps).await?;
+        let allowed = Vec::from_iter(ids.iter().copied().filter(|id| !foreign.contains(id)));
+        scoped.holders().insert(&holder, &allowed);
+        scoped.holders().remove(&holder, &foreign);
+        refused.extend(foreign);
+    }
     Ok(refused)
+}
+
+/// Notes that the caller has just been granted these leases, which have no keys yet.
+pub(crate) fn remember_holder(scoped: &Scoped<'_>, ids: &[LeaseId]) {
+    if let Some(holder) = Holder::of(scoped.principal()) {
+        scoped.holders().insert(&holder, ids);
+    }
+}
+
+/// Notes that these leases do not exist. The check of a missing lease must not count for a later one with its id.
+pub(crate) fn forget_holder(scoped: &Scoped<'_>, ids: &[LeaseId]) {
+    if let Some(holder) = Holder::of(scoped.principal()) {
+        scoped.holders().remove(&holder, ids);
+    }
 }
 
 /// Requires a permission for every key of these leases.

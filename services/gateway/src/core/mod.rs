@@ -10,7 +10,7 @@
 //! | `point_read`, `reader` | read one key, or rows, pages and counts at a version, within that bound |
 //! | `revisions` | finds etcd's revision beside a commit, and reads at a revision of any age |
 //! | `large_keys`, `counts` | remember sizes between reads |
-//! | `leases`, `lease_ids` | decide who may use a lease, and revoke it |
+//! | `leases`, `lease_holders`, `lease_ids` | decide who may use a lease, and revoke it |
 //! | `lock_queue` | finds the holder and the waiters of a lock |
 //! | `renewals` | collects many callers' renewals into one commit |
 //! | `watch` | shares each shard's changes among its watchers |
@@ -21,6 +21,7 @@ mod counts;
 pub(crate) mod engine;
 pub(crate) mod import;
 mod large_keys;
+mod lease_holders;
 pub(crate) mod lease_ids;
 pub(crate) mod leases;
 pub(crate) mod lock_queue;

@@ -83,6 +83,7 @@ fn only_known_holders_renew_while_the_keys_of_their_leases_cannot_be_checked() -
 
         let own = grant(&holder, "60s").await;
         holder.etcd().send(RENEW).await.json();
+        holder.etcd().send(r#"POST /v3/lease/grant {"ID": 8, "TTL": 60}"#).await.json();
         stall_storages_as(bed, &holder).await?;
 
         within_a_second(&holder, &format!("PUT /v1/leases/{own}")).await?;
@@ -90,6 +91,13 @@ fn only_known_holders_renew_while_the_keys_of_their_leases_cannot_be_checked() -
         within_a_second(&holder, renew).await?;
         let renewed = timeout(SECOND, stranger.send(renew)).await;
         ensure!(renewed.is_err(), "{renewed:?}");
+
+        // A lease that this gateway has granted needs no check, and one that does holds up no other.
+        let etcd = holder.etcd();
+        within_a_second(&etcd, r#"POST /v3/lease/keepalive {"ID": 8}"#).await?;
+        let both = r#"POST /v3/lease/keepalive {"ID": 9} {"ID": 7}"#;
+        let heard = etcd.listening(SECOND).send(both).await.body;
+        ensure!(heard.contains(r#""ID":"7""#) && !heard.contains(r#""ID":"9""#), "{heard}");
 
         bed.world.faults().switch_off(STANDS_STILL);
         stranger.until(403, renew).await;

@@ -5,13 +5,16 @@ use std::iter::repeat_n;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use plinth_api::leases::LeaseId;
 use plinth_client::ENDED_LEASE_WAIT;
 use plinth_etcd::{LeaseKeepAliveRequest, LeaseKeepAliveResponse, Status};
 use plinth_system_config::Permission;
 use tokio::time::{Instant, sleep};
 
-use super::requests::{refused_ids, renew_alone, renew_open};
-use crate::core::leases::keys_refused;
+use super::requests::{guarded_leases, renew_alone, renew_open};
+use crate::core::lease_ids::etcd_lease_id;
+use crate::core::leases::{check_renewals, forget_holder, keys_refused, refused_renewals};
 use crate::core::renewals::BATCH_LEASES;
 use crate::etcd::call::{Call, Effect, Requests, Responses};
 use crate::etcd::error::Error;
@@ -24,12 +27,16 @@ const MAX_DELAY: Duration = Duration::from_millis(50);
 /// A renewal waits for at most this fraction of the time that its stream was idle. A client that renews leases one after
 /// another, or opens a stream for each, is therefore not slowed down.
 const IDLE_PER_DELAY: u32 = 10;
+/// The batches of a stream that may wait for the check of their leases' keys. Beyond that, the stream reads no more requests.
+const WAITING_CHECKS: usize = 64;
 
-/// The outcome of a batch of renewals. A lease in neither field is having its keys removed.
+/// The outcome of a batch of renewals. A lease in none of the fields is having its keys removed.
 struct Renewed {
     responses: BTreeMap<i64, LeaseKeepAliveResponse>,
     /// The leases that have a key which the caller may not write.
     refused: BTreeSet<i64>,
+    /// The leases whose keys could not be checked in time.
+    undecided: BTreeSet<i64>,
 }
 
 pub(in crate::etcd) async fn keep_alive(
@@ -40,24 +47,32 @@ pub(in crate::etcd) async fn keep_alive(
     Ok(Box::pin(async_stream::try_stream! {
         // The number of unanswered requests for each lease whose keys are being removed, and the time of the first.
         let mut deferred = BTreeMap::<i64, (usize, Instant)>::new();
+        // A new lease waits for its check apart, so that the stream's other leases stay alive.
+        let mut checks = FuturesUnordered::new();
         loop {
             let idle_since = Instant::now();
-            let batch = tokio::select! {
+            let requested: Result<Vec<i64>, Error> = tokio::select! {
                 biased;
-                Some(batch) = batches.next() => batch,
-                () = sleep(RETRY), if !deferred.is_empty() => Vec::new(),
+                Some(checked) = checks.next() => checked,
+                Some(batch) = batches.next(), if checks.len() < WAITING_CHECKS => batch.into_iter().map(|request| Ok(request?.id)).collect(),
+                () = sleep(RETRY), if !deferred.is_empty() => Ok(Vec::new()),
                 else => break,
             };
-            let requested: Vec<i64> = batch.into_iter().map(|request| Ok(request?.id)).collect::<Result<_, Error>>()?;
+            let requested = requested?;
             let ids: BTreeSet<i64> = deferred.keys().chain(&requested).copied().collect();
 
             // Not all clients reopen a stream that has failed, so a recovery must not end it. The admission ends before
             // the responses are sent, since the client may be slow to read them.
             let delay = delay_after(idle_since.elapsed());
-            let Renewed { responses, refused } = patiently(|| renew(&call, &ids, delay)).await?;
+            let Renewed { responses, refused, undecided } = patiently(|| renew(&call, &ids, delay)).await?;
 
             let requests = std::mem::take(&mut deferred).into_iter().chain(requested.into_iter().map(|id| (id, (1, Instant::now()))));
+            let mut unchecked = Vec::new();
             for (id, (count, since)) in requests.filter(|(id, _)| !refused.contains(id)) {
+                if undecided.contains(&id) {
+                    unchecked.extend(repeat_n(id, count));
+                    continue;
+                }
                 let ended = (since.elapsed() >= ENDED_LEASE_WAIT).then_some(LeaseKeepAliveResponse { header: None, id, ttl: 0 });
                 let Some(response) = responses.get(&id).or(ended.as_ref()) else {
                     deferred.entry(id).or_insert((0, since)).0 += count;
@@ -68,12 +83,32 @@ pub(in crate::etcd) async fn keep_alive(
                 }
             }
 
+            if !unchecked.is_empty() {
+                checks.push(await_check(&call, unchecked));
+            }
+
             // A refusal ends the stream, as in etcd. It comes last, so that the client's other leases stay alive.
             if !refused.is_empty() {
                 Err(keys_refused(Permission::Write))?;
             }
         }
     }))
+}
+
+/// Returns the ids of requests once the caller is known to be allowed to renew all of them.
+async fn await_check(call: &Call, requested: Vec<i64>) -> Result<Vec<i64>, Error> {
+    let ids = BTreeSet::from_iter(requested.iter().copied());
+    patiently(|| authorize(call, &ids)).await?;
+    Ok(requested)
+}
+
+async fn authorize(call: &Call, ids: &BTreeSet<i64>) -> Result<(), Error> {
+    let (scoped, _) = call.admit_without_permit(Effect::Read).await?;
+    if refused_renewals(&scoped, &guarded_leases(&scoped, ids)).await?.is_empty() {
+        Ok(())
+    } else {
+        Err(keys_refused(Permission::Write).into())
+    }
 }
 
 /// Rounds down to milliseconds, because a timer would round up.
@@ -84,8 +119,12 @@ fn delay_after(idle: Duration) -> Duration {
 async fn renew(call: &Call, ids: &BTreeSet<i64>, delay: Duration) -> Result<Renewed, Error> {
     // Other clients may hold all permits. After a restart, more streams also renew at once than there are permits.
     let (scoped, _write) = call.admit_without_permit(Effect::Write).await?;
-    let refused = refused_ids(&scoped, ids).await?;
-    let ids = &(ids - &refused);
+    scoped.principal().may_somewhere(Permission::Write)?;
+    let guarded = guarded_leases(&scoped, ids);
+    let check = check_renewals(&scoped, &guarded).await?;
+    let refused = BTreeSet::from_iter(check.refused.into_iter().map(etcd_lease_id));
+    let undecided = BTreeSet::from_iter(check.undecided.into_iter().map(etcd_lease_id));
+    let ids = &(&(ids - &refused) - &undecided);
 
     let permit = || call.server().gateway.request_permit().ok_or(Status::TOO_MANY_REQUESTS);
     let mut responses = if ids.len() > SHARED_LEASES {
@@ -101,5 +140,9 @@ async fn renew(call: &Call, ids: &BTreeSet<i64>, delay: Duration) -> Result<Rene
         let _permit = permit()?;
         responses.extend(Box::pin(renew_alone(&scoped, &rest)).await?);
     }
-    Ok(Renewed { responses, refused })
+
+    let has_ended =
+        |id: &LeaseId| responses.get(&etcd_lease_id(*id)).is_some_and(|response| response.ttl == 0);
+    forget_holder(&scoped, &Vec::from_iter(guarded.into_iter().filter(has_ended)));
+    Ok(Renewed { responses, refused, undecided })
 }

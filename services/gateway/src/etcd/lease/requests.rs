@@ -25,7 +25,7 @@ use plinth_types::{Key, KeyRange, Version};
 use crate::access::Owner;
 use crate::core::engine::Scoped;
 use crate::core::lease_ids::{etcd_lease_id, stored_lease_id};
-use crate::core::leases::{authorize_lease_keys, refused_renewals, revoke_lease};
+use crate::core::leases::{authorize_lease_keys, remember_holder, revoke_lease};
 use crate::core::memory::Reservation;
 use crate::core::reader::Reader;
 use crate::core::renewals::{Renewal, renewed_between};
@@ -69,6 +69,7 @@ pub(crate) async fn grant(
     let revision = revision.unwrap_or_else(|| estimated_revision(database, version));
     scoped.expiry().granted();
     scoped.renewals().granted(&transaction, stored, ttl);
+    remember_holder(scoped, &guarded_leases(scoped, &BTreeSet::from([id])));
     Ok(LeaseGrantResponse { header: header(revision), id, ttl: seconds, error: String::new() })
 }
 
@@ -92,14 +93,10 @@ pub(crate) async fn revoke(
     Ok(LeaseRevokeResponse { header: header(latest.last_change) })
 }
 
-/// Returns those of `ids` that the caller may not renew.
-pub(super) async fn refused_ids(
-    scoped: &Scoped<'_>,
-    ids: &BTreeSet<i64>,
-) -> Result<BTreeSet<i64>, Error> {
-    scoped.principal().may_somewhere(Permission::Write)?;
-    if may_use_all_leases(scoped) {
-        return Ok(BTreeSet::new());
+/// Returns the stored leases whose keys decide whether the caller may renew `ids`.
+pub(super) fn guarded_leases(scoped: &Scoped<'_>, ids: &BTreeSet<i64>) -> Vec<LeaseId> {
+    if ids.is_empty() || may_use_all_leases(scoped) {
+        return Vec::new();
     }
 
     // An id may name the caller's own lease, or one without an owner.
@@ -107,8 +104,7 @@ pub(super) async fn refused_ids(
     if let Some(owner) = scoped.principal().etcd_lease_owner() {
         stored.extend(ids.iter().map(|id| stored_lease_id(Some(owner), *id)));
     }
-    let refused = refused_renewals(scoped, &stored).await?;
-    Ok(refused.into_iter().map(etcd_lease_id).collect())
+    stored
 }
 
 /// Renews the caller's open leases, in a commit that is shared with other callers if there is a `delay`. Those without a

@@ -14,7 +14,8 @@ use tokio::time::Instant;
 use super::idempotency::{before_lookup, look_up};
 use crate::core::engine::Scoped;
 use crate::core::leases::{
-    authorize_attachment, authorize_lease, claim, ended, keys_refused, new_lease, refused_renewals,
+    RenewalCheck, authorize_attachment, authorize_lease, check_renewals, claim, ended,
+    forget_holder, keys_refused, new_lease, refused_renewals,
 };
 use crate::core::renewals::Renewal;
 use crate::errors::{BodyError, failed};
@@ -68,7 +69,8 @@ pub(crate) async fn renew_lease(scoped: &Scoped<'_>, id: LeaseId) -> Result<Leas
     require_lease_level(scoped)?;
 
     let began = Instant::now();
-    if !refused_renewals(scoped, &[id]).await?.is_empty() {
+    let RenewalCheck { refused, undecided } = check_renewals(scoped, &[id]).await?;
+    if !refused.is_empty() || !refused_renewals(scoped, &undecided).await?.is_empty() {
         return Err(keys_refused(Permission::Write));
     }
 
@@ -80,7 +82,10 @@ pub(crate) async fn renew_lease(scoped: &Scoped<'_>, id: LeaseId) -> Result<Leas
     // The lease is missing or ending, or a recovery has come in between.
     let left = scoped.deadline().saturating_sub(began.elapsed());
     let renewed = scoped.database().run(left, async |transaction: Transaction| {
-        let ttl = transaction.renew_lease(id).await?.ok_or_else(|| ended(id))?;
+        let Some(ttl) = transaction.renew_lease(id).await? else {
+            forget_holder(scoped, &[id]);
+            return Err(ended(id).into());
+        };
         Ok::<_, BodyError>((transaction, ttl))
     });
     let (transaction, ttl) = renewed.await?;
