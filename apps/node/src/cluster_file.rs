@@ -14,9 +14,7 @@ use plinth_system_config::backup::Restore;
 use plinth_system_config::{
     BOUNDARY_BYTES, Feature, MOST_SHARDS, Parameters, ShardMap, User, check_users,
 };
-use plinth_types::{
-    ClusterId, Key, NodeId, ServiceKind, ServiceName, ServiceRef, Tag, UniqueMap, UserName,
-};
+use plinth_types::{ClusterId, Key, NodeId, ServiceKind, ServiceName, ServiceRef, Tag, UserName};
 use serde::ser::SerializeMap as _;
 use serde::{Deserialize, Serialize, Serializer};
 
@@ -78,7 +76,6 @@ pub struct ClusterFile {
     pub from: Option<FromBackup>,
     /// The users of a new cluster, with the hashes of their tokens. They too are ignored once the cluster is founded.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    #[serde(deserialize_with = "UniqueMap::field")]
     pub users: BTreeMap<UserName, User>,
 }
 

@@ -12,7 +12,9 @@ use std::fmt::Display;
 
 use bytes::Bytes;
 use plinth_system_config::backup::Restore;
-use plinth_system_config::{Authentication, Issuer, Stamp, SystemConfig, User, encode_stored};
+use plinth_system_config::{
+    Authentication, Feature, Issuer, Stamp, SystemConfig, User, encode_stored,
+};
 use plinth_types::{ClusterId, ServiceRef, UserName};
 
 use crate::catalog::{self, Timeline};
@@ -247,9 +249,15 @@ fn restrict_roles(config: &mut Config, later: &Config) {
 
 /// Removes the authorities of clients that `later` no longer trusts, and adds the certificates that it has revoked.
 fn restrict_client_trust(config: &mut Config, later: &Config) {
-    if let (Some(trust), Some(later)) = (&mut config.client_trust, &later.client_trust) {
-        trust.authorities.retain(|authority| later.authorities.contains(authority));
-        trust.revoked.extend(later.revoked.iter().cloned());
+    let has_level = config.supports(Feature::ClientTrust);
+    match (&mut config.client_trust, &later.client_trust) {
+        (Some(trust), Some(later)) => {
+            trust.authorities.retain(|authority| later.authorities.contains(authority));
+            trust.revoked.extend(later.revoked.iter().cloned());
+        }
+        (Some(trust), None) => trust.authorities.clear(),
+        (trust @ None, Some(later)) if has_level => *trust = Some(later.clone()),
+        (None, _) => {}
     }
 }
 

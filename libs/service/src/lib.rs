@@ -81,8 +81,8 @@ pub use request_metrics::{LongPoll, SuccessSeries};
 pub use routes::{Routes, SharedRoutes};
 pub use secrets::{SECRET_MAX, SECRET_MIN, Secret, SecretError, Secrets};
 pub use serve::{
-    Handler, Handshake, Peer, Port, PortServer, PortSettings, RequestBody, StallPolicy, Upgrade,
-    Urgency,
+    Handler, Handshake, Peer, PeerCertificate, Port, PortServer, PortSettings, RequestBody,
+    StallPolicy, Upgrade, Urgency,
 };
 pub use shared_shell::SharedShell;
 pub use shell::{ExcessConnection, PeerAddress};

@@ -28,6 +28,6 @@ mod write_timeout;
 
 pub use accept::PortServer;
 pub use activity::{StallPolicy, Urgency};
-pub use port::{Handler, Handshake, Peer, Port, PortSettings};
+pub use port::{Handler, Handshake, Peer, PeerCertificate, Port, PortSettings};
 pub use request_body::RequestBody;
 pub use upgrade::Upgrade;

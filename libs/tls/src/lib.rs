@@ -25,7 +25,7 @@ mod verifier;
 
 pub use authority::{Authority, AuthorityError, Issued, MAX_DAYS, is_host};
 pub use certificate::{CertificateInfo, format_time};
-pub use clients::acceptor::UserAcceptor;
+pub use clients::acceptor::{ClientCertificate, UserAcceptor};
 pub use clients::policy::{ClientFiles, ClientPolicy};
 pub use clients::refusal::Refusal;
 pub use clients::verifier::ClientVerifier;

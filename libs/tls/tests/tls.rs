@@ -223,7 +223,8 @@ async fn visit(
     let connect =
         TlsConnector::from(Arc::new(client)).connect("localhost".try_into().unwrap(), ours);
     let (connected, accepted) = tokio::join!(connect, acceptor.accept(Box::new(theirs), |_| {}));
-    Ok((connected?.get_ref().1.alpn_protocol().unwrap_or_default().to_vec(), accepted?.1))
+    let protocol = connected?.get_ref().1.alpn_protocol().unwrap_or_default().to_vec();
+    Ok((protocol, accepted?.1.map(|certificate| certificate.name)))
 }
 
 #[tokio::test(start_paused = true)]

@@ -97,11 +97,11 @@ impl<H: Handler> Protocols<H> {
         connections: &Connections,
     ) {
         let served = async {
-            let (stream, certificate_name) = match &self.handshake {
+            let (stream, certificate) = match &self.handshake {
                 Some(handshake) => timeout(IDLE_LIMIT, handshake(stream, address)).await??,
                 None => (stream, None),
             };
-            let peer = Arc::new(Peer { address, certificate_name, is_excess });
+            let peer = Arc::new(Peer { address, certificate, is_excess });
             self.speak_http(stream, peer, connections).await
         };
         if let Err(error) = served.await {

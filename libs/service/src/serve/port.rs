@@ -13,10 +13,10 @@ use plinth_runtime::{Listener, Stream};
 
 use super::request_body::RequestBody;
 
-/// Prepares a new connection from an address, usually with TLS. Returns the open connection, and the common name of the
-/// client's verified certificate.
+/// Prepares a new connection from an address, usually with TLS. Returns the open connection, and the client's
+/// verified certificate.
 pub type Handshake = Box<
-    dyn Fn(Stream, SocketAddr) -> BoxFuture<'static, io::Result<(Stream, Option<String>)>>
+    dyn Fn(Stream, SocketAddr) -> BoxFuture<'static, io::Result<(Stream, Option<PeerCertificate>)>>
         + Send
         + Sync,
 >;
@@ -74,13 +74,27 @@ impl Default for PortSettings {
     }
 }
 
+/// The verified certificate of a connection's client.
+pub struct PeerCertificate {
+    /// The common name.
+    pub name: String,
+    /// Returns false if the certificate has been revoked since the handshake, or its authority withdrawn.
+    pub is_accepted: Box<dyn Fn() -> bool + Send + Sync>,
+}
+
+impl std::fmt::Debug for PeerCertificate {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("PeerCertificate").field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
 /// The client of one connection.
 #[derive(Debug)]
 pub struct Peer {
     /// The client's address.
     pub address: SocketAddr,
-    /// The common name of its verified certificate, if the port's [`Handshake`] returned one.
-    pub certificate_name: Option<String>,
+    /// The client's certificate, if the port's [`Handshake`] returned one.
+    pub certificate: Option<PeerCertificate>,
     /// True if the port was full when the client connected. The handler should respond to probes and refuse requests for
     /// data. The connection is closed after its first requests, and may be cut off at any time.
     pub is_excess: bool,

@@ -120,8 +120,8 @@ impl fmt::Display for Doubt {
                 f.write_str("every parameter goes back to its default, and policies too")
             }
             Doubt::UsersLost => f.write_str(
-                "any users and issuers are lost, so only the administrator will have access to keys: add \
-                 the users again, or open the cluster to everyone with `plinth users remove anonymous`",
+                "any users and issuers are lost, so only the administrator will have access to keys: set any authorities and \
+                 revoked certificates with `plinth certs clients set` and add the users again, or open the cluster to everyone with `plinth users remove anonymous`",
             ),
             Doubt::AssumedLevel(level) => write!(
                 f,

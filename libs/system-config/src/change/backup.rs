@@ -363,10 +363,16 @@ impl Recorded {
             next.parameters.require_credentials = 1;
         }
 
-        // Authorities that the new cluster already has are newer, but a revoked certificate stays revoked.
+        // Authorities that the new cluster already has are newer, unless they are only from a flag that an administrator had
+        // overruled. A revoked certificate stays revoked.
         if let Some(trust) = original.client_trust {
             self.require_for_restore(Feature::ClientTrust)?;
-            next.client_trust.get_or_insert_with(|| trust.clone()).revoked.extend(trust.revoked);
+            let own = next.client_trust.get_or_insert_with(|| trust.clone());
+            if trust.set_by_administrator && !own.set_by_administrator {
+                own.authorities = trust.authorities;
+                own.set_by_administrator = true;
+            }
+            own.revoked.extend(trust.revoked);
         }
         Ok(())
     }

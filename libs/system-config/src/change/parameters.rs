@@ -96,7 +96,7 @@ pub enum ChangeError {
         "require_credentials must stay 1 while {0} runs with --etcd-client-ca; remove that flag from every node first"
     )]
     Protected(NodeId),
-    /// An administrator has required certificates, and has not taken that back.
+    /// The change would erase an administrator's authorities, or revoked certificates.
     #[error(
         "require_credentials must stay 1 while etcd's clients need certificates; run `plinth certs clients remove` first"
     )]
@@ -219,7 +219,9 @@ impl Recorded {
         if after.require_credentials < before.require_credentials {
             let protected = supply.0.iter().find(|it| it.requires_credentials);
             errors.extend(protected.map(|it| ChangeError::Protected(it.node.clone())));
-            if self.config.client_trust.as_ref().is_some_and(|trust| trust.set_by_administrator) {
+            if let Some(trust) = &self.config.client_trust
+                && (trust.set_by_administrator || !trust.revoked.is_empty())
+            {
                 errors.push(ChangeError::ClientTrust);
             }
         }

@@ -35,6 +35,37 @@ struct Settings {
     derived: Arc<ServerConfig>,
 }
 
+/// The certificate of an open connection.
+pub struct ClientCertificate {
+    /// The common name, which is empty if it has none.
+    pub name: String,
+    chain: Vec<CertificateDer<'static>>,
+    opened_at: UnixTime,
+    current: watch::Receiver<Arc<ClientVerifier>>,
+    /// The last verifier that has accepted it.
+    accepted_by: Mutex<Arc<ClientVerifier>>,
+}
+
+impl ClientCertificate {
+    /// Returns true if the policy in force accepts the certificate. A connection that it refuses is closed, but a request
+    /// may already have arrived.
+    #[must_use]
+    pub fn is_accepted(&self) -> bool {
+        let current = Arc::clone(&self.current.borrow());
+        let mut accepted_by = self.accepted_by.lock().unwrap_or_else(PoisonError::into_inner);
+        if Arc::ptr_eq(&current, &accepted_by) {
+            return true;
+        }
+
+        let Some((leaf, rest)) = self.chain.split_first() else { return false };
+        let is_accepted = current.verify(leaf, rest, self.opened_at).is_ok();
+        if is_accepted {
+            *accepted_by = current;
+        }
+        is_accepted
+    }
+}
+
 impl UserAcceptor {
     /// Begins with a policy.
     ///
@@ -100,8 +131,8 @@ impl UserAcceptor {
         Ok(())
     }
 
-    /// Returns the open connection, and the common name of the client's verified certificate. The name is empty if the
-    /// certificate has none. The caller bounds the time.
+    /// Returns the open connection, and the client's verified certificate. `report` gets the cause if the certificate is
+    /// refused, now or by a later policy.
     ///
     /// `report` is called if the certificate is refused, in the handshake or by a later policy.
     ///
@@ -111,7 +142,7 @@ impl UserAcceptor {
         &self,
         stream: Stream,
         report: impl Fn(&Refusal) + Send + Sync + 'static,
-    ) -> io::Result<(Stream, Option<String>)> {
+    ) -> io::Result<(Stream, Option<ClientCertificate>)> {
         // Subscribe first, so that a policy which arrives during the handshake is applied afterwards.
         let mut later = self.verifier.subscribe();
         let verifier = Arc::clone(&later.borrow_and_update());
@@ -130,13 +161,19 @@ impl UserAcceptor {
             verified.inspect_err(&report).map_err(io::Error::other)?;
         }
 
-        let name = chain.first().map(|leaf| common_name(leaf).unwrap_or_default());
+        let certificate = chain.first().map(|leaf| ClientCertificate {
+            name: common_name(leaf).unwrap_or_default(),
+            chain: chain.clone(),
+            opened_at,
+            current: later.clone(),
+            accepted_by: Mutex::new(Arc::clone(&verifier)),
+        });
         let revocation = async move {
             if let Some(refusal) = until_refused(&chain, opened_at, verifier, later).await {
                 report(&refusal);
             }
         };
-        Ok((Box::new(Revocable::new(stream, Box::pin(revocation))), name))
+        Ok((Box::new(Revocable::new(stream, Box::pin(revocation))), certificate))
     }
 
     /// Returns the settings for a verifier and the node's current certificate.

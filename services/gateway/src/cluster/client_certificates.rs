@@ -12,9 +12,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt as _};
+use plinth_api::ErrorCode;
 use plinth_api::client_trust::{CHANGE_CLIENT_TRUST, ChangeClientTrust};
 use plinth_service::Failure;
-use plinth_system_config::{ClientTrust, ClientTrustChange, Feature, SystemConfig};
+use plinth_system_config::{ClientTrust, ClientTrustChange, Feature, Stamp, SystemConfig};
 use plinth_tls::{ClientPolicy, CredentialsError, UserAcceptor};
 use plinth_types::ServiceRef;
 use tokio::sync::watch;
@@ -34,8 +35,10 @@ const CONFIG_WAIT: Duration = Duration::from_millis(500);
 #[derive(Clone)]
 pub(crate) struct ClientCertificates {
     pub(crate) acceptor: Arc<UserAcceptor>,
-    /// True once the acceptor knows whether to ask for certificates.
-    is_informed: watch::Receiver<bool>,
+    /// True if the acceptor asks for certificates even without a configuration.
+    has_own_authorities: bool,
+    /// The last configuration that the acceptor's policy follows.
+    enforced: watch::Receiver<Option<Stamp>>,
 }
 
 impl ClientCertificates {
@@ -47,23 +50,34 @@ impl ClientCertificates {
     ) -> ClientCertificates {
         let acceptor = Arc::clone(&tls.acceptor);
         let (local, local_changes) = watch::channel(acceptor.policy());
-        let (inform, is_informed) = watch::channel(tls.files.authorities.is_some());
+        let (inform, enforced) = watch::channel(None);
+        let has_own_authorities = tls.files.authorities.is_some();
 
         let scope = observer.context.scope();
         let enforcing = enforce(Arc::clone(&acceptor), config.clone(), local_changes, inform);
         drop(scope.spawn("enforcing the policy for client certificates", enforcing));
-        if tls.files.authorities.is_some() || tls.files.revoked.is_some() {
+        if has_own_authorities || tls.files.revoked.is_some() {
             let reporting = report(Arc::clone(observer), config, local.subscribe());
             drop(scope.spawn("reporting the files for client certificates", reporting));
             drop(scope.spawn("reading the files for client certificates", reread(tls, local)));
         }
-        ClientCertificates { acceptor, is_informed }
+        ClientCertificates { acceptor, has_own_authorities, enforced }
     }
 
     /// Waits briefly for the configuration. A client that connects without it is not asked for its certificate. Its calls wait
     /// for the configuration too, and its connection is closed if that has an authority.
     pub(crate) async fn until_informed(&mut self) {
-        _ = timeout(CONFIG_WAIT, self.is_informed.wait_for(|is_informed| *is_informed)).await;
+        if !self.has_own_authorities {
+            _ = timeout(CONFIG_WAIT, self.enforced.wait_for(Option::is_some)).await;
+        }
+    }
+
+    /// Waits until the acceptor follows a configuration that this gateway already knows, or a later one.
+    pub(crate) async fn until_enforced(&self, stamp: Stamp) {
+        if *self.enforced.borrow() < Some(stamp) {
+            // An error means that the gateway is stopping.
+            _ = self.enforced.clone().wait_for(|enforced| *enforced >= Some(stamp)).await;
+        }
     }
 }
 
@@ -114,7 +128,7 @@ async fn enforce(
     acceptor: Arc<UserAcceptor>,
     config: KnownConfig,
     mut local: watch::Receiver<ClientPolicy>,
-    inform: watch::Sender<bool>,
+    inform: watch::Sender<Option<Stamp>>,
 ) {
     let mut changes = config.changes();
     let mut warning = LastWarning::default();
@@ -126,9 +140,13 @@ async fn enforce(
         let policy = combine(&files, trust);
 
         let is_overruled = !files.authorities.is_empty() && files.authorities != policy.authorities;
+        let is_outdated = trust.is_some_and(|trust| trust.authorities != policy.authorities);
         warning.update(match acceptor.enforce(policy) {
             Ok(()) if is_overruled => Some(
                 "--etcd-client-ca is ignored, because `plinth certs clients set` has set other authorities".to_owned(),
+            ),
+            Ok(()) if is_outdated => Some(
+                "--etcd-client-ca differs from the authorities that `plinth certs clients` shows; give all nodes the same file".to_owned(),
             ),
             Ok(()) => None,
             Err(error) => {
@@ -137,10 +155,8 @@ async fn enforce(
                 Some(format!("this gateway accepts no certificates of etcd's clients: {error}"))
             }
         });
-        if topology.is_some() {
-            inform.send_replace(true);
-        }
-        drop(topology);
+        let stamp = topology.map(|known| known.live.recorded.stamp());
+        inform.send_modify(|enforced| *enforced = stamp.max(*enforced));
 
         tokio::select! {
             biased;
@@ -169,6 +185,8 @@ async fn report(
 ) {
     // The authorities of this gateway's file that the configuration has had.
     let mut reported = Vec::new();
+    // A report that was refused for its contents, with the settings at that time. It would be refused again.
+    let mut refused = None;
     let mut warning = LastWarning::default();
     let mut changes = config.changes();
     while config.peek().is_none() {
@@ -177,14 +195,19 @@ async fn report(
 
     loop {
         let files = local.borrow().clone();
-        let change = config
-            .peek()
-            .and_then(|known| next_report(&known.live.recorded.config, &files, &mut reported));
+        let attempt = config.peek().and_then(|known| {
+            let config = &known.live.recorded.config;
+            Some((next_report(config, &files, &mut reported)?, config.client_trust.clone()))
+        });
 
-        if let Some(change) = change {
-            let result = send(&observer, change).await;
-            if result.is_ok() {
-                reported = files.authorities;
+        if let Some((change, _)) = &attempt
+            && attempt != refused
+        {
+            let result = send(&observer, change.clone()).await;
+            match &result {
+                Ok(()) => reported = files.authorities,
+                Err(failure) if is_about_contents(failure) => refused = attempt,
+                Err(_) => {}
             }
             warning.update(result.err().map(|failure| {
                 let cause = &failure.0.detail;
@@ -193,6 +216,10 @@ async fn report(
         }
         sleep(PAUSE).await;
     }
+}
+
+fn is_about_contents(Failure(problem): &Failure) -> bool {
+    matches!(problem.code, ErrorCode::LimitExceeded | ErrorCode::InvalidRequest)
 }
 
 fn send(observer: &Observer, change: ClientTrustChange) -> BoxFuture<'_, Result<(), Failure>> {

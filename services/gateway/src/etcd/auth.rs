@@ -67,8 +67,7 @@ pub(super) async fn status(call: &Call, _: AuthStatusRequest) -> Result<AuthStat
 
     // Until users are checked, a certificate allows everything. Its holder must see that `auth enable` is still to be done.
     let is_closed_here = server.requires_credentials || server.gateway.config().expects_users;
-    let needs_token =
-        (is_closed_here || !config.is_open()) && call.peer().certificate_name.is_none();
+    let needs_token = (is_closed_here || !config.is_open()) && call.peer().certificate.is_none();
     Ok(AuthStatusResponse {
         header: call.header(0),
         enabled: config.checks_users() || needs_token,

@@ -9,7 +9,7 @@ use http::{HeaderMap, HeaderValue, StatusCode};
 use plinth_api::ErrorCode;
 use plinth_client::Topology;
 use plinth_etcd::{Message, RangeRequest, ResponseHeader, Status};
-use plinth_service::{Author, Caller, Context, KnownUser, Peer};
+use plinth_service::{Author, Caller, Context, Failure, KnownUser, Peer, PeerCertificate};
 use plinth_system_config::user_of_etcd_name;
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -135,8 +135,7 @@ impl Call {
         let gateway = &self.server().gateway;
         match self.authenticate().await {
             Err(error)
-                if self.peer().certificate_name.is_some()
-                    && error.has_cause(ErrorCode::Forbidden) =>
+                if self.peer().certificate.is_some() && error.has_cause(ErrorCode::Forbidden) =>
             {
                 Ok(gateway.gatekeeper().without_grants(gateway.config().deadline).await?)
             }
@@ -176,12 +175,17 @@ impl Call {
     pub(super) async fn authenticate(&self) -> Result<Principal, Error> {
         let (server, Inner { peer, identity, .. }) = (self.server(), &*self.0);
         let (gatekeeper, within) = (server.gateway.gatekeeper(), server.gateway.config().deadline);
+        let certificate_name = peer.certificate.as_ref().map(|certificate| &certificate.name);
+        if let Some(certificate) = &peer.certificate {
+            self.check_certificate(certificate).await?;
+        }
+
         let (proven, unchecked) = match self.identify_token().await? {
             TokenIdentity::Proven(caller, user) => (Some((caller, user)), None),
             TokenIdentity::Unchecked(user) => (None, user),
         };
 
-        let (caller, user) = match (proven, &peer.certificate_name) {
+        let (caller, user) = match (proven, certificate_name) {
             (Some(proven), _) => proven,
             (None, Some(name)) => {
                 identity.get_or_init(|| (Caller::User, named(name)));
@@ -196,7 +200,7 @@ impl Call {
         identity.get_or_init(|| (caller, user.clone()));
 
         let credentials = Credentials { caller, user, on_behalf_of: None };
-        match (gatekeeper.authenticate(&credentials, within).await, &peer.certificate_name) {
+        match (gatekeeper.authenticate(&credentials, within).await, certificate_name) {
             // A watch falls back to the certificate if authentication is switched off.
             (Ok(principal), Some(name)) => Ok(principal.with_certificate(name)),
             // Clients that have a password authenticate after this error.
@@ -205,6 +209,21 @@ impl Call {
             }
             (result, _) => Ok(result?.with_unchecked_user(unchecked)),
         }
+    }
+
+    /// Judges a certificate by the current configuration, which a starting or thawed gateway may have lacked at the handshake.
+    async fn check_certificate(&self, certificate: &PeerCertificate) -> Result<(), Error> {
+        let stamp = self.topology().await?.live.recorded.stamp();
+        if let Some(certificates) = self.server().gateway.client_certificates() {
+            certificates.until_enforced(stamp).await;
+        }
+
+        if (certificate.is_accepted)() {
+            return Ok(());
+        }
+        let cause =
+            Failure::new(ErrorCode::Unauthenticated, "the certificate is no longer accepted");
+        Err(Error::caused(Status::USER_EMPTY, cause))
     }
 
     /// Finds the user of the token. The later steps of a call follow the rules of an open watch, in `Gatekeeper::refresh`.
@@ -245,7 +264,7 @@ impl Call {
     /// Returns true if this gateway or the cluster has an authority for clients, and the caller has no certificate. etcd then
     /// requires one beside a password, so a password that was moved from there must not be enough.
     pub(super) async fn lacks_certificate(&self) -> Result<bool, Error> {
-        if self.peer().certificate_name.is_some() {
+        if self.peer().certificate.is_some() {
             return Ok(false);
         }
         Ok(self.server().requires_credentials

@@ -8,7 +8,9 @@ use std::time::Duration;
 use futures::future::{BoxFuture, ready};
 use http::{Request, Response};
 use plinth_runtime::Stream;
-use plinth_service::{Handler, Peer, Port, PortServer, PortSettings, RequestBody, SharedShell};
+use plinth_service::{
+    Handler, Peer, PeerCertificate, Port, PortServer, PortSettings, RequestBody, SharedShell,
+};
 use plinth_telemetry::MetricError;
 use plinth_tls::Refusal;
 use tokio::time::Instant;
@@ -152,14 +154,18 @@ fn handshake(tls: Option<ClientCertificates>) -> plinth_service::Handshake {
         let tls = tls.clone();
 
         Box::pin(async move {
-            let (stream, certificate_name) = match tls {
+            let (stream, certificate) = match tls {
                 Some(mut tls) => {
                     tls.until_informed().await;
                     tls.acceptor.accept(stream, report).await?
                 }
                 None => (stream, None),
             };
-            Ok((Box::new(WithoutAuthority::new(stream)) as Stream, certificate_name))
+            let certificate = certificate.map(|certificate| PeerCertificate {
+                name: certificate.name.clone(),
+                is_accepted: Box::new(move || certificate.is_accepted()),
+            });
+            Ok((Box::new(WithoutAuthority::new(stream)) as Stream, certificate))
         })
     })
 }

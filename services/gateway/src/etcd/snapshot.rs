@@ -114,7 +114,7 @@ async fn saver(call: &Call, principal: &Principal) -> Result<Saver, Error> {
     let name = match principal.owner().map(|owner| owner.name) {
         Some(name) if name == Owner::ADMINISTRATOR.name => ROOT_USER.parse().ok(),
         Some(name) => name.parse().ok(),
-        None => call.peer().certificate_name.as_deref().and_then(user_of_etcd_name),
+        None => call.peer().certificate.as_ref().and_then(|known| user_of_etcd_name(&known.name)),
     };
 
     // Only a Plinth token lasts. Besides, bcrypt would read little more of a JWT than its public header.

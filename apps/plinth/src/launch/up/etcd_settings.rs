@@ -48,7 +48,10 @@ impl EtcdSettings {
             ensure!(port.is_some(), "{flag} needs --etcd-port");
             ensure!(has_tls, "{flag}{origin} needs TLS; add --tls");
             let unreadable = || format!("{flag} {}{origin} cannot be read", file.display());
-            file.canonicalize().map(Some).with_context(unreadable)
+            std::fs::metadata(file).with_context(unreadable)?;
+
+            // A symbolic link is not resolved, because it may be pointed at a newer file.
+            std::path::absolute(file).map(Some).with_context(unreadable)
         };
         let client_ca = resolve_file(
             "--etcd-client-ca",
