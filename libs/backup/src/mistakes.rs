@@ -1,4 +1,4 @@
-//! Recognizes valid requests for a restore that are unlikely to be meant. The command line and the gateway both refuse them.
+//! Recognizes a valid request for a restore that is unlikely to be meant. The command line and the gateway both refuse it.
 
 use plinth_api::backup::RestoreRequest;
 use plinth_types::Key;
@@ -20,16 +20,9 @@ pub fn bound_with_url(request: &RestoreRequest) -> Option<&'static str> {
     }
 }
 
-/// Returns true if the restore replaces every key of the cluster, as it does when a variable for its target is empty.
-#[must_use]
-pub fn replaces_all_keys(request: &RestoreRequest) -> bool {
-    let target = request.into.as_ref().unwrap_or(&request.prefix);
-    let has_start = request.from.as_ref().is_some_and(|from| !from.as_bytes().is_empty());
-    let is_unbounded = target.as_bytes().is_empty() && !has_start && request.to.is_none();
-    is_unbounded && request.overwrite && !request.dry_run
-}
-
+/// Any scheme counts, since the backup's may be misspelled or unsupported.
 fn is_backup_url(key: &Key) -> bool {
-    let key = key.as_bytes().to_ascii_lowercase();
-    key.starts_with(b"s3://") || key.starts_with(b"file:/")
+    let key = key.as_bytes();
+    let scheme = key.iter().take_while(|byte| byte.is_ascii_alphanumeric()).count();
+    key.starts_with(b"file:/") || (scheme > 0 && key[scheme..].starts_with(b"://"))
 }

@@ -11,7 +11,7 @@ use plinth_types::Version;
 
 use super::confirmation::ConfirmArgs;
 use super::connection::AskArgs;
-use super::durations::{retention, time};
+use super::durations::{long_time, time};
 
 /// How a backup is reached. Gateways read the files, so these must have the same path on every gateway's machine.
 #[derive(Args, Clone, Debug, Default, PartialEq, Eq)]
@@ -79,7 +79,7 @@ pub enum BackupAction {
         #[arg(value_name = "BACKUP")]
         backup: String,
         /// How far back the backup stays restorable, such as 12h or 30d; defaults to the last setting, or else to 7d
-        #[arg(long, value_name = "DURATION", value_parser = retention)]
+        #[arg(long, value_name = "DURATION", value_parser = long_time)]
         retention: Option<Duration>,
         /// Time between uploads while there are changes, from 1s to 30s; defaults to the current setting, or else to 2s
         #[arg(long, value_name = "DURATION", value_parser = time)]

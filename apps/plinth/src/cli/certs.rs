@@ -6,6 +6,7 @@ use clap::{Args, Subcommand};
 use plinth_tls::{ClientFiles, MAX_DAYS};
 use plinth_types::NodeId;
 
+use super::confirmation::ConfirmArgs;
 use super::connection::AskArgs;
 
 /// The flags of `plinth certs`.
@@ -81,15 +82,15 @@ pub enum ClientsAction {
         /// The new settings.
         #[command(flatten)]
         files: ClientFileArgs,
-        /// Proceed although the files lack a current authority or a revoked certificate
-        #[arg(long)]
-        yes: bool,
+        /// Whether to ask.
+        #[command(flatten)]
+        confirm: ConfirmArgs,
     },
     /// Ends the need for certificates, so that a password is enough
     Remove {
-        /// Proceed although clients that have only a certificate lose access
-        #[arg(long)]
-        yes: bool,
+        /// Whether to ask.
+        #[command(flatten)]
+        confirm: ConfirmArgs,
     },
 }
 

@@ -53,11 +53,11 @@ pub(super) fn time_or_zero(text: &str) -> Result<Duration, String> {
     seconds(0..=UNBOUNDED)(text).map(Duration::from_secs)
 }
 
-/// Parses a backup's retention period. It needs a unit: `30` is meant as days, and as seconds it would delete the backup's
-/// history.
-pub(super) fn retention(text: &str) -> Result<Duration, String> {
+/// Parses a backup's retention period or a token's lifetime. These need a unit: `30` is meant as days, and as seconds it would
+/// delete the backup's history.
+pub(super) fn long_time(text: &str) -> Result<Duration, String> {
     if text.parse::<f64>().is_ok() {
-        return Err(format!("a retention period needs a unit, such as {text}d or {text}h"));
+        return Err(format!("this period needs a unit, such as {text}d or {text}h"));
     }
     time(text)
 }
@@ -121,7 +121,6 @@ mod tests {
             "put k v --ttl %",
             "top --seconds %",
             "up --ready-timeout %",
-            "users add a --expires-in %",
         ] {
             let bare = parsed(line, "30").expect(line);
             for same in ["30s", "0.5m", "30000ms"] {
@@ -137,7 +136,7 @@ mod tests {
     fn a_bare_number_is_never_taken_in_a_surprising_unit() {
         assert_eq!(["250", "250ms", "0.25s"].map(slow_request_ms), [Ok(250); 3]);
 
-        assert_eq!(retention("30d"), Ok(Duration::from_secs(30 * 86_400)));
+        assert_eq!(long_time("30d"), Ok(Duration::from_secs(30 * 86_400)));
         assert_eq!(parsed("backup start s3://b --retention %", "30"), None);
 
         assert!(parsed("events --since %", "30").is_some());

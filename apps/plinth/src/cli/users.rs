@@ -8,7 +8,7 @@ use plinth_types::UserName;
 
 use super::confirmation::ConfirmArgs;
 use super::connection::AskArgs;
-use super::durations::time;
+use super::durations::long_time;
 
 /// The flags of `plinth users`.
 #[derive(Args, Clone, Debug)]
@@ -35,7 +35,7 @@ pub enum UserAction {
         #[command(flatten)]
         grants: GrantArgs,
         /// Lifetime of the token, such as 12h or 90d
-        #[arg(long, value_name = "TIME", value_parser = time)]
+        #[arg(long, value_name = "TIME", value_parser = long_time)]
         expires_in: Option<Duration>,
         /// Maximum requests per second at each gateway
         #[arg(long, value_name = "PER_SECOND", value_parser = clap::value_parser!(u32).range(1..))]

@@ -4,9 +4,8 @@
 //! where it would wait for an answer that it did not need in earlier releases.
 
 use std::io::{self, IsTerminal as _, Write as _};
-use std::path::Path;
 
-use rustix::process::{getpid, getsid};
+use rustix::process::{getpid, getppid, getsid};
 use rustix::termios::tcgetpgrp;
 
 use super::request::{ANSWER, Refused, request};
@@ -32,7 +31,8 @@ pub(crate) fn confirm(
     }
 }
 
-/// As [`confirm`], but refuses a script that lacks `--yes`. This is for the loss of a whole shard or of all keys.
+/// As [`confirm`], but refuses a script that lacks `--yes`. This is for the loss of a whole shard, of all keys, or of
+/// clients' access.
 pub(crate) fn confirm_even_in_scripts(
     ask: &AskArgs,
     flags: ConfirmArgs,
@@ -54,13 +54,15 @@ pub(crate) fn confirm_even_in_scripts(
 ///
 /// An interactive shell makes each command the leader of the terminal's foreground process group. A script's commands stay
 /// in the script's group. The command of `ssh -t` or `docker run -t` leads the whole session, and may be a script's too.
+/// With `docker run --init`, process 1 puts the command in the foreground instead.
 /// `sudo` runs its command like an interactive shell, whoever has called it.
 fn is_typed() -> bool {
     let own = getpid();
     let of_sudo = std::env::var("SUDO_COMMAND").unwrap_or_default();
-    let is_run_by_sudo = of_sudo.split(' ').any(|word| Path::new(word).ends_with("plinth"));
+    let is_run_by_sudo = of_sudo.split(' ').any(|word| word.ends_with("/plinth"));
 
     !is_run_by_sudo
+        && getppid().is_some_and(|parent| !parent.is_init())
         && io::stderr().is_terminal()
         && tcgetpgrp(io::stdin()) == Ok(own)
         && getsid(None).is_ok_and(|session| session != own)

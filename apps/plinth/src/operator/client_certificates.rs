@@ -11,7 +11,8 @@ use reqwest::Method;
 use serde::Serialize;
 
 use super::change::{CHANGE, send};
-use crate::cli::{AskArgs, ClientFileArgs, ClientsAction};
+use crate::cli::{AskArgs, ClientFileArgs, ClientsAction, ConfirmArgs};
+use crate::connection::confirm::confirm_even_in_scripts;
 use crate::connection::request::{ANSWER, Refused, Sent, exchange};
 use crate::files::certificates::client_policy;
 use crate::output::{FAILURE, USAGE, fail, listing, say};
@@ -88,13 +89,15 @@ pub(super) fn check(
 pub(super) fn clients(args: &AskArgs, action: Option<&ClientsAction>) -> Result<(), Refused> {
     match action {
         None => {}
-        Some(ClientsAction::Set { files, yes }) => set(args, files, *yes)?,
-        Some(ClientsAction::Remove { yes }) => {
-            if !yes && current(args)?.is_some() {
-                return Err(usage(
-                    "clients that have only a certificate would lose access, and a password would be enough; add --yes \
-                     to proceed",
-                ));
+        Some(ClientsAction::Set { files, confirm }) => set(args, files, *confirm)?,
+        Some(ClientsAction::Remove { confirm }) => {
+            if let Some(trust) = current(args)? {
+                let effect = format!(
+                    "lock out the clients that have only a certificate, let a password be enough, and forget {} revoked \
+                     certificates",
+                    trust.revoked.len()
+                );
+                confirm_even_in_scripts(args, *confirm, || Ok(effect))?;
             }
             exchange(args, PATH, &Sent::Delete, CHANGE)?;
         }
@@ -109,7 +112,7 @@ pub(super) fn clients(args: &AskArgs, action: Option<&ClientsAction>) -> Result<
     Ok(())
 }
 
-fn set(args: &AskArgs, files: &ClientFileArgs, is_confirmed: bool) -> Result<(), Refused> {
+fn set(args: &AskArgs, files: &ClientFileArgs, confirm: ConfirmArgs) -> Result<(), Refused> {
     if files.etcd_client_ca.is_none() && files.etcd_client_crl.is_none() {
         return Err(usage("name a file with --etcd-client-ca, --etcd-client-crl or both"));
     }
@@ -119,10 +122,10 @@ fn set(args: &AskArgs, files: &ClientFileArgs, is_confirmed: bool) -> Result<(),
         revoked: files.etcd_client_crl.as_ref().map(|_| policy.revoked),
     };
 
-    if !is_confirmed && let Some(trust) = current(args)? {
+    if let Some(trust) = current(args)? {
         let losses = losses(&trust, &request);
         if !losses.is_empty() {
-            return Err(usage(format!("{}; add --yes to proceed", losses.join("; "))));
+            confirm_even_in_scripts(args, confirm, || Ok(losses.join(", and ")))?;
         }
     }
     send::<ClientTrustChanged>(args, Method::PUT, PATH, &request).map(drop)
@@ -134,7 +137,7 @@ fn losses(trust: &ClientTrust, request: &SetClientTrust) -> Vec<String> {
     if let Some(authorities) = &request.authorities {
         for dropped in trust.authorities.iter().filter(|pem| !authorities.contains(pem)) {
             for authority in CertificateInfo::all(dropped.as_bytes()) {
-                losses.push(format!("the clients of {} would lose access", authority.subject));
+                losses.push(format!("lock out the clients of {}", authority.subject));
             }
         }
     }
@@ -142,7 +145,7 @@ fn losses(trust: &ClientTrust, request: &SetClientTrust) -> Vec<String> {
     if let Some(revoked) = &request.revoked {
         let count = trust.revoked.difference(revoked).count();
         if count > 0 {
-            losses.push(format!("{count} of the revoked certificates would be valid again"));
+            losses.push(format!("make {count} of the revoked certificates valid again"));
         }
     }
     losses

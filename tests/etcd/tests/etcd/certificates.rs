@@ -306,7 +306,7 @@ fn a_gateway_without_the_flags_follows_one_that_has_them() -> Outcome {
     // An administrator's authorities count even at the gateway whose file still has the old one.
     let replace = ["certs", "clients", "set", "--etcd-client-ca", &pki.path("next-ca.pem")];
     plinth.anonymous_cli.fails(&replace, "token")?;
-    plinth.cli.fails(&replace, "the clients of CN=ca would lose access")?;
+    plinth.cli.fails(&replace, "would lock out the clients of CN=ca")?;
     let shown = plinth.cli.with(&["--yes"]).run(&replace)?;
     ensure!(shown.ends_with("set by an administrator; revoked certificates: 1"), "{shown}");
     let at_flagged = anonymous_etcdctl(&plinth, &url)?;

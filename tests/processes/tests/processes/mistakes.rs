@@ -99,15 +99,9 @@ fn all_keys_are_replaced_or_deleted_only_on_request_and_in_the_intended_cluster(
     printed(&cluster, "put users/1 new")?;
 
     let url = format!("{}/v1/backup/restore", cluster.gateway()?);
-    let location = json!({"url": backup});
-    for (body, field) in [
-        (json!({"prefix": "", "from": backup, "overwrite": true}), "from"),
-        (json!({"prefix": "", "location": location, "overwrite": true}), "all"),
-        (json!({"prefix": "users/", "into": "", "location": location, "overwrite": true}), "all"),
-    ] {
-        let refused = refused_field(request(&cluster, "post", &url)?.json(&body))?;
-        ensure!(refused == field, "{body}: {refused}");
-    }
+    let body = json!({"prefix": "", "from": backup, "overwrite": true});
+    let refused = refused_field(request(&cluster, "post", &url)?.json(&body))?;
+    ensure!(refused == "from", "{refused}");
 
     let other = "f".repeat(32);
     let refused = plinth(&cluster, &format!("delete --all --yes --cluster-id {other}"))?;

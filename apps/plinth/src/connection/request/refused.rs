@@ -140,11 +140,6 @@ impl Refused {
         said == Some(code.as_str())
     }
 
-    /// Returns true if the cluster blames this field or parameter of the request.
-    pub(crate) fn is_about(&self, field: &str) -> bool {
-        self.answer.as_ref().is_some_and(|(_, problem)| problem["facts"]["field"] == field)
-    }
-
     fn has_status(&self, status: StatusCode) -> bool {
         self.answer.as_ref().is_some_and(|(answered, _)| *answered == status)
     }

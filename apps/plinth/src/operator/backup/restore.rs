@@ -2,6 +2,7 @@
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
 use std::process::ExitCode;
 
 use plinth_api::backup::{JobStatus, KeyCounts, PlannedRestore, RestoreRequest};
@@ -52,15 +53,23 @@ fn request(args: &RestoreArgs) -> Result<RestoreRequest, Refused> {
 
 /// Refuses flags that select other keys than the user is likely to mean.
 fn check_selection(args: &RestoreArgs, request: &RestoreRequest) -> Result<(), Refused> {
-    if let Some(bound) = mistakes::bound_with_url(request) {
+    let bound =
+        mistakes::bound_with_url(request).or(begins_at_directory(request).then_some("from"));
+    if let Some(bound) = bound {
         let message = format!(
             "--{bound} is a key here, not a backup; name the backup without a flag, as in `plinth restore URL --prefix PREFIX`"
         );
         return Err(Refused::new(USAGE, message));
     }
 
-    if mistakes::replaces_all_keys(request) && !args.all {
+    if replaces_all_keys(request) && !args.all {
         let message = "the prefix or bound is empty, so --overwrite would replace every key of the cluster; if you mean that, use --all";
+        return Err(Refused::new(USAGE, message.to_owned()));
+    }
+
+    let is_into_empty = request.into.as_ref().is_some_and(|into| into.as_bytes().is_empty());
+    if replaces_all_keys(request) && is_into_empty && request.prefix.as_bytes().is_empty() {
+        let message = "--into is empty; to replace every key of the cluster, leave it out";
         return Err(Refused::new(USAGE, message.to_owned()));
     }
 
@@ -70,15 +79,36 @@ fn check_selection(args: &RestoreArgs, request: &RestoreRequest) -> Result<(), R
     Ok(())
 }
 
+/// Returns true if the only bound is the absolute path of a local directory, which is then probably a backup.
+fn begins_at_directory(request: &RestoreRequest) -> bool {
+    let Some(from) = &request.from else { return false };
+    let path = Path::new(OsStr::from_bytes(from.as_bytes()));
+    let is_alone =
+        request.location.is_none() && request.to.is_none() && request.prefix.as_bytes().is_empty();
+    is_alone && path.is_absolute() && path.parent().is_some() && path.is_dir()
+}
+
+/// Returns true if the restore replaces every key of the cluster, as it does when a variable for its target is empty.
+fn replaces_all_keys(request: &RestoreRequest) -> bool {
+    let target = request.into.as_ref().unwrap_or(&request.prefix);
+    let has_start = request.from.as_ref().is_some_and(|from| !from.as_bytes().is_empty());
+    let is_unbounded = target.as_bytes().is_empty() && !has_start && request.to.is_none();
+    is_unbounded && request.overwrite && !request.dry_run
+}
+
 /// Confirms an overwrite, with the counts of a dry run if the cluster finishes that soon.
 fn confirm_overwrite(args: &RestoreArgs, request: &RestoreRequest) -> Result<(), Refused> {
     let effect = || {
         let dry_run = RestoreRequest { dry_run: true, ..request.clone() };
         let planned = plan(&args.ask, &dry_run)?;
-        Ok(forecast(request, &planned))
+        let mut effect = forecast(request, &planned);
+        for warning in &planned.warnings {
+            effect = format!("{effect}\nwarning: {warning}");
+        }
+        Ok(effect)
     };
 
-    if mistakes::replaces_all_keys(request) {
+    if replaces_all_keys(request) {
         confirm_even_in_scripts(&args.ask, args.confirm, effect)
     } else {
         confirm(&args.ask, args.confirm, || effect().map(Some))
@@ -87,16 +117,7 @@ fn confirm_overwrite(args: &RestoreArgs, request: &RestoreRequest) -> Result<(),
 
 /// Starts a restore or its dry run.
 fn plan(ask: &AskArgs, request: &RestoreRequest) -> Result<PlannedRestore, Refused> {
-    let body = json!(request);
-    let response = match send(ask, PATH, &Sent::Post(&body)) {
-        // `--all` has been checked. The parameter is sent only on demand, because gateways up to 0.4.0 refuse it.
-        Err(refused) if refused.is_about("all") => {
-            send(ask, &format!("{PATH}?all=true"), &Sent::Post(&body))
-        }
-        response => response,
-    };
-
-    let response: Value = response?.read()?;
+    let response: Value = send(ask, PATH, &Sent::Post(&json!(request)))?.read()?;
     let is_older = response.get("is_counting").is_none();
     let mut planned: PlannedRestore =
         serde_json::from_value(response).map_err(|error| failure(error.into()))?;

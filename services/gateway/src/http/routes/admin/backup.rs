@@ -9,7 +9,6 @@ use plinth_api::{ErrorCode, Nothing, Problem, coordinator};
 use plinth_backup::{Agent, Error, JobKind, LAST_SEGMENT, mistakes};
 use plinth_service::{Answer, Fails as _, Failure, Json, LED, Query, Routes};
 use plinth_system_config::Feature;
-use serde::Deserialize;
 use tokio::time::{Duration, timeout};
 use utoipa_axum::routes;
 
@@ -149,30 +148,17 @@ async fn cancel_verify(
     cancel(&gateway, JobKind::Verify).await
 }
 
-/// The consent to a restore of the whole cluster.
-#[derive(Debug, Default, Deserialize, utoipa::IntoParams)]
-struct RestoreQuery {
-    /// Allow `overwrite` to replace every key of the cluster. Without it, an empty target is taken for an unset variable.
-    #[serde(default)]
-    #[param(required = false)]
-    all: bool,
-}
-
 /// Starts restoring a prefix, or counts its keys in a dry run. Requests for keys of the target fail with `not_ready`
 /// until the restore ends.
-#[utoipa::path(post, path = "/v1/backup/restore", operation_id = "restore_backup", tag = "backup", params(RestoreQuery), request_body = RestoreRequest, responses((status = 200, body = PlannedRestore)))]
+#[utoipa::path(post, path = "/v1/backup/restore", operation_id = "restore_backup", tag = "backup", request_body = RestoreRequest, responses((status = 200, body = PlannedRestore)))]
 async fn restore(
     State(gateway): State<HttpGateway>,
-    Query(RestoreQuery { all }): Query<RestoreQuery>,
+    _: Query<Nothing>,
     Json(request): Json<RestoreRequest>,
 ) -> Answer<PlannedRestore> {
     if let Some(bound) = mistakes::bound_with_url(&request) {
         let detail = format!("{bound} is a key, not a backup; name the backup in location");
         return Err(invalid(bound, detail));
-    }
-    if mistakes::replaces_all_keys(&request) && !all {
-        let detail = "the prefix is empty, so overwrite would replace every key of the cluster; if you mean that, add ?all=true";
-        return Err(invalid("all", detail));
     }
 
     let can_stage = can_stage(&gateway).await?;
