@@ -15,23 +15,53 @@ use crate::ratekeeper::backlogs::total_backlogs;
 
 /// How long after its last pop a storage still counts as working through its backlog.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
+/// A storage that pops nothing of a tag's backlog for this long does not apply it. Flushes are less than a second apart.
+const STUCK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The highest version that each storage has popped of each tag, and when that was first seen.
 #[derive(Default)]
-pub(super) struct Activity(BTreeMap<(StoreId, Tag), (Version, Instant)>);
+pub(super) struct Activity {
+    /// The highest version that each storage has popped of each tag, and when that was first seen.
+    popped: BTreeMap<(StoreId, Tag), (Version, Instant)>,
+    /// When each storage last popped a tag, or had nothing of it to pop.
+    kept_up: BTreeMap<(StoreId, Tag), Instant>,
+}
 
 impl Activity {
     /// Records the logs' reports. Returns the storages that have popped since the previous call.
     pub(super) fn record(&mut self, backlogs: &[MemberBacklog], now: Instant) -> BTreeSet<StoreId> {
         let mut advanced = BTreeSet::new();
         for backlog in backlogs {
-            let seen = self.0.entry((backlog.store, backlog.tag)).or_insert((backlog.popped, now));
+            let key = (backlog.store, backlog.tag);
+            let seen = self.popped.entry(key).or_insert((backlog.popped, now));
+            let kept_up = self.kept_up.entry(key).or_insert(now);
+            if backlog.popped > seen.0 || backlog.bytes == 0 {
+                *kept_up = now;
+            }
             if backlog.popped > seen.0 {
                 *seen = (backlog.popped, now);
                 advanced.insert(backlog.store);
             }
         }
         advanced
+    }
+
+    /// Returns the storages that leave a tag's backlog alone, with that tag. They may still respond, as when their node
+    /// loses only large packets.
+    pub(super) fn stuck(
+        &self,
+        backlogs: &[MemberBacklog],
+        now: Instant,
+    ) -> BTreeSet<(StoreId, Tag)> {
+        let mut stuck = BTreeSet::new();
+        for backlog in backlogs {
+            let key = (backlog.store, backlog.tag);
+            if backlog.bytes > 0
+                && self.kept_up.get(&key).is_some_and(|at| now - *at >= STUCK_TIMEOUT)
+            {
+                stuck.insert(key);
+            }
+        }
+        stuck
     }
 
     /// Returns the storages that are at most `limit` bytes behind in the tags that they have not popped recently.
@@ -42,7 +72,7 @@ impl Activity {
         now: Instant,
     ) -> BTreeSet<StoreId> {
         let is_stalled = |backlog: &&MemberBacklog| {
-            let popped = self.0.get(&(backlog.store, backlog.tag));
+            let popped = self.popped.get(&(backlog.store, backlog.tag));
             popped.is_none_or(|(_, at)| now - *at >= PROGRESS_TIMEOUT)
         };
         let stalled = total_backlogs(backlogs.iter().filter(is_stalled));

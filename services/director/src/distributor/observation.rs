@@ -74,6 +74,7 @@ pub(super) struct Observation {
     batches: BTreeMap<StoreId, u64>,
     retained: BTreeMap<(StoreId, Tag), Version>,
     busy: BTreeSet<StoreId>,
+    stuck: BTreeSet<(StoreId, Tag)>,
     check: CheckStatus,
     /// Bytes in the fullest log, if any log responded.
     held: Option<u64>,
@@ -109,6 +110,7 @@ impl Observation {
             batches: &self.batches,
             retained: &self.retained,
             busy: &self.busy,
+            stuck: &self.stuck,
             check: &self.check,
             sizes: &self.sizes,
         }
@@ -200,6 +202,7 @@ impl Observer {
             backlogs,
             batches: max_batches(&reports),
             busy,
+            stuck: self.activity.stuck(&reports, now),
             held,
             log_troubles,
             unable,

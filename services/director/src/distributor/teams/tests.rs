@@ -41,6 +41,7 @@ struct Scene {
     /// The version after which the logs keep every tag for newcomers, if they have confirmed one.
     retained: Option<Version>,
     busy: BTreeSet<StoreId>,
+    stuck: BTreeSet<(StoreId, Tag)>,
     check: CheckStatus,
     unable: BTreeSet<NodeId>,
     excluded: BTreeSet<NodeId>,
@@ -120,6 +121,7 @@ impl Scene {
             team_changes: TeamChanges::default(),
             retained: Some(Version::ZERO),
             busy: BTreeSet::new(),
+            stuck: BTreeSet::new(),
             check: CheckStatus::default(),
             unable: BTreeSet::new(),
             excluded: BTreeSet::new(),
@@ -170,6 +172,7 @@ impl Scene {
             retained: &retained.collect(),
             team_changes: &self.team_changes,
             busy: &self.busy,
+            stuck: &self.stuck,
             check: &self.check,
         })
     }

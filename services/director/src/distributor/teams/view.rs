@@ -58,6 +58,8 @@ pub(crate) struct View<'a> {
     pub(crate) retained: &'a BTreeMap<(StoreId, Tag), Version>,
     /// Storages that are working through their backlog, or that are silent together with most of their team.
     pub(crate) busy: &'a BTreeSet<StoreId>,
+    /// Storages that have popped nothing of a tag's backlog for some seconds, with that tag.
+    pub(crate) stuck: &'a BTreeSet<(StoreId, Tag)>,
     /// The findings of the replica check.
     pub(crate) check: &'a CheckStatus,
     pub(crate) sizes: &'a Sizes,
@@ -259,10 +261,20 @@ impl View<'_> {
             return true;
         }
 
-        let applies_nothing = !self.gone(store).is_zero() || self.is_full(store);
+        let applies_nothing =
+            !self.gone(store).is_zero() || self.is_full(store) || self.is_stuck(store);
         let batches = self.batches.get(&store).copied().unwrap_or(0);
         applies_nothing
             && (self.threatens_disk(store) || batches > MAX_BATCHES.max(limit / BYTES_PER_BATCH))
+    }
+
+    /// Returns true if a member pops nothing of a tag, while another member does.
+    fn is_stuck(&self, store: StoreId) -> bool {
+        self.teams().any(|team| {
+            let is_stuck = |member| self.stuck.contains(&(member, team.tag));
+            let members = || team.members.iter().map(|member| member.store);
+            members().any(|member| member == store) && is_stuck(store) && !members().all(is_stuck)
+        })
     }
 
     /// Returns true if a storage's backlog has taken half of the space above the reserve of a log's disk. Writes are refused

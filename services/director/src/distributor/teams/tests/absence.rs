@@ -82,12 +82,19 @@ fn many_small_batches_are_not_kept_for_an_absent_member() {
 }
 
 #[test]
-fn responding_member_is_not_dropped_for_a_nearly_full_disk() {
+fn responding_member_is_dropped_for_a_nearly_full_disk_only_if_it_alone_is_stuck() {
     let mut scene = Scene::new();
     scene.backlogs.insert(ABSENT, GIB / 2);
     let log = scene.recorded.config.layout.logs[0].service.clone();
     scene.sizes.log_disks.insert(log, disk(GIB));
     assert_eq!(scene.next(), None);
+
+    scene.stuck.extend([11, 12, 13].map(|store| (StoreId(store), Tag(1))));
+    assert_eq!(scene.next(), None);
+
+    scene.stuck.retain(|(store, _)| *store == ABSENT);
+    scene.step();
+    assert_eq!(scene.team(1).0, [11, 12]);
 }
 
 #[test]
