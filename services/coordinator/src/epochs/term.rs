@@ -152,6 +152,12 @@ impl<'a> Term<'a> {
         unfit.extend(silent);
         if self.ctx.group.ask_successor(&unfit, 0).await {
             self.ctx.env.context.runtime().mark("coordinator.left_excluded_node");
+
+            // The successor's election fails if this node's vote does not reach it. This one must not win the next.
+            if !self.ctx.env.context.runtime().fault("coordinator.excluded_leader_stands_again") {
+                self.ctx.group.contact.abstain();
+            }
+
             // The end of the term cancels this wait.
             sleep(TRANSFER_TIMEOUT).await;
         }

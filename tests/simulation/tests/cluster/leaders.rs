@@ -123,6 +123,22 @@ fn leader_that_cannot_be_called_never_leads_again() {
     }
 }
 
+/// Returns the longest pause if commits wait for the log on the leader's node, and nothing on that node responds.
+fn pause_under_excluded_leader(control: Option<&str>) -> Duration {
+    let mut trial = Trial::start(3, NEAR, Role::Leader, control);
+    switch_on_at_node(&trial, &trial.victim, UNRESPONSIVE);
+    trial.testbed.pass(ms(8_000));
+    println!("{control:?}: {}", trial.account());
+    trial.pauses()[0]
+}
+
+#[test]
+fn excluded_leader_does_not_win_the_election_after_its_own_transfer() {
+    let bound = UNREACHABLE_PAUSE + ms(1_000);
+    assert!(pause_under_excluded_leader(None) <= bound);
+    assert!(pause_under_excluded_leader(Some("coordinator.excluded_leader_stands_again")) > bound);
+}
+
 /// Shields only the director, whose heartbeats continue, and restarts the writer's gateway. Returns true if the writer resumes.
 fn resumes_beside_shielded_director(control: Option<&str>) -> bool {
     let mut trial = start(3, Role::Director, control);
