@@ -224,6 +224,9 @@ impl Membership {
             self.change_raft(group, ChangeMembers::RemoveNodes(unused)).await?;
         }
 
+        if seats.all_voters().iter().all(|seat| seat.raft_id != member.raft_id) {
+            group.progress.note_learner(member.raft_id);
+        }
         let known =
             Member { service: Some(member.service.clone()), address: member.address.clone() };
         let nodes = BTreeMap::from([(member.raft_id, known)]);
@@ -251,6 +254,9 @@ impl Membership {
         tracing::info!(service = %member.service, raft_id = member.raft_id, by = %self.env.context.service(), "joins");
         let newcomer = Member { service: Some(member.service), address: member.address };
         let _reservation = self.reserve_learner(member.raft_id);
+        if seats.iter().all(|seat| seat.raft_id != member.raft_id) {
+            group.progress.note_learner(member.raft_id);
+        }
         let change = async {
             group.raft.add_learner(member.raft_id, newcomer, false).await?;
             until_caught_up(group, member.raft_id).await;

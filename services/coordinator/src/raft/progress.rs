@@ -98,6 +98,12 @@ impl ProgressTable {
         self.all().get(&member).copied()
     }
 
+    /// Lets a leader vouch for a learner of which it has seen nothing. No vote or acknowledgement of a learner counts, so it
+    /// cannot have forgotten one that matters. It may be unable to ask the voters, because its log ends before they joined.
+    pub(crate) fn note_learner(&self, learner: u64) {
+        self.all().entry(learner).or_default();
+    }
+
     /// A member has given this vote, or one above it.
     pub(crate) fn note_vote(&self, member: u64, vote: LeaderId<u64>) {
         let mut all = self.all();
