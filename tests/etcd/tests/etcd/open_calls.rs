@@ -111,7 +111,7 @@ fn calls_continue(
         let (mut keeper, mut renewals) = app.client.lease_client().keep_alive(lease).await?;
         let mut locks = app.client.lock_client();
         let options = Some(LockOptions::new().with_lease(lease));
-        let lock = tokio::spawn(async move { locks.lock("app/lock", options).await });
+        let lock = async { Ok(timeout(3 * PATIENCE, locks.lock("app/lock", options)).await??) };
 
         let root = root.clone();
         let changed = tokio::task::spawn_blocking(move || {
@@ -119,10 +119,9 @@ fn calls_continue(
             change()?;
             run(&root, &["put app/key changed", "del app/lock/0"])
         });
-        changed.await??;
+        tokio::try_join!(lock, async { changed.await? })?;
 
         assert_eq!(app.show_events(&timeout(PATIENCE, events(&mut watch, 1)).await??), "=changed");
-        timeout(PATIENCE, lock).await???;
         keeper.keep_alive().await?;
         assert_eq!(renewals.message().await?.map(|renewal| renewal.ttl()), Some(600));
         Ok(())

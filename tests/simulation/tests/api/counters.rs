@@ -100,7 +100,7 @@ fn value_that_arrives_during_additions_stays_whole() {
 
 fn race_with_additions(text: &'static str) {
     let result =
-        simulate(1, None, async |bed| {
+        simulate(1, None, async move |bed| {
             let client = &bed.anonymous;
             let adders = (0..8).map(async |_| {
                 while atomic(client, "settings", "add", json!(1)).await.status == 200 {}

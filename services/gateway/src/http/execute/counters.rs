@@ -50,7 +50,10 @@ pub(super) async fn check_arithmetic(
 
 /// Follows the lengths of the values through the mutations, since a request may replace a value before it adds to it. An absent
 /// key has the length 0.
-fn check_in_order(plan: &Plan, mut lengths: BTreeMap<&Key, usize>) -> Result<(), Failure> {
+fn check_in_order<'a>(
+    plan: &'a Plan,
+    mut lengths: BTreeMap<&'a Key, usize>,
+) -> Result<(), Failure> {
     for (index, action) in plan.actions.iter().enumerate() {
         match action {
             Action::Set(key, value)
