@@ -171,9 +171,10 @@ fn ask_as_app(client: &Program) -> anyhow::Result<String> {
     client.run(&["user", "get", "app"])
 }
 
-/// The Go client retries a refused handshake until its timeout.
+/// The Go client retries a refused handshake until its timeout, and then quotes its last error. With TLS 1.3, that is the
+/// server's alert or a broken pipe, whichever comes first.
 fn is_refused(client: &Program) -> Outcome {
-    client.with(&["--command-timeout=1s"]).fails(&["get", "a"], "connection").map(drop)
+    client.with(&["--command-timeout=1s"]).fails(&["get", "a"], "latest balancer error").map(drop)
 }
 
 /// Makes every kind of certificate, `clients.pem` with the trusted authorities, and the revocation list `crl.der`.
