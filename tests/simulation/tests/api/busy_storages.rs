@@ -95,9 +95,9 @@ fn only_known_holders_renew_while_the_keys_of_their_leases_cannot_be_checked() -
         // A lease that this gateway has granted needs no check, and one that does holds up no other.
         let etcd = holder.etcd();
         within_a_second(&etcd, r#"POST /v3/lease/keepalive {"ID": 8}"#).await?;
-        let both = r#"POST /v3/lease/keepalive {"ID": 9} {"ID": 7}"#;
+        let both = r#"POST /v3/lease/keepalive {"ID": 9} {"ID": 8}"#;
         let heard = etcd.listening(SECOND).send(both).await.body;
-        ensure!(heard.contains(r#""ID":"7""#) && !heard.contains(r#""ID":"9""#), "{heard}");
+        ensure!(heard.contains(r#""ID":"8""#) && !heard.contains(r#""ID":"9""#), "{heard}");
 
         bed.world.faults().switch_off(STANDS_STILL);
         stranger.until(403, renew).await;
