@@ -36,7 +36,10 @@ fn number_is_refused_unless_the_value_is_a_counter() {
                 assert_eq!(reply.status, 400, "{op}: {}", reply.body);
                 assert!(reply.body.contains("text is not a counter"), "{}", reply.body);
             }
-            assert_eq!(atomic(client, "text", "add", json!("1")).await.status, 400);
+            for quoted in ["1", "", "1.5", " 15\n"] {
+                let reply = atomic(client, "text", "add", json!(quoted)).await;
+                assert_eq!(reply.status, 400, "{quoted:?}");
+            }
             assert_eq!(client.send("GET /v1/keys/text").await.body, text);
         }
 

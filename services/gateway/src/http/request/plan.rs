@@ -65,10 +65,12 @@ impl Arithmetic {
     }
 }
 
+/// Returns true for a number as a script may have quoted it: with a fraction, with white space, or from an empty variable.
 fn spells_number(bytes: &Value) -> bool {
+    let Ok(text) = std::str::from_utf8(bytes.as_bytes()) else { return false };
+
     // The bound keeps leading zeros from probing the length of a value.
-    bytes.0.len() <= 20
-        && std::str::from_utf8(bytes.as_bytes()).is_ok_and(|text| text.parse::<i64>().is_ok())
+    text.len() <= 20 && (text.is_empty() || text.trim().parse::<f64>().is_ok())
 }
 
 /// A validated transaction, or one step of an interactive transaction.
