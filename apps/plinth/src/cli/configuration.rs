@@ -41,6 +41,9 @@ pub struct SetArgs {
     /// Validate and show the change without applying it
     #[arg(long)]
     pub dry_run: bool,
+    /// Whether to ask before the history is shortened.
+    #[command(flatten)]
+    pub confirm: ConfirmArgs,
 }
 
 /// The flags of `plinth config raise`.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use plinth_api::leases::{LeaseId, Ttl};
 
+use super::confirmation::ConfirmArgs;
 use super::connection::AskArgs;
 use super::durations::{time_or_zero, ttl};
 use super::keys::{KeyArgs, lease_id};
@@ -45,6 +46,9 @@ pub enum LeaseAction {
         /// The lease's id
         #[arg(value_parser = lease_id)]
         lease: LeaseId,
+        /// Whether to ask.
+        #[command(flatten)]
+        confirm: ConfirmArgs,
     },
     /// Lists leases with their holders, locks and time left
     List(LeaseListArgs),

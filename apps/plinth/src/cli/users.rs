@@ -160,17 +160,29 @@ fn mapping(text: &str) -> Result<(String, UserName), String> {
     Ok((subject.to_owned(), user.parse::<UserName>().map_err(|error| error.to_string())?))
 }
 
+/// Stands for a grant without a prefix. No argument can contain this byte.
+const ALL_KEYS: &str = "\0";
+
+/// Parses the prefix of a grant. An empty one, as from an unset variable, would grant all keys.
+fn prefix(text: &str) -> Result<String, &'static str> {
+    match text {
+        "" => Err("the prefix is empty; for all keys, leave out the equals sign"),
+        ALL_KEYS => Ok(String::new()),
+        _ => Ok(text.to_owned()),
+    }
+}
+
 /// Grants, each for the keys with a prefix. Without one it is for all keys.
 #[derive(Args, Clone, Debug, Default)]
 pub struct GrantArgs {
     /// Read all keys, or those with a prefix, as in --read=jobs/
-    #[arg(long, value_name = "PREFIX", num_args = 0..=1, require_equals = true, default_missing_value = "")]
+    #[arg(long, value_name = "PREFIX", num_args = 0..=1, require_equals = true, default_missing_value = ALL_KEYS, value_parser = prefix)]
     pub read: Vec<String>,
     /// Write and delete keys
-    #[arg(long, value_name = "PREFIX", num_args = 0..=1, require_equals = true, default_missing_value = "")]
+    #[arg(long, value_name = "PREFIX", num_args = 0..=1, require_equals = true, default_missing_value = ALL_KEYS, value_parser = prefix)]
     pub write: Vec<String>,
     /// Watch keys
-    #[arg(long, value_name = "PREFIX", num_args = 0..=1, require_equals = true, default_missing_value = "")]
+    #[arg(long, value_name = "PREFIX", num_args = 0..=1, require_equals = true, default_missing_value = ALL_KEYS, value_parser = prefix)]
     pub watch: Vec<String>,
     /// Grant all rights of the administrator
     #[arg(long)]

@@ -15,6 +15,7 @@ use super::reports;
 use super::stop::Stop;
 use super::transaction::new_name;
 use crate::cli::{AskArgs, LeaseAction, LeaseArgs};
+use crate::connection::confirm::confirm;
 use crate::connection::request::{Refused, Sent, exchange, insist};
 use crate::output;
 
@@ -43,7 +44,8 @@ pub(crate) fn lease(args: &LeaseArgs) -> Result<(), Stop> {
                 return Err(keep_renewing(Renewer::new(ask, &renewed, sent_at)).into());
             }
         }
-        LeaseAction::Revoke { lease } => {
+        LeaseAction::Revoke { lease, confirm: flags } => {
+            confirm(ask, flags, || loss_by_revocation(ask, lease))?;
             match insist(ask, &path_of(lease), &Sent::Idempotent(Method::DELETE)) {
                 // The attempt whose response was lost has ended the lease.
                 Err(refused) if refused.is(ErrorCode::NotFound) && refused.follows_unknown => {}
@@ -99,6 +101,14 @@ fn status(ask: &AskArgs, lease: LeaseId) -> Result<LeaseStatus, Refused> {
         status.more = page.more;
     }
     Ok(status)
+}
+
+fn loss_by_revocation(ask: &AskArgs, lease: LeaseId) -> Result<Option<String>, Refused> {
+    Ok(match status(ask, lease)?.keys.as_slice() {
+        [] => None,
+        [key] => Some(format!("delete the key '{}'", escape(key.as_bytes()))),
+        keys => Some(format!("delete the {} keys of lease {lease}", keys.len())),
+    })
 }
 
 /// Renews through any outage, because the cluster extends leases by its duration. Returns the refusal that ends it.

@@ -3,6 +3,7 @@
 //! Whoever types the command sees its effect and the cluster, and is asked. A script is never asked, even on a terminal,
 //! where it would wait for an answer that it did not need in earlier releases.
 
+use std::fs::File;
 use std::io::{self, IsTerminal as _, Write as _};
 
 use rustix::process::{getpid, getppid, getsid};
@@ -10,7 +11,7 @@ use rustix::termios::tcgetpgrp;
 
 use super::request::{ANSWER, Refused, request};
 use crate::cli::{AskArgs, ConfirmArgs};
-use crate::output::{FAILURE, note, stderr};
+use crate::output::{FAILURE, Stream, note, stderr};
 
 /// Asks whoever has typed the command. A script proceeds.
 ///
@@ -63,7 +64,6 @@ fn is_typed() -> bool {
 
     !is_run_by_sudo
         && getppid().is_some_and(|parent| !parent.is_init())
-        && io::stderr().is_terminal()
         && tcgetpgrp(io::stdin()) == Ok(own)
         && getsid(None).is_ok_and(|session| session != own)
 }
@@ -82,10 +82,21 @@ fn prompt(description: &str) -> Result<(), Refused> {
 
     // A terminal that fails has not agreed.
     let mut answer = String::new();
-    let _ = write!(stderr(), "Continue? [y/N] ").and_then(|()| io::stdin().read_line(&mut answer));
+    let _ = show_question(description).and_then(|()| io::stdin().read_line(&mut answer));
     if matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
         Ok(())
     } else {
         Err(Refused::new(FAILURE, "not confirmed; nothing was changed".to_owned()))
     }
+}
+
+fn show_question(description: &str) -> io::Result<()> {
+    const QUESTION: &str = "Continue? [y/N] ";
+    if io::stderr().is_terminal() {
+        return write!(stderr(), "{QUESTION}");
+    }
+
+    // Standard error goes to a log, as with `2>&1 | tee`, and the person may not see it.
+    let mut terminal = Stream::new(File::options().write(true).open("/dev/tty")?);
+    write!(terminal, "plinth: {description}\n{QUESTION}")
 }

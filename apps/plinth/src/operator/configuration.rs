@@ -55,9 +55,32 @@ fn change(args: &AskArgs, set: &SetArgs) -> Result<Answer, Refused> {
             return Err(Refused::new(USAGE, format!("{name} is given twice")));
         }
     }
+    if !set.dry_run {
+        confirm(args, set.confirm, || loss_of_history(args, set))?;
+    }
+
     let body = serde_json::json!({ "parameters": parameters });
     let path = if set.dry_run { "/v1/config?dry_run=true" } else { "/v1/config" };
     upon_what_is_read(args, &Method::PATCH, path, &body)
+}
+
+/// Describes the first assignment that lowers a limit of the history, which storages then delete for good.
+fn loss_of_history(args: &AskArgs, set: &SetArgs) -> Result<Option<String>, Refused> {
+    for (name, value) in &set.assignments {
+        if !matches!(name.as_str(), "history_ms" | "history_bytes") {
+            continue;
+        }
+
+        let config = exchange(args, "/v1/config", &Sent::Nothing, ANSWER)?.document;
+        if let Some(current) = config["parameters"][name].as_u64()
+            && *value < current
+        {
+            let effect =
+                format!("lower {name} from {current} to {value}, and delete older history");
+            return Ok(Some(effect));
+        }
+    }
+    Ok(None)
 }
 
 /// Reads the configuration and asks for a change of it, again where it has changed in between. What is

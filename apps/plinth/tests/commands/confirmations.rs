@@ -13,8 +13,15 @@ const QUESTION: &str = "Continue? [y/N]";
 type Case = (&'static str, &'static str, &'static str);
 
 /// The commands that a script runs without `--yes`.
-const ASKING: [Case; 18] = [
+const ASKING: [Case; 21] = [
     ("delete --prefix a/", "delete 3 keys with the prefix 'a/'", "POST /v1/transactions"),
+    ("delete --prefix a/ 2>>log", "delete 3 keys with the prefix 'a/'", "POST /v1/transactions"),
+    (
+        "lease revoke 00000000000000000000000000000001",
+        "delete the key 'job'",
+        "DELETE /v1/leases/00000000000000000000000000000001",
+    ),
+    ("config set history_ms=0", "from 600000 to 0", "PATCH /v1/config"),
     ("restore --prefix a/ --overwrite", "5 replaced, 2 deleted", "POST /v1/backup/restore"),
     ("import keys.jsonl", "overwrite any existing keys that keys.jsonl", "POST /v1/transactions"),
     ("import --abandon", "delete its keys", "DELETE /v1/import"),
@@ -39,9 +46,10 @@ const ASKING: [Case; 18] = [
 ];
 
 /// The commands that need `--yes` in a script.
-const INSISTING: [Case; 3] = [
+const INSISTING: [Case; 4] = [
     ("delete --all", "delete everything (3 keys)", "POST /v1/transactions"),
     ("restore --all --overwrite", "5 replaced, 2 deleted", "POST /v1/backup/restore"),
+    ("restore --from /mnt/absent --overwrite", "5 replaced, 2 deleted", "POST /v1/backup/restore"),
     ("shards abandon 2", "the keys from 'm' to the end are lost", "POST /v1/shards/abandon"),
 ];
 
@@ -126,6 +134,7 @@ fn a_command_that_loses_nothing_does_not_ask() -> Outcome {
     for (line, change) in [
         ("backup start s3://b/prod --retention 30d", "PUT /v1/backup"),
         ("restore --prefix a/ --into b/", "POST /v1/backup/restore"),
+        ("config set history_ms=900000", "PATCH /v1/config"),
         ("users token billing --keep-last", "POST /v1/users/billing/token"),
     ] {
         proceeds_unasked(&gateway, Caller::Person, line, change)?;
@@ -156,6 +165,7 @@ fn an_empty_variable_or_a_misplaced_url_changes_nothing_even_with_yes() -> Outco
         ("restore --from /usr --overwrite", "--from is a key"),
         ("restore --all --into '' --overwrite", "--into is empty"),
         ("users add a --expires-in 90", "90d"),
+        ("users grant billing --write=", "the prefix is empty"),
         ("restore --to s3://b/old --overwrite", "--to is a key"),
         ("backup start s3://b/prod --retention 30", "30d"),
         ("backup stop --cluster-id ''", "--cluster-id"),
@@ -172,6 +182,8 @@ fn ranges_that_are_meant_are_restored() -> Outcome {
     let gateway = start()?;
     for selection in [
         "--from m",
+        "--from m/",
+        "--from /registry/m s3://b/prod",
         "--from '' --to m",
         "--prefix '' --into old/",
         "--from s3://a --to s3://b",

@@ -53,8 +53,8 @@ fn request(args: &RestoreArgs) -> Result<RestoreRequest, Refused> {
 
 /// Refuses flags that select other keys than the user is likely to mean.
 fn check_selection(args: &RestoreArgs, request: &RestoreRequest) -> Result<(), Refused> {
-    let bound =
-        mistakes::bound_with_url(request).or(begins_at_directory(request).then_some("from"));
+    let is_directory = path_in_from(request).is_some_and(Path::is_dir);
+    let bound = mistakes::bound_with_url(request).or(is_directory.then_some("from"));
     if let Some(bound) = bound {
         let message = format!(
             "--{bound} is a key here, not a backup; name the backup without a flag, as in `plinth restore URL --prefix PREFIX`"
@@ -79,13 +79,12 @@ fn check_selection(args: &RestoreArgs, request: &RestoreRequest) -> Result<(), R
     Ok(())
 }
 
-/// Returns true if the only bound is the absolute path of a local directory, which is then probably a backup.
-fn begins_at_directory(request: &RestoreRequest) -> bool {
-    let Some(from) = &request.from else { return false };
-    let path = Path::new(OsStr::from_bytes(from.as_bytes()));
+/// Returns `--from` if it may have been meant as the backup: it looks like a path, and nothing else selects a backup or keys.
+fn path_in_from(request: &RestoreRequest) -> Option<&Path> {
+    let path = Path::new(OsStr::from_bytes(request.from.as_ref()?.as_bytes()));
     let is_alone =
         request.location.is_none() && request.to.is_none() && request.prefix.as_bytes().is_empty();
-    is_alone && path.is_absolute() && path.parent().is_some() && path.is_dir()
+    (is_alone && path.components().count() > 1).then_some(path)
 }
 
 /// Returns true if the restore replaces every key of the cluster, as it does when a variable for its target is empty.
@@ -108,7 +107,8 @@ fn confirm_overwrite(args: &RestoreArgs, request: &RestoreRequest) -> Result<(),
         Ok(effect)
     };
 
-    if replaces_all_keys(request) {
+    // A backup's directory need not exist on this machine.
+    if replaces_all_keys(request) || path_in_from(request).is_some() {
         confirm_even_in_scripts(&args.ask, args.confirm, effect)
     } else {
         confirm(&args.ask, args.confirm, || effect().map(Some))
