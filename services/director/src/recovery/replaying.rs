@@ -59,7 +59,11 @@ async fn await_quorums(ctx: &EpochContext, plan: &Plan) -> Result<(), Fatal> {
         if let Some(log) = behind.first().filter(|_| progress_at.elapsed() >= CATCH_UP_SILENCE) {
             let service = &logs[*log].peer.service;
             let fatal = Fatal::of(service, "does not catch up with the other logs");
-            return Err(fatal.with(Evidence::Unresponsive(service.clone())));
+
+            // A warning would not do. The next recovery would choose the same logs, and wait as long again.
+            let nodes = vec![service.node.clone()];
+            let reason = format!("{service} did not catch up with the other logs");
+            return Err(fatal.with(Evidence::Nodes { nodes, reason }));
         }
 
         ctx.mark("director.waits_for_catching_up");

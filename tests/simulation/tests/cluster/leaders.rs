@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use plinth_simulation::{CUT_CALLEE, CUT_CALLER, NO_INCOMING, UNRESPONSIVE, When};
+use plinth_simulation::{CUT_CALLEE, CUT_CALLER, NO_INCOMING, NO_OUTGOING, UNRESPONSIVE, When};
 use plinth_store::DiskDelays;
 use plinth_system_config::Parameters;
 use plinth_test_simulation::Shape;
@@ -157,6 +157,26 @@ fn resumes_beside_shielded_director(control: Option<&str>) -> bool {
 fn director_that_cannot_be_called_is_replaced() {
     assert!(resumes_beside_shielded_director(None));
     assert!(!resumes_beside_shielded_director(Some("coordinator.keeps_unreachable_director")));
+}
+
+#[test]
+fn log_that_cannot_catch_up_holds_up_only_one_recovery() {
+    let mut trial = start(3, Role::Leader, None);
+    let log = format!("log-1@{}", trial.entry);
+    trial.testbed.world.faults().switch_on_at(&log, NO_OUTGOING, When::Always);
+    assert!(trial.testbed.cluster.kill(&log.parse().expect("a service")));
+    trial.testbed.pass(ms(3_000));
+
+    // The recovery avoids the node that has vanished, and so depends on the log that is behind.
+    trial.inject(Fault::Vanishes);
+    trial.testbed.pass(ms(5_000));
+    assert!(trial.testbed.cluster.power_back(&mut trial.testbed.sim, &trial.victim));
+    trial.testbed.pass(ms(25_000));
+
+    let account = trial.account();
+    println!("{account}");
+    assert_eq!(account.matches("does not catch up").count(), 1, "{account}");
+    assert!(trial.pauses()[0] < ms(15_000), "{account}");
 }
 
 /// The calls that fail between the leader's node and one other node.
