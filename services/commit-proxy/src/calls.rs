@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{select_ok, try_join_all};
+use futures::future::{BoxFuture, try_join_all};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use plinth_api::commit_proxy::{Assignment, Peer};
@@ -33,6 +33,9 @@ const CONFIRMATION_DELAY: Duration = Duration::from_millis(2);
 const BYTES_PER_TIMEOUT: usize = 512 << 10;
 /// The longest time limit of a call, as a multiple of `peer_timeout_ms`.
 const MAX_TIMEOUTS: usize = 3;
+
+/// The calls that have not ended yet.
+pub(crate) type InFlight = FuturesUnordered<BoxFuture<'static, Done>>;
 
 /// What a call has brought.
 pub(crate) enum Done {
@@ -105,10 +108,6 @@ pub(crate) enum Confirmers {
     All,
     /// A quorum of one tag. These logs are asked first.
     Quorum(Arc<LogQuorums>, Arc<[usize]>),
-    /// A deliberate fault: any one log.
-    Any,
-    /// A deliberate fault: no log.
-    Nobody,
 }
 
 /// Asks the logs for their confirmation and, at the same time, the sequencer for the version, unless this is the
@@ -136,8 +135,6 @@ pub(crate) async fn read_version(
             Confirmers::Quorum(quorums, first) => {
                 confirm_by_quorum(&quorums, first, logs.len(), ask).await.map(Some)
             }
-            Confirmers::Any => select_ok(logs.map(|log| Box::pin(ask(log)))).await.map(|_| None),
-            Confirmers::Nobody => Ok(None),
         }
     };
 

@@ -6,8 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use futures::future::BoxFuture;
-use futures::stream::FuturesUnordered;
 use plinth_api::commit_proxy::{
     Assignment, Committed, Opening, Rate, RateAnswer, ReadVersion, ReadVersionRequest, Status,
 };
@@ -20,7 +18,7 @@ use tokio::time::{Instant, sleep_until};
 use tracing::{Instrument as _, Span};
 
 use crate::Limits;
-use crate::calls::{self, Caller, Confirmers, Done};
+use crate::calls::{self, Caller, Confirmers, Done, InFlight};
 use crate::command::{Command, PeerFailure, Ticket, Work};
 use crate::commit_waits::CommitWaits;
 use crate::faults;
@@ -85,7 +83,7 @@ pub(crate) async fn drive(
         commit_waits: CommitWaits::default(),
         spans: BTreeMap::new(),
         last_batch: None,
-        calls: FuturesUnordered::new(),
+        calls: InFlight::new(),
         started: Instant::now(),
         director: None,
         exit: None,
@@ -132,7 +130,7 @@ struct Driver {
     /// The trace of the newest batch with transactions: the empty batch that follows joins it. Not
     /// its span, which must end with the batch to be exported.
     last_batch: Option<String>,
-    calls: FuturesUnordered<BoxFuture<'static, Done>>,
+    calls: InFlight,
     /// The moment that the machine counts from.
     started: Instant,
     /// The director's last report, which is answered when a newer one is needed or at this time.
@@ -196,7 +194,9 @@ impl Driver {
                 vec![]
             }
             Event::Commit(epoch, mut transaction, waiting) => {
-                removals::add_conflicts(self.context.runtime(), &mut transaction);
+                let mut conflicts = removals::conflicts(&transaction.mutations);
+                faults::on_removals(self.context.runtime(), &mut conflicts);
+                transaction.writes.extend(conflicts);
                 faults::on_commit(self.context.runtime(), &mut transaction);
                 let ticket = self.ticket();
                 self.commits.insert(ticket, Waiting { members: transaction.members, ..waiting });
@@ -276,36 +276,31 @@ impl Driver {
             return self.done(Done::Failed(batch, failure));
         }
 
-        while let Some(batch) = self.quorum.as_mut().and_then(Quorum::pop_committed) {
+        while let Some(batch) = self.pop_committed() {
             self.done(Done::Logged(batch));
         }
     }
 
-    /// Returns the state of the logs of the epoch that is served.
-    fn quorum(&mut self, members: &Arc<Assignment>) -> &mut Quorum {
-        self.quorum.take_if(|quorum| quorum.members().epoch != members.epoch);
-        self.quorum.get_or_insert_with(|| Quorum::new(Arc::clone(members)))
+    fn pop_committed(&mut self) -> Option<Work> {
+        let quorum = self.quorum.as_mut()?;
+        quorum.pop_committed().or_else(|| faults::pop_uncommitted(self.context.runtime(), quorum))
     }
 
-    fn push(&mut self, batch: Work, members: &Arc<Assignment>, mut entries: Vec<Entry>) {
+    fn push(&mut self, mut batch: Work, members: &Arc<Assignment>, mut entries: Vec<Entry>) {
         let span = self.span_of(batch);
         let traceparent = plinth_telemetry::traceparent(&span);
         for entry in &mut entries {
             entry.traceparent.clone_from(&traceparent);
         }
 
-        // A deliberate fault: the batch counts as committed at once.
-        let is_rash = self.context.runtime().fault("commit_proxy.answer_before_logged");
-        if is_rash {
-            self.start(std::future::ready(Done::Logged(batch)));
-        }
+        let runtime = self.context.runtime();
+        faults::on_batch(runtime, &self.calls, &mut batch);
+        let quorum = quorum_of(&mut self.quorum, members);
+        let mut pushes = quorum.push(batch, entries);
+        faults::on_pushes(runtime, quorum, &mut pushes);
+        faults::on_first_log(runtime, &self.calls, &mut pushes);
 
-        let faults = faults::of_quorum(self.context.runtime());
-        let quorum = self.quorum(members);
-        quorum.faults = faults;
-        let pushes = quorum.push(if is_rash { Work(0) } else { batch }, entries);
-        let in_flight = quorum.bytes_in_flight();
-        self.meters.log_bytes_in_flight(in_flight);
+        self.meters.log_bytes_in_flight(quorum.bytes_in_flight());
         for push in pushes {
             self.start(
                 calls::push(self.log_caller(members, push.log), Arc::clone(members), push)
@@ -315,17 +310,11 @@ impl Driver {
     }
 
     fn confirmers(&mut self, members: &Arc<Assignment>) -> Confirmers {
-        let runtime = self.context.runtime();
-        if runtime.fault("commit_proxy.skip_confirmation") {
-            Confirmers::Nobody
-        } else if !members.majority {
-            Confirmers::All
-        } else if runtime.fault("commit_proxy.one_confirmation") {
-            Confirmers::Any
-        } else {
-            let (quorums, fastest) = self.quorum(members).confirmers();
-            Confirmers::Quorum(quorums, fastest)
+        if !members.majority {
+            return Confirmers::All;
         }
+        let (quorums, fastest) = quorum_of(&mut self.quorum, members).confirmers();
+        Confirmers::Quorum(quorums, fastest)
     }
 
     /// A batch's span ends with it, before anybody is answered.
@@ -364,17 +353,13 @@ impl Driver {
                 Command::Report { batch, members, request } => {
                     let span = self.span_of(batch);
                     let call = calls::report(self.caller(&members), members, batch, request);
-                    if self.context.runtime().fault("commit_proxy.answer_before_reported") {
-                        drop(self.context.scope().spawn("report", faults::late(call)));
-                        self.start(std::future::ready(Done::Reported(batch)));
-                    } else {
-                        self.start(call.instrument(span));
-                    }
+                    self.calls.push(faults::on_report(&self.context, batch, call.instrument(span)));
                 }
                 Command::AskReadVersion { round, tickets, members } => {
                     let spans = tickets.iter().filter_map(|ticket| self.reads.get(ticket));
                     let span = parent(spans.map(|waiting| &waiting.span));
-                    let confirmers = self.confirmers(&members);
+                    let mut confirmers = self.confirmers(&members);
+                    faults::on_confirmers(self.context.runtime(), &members, &mut confirmers);
                     let call =
                         calls::read_version(self.caller(&members), members, round, confirmers);
                     self.start(call.instrument(span));
@@ -456,6 +441,12 @@ impl Driver {
     fn span_of(&self, batch: Work) -> Span {
         self.spans.get(&batch).cloned().unwrap_or_else(Span::none)
     }
+}
+
+/// Returns the state of the logs of the epoch that is served, which replaces that of an earlier one.
+fn quorum_of<'a>(last: &'a mut Option<Quorum>, members: &Arc<Assignment>) -> &'a mut Quorum {
+    last.take_if(|quorum| quorum.members().epoch != members.epoch);
+    last.get_or_insert_with(|| Quorum::new(Arc::clone(members)))
 }
 
 /// The first span that is sampled, else the first.

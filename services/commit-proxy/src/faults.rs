@@ -1,25 +1,27 @@
 //! Deliberate faults, which the real runtime never has. Most are bugs that simulations must notice.
 
+use std::future::ready;
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use plinth_api::commit_proxy::Assignment;
 use plinth_api::resolver::Verdict;
 use plinth_runtime::Runtime;
-use plinth_types::Mutation;
+use plinth_service::Context;
+use plinth_system_config::LogQuorums;
+use plinth_types::{KeyRange, Mutation, Tag};
 
-use crate::command::Command;
-use crate::quorum::QuorumFaults;
+use crate::calls::{Confirmers, Done, InFlight};
+use crate::command::{Command, Work};
+use crate::quorum::Push;
+pub(crate) use crate::quorum::faults::{on_pushes, pop_uncommitted};
 use crate::refusal::Refusal;
 use crate::transaction::Transaction;
 
-/// How late is late.
+/// The delay of a report that nobody waits for, as over a slow network.
 const LATE: Duration = Duration::from_millis(50);
-
-/// A call that nobody waits for, as over a slow network.
-pub(crate) async fn late<T>(call: impl Future<Output = T>) -> T {
-    tokio::time::sleep(LATE).await;
-    call.await
-}
 
 /// The only proxy of an epoch does as one of several, which is no fault, or one of several as the only one.
 pub(crate) fn on_assignment(runtime: &Runtime, assignment: &mut Assignment) {
@@ -32,12 +34,10 @@ pub(crate) fn on_assignment(runtime: &Runtime, assignment: &mut Assignment) {
     }
 }
 
-pub(crate) fn of_quorum(runtime: &Runtime) -> QuorumFaults {
-    QuorumFaults {
-        skips_first_log: runtime.fault("commit_proxy.skip_log"),
-        counts_one_log: runtime.fault("commit_proxy.counts_one_log"),
-        ignores_tags: runtime.fault("commit_proxy.counts_all_logs"),
-        is_unbounded: runtime.fault("commit_proxy.unbounded_pushes"),
+/// A commit that may remove a key conflicts like one that overwrites it.
+pub(crate) fn on_removals(runtime: &Runtime, conflicts: &mut Vec<KeyRange>) {
+    if !conflicts.is_empty() && runtime.fault("commit_proxy.untracked_removals") {
+        conflicts.clear();
     }
 }
 
@@ -70,6 +70,56 @@ pub(crate) fn on_commands(runtime: &Runtime, mut commands: Vec<Command>) -> Vec<
 pub(crate) fn on_verdicts(runtime: &Runtime, verdicts: &mut [Vec<Verdict>]) {
     if runtime.fault("commit_proxy.ignore_verdicts") {
         verdicts.iter_mut().flatten().for_each(|verdict| *verdict = Verdict::Commit);
+    }
+}
+
+/// A batch counts as committed as soon as it is pushed. The quorum then gets an id that belongs to no batch.
+pub(crate) fn on_batch(runtime: &Runtime, calls: &InFlight, batch: &mut Work) {
+    if runtime.fault("commit_proxy.answer_before_logged") {
+        calls.push(ready(Done::Logged(*batch)).boxed());
+        *batch = Work(0);
+    }
+}
+
+/// The first log gets nothing, and counts as if it had acknowledged.
+pub(crate) fn on_first_log(runtime: &Runtime, calls: &InFlight, pushes: &mut Vec<Push>) {
+    if !runtime.fault("commit_proxy.skip_log") {
+        return;
+    }
+    for push in pushes.extract_if(.., |push| push.log == 0) {
+        let durable = push.entry.version;
+        calls.push(ready(Done::Pushed(push, Ok(durable))).boxed());
+    }
+}
+
+/// A batch counts as reported at once, and the sequencer hears of it late.
+pub(crate) fn on_report(
+    context: &Context,
+    batch: Work,
+    call: impl Future<Output = Done> + Send + 'static,
+) -> BoxFuture<'static, Done> {
+    if !context.runtime().fault("commit_proxy.answer_before_reported") {
+        return call.boxed();
+    }
+
+    let late = async move {
+        tokio::time::sleep(LATE).await;
+        call.await
+    };
+    drop(context.scope().spawn("report", late));
+    ready(Done::Reported(batch)).boxed()
+}
+
+/// A read version needs the confirmation of no log, or of any one instead of a majority.
+pub(crate) fn on_confirmers(runtime: &Runtime, members: &Assignment, confirmers: &mut Confirmers) {
+    if runtime.fault("commit_proxy.skip_confirmation") {
+        let of_no_logs = LogQuorums::new(std::iter::empty(), false);
+        *confirmers = Confirmers::Quorum(Arc::new(of_no_logs), Arc::default());
+    } else if members.majority && runtime.fault("commit_proxy.one_confirmation") {
+        // Each log is a quorum of a tag of its own.
+        let tags: Vec<Tag> = (0..).map(Tag).take(members.logs.len()).collect();
+        let of_one_log = LogQuorums::new(tags.chunks(1), true);
+        *confirmers = Confirmers::Quorum(Arc::new(of_one_log), (0..tags.len()).collect());
     }
 }
 

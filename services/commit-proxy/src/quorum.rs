@@ -7,6 +7,8 @@
 //! then keeps only the newest skipped entry, and pushes it when the log may be able to take it. That entry reveals the gap, which
 //! the log fills from the other logs. A frozen log therefore costs the proxy a bounded amount of memory.
 
+pub(crate) mod faults;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -76,19 +78,6 @@ struct PendingBatch {
     is_awaited: Vec<bool>,
 }
 
-/// Deliberate faults, which the real runtime never has.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct QuorumFaults {
-    /// The first log gets nothing, and counts as if it had acknowledged.
-    pub(crate) skips_first_log: bool,
-    /// One log's acknowledgement commits a batch.
-    pub(crate) counts_one_log: bool,
-    /// A majority of all logs commits a batch, whichever tags they hold.
-    pub(crate) ignores_tags: bool,
-    /// No log is ever skipped.
-    pub(crate) is_unbounded: bool,
-}
-
 /// The state of one epoch's logs, as this proxy sees it.
 #[derive(Debug)]
 pub(crate) struct Quorum {
@@ -102,7 +91,6 @@ pub(crate) struct Quorum {
     newest: Version,
     /// The logs that were first to confirm the epoch for the last read version.
     fastest: Arc<[usize]>,
-    pub(crate) faults: QuorumFaults,
 }
 
 impl Quorum {
@@ -124,7 +112,6 @@ impl Quorum {
             pending: BTreeMap::new(),
             newest: Version::ZERO,
             fastest: (0..members.logs.len()).collect(),
-            faults: QuorumFaults::default(),
             members,
         }
     }
@@ -167,15 +154,13 @@ impl Quorum {
 
         let mut is_awaited: Vec<bool> =
             self.logs.iter().map(|log| log.retry_at.is_none() && log.has_capacity()).collect();
-        if self.faults.is_unbounded || !self.quorums.cover_every_tag(|log| is_awaited[log]) {
+        if !self.quorums.cover_every_tag(|log| is_awaited[log]) {
             is_awaited.fill(true);
         }
 
         let mut pushes = Vec::with_capacity(entries.len());
         for ((index, log), entry) in self.logs.iter_mut().enumerate().zip(entries) {
-            if index == 0 && self.faults.skips_first_log {
-                log.durable = version;
-            } else if is_awaited[index] {
+            if is_awaited[index] {
                 log.unsent.take_if(|unsent| unsent.version < version);
                 pushes.push(log.begin(index, entry));
             } else if version == self.newest {
@@ -226,10 +211,7 @@ impl Quorum {
     pub(crate) fn pop_committed(&mut self) -> Option<Work> {
         let oldest = self.pending.first_entry()?;
         let has_synced = |log: usize| self.logs[log].durable >= *oldest.key();
-        let synced = || (0..self.logs.len()).filter(|log| has_synced(*log)).count();
-        let is_committed = self.quorums.cover_every_tag(has_synced)
-            || (self.faults.counts_one_log && synced() > 0)
-            || (self.faults.ignores_tags && 2 * synced() > self.logs.len());
+        let is_committed = self.quorums.cover_every_tag(has_synced);
         is_committed.then(|| oldest.remove().batch)
     }
 

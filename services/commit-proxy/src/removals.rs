@@ -4,24 +4,18 @@
 //! derives the range from the mutations, because clients of earlier releases do not send it.
 
 use plinth_api::contention::{removal_range, tracked_keys};
-use plinth_runtime::Runtime;
 use plinth_types::{AtomicOp, KeyRange, Mutation};
-
-use crate::transaction::Transaction;
 
 /// Removals whose bounds have more bytes than this share one range, so that a large commit's request to the resolvers
 /// does not double. The keys between them then cause needless conflicts.
 const EXACT_BYTES: usize = 256 << 10;
 
-pub(crate) fn add_conflicts(runtime: &Runtime, transaction: &mut Transaction) {
-    if transaction.mutations.iter().any(may_remove)
-        && !runtime.fault("commit_proxy.untracked_removals")
-    {
-        transaction.writes.extend(conflicts(&transaction.mutations));
+/// Returns the write conflict ranges that a commit gets for the keys that it may remove.
+pub(crate) fn conflicts(mutations: &[Mutation]) -> Vec<KeyRange> {
+    if !mutations.iter().any(may_remove) {
+        return Vec::new();
     }
-}
 
-fn conflicts(mutations: &[Mutation]) -> Vec<KeyRange> {
     let removed: Vec<KeyRange> =
         mutations.iter().filter(|it| may_remove(it)).map(Mutation::range).collect();
     let size = |it: &KeyRange| it.from.0.len() + it.to.as_ref().map_or(0, |to| to.0.len());
