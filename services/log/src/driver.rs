@@ -36,6 +36,7 @@ use self::compaction::Compacting;
 use self::pulls::{DiskRead, WaitingPull};
 use self::shared_pulls::WaitingSharedPull;
 use crate::config::Limits;
+use crate::faults;
 use crate::machine::{Machine, Mark};
 use crate::probe::probe;
 use crate::records::{self, Row};
@@ -269,10 +270,8 @@ impl Driver {
                 answer(reply, result.map(|()| Nothing {}));
             }
             Command::Confirm(epoch, reply) => {
-                let result = match self.context.runtime().fault("log.confirm_stale") {
-                    true => Ok(()),
-                    false => self.machine.confirm(epoch),
-                };
+                let mut result = self.machine.confirm(epoch);
+                faults::on_confirmation(self.context.runtime(), &mut result);
                 answer(reply, result.map(|()| Nothing {}));
             }
             Command::Keep(request, reply) => {
@@ -349,9 +348,7 @@ impl Driver {
 
     /// Responds once a configuration is written. A full disk is thus reported even if no sync was requested.
     fn promise_kept(&mut self, result: Result<(), Refusal>, reply: Reply<Nothing>) {
-        if self.context.runtime().fault("log.forgets_newcomers") {
-            self.machine.forget_newcomers();
-        }
+        faults::after_keeping(self.context.runtime(), &mut self.machine);
         self.promise(result, Promise::Done, reply);
     }
 
@@ -389,13 +386,9 @@ impl Driver {
         }
         let (epoch, version) = (entry.epoch, entry.version);
         match self.machine.push(entry) {
-            // A deliberate fault: nobody has told it that the epoch is over.
-            Err(Refusal::Stale { .. })
-                if self.context.runtime().fault("log.locked_takes_pushes") =>
-            {
-                answer(reply, Ok(PushAnswer { durable: version }));
+            Err(refusal) => {
+                answer(reply, faults::on_refused_push(self.context.runtime(), version, refusal));
             }
-            Err(refusal) => answer(reply, Err(refusal)),
             Ok(_) if version <= self.machine.durable() => {
                 answer(reply, Ok(PushAnswer { durable: self.machine.durable() }));
             }
@@ -421,12 +414,7 @@ impl Driver {
         let Some((mut rows, mark)) = self.machine.take_rows() else {
             return Ok(());
         };
-        if self.context.runtime().fault("log.lock_not_persisted") {
-            rows.retain(|row| !matches!(row, Row::Lock(_)));
-        }
-        if self.context.runtime().fault("log.lose_entry") {
-            rows.retain(|row| !matches!(row, Row::Entry(_)));
-        }
+        faults::on_rows(self.context.runtime(), &mut rows);
         let spans = self.fsync_spans(&rows);
         let began = Instant::now();
         let done = self.store_write(&rows, mark)?;
@@ -441,9 +429,8 @@ impl Driver {
     ) -> Result<BoxFuture<'static, Result<(), StoreError>>, Exit> {
         let batch = records::batch(rows)
             .map_err(|error| Exit::failure(format!("a record can't be written: {error}")))?;
-        let careless = self.context.runtime().fault("log.ack_before_sync");
-        let durability =
-            if mark.urgent() && !careless { Durability::Synced } else { Durability::Buffered };
+        let mut durability = if mark.urgent() { Durability::Synced } else { Durability::Buffered };
+        faults::on_durability(self.context.runtime(), &mut durability);
         Ok(self.store.write(batch, durability))
     }
 

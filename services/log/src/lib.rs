@@ -49,6 +49,7 @@
 //! |---|---|
 //! | `http`, `startup` | the endpoints, and the opening of the directory |
 //! | `driver`, `copy`, `probe` | all I/O: the write in flight, the waiting requests, and the calls to other logs |
+//! | `faults` | nothing: it spoils the inputs and outputs of the machine for simulations |
 //! | [`machine`] | the decisions: `Machine` connects the types below, for one kind of request in each submodule |
 //! | `state` | `Positions`: six versions and their order; `Generations`: the lock and the joined epochs; `Tags`: members and pops; `Entries`: memory and spilled sizes; `WaitingEntries`; `CatchUp`: the sources; `KeptConfig`; `RowQueue`: the next write |
 //! | [`records`], `entry_format`, `backlog`, `spilled` | the stored rows, and the sizes of the stored data |
@@ -71,6 +72,7 @@ mod config;
 mod copy;
 mod driver;
 mod entry_format;
+mod faults;
 mod http;
 pub mod machine;
 mod probe;

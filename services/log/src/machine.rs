@@ -12,6 +12,7 @@
 
 mod catch_up;
 mod compaction;
+pub(crate) mod faults;
 mod members;
 mod merge;
 mod pops;

@@ -101,19 +101,6 @@ pub struct Found {
     pub torn_end: bool,
 }
 
-impl Found {
-    /// What a power cut may leave, as a deliberate fault: the last entry can't be read. Where others show
-    /// that it was synced nothing is changed, for that would be damage.
-    pub(crate) fn tear_end(&mut self) {
-        let heard = self.entries.iter().map(|entry| entry.known_committed).max();
-        let known = heard.unwrap_or_default().max(self.state.known_committed);
-        if let Some(last) = self.entries.pop_if(|last| last.version > known) {
-            self.state.end = last.prev;
-            self.torn_end = true;
-        }
-    }
-}
-
 /// Why a log's directory can't be taken up.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {

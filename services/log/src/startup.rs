@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use crate::config::Config;
 use crate::driver::{Command, Driver};
+use crate::faults;
 use crate::machine::Machine;
 use crate::records::{self, ENTRIES, META};
 use crate::refusal::Refusal;
@@ -66,9 +67,7 @@ pub(crate) async fn run(
         }
     };
     found.torn_end |= is_torn;
-    if context.runtime().fault("log.tear_end") {
-        found.tear_end();
-    }
+    faults::on_start(context.runtime(), &mut found);
     if let Some(damage) = &found.config_damage {
         tracing::error!(
             damage,

@@ -7,6 +7,7 @@ use plinth_service::{Context, Mailbox};
 use tokio::sync::mpsc;
 
 use crate::Limits;
+use crate::faults;
 use crate::machine::{Decision, Refusal, Resolver, Ticket};
 
 /// Requests that may wait for the machine.
@@ -55,12 +56,7 @@ impl Driver {
                 let _ = reply.send(result);
             }
             Event::Resolve(mut batch, reply) => {
-                if self.context.runtime().fault("resolver.ignore_reads") {
-                    batch.transactions.iter_mut().for_each(|footprint| footprint.reads.clear());
-                }
-                if self.context.runtime().fault("resolver.judge_too_old") {
-                    self.rejuvenate(&mut batch);
-                }
+                faults::on_batch(self.context.runtime(), &self.machine, &mut batch);
                 self.tickets += 1;
                 let ticket = Ticket(self.tickets);
                 self.replies.insert(ticket, reply);
@@ -69,16 +65,6 @@ impl Driver {
             }
             Event::Status(reply) => {
                 let _ = reply.send(Ok(self.machine.status()));
-            }
-        }
-    }
-
-    /// A deliberate fault: what read too long ago is taken to have read just now.
-    fn rejuvenate(&self, batch: &mut Resolution) {
-        let oldest = self.machine.oldest_at(batch.version);
-        for footprint in &mut batch.transactions {
-            if footprint.read_version.is_some_and(|read| read < oldest) {
-                footprint.read_version = Some(batch.version.minus(1));
             }
         }
     }

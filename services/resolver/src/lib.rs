@@ -17,6 +17,7 @@
 mod config;
 pub mod conflict_set;
 mod driver;
+mod faults;
 mod http;
 mod machine;
 

@@ -48,6 +48,7 @@ pub(crate) async fn drive(context: Context, limits: Limits, mut events: mpsc::Re
             Event::CommitVersion(request, reply) => {
                 let _ = reply.send(machine.commit_version(started.elapsed(), &request));
             }
+            // A deliberate fault: the machine never hears of the report.
             Event::Report(report, reply) if context.runtime().fault("sequencer.forget_report") => {
                 let _ = reply.send(Ok(report.version));
             }

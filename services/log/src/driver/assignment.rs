@@ -7,6 +7,7 @@ use plinth_api::{Nothing, Problem};
 
 use super::{Driver, Promise, Reply, answer};
 use crate::copy::{Copier, Progress};
+use crate::faults;
 use crate::machine::{AssignStep, Copied};
 use crate::records::OnDisk;
 use crate::refusal::Refusal;
@@ -20,7 +21,7 @@ pub(super) struct Copying {
 
 impl Driver {
     pub(super) fn assign(&mut self, mut assignment: Assignment, reply: Reply<Nothing>) {
-        self.misread(&mut assignment);
+        faults::on_assignment(self.context.runtime(), &self.machine, &mut assignment);
         let before = self.machine.locked();
         let step = self.machine.assign(&assignment);
         self.after_fence(before);
@@ -32,18 +33,6 @@ impl Driver {
                 self.take_up(&assignment, Vec::new(), vec![reply]);
             }
             Ok(AssignStep::Copy) => self.begin_copying(assignment, reply),
-        }
-    }
-
-    /// Deliberate faults: a log keeps data that may be void, or discards data that a repeated recovery needs.
-    fn misread(&self, assignment: &mut Assignment) {
-        let (Some(keeps), runtime) = (&mut assignment.keeps, self.context.runtime()) else {
-            return;
-        };
-        if keeps.is_empty() && runtime.fault("log.keeps_void_tail") {
-            keeps.extend(self.machine.holdings().tags);
-        } else if !keeps.is_empty() && runtime.fault("log.clears_before_catching_up") {
-            keeps.clear();
         }
     }
 
@@ -82,9 +71,7 @@ impl Driver {
             }
             Ok(Progress::Merge { mut entries, rest }) => {
                 self.context.runtime().mark("log.merged_page");
-                if self.context.runtime().fault("log.copy_nothing") {
-                    entries.clear();
-                }
+                faults::on_merged_page(self.context.runtime(), &mut entries);
                 let disk = OnDisk(&*self.store);
                 let merged = self.machine.merge_page(&assignment, &mut entries, &disk);
                 self.note_damage(&merged);
@@ -100,9 +87,8 @@ impl Driver {
                 self.copying = Some(Copying { assignment, replies, step: step.boxed() });
             }
             Ok(Progress::Done(mut copied)) => {
-                if self.context.runtime().fault("log.copy_nothing") {
-                    copied.iter_mut().for_each(|copy| copy.entries.clear());
-                }
+                let pages = copied.iter_mut().map(|copy| &mut copy.entries);
+                faults::on_copies(self.context.runtime(), pages);
                 self.take_up(&assignment, copied, replies);
             }
             Err(problem) => {
@@ -122,9 +108,7 @@ impl Driver {
     ) {
         let result = self.machine.take_up(assignment, copied);
         if result.is_ok() {
-            if self.context.runtime().fault("log.drops_old_tags") {
-                self.machine.drop_old_tags();
-            }
+            faults::after_joining(self.context.runtime(), &mut self.machine);
 
             // Such a push may have been truncated, and the new epoch's versions must not acknowledge it.
             let locked = assignment.epoch;

@@ -13,6 +13,7 @@ use tokio::time::sleep;
 
 use super::pulls::Fetched;
 use super::{Driver, Reply, answer};
+use crate::faults;
 use crate::machine::PageSource;
 use crate::refusal::Refusal;
 
@@ -131,9 +132,7 @@ impl Driver {
                 }
             }
         }
-        if self.context.runtime().fault("log.copy_nothing") {
-            pages.iter_mut().for_each(|page| page.entries.clear());
-        }
+        faults::on_copies(self.context.runtime(), pages.iter_mut().map(|page| &mut page.entries));
         if pages.len() < requested || !self.machine.append_pages(generation, pages) {
             return self.pause_catch_up();
         }

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use super::{Driver, Reply, answer};
 use crate::config::LONGEST_WAIT;
+use crate::faults;
 use crate::machine::{Spilled, entry_bytes};
 use crate::records::OnDisk;
 use crate::refusal::Refusal;
@@ -86,19 +87,12 @@ impl Spilled for Fetched {
 
 impl Driver {
     pub(super) fn pull(&mut self, mut query: PullQuery, reply: Reply<PullAnswer>) {
-        self.hide_dropped(&mut query);
+        faults::on_pull(self.context.runtime(), &self.machine, &mut query);
         if self.pulls.len() >= self.limits.pulls {
             self.pulls.retain(|pull| !pull.reply.is_closed());
         }
         let deadline = Instant::now() + Duration::from_millis(query.wait_ms).min(LONGEST_WAIT);
         self.serve(WaitingPull { query, deadline, reply }, &Fetched::default());
-    }
-
-    /// A deliberate fault: the log skips what it has dropped instead of reporting it.
-    pub(super) fn hide_dropped(&self, query: &mut PullQuery) {
-        if self.context.runtime().fault("log.forgets_newcomers") {
-            query.after = query.after.max(self.machine.popped(query.tag));
-        }
     }
 
     /// Answers a pull at once. Returns `None` if it fails or needs the disk.

@@ -7,6 +7,7 @@ use tokio::time::Instant;
 
 use super::{Driver, Reply, answer};
 use crate::config::LONGEST_WAIT;
+use crate::faults;
 use crate::machine::entry_bytes;
 use crate::refusal::Refusal;
 
@@ -19,7 +20,9 @@ pub(super) struct WaitingSharedPull {
 impl Driver {
     pub(super) fn shared_pull(&mut self, request: SharedPull, reply: Reply<SharedPullAnswer>) {
         let mut pulls = request.pulls;
-        pulls.iter_mut().for_each(|pull| self.hide_dropped(&mut pull.query));
+        for pull in &mut pulls {
+            faults::on_pull(self.context.runtime(), &self.machine, &mut pull.query);
+        }
         let wait_ms = pulls.iter().map(|pull| pull.query.wait_ms).min().unwrap_or(0);
         let deadline = Instant::now() + Duration::from_millis(wait_ms).min(LONGEST_WAIT);
         // A storage cancels its lazy pulls whenever a reader needs a newer version.

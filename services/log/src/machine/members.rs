@@ -11,7 +11,6 @@
 
 use std::collections::BTreeSet;
 
-use plinth_api::log::PopRequest;
 use plinth_system_config::StorageTeam;
 use plinth_types::{StoreId, Tag};
 
@@ -48,25 +47,5 @@ impl Machine {
             self.drop_what_is_popped();
         }
         self.rewrite_state();
-    }
-
-    /// A deliberate fault: the log keeps nothing for a joining storage, nor for the member that it replaces.
-    pub(crate) fn forget_newcomers(&mut self) {
-        let Some(kept) = self.config.recorded() else { return };
-        let epoch = self.locked();
-
-        let mut pops = Vec::new();
-        for StorageTeam { tag, joining, .. } in &kept.config.layout.storage_teams {
-            self.tags.remove_members(*tag, |store| {
-                joining.iter().any(|one| one.store == store || one.replaces == Some(store))
-            });
-            let Ok(record) = self.tags.get(*tag) else { continue };
-            for (&store, &version) in &record.members {
-                pops.push(PopRequest { epoch, tag: *tag, store, version });
-            }
-        }
-
-        // A closed log refuses these pops, and later ones then have the same effect.
-        self.pop_all(&pops);
     }
 }

@@ -241,12 +241,6 @@ impl Machine {
         Ok(())
     }
 
-    /// A deliberate fault: the log drops the tags that only earlier layouts give it, although the new one is not recorded yet.
-    pub(crate) fn drop_old_tags(&mut self) {
-        self.tags.retain(|_, record| record.assigned);
-        self.rewrite_state();
-    }
-
     /// Queues the state with a new end. Whatever a restart has lost is back once the log reaches the recovery version.
     pub(super) fn queue_end(&mut self) {
         if !self.lacks_recovered() {
