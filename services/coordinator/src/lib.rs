@@ -35,7 +35,7 @@
 //! | `node` | nothing: it connects the owners |
 //! | `membership` | `Membership`: changes of Raft's members; `MemberRequests`: an operator's request in flight |
 //! | `founding`; `epochs` | `Founder`: the Raft id, promises and group on disk; `Appointer`: the nodes' faults and the requested version floor; `epochs::term` appoints and watches directors, and `epochs` lists its other owners |
-//! | `registry` | `Registry`: the nodes' reports |
+//! | `registry`; `faults` | `Registry`: the nodes' reports; deliberate bugs |
 //! | `consensus` | `Consensus`: the running Raft instance |
 //! | `startup`, `env`, `raft` | `Startup`: the bootstrap's decision; the process's settings; openraft's storage, network and timers |
 //! | `state`, `records`, `contacts`, `meters`, `config` | the replicated state machine, the records' encoding, the peers' addresses, metrics and limits |
@@ -55,6 +55,7 @@ mod consensus;
 mod contacts;
 mod env;
 mod epochs;
+mod faults;
 mod founding;
 mod handover;
 mod http;

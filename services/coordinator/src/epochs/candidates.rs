@@ -6,6 +6,7 @@ use tokio::time::Instant;
 use super::context::TermContext;
 use super::past::PastDirectors;
 use super::preference::{Preference, Rank};
+use crate::faults;
 use crate::registry::Candidate;
 use crate::state::ClusterState;
 
@@ -43,11 +44,7 @@ fn preference(ctx: TermContext<'_>, state: &ClusterState) -> Preference {
     let own = &ctx.env.context.service().node;
     let has_successor = ctx.group.members().len() > 1;
     let mut silent = ctx.silent_nodes();
-    // A deliberate fault: every other coordinator's node seems silent.
-    if ctx.env.context.runtime().fault("coordinator.appoints_locally") {
-        silent = ctx.group.members().into_iter().map(|it| it.service.node).collect();
-        silent.retain(|node| node != own);
-    }
+    faults::on_silent_nodes(&ctx.env.context, ctx.group, &mut silent);
 
     let reports = ctx.registry.reports();
     let stopping = reports.nodes(Instant::now()).filter(|report| report.stopping);

@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use super::founder::Founder;
 use crate::config::{ASK_LIMIT, FOREMAN_PATIENCE};
 use crate::env::Env;
+use crate::faults;
 
 /// Asks the coordinators, foremen, storages and logs. `since` is the start of the wait for slow foremen.
 ///
@@ -69,9 +70,7 @@ pub(crate) async fn gather(founder: &Founder, since: Instant) -> Result<Inputs, 
     let more = join_all(asked).await;
     peers.extend(more);
 
-    // Assemble the inputs. A silent peer is unknown, unless the simulation injects that mistake.
-    let unknown_is_none = env.context.runtime().fault("coordinator.unknown_is_none");
-    let silent = if unknown_is_none { Known::None } else { Known::Unknown };
+    // Assemble the inputs. A silent peer is unknown.
     let cluster_id = env.cluster.cluster_id;
     let foremen = reports
         .into_values()
@@ -91,13 +90,13 @@ pub(crate) async fn gather(founder: &Founder, since: Instant) -> Result<Inputs, 
     let responding: Vec<u64> =
         peers.values().flatten().chain([&own]).map(|report| report.raft_id).collect();
     let state_of = |report: &BootstrapReport| raft_state(report, &responding);
-    let inputs = Inputs {
+    let mut inputs = Inputs {
         cluster_id,
         own: state_of(&own),
         cluster_file: env.cluster.names(),
         peers: peers
             .into_iter()
-            .map(|(service, report)| (service, report.as_ref().map_or(silent.clone(), state_of)))
+            .map(|(service, report)| (service, report.as_ref().map_or(Known::Unknown, state_of)))
             .collect(),
         initial_nodes: env.cluster.initial_nodes.clone(),
         foremen,
@@ -105,15 +104,8 @@ pub(crate) async fn gather(founder: &Founder, since: Instant) -> Result<Inputs, 
         me,
         is_patient: since.elapsed() <= FOREMAN_PATIENCE,
     };
-    Ok(if unknown_is_none { without_workers(inputs) } else { inputs })
-}
-
-/// Injects a deliberate fault for the simulation: every node appears to be empty.
-fn without_workers(inputs: Inputs) -> Inputs {
-    let none =
-        |node: &NodeId| (node.clone(), ForemanReport { cluster_id: None, workers: Vec::new() });
-    let foremen = inputs.initial_nodes.iter().map(none).collect();
-    Inputs { foremen, workers: BTreeMap::new(), ..inputs }
+    faults::on_inputs(env.context.runtime(), &mut inputs);
+    Ok(inputs)
 }
 
 /// Derives the state of a coordinator's Raft store from its report. `responding` has the Raft ids of all that reported.

@@ -21,7 +21,7 @@ use utoipa_axum::routes;
 use super::Config;
 use super::conflicts::{Conflict, Conflicts};
 use super::files::JoinFiles;
-use super::founding::{Direction, OWN_ADDRESSES, Survey, may_adopt};
+use super::founding::{Direction, OWN_ADDRESSES, Survey, faults, may_adopt};
 use super::greeting::{ClusterDocument, Greeting, Seed};
 use crate::config::ALIVE_LIMIT;
 use crate::directory::DirectoryError;
@@ -280,7 +280,7 @@ impl Exchange {
                 "join/cluster.json is missing, and no member of cluster {cluster} has responded"
             )));
         }
-        Ok(knowledge.survey.decide(self.context.runtime().fault("discovery.ignores_silence")))
+        Ok(faults::on_survey(self.context.runtime(), &knowledge.survey).decide())
     }
 
     /// Greets a listed host for as long as the node runs.

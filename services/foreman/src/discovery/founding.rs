@@ -12,6 +12,8 @@
 //! | The founder loses its disk after an unlisted node took the file. | Before the cold start, only initial nodes take it. |
 //! | A node has a disk left over from another cluster. | A majority of the list decides. Without one, every listed host is tried, and all that have a cluster must agree. |
 
+pub(super) mod faults;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -75,6 +77,7 @@ fn choose_cluster(votes: &BTreeMap<String, Vote>) -> Result<Option<ClusterId>, S
 }
 
 /// An unbroken series of responses in which one process was empty.
+#[derive(Clone)]
 struct EmptyPeriod {
     node: NodeId,
     incarnation: Incarnation,
@@ -84,6 +87,7 @@ struct EmptyPeriod {
 }
 
 /// The evidence on which cluster exists, if any.
+#[derive(Clone)]
 pub(super) struct Survey {
     own: NodeId,
     wait: Duration,
@@ -192,9 +196,8 @@ impl Survey {
         self.seeds.values().flatten().find(|period| period.has_users).map(|period| &period.node)
     }
 
-    /// Returns the initial nodes if this node founds the cluster now, or else the reason to wait. `ignores_silence` is a
-    /// deliberate fault for the simulation.
-    pub(super) fn decide(&self, ignores_silence: bool) -> Result<Vec<NodeId>, String> {
+    /// Returns the initial nodes if this node founds the cluster now, or else the reason to wait.
+    pub(super) fn decide(&self) -> Result<Vec<NodeId>, String> {
         if self.votes.values().any(|vote| matches!(vote, Vote::For(_))) {
             choose_cluster(&self.votes)?;
         }
@@ -211,7 +214,7 @@ impl Survey {
             period.as_ref().err().map(|reason| format!("{} {reason}", seed.host))
         });
         let obstacles: Vec<String> = obstacles.collect();
-        if !obstacles.is_empty() && !ignores_silence {
+        if !obstacles.is_empty() {
             return Err(obstacles.join("; "));
         }
 
