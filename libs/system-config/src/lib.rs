@@ -17,8 +17,9 @@ mod validation;
 /// The configuration of backups, restores and standbys, and the rules for changing it.
 pub mod backup {
     pub use crate::change::backup::{
-        BackupChange, BackupError, INTERVAL_MS, LEAST_RETENTION_MS, check_interval,
+        BackupChange, INTERVAL_MS, LEAST_RETENTION_MS, check_interval,
     };
+    pub use crate::change::backup_error::BackupError;
     pub use crate::change::standby::{PrimarySettings, StandbyChange};
     pub use crate::format::level_names::INTERVAL_LEVEL;
     pub use crate::model::backup::{Backups, Continuous, Location, Origin, Point, Restore, Target};

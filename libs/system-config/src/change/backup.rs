@@ -6,6 +6,7 @@ use std::path::Path;
 use plinth_types::{ConfigVersion, ServiceRef, UserName, Version};
 use serde::{Deserialize, Serialize};
 
+use super::backup_error::BackupError;
 use super::standby::{self, PrimarySettings, StandbyChange};
 use crate::model::backup::{Backups, Continuous, IMPORT_PREFIX, Location, Origin, Restore};
 use crate::model::standby::Tenure;
@@ -172,29 +173,6 @@ impl BackupChange {
                 | BackupChange::Standby { change: StandbyChange::RaiseVersion(_), .. }
         )
     }
-}
-
-/// Why a [`BackupChange`] is refused.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BackupError {
-    /// A setting is invalid.
-    #[error("{0}")]
-    Invalid(String),
-    /// Another restore is in progress.
-    #[error("a restore from {0} is in progress; follow it with `plinth backup status`")]
-    Restoring(String),
-    /// An import of etcd is running, or was interrupted.
-    #[error("an import has not finished; see `plinth status`")]
-    Importing,
-    /// The change is for a primary.
-    #[error("this cluster is a standby; make the change at its primary")]
-    Standby,
-    /// The change is for a standby.
-    #[error("this cluster is not a standby")]
-    NoStandby,
-    /// The cluster's format level is too low.
-    #[error("{}", Unsupported { feature: Feature::Backups, level: *.0 })]
-    Level(u32),
 }
 
 /// Validates the interval between uploads for a cluster of a format level.

@@ -4,6 +4,7 @@ pub(crate) mod accounts;
 pub(crate) mod apply_splits;
 pub(crate) mod automatic_sizes;
 pub(crate) mod backup;
+pub(crate) mod backup_error;
 pub(crate) mod client_trust;
 pub(crate) mod issuers;
 pub(crate) mod level;

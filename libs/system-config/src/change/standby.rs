@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use plinth_types::{ServiceRef, UserName, Version};
 use serde::{Deserialize, Serialize};
 
-use super::backup::BackupError;
+use super::backup_error::BackupError;
 use crate::model::backup::{Continuous, Origin, Point, Restore};
 use crate::model::standby::{Promoted, Promotion, Standby, Tenure};
 use crate::{Authentication, ClientTrust, Feature, Issuer, Role, SystemConfig, User};

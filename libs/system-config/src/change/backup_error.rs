@@ -1,0 +1,26 @@
+//! The error that changes of backups and of standbys share.
+
+use crate::{Feature, Unsupported};
+
+/// Why a [`BackupChange`](crate::backup::BackupChange) is refused.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BackupError {
+    /// A setting is invalid.
+    #[error("{0}")]
+    Invalid(String),
+    /// Another restore is in progress.
+    #[error("a restore from {0} is in progress; follow it with `plinth backup status`")]
+    Restoring(String),
+    /// An import of etcd is running, or was interrupted.
+    #[error("an import has not finished; see `plinth status`")]
+    Importing,
+    /// The change is for a primary.
+    #[error("this cluster is a standby; make the change at its primary")]
+    Standby,
+    /// The change is for a standby.
+    #[error("this cluster is not a standby")]
+    NoStandby,
+    /// The cluster's format level is too low.
+    #[error("{}", Unsupported { feature: Feature::Backups, level: *.0 })]
+    Level(u32),
+}
