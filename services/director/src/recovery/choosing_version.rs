@@ -6,30 +6,16 @@
 use plinth_system_config::{EpochStart, Feature, VersionMarks};
 use plinth_types::{VERSION_GAP, Version};
 
+use super::faults;
 use super::locking::Locked;
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::Fatal;
 use crate::epoch::plan::Versions;
 
-/// Chooses the versions, wrongly where a test of the checks wants that.
+/// Chooses the versions of the new epoch, which begins above `floor`.
 pub(crate) fn run(ctx: &EpochContext, locked: &Locked, floor: Version) -> Result<Versions, Fatal> {
     let mut versions = choose(locked, floor).map_err(Fatal::new)?;
-    let runtime = ctx.service.runtime();
-    if runtime.fault("director.recover_to_known_committed") {
-        versions.recovery = versions.known_committed;
-    }
-    if runtime.fault("director.recovers_to_lowest_end") {
-        let lowest =
-            locked.logs.iter().map(|log| log.answer.end).min().unwrap_or(versions.recovery);
-        versions.recovery = lowest.max(versions.known_committed);
-    }
-    if runtime.fault("director.recovers_to_highest_end") {
-        let ends = locked.logs.iter().map(|log| log.answer.end);
-        versions.recovery = ends.fold(versions.recovery, Version::max);
-    }
-    if runtime.fault("director.forgets_first_version") {
-        versions.first = versions.recovery.plus(VERSION_GAP);
-    }
+    faults::on_versions(ctx, locked, &mut versions);
     assert!(
         versions.known_committed <= versions.recovery && versions.recovery < versions.first,
         "invariants 5 and 7: an epoch keeps every known commit and begins above it: {versions:?}"

@@ -3,6 +3,7 @@
 
 pub(crate) mod accepting_commits;
 pub(crate) mod choosing_version;
+mod faults;
 pub(crate) mod fully_recovered;
 mod handover;
 mod heartbeats;
@@ -42,10 +43,9 @@ use crate::{checker, historian, ratekeeper, watchdog};
 pub(crate) async fn recover(ctx: &EpochContext) -> Result<Infallible, Fatal> {
     watchdog::start_reports(ctx);
     let read = ctx.phase(Phase::ReadingLayout, reading_layout::run(ctx)).await?;
-    if ctx.service.runtime().fault("director.exits_before_locking") {
-        return Err(Fatal::new("a deliberate fault before locking"));
-    }
-    let locked = ctx.phase(Phase::Locking, locking::run(ctx, &read.coordinated)).await?;
+    faults::before_locking(ctx)?;
+    let mut locked = ctx.phase(Phase::Locking, locking::run(ctx, &read.coordinated)).await?;
+    faults::on_locked(ctx, &mut locked);
     // A cluster from a backup must not reuse a version of the original, which its keys still carry.
     // A standby raises that floor when it is promoted.
     let recorded = locked.recorded.as_ref().and_then(|it| it.config.backups.whole_restore());
@@ -80,7 +80,8 @@ pub(crate) async fn recover(ctx: &EpochContext) -> Result<Infallible, Fatal> {
     let current = watch::Sender::new(Arc::new(plan.clone()));
     let acknowledged = assignments::start(ctx, &current, assigned, keeping, &told_by);
     ctx.phase(Phase::Monitoring, monitoring::run(ctx, &current)).await?;
-    let proving = system_transaction::run(ctx, &plan, &read, reshaped);
+    let proving = || system_transaction::run(ctx, &plan, &read, reshaped);
+    let proving = faults::on_system_transaction(ctx, proving);
     let last_recovery = ctx.phase(Phase::SystemTransaction, proving).await?;
     let opening = accepting_commits::run(ctx, &plan);
     let recovery = ctx.phase(Phase::AcceptingCommits, opening).await?;

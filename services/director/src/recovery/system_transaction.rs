@@ -31,21 +31,18 @@ use crate::epoch::plan::Plan;
 use crate::epoch::registry::WorkerStatus;
 use crate::historian;
 
-/// Returns what the transaction tells of the recovery; nothing where a test of the checks leaves it out.
+/// Stores the configuration, and returns the record of this recovery that was stored with it.
 pub(crate) async fn run(
     ctx: &EpochContext,
     plan: &Plan,
     read: &Read,
     reshaped: Option<ClusterEvent>,
-) -> Result<Option<LastRecovery>, Fatal> {
+) -> Result<LastRecovery, Fatal> {
     assert!(
         ctx.live.is_recorded() && !ctx.live.accepts_commits(),
         "invariant 6: the configuration is stored after it is recorded, and before a client commits"
     );
 
-    if ctx.service.runtime().fault("director.skip_system_transaction") {
-        return Ok(None);
-    }
     untraced(check_components(ctx, plan)).await?;
     await_storages(ctx, plan, read).await;
     let timeout = Duration::from_millis(plan.parameters().system_transaction_timeout_ms);
@@ -69,7 +66,7 @@ pub(crate) async fn run(
     if read.ready().is_some_and(|ready| ready.config.layout.logs.is_empty()) {
         historian::reconcile(ctx, plan, timeout).await?;
     }
-    Ok(Some(last_recovery))
+    Ok(last_recovery)
 }
 
 /// The readiness check.

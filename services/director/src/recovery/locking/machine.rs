@@ -95,21 +95,6 @@ pub(crate) enum Verdict {
     Newer(Box<Recorded>),
 }
 
-/// Deliberate faults in counting logs, which the real runtime never has.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Miscount {
-    /// A log is its name: another directory under it counts, whatever it has.
-    pub(crate) by_name: bool,
-    /// Enough are as many as are desired now.
-    pub(crate) as_desired: bool,
-    /// A log with a torn end counts like any other.
-    pub(crate) torn: bool,
-    /// One log of each tag is enough, although the layout committed on a majority.
-    pub(crate) one_lock: bool,
-    /// No storage is asked for its commits.
-    pub(crate) without_storages: bool,
-}
-
 /// Returns the recovery version that these locked logs of a layout support, or `None` if there are none.
 pub(crate) fn recovery_version(is_majority: bool, logs: &[LockedLog]) -> Option<Version> {
     if !is_majority {
@@ -128,9 +113,10 @@ pub(crate) fn recovery_version(is_majority: bool, logs: &[LockedLog]) -> Option<
 
 /// The logs of a layout while they are being locked.
 pub(crate) struct LockSet<'a> {
-    pub(crate) miscount: Miscount,
     recorded: &'a Recorded,
     members: BTreeMap<StoreId, Member>,
+    /// For each tag, how many of its logs must be locked.
+    pub(super) locks_needed: BTreeMap<Tag, usize>,
     suspects: &'a BTreeSet<ServiceRef>,
     patience: Patience,
     enough_since: Option<Duration>,
@@ -146,16 +132,22 @@ impl<'a> LockSet<'a> {
         suspects: &'a BTreeSet<ServiceRef>,
         patience: Patience,
     ) -> LockSet<'a> {
-        let members = recorded.config.layout.logs.iter().map(|log| {
-            let (service, tags) = (log.service.clone(), log.tags.clone());
-            (log.store, Member { service, tags, state: State::Awaited })
-        });
-        let members = members.collect();
-        let miscount = Miscount::default();
+        let layout = &recorded.config.layout;
+        let mut members = BTreeMap::new();
+        for log in &layout.logs {
+            let service = log.service.clone();
+            let tags = log.tags.clone();
+            members.insert(log.store, Member { service, tags, state: State::Awaited });
+        }
+
+        // A retired tag has no keys any more, but the logs keep its data for as long as it has a team.
+        let tags = layout.storage_teams.iter().map(|team| team.tag).chain(recorded.shards.tags());
+        let locks_needed = tags.map(|tag| (tag, layout.locks_needed(tag))).collect();
+
         LockSet {
-            miscount,
             recorded,
             members,
+            locks_needed,
             suspects,
             patience,
             enough_since: None,
@@ -195,8 +187,7 @@ impl<'a> LockSet<'a> {
 
     /// Returns true if a locked log may have lost synced writes, so that the storages should be asked.
     pub(crate) fn wants_testimony(&self) -> bool {
-        !self.miscount.without_storages
-            && self.answers().any(|(_, _, _, answer)| self.may_have_lost(answer))
+        self.answers().any(|(_, _, _, answer)| self.may_have_lost(answer))
     }
 
     pub(crate) fn has_heard(&self, storage: StoreId) -> bool {
@@ -258,7 +249,7 @@ impl<'a> LockSet<'a> {
     /// answer says nothing, not even by what it knows to be committed.
     fn answers(&self) -> impl Iterator<Item = (StoreId, &Member, &Pid, &LockAnswer)> {
         self.members.iter().filter_map(|(store, member)| match &member.state {
-            State::Answered(pid, answer) if answer.store == *store || self.miscount.by_name => {
+            State::Answered(pid, answer) if answer.store == *store => {
                 Some((*store, member, pid, &**answer))
             }
             State::Answered(..) | State::Awaited | State::Lost(_) => None,
@@ -280,9 +271,7 @@ impl<'a> LockSet<'a> {
     /// What is wrong with a log that has answered.
     fn damage(&self, store: StoreId, answer: &LockAnswer) -> Option<String> {
         let least = self.least_end();
-        if self.miscount.by_name {
-            None
-        } else if answer.store != store {
+        if answer.store != store {
             Some(format!("it has directory {} instead of {store}", answer.store))
         } else if answer.end < least && !self.is_majority() {
             Some(format!("it ends at {}, below the committed version {least}", answer.end))
@@ -342,14 +331,14 @@ impl<'a> LockSet<'a> {
     /// Which of a member's tags a log holds.
     fn held(&self, member: &Member, answer: &LockAnswer) -> Vec<Tag> {
         let holds = |tag: &&Tag| answer.tags.iter().any(|extent| extent.tag == **tag);
-        member.tags.iter().filter(|tag| self.miscount.by_name || holds(tag)).copied().collect()
+        member.tags.iter().filter(holds).copied().collect()
     }
 
     /// The locked logs that count, in the order of their directories.
     pub(crate) fn locked(&self) -> Vec<LockedLog> {
         let least = if self.is_majority() { Version::ZERO } else { self.least_torn_end() };
         self.undamaged()
-            .filter(|(_, _, answer)| !answer.torn_end || answer.end >= least || self.miscount.torn)
+            .filter(|(_, _, answer)| !answer.torn_end || answer.end >= least)
             .map(|(member, pid, answer)| LockedLog {
                 service: member.service.clone(),
                 pid: pid.clone(),
@@ -382,15 +371,7 @@ impl<'a> LockSet<'a> {
 
     /// Returns the tags that have too few holders among the locked logs that `counts` accepts.
     fn missing_tags(&self, counts: impl Fn(&LockAnswer) -> bool) -> BTreeSet<Tag> {
-        let layout = &self.recorded.config.layout;
-        let mut missing: BTreeSet<Tag> = layout.storage_teams.iter().map(|team| team.tag).collect();
-        missing.extend(self.recorded.shards.tags());
-
         let locked = self.locked();
-        let desired = usize::try_from(self.recorded.config.parameters.logs).unwrap_or(usize::MAX);
-        if self.miscount.as_desired && locked.len() < desired {
-            return missing;
-        }
 
         // How many logs hold each tag, and whether one of them has everything that is known to be committed.
         let least = self.least_end();
@@ -403,11 +384,13 @@ impl<'a> LockSet<'a> {
             }
         }
 
-        let is_one_enough = self.miscount.one_lock || !self.is_majority();
-        let needed = |tag: Tag| if is_one_enough { 1 } else { layout.locks_needed(tag) };
-        missing.retain(|tag| {
-            holders.get(tag).is_none_or(|(count, is_reached)| *count < needed(*tag) || !is_reached)
-        });
+        let mut missing = BTreeSet::new();
+        for (tag, needed) in &self.locks_needed {
+            let (count, is_reached) = holders.get(tag).copied().unwrap_or_default();
+            if count < *needed || !is_reached {
+                missing.insert(*tag);
+            }
+        }
         missing
     }
 

@@ -5,6 +5,7 @@
 //! accepts nothing of an earlier epoch** (invariants 2 and 3), and with the quorum of
 //! [`machine`] **an acknowledged commit survives** (invariant 5).
 
+mod faults;
 mod given_up;
 mod machine;
 mod salvage;
@@ -22,14 +23,15 @@ use plinth_system_config::Recorded;
 use plinth_types::{Incarnation, Pid, ServiceRef, StoreId, Tag, Version};
 use tokio::time::{Instant, sleep, timeout};
 
-use self::machine::{LockSet, Miscount, Patience, Verdict, recovery_version};
+use self::faults::Miscount;
+use self::machine::{LockSet, Patience, Verdict, recovery_version};
 use self::salvage::Salvage;
 use self::witnesses::Witnesses;
 use crate::config::{LOCK_LIMIT, PROBE_LIMIT, RETRY};
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::{Fatal, RedactedError, is_superseded};
 use crate::epoch::log_plan::LockedLog;
-use crate::epoch::registry::{Registry, WorkerStatus};
+use crate::epoch::registry::WorkerStatus;
 
 pub(crate) use self::given_up::Remains;
 
@@ -112,19 +114,8 @@ impl Locked {
     }
 }
 
-/// Locks the logs. The parameters that come of it are old ones where a test of the checks wants that.
-pub(crate) async fn run(ctx: &EpochContext, state: &CoordinatedState) -> Result<Locked, Fatal> {
-    let mut locked = lock_recorded(ctx, state).await?;
-    if let Some(recorded) = &mut locked.recorded
-        && ctx.service.runtime().fault("director.write_old_parameters_back")
-    {
-        recorded.config.parameters = ctx.initial.parameters.clone();
-    }
-    Ok(locked)
-}
-
 /// Locks the recorded layout's logs, or those of a newer layout where a log keeps one.
-async fn lock_recorded(
+pub(crate) async fn run(
     ctx: &EpochContext,
     coordinated: &CoordinatedState,
 ) -> Result<Locked, Fatal> {
@@ -163,7 +154,7 @@ async fn lock(ctx: &EpochContext, recorded: &Recorded) -> Result<Outcome, Fatal>
     let suspects = suspects(ctx, recorded).await;
     let patience = Patience::new(recorded, Duration::from_millis(appointment.group_age_ms));
     let mut set = LockSet::new(recorded, &suspects, patience);
-    set.miscount = miscount(ctx);
+    let mut miscount = Miscount::begin(ctx.service.runtime(), recorded, &mut set);
     let mut registry = ctx.registry();
     let mut attempts = FuturesUnordered::new();
     let mut under_way = BTreeSet::new();
@@ -177,7 +168,9 @@ async fn lock(ctx: &EpochContext, recorded: &Recorded) -> Result<Outcome, Fatal>
         let unanswered: Vec<(StoreId, ServiceRef)> =
             set.unanswered().map(|(store, service)| (store, service.clone())).collect();
         for (store, service) in unanswered {
-            match worker_status(&set, &nodes, store, &service) {
+            let mut status = nodes.find(&service, store);
+            miscount.on_status(&nodes, &service, &mut status);
+            match status {
                 WorkerStatus::Up(pid) => {
                     // It is asked all the same: it may be the last one.
                     let is_damaged = damaged.get(&store) == Some(&pid.incarnation);
@@ -190,15 +183,20 @@ async fn lock(ctx: &EpochContext, recorded: &Recorded) -> Result<Outcome, Fatal>
                 WorkerStatus::Coming | WorkerStatus::Unknown => set.hope(store, None),
             }
         }
-        witnesses.begin_calls(&mut set, &nodes);
+        if set.wants_testimony() && !miscount.skips_testimony() {
+            witnesses.begin_calls(&mut set, &nodes);
+        }
 
-        let wait = match set.judge(ctx.elapsed()) {
+        let mut verdict = set.judge(ctx.elapsed());
+        miscount.on_verdict(&set, &mut verdict);
+        let wait = match verdict {
             Verdict::Newer(newer) => {
                 ctx.mark("director.layout_was_stale");
                 return Ok(Outcome::Newer(newer));
             }
             Verdict::Enough => {
-                let locked = locked(recorded, &set);
+                let mut locked = locked(recorded, &set);
+                miscount.on_locked(&mut locked.logs);
                 if !locked.damaged.is_empty() {
                     ctx.mark("director.log_damaged");
                 }
@@ -216,8 +214,11 @@ async fn lock(ctx: &EpochContext, recorded: &Recorded) -> Result<Outcome, Fatal>
         };
         tokio::select! {
             biased;
-            Some(attempt) = attempts.next() => {
+            Some(mut attempt) = attempts.next() => {
                 under_way.remove(&attempt.store);
+                if let Ok(answer) = &mut attempt.result {
+                    miscount.on_answer(attempt.store, answer);
+                }
                 took(&mut set, &mut damaged, attempt)?;
             }
             response = witnesses.next_response() => witnesses.record(&mut set, response),
@@ -244,40 +245,6 @@ async fn suspects(ctx: &EpochContext, recorded: &Recorded) -> BTreeSet<ServiceRe
     suspects
 }
 
-/// What is counted wrongly: nothing, outside of a simulation of these faults.
-fn miscount(ctx: &EpochContext) -> Miscount {
-    let runtime = ctx.service.runtime();
-    let by_name = runtime.fault("director.counts_logs_by_name");
-    let torn = runtime.fault("director.counts_torn_logs");
-    let one_lock = runtime.fault("director.locks_one_log");
-
-    // The storages would make up for the other faults.
-    let without_storages =
-        runtime.fault("director.ignores_storages") || by_name || torn || one_lock;
-    Miscount {
-        by_name,
-        as_desired: runtime.fault("director.counts_desired_logs"),
-        torn,
-        one_lock,
-        without_storages,
-    }
-}
-
-/// Where a log is. If logs are identified by name, this is the worker with that name.
-fn worker_status<'a>(
-    set: &LockSet<'_>,
-    nodes: &'a Registry,
-    store: StoreId,
-    service: &ServiceRef,
-) -> WorkerStatus<'a> {
-    let found = nodes.find(service, store);
-    let named = nodes.named(service).filter(|_| set.miscount.by_name);
-    match (found, named) {
-        (WorkerStatus::Lost(_), Some(pid)) => WorkerStatus::Up(pid),
-        (found, _) => found,
-    }
-}
-
 async fn attempt(ctx: &EpochContext, store: StoreId, pid: Pid) -> Attempt {
     let request = LockRequest { epoch: ctx.epoch, director: ctx.service.pid().incarnation };
     let target = Target::from(&pid);
@@ -297,13 +264,7 @@ fn took(
 ) -> Result<(), Fatal> {
     let Attempt { store, pid, result } = attempt;
     match result {
-        Ok(mut answer) => {
-            if set.miscount.by_name {
-                // Else the choice of the version would find the contradiction.
-                answer.known_committed = Version::ZERO;
-            }
-            set.answered(store, pid, answer);
-        }
+        Ok(answer) => set.answered(store, pid, answer),
         Err(error) if is_superseded(&error) => {
             let by = "a log is locked by a later epoch or director";
             return Err(Fatal::superseded_says(&error, by));

@@ -55,11 +55,8 @@ impl<'a> Witnesses<'a> {
 
     /// Begins the calls that are due, and records in `set` whether the config team may still respond.
     pub(super) fn begin_calls(&mut self, set: &mut LockSet<'_>, nodes: &Registry) {
-        // A deliberate fault: only the refusal of an assignment can show the loss.
-        if set.wants_testimony() && !self.ctx.service.runtime().fault("director.misses_testimony") {
-            self.ask_storages(set, nodes);
-            self.inform_logs(set, nodes);
-        }
+        self.ask_storages(set, nodes);
+        self.inform_logs(set, nodes);
     }
 
     fn ask_storages(&mut self, set: &mut LockSet<'_>, nodes: &Registry) {
