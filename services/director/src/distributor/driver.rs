@@ -121,9 +121,7 @@ impl Distributor {
 
         // A change makes the observation stale, so it ends the round.
         let mut step = teams::next(&view).or_else(|| balance::next(&view, self.ctx.elapsed()));
-        if self.ctx.service.runtime().fault("director.doubles_copies") {
-            step = step.or_else(|| teams::faults::double_copy(&view));
-        }
+        teams::faults::on_step(self.ctx.service.runtime(), &view, &mut step);
         let is_settled = step.is_none();
         match step {
             Some(Step::Change(change)) => {
@@ -228,11 +226,7 @@ impl Distributor {
         let (troubles, now) = (&observed.log_troubles, Instant::now());
         let mut leftovers = cleanup::leftovers(&observed.view());
         leftovers.extend(self.spare_logs.next(&observed.view().sites, troubles, now));
-
-        // A deliberate fault, as of a director whose layout is an old one: foremen must not obey.
-        if self.ctx.service.runtime().fault("director.retires_members") {
-            leftovers.extend(observed.plan.members());
-        }
+        teams::faults::on_leftovers(self.ctx.service.runtime(), &observed.plan, &mut leftovers);
 
         let due = leftovers.into_iter().find(|(_, it)| !observed.unable.contains(&it.node));
         if let Some((store, service)) = due {

@@ -12,7 +12,8 @@ use plinth_types::{NodeId, ServiceKind, StoreId, Tag};
 use tokio::time::Instant;
 
 use super::teams::{
-    LoadHistory, Loads, Reading, ShardSize, Sizes, View, can_spread, is_unsettled, target_bytes,
+    LoadHistory, Loads, Reading, ShardSize, Sizes, View, can_spread, faults, is_unsettled,
+    target_bytes,
 };
 use crate::config::{PROBE_LIMIT, REPLICATION_PERIOD};
 use crate::epoch::context::EpochContext;
@@ -55,10 +56,7 @@ impl Meter {
             self.measure_disks(ctx, responding.map(|(_, peer)| peer).chain(logs).collect()).await;
         }
 
-        if ctx.service.runtime().fault("director.ignores_free_space") {
-            self.sizes.disks.clear();
-            self.sizes.log_disks.clear();
-        }
+        faults::on_sizes(ctx.service.runtime(), &mut self.sizes);
     }
 
     async fn measure_disks(&mut self, ctx: &EpochContext, peers: Vec<&Peer>) {

@@ -113,8 +113,6 @@ pub(crate) struct Controller {
     storages: BTreeMap<ServiceRef, Storage>,
     /// When each newer committed version was first seen.
     commits: VecDeque<(Duration, Version)>,
-    /// A deliberate fault: commits wait for the slowest storage of each team.
-    pub(crate) waits_for_slowest: bool,
 }
 
 impl Controller {
@@ -207,7 +205,7 @@ impl Controller {
         }
 
         heeded.sort_by_key(|(.., progress)| progress.applied);
-        let last_of_majority = heeded.len().saturating_sub(self.majority(team));
+        let last_of_majority = heeded.len().saturating_sub(majority(team));
         if let Some((service, _, progress)) = heeded.get(last_of_majority) {
             lower(&mut verdict.applied, progress.applied, service);
         }
@@ -234,7 +232,7 @@ impl Controller {
 
         let current = members.iter().filter(|(_, behind, _)| *behind < PATIENCE).count();
         let advancing = members.iter().filter(|(.., stalled)| *stalled < PATIENCE).count();
-        let has_current_majority = current >= self.majority(team);
+        let has_current_majority = current >= majority(team);
         let stall_limit = if advancing > team.len() / 2 { PATIENCE } else { LONG_PATIENCE };
 
         for (service, behind, stalled) in members {
@@ -244,15 +242,15 @@ impl Controller {
         }
     }
 
-    fn majority(&self, team: &[ServiceRef]) -> usize {
-        if self.waits_for_slowest { team.len() } else { team.len() / 2 + 1 }
-    }
-
     /// How long ago a version above this one was first seen to be committed.
     fn lag(&self, now: Duration, version: Version) -> Duration {
         let first = self.commits.partition_point(|(_, committed)| *committed <= version);
         self.commits.get(first).map_or(Duration::ZERO, |(at, _)| now - *at)
     }
+}
+
+const fn majority(team: &[ServiceRef]) -> usize {
+    team.len() / 2 + 1
 }
 
 /// Lowers a limit to the version of a storage.

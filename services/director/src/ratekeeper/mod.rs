@@ -7,6 +7,7 @@
 pub(crate) mod backlogs;
 mod controller;
 mod disks;
+mod faults;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -125,9 +126,9 @@ impl Ratekeeper {
             let (shortest, patience) = (shortest.min(period), shortest.max(ROUND_PATIENCE));
             while !self.asked.is_subset(&overdue) && self.receive(began + patience).await {}
 
-            let (teams, backlogged) = (self.teams(&plan), self.backlogged(&plan));
-            self.controller.waits_for_slowest =
-                self.ctx.service.runtime().fault("director.waits_for_slowest_storage");
+            let mut teams = self.teams(&plan);
+            let backlogged = self.backlogged(&plan);
+            faults::on_teams(&self.ctx, &mut teams);
             let verdict = self.controller.judge(self.started.elapsed(), &teams, &backlogged);
             self.judge_disks(&plan);
             self.show(&verdict);

@@ -1,10 +1,40 @@
 //! Deliberate bugs, which the simulation's checks must notice. The real runtime has none of them.
 
-use super::change::{Change, Step};
-use super::view::View;
+use plinth_runtime::Runtime;
+use plinth_types::{ServiceRef, StoreId};
 
-/// Replaces a lost member with a second storage on a node that has a copy already.
-pub(crate) fn double_copy(view: &View<'_>) -> Option<Step> {
+use super::change::{Change, Step};
+use super::sizes::Sizes;
+use super::view::View;
+use crate::epoch::plan::Plan;
+
+/// No disk seems to have reported its free space.
+pub(crate) fn on_sizes(runtime: &Runtime, sizes: &mut Sizes) {
+    if runtime.fault("director.ignores_free_space") {
+        sizes.disks.clear();
+        sizes.log_disks.clear();
+    }
+}
+
+/// The members count as leftovers, as they might for a director with an old layout. Their foremen must refuse to remove them.
+pub(crate) fn on_leftovers(
+    runtime: &Runtime,
+    plan: &Plan,
+    leftovers: &mut Vec<(StoreId, ServiceRef)>,
+) {
+    if runtime.fault("director.retires_members") {
+        leftovers.extend(plan.members());
+    }
+}
+
+/// If nothing else can be done, a lost member is replaced with a second storage on a node that has a copy already.
+pub(crate) fn on_step(runtime: &Runtime, view: &View<'_>, step: &mut Option<Step>) {
+    if runtime.fault("director.doubles_copies") && step.is_none() {
+        *step = double_copy(view);
+    }
+}
+
+fn double_copy(view: &View<'_>) -> Option<Step> {
     let members = view.members();
     let (lost, _) = members.iter().find(|(store, _)| view.is_lost(**store))?;
     let (_, host) = members.iter().find(|(store, _)| view.is_serving(**store))?;
