@@ -1,6 +1,19 @@
 //! The commit proxy's state machine. Events come in, and commands go out for the driver to execute. No I/O.
 //!
 //! [`CommitProxy`] checks epochs and connects the owners of an epoch's state, which are the fields of [`ServedEpoch`].
+//!
+//! Each step of a commit is one method, which returns the command for the next. Several batches may be at different steps.
+//!
+//! | the driver calls | once | and is told to |
+//! |---|---|---|
+//! | [`commit`](CommitProxy::commit) | a transaction arrives | ask the sequencer for a batch's version, unless one is reserved |
+//! | [`versioned`](CommitProxy::versioned) | the sequencer has responded | ask the resolvers for conflicts |
+//! | [`resolved`](CommitProxy::resolved) | every resolver has responded | push the accepted transactions to the logs |
+//! | [`logged`](CommitProxy::logged) | a quorum of every tag has synced the batch | report the version to the sequencer |
+//! | [`reported`](CommitProxy::reported) | the sequencer knows the version | respond to the clients |
+//! | [`failed`](CommitProxy::failed) | any of these cannot happen | fail every client and exit, which begins a recovery |
+//!
+//! A response may arrive after its epoch has ended. Its batch is then unknown, and the response is ignored.
 
 mod admission;
 mod batch;
@@ -53,7 +66,7 @@ pub struct CommitProxy {
     served: Option<ServedEpoch>,
     /// The number of the last [`Work`].
     works: u64,
-    /// The time, since some moment: it never goes back.
+    /// The time since an arbitrary origin. It never goes back.
     now: Duration,
     /// Why the process ends.
     ended: Option<String>,
@@ -74,17 +87,17 @@ impl CommitProxy {
         }
     }
 
-    /// What time it is, for all that follows: the time since some moment, never less than before.
+    /// Sets the time for the following calls, from an arbitrary origin. An earlier time than the last is ignored.
     pub fn set_time(&mut self, now: Duration) {
         self.now = self.now.max(now);
     }
 
-    /// Takes up an epoch, closed; what was under way in the one before is given up. A director may
-    /// repeat its assignment; that changes nothing.
+    /// Joins an epoch, closed to clients, and fails the requests of the previous one. A repeated assignment changes nothing.
     ///
     /// # Errors
     /// The epoch is not above the one served, or the assignment is not possible.
     pub fn assign(&mut self, assignment: Assignment) -> Result<Vec<Command>, Refusal> {
+        // Advance a copy of the fence, so that a refused assignment leaves the current epoch in place.
         let mut fence = self.fence;
         if fence.take(assignment.epoch, assignment.director)? == Acceptance::Again {
             return Ok(vec![]);
@@ -104,14 +117,14 @@ impl CommitProxy {
     /// Opens to clients.
     ///
     /// # Errors
-    /// The order comes from another epoch or another director.
+    /// The request comes from another epoch or another director.
     pub fn open(&mut self, opening: &Opening) -> Result<(), Refusal> {
         self.fence.holds(opening.epoch, opening.director)?;
         self.served_epoch(opening.epoch)?.open = true;
         Ok(())
     }
 
-    /// Takes a transaction.
+    /// Takes a transaction, which joins a batch once it is admitted. Exactly one command will respond to `ticket`.
     pub fn commit(
         &mut self,
         ticket: Ticket,
@@ -126,17 +139,23 @@ impl CommitProxy {
         commands
     }
 
+    /// Checks that the epoch can take a transaction, and hands it to admission control.
     fn accept(
         &mut self,
         ticket: Ticket,
         epoch: Epoch,
         transaction: Transaction,
     ) -> Result<(), Refusal> {
-        let (now, limits) = (self.now, self.limits);
+        let now = self.now;
+        let limits = self.limits;
         let served = self.served_epoch(epoch)?;
+
+        // Only the director may commit before the configuration is in storage (invariant 6).
         if !served.open && !transaction.system {
             return Err(Refusal::Closed(epoch));
         }
+
+        // Every log and storage of the epoch must understand the transaction's format.
         transaction.check_level(served.members.row_fields, served.members.large_values)?;
         if transaction.members > 1 && !served.members.unique_versions {
             return Err(Refusal::Group { why: "this epoch's transactions share their versions" });
@@ -149,8 +168,10 @@ impl CommitProxy {
     /// begins after it came.
     pub fn read_version(&mut self, ticket: Ticket, epoch: Epoch, count: u32) -> Vec<Command> {
         let limit = self.limits.waiting_reads;
-        let accepted =
-            self.open_epoch(epoch).and_then(|served| served.reads.enqueue(ticket, count, limit));
+        let accepted = match self.open_epoch(epoch) {
+            Ok(served) => served.reads.enqueue(ticket, count, limit),
+            Err(refusal) => Err(refusal),
+        };
         if let Err(refusal) = accepted {
             return vec![Command::AnswerRead { ticket, result: Err(refusal) }];
         }
@@ -164,6 +185,7 @@ impl CommitProxy {
         let Some(served) = &mut self.served else { return vec![] };
         let Some(found) = served.batches.get_mut(batch) else { return vec![] };
 
+        // A response that does not fit the chain of versions cannot be skipped: the next batch would wait for this one.
         let needed = Numbering::versions_needed(&served.members, found.len());
         let Some(place) = served.versions.accept(answer, self.now, needed) else {
             let peer = served.members.sequencer.service.clone();
@@ -181,7 +203,9 @@ impl CommitProxy {
         let Some(served) = &mut self.served else { return vec![] };
         let Some(found) = served.batches.get_mut(batch) else { return vec![] };
 
-        let (members, expected) = (Arc::clone(&served.members), found.len());
+        // Verdicts are matched to transactions by position, so a list of another length is useless.
+        let members = Arc::clone(&served.members);
+        let expected = found.len();
         if let Some((resolver, list)) =
             members.resolvers.iter().zip(verdicts).find(|(_, list)| list.len() != expected)
         {
@@ -190,6 +214,8 @@ impl CommitProxy {
             return self.failed(batch, PeerFailure { peer, detail, is_superseded: false });
         }
 
+        // The batch is pushed even if every transaction has lost, because the logs append only an unbroken chain. Its entries
+        // also tell them the newest version that is known to be committed.
         let resolved = found.resolve(&members, verdicts, served.progress.known_committed());
         served.progress.record_pushed(resolved.version);
 
@@ -207,6 +233,8 @@ impl CommitProxy {
         let Some(served) = &mut self.served else { return vec![] };
         let Some(found) = served.batches.get_mut(batch) else { return vec![] };
 
+        // A client that hears of its commit may ask any proxy for a read version next, so the sequencer must know first
+        // (invariant 8). The only proxy serves read versions from its own state, and seldom needs to report.
         let logged = found.mark_logged(served.members.epoch);
         let must_report = served.progress.record_logged(&logged, served.members.is_only_proxy);
         if !must_report {
@@ -221,6 +249,7 @@ impl CommitProxy {
     pub fn reported(&mut self, batch: Work) -> Vec<Command> {
         let mut commands = Vec::new();
         let Some(served) = &mut self.served else { return commands };
+
         let linger_until = self.now + self.limits.linger;
         let finished = served.batches.finish(batch, &served.members, linger_until, &mut commands);
         let Some(version) = finished else { return commands };
@@ -248,10 +277,12 @@ impl CommitProxy {
     /// may now have a hole, so every waiting client gets an error, and the process ends.
     pub fn failed(&mut self, work: Work, failure: PeerFailure) -> Vec<Command> {
         let mut commands = Vec::new();
-        let under_way = |served: &mut ServedEpoch| {
+
+        // The failure of a call from an earlier epoch must not end this one.
+        let is_in_flight = |served: &mut ServedEpoch| {
             served.batches.is_in_flight(work) || served.reads.is_in_flight(work)
         };
-        if let Some(served) = self.served.take_if(under_way) {
+        if let Some(served) = self.served.take_if(is_in_flight) {
             let PeerFailure { peer, detail, .. } = failure;
             let reason = format!("epoch {}: {peer} failed: {detail}", served.members.epoch);
             served.give_up(&reason, &mut commands);
@@ -275,11 +306,13 @@ impl CommitProxy {
     /// Returns the state of admission control, for the director.
     #[must_use]
     pub fn rate_answer(&self) -> RateAnswer {
-        let served = self.served.as_ref();
+        let Some(served) = &self.served else {
+            return RateAnswer { begun: 0, needs_progress: false, throttling: None };
+        };
         RateAnswer {
-            begun: served.map_or(0, ServedEpoch::begun),
-            needs_progress: served.is_some_and(|served| served.admission.needs_report()),
-            throttling: served.and_then(|served| served.admission.throttling()),
+            begun: served.begun(),
+            needs_progress: served.admission.needs_report(),
+            throttling: served.admission.throttling(),
         }
     }
 
@@ -327,19 +360,28 @@ impl CommitProxy {
         self.served.as_ref().is_some_and(|served| served.reads.is_in_flight(round))
     }
 
-    /// Where it stands.
+    /// Returns the epoch and its counters.
     #[must_use]
     pub fn status(&self) -> Status {
-        let served = self.served.as_ref();
+        let epoch = self.fence.epoch();
+        let Some(served) = &self.served else {
+            let committed = Version::ZERO;
+            return Status {
+                epoch,
+                open: false,
+                committed,
+                transactions: 0,
+                begun: 0,
+                per_second: None,
+            };
+        };
         Status {
-            epoch: self.fence.epoch(),
-            open: served.is_some_and(|served| served.open),
-            committed: served.map_or(Version::ZERO, |served| served.progress.known_committed()),
-            transactions: served.map_or(0, |served| served.batches.committed()),
-            begun: served.map_or(0, ServedEpoch::begun),
-            per_second: served
-                .and_then(|served| served.admission.throttling())
-                .map(|it| it.per_second),
+            epoch,
+            open: served.open,
+            committed: served.progress.known_committed(),
+            transactions: served.batches.committed(),
+            begun: served.begun(),
+            per_second: served.admission.throttling().map(|throttling| throttling.per_second),
         }
     }
 
@@ -372,6 +414,7 @@ impl CommitProxy {
         }
     }
 
+    /// Begins a round for the waiting read requests, unless one is in flight.
     fn start_round(&mut self, commands: &mut Vec<Command>) {
         let Some(served) = &mut self.served else { return };
         self.works += 1;
@@ -412,9 +455,13 @@ impl ServedEpoch {
     ) {
         let needed = Numbering::versions_needed(&self.members, batch.len());
         let place = self.versions.take_reserved(now, needed);
-        let request = place.is_none().then(|| self.versions.request(needed));
+        let request = match place {
+            Some(_) => None,
+            None => Some(self.versions.request(needed)),
+        };
 
-        let (tickets, members) = (batch.tickets().collect(), Arc::clone(&self.members));
+        let tickets = batch.tickets().collect();
+        let members = Arc::clone(&self.members);
         commands.push(Command::Begin { batch: id, tickets, members, request });
         if let Some(place) = place {
             let members = Arc::clone(&self.members);
@@ -426,8 +473,10 @@ impl ServedEpoch {
 
     /// Sends an error to every waiting client.
     fn give_up(self, reason: &str, commands: &mut Vec<Command>) {
+        // A recovery may keep a batch that was pushed, so its clients learn only that the result is unknown.
         self.batches.give_up(reason, commands);
 
+        // The other requests have had no effect, and can safely be repeated.
         let given_up = || Refusal::GivenUp { reason: reason.to_owned() };
         for ticket in self.admission.into_tickets() {
             commands.push(Command::AnswerCommit { ticket, result: Err(given_up()) });
@@ -438,7 +487,7 @@ impl ServedEpoch {
     }
 }
 
-/// An assignment must be one with which commits can go on.
+/// Refuses an assignment under which no batch could commit.
 fn check_assignment(assignment: &Assignment) -> Result<(), Refusal> {
     let Assignment { recovery_version, first_version, resolvers, logs, shards, .. } = assignment;
     let problem = if first_version <= recovery_version {

@@ -56,8 +56,10 @@ impl LogProgress {
     fn unsent_due(&self) -> Option<Duration> {
         self.unsent.as_ref()?;
         match self.retry_at {
-            Some(at) => (self.pushes == 0).then_some(at),
-            None => self.has_capacity().then_some(Duration::ZERO),
+            // A log that has failed is tried with one push at a time.
+            Some(at) if self.pushes == 0 => Some(at),
+            None if self.has_capacity() => Some(Duration::ZERO),
+            Some(_) | None => None,
         }
     }
 
@@ -152,12 +154,14 @@ impl Quorum {
         let Some(version) = entries.first().map(|entry| entry.version) else { return Vec::new() };
         self.newest = self.newest.max(version);
 
+        // Skip the logs that have failed or are congested. If the others are no quorum, the batch needs them all the same.
         let mut is_awaited: Vec<bool> =
             self.logs.iter().map(|log| log.retry_at.is_none() && log.has_capacity()).collect();
         if !self.quorums.cover_every_tag(|log| is_awaited[log]) {
             is_awaited.fill(true);
         }
 
+        // Only the newest entry is kept for a skipped log. Batches may be resolved out of order, so this may not be that one.
         let mut pushes = Vec::with_capacity(entries.len());
         for ((index, log), entry) in self.logs.iter_mut().enumerate().zip(entries) {
             if is_awaited[index] {
@@ -167,6 +171,7 @@ impl Quorum {
                 log.unsent = Some(entry);
             }
         }
+
         self.pending.insert(version, PendingBatch { batch, is_awaited });
         pushes
     }
@@ -181,23 +186,29 @@ impl Quorum {
         result: Result<Version, PeerFailure>,
         now: Duration,
     ) -> Result<(), (Work, PeerFailure)> {
-        let (log, version) = (&mut self.logs[push.log], push.entry.version);
+        let version = push.entry.version;
+        let log = &mut self.logs[push.log];
         log.pushes -= 1;
         log.bytes -= push.bytes;
 
+        // A success covers all earlier versions too. Responses may overtake each other, so the highest counts.
         let failure = match result {
             Ok(durable) => {
-                (log.durable, log.retry_at) = (log.durable.max(durable), None);
+                log.durable = log.durable.max(durable);
+                log.retry_at = None;
                 log.unsent.take_if(|unsent| unsent.version <= durable);
                 return Ok(());
             }
             Err(failure) => failure,
         };
+
+        // Skip the log for a while. Keep its newest entry, because no later batch may come to reveal the gap.
         log.retry_at = Some(now + RETRY_PAUSE);
         if version == self.newest && version > log.durable {
             log.unsent = Some(push.entry);
         }
 
+        // The batch is lost if the remaining logs are no quorum, or if this one has been locked by a later epoch.
         let Some(pending) = self.pending.get_mut(&version) else { return Ok(()) };
         pending.is_awaited[push.log] = false;
         let may_count = |log: usize| pending.is_awaited[log] || self.logs[log].durable >= version;
@@ -211,8 +222,10 @@ impl Quorum {
     pub(crate) fn pop_committed(&mut self) -> Option<Work> {
         let oldest = self.pending.first_entry()?;
         let has_synced = |log: usize| self.logs[log].durable >= *oldest.key();
-        let is_committed = self.quorums.cover_every_tag(has_synced);
-        is_committed.then(|| oldest.remove().batch)
+        if !self.quorums.cover_every_tag(has_synced) {
+            return None;
+        }
+        Some(oldest.remove().batch)
     }
 
     /// Returns the time at which [`Quorum::retries`] has something to push.
@@ -222,10 +235,16 @@ impl Quorum {
 
     /// Returns the pushes that tell skipped logs how far the others are.
     pub(crate) fn retries(&mut self, now: Duration) -> Vec<Push> {
-        let logs = self.logs.iter_mut().enumerate();
-        let due = logs.filter(|(_, log)| log.unsent_due().is_some_and(|at| at <= now));
-        due.filter_map(|(index, log)| log.unsent.take().map(|entry| log.begin(index, entry)))
-            .collect()
+        let mut pushes = Vec::new();
+        for (index, log) in self.logs.iter_mut().enumerate() {
+            if let Some(due) = log.unsent_due()
+                && due <= now
+                && let Some(entry) = log.unsent.take()
+            {
+                pushes.push(log.begin(index, entry));
+            }
+        }
+        pushes
     }
 }
 

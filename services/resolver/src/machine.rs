@@ -1,4 +1,7 @@
 //! The resolver's state: batches in the order of their chain, each decided once.
+//!
+//! A transaction commits if nothing that it has read was written after its read version. It would then have read the same at
+//! its commit version, so the order of the versions is a serial order of the transactions.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -111,15 +114,18 @@ struct Decided {
     verdicts: Vec<Verdict>,
 }
 
-/// What belongs to the epoch served.
+/// The state that ends with an epoch.
 #[derive(Clone, Debug)]
 struct ServedEpoch {
     recovery_version: Version,
     first_version: Version,
+    /// For how many versions writes are remembered.
     window: u64,
+    /// True if each transaction has its own version, instead of sharing that of its batch.
     unique_versions: bool,
     /// The newest batch decided; RV before the first.
     newest: Version,
+    /// The version of the last accepted write to each range of keys.
     history: ConflictSet,
     /// By the version they wait for.
     waiting: BTreeMap<Version, Waiting>,
@@ -127,7 +133,7 @@ struct ServedEpoch {
     decided: BTreeMap<Version, Decided>,
 }
 
-/// The state.
+/// The resolver's state machine.
 #[derive(Clone, Debug)]
 pub struct Resolver {
     limits: Limits,
@@ -142,23 +148,30 @@ impl Resolver {
         Resolver { limits, fence: EpochFence::default(), served: None }
     }
 
-    /// Takes up an epoch with an empty history, and refuses what waited in the one before. A
-    /// director may repeat its assignment; that changes nothing.
+    /// Joins an epoch, and refuses the batches that waited in the previous one. A repeated assignment changes nothing.
     ///
     /// # Errors
     /// The epoch is not above the one served, or its versions are out of order.
     pub fn assign(&mut self, assignment: &Assignment) -> Result<Vec<Decision>, Refusal> {
-        let (recovery, first) = (assignment.recovery_version, assignment.first_version);
+        let recovery = assignment.recovery_version;
+        let first = assignment.first_version;
+
+        // Advance a copy of the fence, so that a refused assignment leaves the current epoch in place.
         let mut fence = self.fence;
         if fence.take(assignment.epoch, assignment.director)? == Acceptance::Again {
-            let same = self.served.as_ref().is_some_and(|served| {
-                (served.recovery_version, served.first_version) == (recovery, first)
-            });
-            return if same { Ok(vec![]) } else { Err(Refusal::Reassigned(assignment.epoch)) };
+            if let Some(served) = &self.served
+                && served.recovery_version == recovery
+                && served.first_version == first
+            {
+                return Ok(vec![]);
+            }
+            return Err(Refusal::Reassigned(assignment.epoch));
         }
         if first <= recovery {
             return Err(Refusal::Backwards { first, recovery });
         }
+
+        // The history begins empty at the first version. Any earlier read is too old, so no earlier write needs to be known.
         self.fence = fence;
         let ended = self.served.replace(ServedEpoch {
             recovery_version: recovery,
@@ -170,6 +183,7 @@ impl Resolver {
             waiting: BTreeMap::new(),
             decided: BTreeMap::new(),
         });
+
         let waited = ended.into_iter().flat_map(|served| served.waiting.into_values());
         let refusal = Refusal::Superseded(assignment.epoch);
         Ok(waited
@@ -193,6 +207,8 @@ impl Resolver {
         let Some(served) = &mut self.served else {
             return Err(FenceError::NotBegun { asked: epoch, serving: Epoch::ZERO }.into());
         };
+
+        // Refuse a malformed batch before it takes a place in the chain.
         if version <= prev {
             return Err(Refusal::Order { prev, version });
         }
@@ -202,6 +218,9 @@ impl Resolver {
         {
             return Err(Refusal::NoReadVersion(index));
         }
+
+        // The chain has passed this place, so the proxy is repeating a request. It must get the same verdicts: if the batch
+        // were judged again, it would conflict with its own writes.
         if prev < served.newest {
             return match served.decided.get(&version) {
                 Some(decided) if decided.prev == prev => {
@@ -212,28 +231,31 @@ impl Resolver {
                 None => Err(Refusal::Forgotten { version, newest: served.newest }),
             };
         }
-        let room = served.waiting.len() < self.limits.waiting_batches;
+
+        // Batches of several proxies arrive in any order, so each is queued behind its predecessor. The next one in the chain
+        // is accepted even if the queue is full, because only it can empty the queue.
+        let has_space = served.waiting.len() < self.limits.waiting_batches;
         let newest = served.newest;
         match served.waiting.entry(prev) {
             Entry::Occupied(mut same) if same.get().version == version => {
                 same.get_mut().tickets.push(ticket);
             }
             Entry::Occupied(_) => return Err(Refusal::Fork { prev, version }),
-            Entry::Vacant(place) if room || prev == newest => {
+            Entry::Vacant(place) if has_space || prev == newest => {
                 place.insert(Waiting { version, transactions, tickets: vec![ticket] });
             }
             Entry::Vacant(_) => {
                 return Err(Refusal::Waiting(self.limits.waiting_batches, newest));
             }
         }
+
+        // Decide as far as the chain is unbroken.
         let mut decisions = Vec::new();
         while let Some(next) = served.waiting.remove(&served.newest) {
             let verdicts = served.decide(next.version, &next.transactions);
-            decisions.extend(
-                next.tickets
-                    .into_iter()
-                    .map(|ticket| Decision { ticket, result: Ok(verdicts.clone()) }),
-            );
+            for ticket in next.tickets {
+                decisions.push(Decision { ticket, result: Ok(verdicts.clone()) });
+            }
             served.keep(next.version, verdicts, self.limits.kept_verdicts);
         }
         Ok(decisions)
@@ -242,21 +264,20 @@ impl Resolver {
     /// The least version that a transaction of the batch with this version may have read at.
     #[must_use]
     pub fn oldest_at(&self, version: Version) -> Version {
-        let served = self.served.as_ref();
-        served.map_or(Version::ZERO, |served| {
-            served.history.oldest().max(version.minus(served.window))
-        })
+        match &self.served {
+            Some(served) => served.history.oldest().max(version.minus(served.window)),
+            None => Version::ZERO,
+        }
     }
 
-    /// Where it stands.
+    /// Returns the epoch, its newest batch and the size of its history.
     #[must_use]
     pub fn status(&self) -> Status {
-        let served = self.served.as_ref();
-        Status {
-            epoch: self.fence.epoch(),
-            version: served.map_or(Version::ZERO, |served| served.newest),
-            boundaries: served.map_or(0, |served| served.history.boundaries() as u64),
-        }
+        let epoch = self.fence.epoch();
+        let Some(served) = &self.served else {
+            return Status { epoch, version: Version::ZERO, boundaries: 0 };
+        };
+        Status { epoch, version: served.newest, boundaries: served.history.boundaries() as u64 }
     }
 }
 
@@ -265,44 +286,49 @@ impl ServedEpoch {
     /// batch, whose writes bear a version above every read.
     fn decide(&mut self, version: Version, transactions: &[Footprint]) -> Vec<Verdict> {
         assert!(version > self.newest, "batches come in order: {version} after {}", self.newest);
+
+        // The window bounds the memory. A read from before it cannot be judged any more.
         self.history.forget(version.minus(self.window));
         let oldest = self.history.oldest();
-        let mut budget = BATCH_BUDGET;
+
         // Writes are noted at their own versions. A client may read at the version of its last commit, and must not
         // conflict with that commit.
         let step = u64::from(self.unique_versions);
         let earlier = step * (transactions.len() as u64).saturating_sub(1);
         let first = version.minus(earlier).max(self.newest.plus(1));
-        (0..)
-            .zip(transactions)
-            .map(|(index, footprint)| {
-                let verdict = match footprint.read_version {
-                    _ if footprint.reads.is_empty() => Verdict::Commit,
-                    Some(read) if read < oldest => Verdict::TooOld,
-                    // Nobody can have read what is not committed yet.
-                    Some(read) if read >= first => Verdict::Conflict,
-                    Some(read)
-                        if self.history.written_since(&footprint.reads, read, &mut budget) =>
-                    {
-                        Verdict::Conflict
-                    }
-                    Some(_) => Verdict::Commit,
-                    None => Verdict::TooOld,
-                };
-                if verdict == Verdict::Commit {
-                    for range in &footprint.writes {
-                        self.history.insert(range, first.plus(step * index).min(version));
-                    }
+
+        let mut budget = BATCH_BUDGET;
+        let mut verdicts = Vec::with_capacity(transactions.len());
+        for (index, footprint) in (0..).zip(transactions) {
+            let verdict = match footprint.read_version {
+                // A transaction without reads fits anywhere in the serial order.
+                _ if footprint.reads.is_empty() => Verdict::Commit,
+                Some(read) if read < oldest => Verdict::TooOld,
+                // Nobody can have read what is not committed yet.
+                Some(read) if read >= first => Verdict::Conflict,
+                Some(read) if self.history.written_since(&footprint.reads, read, &mut budget) => {
+                    Verdict::Conflict
                 }
-                verdict
-            })
-            .collect()
+                Some(_) => Verdict::Commit,
+                None => Verdict::TooOld,
+            };
+
+            // The rest of this batch must already conflict with a winner's writes.
+            if verdict == Verdict::Commit {
+                for range in &footprint.writes {
+                    self.history.insert(range, first.plus(step * index).min(version));
+                }
+            }
+            verdicts.push(verdict);
+        }
+        verdicts
     }
 
-    fn keep(&mut self, version: Version, verdicts: Vec<Verdict>, most: usize) {
+    /// Advances the chain to a decided batch, and keeps the verdicts of the last `limit` batches.
+    fn keep(&mut self, version: Version, verdicts: Vec<Verdict>, limit: usize) {
         self.decided.insert(version, Decided { prev: self.newest, verdicts });
         self.newest = version;
-        while self.decided.len() > most {
+        while self.decided.len() > limit {
             self.decided.pop_first();
         }
     }

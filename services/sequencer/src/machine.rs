@@ -1,4 +1,7 @@
 //! The sequencer's state: which versions have been handed out and which one was committed last.
+//!
+//! Each response names the version before its own, so the batches of all proxies form one chain. Resolvers and logs follow that
+//! chain, and thus agree on the order of commits without talking to each other.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -82,7 +85,7 @@ struct Answers {
     kept: BTreeMap<u64, CommitVersion>,
 }
 
-/// What belongs to the epoch served.
+/// The state that ends with an epoch.
 #[derive(Clone, Debug)]
 struct ServedEpoch {
     recovery_version: Version,
@@ -92,7 +95,7 @@ struct ServedEpoch {
     proxies: BTreeMap<Incarnation, Answers>,
 }
 
-/// The state.
+/// The sequencer's state machine.
 #[derive(Clone, Debug)]
 pub struct Sequencer {
     limits: Limits,
@@ -100,6 +103,7 @@ pub struct Sequencer {
     served: Option<ServedEpoch>,
     /// The newest version handed out, or RV before the epoch's first.
     handed_out: Version,
+    /// The newest version that a proxy has reported as committed. It never exceeds `handed_out`.
     committed: Version,
     changes: ChangeTracker,
 }
@@ -118,19 +122,26 @@ impl Sequencer {
         }
     }
 
-    /// Takes up an epoch. A director may repeat its assignment; that changes nothing.
+    /// Joins an epoch. A repeated assignment changes nothing.
     ///
     /// # Errors
     /// The epoch is not above the one served, or its versions would come twice.
     pub fn assign(&mut self, assignment: &Assignment) -> Result<(), Refusal> {
         let Assignment { epoch, director, recovery_version, first_version } = *assignment;
+
+        // Advance a copy of the fence, so that a refused assignment leaves the current epoch in place.
         let mut fence = self.fence;
         if fence.take(epoch, director)? == Acceptance::Again {
-            let same = self.served.as_ref().is_some_and(|served| {
-                (served.recovery_version, served.first_version) == (recovery_version, first_version)
-            });
-            return if same { Ok(()) } else { Err(Refusal::Reassigned(epoch)) };
+            if let Some(served) = &self.served
+                && served.recovery_version == recovery_version
+                && served.first_version == first_version
+            {
+                return Ok(());
+            }
+            return Err(Refusal::Reassigned(epoch));
         }
+
+        // No version may belong to two epochs (invariant 7).
         if first_version <= recovery_version || first_version <= self.handed_out {
             return Err(Refusal::Backwards {
                 first: first_version,
@@ -138,6 +149,8 @@ impl Sequencer {
                 handed_out: self.handed_out,
             });
         }
+
+        // The new chain continues from the last version that the recovery has kept.
         self.fence = fence;
         self.handed_out = recovery_version;
         self.committed = recovery_version;
@@ -169,10 +182,15 @@ impl Sequencer {
         if request == 0 {
             return Err(Refusal::Unnumbered);
         }
+
+        // Responses are kept for each proxy, so the number of proxies bounds the memory.
         let known = served.proxies.len();
         if known >= self.limits.proxies && !served.proxies.contains_key(&proxy) {
             return Err(Refusal::Proxies(known));
         }
+
+        // A proxy repeats a request whose response was lost. A fresh version would leave the first as a hole in the chain, at
+        // which every later batch would wait. It gets the same response, or none if that is no longer kept.
         let answers = served.proxies.entry(proxy).or_default();
         if let Some(answer) = answers.kept.get(&request) {
             return Ok(*answer);
@@ -181,18 +199,26 @@ impl Sequencer {
         if request <= forgotten {
             return Err(Refusal::Forgotten { request, newest: answers.newest });
         }
-        let prev = self.handed_out;
+
+        // The next epoch begins a gap above this one's last commit, or above its first version. Stay below that (invariant 7).
         let end = served.first_version.max(self.committed).plus(VERSION_GAP);
         let newest = end.minus(1);
+
+        // Versions advance with the clock, so that a span of time can be expressed in versions. Safety needs only that they rise.
+        let prev = self.handed_out;
         let version = match served.handed_out_at {
             None => served.first_version,
             Some(_) if prev >= newest => return Err(Refusal::Exhausted(end)),
             Some(last) => prev.plus(version_step(now.saturating_sub(last))).min(newest),
         };
         assert!(version > prev, "versions only go up: {version} after {prev}");
+
+        // The epoch's only proxy reserves further versions, and numbers its next batches without asking.
         served.handed_out_at = Some(now);
         let reserved = version.plus(reserve).min(newest);
         self.handed_out = reserved;
+
+        // Keep the response for a repetition, and drop the oldest ones.
         let answer = CommitVersion { prev, version, reserved };
         answers.newest = answers.newest.max(request);
         answers.kept.insert(request, answer);
@@ -209,9 +235,10 @@ impl Sequencer {
         let BatchReport { epoch, version, .. } = *report;
         self.fence.serves(epoch)?;
         if version > self.handed_out {
-            let (reported, handed_out) = (version, self.handed_out);
-            return Err(Refusal::NeverHandedOut { reported, handed_out });
+            return Err(Refusal::NeverHandedOut { reported: version, handed_out: self.handed_out });
         }
+
+        // Reports may overtake each other. A batch commits only with all earlier ones, so the highest counts.
         self.committed = self.committed.max(version);
         self.changes.record(report);
         Ok(self.committed)
@@ -227,7 +254,7 @@ impl Sequencer {
         Ok(LatestCommit { version, last_change: self.changes.last_change(version) })
     }
 
-    /// Where it stands.
+    /// Returns the epoch and its versions.
     #[must_use]
     pub fn status(&self) -> Status {
         Status { epoch: self.fence.epoch(), handed_out: self.handed_out, committed: self.committed }

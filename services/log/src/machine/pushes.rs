@@ -1,4 +1,6 @@
 //! Pushes, which the log appends in the order of the chain `prev` → `version`.
+//!
+//! The log never has a hole, so its durable version acknowledges all earlier ones, and its end tells a recovery all that it holds.
 
 use plinth_api::log::Entry;
 
@@ -28,8 +30,11 @@ impl Machine {
     /// # Errors
     /// The entry is not of the open epoch, does not fit into the chain, or exceeds a limit.
     pub fn push(&mut self, entry: Entry) -> Result<Pushed, Refusal> {
+        // A recovery relies on this refusal: once it has locked the log, the previous epoch cannot move the end (invariant 3).
         let generation = self.generations.serving(entry.epoch)?;
-        let (prev, version) = (entry.prev, entry.version);
+
+        // The entry must be a possible link of this epoch's chain.
+        let Entry { prev, version, .. } = entry;
         let is_first = prev == generation.recovery_version;
         if is_first != (version == generation.first_version) || version < generation.first_version {
             return misfit(
@@ -41,12 +46,15 @@ impl Machine {
             return misfit(&entry, "its version is not above the one before");
         }
 
+        // The log may have the entry already, from a repeated push or from another log. Otherwise it must not fork the chain.
         if version <= self.end() {
             return self.check_duplicate(&entry);
         }
         if prev < self.end() {
             return misfit(&entry, "another entry follows the one before it");
         }
+
+        // If commits wait for all logs, none can have happened without this one.
         if entry.known_committed > self.durable() && !self.catch_up.may_lag() {
             return misfit(&entry, "it claims as committed what this log has not acknowledged");
         }
@@ -58,9 +66,12 @@ impl Machine {
             self.drop_what_is_popped();
         }
 
+        // Pushes may overtake each other, and a proxy may have skipped this log. The entry then waits until the gap is filled.
         if prev > self.end() {
             return self.wait_for_predecessor(entry);
         }
+
+        // The entry follows the end. Append it and the ones that waited for it, unless memory is full.
         if self.entries.memory_bytes() >= self.limits.queue_bytes {
             return Err(Refusal::Full { what: "entries that storages have not made durable" });
         }
@@ -84,7 +95,9 @@ impl Machine {
             Some(stored) if !is_same(stored, entry) => {
                 misfit(entry, "another entry has this version")
             }
-            None if self.entries.oldest().is_some_and(|it| it.version < entry.version) => {
+            None if let Some(oldest) = self.entries.oldest()
+                && oldest.version < entry.version =>
+            {
                 misfit(entry, "the chain of entries passes over this version")
             }
             Some(_) | None => Ok(Pushed::Duplicate),
