@@ -2,6 +2,12 @@
 //!
 //! **Keeps: an acknowledged commit survives** (invariant 5), **and no version number belongs to two
 //! epochs** (invariant 7). Pure: the locked logs in, the versions out.
+//!
+//! | version | meaning |
+//! |---|---|
+//! | `known_committed` | The newest that a locked log knows to be committed. Logs learn of a commit only from a later batch. |
+//! | `recovery` | The last that survives. Those above `known_committed` may have been acknowledged, so they are kept. |
+//! | `first` | The new epoch's first. No batch has a version between `recovery` and this one. |
 
 use plinth_system_config::{EpochStart, Feature, VersionMarks};
 use plinth_types::{VERSION_GAP, Version};
@@ -16,6 +22,7 @@ use crate::epoch::plan::Versions;
 pub(crate) fn run(ctx: &EpochContext, locked: &Locked, floor: Version) -> Result<Versions, Fatal> {
     let mut versions = choose(locked, floor).map_err(Fatal::new)?;
     faults::on_versions(ctx, locked, &mut versions);
+
     assert!(
         versions.known_committed <= versions.recovery && versions.recovery < versions.first,
         "invariants 5 and 7: an epoch keeps every known commit and begins above it: {versions:?}"
@@ -35,14 +42,16 @@ pub(crate) fn marks(
     first: Version,
     founding_loss: Option<Version>,
 ) -> VersionMarks {
-    let previous = locked.recorded.as_ref().map(|recorded| &recorded.config);
-    let level = previous.map_or(ctx.initial.format_level, |config| config.format_level);
+    let (level, previous_loss) = match &locked.recorded {
+        Some(recorded) => (recorded.config.format_level, recorded.config.versions.loss_floor),
+        None => (ctx.initial.format_level, None),
+    };
     if !Feature::VersionMarks.is_in(level) {
         return VersionMarks::default();
     }
 
     // Every later epoch inherits a loss (invariant 14).
-    let loss_floor = previous.and_then(|config| config.versions.loss_floor).max(founding_loss);
+    let loss_floor = previous_loss.max(founding_loss);
     debug_assert!(loss_floor < Some(first), "an epoch begins above every loss");
 
     let start = EpochStart { version: first, unix_ms: ctx.service.runtime().unix_ms() };
@@ -54,25 +63,40 @@ pub(crate) fn marks(
 /// # Errors
 /// The locked logs contradict each other, which the quorum rules out.
 fn choose(locked: &Locked, floor: Version) -> Result<Versions, String> {
-    let answers = || locked.logs.iter().map(|log| &log.answer);
     let layout = locked.recorded.as_ref().map(|recorded| &recorded.config.layout);
-    // Only the very first epoch has no logs before it.
-    let given_up = locked.given_up.as_ref().map(|remains| remains.end);
-    let recovery = match (locked.recovery_version().or(given_up), layout) {
-        (Some(end), _) => end,
-        (None, None) => Version::ZERO,
-        (None, Some(layout)) => return Err(format!("no log of epoch {} is locked", layout.epoch)),
+
+    // The locked logs decide how far the history goes. If an operator has given them up, the storages' remains do. Only the
+    // very first epoch has neither.
+    let recovery = if let Some(end) = locked.recovery_version() {
+        end
+    } else if let Some(remains) = &locked.given_up {
+        remains.end
+    } else if let Some(layout) = layout {
+        return Err(format!("no log of epoch {} is locked", layout.epoch));
+    } else {
+        Version::ZERO
     };
-    let known_committed =
-        answers().map(|answer| answer.known_committed).max().unwrap_or(Version::ZERO);
+
+    // A known commit above that version means that logs have lost data. To continue would lose it silently.
+    let known = locked.logs.iter().map(|log| log.answer.known_committed);
+    let known_committed = known.max().unwrap_or(Version::ZERO);
     if known_committed > recovery {
         return Err(format!(
             "version {known_committed} is committed, but the locked logs only reach {recovery}"
         ));
     }
-    let previous = layout.map_or(Version::ZERO, |layout| layout.first_version);
-    let first = recovery.max(previous).max(floor).plus(VERSION_GAP);
-    if first.minus(VERSION_GAP) < recovery.max(previous).max(floor) {
+
+    // The previous sequencer may have handed out versions that no log has, but it stayed within a gap of its last commit, or
+    // of its first version if nothing was committed. The new epoch begins beyond both.
+    let previous_first = match layout {
+        Some(layout) => layout.first_version,
+        None => Version::ZERO,
+    };
+    let used = recovery.max(previous_first).max(floor);
+    let first = used.plus(VERSION_GAP);
+
+    // The addition saturates.
+    if first.minus(VERSION_GAP) < used {
         return Err("there are no version numbers left".to_owned());
     }
     Ok(Versions { recovery, known_committed, first })

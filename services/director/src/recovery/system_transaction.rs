@@ -28,7 +28,7 @@ use crate::config_commit::persist::persist;
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::Fatal;
 use crate::epoch::plan::Plan;
-use crate::epoch::registry::WorkerStatus;
+use crate::epoch::registry::{Registry, WorkerStatus};
 use crate::historian;
 
 /// Stores the configuration, and returns the record of this recovery that was stored with it.
@@ -43,7 +43,10 @@ pub(crate) async fn run(
         "invariant 6: the configuration is stored after it is recorded, and before a client commits"
     );
 
+    // A component that is not ready would only make the transaction time out, without saying which one is at fault.
     untraced(check_components(ctx, plan)).await?;
+
+    // Another epoch could not replace a majority of the config team either, so the time limit begins only once that is up.
     await_storages(ctx, plan, read).await;
     let timeout = Duration::from_millis(plan.parameters().system_transaction_timeout_ms);
     let deadline = Instant::now() + timeout;
@@ -54,6 +57,7 @@ pub(crate) async fn run(
     history.push(events::recovery(&plan.recorded, &last_recovery, &ctx.accepted.appointment));
     history.extend(reshaped);
 
+    // No client can commit yet, so any other version than the epoch's first means that something else has.
     let version = persist(ctx, plan, &last_recovery, read.ready(), &history, deadline).await?;
     if version != plan.versions.first {
         return Err(Fatal::new(format!(
@@ -63,13 +67,15 @@ pub(crate) async fn run(
     }
 
     // An operator's layout without logs stays the ready one until an epoch gets past this point.
-    if read.ready().is_some_and(|ready| ready.config.layout.logs.is_empty()) {
+    if let Some(ready) = read.ready()
+        && ready.config.layout.logs.is_empty()
+    {
         historian::reconcile(ctx, plan, timeout).await?;
     }
     Ok(last_recovery)
 }
 
-/// The readiness check.
+/// Checks that every component responds, and serves this epoch.
 async fn check_components(ctx: &EpochContext, plan: &Plan) -> Result<(), Fatal> {
     let checks = plan.components().map(|peer| async move {
         let (epoch, is_open) = status(ctx, plan, peer).await?;
@@ -108,45 +114,29 @@ async fn status(ctx: &EpochContext, plan: &Plan, peer: &Peer) -> Result<(Epoch, 
     }
 }
 
-/// Waits until a majority of this epoch's config team has taken up the epoch, and a majority of the
-/// last ready epoch's can confirm: those who are in both teams likewise, and those who have left if they
-/// run.
+/// Waits until a majority of this epoch's config team can confirm the configuration, and a majority of the last ready epoch's.
+///
+/// The earlier team must confirm too. A bootstrap that heard only its members would otherwise take their configuration for
+/// the newest (invariant 11).
 async fn await_storages(ctx: &EpochContext, plan: &Plan, read: &Read) {
     let mut live = ctx.live.subscribe();
     let mut registry = ctx.registry();
     loop {
-        let up: BTreeSet<ServiceRef> = live
+        let joined: BTreeSet<ServiceRef> = live
             .borrow_and_update()
             .iter()
             .flat_map(|live| live.directory.iter().map(|placed| placed.service.clone()))
             .collect();
         let nodes = registry.borrow_and_update().clone();
-        let is_up = |member: &&StorageMember<ServiceRef>| {
-            let StorageMember { store, service } = member;
-            if plan.layout().config_team().iter().any(|ours| ours.store == *store) {
-                up.contains(service)
-            } else {
-                matches!(nodes.find(service, *store), WorkerStatus::Up(_))
-            }
-        };
-        let missing = |layout: &Layout<ServiceRef>| {
-            let team = layout.config_team();
-            let (here, missing): (Vec<_>, Vec<_>) = team.iter().partition(is_up);
-            let enough = here.len() > team.len() / 2;
-            let names = missing.iter().map(|StorageMember { store, service }| {
-                match nodes.find(service, *store) {
-                    WorkerStatus::Up(_) => {
-                        format!("{service} (it runs; check its disk for free space)")
-                    }
-                    _ => service.to_string(),
-                }
-            });
-            (!enough).then(|| names.collect::<Vec<_>>().join(", "))
-        };
-        let ready = read.ready();
-        let lacking = missing(plan.layout())
-            .or_else(|| ready.and_then(|ready| missing(&ready.config.layout)));
+
+        let mut lacking = absent_majority(plan, plan.layout(), &joined, &nodes);
+        if lacking.is_none()
+            && let Some(ready) = read.ready()
+        {
+            lacking = absent_majority(plan, &ready.config.layout, &joined, &nodes);
+        }
         let Some(names) = lacking else { break };
+
         ctx.stalled(Some(format!(
             "no majority of the config team is up: waiting for {names}; if they never return, decide \
              with `plinth recover`"
@@ -159,6 +149,36 @@ async fn await_storages(ctx: &EpochContext, plan: &Plan, read: &Read) {
         }
     }
     ctx.stalled(None);
+}
+
+/// Names the absent members of a layout's config team, unless the others are a majority. The services in `joined` have joined
+/// this epoch.
+fn absent_majority(
+    plan: &Plan,
+    layout: &Layout<ServiceRef>,
+    joined: &BTreeSet<ServiceRef>,
+    nodes: &Registry,
+) -> Option<String> {
+    let team = layout.config_team();
+    let mut absent = Vec::new();
+    for StorageMember { store, service } in team {
+        // A member that has left the team need not join the epoch, because it is sent the configuration directly.
+        let is_running = matches!(nodes.find(service, *store), WorkerStatus::Up(_));
+        let is_member = plan.layout().config_team().iter().any(|member| member.store == *store);
+        let can_confirm = if is_member { joined.contains(service) } else { is_running };
+        if can_confirm {
+            continue;
+        }
+
+        if is_running {
+            absent.push(format!("{service} (it runs; check its disk for free space)"));
+        } else {
+            absent.push(service.to_string());
+        }
+    }
+
+    let present = team.len() - absent.len();
+    if present > team.len() / 2 { None } else { Some(absent.join(", ")) }
 }
 
 fn last_recovery(ctx: &EpochContext, plan: &Plan, read: &Read) -> LastRecovery {

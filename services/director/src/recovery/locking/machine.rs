@@ -55,9 +55,9 @@ impl Patience {
     }
 }
 
-/// What is known of a log of the layout.
+/// The progress of locking one log.
 #[derive(Clone, Debug)]
-enum State {
+enum LockState {
     /// It may still answer.
     Awaited,
     /// It can't be had: its foreman or itself says so.
@@ -66,11 +66,12 @@ enum State {
     Answered(Pid, Box<LockAnswer>),
 }
 
+/// A log of the layout.
 #[derive(Clone, Debug)]
 struct Member {
     service: ServiceRef,
     tags: Vec<Tag>,
-    state: State,
+    state: LockState,
 }
 
 /// The newest commit that a storage knows of.
@@ -82,7 +83,7 @@ pub(crate) struct Testimony {
     pub(crate) version: Version,
 }
 
-/// What comes of the locks so far.
+/// The decision on the locks so far.
 #[derive(Clone, Debug)]
 pub(crate) enum Verdict {
     /// Some tag has too few undamaged holders: not before another log answers, however long it takes.
@@ -97,10 +98,13 @@ pub(crate) enum Verdict {
 
 /// Returns the recovery version that these locked logs of a layout support, or `None` if there are none.
 pub(crate) fn recovery_version(is_majority: bool, logs: &[LockedLog]) -> Option<Version> {
+    // An acknowledged commit is on every log, so the shortest has it.
     if !is_majority {
         return logs.iter().map(|log| log.answer.end).min();
     }
 
+    // With the majority, it is on at least one locked log of each tag, so each tag's longest has it. A later batch cannot be
+    // kept, because some tag lacks its part.
     let mut highest: BTreeMap<Tag, Version> = BTreeMap::new();
     for log in logs {
         for tag in &log.tags {
@@ -119,6 +123,7 @@ pub(crate) struct LockSet<'a> {
     pub(super) locks_needed: BTreeMap<Tag, usize>,
     suspects: &'a BTreeSet<ServiceRef>,
     patience: Patience,
+    /// The time since which the locks have sufficed. The grace for the other logs counts from there.
     enough_since: Option<Duration>,
     testimonies: BTreeMap<StoreId, Testimony>,
     /// The storages that have not responded, but are running or starting.
@@ -126,7 +131,7 @@ pub(crate) struct LockSet<'a> {
 }
 
 impl<'a> LockSet<'a> {
-    /// Nobody of this layout has answered. Nobody waits for `suspects` longer than it must.
+    /// Creates the set before any log has responded. The recovery waits for `suspects` only if it must.
     pub(crate) fn new(
         recorded: &'a Recorded,
         suspects: &'a BTreeSet<ServiceRef>,
@@ -137,10 +142,10 @@ impl<'a> LockSet<'a> {
         for log in &layout.logs {
             let service = log.service.clone();
             let tags = log.tags.clone();
-            members.insert(log.store, Member { service, tags, state: State::Awaited });
+            members.insert(log.store, Member { service, tags, state: LockState::Awaited });
         }
 
-        // A retired tag has no keys any more, but the logs keep its data for as long as it has a team.
+        // The shard map omits a retired tag, but the logs keep its data for as long as it has a team.
         let tags = layout.storage_teams.iter().map(|team| team.tag).chain(recorded.shards.tags());
         let locks_needed = tags.map(|tag| (tag, layout.locks_needed(tag))).collect();
 
@@ -160,23 +165,26 @@ impl<'a> LockSet<'a> {
     pub(crate) fn unanswered(&self) -> impl Iterator<Item = (StoreId, &ServiceRef)> {
         self.members
             .iter()
-            .filter(|(_, member)| !matches!(member.state, State::Answered(..)))
+            .filter(|(_, member)| !matches!(member.state, LockState::Answered(..)))
             .map(|(store, member)| (*store, &member.service))
     }
 
     /// The log that the layout knows by this directory has answered a lock.
     pub(crate) fn answered(&mut self, store: StoreId, pid: Pid, answer: LockAnswer) {
         if let Some(member) = self.members.get_mut(&store) {
-            member.state = State::Answered(pid, Box::new(answer));
+            member.state = LockState::Answered(pid, Box::new(answer));
         }
     }
 
-    /// Whether there is hope that the log answers. It says nothing about one that has answered.
+    /// Records why a log is lost, or with `None` that it may still respond. A log that has responded stays locked.
     pub(crate) fn hope(&mut self, store: StoreId, lost: Option<String>) {
         if let Some(member) = self.members.get_mut(&store)
-            && !matches!(member.state, State::Answered(..))
+            && !matches!(member.state, LockState::Answered(..))
         {
-            member.state = lost.map_or(State::Awaited, State::Lost);
+            member.state = match lost {
+                Some(reason) => LockState::Lost(reason),
+                None => LockState::Awaited,
+            };
         }
     }
 
@@ -225,11 +233,9 @@ impl<'a> LockSet<'a> {
 
     /// Returns the locked logs of the layout's history that do not know `version` to be committed.
     pub(crate) fn unaware_of(&self, version: Version) -> Vec<(StoreId, &ServiceRef)> {
-        let epoch = self.recorded.config.layout.epoch;
         let mut logs = Vec::new();
         for (store, member, _, answer) in self.answers() {
-            let has_joined = answer.generation.is_some_and(|last| last.epoch >= epoch);
-            if has_joined && answer.known_committed < version {
+            if self.has_joined(answer) && answer.known_committed < version {
                 logs.push((store, &member.service));
             }
         }
@@ -240,19 +246,21 @@ impl<'a> LockSet<'a> {
     fn awaits_testimony(&self) -> bool {
         let team = self.recorded.config.layout.config_team();
         let heard = team.iter().filter(|member| self.has_heard(member.store)).count();
-        2 * heard <= team.len()
-            && team.iter().any(|member| self.expected_storages.contains(&member.store))
-            && !self.missing_tags(|answer| !self.may_have_lost(answer)).is_empty()
+        let has_heard_majority = 2 * heard > team.len();
+        let may_hear_more =
+            team.iter().any(|member| self.expected_storages.contains(&member.store));
+
+        !has_heard_majority && may_hear_more && !self.suffices(|answer| !self.may_have_lost(answer))
     }
 
     /// Every answer of a directory that is the layout's, with the directory. Another directory's
     /// answer says nothing, not even by what it knows to be committed.
     fn answers(&self) -> impl Iterator<Item = (StoreId, &Member, &Pid, &LockAnswer)> {
         self.members.iter().filter_map(|(store, member)| match &member.state {
-            State::Answered(pid, answer) if answer.store == *store => {
+            LockState::Answered(pid, answer) if answer.store == *store => {
                 Some((*store, member, pid, &**answer))
             }
-            State::Answered(..) | State::Awaited | State::Lost(_) => None,
+            LockState::Answered(..) | LockState::Awaited | LockState::Lost(_) => None,
         })
     }
 
@@ -268,17 +276,14 @@ impl<'a> LockSet<'a> {
         known.fold(self.recorded.config.layout.recovery_version, Version::max)
     }
 
-    /// What is wrong with a log that has answered.
+    /// Returns the reason why a locked log must not count, if there is one.
     fn damage(&self, store: StoreId, answer: &LockAnswer) -> Option<String> {
         let least = self.least_end();
         if answer.store != store {
             Some(format!("it has directory {} instead of {store}", answer.store))
         } else if answer.end < least && !self.is_majority() {
             Some(format!("it ends at {}, below the committed version {least}", answer.end))
-        } else if answer
-            .generation
-            .is_none_or(|last| last.epoch < self.recorded.config.layout.epoch)
-        {
+        } else if !self.has_joined(answer) {
             Some("it does not know the layout's epoch".to_owned())
         } else if answer.config_damaged && self.may_be_newer(answer) {
             Some("it may keep a newer configuration, which can't be read".to_owned())
@@ -298,6 +303,7 @@ impl<'a> LockSet<'a> {
     fn torn_tags(&self) -> BTreeMap<Tag, Version> {
         let (torn, whole): (Vec<_>, Vec<_>) =
             self.undamaged().partition(|(_, _, answer)| answer.torn_end);
+
         let mut ends = BTreeMap::new();
         for (member, _, answer) in torn {
             for tag in self.held(member, answer) {
@@ -305,6 +311,7 @@ impl<'a> LockSet<'a> {
                 *end = answer.end.max(*end);
             }
         }
+
         for (member, _, answer) in whole {
             for tag in self.held(member, answer) {
                 ends.remove(&tag);
@@ -321,11 +328,15 @@ impl<'a> LockSet<'a> {
         whole.into_iter().chain(torn).min().unwrap_or_default()
     }
 
+    /// Returns true if a log has joined the layout's epoch or a later one, and so holds a prefix of its history (invariant 17).
+    fn has_joined(&self, answer: &LockAnswer) -> bool {
+        matches!(answer.generation, Some(last) if last.epoch >= self.recorded.config.layout.epoch)
+    }
+
     /// Whether the configuration that a log keeps may be newer than the one at hand, for all that its
     /// other records tell: it has taken up a later epoch than the layout's.
     fn may_be_newer(&self, answer: &LockAnswer) -> bool {
-        let layout = self.recorded.config.layout.epoch;
-        answer.generation.is_some_and(|last| last.epoch > layout)
+        matches!(answer.generation, Some(last) if last.epoch > self.recorded.config.layout.epoch)
     }
 
     /// Which of a member's tags a log holds.
@@ -336,6 +347,7 @@ impl<'a> LockSet<'a> {
 
     /// The locked logs that count, in the order of their directories.
     pub(crate) fn locked(&self) -> Vec<LockedLog> {
+        // If the lowest end decides, a torn log must not pull it down. With the majority, the highest end does.
         let least = if self.is_majority() { Version::ZERO } else { self.least_torn_end() };
         self.undamaged()
             .filter(|(_, _, answer)| !answer.torn_end || answer.end >= least)
@@ -359,14 +371,20 @@ impl<'a> LockSet<'a> {
 
     /// The logs that have answered and don't count, with what is wrong with them.
     pub(crate) fn damaged(&self) -> Vec<(ServiceRef, StoreId, String)> {
-        let damaged = self.members.iter().filter_map(|(store, member)| match &member.state {
-            State::Answered(_, answer) => {
-                let damage = self.damage(*store, answer)?;
-                Some((member.service.clone(), *store, damage))
+        let mut damaged = Vec::new();
+        for (store, member) in &self.members {
+            if let LockState::Answered(_, answer) = &member.state
+                && let Some(damage) = self.damage(*store, answer)
+            {
+                damaged.push((member.service.clone(), *store, damage));
             }
-            State::Awaited | State::Lost(_) => None,
-        });
-        damaged.collect()
+        }
+        damaged
+    }
+
+    /// Returns true if the locked logs that `counts` accepts would be enough by themselves.
+    fn suffices(&self, counts: impl Fn(&LockAnswer) -> bool) -> bool {
+        self.missing_tags(counts).is_empty()
     }
 
     /// Returns the tags that have too few holders among the locked logs that `counts` accepts.
@@ -394,6 +412,7 @@ impl<'a> LockSet<'a> {
         missing
     }
 
+    /// Returns the newest configuration that a log keeps, if it is newer than the one at hand.
     fn newer(&self) -> Option<Box<Recorded>> {
         self.answers()
             .filter_map(|(_, _, _, answer)| answer.config.as_ref())
@@ -403,11 +422,14 @@ impl<'a> LockSet<'a> {
             .map(|kept| Box::new(kept.clone()))
     }
 
-    /// What comes of the locks so far, `now` after the appointment.
+    /// Decides whether the recovery may continue, `now` after the appointment.
     pub(crate) fn judge(&mut self, now: Duration) -> Verdict {
+        // The coordinators may have been rolled back. Locks on the logs of a stale layout would not stop the newer epoch.
         if let Some(newer) = self.newer() {
             return Verdict::Newer(newer);
         }
+
+        // Without enough locks of every tag, an acknowledged commit may be only on the missing logs. No timeout changes that.
         let missing = self.missing_tags(|_| true);
         if !missing.is_empty() {
             // A log that has just answered may show an earlier one to be damaged.
@@ -415,19 +437,24 @@ impl<'a> LockSet<'a> {
             return Verdict::NotEnough { lacking: self.lacking(&missing) };
         }
         let since = *self.enough_since.get_or_insert(now);
+
+        // The locks suffice, provided that no disk has lost what it had synced. A storage may know better.
         if now < since + self.patience.torn && self.awaits_testimony() {
             return Verdict::Grace { until: since + self.patience.torn };
         }
 
-        let is_torn = !self.missing_tags(|answer| !answer.torn_end).is_empty();
-        let is_doubtful = is_torn
-            || (self.is_majority() && !self.missing_tags(|answer| !answer.restarted).is_empty());
-        let grace = if is_torn { self.patience.torn } else { self.patience.grace };
-        let until = (since + grace).max(self.patience.not_before);
+        // So may another log. If the locks rest on a torn or restarted one, even a suspect is worth waiting for.
+        let is_torn = !self.suffices(|answer| !answer.torn_end);
+        let is_doubtful =
+            is_torn || (self.is_majority() && !self.suffices(|answer| !answer.restarted));
         let is_awaited = |member: &Member| {
-            matches!(member.state, State::Awaited)
+            matches!(member.state, LockState::Awaited)
                 && (is_doubtful || !self.suspects.contains(&member.service))
         };
+
+        // The other logs get a grace in any case, because keeping one is cheaper than filling a replacement.
+        let grace = if is_torn { self.patience.torn } else { self.patience.grace };
+        let until = (since + grace).max(self.patience.not_before);
         if now < until && self.members.values().any(is_awaited) {
             Verdict::Grace { until }
         } else {
@@ -435,13 +462,14 @@ impl<'a> LockSet<'a> {
         }
     }
 
+    /// Explains to an operator why the `missing` tags have too few locks.
     fn lacking(&self, missing: &BTreeSet<Tag>) -> String {
         let mut logs = Vec::new();
         for (store, member) in &self.members {
             let state = match &member.state {
-                State::Awaited => "has not answered".to_owned(),
-                State::Lost(reason) => format!("is lost: {reason}"),
-                State::Answered(_, answer) => match self.damage(*store, answer) {
+                LockState::Awaited => "has not answered".to_owned(),
+                LockState::Lost(reason) => format!("is lost: {reason}"),
+                LockState::Answered(_, answer) => match self.damage(*store, answer) {
                     Some(damage) => format!("is damaged: {damage}"),
                     None if answer.end < self.least_end() => {
                         format!(
@@ -460,7 +488,8 @@ impl<'a> LockSet<'a> {
             logs.push(format!("{storage} knows that version {version} is committed"));
         }
 
-        let (missing, logs) = (list(missing), logs.join("; "));
+        let missing = list(missing);
+        let logs = logs.join("; ");
         if self.is_majority() {
             format!("too few undamaged logs that hold tag {missing} are locked: {logs}")
         } else {

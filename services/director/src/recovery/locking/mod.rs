@@ -214,12 +214,9 @@ async fn lock(ctx: &EpochContext, recorded: &Recorded) -> Result<Outcome, Fatal>
         };
         tokio::select! {
             biased;
-            Some(mut attempt) = attempts.next() => {
+            Some(attempt) = attempts.next() => {
                 under_way.remove(&attempt.store);
-                if let Ok(answer) = &mut attempt.result {
-                    miscount.on_answer(attempt.store, answer);
-                }
-                took(&mut set, &mut damaged, attempt)?;
+                took(&mut set, &mut miscount, &mut damaged, attempt)?;
             }
             response = witnesses.next_response() => witnesses.record(&mut set, response),
             Ok(()) = registry.changed() => {}
@@ -259,12 +256,16 @@ async fn attempt(ctx: &EpochContext, store: StoreId, pid: Pid) -> Attempt {
 
 fn took(
     set: &mut LockSet<'_>,
+    miscount: &mut Miscount<'_>,
     damaged: &mut BTreeMap<StoreId, Incarnation>,
     attempt: Attempt,
 ) -> Result<(), Fatal> {
     let Attempt { store, pid, result } = attempt;
     match result {
-        Ok(answer) => set.answered(store, pid, answer),
+        Ok(mut answer) => {
+            miscount.on_answer(store, &mut answer);
+            set.answered(store, pid, answer);
+        }
         Err(error) if is_superseded(&error) => {
             let by = "a log is locked by a later epoch or director";
             return Err(Fatal::superseded_says(&error, by));
