@@ -235,6 +235,9 @@ pub struct TimelineSummary {
     pub sampled: bool,
     /// Missing and unreadable objects, as far as they show without reading everything.
     pub problems: Vec<String>,
+    /// True if an object is unreadable because it is encrypted, and no key was given.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_key: bool,
 }
 
 /// The timelines of a backup.

@@ -243,6 +243,7 @@ impl Timeline {
             bytes: all.map_or(survey.bytes, |all| all.values().sum()),
             sampled: survey.is_sampled,
             problems: self.problems.iter().take(PROBLEMS).map(Error::to_string).collect(),
+            needs_key: self.problems.iter().any(Error::needs_key),
         }
     }
 }

@@ -3,8 +3,6 @@
 use plinth_api::{ErrorCode, Problem};
 use plinth_client::ClientError;
 
-use crate::envelope::OpenError;
-
 /// Why an operation on a backup failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Error {
@@ -14,6 +12,9 @@ pub enum Error {
     /// The location, credentials or key cannot be used.
     #[error("{0}")]
     Settings(String),
+    /// An object is encrypted, and the location names no key.
+    #[error("{0}")]
+    NeedsKey(String),
     /// A required object does not exist.
     #[error("the object {0} is missing")]
     Missing(String),
@@ -44,9 +45,11 @@ impl Error {
     #[must_use]
     pub const fn needs_operator(&self) -> bool {
         match self {
-            Error::Settings(_) | Error::Missing(_) | Error::Damaged { .. } | Error::Refused(_) => {
-                true
-            }
+            Error::Settings(_)
+            | Error::NeedsKey(_)
+            | Error::Missing(_)
+            | Error::Damaged { .. }
+            | Error::Refused(_) => true,
             Error::Unavailable(_)
             | Error::Interrupted(_)
             | Error::Superseded
@@ -54,13 +57,12 @@ impl Error {
         }
     }
 
-    /// Returns true if a message is that of an encrypted object that was read without a key.
-    #[must_use]
-    pub fn names_missing_key(message: &str) -> bool {
-        message.contains(&OpenError::NeedsKey.to_string())
+    pub(crate) const fn needs_key(&self) -> bool {
+        matches!(self, Error::NeedsKey(_))
     }
 
-    /// Returns true if a message is that of a missing or damaged object of a timeline.
+    /// Returns true if a stored problem is a missing or damaged object of a timeline. A verification's row has only the
+    /// messages, so the beginning and the URL of these two are part of the stored format.
     pub(crate) fn names_damage_in(message: &str, timeline: &str) -> bool {
         message.starts_with("the object ") && message.contains(&format!("/{timeline}/"))
     }
@@ -76,7 +78,7 @@ impl From<Error> for Problem {
         let code = match &error {
             Error::Cluster(error) => return error.clone().into(),
             Error::Unavailable(_) => ErrorCode::PeerUnavailable,
-            Error::Settings(_) => ErrorCode::InvalidRequest,
+            Error::Settings(_) | Error::NeedsKey(_) => ErrorCode::InvalidRequest,
             Error::Missing(_) | Error::Damaged { .. } | Error::Refused(_) => {
                 ErrorCode::Unsatisfiable
             }

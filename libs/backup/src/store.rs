@@ -154,9 +154,13 @@ impl Store {
                 sealed.len() as u64,
             ))
         };
-        self.runtime.unblock(open).await.map_err(|error| match error {
-            OpenError::Checksum | OpenError::Malformed => self.damaged(timeline, object, error),
-            _ => Error::Settings(format!("cannot read {}: {error}", self.url(timeline, object))),
+        self.runtime.unblock(open).await.map_err(|error| {
+            let message = format!("cannot read {}: {error}", self.url(timeline, object));
+            match error {
+                OpenError::Checksum | OpenError::Malformed => self.damaged(timeline, object, error),
+                OpenError::NeedsKey => Error::NeedsKey(message),
+                _ => Error::Settings(message),
+            }
         })
     }
 }

@@ -23,6 +23,9 @@ pub struct Verification {
     pub percent: u32,
     /// The first missing and damaged objects. Complete only at the end.
     pub problems: Vec<String>,
+    /// True if an object is encrypted, and no key was given. A job does not store this.
+    #[serde(skip)]
+    pub needs_key: bool,
 }
 
 /// Returns the pages of each snapshot, and then the segments from the first snapshot on.
@@ -92,7 +95,9 @@ pub async fn verify(
     // Without the right key every notice is unreadable, and the advice to delete it would be wrong.
     let is_readable = timelines.iter().any(|it| it.head.is_some());
     let notices = if is_readable { notice_problems(store).await? } else { Vec::new() };
-    for problem in problems.chain(&notices).map(Error::to_string) {
+    for error in problems.chain(&notices) {
+        result.needs_key |= error.needs_key();
+        let problem = error.to_string();
         if result.problems.len() < PROBLEMS && !result.problems.contains(&problem) {
             result.problems.push(problem);
         }

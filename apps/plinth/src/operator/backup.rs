@@ -12,7 +12,7 @@ use plinth_api::backup::{
     Timelines, WhichBackup,
 };
 use plinth_api::standby::ClusterRole;
-use plinth_backup::{Error, Verification, format_point};
+use plinth_backup::{Verification, format_point};
 use plinth_system_config::backup::{Continuous, Location};
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -179,11 +179,6 @@ fn status(ask: &AskArgs) -> Result<(), Refused> {
     Ok(())
 }
 
-/// Returns true if a backup cannot be read without a key. The cluster may know that key, as it does for a REST request.
-fn lacks_key(problems: &[String]) -> bool {
-    problems.iter().any(|problem| Error::names_missing_key(problem))
-}
-
 fn list(ask: &AskArgs, which: &WhichArgs) -> Result<(), Refused> {
     let location = named(which)?;
     let in_cluster = || {
@@ -193,7 +188,8 @@ fn list(ask: &AskArgs, which: &WhichArgs) -> Result<(), Refused> {
     let listed: Timelines = match &location {
         Some(location) => {
             let timelines = with_store(location, plinth_backup::list).map_err(failure)?;
-            let needs_key = timelines.iter().any(|it| lacks_key(&it.problems));
+            // The cluster may know the key, as it does for a REST request.
+            let needs_key = timelines.iter().any(|timeline| timeline.needs_key);
             needs_key.then(in_cluster).and_then(Result::ok).unwrap_or(Timelines { timelines })
         }
         None => in_cluster()?,
@@ -249,9 +245,10 @@ fn verify(ask: &AskArgs, args: &JobArgs) -> Result<(), Refused> {
             let result =
                 with_store(&location, async |store| plinth_backup::verify(store, show).await);
             redraw("");
-            let Verification { rows, bytes, problems, percent, .. } = result.map_err(failure)?;
+            let Verification { rows, bytes, problems, percent, needs_key, .. } =
+                result.map_err(failure)?;
             let state = if problems.is_empty() { "done" } else { "failed" }.to_owned();
-            let retried = lacks_key(&problems).then(in_cluster).and_then(Result::ok).flatten();
+            let retried = needs_key.then(in_cluster).and_then(Result::ok).flatten();
             retried.or(Some(JobStatus {
                 url: location.url,
                 state,

@@ -78,7 +78,8 @@ impl Agent {
         let default_ms = self.env.limits.segment_interval.as_millis() as u64;
         let interval_ms =
             restore.standby.as_ref().and_then(|it| it.interval_ms).unwrap_or(default_ms);
-        check_promotion(&status, request.force, MAX_BEHIND_MS + interval_ms)?;
+        let unnoticed = StandbyJob::unnoticed(&Rows::read(&self.env).await?, &restore);
+        check_promotion(&status, unnoticed, request.force, MAX_BEHIND_MS + interval_ms)?;
 
         if request.force && request.dry_run {
             let newer = timeout(FORECAST_TIMEOUT, self.newer_state(&restore)).await;
@@ -150,18 +151,22 @@ impl Agent {
 }
 
 /// Refuses a promotion that cannot succeed. The error of a planned one reports what a forced one would lose.
-fn check_promotion(status: &StandbyStatus, force: bool, max_behind_ms: u64) -> Result<(), Error> {
+fn check_promotion(
+    status: &StandbyStatus,
+    unnoticed: Option<String>,
+    force: bool,
+    max_behind_ms: u64,
+) -> Result<(), Error> {
     let Some(point) = status.point else {
         let why =
             "the standby has no complete copy of the primary yet; follow it with `plinth status`";
         return Err(Error::Refused(why.to_owned()));
     };
     let seconds = status.behind_ms / 1_000;
-    let unnoticed = status.warnings.iter().find(|it| it.starts_with(standby::UNNOTICED));
     let obstacle = match (status.state, &status.error) {
         _ if force => return Ok(()),
         (StandbyState::Promoting, _) => return Ok(()),
-        _ if let Some(warning) = unnoticed => warning.clone(),
+        _ if let Some(warning) = &unnoticed => warning.clone(),
         (_, Some(error)) => format!("the standby cannot follow its primary: {}", error.message),
         (StandbyState::Following, None) if status.behind_ms <= max_behind_ms => return Ok(()),
         (StandbyState::Following, None) => {
@@ -199,7 +204,7 @@ mod tests {
         };
         let error = JobError { message: String::new(), needs_operator: false, unix_ms: 0 };
         let allows = |status: StandbyStatus| {
-            [false, true].map(|force| check_promotion(&status, force, 10).is_ok())
+            [false, true].map(|force| check_promotion(&status, None, force, 10).is_ok())
         };
 
         assert_eq!(allows(current.clone()), [true, true]);

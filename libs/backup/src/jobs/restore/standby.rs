@@ -40,7 +40,6 @@ use self::holder::Holder;
 use self::state::Phase;
 pub(in crate::jobs) use self::state::{StandbyJob, status};
 use self::survey::Surveyor;
-pub(in crate::jobs) use self::survey::UNNOTICED;
 use self::tail::Tail;
 pub use self::view::{StandbyView, standby_view};
 use crate::jobs::claim::Claim;

@@ -133,7 +133,7 @@ impl Restoring {
                 self.is_dry_run
             }
             // A repair of the credentials could come much later, when nobody expects keys to be replaced.
-            Error::Settings(_) => self.is_dry_run || self.overwrites(),
+            Error::Settings(_) | Error::NeedsKey(_) => self.is_dry_run || self.overwrites(),
             error => error.needs_operator(),
         }
     }

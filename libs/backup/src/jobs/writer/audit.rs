@@ -18,7 +18,9 @@ pub(super) async fn run(writer: &Writer<'_>) -> Result<Infallible, Error> {
     loop {
         sleep(writer.env.limits.segment_interval * INTERVAL).await;
         // Outages are reported by the segment writer.
-        if let Err(error @ (Error::Interrupted(_) | Error::Settings(_))) = check(writer).await {
+        if let Err(error @ (Error::Interrupted(_) | Error::Settings(_) | Error::NeedsKey(_))) =
+            check(writer).await
+        {
             return Err(error);
         }
     }

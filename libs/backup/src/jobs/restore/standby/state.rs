@@ -160,6 +160,15 @@ impl StandbyJob {
         (self.state, self.log, self.phase) = (Some(state), Some(log), Phase::Following);
     }
 
+    /// The subject of the warning that the standby cannot announce itself in the bucket.
+    pub(super) const ATTACHED: &str = "attached";
+
+    /// Returns the warning that the primary will not notice the standby of this restore, if there is one.
+    pub(in crate::jobs) fn unnoticed(rows: &Rows, restore: &Restore) -> Option<String> {
+        let mut job = rows.record::<StandbyJob>(JobKind::Standby)?.job;
+        job.warnings.remove(StandbyJob::ATTACHED).filter(|_| job.id == restore.id)
+    }
+
     /// Sets or removes the warning about a subject.
     pub(super) fn warn(&mut self, subject: &str, warning: Option<String>) {
         self.warnings.remove(subject);

@@ -14,10 +14,6 @@ use crate::jobs::claim::Config;
 use crate::plan::{Among, plan_among};
 use crate::{At, Error, Store, original_config, succession, users};
 
-/// Begins the warning of a standby that cannot write to the bucket.
-pub(in crate::jobs) const UNNOTICED: &str =
-    "the primary will not notice this standby or its promotion";
-
 /// Remembers what the last survey has found.
 #[derive(Default)]
 pub(super) struct Surveyor {
@@ -97,13 +93,13 @@ impl Surveyor {
 pub(super) async fn attach(holder: &Holder<'_>, store: &Store) {
     let warning = match succession::attach(store, &holder.claim.job().await.primary).await {
         Ok(()) => None,
-        Err(error) if error.needs_operator() => {
-            Some(format!("{UNNOTICED}, and looks behind while it is idle: {error}"))
-        }
+        Err(error) if error.needs_operator() => Some(format!(
+            "the primary will not notice this standby or its promotion, and looks behind while it is idle: {error}"
+        )),
         // Reading the next segment reports an outage.
         Err(_) => return,
     };
-    holder.claim.edit(|job| job.warn("attached", warning)).await;
+    holder.claim.edit(|job| job.warn(StandbyJob::ATTACHED, warning)).await;
 }
 
 fn is_candidate(primary: &Tenure, timeline: &Timeline) -> bool {
