@@ -6,6 +6,7 @@ use std::fmt;
 use plinth_types::{Epoch, Key, KeyRange, ServiceRef, StoreId, Tag, Version};
 use serde::{Deserialize, Serialize};
 
+use crate::shortcomings::Shortcoming;
 use crate::{Endpoint, Nothing};
 
 /// The most rows that one checksum covers.
@@ -134,20 +135,18 @@ impl ReplicaDamage {
     pub fn is_in_rows(&self) -> bool {
         !self.range.is_empty()
     }
+
+    /// Returns the damage as status shows it, without the keys.
+    #[must_use]
+    pub fn shortcoming(&self) -> Shortcoming {
+        let tag = self.is_in_rows().then_some(self.tag);
+        Shortcoming::Damaged { service: self.service.clone(), tag, damage: self.kind }
+    }
 }
 
-/// Names no keys, because status is visible to callers who may not read them.
 impl fmt::Display for ReplicaDamage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ReplicaDamage { service, tag, .. } = self;
-        match self.kind {
-            _ if !self.is_in_rows() => write!(f, "{service} cannot read part of its store"),
-            DamageKind::Unreadable => write!(f, "{service} cannot read part of tag {tag}"),
-            DamageKind::Differs => write!(f, "{service} differs from the majority of tag {tag}"),
-            DamageKind::NoMajority => {
-                write!(f, "{service} differs from another replica of tag {tag}, with no majority")
-            }
-        }
+        self.shortcoming().fmt(f)
     }
 }
 

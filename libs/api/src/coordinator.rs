@@ -8,7 +8,7 @@ use plinth_types::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::diagnosis::Census;
+use crate::diagnosis::{Blocker, Census};
 use crate::director::PhaseTime;
 use crate::events::ClusterEvent;
 use crate::foreman::{NodeOrders, NodeReport};
@@ -48,6 +48,9 @@ pub struct Bootstrap {
     /// What the coordinator is waiting for, while the source is `deciding`.
     #[serde(default)]
     pub waiting_for: Option<String>,
+    /// The same, with its facts. Release 0.4.0 omits it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub blocker: Option<Blocker>,
 }
 
 /// The status of a coordinator, and its view of the cluster.
@@ -85,6 +88,12 @@ pub struct Status {
     /// Why the cluster cannot make progress.
     #[serde(default)]
     pub problem: Option<String>,
+    /// The same problem, with its facts. Release 0.4.0 omits it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub blocker: Option<Blocker>,
+    /// The nodes that ended the previous epoch, as far as the leader has seen that. Release 0.4.0 omits them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub suspects: Option<BTreeSet<NodeId>>,
     /// Conditions that need an operator but do not affect service yet, such as a certificate that expires soon.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,

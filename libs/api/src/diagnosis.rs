@@ -1,12 +1,16 @@
 //! What is wrong with a cluster, and how busy it is.
 
-use std::collections::BTreeMap;
+mod kinds;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use plinth_types::{NodeId, ServiceRef};
 use serde::{Deserialize, Serialize};
 
 use crate::Endpoint;
+
+pub use kinds::{FindingKind, Severity};
 
 /// One problem: its cause, its effect and its remedy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -28,10 +32,97 @@ pub struct Finding {
     pub action: Option<String>,
 }
 
+impl Finding {
+    /// Creates a finding with the usual severity of its kind, which blames no node.
+    #[must_use]
+    pub fn new(kind: FindingKind, cause: impl Into<String>) -> Finding {
+        Finding {
+            kind: kind.name().to_owned(),
+            severity: kind.severity().name().to_owned(),
+            nodes: Vec::new(),
+            cause: cause.into(),
+            effect: None,
+            action: None,
+        }
+    }
+
+    /// Returns true if the finding is of this kind.
+    #[must_use]
+    pub fn is(&self, kind: FindingKind) -> bool {
+        self.kind == kind.name()
+    }
+
+    /// Replaces the usual severity.
+    #[must_use]
+    pub fn severity(self, severity: Severity) -> Finding {
+        Finding { severity: severity.name().to_owned(), ..self }
+    }
+
+    /// Sets the nodes that cause the problem. They are listed by name, and each only once.
+    #[must_use]
+    pub fn blaming<'a>(self, nodes: impl IntoIterator<Item = &'a NodeId>) -> Finding {
+        let nodes: BTreeSet<&NodeId> = nodes.into_iter().collect();
+        Finding { nodes: nodes.into_iter().cloned().collect(), ..self }
+    }
+
+    /// Sets the effect on clients and data.
+    #[must_use]
+    pub fn effect(self, effect: impl Into<String>) -> Finding {
+        Finding { effect: Some(effect.into()), ..self }
+    }
+
+    /// Sets the remedy.
+    #[must_use]
+    pub fn action(self, action: impl Into<String>) -> Finding {
+        Finding { action: Some(action.into()), ..self }
+    }
+}
+
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.cause)?;
         self.effect.iter().chain(&self.action).try_for_each(|part| write!(f, "; {part}"))
+    }
+}
+
+/// The reason why a recovery or a coordinator's start cannot proceed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Blocker {
+    /// The reason, for people.
+    pub description: String,
+    /// The nodes that are awaited or at fault, if known.
+    pub nodes: BTreeSet<NodeId>,
+    /// True if the way out may be a manual recovery.
+    pub suggests_recovery: bool,
+}
+
+impl Blocker {
+    /// Creates a blocker that blames no node, and needs no operator.
+    #[must_use]
+    pub fn new(description: impl Into<String>) -> Blocker {
+        Blocker {
+            description: description.into(),
+            nodes: BTreeSet::new(),
+            suggests_recovery: false,
+        }
+    }
+
+    /// Sets the nodes that are awaited or at fault.
+    #[must_use]
+    pub fn blaming<'a>(self, nodes: impl IntoIterator<Item = &'a NodeId>) -> Blocker {
+        Blocker { nodes: nodes.into_iter().cloned().collect(), ..self }
+    }
+
+    /// Marks that the way out may be a manual recovery.
+    #[must_use]
+    pub fn suggesting_recovery(self) -> Blocker {
+        Blocker { suggests_recovery: true, ..self }
+    }
+
+    /// Puts words before the description.
+    #[must_use]
+    pub fn prefixed(self, prefix: &str) -> Blocker {
+        Blocker { description: format!("{prefix}{}", self.description), ..self }
     }
 }
 

@@ -4,7 +4,9 @@ use plinth_system_config::{Feature, Recorded, Service, SystemConfig, Unsupported
 use plinth_types::{Epoch, Incarnation, NodeId, Pid, ServiceRef, StoreId, Tag};
 use serde::{Deserialize, Serialize};
 
+use crate::diagnosis::Blocker;
 use crate::foreman::NodeReport;
+use crate::shortcomings::{self, Shortcoming};
 use crate::{Endpoint, Nothing};
 
 /// Begins an epoch. A director process serves only one.
@@ -95,6 +97,9 @@ pub struct Status {
     /// The reason why the phase cannot proceed, if it is blocked.
     #[serde(default)]
     pub stalled: Option<String>,
+    /// The same reason, with its facts. Release 0.4.0 omits it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub blocker: Option<Blocker>,
     /// The phases of this epoch's recovery so far.
     pub phases: Vec<PhaseTime>,
     /// The state of commit throttling; absent until commits are accepted.
@@ -112,6 +117,9 @@ pub struct Status {
     /// Descriptions of missing replicas, of replicas or logs that share a zone, and of disks that are low on space.
     #[serde(default)]
     pub degraded: Vec<String>,
+    /// The facts of each description in `degraded`. Release 0.4.0 omits them.
+    #[serde(default, deserialize_with = "shortcomings::decode_known")]
+    pub shortcomings: Vec<Shortcoming>,
 }
 
 plinth_types::decode_once!(Status);

@@ -37,6 +37,7 @@ pub mod resolver;
 pub mod resources;
 pub mod sequencer;
 pub mod shards;
+pub mod shortcomings;
 pub mod space;
 pub mod standby;
 pub mod storage;

@@ -16,6 +16,7 @@ use plinth_types::{Epoch, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::director::FaultyNode;
+use crate::shortcomings::Shortcoming;
 use crate::{CallError, Endpoint, ErrorCode, Nothing, TransportError};
 
 /// How long a node must pass its tests, after its first exclusion and after each further one. The first is short because a
@@ -246,21 +247,26 @@ impl NodeFaults {
 
     /// Describes the exclusions that an operator should know of. A node that has merely been restarted once is not among them.
     #[must_use]
-    pub fn describe(&self, avoided: &BTreeSet<NodeId>) -> Vec<(&NodeId, String)> {
+    pub fn describe(&self, avoided: &BTreeSet<NodeId>) -> Vec<(&NodeId, Shortcoming)> {
         let excluded = self.0.iter().filter(|entry| entry.is_excluded);
         let notable = excluded.filter(|entry| entry.is_impaired || entry.exclusions > 1);
         let descriptions = notable.map(|entry| {
-            let Entry { node, reason, exclusions, .. } = entry;
-            let seconds = entry.probation().as_secs();
-            let mut text = if avoided.contains(node) {
-                format!("commits avoid {node} until it has passed its tests for {seconds} s, because {reason}")
-            } else {
-                format!("too few healthy nodes remain for commits to avoid {node}, although {reason}")
-            };
-            if *exclusions > 1 {
-                text += &format!("; it has failed {exclusions} times in a row");
+            let node = entry.node.clone();
+            let mut reason = entry.reason.clone();
+            if entry.exclusions > 1 {
+                reason += &format!("; it has failed {} times in a row", entry.exclusions);
             }
-            (node, text)
+
+            let shortcoming = if avoided.contains(&node) {
+                let probation_seconds = entry.probation().as_secs();
+                Shortcoming::AvoidedNode { node, probation_seconds, reason }
+            } else {
+                let description = format!(
+                    "too few healthy nodes remain for commits to avoid {node}, although {reason}"
+                );
+                Shortcoming::ImpairedNodes { nodes: vec![node], description }
+            };
+            (&entry.node, shortcoming)
         });
         descriptions.collect()
     }

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use plinth_api::coordinator::Bootstrap;
+use plinth_api::diagnosis::Blocker;
 use plinth_service::Context;
 use plinth_types::{ConfigVersion, Epoch};
 use tokio::sync::watch;
@@ -34,6 +35,7 @@ pub(crate) fn deciding() -> Bootstrap {
         config_version: ConfigVersion(0),
         rejected: Vec::new(),
         waiting_for: None,
+        blocker: None,
     }
 }
 
@@ -112,15 +114,17 @@ impl Startup {
     }
 
     /// Reports what an undecided bootstrap is waiting for, and which configurations it could not use.
-    pub(crate) fn report_waiting(&self, what: &str, rejected: &[String]) {
+    pub(crate) fn report_waiting(&self, blocker: &Blocker, rejected: &[String]) {
+        let what = blocker.description.as_str();
         self.status.send_if_modified(|bootstrap| {
             if bootstrap.source != DECIDING {
                 return false;
             }
-            let is_new = bootstrap.waiting_for.as_deref() != Some(what);
+            let is_new = bootstrap.blocker.as_ref() != Some(blocker);
             if is_new {
                 tracing::info!(waiting_for = what, "bootstrap");
                 bootstrap.waiting_for = Some(what.to_owned());
+                bootstrap.blocker = Some(blocker.clone());
             }
             bootstrap.rejected = rejected.to_vec();
 

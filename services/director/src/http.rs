@@ -15,6 +15,7 @@ use plinth_api::issuers::{ChangeIssuer, IssuerChanged};
 use plinth_api::layout_updates::{LayoutUpdate, LayoutUpdateQuery};
 use plinth_api::members::{MembersRecorded, RecordMembers};
 use plinth_api::nodes::{NodeOrdered, OrderNode};
+use plinth_api::shortcomings::sentences;
 use plinth_api::users::{self, AccountsChanged, ChangeAccounts, ChangeUser, UserChanged};
 use plinth_api::{ErrorCode, Nothing};
 use plinth_service::{
@@ -414,6 +415,7 @@ async fn record_members(
 async fn status(State(handle): State<DirectorHandle>) -> Answer<Status> {
     let mut status = handle.progress.status();
     let nodes = handle.registry.borrow().clone();
-    status.degraded = [handle.health.descriptions(&nodes), status.degraded].concat();
+    status.shortcomings = [handle.health.shortcomings(&nodes), status.shortcomings].concat();
+    status.degraded = sentences(&status.shortcomings);
     Ok(Json(status))
 }

@@ -416,6 +416,8 @@ fn status_of(epoch: Epoch, pid: Pid) -> Status {
         ready: true,
         config_version: ConfigVersion(1),
         problem: None,
+        blocker: None,
+        suspects: None,
         warnings: vec![],
         bootstrap: Bootstrap {
             source: "default".to_owned(),
@@ -424,6 +426,7 @@ fn status_of(epoch: Epoch, pid: Pid) -> Status {
             config_version: ConfigVersion(0),
             rejected: vec![],
             waiting_for: None,
+            blocker: None,
         },
     }
 }

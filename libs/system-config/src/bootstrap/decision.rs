@@ -156,6 +156,20 @@ pub enum Missing {
     Founding,
 }
 
+impl Missing {
+    /// Returns the node that is awaited, if there is one.
+    #[must_use]
+    pub const fn node(&self) -> Option<&NodeId> {
+        match self {
+            Missing::Coordinator(service) | Missing::Worker(Keeper { service, .. }) => {
+                Some(&service.node)
+            }
+            Missing::Foreman(node) => Some(node),
+            Missing::Founding => None,
+        }
+    }
+}
+
 impl fmt::Display for Missing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -1,7 +1,9 @@
 //! The ways in which an epoch ends, and the requests and reports that end one.
 
+use std::collections::BTreeSet;
+
 use plinth_api::coordinator::{Appointed, EpochEnded};
-use plinth_types::Epoch;
+use plinth_types::{Epoch, NodeId};
 use tokio::sync::watch;
 
 use crate::state::ClusterState;
@@ -51,6 +53,19 @@ impl Ending {
 
     pub(super) fn blameless(cause: String) -> Ending {
         Ending { cause, kind: EndingKind::Blameless }
+    }
+
+    /// Returns the nodes that may have caused the end of this appointment.
+    pub(super) fn suspects(&self, appointed: &Appointed) -> BTreeSet<NodeId> {
+        match &self.kind {
+            EndingKind::Reported(report) => {
+                report.suspects.iter().map(|service| service.node.clone()).collect()
+            }
+            EndingKind::Lost(_) => BTreeSet::from([appointed.service.node.clone()]),
+            EndingKind::Requested { .. } | EndingKind::Voided | EndingKind::Blameless => {
+                BTreeSet::new()
+            }
+        }
     }
 }
 

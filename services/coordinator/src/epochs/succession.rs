@@ -7,7 +7,8 @@ use super::ending::{Ending, EndingKind};
 use super::restart;
 use crate::state::ClusterState;
 
-/// Separates the cause of a failed recovery from that of the outage.
+/// Separates the cause of a failed recovery from that of the outage. Raft stores both in an appointment's one text, from which
+/// a new leader reads them, so this is part of the stored format.
 const OUTAGE: &str = " (the outage began with: ";
 
 /// The facts that the epochs which ended in this term pass on to their successors. A new leader begins without them.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use plinth_api::ErrorCode;
 use plinth_api::coordinator::Appointed;
+use plinth_api::diagnosis::Blocker;
 use plinth_service::Failure;
 use plinth_types::{Incarnation, NodeId};
 use tokio::sync::mpsc;
@@ -65,7 +66,7 @@ impl<'a> Term<'a> {
     }
 
     async fn pause_after(&self, failure: &Failure) {
-        self.view.show_problem(Some(failure.0.detail.clone()));
+        self.view.show_problem(Some(Blocker::new(&failure.0.detail)));
         sleep(LEADER_POLL).await;
     }
 
@@ -186,7 +187,7 @@ impl<'a> Term<'a> {
             tracing::warn!(epoch = %appointed.epoch, director = %appointed.service, cause, "the epoch is over");
         }
         self.ctx.env.meters.count_end(was_ready);
-        self.view.clear();
+        self.view.show_end(ending.suspects(appointed));
     }
 
     /// Waits until a standby is running and the backoff has passed. Returns `None` if this coordinator is stopping.
@@ -221,10 +222,11 @@ impl<'a> Term<'a> {
                 Ok(_) if is_backing_off && !backoff.is_zero() => {
                     let cause =
                         self.succession.observed_cause().unwrap_or("its director has ended");
-                    self.view.show_problem(Some(format!(
+                    let problem = Blocker::new(format!(
                         "{failed} epochs in a row have failed: the next one begins in {} ms. The last one ended: {cause}",
                         delay.as_millis()
-                    )));
+                    ));
+                    self.view.show_problem(Some(problem.blaming(&self.view.get().suspects)));
                     backoff
                 }
                 Ok(candidate) => {
@@ -235,7 +237,7 @@ impl<'a> Term<'a> {
                     home_wait
                 }
                 Err(problem) => {
-                    self.view.show_problem(Some(problem));
+                    self.view.show_problem(Some(Blocker::new(problem)));
                     if self.dismiss(state).await {
                         env.context.runtime().mark("coordinator.dismissed_director");
                     }

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_api::coordinator::{Bootstrap, Founding, JOIN, JoinRequest};
+use plinth_api::diagnosis::Blocker;
 use plinth_api::{CallError, ErrorCode, Target};
 use plinth_system_config::BootstrapSource;
 use plinth_system_config::bootstrap::{
-    Decision, Floor, Inputs, Known, Missing, Outcome, RaftState, decide, recovery_option,
+    Decision, Floor, Inputs, Known, Missing, Obstacle, Outcome, RaftState, decide, recovery_option,
 };
 use plinth_types::{Epoch, GroupId, ServiceRef, Version};
 use tokio::time::{Instant, sleep, timeout};
@@ -144,16 +145,18 @@ impl Rounds<'_> {
 
             // No start is known to be safe.
             Decision::Wait { missing } => {
-                let mut what = describe_missing(&missing);
+                let nodes = missing.iter().filter_map(Missing::node);
+                let mut blocker = Blocker::new(describe_missing(&missing)).blaming(nodes);
                 if self.since.elapsed() > SUGGEST_RECOVERY_AFTER
                     && recovery_option(&inputs, env.context.runtime().unix_ms()).is_ok()
                 {
-                    what += "; if that will never happen, run `plinth recover`";
+                    blocker.description += "; if that will never happen, run `plinth recover`";
+                    blocker.suggests_recovery = true;
                 }
-                self.waiting_for(&what, &rejected);
+                self.founder.startup().report_waiting(&blocker, &rejected);
             }
             Decision::Unready { obstacle } => {
-                self.waiting_for(&format!("an operator: {obstacle}"), &rejected);
+                self.founder.startup().report_waiting(&request_for_operator(&obstacle), &rejected);
             }
         }
     }
@@ -302,7 +305,7 @@ impl Rounds<'_> {
     }
 
     fn waiting_for(&self, what: &str, rejected: &[String]) {
-        self.founder.startup().report_waiting(what, rejected);
+        self.founder.startup().report_waiting(&Blocker::new(what), rejected);
     }
 }
 
@@ -326,6 +329,19 @@ fn has_responded(inputs: &Inputs, member: &ServiceRef) -> bool {
 pub(crate) fn describe_missing(missing: &[Missing]) -> String {
     let all: Vec<String> = missing.iter().map(ToString::to_string).collect();
     all.join(", ")
+}
+
+fn request_for_operator(obstacle: &Obstacle) -> Blocker {
+    let blocker = Blocker::new(format!("an operator: {obstacle}"));
+    match obstacle {
+        // The remedy is a repair of the disk, or another node.
+        Obstacle::OwnStoreUnreadable => blocker,
+        Obstacle::ForeignNode { node, .. } => blocker.blaming([node]),
+        Obstacle::NodeInUse { node, .. } | Obstacle::UnrecordedWorkers(ServiceRef { node, .. }) => {
+            blocker.blaming([node]).suggesting_recovery()
+        }
+        _ => blocker.suggesting_recovery(),
+    }
 }
 
 fn describe_rejected(outcome: &Outcome) -> Vec<String> {

@@ -504,6 +504,7 @@ fn status_after_founding(founding: &Founding) -> Bootstrap {
         config_version: stamp.config_version,
         rejected: Vec::new(),
         waiting_for: None,
+        blocker: None,
     }
 }
 

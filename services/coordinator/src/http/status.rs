@@ -8,6 +8,7 @@ use http::HeaderMap;
 use plinth_api::coordinator::{
     BEGIN_RECOVERY, BeginRecovery, Begun, COORDINATED_STATE, RECOVERIES, Recoveries, STATUS, Status,
 };
+use plinth_api::diagnosis::Blocker;
 use plinth_api::import::{REVISION_LIMIT, SKIP_VERSIONS, SkipVersions};
 use plinth_api::{ErrorCode, Nothing};
 use plinth_service::{Caller, Failure, Json, Query, config_response, tagged};
@@ -31,6 +32,7 @@ pub(super) fn own_status(node: &Node, group: Option<&Group>) -> Status {
     let bootstrap = node.startup.status();
     let service = node.env.context.service().clone();
     let warnings = node.registry.certificate_problems();
+    let waiting = bootstrap.blocker.clone().map(|blocker| blocker.prefixed("waiting for "));
     let Some(group) = group else {
         return Status {
             service,
@@ -46,7 +48,9 @@ pub(super) fn own_status(node: &Node, group: Option<&Group>) -> Status {
             phase: "bootstrap".to_owned(),
             ready: false,
             config_version: bootstrap.config_version,
-            problem: bootstrap.waiting_for.as_ref().map(|what| format!("waiting for {what}")),
+            problem: waiting.clone().map(|blocker| blocker.description),
+            blocker: waiting,
+            suspects: None,
             warnings,
             bootstrap,
         };
@@ -61,16 +65,16 @@ pub(super) fn own_status(node: &Node, group: Option<&Group>) -> Status {
     let director = state.appointed.as_ref().map(|appointed| appointed.pid.incarnation);
     let is_watched = view.watched.is_some() && view.watched == director;
     let is_ready = state.appointed.is_some() && state.ready_epoch == state.epoch;
-    let waiting = bootstrap.waiting_for.as_ref().map(|what| format!("waiting for {what}"));
     // One epoch after another that fails must not look like one that is only slow.
     let cause = state.appointed.as_ref().map(|appointed| &appointed.cause);
-    let failing = cause
-        .filter(|_| !is_ready && state.failed_epochs() > 1)
-        .map(|cause| format!("the previous epoch failed: {cause}"));
-    let no_leader = leader.is_none().then(|| "the coordinators have no leader".to_owned());
+    let failing = cause.filter(|_| !is_ready && state.failed_epochs() > 1).map(|cause| {
+        Blocker::new(format!("the previous epoch failed: {cause}")).blaming(&view.suspects)
+    });
+    let no_leader = leader.is_none().then(|| Blocker::new("the coordinators have no leader"));
     let no_quorum = group
         .has_lost_quorum()
-        .then(|| "no majority of the coordinators responds to the leader".to_owned());
+        .then(|| Blocker::new("no majority of the coordinators responds to the leader"));
+    let blocker = view.problem.or(waiting).or(no_leader).or(no_quorum).or(failing);
     Status {
         service,
         cluster: node.env.cluster.cluster_id,
@@ -88,7 +92,9 @@ pub(super) fn own_status(node: &Node, group: Option<&Group>) -> Status {
         // A leader vouches for the director that it sees; a follower only passes on what is agreed.
         ready: is_ready && leader.is_some() && (is_watched || !is_leader),
         config_version: state.config_version(),
-        problem: view.problem.or(waiting).or(no_leader).or(no_quorum).or(failing),
+        problem: blocker.clone().map(|blocker| blocker.description),
+        blocker,
+        suspects: Some(view.suspects),
         director: state.appointed.clone(),
         leader,
         warnings,
@@ -130,7 +136,12 @@ pub(super) async fn status(
         },
         Ok(_) => own,
         // A service that does not answer can't vouch for anything.
-        Err(error) => Status { ready: false, problem: Some(error.to_string()), ..own },
+        Err(error) => Status {
+            ready: false,
+            problem: Some(error.to_string()),
+            blocker: Some(Blocker::new(error.to_string())),
+            ..own
+        },
     })
 }
 

@@ -114,6 +114,8 @@ async fn status(State(own): State<Secretary>) -> Json<DirectorStatus> {
         data,
         checked_unix_ms,
         degraded,
+        blocker: None,
+        shortcomings: vec![],
     })
 }
 

@@ -110,7 +110,19 @@ async fn director_status(State(told): State<Told>) -> Json<Status> {
     let (phase, stalled, phases) = ("standby".to_owned(), None, vec![]);
     let (copies, degraded) = (vec![], vec![]);
     let (rate, data, checked_unix_ms) = (None, None, None);
-    Json(Status { epoch, phase, stalled, phases, rate, copies, data, checked_unix_ms, degraded })
+    Json(Status {
+        epoch,
+        phase,
+        stalled,
+        phases,
+        rate,
+        copies,
+        data,
+        checked_unix_ms,
+        degraded,
+        blocker: None,
+        shortcomings: vec![],
+    })
 }
 
 #[utoipa::path(patch, path = "/v1/config", request_body = ConfigPatch, responses((status = 200, body = ConfigPatched)))]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use plinth_api::check::DamageKind;
+use plinth_api::check::{DamageKind, ReplicaDamage};
 use plinth_telemetry::{Gauge, MetricError};
 
 use crate::epoch::context::EpochContext;
@@ -57,7 +57,7 @@ async fn follow(ctx: &EpochContext) -> Result<(), MetricError> {
     loop {
         let status = changes.borrow_and_update().clone().unwrap_or_default();
         let last = status.last.unwrap_or_default();
-        let problems = status.damaged.iter().map(ToString::to_string).collect();
+        let problems = status.damaged.iter().map(ReplicaDamage::shortcoming).collect();
         ctx.progress.show_check(problems, last.finished_unix_ms);
         for kind in [DamageKind::Unreadable, DamageKind::Differs, DamageKind::NoMajority] {
             // Include the last pass, or a replica that is rebuilt between two scrapes would raise no alert.

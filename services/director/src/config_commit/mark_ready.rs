@@ -2,6 +2,7 @@
 //! coordinators hear of each.
 
 use plinth_api::coordinator::{READY, ReadyRequest, Recovery};
+use plinth_api::diagnosis::Blocker;
 use tokio::time::{Instant, sleep};
 
 use crate::config::{RECORD_DEADLINE, RETRY};
@@ -35,7 +36,8 @@ pub(crate) async fn mark_ready(
         if Instant::now() >= deadline {
             return Err(Fatal::new(format!("no coordinator answers: {}", RedactedError(&error))));
         }
-        ctx.stalled(Some(format!("no coordinator answers: {}", RedactedError(&error))));
+        let reason = format!("no coordinator answers: {}", RedactedError(&error));
+        ctx.blocked(Blocker::new(reason));
         sleep(RETRY).await;
     }
     ctx.stalled(None);

@@ -8,6 +8,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use plinth_api::Nothing;
 use plinth_api::commit_proxy::{COMMIT, CommitRequest, Peer};
+use plinth_api::diagnosis::Blocker;
 use plinth_api::events::ClusterEvent;
 use plinth_api::storage::{self, SHARD_CONFIG, ShardConfig, ShardConfigQuery};
 use plinth_system_config::{Feature, LastRecovery, Recorded, system_changes, system_mutations};
@@ -151,7 +152,8 @@ async fn prove(
             return Err(Fatal::new(format!("not durable in time: {}", lacking(proof))));
         };
         if began.elapsed() >= SLOW {
-            ctx.stalled(Some(lacking(proof)));
+            let blocker = Blocker::new(lacking(proof)).blaming(proof.awaited_nodes());
+            ctx.blocked(blocker.suggesting_recovery());
         }
         let confirms = match answer {
             Ok(Some(answer)) => proof.offer(store, &answer),

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use plinth_api::storage::{KeyValue, ShardConfig};
 use plinth_system_config::{EncodeError, LastRecovery, Layout, Recorded, keys, system_rows};
-use plinth_types::{Epoch, Key, ServiceRef, StoreId, Value, Version};
+use plinth_types::{Epoch, Key, NodeId, ServiceRef, StoreId, Value, Version};
 
 /// What a storage that holds the configuration must return.
 struct Expected {
@@ -146,6 +146,13 @@ impl Proof {
     /// Whether a majority of each team has confirmed.
     pub(crate) fn is_complete(&self) -> bool {
         self.missing().next().is_none()
+    }
+
+    /// Returns the nodes of the members that have not confirmed, in the teams that lack a majority.
+    pub(crate) fn awaited_nodes(&self) -> impl Iterator<Item = &NodeId> {
+        let members = self.missing().flat_map(|team| &team.members);
+        let awaited = members.filter(|(store, _)| !self.confirmed.contains(store));
+        awaited.map(|(_, service)| &service.node)
     }
 
     /// Of which team too few have confirmed, and why, in words.

@@ -7,6 +7,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use plinth_api::commit_proxy::Peer;
 use plinth_api::coordinator::{RECORD, RecordRequest};
+use plinth_api::diagnosis::Blocker;
 use plinth_api::events::ClusterEvent;
 use plinth_system_config::Recorded;
 use plinth_types::ConfigVersion;
@@ -56,7 +57,8 @@ pub(crate) async fn record(
                 RedactedError(&error)
             )));
         }
-        ctx.stalled(Some(format!("no coordinator records the layout: {}", RedactedError(&error))));
+        let reason = format!("no coordinator records the layout: {}", RedactedError(&error));
+        ctx.blocked(Blocker::new(reason));
         sleep(RETRY).await;
     }
 }

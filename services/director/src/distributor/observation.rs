@@ -9,6 +9,7 @@ use plinth_api::check::CheckStatus;
 use plinth_api::commit_proxy::Peer;
 use plinth_api::director::CopyProgress;
 use plinth_api::foreman::WorkerState;
+use plinth_api::shortcomings::Shortcoming;
 use plinth_api::storage::{self, Status};
 use plinth_api::{Nothing, log};
 use plinth_system_config::Layout;
@@ -55,7 +56,7 @@ pub(super) struct Observer {
     meter: Meter,
     last_look: Option<Instant>,
     /// The problems of the previous observation.
-    problems: Vec<String>,
+    problems: Vec<Shortcoming>,
 }
 
 /// The state of the storages and logs at one moment.
@@ -290,7 +291,7 @@ impl Observer {
     }
 
     /// Returns the problems that the previous observation had too, so that one slow response is not reported.
-    pub(super) fn lasting(&mut self, problems: Vec<String>) -> Vec<String> {
+    pub(super) fn lasting(&mut self, problems: Vec<Shortcoming>) -> Vec<Shortcoming> {
         let lasting = problems.iter().filter(|it| self.problems.contains(it)).cloned().collect();
         self.problems = problems;
         lasting

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_api::commit_proxy::Peer;
+use plinth_api::diagnosis::Blocker;
 use plinth_api::{CallError, Endpoint, ErrorCode, Target};
 use plinth_service::{Context, KnownCoordinators};
 use plinth_system_config::RecoveryPhase;
@@ -217,7 +218,13 @@ impl EpochContext {
         self.service.runtime().mark(mark);
     }
 
-    /// Shows why the phase waits, or that it goes on.
+    /// Shows why the phase waits.
+    pub(crate) fn blocked(&self, blocker: Blocker) {
+        self.stalled(Some(blocker.description.clone()));
+        self.progress.show_blocker(blocker);
+    }
+
+    /// Shows that the phase goes on, or only in words why it waits. Prefer [`EpochContext::blocked`] for the latter.
     pub(crate) fn stalled(&self, reason: Option<String>) {
         if let Some(phase) = self.progress.stall(reason.clone())
             && let Some(reason) = reason

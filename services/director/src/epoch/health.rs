@@ -8,6 +8,7 @@ use plinth_api::director::FaultyNode;
 use plinth_api::foreman::NodeReport;
 use plinth_api::node_faults::{NodeFaults, TestResult};
 use plinth_api::resources::NodeResources;
+use plinth_api::shortcomings::Shortcoming;
 use plinth_types::{NodeId, ServiceKind};
 use tokio::time::Instant;
 
@@ -159,11 +160,11 @@ impl NodeHealth {
     }
 
     /// Describes the notable exclusions, for the status. A node that does not report has a finding of its own.
-    pub(crate) fn descriptions(&self, nodes: &Registry) -> Vec<String> {
+    pub(crate) fn shortcomings(&self, nodes: &Registry) -> Vec<Shortcoming> {
         let avoided = self.avoided(nodes);
         let faults = self.lock();
         let running = faults.describe(&avoided).into_iter().filter(|it| nodes.node(it.0).is_some());
-        running.map(|(_, description)| description).collect()
+        running.map(|(_, shortcoming)| shortcoming).collect()
     }
 }
 

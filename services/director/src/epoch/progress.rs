@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use plinth_api::diagnosis::Blocker;
 use plinth_api::director::{CopyProgress, DataEstimate, PhaseTime, RateStatus, Status};
 use plinth_api::shards::Shards;
+use plinth_api::shortcomings::{Shortcoming, sentences};
 use plinth_system_config::{PhaseDuration, RecoveryPhase};
 use plinth_types::{Epoch, StoreId};
 use tokio::sync::watch;
@@ -17,16 +19,18 @@ pub(crate) const STANDBY: &str = "standby";
 struct Timeline {
     epoch: Epoch,
     stalled: Option<String>,
+    /// The facts of the latest stall that had any.
+    blocker: Option<Blocker>,
     phases: Vec<(RecoveryPhase, Duration, Option<Duration>)>,
     rate: Option<RateStatus>,
     copies: Vec<CopyProgress>,
     data: Option<DataEstimate>,
     checked_unix_ms: Option<u64>,
-    damage: Vec<String>,
-    degraded: Vec<String>,
-    disks: Vec<String>,
-    /// Descriptions of the storages that have commits which a recovery has discarded.
-    losses: BTreeMap<StoreId, String>,
+    damage: Vec<Shortcoming>,
+    redundancy: Vec<Shortcoming>,
+    disks: Vec<Shortcoming>,
+    /// The storages that have commits which a recovery has discarded.
+    losses: BTreeMap<StoreId, Shortcoming>,
 }
 
 /// The course of a recovery. Times count from the appointment.
@@ -79,6 +83,10 @@ impl Progress {
         timeline.phases.last().filter(|_| has_changed).map(|(phase, ..)| *phase)
     }
 
+    pub(crate) fn show_blocker(&self, blocker: Blocker) {
+        self.timeline().blocker = Some(blocker);
+    }
+
     pub(crate) fn data(&self) -> Option<DataEstimate> {
         self.timeline().data
     }
@@ -88,7 +96,7 @@ impl Progress {
     }
 
     /// Shows the damaged replicas, and when the check last finished a pass.
-    pub(crate) fn show_check(&self, damage: Vec<String>, checked_unix_ms: Option<u64>) {
+    pub(crate) fn show_check(&self, damage: Vec<Shortcoming>, checked_unix_ms: Option<u64>) {
         let mut timeline = self.timeline();
         (timeline.damage, timeline.checked_unix_ms) = (damage, checked_unix_ms);
     }
@@ -98,41 +106,48 @@ impl Progress {
         self.timeline().rate = Some(rate);
     }
 
-    /// The disks that have too little room, in words.
-    pub(crate) fn show_disks(&self, disks: Vec<String>) {
+    /// Shows the disks that have too little free space.
+    pub(crate) fn show_disks(&self, disks: Vec<Shortcoming>) {
         self.timeline().disks = disks;
     }
 
     /// How far the copies are, and where copies are lacking. What has changed is logged.
-    pub(crate) fn show_copies(&self, copies: Vec<CopyProgress>, degraded: Vec<String>) {
+    pub(crate) fn show_copies(&self, copies: Vec<CopyProgress>, lacking: Vec<Shortcoming>) {
         let mut timeline = self.timeline();
-        if timeline.degraded != degraded {
-            match degraded.is_empty() {
-                true => tracing::info!("every copy is there"),
-                false => tracing::warn!(degraded = degraded.join("; "), "copies are lacking"),
+        if timeline.redundancy != lacking {
+            if lacking.is_empty() {
+                tracing::info!("every copy is there");
+            } else {
+                tracing::warn!(degraded = sentences(&lacking).join("; "), "copies are lacking");
             }
         }
-        (timeline.copies, timeline.degraded) = (copies, degraded);
+        timeline.copies = copies;
+        timeline.redundancy = lacking;
     }
 
     /// Shows for the rest of the epoch that a storage has discarded commits. Returns false if that was shown already.
-    pub(crate) fn show_loss(&self, storage: StoreId, description: String) -> bool {
-        self.timeline().losses.insert(storage, description).is_none()
+    pub(crate) fn show_loss(&self, storage: StoreId, loss: Shortcoming) -> bool {
+        self.timeline().losses.insert(storage, loss).is_none()
     }
 
     pub(crate) fn status(&self) -> Status {
         let timeline = self.timeline();
         let phase = timeline.phases.last().map_or(STANDBY, |(phase, ..)| phase.as_str());
-        let others = timeline.degraded.iter().chain(&timeline.disks).chain(&timeline.damage);
+        let others = timeline.redundancy.iter().chain(&timeline.disks).chain(&timeline.damage);
+        let shortcomings: Vec<_> = others.chain(timeline.losses.values()).cloned().collect();
+        let is_current =
+            |blocker: &Blocker| timeline.stalled.as_ref() == Some(&blocker.description);
         Status {
             epoch: timeline.epoch,
             phase: phase.to_owned(),
             stalled: timeline.stalled.clone(),
+            blocker: timeline.blocker.clone().filter(is_current),
             rate: timeline.rate.clone(),
             data: timeline.data,
             checked_unix_ms: timeline.checked_unix_ms,
             copies: timeline.copies.clone(),
-            degraded: others.chain(timeline.losses.values()).cloned().collect(),
+            degraded: sentences(&shortcomings),
+            shortcomings,
             phases: timeline
                 .phases
                 .iter()

@@ -8,6 +8,7 @@ use std::future::Future;
 use futures::future::join_all;
 use plinth_api::commit_proxy::Peer;
 use plinth_api::loss::{DiscardedCommits, KNOWN_COMMIT, KnownCommit};
+use plinth_api::shortcomings::Shortcoming;
 use plinth_api::storage::{self, TagAssignment};
 use plinth_types::{Pid, ServiceRef, StoreId, Version};
 use tokio::time::{Instant, timeout_at};
@@ -81,10 +82,9 @@ fn handle_loss(
         return Err(Fatal { missing_commit: Some(newest), ..Fatal::new(reason) });
     }
 
-    let description = format!(
-        "{service} differs from the cluster: it has acknowledged commits up to version {newest}, but epoch {epoch} continued from version {recovery_version}, so they are lost; decide with `plinth recover`"
-    );
-    if ctx.progress.show_loss(store, description) {
+    let loss =
+        Shortcoming::LostCommits { service: service.clone(), newest, epoch, recovery_version };
+    if ctx.progress.show_loss(store, loss) {
         tracing::error!(%service, %epoch, %recovery_version, %newest, "a recovery has lost commits");
     }
     Ok(())

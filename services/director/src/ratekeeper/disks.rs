@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use plinth_api::common::DiskSpace;
+use plinth_api::shortcomings::{Shortcoming, sentences};
 use plinth_system_config::{Layout, StorageTeam};
 use plinth_types::{NodeId, ServiceRef};
 
@@ -50,8 +51,8 @@ impl SpareNode {
 pub(crate) struct DiskLimits {
     /// Why no data may be added; none where it may.
     pub(crate) refusal: Option<String>,
-    /// The disks whose reserve is touched, in words.
-    pub(crate) short: Vec<String>,
+    /// The disks whose reserve is touched.
+    pub(crate) short: Vec<Shortcoming>,
     /// Whether some disk is near it.
     pub(crate) is_close: bool,
     nodes: BTreeSet<NodeId>,
@@ -85,17 +86,16 @@ impl DiskLimits {
                 }
             }
         }
-        let words = |(service, disk): &(&ServiceRef, &DiskSpace)| {
-            format!(
-                "the disk of {service} has {} MiB left, of which {} MiB are a reserve",
-                disk.free_bytes >> 20,
-                disk.reserve() >> 20
-            )
-        };
-        next.short = worst.values().map(words).collect();
+        for (service, disk) in worst.values() {
+            next.short.push(Shortcoming::FullDisk {
+                service: (*service).clone(),
+                free_mib: disk.free_bytes >> 20,
+                reserve_mib: disk.reserve() >> 20,
+            });
+        }
         next.nodes = worst.into_keys().cloned().collect();
         let spared = usize::from(copies > 1);
-        next.refusal = (next.nodes.len() > spared).then(|| next.short.join("; "));
+        next.refusal = (next.nodes.len() > spared).then(|| sentences(&next.short).join("; "));
         next
     }
 }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use plinth_api::Nothing;
 use plinth_api::commit_proxy::Peer;
+use plinth_api::diagnosis::Blocker;
 use plinth_api::storage::{STATUS, Status};
 use plinth_telemetry::untraced;
 use plinth_types::{Epoch, ServiceRef, StoreId, Tag, Version};
@@ -34,7 +35,8 @@ pub(crate) async fn run(ctx: &EpochContext, current: &CurrentPlan) -> Result<(),
         if untraced(has_caught_up(ctx, &plan, store, &service)).await {
             done.insert(store);
         } else {
-            ctx.stalled(Some(format!("{service} has not caught up past the recovery version")));
+            let reason = format!("{service} has not caught up past the recovery version");
+            ctx.blocked(Blocker::new(reason).blaming([&service.node]));
             sleep(REGISTRY_PERIOD).await;
         }
     }

@@ -8,6 +8,7 @@
 use futures::future::join_all;
 use plinth_api::common::INFO;
 use plinth_api::coordinator::{COORDINATED_STATE, CoordinatedState, STATUS};
+use plinth_api::diagnosis::Blocker;
 use plinth_api::{CallError, ErrorCode, Nothing, Target};
 use plinth_system_config::{BootstrapSource, Recorded};
 use plinth_telemetry::untraced;
@@ -57,7 +58,7 @@ pub(crate) async fn run(ctx: &EpochContext) -> Result<Read, Fatal> {
             Err(error) => {
                 let reason =
                     format!("no coordinator returned the layout: {}", RedactedError(&error));
-                ctx.stalled(Some(reason));
+                ctx.blocked(Blocker::new(reason));
                 sleep(RETRY).await;
             }
         }

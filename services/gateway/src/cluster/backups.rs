@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures::FutureExt as _;
 use plinth_api::backup::{BackupStatus, CHANGE_BACKUP, ChangeBackup, ContinuousStatus, JobStatus};
 use plinth_api::config::{ConfigPatch, PATCH_CONFIG, ParameterChanges, PatchQuery};
-use plinth_api::diagnosis::Finding;
+use plinth_api::diagnosis::{Finding, FindingKind};
 use plinth_backup::{Agent, Order, OrderChange, format_time};
 use plinth_client::{Database, Topology};
 use plinth_service::{Condition, Context};
@@ -83,19 +83,13 @@ pub(super) fn findings(status: &BackupStatus, now_ms: u64) -> Vec<Finding> {
     restore.into_iter().chain(backup.flatten()).collect()
 }
 
-/// The kind of the finding about the fence of an import.
-pub(super) const IMPORT_UNFINISHED: &str = "import_unfinished";
-
 /// Returns a finding while an import is running or interrupted. Only the user can tell which.
 pub(super) fn import_finding(topology: &Topology) -> Option<Finding> {
     let began = format_time(topology.backups().import()?.point.unix_ms);
     let cause = format!("{UNFINISHED_IMPORT} (since {began})");
     let effect = "requests for keys and leases are refused";
-    Some(finding(IMPORT_UNFINISHED, "critical", cause, effect, IMPORT_REMEDY))
+    Some(Finding::new(FindingKind::ImportUnfinished, cause).effect(effect).action(IMPORT_REMEDY))
 }
-
-/// The kind of the finding about an unfinished import that has no fence.
-pub(super) const IMPORT_UNFENCED: &str = "import_unfenced";
 
 /// Returns the finding for partial keys that are being served. Only the user can tell whether clients have written since.
 pub(super) fn unfenced_import_finding() -> Finding {
@@ -104,39 +98,25 @@ pub(super) fn unfenced_import_finding() -> Finding {
     );
     let action = "stop the clients, run `plinth delete --all`, and import again; or accept the present keys with \
                   `plinth import --abandon --keep-keys`";
-    finding(IMPORT_UNFENCED, "critical", cause, "clients are served a part of etcd's keys", action)
-}
-
-pub(super) fn finding(
-    kind: &str,
-    severity: &str,
-    cause: String,
-    effect: &str,
-    action: &str,
-) -> Finding {
-    let (kind, severity) = (kind.to_owned(), severity.to_owned());
-    let (effect, action) = (Some(effect.to_owned()), Some(action.to_owned()));
-    Finding { kind, severity, nodes: Vec::new(), cause, effect, action }
+    let effect = "clients are served a part of etcd's keys";
+    Finding::new(FindingKind::ImportUnfenced, cause).effect(effect).action(action)
 }
 
 fn restoring(job: &JobStatus) -> Finding {
-    let (url, effect) = (&job.url, "the keys that it restores may be unavailable until it ends");
-    match &job.error {
+    let url = &job.url;
+    let finding = match &job.error {
         Some(error) => {
             let cause = format!("the restore from {url} fails: {}", error.message);
-            finding(
-                "restore_failing",
-                "warning",
-                cause,
-                effect,
-                "repair the cause, and the restore continues by itself; or run `plinth restore --cancel`",
-            )
+            let action = "repair the cause, and the restore continues by itself; or run `plinth restore --cancel`";
+            Finding::new(FindingKind::RestoreFailing, cause).action(action)
         }
         None => {
             let cause = format!("the restore from {url} is {}% done", job.percent.unwrap_or(0));
-            finding("restoring", "info", cause, effect, "follow it with `plinth backup status`")
+            Finding::new(FindingKind::Restoring, cause)
+                .action("follow it with `plinth backup status`")
         }
-    }
+    };
+    finding.effect("the keys that it restores may be unavailable until it ends")
 }
 
 fn behind(backup: &ContinuousStatus) -> Option<Finding> {
@@ -145,29 +125,24 @@ fn behind(backup: &ContinuousStatus) -> Option<Finding> {
         Some(latest) => format!("the newest restorable point is {}", format_time(latest.unix_ms)),
         None => "its timeline is not restorable yet".to_owned(),
     };
-    let (kind, severity, cause) = match (&backup.error, backup.snapshot_rows) {
+    let follow = "follow it with `plinth backup status`; if it does not catch up, write less or use a faster destination";
+    let finding = match (&backup.error, backup.snapshot_rows) {
         (Some(error), _) => {
-            ("backup_failing", "warning", format!("the backup to {url} fails: {}", error.message))
+            let cause = format!("the backup to {url} fails: {}", error.message);
+            Finding::new(FindingKind::BackupFailing, cause)
+                .action("repair the cause, and the backup continues by itself")
         }
         _ if backup.behind_ms < BEHIND_MS => return None,
-        (None, Some(rows)) if backup.latest.is_none() => (
-            "backup_starting",
-            "info",
-            format!("the first snapshot in {url} has {rows} rows so far"),
-        ),
-        (None, _) => (
-            "backup_behind",
-            "warning",
-            format!("the backup to {url} is {} s behind", backup.behind_ms / 1_000),
-        ),
-    };
-    let action = match kind {
-        "backup_failing" => "repair the cause, and the backup continues by itself",
-        _ => {
-            "follow it with `plinth backup status`; if it does not catch up, write less or use a faster destination"
+        (None, Some(rows)) if backup.latest.is_none() => {
+            let cause = format!("the first snapshot in {url} has {rows} rows so far");
+            Finding::new(FindingKind::BackupStarting, cause).action(follow)
+        }
+        (None, _) => {
+            let cause = format!("the backup to {url} is {} s behind", backup.behind_ms / 1_000);
+            Finding::new(FindingKind::BackupBehind, cause).action(follow)
         }
     };
-    Some(finding(kind, severity, cause, &effect, action))
+    Some(finding.effect(effect))
 }
 
 fn gap(backup: &ContinuousStatus, now_ms: u64) -> Option<Finding> {
@@ -175,12 +150,9 @@ fn gap(backup: &ContinuousStatus, now_ms: u64) -> Option<Finding> {
         .interruption
         .as_ref()
         .filter(|it| now_ms.saturating_sub(it.unix_ms) < GAP_REPORT_MS)?;
-    let (cause, effect) = (format!("the backup's {}", recent.message), "a new timeline has begun");
-    Some(finding(
-        "backup_interrupted",
-        "warning",
-        cause,
-        effect,
-        "check for a gap with `plinth backup list`; this warning ends after an hour",
-    ))
+    let cause = format!("the backup's {}", recent.message);
+    let finding = Finding::new(FindingKind::BackupInterrupted, cause)
+        .effect("a new timeline has begun")
+        .action("check for a gap with `plinth backup list`; this warning ends after an hour");
+    Some(finding)
 }

@@ -5,14 +5,15 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use plinth_api::config::PatchQuery;
+use plinth_api::diagnosis::Blocker;
 use plinth_api::{Answered, CallError, Endpoint, ErrorCode, Nothing, Target, coordinator};
 use plinth_service::{Condition, Failure, KnownCoordinators, Peers};
-use plinth_types::{ConfigVersion, Epoch, ServiceRef};
+use plinth_types::{ConfigVersion, Epoch, NodeId, ServiceRef};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::interval;
 
-use super::wording::RECOVER;
+use super::compat;
 
 /// The time limit for a query to a coordinator or director.
 pub(crate) const ASK: Duration = Duration::from_millis(700);
@@ -97,10 +98,15 @@ impl Coordinators {
     /// Returns the report of any coordinator that cannot start without a manual recovery.
     ///
     /// Only a coordinator that is starting examines the disks. One that has kept running knows only that it has no majority.
-    pub(super) async fn request_for_operator(&self) -> Option<String> {
-        let request = |status: &Answered<coordinator::Status>| {
-            let what = status.body.bootstrap.waiting_for.as_ref()?;
-            what.contains(RECOVER).then(|| format!("{} is waiting for {what}", status.body.service))
+    pub(super) async fn request_for_operator(&self, nodes: &[NodeId]) -> Option<Blocker> {
+        let request = |response: &Answered<coordinator::Status>| {
+            let mut status = response.body.clone();
+            compat::complete_coordinator(&mut status, nodes);
+
+            let mut blocker =
+                status.bootstrap.blocker.filter(|blocker| blocker.suggests_recovery)?;
+            blocker.nodes.insert(status.service.node.clone());
+            Some(blocker.prefixed(&format!("{} is waiting for ", status.service)))
         };
         request(&self.ask_until(&coordinator::STATUS, |it| request(it).is_some()).await.ok()?)
     }

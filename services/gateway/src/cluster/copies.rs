@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures::future::{join, join_all, join3};
 use plinth_api::check::{self, ReplicaDamage, SCRUB, ScrubRequest};
 use plinth_api::foreman::NodeReport;
+use plinth_api::shortcomings::{Shortcoming, crowded_zones, few_logs, missing_copies};
 use plinth_api::storage::{self, TagStatus};
 use plinth_api::{ErrorCode, Nothing, Target};
 use plinth_client::Topology;
@@ -20,7 +21,7 @@ use plinth_system_config::{Recorded, Service, StorageMember, StorageTeam};
 use plinth_types::{NodeId, ServiceRef, StoreId, Tag, VERSIONS_PER_SECOND, Zone};
 use tokio::time::{sleep, timeout};
 
-use super::lagging_logs::{self, LACKS_COMMITS, LaggingLogs};
+use super::lagging_logs::{self, LaggingLogs};
 
 /// The time limit for a storage's response, which is the director's too.
 const LIMIT: Duration = Duration::from_millis(500);
@@ -155,47 +156,21 @@ impl CopySurvey {
         zones
     }
 
-    /// Describes the copies that are damaged, missing or in one zone, in the words that the director will use for them.
-    pub(super) fn shortcomings(&self, reports: &[NodeReport]) -> Vec<String> {
-        let mut sentences: Vec<String> = self.damaged.values().map(ToString::to_string).collect();
-        let config = &self.recorded().config;
-        let layout = &config.layout;
-        for team in self.recorded().current_teams() {
-            let (tag, wanted) = (team.tag, self.wanted(team));
-            let absent: Vec<String> = (team.members.iter())
-                .filter(|it| self.state(team, it.store) == CopyState::Missing)
-                .map(|it| format!(" ({} is not)", it.service))
-                .collect();
-            let (present, absent) = (team.members.len() - absent.len(), absent.concat());
-            if present < wanted {
-                sentences.push(format!(
-                    "{present} of {wanted} copies of tag {tag} are available{absent}"
-                ));
-            }
-
-            // Five members of the config team in three zones keep their majority if any one zone fails.
-            let harmless = if tag == Tag::SYSTEM && team.members.len() >= 5 { 2 } else { 1 };
-            let copies = self.zones(reports, team.members.iter().map(|it| &it.service));
-            let logs = self.zones(reports, layout.logs_of(tag).map(|it| &it.service));
-            let harmless_logs = if layout.majority { layout.log_quorum(tag) - 1 } else { 1 };
-            for (noun, zones, limit) in
-                [("copies", copies, harmless), ("logs", logs, harmless_logs)]
-            {
-                for (zone, count) in zones.into_iter().filter(|(_, count)| *count > limit) {
-                    sentences.push(format!("{count} {noun} of tag {tag} are in zone {zone}"));
-                }
-            }
+    /// Judges the responses by the director's rules.
+    pub(super) fn shortcomings(&self, reports: &[NodeReport]) -> Vec<Shortcoming> {
+        let recorded = self.recorded();
+        let mut found: Vec<_> = self.damaged.values().map(ReplicaDamage::shortcoming).collect();
+        for team in recorded.current_teams() {
+            let is_available = |store| self.state(team, store) != CopyState::Missing;
+            found.extend(missing_copies(recorded, team, is_available));
+            found.extend(crowded_zones(recorded, team, |node| self.zone(reports, node)));
         }
 
-        let lagging = self.lagging_logs.iter();
-        sentences.extend(lagging.map(|(log, reason)| format!("{log}{LACKS_COMMITS}{reason}")));
-
-        let wanted = config.parameters.log_copies() as usize;
-        let counts = self.recorded().current_teams().map(|it| layout.logs_of(it.tag).count());
-        if let Some(count) = counts.min().filter(|count| *count < wanted) {
-            sentences.push(format!("commits are on only {count} of {wanted} logs"));
+        for (log, reason) in &self.lagging_logs {
+            found.push(Shortcoming::LaggingLog { service: log.clone(), reason: *reason });
         }
-        sentences
+        found.extend(few_logs(recorded));
+        found
     }
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_api::config::{ConfigPatch, PATCH_CONFIG, ParameterChanges, PatchQuery};
-use plinth_api::diagnosis::Finding;
+use plinth_api::diagnosis::{Finding, FindingKind};
 use plinth_api::foreman::NodeReport;
 use plinth_client::Topology;
 use plinth_service::Condition;
@@ -17,7 +17,7 @@ use plinth_types::{NodeId, ServiceRef};
 use tokio::time::sleep;
 
 use super::observer::Observer;
-use super::wording::{WARNING, list};
+use super::wording::list;
 
 /// The pause after an attempt, in which the new configuration normally arrives.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -68,18 +68,10 @@ pub(super) fn open_gateways(
     } else {
         format!("raise the format level to {}", feature.level())
     };
-    Some(Finding {
-        kind: "gateway_open".to_owned(),
-        severity: WARNING.to_owned(),
-        cause: format!(
-            "--etcd-client-ca is set on {}, but not on {}",
-            list(&protected),
-            list(&open)
-        ),
-        effect: Some(
-            "anyone who reaches a gateway without it can read and write all keys".to_owned(),
-        ),
-        action: Some(format!("set the flag on every node, add a user, or {remedy}")),
-        nodes: open,
-    })
+    let cause =
+        format!("--etcd-client-ca is set on {}, but not on {}", list(&protected), list(&open));
+    let finding = Finding::new(FindingKind::GatewayOpen, cause)
+        .effect("anyone who reaches a gateway without it can read and write all keys")
+        .action(format!("set the flag on every node, add a user, or {remedy}"));
+    Some(finding.blaming(&open))
 }

@@ -1,39 +1,34 @@
 //! Turns what the coordinators and the director report into findings, root cause first. No I/O.
 //!
 //! `/v1/status`, `plinth status`, the console, metrics and alerts all show these findings. A symptom is left out if an
-//! earlier finding explains it: a node that is down also has missing copies, but only the node is reported.
+//! earlier finding explains it: a node that is down also has missing copies, but only the node is reported. The rules
+//! read only fields, so a sentence can be reworded without changing any alert.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use plinth_api::check::DamageKind;
 use plinth_api::config_change::ReportedNodes;
-use plinth_api::coordinator::{self, ClusterHealth, Nodes};
-use plinth_api::diagnosis::{Census, Finding};
+use plinth_api::coordinator::{self, Appointed, ClusterHealth, Nodes};
+use plinth_api::diagnosis::{Blocker, Census, Finding, FindingKind, Severity};
 use plinth_api::director;
 use plinth_api::foreman::{NodeReport, RESTART_WINDOW};
 use plinth_api::gateway::ClusterStatus;
+use plinth_api::shortcomings::{LogLag, Shortcoming};
 use plinth_client::Topology;
 use plinth_system_config::{NodeState, RecoveryPhase};
 use plinth_types::{Epoch, NodeId, ServiceRef, StoreId, Tag};
 
-use super::backups::{IMPORT_UNFENCED, IMPORT_UNFINISHED};
 use super::credentials::open_gateways;
-use super::lagging_logs::{BEHIND, LACKS_COMMITS};
 use super::margin::Margin;
 use super::node_figures::starvation;
 use super::remedies::{Inventory, in_order};
-use super::wording::{CRITICAL, INFO, RECOVER, WARNING, are, list};
+use super::wording::{are, list};
 
 /// A recovery is routine for this many milliseconds. After that, status reports what it is waiting for.
 const ROUTINE_MS: u64 = 5_000;
 
 const STOPPED: &str = "commits are not accepted";
-/// Identifies the sentence about a team that lacks a copy.
-const AVAILABLE: &str = " are available";
-/// Identifies the sentence about copies or logs that share a zone.
-const IN_ZONE: &str = " are in zone ";
-/// Identifies the sentence about tags that have too few logs.
-const FEW_LOGS: &str = "commits are on only ";
 
 /// Everything that a gateway has found out about the cluster.
 #[derive(Clone, Debug)]
@@ -50,13 +45,13 @@ pub(crate) struct Observation {
     /// The result of the gateway's own read; none if it was not worth trying.
     pub(crate) probe: Option<Result<(), String>>,
     /// The shortcomings of the copies that the gateway has found, and that the director does not report yet.
-    pub(crate) surveyed: Vec<String>,
+    pub(crate) surveyed: Vec<Shortcoming>,
     /// The members' copies that the gateway has found unusable.
     pub(crate) missing_copies: BTreeSet<(Tag, StoreId)>,
     /// The reason why the state of the copies is unknown.
     pub(crate) unverified: Option<String>,
     /// The report of a coordinator that waits for a manual recovery.
-    pub(crate) request_for_operator: Option<String>,
+    pub(crate) request_for_operator: Option<Blocker>,
     /// True if the gateway has seen no ready epoch for longer than an election takes.
     pub(crate) is_outage_long: bool,
     /// True if no epoch has been ready for some time, and no coordinator can confirm a leader.
@@ -75,40 +70,14 @@ pub(crate) struct Observation {
     pub(crate) topology: Option<Arc<Topology>>,
 }
 
-/// How the director describes a shortcoming of a running epoch.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Shortcoming {
-    Unavailable,
-    Redundancy,
-    Log,
-    Disk,
-    Damage,
-    Node,
-}
-
-impl Shortcoming {
-    /// Directors of all releases report these as sentences. Any other sentence is about a slow or partly connected node.
-    pub(super) fn of(sentence: &str) -> Shortcoming {
-        let has = |phrases: &[&str]| phrases.iter().any(|phrase| sentence.contains(phrase));
-        if sentence.starts_with("shard ") {
-            Shortcoming::Unavailable
-        } else if has(&[" copies of tag ", " logs of tag ", FEW_LOGS]) {
-            Shortcoming::Redundancy
-        } else if has(&[LACKS_COMMITS]) {
-            Shortcoming::Log
-        } else if has(&[" MiB left"]) {
-            Shortcoming::Disk
-        } else if has(&[" cannot read part of ", " differs from "]) {
-            Shortcoming::Damage
-        } else {
-            Shortcoming::Node
-        }
-    }
-}
-
 impl Observation {
     pub(crate) fn census(&self) -> Option<&Census> {
         self.health.as_ref()?.census.as_ref()
+    }
+
+    /// Returns the nodes that report or should report.
+    pub(super) fn known_nodes(&self) -> &[NodeId] {
+        self.census().map_or(&[], |census| &census.nodes)
     }
 
     pub(crate) fn has_lost_quorum(&self) -> bool {
@@ -158,20 +127,29 @@ impl Observation {
 
     /// Returns true if the cluster refuses requests for data because an import has not finished.
     pub(super) fn is_importing(&self) -> bool {
-        self.backups.iter().any(|finding| finding.kind == IMPORT_UNFINISHED)
+        self.backups.iter().any(|finding| finding.is(FindingKind::ImportUnfinished))
     }
 
     pub(super) fn lacks_copy(&self) -> bool {
-        self.sentences().any(|it| it.contains(AVAILABLE))
+        self.shortcomings().any(|found| matches!(found, Shortcoming::MissingCopies { .. }))
     }
 
     /// Returns true if the coordinator reports an obstacle to the recovery, and no finding would suggest a manual one.
     pub(super) fn is_stalled_without_advice(&self) -> bool {
-        let problem = self.coordinator.as_ref().and_then(|it| it.problem.as_ref());
         !self.is_epoch_ready()
             && !self.has_lost_quorum()
             && self.recovering_ms().is_none_or(|ms| ms >= ROUTINE_MS)
-            && problem.is_some_and(|it| !it.contains(RECOVER))
+            && self.coordinator_blocker().is_some_and(|blocker| !blocker.suggests_recovery)
+    }
+
+    fn coordinator_blocker(&self) -> Option<&Blocker> {
+        self.coordinator.as_ref()?.blocker.as_ref()
+    }
+
+    /// Returns the reasons for waiting that the director and the coordinators give.
+    fn blockers(&self) -> impl Iterator<Item = &Blocker> {
+        let director = self.director.iter().flat_map(|director| &director.blocker);
+        director.chain(self.coordinator_blocker()).chain(&self.request_for_operator)
     }
 
     fn recovering_ms(&self) -> Option<u64> {
@@ -181,27 +159,29 @@ impl Observation {
     fn is_recovery_routine(&self) -> bool {
         // A coordinator that has just lost its leader knows of no recovery yet, so only the gateway can time the outage. Its
         // clock begins with the first request for the status, so it must not delay a call for the operator.
-        let problem = self.coordinator.as_ref().and_then(|it| it.problem.as_ref());
         let may_be_election = self.census().is_some()
             && !self.is_outage_long
             && self.request_for_operator.is_none()
-            && !problem.is_some_and(|it| it.contains(RECOVER));
+            && !self.coordinator_blocker().is_some_and(|blocker| blocker.suggests_recovery);
         self.recovering_ms().map_or(may_be_election, |ms| ms < ROUTINE_MS)
     }
 
     /// Adds the faults that the coordinators cannot see, because the services still run or their last reports have not expired.
     pub(crate) fn amend(&self, health: &mut ClusterHealth) {
-        let mut reasons = self.shortcomings(Shortcoming::Disk);
-        reasons.extend(self.shortcomings(Shortcoming::Damage));
+        let reasons = &mut health.reasons;
+        reasons.extend(self.select(is_full_disk).iter().map(ToString::to_string));
+        reasons.extend(self.select(is_damage).iter().map(ToString::to_string));
         if health.healthy {
-            let phrases = [AVAILABLE, LACKS_COMMITS, FEW_LOGS];
-            let lacks_copy = |it: &&str| phrases.iter().any(|phrase| it.contains(phrase));
-            reasons.extend(self.sentences().filter(lacks_copy));
-            reasons.extend(self.unverified.as_deref());
-            reasons.extend((!self.serves()).then_some("the copies cannot be verified now"));
+            let lacking = self.select(|found| {
+                use Shortcoming::{FewLogs, LaggingLog, MissingCopies};
+                matches!(found, MissingCopies { .. } | LaggingLog { .. } | FewLogs { .. })
+            });
+            reasons.extend(lacking.iter().map(ToString::to_string));
+            reasons.extend(self.unverified.clone());
+            if !self.serves() {
+                reasons.push("the copies cannot be verified now".to_owned());
+            }
         }
-
-        health.reasons.extend(reasons.into_iter().map(str::to_owned));
         health.healthy &= health.reasons.is_empty();
 
         if let Some(Margin { data, availability }) = self.margin() {
@@ -214,11 +194,14 @@ impl Observation {
     /// Returns how many more nodes may fail, if some copies or logs have stopped working.
     fn margin(&self) -> Option<Margin> {
         let recorded = &self.topology.as_ref()?.live.recorded;
-        let lagging = self.sentences().filter_map(|it| it.split_once(LACKS_COMMITS));
-        let stuck: Vec<ServiceRef> = lagging
-            .filter(|(_, reason)| *reason != BEHIND)
-            .filter_map(|(log, _)| log.parse().ok())
-            .collect();
+        let mut stuck = Vec::new();
+        for found in self.shortcomings() {
+            if let Shortcoming::LaggingLog { service, reason } = found
+                && *reason != LogLag::Behind
+            {
+                stuck.push(service.clone());
+            }
+        }
         if stuck.is_empty() && self.missing_copies.is_empty() {
             return None;
         }
@@ -244,10 +227,12 @@ impl Observation {
         let findings = self.findings();
         let ready = self.is_epoch_ready() && self.serves() && !self.is_importing();
         let notices = self.notices();
-        let is_degraded = self.sentences().next().is_some()
+        // A later release's director may have shortcomings of which only the sentences are known here.
+        let is_degraded = self.shortcomings().next().is_some()
+            || self.director.iter().any(|director| !director.degraded.is_empty())
             || self.unverified.is_some()
             || self.lacks_coordinator()
-            || findings.iter().any(|finding| finding.kind == IMPORT_UNFENCED);
+            || findings.iter().any(|finding| finding.is(FindingKind::ImportUnfenced));
         let health = if self.is_importing() {
             "unavailable"
         } else if self.serves() {
@@ -291,10 +276,9 @@ impl Observation {
         findings.extend(self.missing());
         let is_explained = !findings.is_empty();
         let blamed: Vec<NodeId> = findings.iter().flat_map(|it| &it.nodes).cloned().collect();
-        findings
-            .extend(self.nodes.iter().flat_map(|it| &it.nodes).flat_map(|it| self.restarts(it)));
+        findings.extend(self.reports().flat_map(restarts));
         // A starved node can cause any of the following.
-        findings.extend(self.nodes.iter().flat_map(|it| &it.nodes).filter_map(starvation));
+        findings.extend(self.reports().filter_map(starvation));
         findings.extend(self.unavailable_shards());
         findings.extend(self.last_copies());
         findings.extend(self.config_majority());
@@ -302,9 +286,8 @@ impl Observation {
         findings.extend(self.cut_off().filter(|_| !self.has_lost_quorum()));
         findings.extend(self.damage());
         findings.extend(self.disks());
-        findings
-            .extend(self.shortcomings(Shortcoming::Node).into_iter().map(|it| self.impairment(it)));
-        findings.extend(self.lagging_logs(&blamed));
+        findings.extend(self.shortcomings().filter_map(impairment));
+        findings.extend(self.logs_behind(&blamed));
         // An outage, a lost shard and an overload each explain slow requests.
         let is_serving = self.is_epoch_ready()
             && self.cut_off().is_none()
@@ -312,22 +295,13 @@ impl Observation {
         findings
             .extend(self.overload().or_else(|| self.slow_requests.clone().filter(|_| is_serving)));
         findings.extend(self.redundancy().filter(|_| !is_explained || self.lacks_space()));
-        findings.extend(self.unverified.iter().map(|reason| {
-            self.finding("waiting", INFO, format!("the copies are not verified yet: {reason}"))
+        findings.extend(self.waits(&blamed));
+        findings.extend(self.reports().flat_map(certificate_problems));
+        findings.extend(self.issuers.iter().map(|problem| {
+            Finding::new(FindingKind::Issuer, problem).action(
+                "repair the identity provider, or replace its keys with `plinth users issuer add`",
+            )
         }));
-        if self.is_epoch_ready() {
-            let stalled = self.director.iter().flat_map(|director| &director.stalled);
-            let problem = self.coordinator.iter().flat_map(|status| &status.problem);
-            let waiting = stalled.chain(problem).map(|it| self.finding("waiting", INFO, it));
-            findings
-                .extend(waiting.filter(|it| !it.nodes.iter().any(|node| blamed.contains(node))));
-        }
-        let certificates = self.coordinator.iter().flat_map(|status| &status.warnings);
-        findings.extend(certificates.map(|it| self.finding("certificate", WARNING, it)));
-        let repair =
-            "repair the identity provider, or replace its keys with `plinth users issuer add`";
-        let issuers = self.issuers.iter();
-        findings.extend(issuers.map(|it| self.finding("issuer", WARNING, it).action(repair)));
         findings.extend(self.open_gateways());
         findings.extend(self.backups.iter().cloned());
         findings
@@ -348,36 +322,29 @@ impl Observation {
         }
     }
 
-    /// Creates a finding about the nodes that `cause` names.
-    fn finding(&self, kind: &str, severity: &str, cause: impl Into<String>) -> Finding {
-        let cause = cause.into();
-        let is_separator = |c: char| c.is_whitespace() || "@,;:()'".contains(c);
-        let is_named = |node: &&NodeId| cause.split(is_separator).any(|word| word == node.as_str());
-        let known = self.census().into_iter().flat_map(|census| &census.nodes);
-        let nodes = known.filter(is_named).cloned().collect();
-        let (kind, severity) = (kind.to_owned(), severity.to_owned());
-        Finding { kind, severity, nodes, cause, effect: None, action: None }
+    fn reports(&self) -> impl Iterator<Item = &NodeReport> {
+        self.nodes.iter().flat_map(|listed| &listed.nodes)
     }
 
     /// Returns the director's shortcomings. Only these make missing copies critical, since the survey is a single sample.
-    fn confirmed(&self) -> impl Iterator<Item = &str> {
-        self.director.iter().flat_map(|director| &director.degraded).map(String::as_str)
+    pub(super) fn confirmed(&self) -> &[Shortcoming] {
+        self.director.as_ref().map_or(&[], |director| &director.shortcomings)
     }
 
-    fn sentences(&self) -> impl Iterator<Item = &str> {
-        self.confirmed().chain(self.surveyed.iter().map(String::as_str))
+    fn shortcomings(&self) -> impl Iterator<Item = &Shortcoming> {
+        self.confirmed().iter().chain(&self.surveyed)
     }
 
-    fn shortcomings(&self, wanted: Shortcoming) -> Vec<&str> {
-        self.sentences().filter(|sentence| Shortcoming::of(sentence) == wanted).collect()
+    fn select(&self, is_wanted: fn(&Shortcoming) -> bool) -> Vec<&Shortcoming> {
+        self.shortcomings().filter(|found| is_wanted(found)).collect()
     }
 
     fn unreachable(&self) -> Option<Finding> {
         let node = &self.node;
         self.coordinator.is_none().then(|| {
             let cause = format!("{node} cannot reach any coordinator");
-            let finding = self.finding("coordinators_unreachable", CRITICAL, cause);
-            Finding { nodes: vec![node.clone()], ..finding }
+            Finding::new(FindingKind::CoordinatorsUnreachable, cause)
+                .blaming([node])
                 .effect("the state of the cluster is unknown")
                 .action("ask another gateway, then start the coordinators or repair the network")
         })
@@ -394,6 +361,7 @@ impl Observation {
             causes.push(format!("{} not running", are(&census.stopped)));
         }
         let cause = (!causes.is_empty()).then(|| causes.join(", and "))?;
+        let nodes = census.down.iter().chain(census.stopped.iter().map(|service| &service.node));
         let action = match census.down.as_slice() {
             [] => "run `plinth nodes` for the last exit reason, and remove its cause".to_owned(),
             [node] if census.has_quorum() => format!("start {node}"),
@@ -408,29 +376,14 @@ impl Observation {
             );
             let action =
                 format!("{action}; if the majority is lost for good, run `plinth recover`");
-            return Some(self.finding("no_quorum", CRITICAL, cause).effect(effect).action(action));
+            let finding = Finding::new(FindingKind::NoQuorum, cause).blaming(nodes);
+            return Some(finding.effect(effect).action(action));
         }
         let action = action + &self.replacement(&census.down).unwrap_or_default();
-        let kind = if census.down.is_empty() { "service_down" } else { "node_down" };
+        let kind =
+            if census.down.is_empty() { FindingKind::ServiceDown } else { FindingKind::NodeDown };
         let effect = self.serves().then(|| self.remaining_safety(census));
-        Some(Finding { effect, ..self.finding(kind, WARNING, cause).action(action) })
-    }
-
-    /// Reports the services of a node that keep restarting. They may be running at this moment.
-    fn restarts(&self, NodeReport { node, workers, .. }: &NodeReport) -> Vec<Finding> {
-        let minutes = RESTART_WINDOW.as_secs() / 60;
-        let findings = workers.iter().filter_map(|worker| {
-            let (count, service) = (worker.restarts?, ServiceRef::new(worker.name, node.clone()));
-            let reason = worker.last_exit.as_deref().unwrap_or("unknown");
-            let cause = format!(
-                "{service} keeps restarting: {count} exits within {minutes} minutes (the last: {reason})"
-            );
-            // The reason may name other nodes.
-            let finding = self.finding("service_restarting", WARNING, cause);
-            let finding = Finding { nodes: vec![node.clone()], ..finding };
-            Some(finding.action("read its log, and remove the cause"))
-        });
-        findings.collect()
+        Some(Finding { effect, ..Finding::new(kind, cause).blaming(nodes).action(action) })
     }
 
     /// Returns the clause that says how to replace one of the nodes that are down.
@@ -480,46 +433,59 @@ impl Observation {
         if self.is_epoch_ready() || self.has_lost_quorum() {
             return None;
         }
-        let stalled = self.director.iter().flat_map(|director| &director.stalled);
-        let obstacles = stalled.chain(&coordinator.problem).chain(&self.request_for_operator);
-        let leaderless =
-            self.is_leaderless.then_some("no majority of the coordinators confirms a leader");
-        let obstacles =
-            obstacles.map(String::as_str).chain(leaderless).collect::<Vec<_>>().join("; ");
-        if self.is_leaderless || !self.is_recovery_routine() && !obstacles.is_empty() {
-            let mut action = "start or repair what the recovery waits for".to_owned();
-            if self.is_leaderless || obstacles.contains(RECOVER) {
-                action += "; if that is impossible, run `plinth recover`";
-            }
-            let finding = self.finding("recovery_stalled", CRITICAL, obstacles);
-            return Some(finding.effect(STOPPED).action(action));
+
+        let leaderless = Blocker::new("no majority of the coordinators confirms a leader");
+        let leaderless = self.is_leaderless.then_some(leaderless.suggesting_recovery());
+        let blockers: Vec<&Blocker> = self.blockers().chain(&leaderless).collect();
+        if self.is_leaderless || !self.is_recovery_routine() && !blockers.is_empty() {
+            return Some(stalled_recovery(&blockers));
         }
 
-        let mut action = None;
-        let cause = match &coordinator.director {
-            Some(director) if coordinator.ready_epoch == coordinator.epoch => {
-                if let Some(problem) = coordinator.problem.as_ref().filter(|_| !coordinator.ready) {
-                    format!("the coordinators cannot confirm epoch {}: {problem}", director.epoch)
-                } else if self.director.is_some() {
-                    format!("epoch {} is about to accept commits", director.epoch)
-                } else {
-                    // The coordinators replace a dead director within seconds, but not one that only this node misses.
-                    action = Some(format!("if this lasts, {}", self.cut_off_advice()));
-                    format!("{} does not respond", director.service)
-                }
-            }
-            Some(director) => format!("epoch {} is starting ({})", director.epoch, director.cause),
-            None => "the coordinators are appointing a director".to_owned(),
+        let recovering = |cause: String| {
+            Finding::new(FindingKind::Recovering, cause).effect("commits wait for the recovery")
         };
-        let finding = self.finding("recovering", INFO, cause);
-        Some(Finding { action, ..finding.effect("commits wait for the recovery") })
+        let Some(Appointed { epoch, service, cause, .. }) = &coordinator.director else {
+            return Some(recovering("the coordinators are appointing a director".to_owned()));
+        };
+        Some(if coordinator.ready_epoch != coordinator.epoch {
+            recovering(format!("epoch {epoch} is starting ({cause})"))
+                .blaming(coordinator.suspects.iter().flatten())
+        } else if let Some(blocker) = &coordinator.blocker
+            && !coordinator.ready
+        {
+            let problem = &blocker.description;
+            recovering(format!("the coordinators cannot confirm epoch {epoch}: {problem}"))
+                .blaming(&blocker.nodes)
+        } else if self.director.is_some() {
+            recovering(format!("epoch {epoch} is about to accept commits"))
+        } else {
+            // The coordinators replace a dead director within seconds, but not one that only this node misses.
+            recovering(format!("{service} does not respond"))
+                .blaming([&service.node])
+                .action(format!("if this lasts, {}", self.cut_off_advice()))
+        })
+    }
+
+    /// Reports the steps that wait while commits are accepted, except those that wait for the `blamed` nodes.
+    fn waits(&self, blamed: &[NodeId]) -> Vec<Finding> {
+        let mut findings = Vec::new();
+        if let Some(reason) = &self.unverified {
+            let cause = format!("the copies are not verified yet: {reason}");
+            findings.push(Finding::new(FindingKind::Waiting, cause));
+        }
+        for Blocker { description, nodes, .. } in self.blockers() {
+            if self.is_epoch_ready() && !nodes.iter().any(|node| blamed.contains(node)) {
+                findings.push(Finding::new(FindingKind::Waiting, description).blaming(nodes));
+            }
+        }
+        findings
     }
 
     fn cut_off(&self) -> Option<Finding> {
         let error = self.probe.as_ref()?.as_ref().err()?;
         let node = &self.node;
         let cause = format!("the gateway on {node} cannot read from the cluster ({error})");
-        let finding = self.finding("gateway_cut_off", CRITICAL, cause);
+        let finding = Finding::new(FindingKind::GatewayCutOff, cause).blaming([node]);
         Some(finding.effect("requests to this gateway fail").action(self.cut_off_advice()))
     }
 
@@ -528,12 +494,11 @@ impl Observation {
     }
 
     fn unavailable_shards(&self) -> Option<Finding> {
-        let shards = self.shortcomings(Shortcoming::Unavailable);
-        (!shards.is_empty()).then(|| {
-self.finding("shard_unavailable", CRITICAL, shards.join("; "))
-.effect("these keys cannot be read, and a backup cannot advance; other shards are served")
-.action("start one of these storages; if all are lost for good, run `plinth shards abandon SHARD`, and then the restore command that it prints")
-})
+        let shards = self.select(|found| matches!(found, Shortcoming::ShardUnavailable { .. }));
+        let effect =
+            "these keys cannot be read, and a backup cannot advance; other shards are served";
+        let action = "start one of these storages; if all are lost for good, run `plinth shards abandon SHARD`, and then the restore command that it prints";
+        Some(summarize(FindingKind::ShardUnavailable, &shards)?.effect(effect).action(action))
     }
 
     /// Reports the shards that are down to one copy.
@@ -543,11 +508,10 @@ self.finding("shard_unavailable", CRITICAL, shards.join("; "))
             return None;
         }
         // Every log and storage keeps the configuration, so its team never has the last copy.
-        let is_last = |it: &&str| {
-            it.starts_with("1 of ") && it.contains(AVAILABLE) && !it.contains(" tag 0 ")
-        };
-        let shards: Vec<&str> = self.confirmed().filter(is_last).collect();
-        let mut cause = format!("data is at risk: only {}", shards.first()?);
+        let is_last = |found: &&Shortcoming| matches!(found, Shortcoming::MissingCopies { present: 1, tag, .. } if *tag != Tag::SYSTEM);
+        let shards: Vec<&Shortcoming> = self.confirmed().iter().filter(is_last).collect();
+        let first = shards.first()?;
+        let mut cause = format!("data is at risk: only {first}");
         if shards.len() > 1 {
             cause += &format!(", and {} shards in all have one copy left", shards.len());
         }
@@ -556,18 +520,22 @@ self.finding("shard_unavailable", CRITICAL, shards.join("; "))
             self.repair_advice()
                 .unwrap_or("wait for the repair, which begins after storage_lost_ms")
         );
-        let finding = self.finding("data_at_risk", CRITICAL, cause);
+        let finding = Finding::new(FindingKind::DataAtRisk, cause).blaming(first.nodes());
         Some(finding.effect("one more failure can lose these keys").action(action))
     }
 
     /// Reports a config team that has lost its majority while the epoch continues. Only a recovery would stall on that.
     fn config_majority(&self) -> Option<Finding> {
-        let sentence = self.confirmed().find(|it| it.contains(" copies of tag 0 are available"))?;
-        let present: usize = sentence.split(' ').next()?.parse().ok()?;
-        let absent = sentence.matches(" is not)").count();
-        (absent >= present && !self.has_lost_quorum()).then(|| {
-            let cause = format!("the config team has no majority: {sentence}");
-            self.finding("config_team_unavailable", CRITICAL, cause)
+        let lost = self.confirmed().iter().find(|found| match found {
+            Shortcoming::MissingCopies { tag: Tag::SYSTEM, present, absent, .. } => {
+                absent.len() >= *present
+            }
+            _ => false,
+        })?;
+        (!self.has_lost_quorum()).then(|| {
+            let cause = format!("the config team has no majority: {lost}");
+            Finding::new(FindingKind::ConfigTeamUnavailable, cause)
+                .blaming(lost.nodes())
                 .effect("no copy can be rebuilt, and the next recovery will stop commits")
                 .action("start the missing storages; if they are lost for good, end the epoch with `POST /v1/recoveries`, then run `plinth recover`")
         })
@@ -588,155 +556,194 @@ self.finding("shard_unavailable", CRITICAL, shards.join("; "))
 
     /// Returns true if a new copy waits for free space.
     fn lacks_space(&self) -> bool {
-        let lacking = self.shortcomings(Shortcoming::Redundancy);
-        lacking.iter().any(|sentence| sentence.contains(" of free space "))
+        self.shortcomings().any(|found| matches!(found, Shortcoming::NoSpaceForCopy { .. }))
     }
 
     fn damage(&self) -> Option<Finding> {
-        let damaged = self.shortcomings(Shortcoming::Damage);
+        let damaged = self.select(is_damage);
+        let finding = summarize(FindingKind::ReplicaDamaged, &damaged)?;
 
         // A rebuild would destroy the only trace of commits that a recovery has lost, so that waits for the operator.
-        if damaged.iter().any(|sentence| sentence.contains(RECOVER)) {
-            let finding = self.finding("replica_damaged", CRITICAL, damaged.join("; "));
+        if damaged.iter().any(|found| matches!(found, Shortcoming::LostCommits { .. })) {
             let effect = "the cluster continues without those commits, and without that storage";
             return Some(finding.effect(effect).action("run `plinth recover`, and read its plan"));
         }
 
         // With several shards these may be of different teams, but the precaution does no harm.
         let may_be_all = self.census().is_some_and(|it| damaged.len() >= it.replication as usize)
-            || damaged.iter().any(|it| it.ends_with("with no majority"));
+            || damaged.iter().any(|found| {
+                matches!(found, Shortcoming::Damaged { damage: DamageKind::NoMajority, .. })
+            });
         let action = if may_be_all {
             "every copy may be damaged: first take a backup, or stop the nodes and copy their data directories; then check the hardware and run `plinth check`; if no copy passes, restore from a backup"
         } else {
             "check the node's hardware, then run `plinth check`; if no other copy is left, copy the data directories, and then restore from a backup"
         };
-        (!damaged.is_empty()).then(|| {
-            self.finding("replica_damaged", CRITICAL, damaged.join("; "))
-                .effect("the replica is rebuilt if a verified copy exists")
-                .action(action)
-        })
+        Some(finding.effect("the replica is rebuilt if a verified copy exists").action(action))
     }
 
     fn disks(&self) -> Option<Finding> {
-        let full = self.shortcomings(Shortcoming::Disk);
+        let full = self.select(is_full_disk);
+        let finding =
+            summarize(FindingKind::DiskFull, &full)?.action("delete keys or add disk space");
+
         // The director tolerates one full node unless it has the only copy.
         let tolerated = usize::from(self.census().is_none_or(|census| census.replication > 1));
-        let (severity, effect) = match full.len() {
-            0 => return None,
-            nodes if nodes > tolerated => (CRITICAL, "commits that add data are refused"),
-            _ => (WARNING, "commits that add data will be refused if a second disk fills up"),
-        };
-        let finding = self.finding("disk_full", severity, full.join("; "));
-        Some(finding.effect(effect).action("delete keys or add disk space"))
-    }
-
-    /// Reports a slow or partly connected node. The terms of its probation move from the director's sentence to the effect.
-    fn impairment(&self, sentence: &str) -> Finding {
-        let finding = match parse_exclusion(sentence) {
-            Some((node, probation, reason)) => {
-                let cause = format!("{node} is left out of commits because {reason}");
-                self.finding("node_impaired", WARNING, cause).effect(format!(
-                    "other nodes do its work until it is healthy again, and has stayed so for {probation}"
-                ))
-            }
-            None => self.finding("node_impaired", WARNING, sentence),
-        };
-        finding.action("check the node's disk, CPU and network")
+        Some(if full.len() > tolerated {
+            finding.severity(Severity::Critical).effect("commits that add data are refused")
+        } else {
+            finding.effect("commits that add data will be refused if a second disk fills up")
+        })
     }
 
     /// Reports the logs that commits continue without, except on the `blamed` nodes.
-    fn lagging_logs(&self, blamed: &[NodeId]) -> Vec<Finding> {
+    fn logs_behind(&self, blamed: &[NodeId]) -> Vec<Finding> {
         // The director and the survey may give different reasons for the same log.
         let mut seen = BTreeSet::new();
-        let findings = self.shortcomings(Shortcoming::Log).into_iter().filter_map(|sentence| {
-            let (log, reason) = sentence.split_once(LACKS_COMMITS)?;
-            let node = log.parse::<ServiceRef>().ok()?.node;
-            if blamed.contains(&node) || !seen.insert(log) {
-                return None;
+        let mut findings = Vec::new();
+        for found in self.shortcomings() {
+            let Shortcoming::LaggingLog { service, reason } = found else { continue };
+            let node = &service.node;
+            if blamed.contains(node) || !seen.insert(service) {
+                continue;
             }
 
-            let action = if reason == BEHIND {
+            let action = if *reason == LogLag::Behind {
                 format!("if this lasts, check the disk, CPU and network of {node}")
             } else {
-                format!("wait for the log to be restarted or replaced; if this lasts, check the disk and network of {node}, or add a node")
+                format!(
+                    "wait for the log to be restarted or replaced; if this lasts, check the disk and network of {node}, or add a node"
+                )
             };
-            let finding = Finding { nodes: vec![node], ..self.finding("log_behind", WARNING, sentence) };
             let effect = "commits continue on the other logs, but survive fewer failures";
-            Some(finding.effect(effect).action(action))
-        });
-        findings.collect()
+            let finding = Finding::new(FindingKind::LogBehind, found.to_string()).blaming([node]);
+            findings.push(finding.effect(effect).action(action));
+        }
+        findings
     }
 
     fn overload(&self) -> Option<Finding> {
         let rate = self.director.as_ref()?.rate.as_ref()?;
-        let (limit, reason) = (rate.per_second?, rate.reason.as_ref()?);
-        let finding = self.finding("overloaded", WARNING, reason);
-        let effect = format!("commits are limited to {limit} per second");
-        Some(finding.effect(effect).action("reduce the load, or use faster hardware"))
+        let finding = Finding::new(FindingKind::Overloaded, rate.reason.as_ref()?)
+            .blaming(rate.limited_by.iter().map(|service| &service.node))
+            .effect(format!("commits are limited to {} per second", rate.per_second?));
+        Some(finding.action("reduce the load, or use faster hardware"))
     }
 
     fn redundancy(&self) -> Option<Finding> {
-        let lacking = self.shortcomings(Shortcoming::Redundancy);
+        use Shortcoming::{CrowdedCopies, CrowdedLogs, FewLogs, MissingCopies};
+        use Shortcoming::{NoNodeForCopy, NoSpaceForCopy};
+
+        // Many tags share the same logs, so the sentences about zones leave the tag out, and become one.
+        let mut missing = Vec::new();
+        let mut crowded = BTreeSet::new();
+        for found in self.shortcomings() {
+            let (count, noun, zone) = match found {
+                CrowdedCopies { count, zone, .. } => (count, "copies", zone),
+                CrowdedLogs { count, zone, .. } => (count, "logs", zone),
+                MissingCopies { .. }
+                | NoSpaceForCopy { .. }
+                | NoNodeForCopy { .. }
+                | FewLogs { .. } => {
+                    missing.push(found);
+                    continue;
+                }
+                _ => continue,
+            };
+            crowded.insert(format!("{count} {noun} of the same data are in one zone ({zone})"));
+        }
+        let causes: Vec<String> =
+            missing.iter().map(|found| found.describe(name_data)).chain(crowded).collect();
+        if causes.is_empty() {
+            return None;
+        }
+
+        let nodes: Vec<&NodeId> = missing.iter().flat_map(|found| found.nodes()).collect();
         let action = match self.repair_advice() {
             Some(advice) => advice,
-            None if lacking.iter().any(|sentence| sentence.contains(" is not)")) => {
+            None if !nodes.is_empty() => {
                 "check the storage that is named; if it is lost, start a node in another zone"
             }
-            None if lacking.iter().any(|sentence| sentence.contains(FEW_LOGS)) => {
+            None if missing.iter().any(|found| matches!(found, FewLogs { .. })) => {
                 "wait for a log to be added, once a node without one has stayed healthy for a while; if there is no such node, add one"
             }
             None => "if this persists, start a node in another zone",
         };
-
-        // A zone is often named after its node, which is not at fault for having taken over a copy.
-        let (crowded, missing): (Vec<&str>, Vec<&str>) =
-            lacking.iter().copied().partition(|sentence| sentence.contains(IN_ZONE));
-        let blaming = self.finding("under_replicated", WARNING, missing.join(", "));
-
-        // Many tags share the same logs, so their sentences become one.
-        let crowded: BTreeSet<String> = crowded.into_iter().filter_map(describe_crowding).collect();
-        let causes: Vec<String> = missing.into_iter().map(name_tags).chain(crowded).collect();
-        (!causes.is_empty()).then(|| {
-            Finding { cause: causes.join(", "), ..blaming }
-                .effect("the data survives fewer failures than configured")
-                .action(action)
-        })
+        let finding = Finding::new(FindingKind::UnderReplicated, causes.join(", ")).blaming(nodes);
+        Some(finding.effect("the data survives fewer failures than configured").action(action))
     }
 }
 
-/// Returns the node, the length of its probation and the reason, if the director's sentence says that commits avoid a node.
-fn parse_exclusion(sentence: &str) -> Option<(&str, &str, &str)> {
-    let rest = sentence.strip_prefix("commits avoid ")?;
-    let (node, rest) = rest.split_once(" until it has passed its tests for ")?;
-    let (probation, reason) = rest.split_once(", because ")?;
-    Some((node, probation, reason))
+const fn is_full_disk(found: &Shortcoming) -> bool {
+    matches!(found, Shortcoming::FullDisk { .. })
 }
 
-/// Rewrites a sentence such as `2 logs of tag 1 are in zone a` without its tag.
-fn describe_crowding(sentence: &str) -> Option<String> {
-    let (subject, zone) = sentence.split_once(IN_ZONE)?;
-    let (counted, _) = subject.split_once(" of tag ")?;
-    Some(format!("{counted} of the same data are in one zone ({zone})"))
+const fn is_damage(found: &Shortcoming) -> bool {
+    matches!(found, Shortcoming::Damaged { .. } | Shortcoming::LostCommits { .. })
 }
 
-/// Replaces the tag in a sentence about copies by the name that `plinth shards` and the console have for its data.
-fn name_tags(sentence: &str) -> String {
-    sentence.replace(" of tag 0 ", " of the configuration ").replace(" of tag ", " of shard ")
+/// Returns one finding for several shortcomings, or `None` if there are none.
+fn summarize(kind: FindingKind, shortcomings: &[&Shortcoming]) -> Option<Finding> {
+    let causes: Vec<String> = shortcomings.iter().map(ToString::to_string).collect();
+    let nodes = shortcomings.iter().flat_map(|found| found.nodes());
+    (!causes.is_empty()).then(|| Finding::new(kind, causes.join("; ")).blaming(nodes))
 }
 
-trait Advice {
-    fn effect(self, effect: impl Into<String>) -> Self;
-    fn action(self, action: impl Into<String>) -> Self;
+/// Returns the name that `plinth shards` and the console have for a tag's data.
+fn name_data(tag: Tag) -> String {
+    if tag == Tag::SYSTEM { "the configuration".to_owned() } else { format!("shard {tag}") }
 }
 
-impl Advice for Finding {
-    fn effect(self, effect: impl Into<String>) -> Finding {
-        Finding { effect: Some(effect.into()), ..self }
+fn stalled_recovery(blockers: &[&Blocker]) -> Finding {
+    let mut action = "start or repair what the recovery waits for".to_owned();
+    if blockers.iter().any(|blocker| blocker.suggests_recovery) {
+        action += "; if that is impossible, run `plinth recover`";
     }
+    let causes: Vec<&str> = blockers.iter().map(|blocker| blocker.description.as_str()).collect();
+    Finding::new(FindingKind::RecoveryStalled, causes.join("; "))
+        .blaming(blockers.iter().flat_map(|blocker| &blocker.nodes))
+        .effect(STOPPED)
+        .action(action)
+}
 
-    fn action(self, action: impl Into<String>) -> Finding {
-        Finding { action: Some(action.into()), ..self }
-    }
+/// Reports a slow or partly connected node.
+fn impairment(found: &Shortcoming) -> Option<Finding> {
+    let finding = match found {
+        Shortcoming::AvoidedNode { node, probation_seconds, reason } => {
+            let cause = format!("{node} is left out of commits because {reason}");
+            Finding::new(FindingKind::NodeImpaired, cause).effect(format!(
+                "other nodes do its work until it is healthy again, and has stayed so for {probation_seconds} s"
+            ))
+        }
+        Shortcoming::ImpairedNodes { description, .. } => {
+            Finding::new(FindingKind::NodeImpaired, description)
+        }
+        _ => return None,
+    };
+    Some(finding.blaming(found.nodes()).action("check the node's disk, CPU and network"))
+}
+
+/// Reports the services of a node that keep restarting. They may be running at this moment.
+fn restarts(NodeReport { node, workers, .. }: &NodeReport) -> impl Iterator<Item = Finding> {
+    let minutes = RESTART_WINDOW.as_secs() / 60;
+    workers.iter().filter_map(move |worker| {
+        let count = worker.restarts?;
+        let service = ServiceRef::new(worker.name, node.clone());
+        let reason = worker.last_exit.as_deref().unwrap_or("unknown");
+        let cause = format!(
+            "{service} keeps restarting: {count} exits within {minutes} minutes (the last: {reason})"
+        );
+        let finding = Finding::new(FindingKind::ServiceRestarting, cause).blaming([node]);
+        Some(finding.action("read its log, and remove the cause"))
+    })
+}
+
+fn certificate_problems(report: &NodeReport) -> impl Iterator<Item = Finding> {
+    let node = &report.node;
+    let problems = report.certificate.iter().flat_map(|certificate| &certificate.problems);
+    problems.map(move |problem| {
+        Finding::new(FindingKind::Certificate, format!("{node}: {problem}")).blaming([node])
+    })
 }
 
 fn is_ready_phase(phase: &str) -> bool {

@@ -15,6 +15,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use plinth_api::foreman::{NodeReport, WorkerState};
 use plinth_api::shards::Shard;
+use plinth_api::shortcomings::Shortcoming;
 use plinth_api::{Endpoint, Nothing, Target, coordinator, director, shards};
 use plinth_etcd::AlarmType;
 use plinth_types::{NodeId, Pid, ServiceKind, ServiceRef};
@@ -22,8 +23,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use super::compat;
 use super::coordinators::ASK;
-use super::diagnosis::Shortcoming;
 use super::lookup::Lookup;
 use super::observer::Observer;
 
@@ -165,8 +166,9 @@ impl EtcdMembers {
             return self.last_alarms();
         }
         let list = async {
-            let status = ask_director(observer, &director::STATUS).await?;
-            Some(status.degraded.iter().filter_map(|sentence| Alarm::parse(sentence)).collect())
+            let mut status = ask_director(observer, &director::STATUS).await?;
+            compat::complete_director(&mut status, &[]);
+            Some(status.shortcomings.into_iter().filter_map(Alarm::of).collect())
         };
         self.alarms.get(FRESH_FOR, list).await
     }
@@ -250,18 +252,17 @@ impl Alarm {
         })
     }
 
-    /// Returns the alarm that one of the director's sentences amounts to, if any.
-    fn parse(sentence: &str) -> Option<Alarm> {
-        let kind = match Shortcoming::of(sentence) {
-            Shortcoming::Disk => AlarmType::NoSpace,
-            Shortcoming::Damage => AlarmType::Corrupt,
-            Shortcoming::Unavailable
-            | Shortcoming::Redundancy
-            | Shortcoming::Node
-            | Shortcoming::Log => return None,
-        };
-        let service = sentence.split(' ').find(|word| word.contains('@'))?.parse().ok()?;
-        Some(Alarm { service, kind })
+    /// Returns the alarm that a shortcoming amounts to, if any.
+    fn of(shortcoming: Shortcoming) -> Option<Alarm> {
+        match shortcoming {
+            Shortcoming::FullDisk { service, .. } => {
+                Some(Alarm { service, kind: AlarmType::NoSpace })
+            }
+            Shortcoming::Damaged { service, .. } | Shortcoming::LostCommits { service, .. } => {
+                Some(Alarm { service, kind: AlarmType::Corrupt })
+            }
+            _ => None,
+        }
     }
 }
 
@@ -308,8 +309,8 @@ async fn ask_director<T: DeserializeOwned>(
 
 #[cfg(test)]
 mod tests {
-    use plinth_api::check::{DamageKind, ReplicaDamage};
-    use plinth_types::{KeyRange, StoreId, Tag};
+    use plinth_api::check::ReplicaDamage;
+    use plinth_types::{StoreId, Tag};
     use serde_json::json;
 
     use super::*;
@@ -360,19 +361,15 @@ mod tests {
         let service: ServiceRef = "storage-1@node-2".parse().unwrap();
         let alarm = |kind| Some(Alarm { service: service.clone(), kind });
 
-        let full = "the disk of storage-1@node-2 has 10 MiB left, of which 64 MiB are a reserve";
-        assert_eq!(Alarm::parse(full), alarm(AlarmType::NoSpace));
+        let full =
+            Shortcoming::FullDisk { service: service.clone(), free_mib: 10, reserve_mib: 64 };
+        assert_eq!(Alarm::of(full), alarm(AlarmType::NoSpace));
 
         let scrubbed = ReplicaDamage::of_store(service.clone(), StoreId(1), Tag(1));
-        assert_eq!(Alarm::parse(&scrubbed.to_string()), alarm(AlarmType::Corrupt));
-        for kind in [DamageKind::Unreadable, DamageKind::Differs, DamageKind::NoMajority] {
-            let damage = ReplicaDamage { kind, range: KeyRange::user_keys(), ..scrubbed.clone() };
-            assert_eq!(Alarm::parse(&damage.to_string()), alarm(AlarmType::Corrupt));
-        }
+        assert_eq!(Alarm::of(scrubbed.shortcoming()), alarm(AlarmType::Corrupt));
 
-        assert_eq!(
-            Alarm::parse("2 of 3 copies of tag 1 are available (storage-1@node-2 is not)"),
-            None
-        );
+        let absent = vec![service.clone()];
+        let missing = Shortcoming::MissingCopies { tag: Tag(1), present: 2, wanted: 3, absent };
+        assert_eq!(Alarm::of(missing), None);
     }
 }

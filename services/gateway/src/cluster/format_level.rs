@@ -6,12 +6,12 @@
 use std::collections::BTreeSet;
 
 use plinth_api::config_change::ReportedNodes;
-use plinth_api::diagnosis::Finding;
+use plinth_api::diagnosis::{Finding, FindingKind, Severity};
 use plinth_api::foreman::NodeReport;
 use plinth_system_config::{FORMAT_LEVEL, Feature, LevelError, Recorded};
 use plinth_types::NodeId;
 
-use super::wording::{INFO, WARNING, list};
+use super::wording::list;
 
 /// Returns a notice unless the cluster has the newest level. `reports` is none if the coordinators did not respond.
 pub(super) fn notice(recorded: &Recorded, reports: Option<&[NodeReport]>) -> Option<Finding> {
@@ -34,9 +34,9 @@ fn describe(level: u32, verdict: Option<Result<(), LevelError>>) -> Finding {
     let (severity, effect) = if !Feature::UniqueVersions.is_in(level) {
         let safe = Feature::UniqueVersions.level();
         let risk = format!("below level {safe}, If-Match can lose updates");
-        (WARNING, format!("{risk}; {enables}"))
+        (Severity::Warning, format!("{risk}; {enables}"))
     } else {
-        (INFO, enables)
+        (Severity::Info, enables)
     };
     let can_be_raised = matches!(verdict, Some(Ok(())));
     let mut nodes: Vec<NodeId> = Vec::new();
@@ -55,14 +55,9 @@ fn describe(level: u32, verdict: Option<Result<(), LevelError>>) -> Finding {
     } else {
         "cannot be raised yet".to_owned()
     };
-    Finding {
-        kind: "format_level".to_owned(),
-        severity: severity.to_owned(),
-        nodes,
-        cause: format!("the format level is {level}, and {outlook}"),
-        effect: Some(effect),
-        action: Some(action),
-    }
+    let cause = format!("the format level is {level}, and {outlook}");
+    let notice = Finding::new(FindingKind::FormatLevel, cause).severity(severity);
+    notice.blaming(&nodes).effect(effect).action(action)
 }
 
 #[cfg(test)]

@@ -7,17 +7,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
+use plinth_api::shortcomings::LogLag;
 use plinth_api::{Nothing, Target, log};
 use plinth_client::Topology;
 use plinth_service::Peers;
 use plinth_system_config::LogEntry;
 use plinth_types::{ServiceRef, VERSIONS_PER_SECOND, Version};
 use tokio::time::sleep;
-
-/// Identifies a sentence about such a log, which begins with the log's name. The director uses the same words.
-pub(super) const LACKS_COMMITS: &str = " lacks recent commits: ";
-/// The reason that is given for a log that may still catch up.
-pub(super) const BEHIND: &str = "it is behind the other logs";
 
 /// The time limit for a log's response, which is the director's too.
 const LIMIT: Duration = Duration::from_millis(500);
@@ -27,7 +23,7 @@ const SYNC_TIME: Duration = Duration::from_millis(100);
 const MAX_LAG: u64 = 2 * VERSIONS_PER_SECOND;
 
 /// The logs that lack commits, each with the reason.
-pub(super) type LaggingLogs = BTreeMap<ServiceRef, &'static str>;
+pub(super) type LaggingLogs = BTreeMap<ServiceRef, LogLag>;
 
 /// Returns the layout's logs that hold a tag, but are not open in its epoch or have not caught up.
 pub(super) async fn survey(peers: &Peers, topology: &Topology) -> LaggingLogs {
@@ -50,9 +46,9 @@ pub(super) async fn survey(peers: &Peers, topology: &Topology) -> LaggingLogs {
         }
 
         let reason = match status {
-            None => "it does not take part in the epoch",
-            Some(status) if status.disk_full => "its disk is full",
-            Some(status) if status.end < least_end => BEHIND,
+            None => LogLag::Absent,
+            Some(status) if status.disk_full => LogLag::DiskFull,
+            Some(status) if status.end < least_end => LogLag::Behind,
             Some(_) => continue,
         };
         lagging.insert(entry.service.clone(), reason);

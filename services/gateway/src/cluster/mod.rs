@@ -3,6 +3,7 @@
 mod activity;
 mod backups;
 mod client_certificates;
+mod compat;
 mod coordinators;
 mod copies;
 mod credentials;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use plinth_api::diagnosis::Finding;
+use plinth_api::diagnosis::{Finding, FindingKind};
 use plinth_api::foreman::NodeReport;
 use plinth_api::resources::{LogFigures, NodeFigures, NodeResources};
 use plinth_api::{Nothing, Target, log};
@@ -11,7 +11,6 @@ use plinth_service::Context;
 use plinth_types::ServiceKind;
 
 use super::activity::workers;
-use super::wording::WARNING;
 
 /// A frozen log must not delay the status.
 const LOG_TIMEOUT: Duration = Duration::from_millis(300);
@@ -63,16 +62,11 @@ pub(super) fn starvation(report: &NodeReport) -> Option<Finding> {
             "look for other programs that use the processors of {node}, and check its CPU limit"
         )
     };
-    Some(Finding {
-        kind: "cpu_starved".to_owned(),
-        severity: WARNING.to_owned(),
-        nodes: vec![node.clone()],
-        cause: format!(
-            "{node} is short of processor time: it waits for a processor {cpu_wait_percent}% of the time"
-        ),
-        effect: Some("requests that involve this node are slow".to_owned()),
-        action: Some(action),
-    })
+    let cause = format!(
+        "{node} is short of processor time: it waits for a processor {cpu_wait_percent}% of the time"
+    );
+    let finding = Finding::new(FindingKind::CpuStarved, cause).blaming([node]);
+    Some(finding.effect("requests that involve this node are slow").action(action))
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ use super::readiness::Readiness;
 use super::releases::ReleaseCache;
 use super::resource_history::ResourceRecorder;
 use super::stall::StallClock;
-use super::{backups, format_level, node_figures, slow_requests, standby, version_digits};
+use super::{backups, compat, format_level, node_figures, slow_requests, standby, version_digits};
 use crate::activity::Recorder;
 
 pub(crate) struct Observer {
@@ -128,6 +128,8 @@ impl Observer {
             topology: self.readiness.topology(),
         };
 
+        compat::complete(&mut seen);
+
         seen.is_outage_long = self.stall.observe(seen.is_epoch_ready());
 
         // A coordinator's status can name a leader that is long gone. Only a request that needs a majority shows the truth.
@@ -158,7 +160,8 @@ impl Observer {
         }
 
         if seen.is_stalled_without_advice() {
-            seen.request_for_operator = self.coordinators.request_for_operator().await;
+            seen.request_for_operator =
+                self.coordinators.request_for_operator(seen.known_nodes()).await;
         }
         (seen, None)
     }
@@ -199,6 +202,6 @@ fn combine((seen, copies): (Observation, Option<CopySurvey>), nodes: Option<Node
     // Once the director reports a missing copy, its description is the better one.
     let copies = copies.filter(|_| !seen.lacks_copy());
     let mut surveyed = copies.map(|it| it.shortcomings(reports)).unwrap_or_default();
-    surveyed.retain(|sentence| seen.director.iter().all(|it| !it.degraded.contains(sentence)));
+    surveyed.retain(|found| !seen.confirmed().contains(found));
     Observation { surveyed, missing_copies, nodes, ..seen }
 }

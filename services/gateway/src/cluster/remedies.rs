@@ -3,13 +3,13 @@
 //! The steps follow from the cluster's current state, so a step disappears from the advice once it is done.
 
 use plinth_api::coordinator::Nodes;
-use plinth_api::diagnosis::Finding;
+use plinth_api::diagnosis::{Finding, FindingKind};
 use plinth_api::foreman::{NodeReport, WorkerState};
 use plinth_api::nodes::ListedNode;
 use plinth_system_config::{Coordinator, NodeState, NodeStateError};
 use plinth_types::{NodeId, ServiceKind, ServiceRef};
 
-use super::wording::{INFO, WARNING, are};
+use super::wording::are;
 
 /// The smallest group of coordinators that survives a failure.
 const TOLERANT_GROUP: usize = 3;
@@ -44,7 +44,10 @@ impl Inventory<'_> {
             matches!(refusal, Some(NodeStateError::Needed { .. } | NodeStateError::NoOther { .. }));
 
         let mut steps = self.move_coordinator(node, needs_node);
-        if needs_node && !steps.iter().any(|step| step.starts_with(NEW_NODE)) {
+        let is_node_started = self.member_on(node).is_some()
+            && !self.is_halfway()
+            && self.waiting_coordinator().is_none();
+        if needs_node && !is_node_started {
             steps.push(NEW_NODE.to_owned());
         }
         if let Some(refusal) = refusal.filter(|_| !needs_node) {
@@ -72,36 +75,33 @@ impl Inventory<'_> {
     }
 
     fn removed_but_running(&self, node: &NodeId) -> Option<Finding> {
-        (self.order(node)?.standing == NodeState::Removed).then(|| Finding {
-            kind: "removed_node_running".to_owned(),
-            severity: WARNING.to_owned(),
-            nodes: vec![node.clone()],
-            cause: format!("{node} is running, although it was removed"),
-            effect: Some("it gets no copies or roles, even with a new disk".to_owned()),
-            action: Some(format!(
+        if self.order(node)?.standing != NodeState::Removed {
+            return None;
+        }
+        let cause = format!("{node} is running, although it was removed");
+        let notice = Finding::new(FindingKind::RemovedNodeRunning, cause)
+            .effect("it gets no copies or roles, even with a new disk")
+            .action(format!(
                 "stop {node}; to use it again instead, run `plinth nodes undrain {node}`"
-            )),
-        })
+            ));
+        Some(notice.blaming([node]))
     }
 
     fn drain(&self, order: &ListedNode, is_down: bool) -> Finding {
         let node = &order.node;
-        let nodes = vec![node.clone()];
         if order.drained {
             let action = format!(
                 "run `plinth nodes remove {node}`; to use it again instead, run `plinth nodes undrain {node}`"
             );
-            return Finding {
-                nodes,
-                ..notice("drained", format!("{node} is drained"), Some(action))
-            };
+            let notice = Finding::new(FindingKind::Drained, format!("{node} is drained"));
+            return notice.blaming([node]).action(action);
         }
         let cause = format!("{node} is being drained; {} still on it", are(&order.remaining));
         let mut steps = self.move_coordinator(node, false);
         steps.extend(await_drain(order));
         // The finding about a node that is down has these steps already.
         let action = (!is_down && !steps.is_empty()).then(|| in_order(&steps));
-        Finding { nodes, ..notice("draining", cause, action) }
+        Finding { action, ..Finding::new(FindingKind::Draining, cause).blaming([node]) }
     }
 
     /// Returns a notice if the cluster keeps one copy of its data, although it has nodes for more.
@@ -114,8 +114,8 @@ impl Inventory<'_> {
             } else {
                 "if this persists, run `plinth config set replication=3`"
             };
-            let effect = Some("the loss of one disk loses data".to_owned());
-            Finding { effect, ..notice("single_copy", cause, Some(action.to_owned())) }
+            let effect = "the loss of one disk loses data";
+            Finding::new(FindingKind::SingleCopy, cause).effect(effect).action(action)
         })
     }
 
@@ -123,16 +123,20 @@ impl Inventory<'_> {
         let is_small = (1..TOLERANT_GROUP).contains(&self.members.len());
         (is_small && self.usable().count() >= TOLERANT_GROUP).then(|| {
             let cause = format!("{} the whole group of coordinators", are(self.members));
-            let effect = "the loss of one coordinator can stop commits".to_owned();
-            let action = Some(in_order(&self.add_coordinator(false)));
-            Finding { effect: Some(effect), ..notice("few_coordinators", cause, action) }
+            Finding::new(FindingKind::FewCoordinators, cause)
+                .effect("the loss of one coordinator can stop commits")
+                .action(in_order(&self.add_coordinator(false)))
         })
+    }
+
+    /// Groups have an odd size, so an even one is halfway through the move of a coordinator.
+    const fn is_halfway(&self) -> bool {
+        self.members.len().is_multiple_of(2)
     }
 
     /// Returns the steps that move a node's coordinator elsewhere, which a drain never does.
     fn move_coordinator(&self, node: &NodeId, needs_node: bool) -> Vec<String> {
-        // Groups have an odd size, so an even one is halfway through a move.
-        let is_halfway = self.members.len().is_multiple_of(2);
+        let is_halfway = self.is_halfway();
         let waiting = self.waiting_coordinator().map(|(_, address)| address);
         let Some(member) = self.member_on(node) else {
             let is_addition_next = is_halfway && waiting.is_some();
@@ -195,11 +199,6 @@ fn await_drain(order: &ListedNode) -> Option<String> {
 /// Formats steps as `a, then b, then c`.
 pub(super) fn in_order(steps: &[String]) -> String {
     steps.join(", then ")
-}
-
-fn notice(kind: &str, cause: String, action: Option<String>) -> Finding {
-    let (kind, severity) = (kind.to_owned(), INFO.to_owned());
-    Finding { kind, severity, nodes: Vec::new(), cause, effect: None, action }
 }
 
 #[cfg(test)]

@@ -108,6 +108,8 @@ impl RefreshSchedule {
 struct FindingSpan {
     subject: FindingSubject,
     cause: String,
+    /// True once `cause` says that it is one node's view.
+    is_qualified: bool,
     first: Instant,
     last: Instant,
 }
@@ -123,7 +125,13 @@ impl Backlog {
             if let Some(span) = self.0.iter_mut().find(|span| span.subject == subject) {
                 span.last = now;
             } else if self.0.len() < MAX_FINDINGS {
-                self.0.push(FindingSpan { subject, cause, first: now, last: now });
+                self.0.push(FindingSpan {
+                    subject,
+                    cause,
+                    is_qualified: false,
+                    first: now,
+                    last: now,
+                });
             }
         }
         self.0.retain(|span| span.last == now || span.last > span.first);
@@ -133,7 +141,8 @@ impl Backlog {
     fn qualify(&mut self, node: &NodeId) {
         let prefix = format!("as seen from {node}, which reached no ready director: ");
         for span in self.0.iter_mut().filter(|span| span.last > span.first) {
-            if !span.cause.starts_with(&prefix) {
+            if !span.is_qualified {
+                span.is_qualified = true;
                 span.cause.insert_str(0, &prefix);
             }
         }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use plinth_api::diagnosis::Finding;
+use plinth_api::diagnosis::{Finding, FindingKind};
 use plinth_api::foreman::NodeReport;
 use plinth_api::resources::{LogFigures, NodeResources};
 use plinth_client::Topology;
@@ -13,7 +13,7 @@ use plinth_types::NodeId;
 
 use super::activity::{ActivityRequest, GatewayActivity};
 use super::node_figures::survey_logs;
-use super::wording::{WARNING, are, list};
+use super::wording::{are, list};
 use crate::activity::{Recorder, Slowness};
 
 /// The time limit for asking the gateways. A frozen node must not delay the status.
@@ -140,17 +140,11 @@ fn finding(
         ),
     };
     let percent = u64::from(*slow) * 100 / u64::from(*requests).max(1);
-    Finding {
-        kind: "slow_requests".to_owned(),
-        severity: WARNING.to_owned(),
-        nodes,
-        cause,
-        effect: Some(format!(
-            "{percent}% of the {class} sent to {} take about {mean_ms} ms",
-            list(&gateways)
-        )),
-        action: Some(format!("{advice}; `plinth slow` lists the requests")),
-    }
+    let gateways = list(&gateways);
+    Finding::new(FindingKind::SlowRequests, cause)
+        .blaming(&nodes)
+        .effect(format!("{percent}% of the {class} sent to {gateways} take about {mean_ms} ms"))
+        .action(format!("{advice}; `plinth slow` lists the requests"))
 }
 
 fn advice(stage: Stage) -> &'static str {

@@ -1,21 +1,16 @@
 //! Turns the state of a standby into findings. No I/O.
 
-use plinth_api::diagnosis::Finding;
+use plinth_api::diagnosis::{Finding, FindingKind};
 use plinth_api::standby::{StandbyState, StandbyStatus};
 use plinth_backup::format_point;
 
-use super::backups::{BEHIND_MS, finding};
+use super::backups::BEHIND_MS;
 
 pub(super) fn findings(status: &StandbyStatus) -> Vec<Finding> {
     let warning = |cause: &String| {
-        let effect = "the standby keeps following its primary";
-        finding(
-            "standby_differs",
-            "warning",
-            cause.clone(),
-            effect,
-            "repair the cause before you promote it",
-        )
+        Finding::new(FindingKind::StandbyDiffers, cause)
+            .effect("the standby keeps following its primary")
+            .action("repair the cause before you promote it")
     };
     state(status).into_iter().chain(status.warnings.iter().map(warning)).collect()
 }
@@ -29,49 +24,42 @@ fn state(status: &StandbyStatus) -> Option<Finding> {
         }
         None => "it cannot be promoted yet".to_owned(),
     };
-    let (paused, wait) = (
-        "writes pause from when the primary steps down until its successor opens",
-        "follow it with `plinth status`",
-    );
+    let paused = "writes pause from when the primary steps down until its successor opens";
+    let wait = "follow it with `plinth status`";
 
     Some(match (status.state, &status.error) {
-        (StandbyState::Replaced, _) => finding(
-            "primary_replaced",
-            "critical",
-            format!("a standby of {url} was promoted by force"),
-            "this cluster refuses writes, and keeps commits that the new primary may lack",
-            "save what you need of them with stale reads, and then run `plinth demote`",
-        ),
+        (StandbyState::Replaced, _) => {
+            let cause = format!("a standby of {url} was promoted by force");
+            Finding::new(FindingKind::PrimaryReplaced, cause)
+                .effect(
+                    "this cluster refuses writes, and keeps commits that the new primary may lack",
+                )
+                .action("save what you need of them with stale reads, and then run `plinth demote`")
+        }
         (_, Some(error)) => {
             let cause = format!("the standby cannot use {url}: {}", error.message);
             let action = "repair the cause, and the standby continues by itself";
-            finding("standby_failing", "warning", cause, &loss, action)
+            Finding::new(FindingKind::StandbyFailing, cause).effect(loss).action(action)
         }
         (StandbyState::Promoting, None) if !status.is_forced => {
-            let cause = "the standby is taking over from its primary".to_owned();
+            let cause = "the standby is taking over from its primary";
             let action = "if this lasts, start the primary's backup in case it is off, or else run `plinth promote --force`";
-            finding("switching", "info", cause, paused, action)
+            Finding::new(FindingKind::Switching, cause).effect(paused).action(action)
         }
-        (StandbyState::Promoting, None) => finding(
-            "switching",
-            "info",
-            "the standby is being promoted by force".to_owned(),
-            &loss,
-            wait,
-        ),
-        (StandbyState::Demoting, None) => finding(
-            "switching",
-            "info",
-            "this cluster is stepping down for its standby".to_owned(),
-            paused,
-            wait,
-        ),
+        (StandbyState::Promoting, None) => {
+            let cause = "the standby is being promoted by force";
+            Finding::new(FindingKind::Switching, cause).effect(loss).action(wait)
+        }
+        (StandbyState::Demoting, None) => {
+            let cause = "this cluster is stepping down for its standby";
+            Finding::new(FindingKind::Switching, cause).effect(paused).action(wait)
+        }
         (StandbyState::Reloading, None) if percent == 0 && status.behind_ms >= BEHIND_MS => {
             let cause = format!(
                 "the standby is {seconds} s behind, and its primary has no newer snapshot in {url}"
             );
             let action = "run `plinth status` at the primary; if that cluster is lost, run `plinth promote --force` here";
-            finding("standby_behind", "warning", cause, &loss, action)
+            Finding::new(FindingKind::StandbyBehind, cause).effect(loss).action(action)
         }
         (StandbyState::Loading | StandbyState::Reloading, None) => {
             let cause = match percent {
@@ -80,18 +68,13 @@ fn state(status: &StandbyStatus) -> Option<Finding> {
                 ),
                 _ => format!("the standby has loaded {percent}% of a snapshot from {url}"),
             };
-            finding("standby_loading", "info", cause, &loss, wait)
+            Finding::new(FindingKind::StandbyLoading, cause).effect(loss).action(wait)
         }
         (StandbyState::Following, None) if status.behind_ms >= BEHIND_MS => {
+            let cause = format!("the standby is {seconds} s behind");
             let action =
                 "run `plinth status` at the primary, which may be down or unable to upload";
-            finding(
-                "standby_behind",
-                "warning",
-                format!("the standby is {seconds} s behind"),
-                &loss,
-                action,
-            )
+            Finding::new(FindingKind::StandbyBehind, cause).effect(loss).action(action)
         }
         (StandbyState::Following, None) => return None,
     })

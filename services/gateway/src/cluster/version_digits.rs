@@ -2,10 +2,8 @@
 //!
 //! The warning is a notice and not a finding, because it never ends and most clusters have no such client.
 
-use plinth_api::diagnosis::Finding;
+use plinth_api::diagnosis::{Finding, FindingKind};
 use plinth_types::{VERSIONS_PER_SECOND, Version};
-
-use super::wording::WARNING;
 
 /// The first version with 15 digits.
 const LIMIT: Version = Version(100_000_000_000_000);
@@ -27,14 +25,7 @@ pub(super) fn notice(latest: Version) -> Option<Finding> {
     };
     let effect = "etcd clients that round revisions to 14 digits, such as APISIX, can miss or repeat events beyond that limit";
     let action = "if you have such a client, move its keys to a new cluster with `plinth export` and `plinth import`, and restart it";
-    Some(Finding {
-        kind: "long_versions".to_owned(),
-        severity: WARNING.to_owned(),
-        nodes: Vec::new(),
-        cause,
-        effect: Some(effect.to_owned()),
-        action: Some(action.to_owned()),
-    })
+    Some(Finding::new(FindingKind::LongVersions, cause).effect(effect).action(action))
 }
 
 #[cfg(test)]

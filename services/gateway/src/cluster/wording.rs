@@ -1,11 +1,4 @@
-//! The severities of findings, and lists of names in their texts.
-
-pub(super) const CRITICAL: &str = "critical";
-pub(super) const WARNING: &str = "warning";
-pub(super) const INFO: &str = "info";
-
-/// Coordinators and directors of all releases name this command when they may need an operator.
-pub(super) const RECOVER: &str = "`plinth recover`";
+//! Lists of names in the texts of findings.
 
 /// Formats names as `a, b and c`.
 pub(super) fn list(names: &[impl ToString]) -> String {

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use plinth_api::director::DataEstimate;
 use plinth_api::shards::{Shard, ShardMove, ShardNode, Shards};
-use plinth_types::{KeyRange, NodeId, Tag};
+use plinth_api::shortcomings::{Shortcoming, crowded_zones, missing_copies};
+use plinth_types::{KeyRange, NodeId};
 
-use super::placement::{can_spread, target_bytes, zones_of};
+use super::placement::{can_spread, target_bytes};
 use super::view::{Newcomer, Team, View};
 use super::{drain, history, repair, zones};
 
@@ -116,43 +117,19 @@ fn copy(view: &View<'_>, team: &Team, newcomer: &Newcomer, bytes: u64) -> ShardM
     }
 }
 
-/// Returns a sentence for each missing copy, and for each zone with too many copies or logs of a tag.
-pub(crate) fn degraded(view: &View<'_>) -> Vec<String> {
-    let mut problems = unavailable(view);
+/// Returns the shortcomings of the teams: missing copies, and zones with too many copies or logs of a tag.
+pub(crate) fn degraded(view: &View<'_>) -> Vec<Shortcoming> {
+    let mut found = unavailable(view);
     for team in view.teams() {
-        let tag = team.tag;
-        let (here, wanted) = (view.here(team).count(), view.copies(tag));
-        if here < wanted {
-            let absent = team.members.iter().filter(|it| !view.is_here(it.store, tag));
-            let absent: String = absent.map(|it| format!(" ({} is not)", it.service)).collect();
-            problems.push(format!("{here} of {wanted} copies of tag {tag} are available{absent}"));
-        }
-        problems.extend(waiting_copy(view, team));
-
-        // Five members of the config team in three zones keep their majority if any one zone fails.
-        let harmless = if tag == Tag::SYSTEM && team.members.len() >= 5 { 2 } else { 1 };
-        for (zone, count) in zones_of(view, team) {
-            if count > harmless {
-                problems.push(format!("{count} copies of tag {tag} are in zone {zone}"));
-            }
-        }
-
-        // Likewise, a majority of four logs survives the loss of two.
-        let layout = &view.recorded.config.layout;
-        let harmless = if layout.majority { layout.log_quorum(tag) - 1 } else { 1 };
-        for (zone, count) in
-            view.sites.count_by_zone(layout.logs_of(tag).map(|log| &log.service.node))
-        {
-            if count > harmless {
-                problems.push(format!("{count} logs of tag {tag} are in zone {zone}"));
-            }
-        }
+        found.extend(missing_copies(view.recorded, team, |store| view.is_here(store, team.tag)));
+        found.extend(waiting_copy(view, team));
+        found.extend(crowded_zones(view.recorded, team, |node| view.sites.zone(node)));
     }
-    problems
+    found
 }
 
 /// Describes the new copy that a team needs, if it waits for free space or for a node.
-fn waiting_copy(view: &View<'_>, team: &Team) -> Option<String> {
+fn waiting_copy(view: &View<'_>, team: &Team) -> Option<Shortcoming> {
     if !team.joining.is_empty() {
         return None;
     }
@@ -165,34 +142,30 @@ fn waiting_copy(view: &View<'_>, team: &Team) -> Option<String> {
     let tag = team.tag;
     if need.lacks_space(view) {
         let megabytes = view.copy_bytes(team).div_ceil(1_000_000);
-        return Some(format!(
-            "new copies of tag {tag} wait for a node with {megabytes} MB of free space above its reserve"
-        ));
+        return Some(Shortcoming::NoSpaceForCopy { tag, megabytes });
     }
     if is_repair && need.candidates(view).is_empty() {
-        return Some(format!("new copies of tag {tag} wait for a node that has none"));
+        return Some(Shortcoming::NoNodeForCopy { tag });
     }
     None
 }
 
-/// Returns a sentence for each of several shards that has no usable copy. The gateway's diagnosis recognises it.
-fn unavailable(view: &View<'_>) -> Vec<String> {
+/// Returns a shortcoming for each of several shards that has no usable copy.
+fn unavailable(view: &View<'_>) -> Vec<Shortcoming> {
     let shards = view.recorded.shards.data_shards().filter(|_| view.recorded.shards.is_split());
-    let describe = |(KeyRange { from, to }, tag)| {
+    let lost = shards.filter(|(_, tag)| view.responding(*tag).next().is_none());
+    let shortcomings = lost.map(|(KeyRange { from, to }, tag)| {
         let members = view.recorded.config.layout.team(tag);
-        view.responding(tag).next().is_none().then(|| {
-            let is_silent = members.iter().all(|it| !view.statuses.contains_key(&it.store));
-            let fault = if is_silent { "responds" } else { "responds with a complete copy" };
-            let names: Vec<String> = members.iter().map(|it| it.service.to_string()).collect();
-            let keys = match to {
-                Some(to) => format!("the keys from '{from}' to '{to}'"),
-                None => "the leases and idempotency records".to_owned(),
-            };
-            format!(
-                "shard {tag} is unavailable: it has {keys}, and none of its storages {fault} ({})",
-                names.join(", ")
-            )
-        })
-    };
-    shards.filter_map(describe).collect()
+        let keys = match to {
+            Some(to) => format!("the keys from '{from}' to '{to}'"),
+            None => "the leases and idempotency records".to_owned(),
+        };
+        Shortcoming::ShardUnavailable {
+            tag,
+            keys,
+            storages: members.iter().map(|member| member.service.clone()).collect(),
+            silent: members.iter().all(|member| !view.statuses.contains_key(&member.store)),
+        }
+    });
+    shortcomings.collect()
 }

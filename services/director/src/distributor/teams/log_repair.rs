@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use plinth_api::log::Status;
+use plinth_api::shortcomings::{LogLag, Shortcoming, few_logs};
 use plinth_types::{NodeId, Pid, ServiceRef, Version};
 use tokio::time::Instant;
 
@@ -86,22 +87,17 @@ pub(crate) fn given_up(troubles: &LogTroubles) -> Vec<ServiceRef> {
     lost.map(|(log, _)| log.clone()).collect()
 }
 
-/// Returns a sentence for each troubled log, and for tags that have too few logs.
-pub(crate) fn describe(sites: &Sites<'_>, troubles: &LogTroubles) -> Vec<String> {
-    let sentence = |(log, trouble): (&ServiceRef, &LogTrouble)| match trouble {
-        LogTrouble::Behind => format!("{log} lacks recent commits: it is behind the other logs"),
-        LogTrouble::Stuck => format!("{log} lacks recent commits: it makes no progress"),
-        LogTrouble::Ended(_) => format!("{log} lacks recent commits: its process has ended"),
-    };
-    let mut problems: Vec<String> = troubles.iter().map(sentence).collect();
-
-    let config = &sites.recorded.config;
-    let wanted = config.parameters.log_copies() as usize;
-    let counts = sites.recorded.current_teams().map(|it| config.layout.logs_of(it.tag).count());
-    if let Some(count) = counts.min().filter(|count| *count < wanted) {
-        problems.push(format!("commits are on only {count} of {wanted} logs"));
-    }
-    problems
+/// Returns a shortcoming for each troubled log, and one if tags have too few logs.
+pub(crate) fn describe(sites: &Sites<'_>, troubles: &LogTroubles) -> Vec<Shortcoming> {
+    let lagging = troubles.iter().map(|(log, trouble)| {
+        let reason = match trouble {
+            LogTrouble::Behind => LogLag::Behind,
+            LogTrouble::Stuck => LogLag::Stuck,
+            LogTrouble::Ended(_) => LogLag::Ended,
+        };
+        Shortcoming::LaggingLog { service: log.clone(), reason }
+    });
+    lagging.chain(few_logs(sites.recorded)).collect()
 }
 
 /// Returns a log with which the next epoch would have a tag's working logs on more nodes. Unless `is_light`, a log is added

@@ -9,7 +9,6 @@ mod moves;
 mod repair;
 mod stale_reports;
 
-use super::listing::degraded;
 use super::zones::better_log;
 use super::*;
 use crate::epoch::registry::Registry;
@@ -17,11 +16,16 @@ use crate::epoch::team_changes::TeamChanges;
 use crate::samples::{node, pid, recorded, service, worker};
 use plinth_api::check::CheckStatus;
 use plinth_api::foreman::{NodeReport, Worker, WorkerState};
+use plinth_api::shortcomings::sentences;
 use plinth_api::storage::{CopyStatus, Status, TagStatus};
 use plinth_system_config::{JoiningMember, NodeEntry, Parameters, Recorded, StorageMember};
 use plinth_types::{ConfigVersion, Epoch, Incarnation, NodeId, ServiceKind, Tag, Version};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+
+fn degraded(view: &View<'_>) -> Vec<String> {
+    sentences(&listing::degraded(view))
+}
 
 /// A cluster of four nodes, of which the first three have a member each, and what is seen of it.
 struct Scene {

@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 
 use futures::future::join_all;
+use plinth_api::diagnosis::Blocker;
 use plinth_api::log::{LOCK, LockRequest, TagExtent};
 use plinth_api::storage::{self, TagStatus};
 use plinth_api::{Nothing, Target};
@@ -43,7 +44,7 @@ pub(super) async fn run(ctx: &EpochContext, recorded: Recorded) -> Result<Locked
                 let given_up = Some(remains);
                 return Ok(Locked { recorded: Some(recorded), logs, damaged, given_up });
             }
-            Err(lacking) => ctx.stalled(Some(lacking)),
+            Err(lacking) => ctx.blocked(lacking),
         }
         sleep(RETRY).await;
     }
@@ -86,26 +87,28 @@ async fn ask(ctx: &EpochContext, recorded: &Recorded) -> BTreeMap<StoreId, Vec<T
 fn remains(
     recorded: &Recorded,
     storages: &BTreeMap<StoreId, Vec<TagStatus>>,
-) -> Result<Remains, String> {
+) -> Result<Remains, Blocker> {
     let mut end = recorded.config.layout.recovery_version;
     let mut tags = Vec::new();
     for team in &recorded.config.layout.storage_teams {
         let tag = team.tag;
         let mut ends = Vec::new();
         for member in &team.members {
+            let awaiting = |reason: String| Blocker::new(reason).blaming([&member.service.node]);
             let told = storages.get(&member.store).into_iter().flatten();
             let Some(status) = told.into_iter().find(|status| status.tag == tag) else {
                 // A child that has not begun starts from its parents, which are teams of their own.
                 if recorded.config.sharding.unfinished_parents(tag).next().is_some() {
                     continue;
                 }
-                return Err(format!(
+                let reason = format!(
                     "{} has not reported its data for tag {tag}; if it never returns, run `plinth recover` again",
                     member.service
-                ));
+                );
+                return Err(awaiting(reason).suggesting_recovery());
             };
             if status.durable < status.version.min(status.known_committed) {
-                return Err(format!("{} is still flushing tag {tag}", member.service));
+                return Err(awaiting(format!("{} is still flushing tag {tag}", member.service)));
             }
             end = end.max(status.version).max(status.known_committed);
             ends.push(status.durable);
@@ -152,6 +155,7 @@ mod tests {
         assert!(
             remains(&recorded, &storages)
                 .unwrap_err()
+                .description
                 .contains("storage-1@node-3 has not reported")
         );
         // It is no member of the other team.
@@ -163,6 +167,8 @@ mod tests {
 
         storages
             .insert(StoreId(12), vec![has(Tag::SYSTEM, 650, 650, 650), has(user, 700, 700, 650)]);
-        assert!(remains(&recorded, &storages).unwrap_err().contains("is still flushing"));
+        assert!(
+            remains(&recorded, &storages).unwrap_err().description.contains("is still flushing")
+        );
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use plinth_api::common::INFO;
+use plinth_api::diagnosis::Blocker;
 use plinth_api::foreman::{CREATE, CreateWorker, NodeReport, Worker, WorkerState};
 use plinth_api::{CallError, Nothing, Target};
 use plinth_system_config::NodeState;
@@ -71,9 +72,12 @@ impl Foremen {
         }
     }
 
-    /// Returns the latest failure of each node, even if its pause is over.
-    pub(super) fn failures(&self) -> impl Iterator<Item = &str> {
-        self.unable.values().map(|(_, reason)| reason.as_str())
+    /// Adds the foremen that have failed, and their reasons, to the description of what a placement lacks.
+    pub(super) fn blocker(&self, mut lacking: String) -> Blocker {
+        for (_, reason) in self.unable.values() {
+            lacking += &format!("; {reason}");
+        }
+        Blocker::new(lacking).blaming(self.unable.keys())
     }
 
     /// Describes the nodes that may get seats: all that report or still have a running log, unless they have been removed.

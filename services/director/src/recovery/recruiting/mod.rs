@@ -37,6 +37,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use plinth_api::coordinator::CoordinatedState;
+use plinth_api::diagnosis::Blocker;
 use plinth_api::{Target, log};
 use plinth_system_config::{Parameters, Recorded, SystemConfig};
 use plinth_types::{NodeId, ServiceKind, ServiceName, ServiceRef};
@@ -101,13 +102,15 @@ pub(crate) async fn run(
                 }
             }
             Step::WaitForLog(log) => {
-                ctx.stalled(Some(format!("waiting for {log} to open its store")));
+                let reason = format!("waiting for {log} to open its store");
+                ctx.blocked(Blocker::new(reason).blaming([&log.node]));
                 sleep(OPENING_LOOK).await;
                 continue;
             }
             Step::WaitForNodes(coming) => {
                 let names: Vec<&str> = coming.iter().map(NodeId::as_str).collect();
-                ctx.stalled(Some(format!("waiting for {} to come up", names.join(", "))));
+                let reason = format!("waiting for {} to come up", names.join(", "));
+                ctx.blocked(Blocker::new(reason).blaming(&coming));
             }
             Step::Make(placement) => {
                 foremen.make(ctx, &nodes, &placement).await?;
@@ -119,8 +122,7 @@ pub(crate) async fn run(
                     return Err(Fatal::new(reason));
                 }
                 probes.retry_unresponsive();
-                let unable = foremen.failures().map(|why| format!("; {why}"));
-                ctx.stalled(Some(lacking + &unable.collect::<String>()));
+                ctx.blocked(foremen.blocker(lacking));
             }
         }
 

@@ -145,6 +145,8 @@ impl World {
                 ready: false,
                 config_version: ConfigVersion::default(),
                 problem: None,
+                blocker: None,
+                suspects: None,
                 warnings: Vec::new(),
                 bootstrap: Bootstrap {
                     source: "default".to_owned(),
@@ -153,6 +155,7 @@ impl World {
                     config_version: ConfigVersion::default(),
                     rejected: vec![],
                     waiting_for: None,
+                    blocker: None,
                 },
             })),
             _ => problem(ErrorCode::NotFound, path),

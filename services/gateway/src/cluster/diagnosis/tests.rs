@@ -1,12 +1,12 @@
 use std::time::Duration;
 
-use plinth_api::check::ReplicaDamage;
 use plinth_api::director::RateStatus;
 use plinth_api::node_faults::{NodeFaults, TestResult};
-use plinth_types::{StoreId, Tag};
+use plinth_types::{Tag, Version};
 use serde_json::json;
 
 use super::*;
+use crate::cluster::compat;
 
 fn nodes(numbers: &[u32]) -> Vec<NodeId> {
     numbers.iter().map(|number| format!("node-{number}").parse().unwrap()).collect()
@@ -66,8 +66,38 @@ fn census(seen: &mut Observation) -> &mut Census {
     seen.health.as_mut().unwrap().census.as_mut().unwrap()
 }
 
-fn degrade(seen: &mut Observation, sentence: &str) {
-    seen.director.as_mut().unwrap().degraded.push(sentence.to_owned());
+fn degrade(seen: &mut Observation, shortcoming: Shortcoming) {
+    let director = seen.director.as_mut().unwrap();
+    director.degraded.push(shortcoming.to_string());
+    director.shortcomings.push(shortcoming);
+}
+
+fn stall(seen: &mut Observation, blocker: Blocker) {
+    let director = seen.director.as_mut().unwrap();
+    director.stalled = Some(blocker.description.clone());
+    director.blocker = Some(blocker);
+}
+
+fn storage(node: u32) -> ServiceRef {
+    format!("storage-1@node-{node}").parse().unwrap()
+}
+
+/// A team that has `present` of `wanted` copies, and unavailable members on the `absent` nodes.
+fn copies(tag: u32, present: usize, wanted: usize, absent: &[u32]) -> Shortcoming {
+    let absent = absent.iter().copied().map(storage).collect();
+    Shortcoming::MissingCopies { tag: Tag(tag), present, wanted, absent }
+}
+
+fn two_logs_in(zone: &str, tag: u32) -> Shortcoming {
+    Shortcoming::CrowdedLogs { tag: Tag(tag), zone: zone.parse().unwrap(), count: 2 }
+}
+
+fn lagging(node: u32, reason: LogLag) -> Shortcoming {
+    Shortcoming::LaggingLog { service: format!("log-1@node-{node}").parse().unwrap(), reason }
+}
+
+fn damaged(node: u32, tag: Option<Tag>, damage: DamageKind) -> Shortcoming {
+    Shortcoming::Damaged { service: storage(node), tag, damage }
 }
 
 fn lose(seen: &mut Observation, down: &[u32]) {
@@ -75,25 +105,23 @@ fn lose(seen: &mut Observation, down: &[u32]) {
     *census(seen) =
         Census { down: nodes(down), coordinators_up: up, write_nodes: up, ..census(seen).clone() };
     seen.health.as_mut().unwrap().may_lose_for_availability = Some(0);
-    degrade(seen, "2 of 3 copies of tag 0 are available");
-    degrade(seen, "2 logs of tag 1 are in zone node-1");
-    seen.director.as_mut().unwrap().stalled = Some("storage-1@node-3 has not caught up".to_owned());
+    degrade(seen, copies(0, 2, 3, &[]));
+    degrade(seen, two_logs_in("node-1", 1));
+    stall(seen, Blocker::new("storage-1@node-3 has not caught up").blaming(&nodes(&[3])));
 }
 
 fn fill(seen: &mut Observation, node: u32) {
-    let disk =
-        format!("the disk of log-1@node-{node} has 9 MiB left, of which 64 MiB are a reserve");
-    degrade(seen, &disk);
+    let service = format!("log-1@node-{node}").parse().unwrap();
+    degrade(seen, Shortcoming::FullDisk { service, free_mib: 9, reserve_mib: 64 });
 }
 
-/// Uses the director's own sentence, which the diagnosis takes apart.
 fn exclude(seen: &mut Observation) {
     let node: NodeId = "node-2".parse().unwrap();
     let mut faults = NodeFaults::default();
     faults.exclude(&node, "it was silent".to_owned(), Duration::ZERO);
     faults.tested(&node, TestResult::Failed("it does not respond".to_owned()), Duration::ZERO);
-    for (_, sentence) in faults.describe(&BTreeSet::from([node])) {
-        degrade(seen, &sentence);
+    for (_, shortcoming) in faults.describe(&BTreeSet::from([node])) {
+        degrade(seen, shortcoming);
     }
 }
 
@@ -111,9 +139,9 @@ fn recover(seen: &mut Observation, ms: u64) {
     census(seen).recovering_ms = Some(ms);
     let coordinator = seen.coordinator.as_mut().unwrap();
     (coordinator.ready, coordinator.ready_epoch) = (false, Epoch(6));
-    let director = seen.director.as_mut().unwrap();
-    director.phase = "locking".to_owned();
-    director.stalled = Some("log-1@node-3 has not answered; see `plinth recover`".to_owned());
+    seen.director.as_mut().unwrap().phase = "locking".to_owned();
+    let blocker = Blocker::new("log-1@node-3 has not answered; see `plinth recover`");
+    stall(seen, blocker.blaming(&nodes(&[3])).suggesting_recovery());
     seen.probe = None;
 }
 
@@ -121,6 +149,7 @@ fn lose_leader(seen: &mut Observation) {
     let coordinator = seen.coordinator.as_mut().unwrap();
     coordinator.ready = false;
     coordinator.problem = Some("the coordinators have no leader".to_owned());
+    coordinator.blocker = coordinator.problem.clone().map(Blocker::new);
     seen.probe = None;
 }
 
@@ -149,8 +178,8 @@ const SITUATIONS: &[Situation] = &[
     (
         "lagging log",
         |seen| {
-            degrade(seen, "log-1@node-2 lacks recent commits: it makes no progress");
-            seen.surveyed.push(format!("log-1@node-2{LACKS_COMMITS}{BEHIND}"));
+            degrade(seen, lagging(2, LogLag::Stuck));
+            seen.surveyed.push(lagging(2, LogLag::Behind));
         },
         "degraded",
         &["warning log_behind node-2"],
@@ -160,7 +189,7 @@ const SITUATIONS: &[Situation] = &[
         "log of a node that is down",
         |seen| {
             lose(seen, &[3]);
-            degrade(seen, "log-1@node-3 lacks recent commits: its process has ended");
+            degrade(seen, lagging(3, LogLag::Ended));
         },
         "degraded",
         &["warning node_down node-3"],
@@ -168,7 +197,7 @@ const SITUATIONS: &[Situation] = &[
     ),
     (
         "too few logs",
-        |seen| degrade(seen, "commits are on only 2 of 3 logs"),
+        |seen| degrade(seen, Shortcoming::FewLogs { present: 2, wanted: 3 }),
         "degraded",
         &["warning under_replicated"],
         "on only 2 of 3 logs; the data survives fewer failures than configured; wait for a log",
@@ -205,7 +234,7 @@ const SITUATIONS: &[Situation] = &[
         "storage down",
         |seen| {
             census(seen).stopped = vec!["storage-1@node-2".parse().unwrap()];
-            degrade(seen, "2 of 3 copies of tag 1 are available");
+            degrade(seen, copies(1, 2, 3, &[]));
         },
         "degraded",
         &["warning service_down node-2"],
@@ -220,17 +249,17 @@ const SITUATIONS: &[Situation] = &[
     ),
     (
         "damaged history",
-        |seen| {
-            let service = "storage-1@node-2".parse().unwrap();
-            degrade(seen, &ReplicaDamage::of_store(service, StoreId(1), Tag(1)).to_string());
-        },
+        |seen| degrade(seen, damaged(2, None, DamageKind::Unreadable)),
         "degraded",
         &["critical replica_damaged node-2"],
         "storage-1@node-2 cannot read part of its store",
     ),
     (
         "slow disk",
-        |seen| degrade(seen, "the disk of node-2 takes 900 ms per sync"),
+        |seen| {
+            let description = "the disk of node-2 takes 900 ms per sync".to_owned();
+            degrade(seen, Shortcoming::ImpairedNodes { nodes: nodes(&[2]), description });
+        },
         "degraded",
         &["warning node_impaired node-2"],
         "the disk of node-2 takes 900 ms per sync",
@@ -270,8 +299,8 @@ const SITUATIONS: &[Situation] = &[
     (
         "overload",
         |seen| {
-            let rate =
-                json!({"per_second": 250, "reason": "storage-1@node-3 lags", "storages": []});
+            let rate = json!({"per_second": 250, "reason": "storage-1@node-3 lags",
+                "limited_by": "storage-1@node-3", "storages": []});
             let rate: RateStatus = serde_json::from_value(rate).unwrap();
             seen.director.as_mut().unwrap().rate = Some(rate);
         },
@@ -281,7 +310,7 @@ const SITUATIONS: &[Situation] = &[
     ),
     (
         "damaged replica",
-        |seen| degrade(seen, "storage-1@node-2 differs from the majority of tag 1"),
+        |seen| degrade(seen, damaged(2, Some(Tag(1)), DamageKind::Differs)),
         "degraded",
         &["critical replica_damaged node-2"],
         "plinth check",
@@ -289,7 +318,7 @@ const SITUATIONS: &[Situation] = &[
     (
         "every replica damaged, which only the gateway knows so far",
         |seen| {
-            let damage = |node| format!("storage-1@node-{node} cannot read part of its store");
+            let damage = |node| damaged(node, None, DamageKind::Unreadable);
             seen.surveyed = [1, 2, 3].map(damage).into();
         },
         "degraded",
@@ -298,13 +327,9 @@ const SITUATIONS: &[Situation] = &[
     ),
     (
         "two storages late for the gateway",
-        |seen| {
-            let late =
-                |tag| format!("1 of 3 copies of tag {tag} are available (a is not) (b is not)");
-            seen.surveyed = [0, 1].map(late).into();
-        },
+        |seen| seen.surveyed = [0, 1].map(|tag| copies(tag, 1, 3, &[2, 3])).into(),
         "degraded",
-        &["warning under_replicated"],
+        &["warning under_replicated node-2 node-3"],
         "1 of 3 copies",
     ),
     (
@@ -316,14 +341,20 @@ const SITUATIONS: &[Situation] = &[
     ),
     (
         "config team lost",
-        |seen| degrade(seen, "1 of 3 copies of tag 0 are available (a is not) (b is not)"),
+        |seen| degrade(seen, copies(0, 1, 3, &[2, 3])),
         "degraded",
-        &["critical config_team_unavailable", "warning under_replicated"],
+        &[
+            "critical config_team_unavailable node-2 node-3",
+            "warning under_replicated node-2 node-3",
+        ],
         "the next recovery will stop commits",
     ),
     (
         "copies in one zone",
-        |seen| degrade(seen, "2 copies of tag 1 are in zone rack-1"),
+        |seen| {
+            let zone = "rack-1".parse().unwrap();
+            degrade(seen, Shortcoming::CrowdedCopies { tag: Tag(1), zone, count: 2 });
+        },
         "degraded",
         &["warning under_replicated"],
         "another zone",
@@ -331,9 +362,9 @@ const SITUATIONS: &[Situation] = &[
     (
         "second log on a healthy node",
         |seen| {
-            degrade(seen, "2 logs of tag 0 are in zone node-2");
-            degrade(seen, "2 logs of tag 1 are in zone node-2");
-            degrade(seen, "2 of 3 copies of tag 1 are available (storage-1@node-1 is not)");
+            degrade(seen, two_logs_in("node-2", 0));
+            degrade(seen, two_logs_in("node-2", 1));
+            degrade(seen, copies(1, 2, 3, &[1]));
         },
         "degraded",
         &["warning under_replicated node-1"],
@@ -342,18 +373,14 @@ const SITUATIONS: &[Situation] = &[
     ),
     (
         "no space for a new copy",
-        |seen| {
-            let waiting =
-                "new copies of tag 2 wait for a node with 9 MB of free space above its reserve";
-            degrade(seen, waiting);
-        },
+        |seen| degrade(seen, Shortcoming::NoSpaceForCopy { tag: Tag(2), megabytes: 9 }),
         "degraded",
         &["warning under_replicated"],
         "add a node or disk space",
     ),
     (
         "frozen storage",
-        |seen| degrade(seen, "2 of 3 copies of tag 1 are available (storage-1@node-3 is not)"),
+        |seen| degrade(seen, copies(1, 2, 3, &[3])),
         "degraded",
         &["warning under_replicated node-3"],
         "check the storage that is named",
@@ -361,9 +388,9 @@ const SITUATIONS: &[Situation] = &[
     (
         "last copies",
         |seen| {
-            degrade(seen, "1 of 3 copies of tag 0 are available");
-            degrade(seen, "1 of 2 copies of tag 4 are available (storage-1@node-3 is not)");
-            degrade(seen, "1 of 2 copies of tag 5 are available (storage-1@node-3 is not)");
+            degrade(seen, copies(0, 1, 3, &[]));
+            degrade(seen, copies(4, 1, 2, &[3]));
+            degrade(seen, copies(5, 1, 2, &[3]));
         },
         "degraded",
         &["critical data_at_risk node-3", "warning under_replicated node-3"],
@@ -374,7 +401,7 @@ const SITUATIONS: &[Situation] = &[
         "last copy beside a node that is down",
         |seen| {
             lose(seen, &[3]);
-            degrade(seen, "1 of 2 copies of tag 4 are available");
+            degrade(seen, copies(4, 1, 2, &[]));
         },
         "degraded",
         &["warning node_down node-3", "critical data_at_risk"],
@@ -384,7 +411,7 @@ const SITUATIONS: &[Situation] = &[
         "one copy of the service shard at replication 1",
         |seen| {
             census(seen).replication = 1;
-            degrade(seen, "1 of 2 copies of tag 4 are available");
+            degrade(seen, copies(4, 1, 2, &[]));
         },
         "degraded",
         &["warning under_replicated"],
@@ -433,10 +460,19 @@ const SITUATIONS: &[Situation] = &[
             seen.health.as_mut().unwrap().census = None;
         },
         "degraded",
-        &["warning under_replicated", "info waiting"],
+        &["warning under_replicated", "info waiting node-3"],
         "2 of 3 copies",
     ),
 ];
+
+/// Returns each finding as `severity kind nodes`.
+fn summaries(findings: &[Finding]) -> Vec<String> {
+    let summary = |finding: &Finding| {
+        let nodes: String = finding.nodes.iter().map(|node| format!(" {node}")).collect();
+        format!("{} {}{nodes}", finding.severity, finding.kind)
+    };
+    findings.iter().map(summary).collect()
+}
 
 #[test]
 fn each_situation_is_reported_by_its_root_cause() {
@@ -444,15 +480,7 @@ fn each_situation_is_reported_by_its_root_cause() {
         let mut seen = healthy();
         arrange(&mut seen);
         let status = seen.into_status();
-        let summary = |finding: &Finding| {
-            let nodes = finding.nodes.iter().map(NodeId::as_str);
-            [&*finding.severity, &*finding.kind]
-                .into_iter()
-                .chain(nodes)
-                .collect::<Vec<_>>()
-                .join(" ")
-        };
-        let found: Vec<String> = status.findings.iter().map(summary).collect();
+        let found = summaries(&status.findings);
         assert_eq!(found, *findings, "{name}");
         assert_eq!(status.health, *health, "{name}");
         assert_eq!(status.ready, matches!(*health, "ready" | "degraded"), "{name}");
@@ -476,4 +504,160 @@ fn a_starting_coordinator_does_not_hide_the_epoch() {
     // A cluster that has never run has nothing to recover.
     seen.epoch = Epoch::ZERO;
     assert!(!seen.may_be_leaderless());
+}
+
+#[test]
+fn lost_commits_wait_for_the_operator() {
+    let mut seen = healthy();
+    let loss = Shortcoming::LostCommits {
+        service: storage(2),
+        newest: Version(900),
+        epoch: Epoch(6),
+        recovery_version: Version(800),
+    };
+    degrade(&mut seen, loss);
+
+    let findings = seen.findings();
+    assert_eq!(summaries(&findings), ["critical replica_damaged node-2"]);
+    assert_eq!(findings[0].action.as_deref(), Some("run `plinth recover`, and read its plan"));
+}
+
+/// Returns the findings if the director and the coordinator send only their sentences, as release 0.4.0 does.
+fn findings_from_sentences(seen: &Observation) -> Vec<Finding> {
+    let mut seen = seen.clone();
+    if let Some(director) = &mut seen.director {
+        director.blocker = None;
+        director.shortcomings.clear();
+    }
+    if let Some(coordinator) = &mut seen.coordinator {
+        coordinator.blocker = None;
+        coordinator.suspects = None;
+    }
+    compat::complete(&mut seen);
+    seen.findings()
+}
+
+#[test]
+fn nodes_that_are_named_like_counts_are_blamed_only_for_their_own_faults() {
+    let numbered = || {
+        let mut seen = healthy();
+        census(&mut seen).nodes = ["1", "2", "3"].map(|name| name.parse().unwrap()).into();
+        seen
+    };
+    let service: ServiceRef = "storage-1@3".parse().unwrap();
+
+    let absent = vec![service.clone()];
+    let last_copy = Shortcoming::MissingCopies { tag: Tag(1), present: 1, wanted: 2, absent };
+    let full = Shortcoming::FullDisk { service: service.clone(), free_mib: 1, reserve_mib: 2 };
+    let reason = "it has failed 1 of 2 tests".to_owned();
+    let avoided =
+        Shortcoming::AvoidedNode { node: service.node.clone(), probation_seconds: 2, reason };
+    let cases: [(Shortcoming, &[&str]); 5] = [
+        (last_copy, &["critical data_at_risk 3", "warning under_replicated 3"]),
+        (Shortcoming::FewLogs { present: 2, wanted: 3 }, &["warning under_replicated"]),
+        (two_logs_in("1", 3), &["warning under_replicated"]),
+        (full, &["warning disk_full 3"]),
+        (avoided, &["warning node_impaired 3"]),
+    ];
+    for (shortcoming, expected) in cases {
+        let mut seen = numbered();
+        degrade(&mut seen, shortcoming);
+        assert_eq!(summaries(&seen.findings()), expected);
+        assert_eq!(findings_from_sentences(&seen), seen.findings());
+    }
+
+    let mut seen = numbered();
+    recover(&mut seen, 60_000);
+    stall(&mut seen, Blocker::new("storage-1@3 is still flushing tag 1").blaming([&service.node]));
+    assert_eq!(summaries(&seen.findings()), ["critical recovery_stalled 3"]);
+    assert_eq!(findings_from_sentences(&seen), seen.findings());
+}
+
+#[test]
+fn the_sentences_of_release_0_4_0_give_the_same_findings_in_each_situation() {
+    for (name, arrange, ..) in SITUATIONS {
+        let mut seen = healthy();
+        arrange(&mut seen);
+
+        // Without a census, no word is known to be a node's name.
+        if seen.census().is_some() {
+            assert_eq!(findings_from_sentences(&seen), seen.findings(), "{name}");
+        }
+    }
+}
+
+#[test]
+fn every_sentence_of_a_0_4_0_director_gives_its_facts() {
+    let node: NodeId = "node-2".parse().unwrap();
+    let unavoidable = "too few healthy nodes remain for commits to avoid node-2, although it cannot connect to node-1";
+    let cases = [
+        (
+            "shard 4 is unavailable: it has the keys from 'a (b' to 'c', and none of its storages responds with a complete copy (storage-1@node-1, storage-1@node-2)",
+            Shortcoming::ShardUnavailable {
+                tag: Tag(4),
+                keys: "the keys from 'a (b' to 'c'".to_owned(),
+                storages: vec![storage(1), storage(2)],
+                silent: false,
+            },
+        ),
+        ("2 of 3 copies of tag 0 are available", copies(0, 2, 3, &[])),
+        (
+            "1 of 3 copies of tag 4 are available (storage-1@node-2 is not) (storage-1@node-3 is not)",
+            copies(4, 1, 3, &[2, 3]),
+        ),
+        (
+            "new copies of tag 2 wait for a node with 9 MB of free space above its reserve (node-1 is being drained)",
+            Shortcoming::NoSpaceForCopy { tag: Tag(2), megabytes: 9 },
+        ),
+        (
+            "3 copies of tag 1 are in zone a",
+            Shortcoming::CrowdedCopies { tag: Tag(1), zone: "a".parse().unwrap(), count: 3 },
+        ),
+        ("2 logs of tag 1 are in zone a", two_logs_in("a", 1)),
+        ("commits are on only 2 of 3 logs", Shortcoming::FewLogs { present: 2, wanted: 3 }),
+        (
+            "log-1@node-2 lacks recent commits: it is behind the other logs",
+            lagging(2, LogLag::Behind),
+        ),
+        ("log-1@node-2 lacks recent commits: it makes no progress", lagging(2, LogLag::Stuck)),
+        ("log-1@node-2 lacks recent commits: its process has ended", lagging(2, LogLag::Ended)),
+        (
+            "the disk of storage-1@node-2 has 9 MiB left, of which 64 MiB are a reserve",
+            Shortcoming::FullDisk { service: storage(2), free_mib: 9, reserve_mib: 64 },
+        ),
+        (
+            "storage-1@node-2 cannot read part of its store",
+            damaged(2, None, DamageKind::Unreadable),
+        ),
+        (
+            "storage-1@node-2 cannot read part of tag 1",
+            damaged(2, Some(Tag(1)), DamageKind::Unreadable),
+        ),
+        (
+            "storage-1@node-2 differs from the majority of tag 1",
+            damaged(2, Some(Tag(1)), DamageKind::Differs),
+        ),
+        (
+            "storage-1@node-2 differs from another replica of tag 1, with no majority",
+            damaged(2, Some(Tag(1)), DamageKind::NoMajority),
+        ),
+        (
+            "commits avoid node-2 until it has passed its tests for 30 s, because it was down; it has failed 2 times in a row",
+            Shortcoming::AvoidedNode {
+                node: node.clone(),
+                probation_seconds: 30,
+                reason: "it was down; it has failed 2 times in a row".to_owned(),
+            },
+        ),
+        (
+            unavoidable,
+            Shortcoming::ImpairedNodes { nodes: vec![node], description: unavoidable.to_owned() },
+        ),
+    ];
+    for (sentence, shortcoming) in cases {
+        let status = json!({"epoch": 7, "phase": "", "phases": [], "degraded": [sentence]});
+        let mut status: director::Status = serde_json::from_value(status).unwrap();
+        compat::complete_director(&mut status, &nodes(&[1, 2, 3]));
+        assert_eq!(status.shortcomings, [shortcoming]);
+    }
 }

@@ -154,7 +154,7 @@ fn a_log_that_is_only_behind_is_reported_and_not_replaced() {
     assert_eq!(missing(&scene, &behind, true), None);
     assert!(given_up(&behind).is_empty());
     assert_eq!(
-        scene.look(|view| describe(&view.sites, &behind)),
+        scene.look(|view| sentences(&describe(&view.sites, &behind))),
         ["log-1@node-3 lacks recent commits: it is behind the other logs"]
     );
 }
@@ -204,7 +204,7 @@ fn a_layout_with_too_few_logs_gets_another_if_that_need_not_copy_much() {
     scene.recorded.config.layout.logs.pop();
     scene.recorded.config.layout.majority = false;
     assert_eq!(
-        scene.look(|view| describe(&view.sites, &none)),
+        scene.look(|view| sentences(&describe(&view.sites, &none))),
         ["commits are on only 2 of 3 logs"]
     );
 
