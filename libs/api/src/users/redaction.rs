@@ -2,9 +2,11 @@
 //!
 //! Every response that contains a configuration, or describes its users or issuers, implements [`Redact`].
 
-use plinth_system_config::{Recorded, SystemConfig};
+use plinth_system_config::{AccountChange, Recorded, SystemConfig};
 
+use crate::config_change::ConfigChange;
 use crate::coordinator::{Recoveries, RecoveryPlan};
+use crate::diagnosis::FindingKind;
 use crate::director::LiveLayout;
 use crate::gateway::ClusterStatus;
 
@@ -66,7 +68,7 @@ impl Redact for RecoveryPlan {
 impl Redact for Recoveries {
     fn redact(&mut self) {
         for change in self.recoveries.iter_mut().flat_map(|recovery| &mut recovery.changes) {
-            change.what = redact_change(&change.what).to_owned();
+            change.what = redact_stored(&change.what).to_owned();
         }
     }
 }
@@ -74,36 +76,76 @@ impl Redact for Recoveries {
 impl Redact for ClusterStatus {
     fn redact(&mut self) {
         // The cause has the issuer's name, the URL of its keys, and which of them has leaked.
-        for finding in self.findings.iter_mut().filter(|finding| finding.kind == "issuer") {
+        for finding in self.findings.iter_mut().filter(|finding| finding.is(FindingKind::Issuer)) {
             finding.cause =
                 "an identity provider's keys have a problem, which `plinth users issuer` shows"
                     .to_owned();
-            finding.nodes.clear();
         }
         self.problems = self.findings.iter().map(ToString::to_string).collect();
     }
 }
 
-/// Returns the description of a configuration change without the name of any user, role or issuer.
-///
-/// This goes by the text, because the coordinators have stored nothing else about the changes of earlier releases.
+const USER_CHANGED: &str = "a user is changed";
+const ROLE_CHANGED: &str = "a role is changed";
+const ISSUER_CHANGED: &str = "an issuer is changed";
+
+/// Returns the `description` of a change without the name of any user, role or issuer. The director's own changes have no
+/// `change`, and name none.
 #[must_use]
-pub fn redact_change(description: &str) -> &str {
-    if description.starts_with("user ") || description.starts_with("the grants or limits of user ")
-    {
-        "a user is changed"
-    } else if description.starts_with("role ") {
-        "a role is changed"
-    } else if description.starts_with("tokens from ") {
-        "an issuer is changed"
+pub fn public_description<'a>(change: Option<&ConfigChange>, description: &'a str) -> &'a str {
+    let Some(change) = change else { return description };
+    match change {
+        ConfigChange::User(_) => USER_CHANGED,
+        ConfigChange::Issuer(_) => ISSUER_CHANGED,
+        ConfigChange::Accounts(order) => match order.change {
+            AccountChange::AddUser { .. }
+            | AccountChange::RemoveUser { .. }
+            | AccountChange::SetPassword { .. }
+            | AccountChange::GrantRole { .. }
+            | AccountChange::RevokeRole { .. } => USER_CHANGED,
+            AccountChange::AddRole { .. }
+            | AccountChange::RemoveRole { .. }
+            | AccountChange::GrantRange { .. }
+            | AccountChange::RevokeRange { .. } => ROLE_CHANGED,
+            AccountChange::Enable { .. }
+            | AccountChange::Disable
+            | AccountChange::Install { .. } => description,
+        },
+        ConfigChange::Parameters(_)
+        | ConfigChange::FormatLevel(_)
+        | ConfigChange::Node(_)
+        | ConfigChange::ClientTrust(_)
+        | ConfigChange::Backup(_)
+        | ConfigChange::Shards(_)
+        | ConfigChange::Coordinators(_) => description,
+    }
+}
+
+/// Returns the text for the coordinators' list of changes, which stores nothing else about a change.
+///
+/// A description keeps its names only if every release would redact it. A new wording therefore cannot disclose a name.
+#[must_use]
+pub fn stored_description<'a>(change: Option<&ConfigChange>, description: &'a str) -> &'a str {
+    let public = public_description(change, description);
+    if redact_stored(description) == public { description } else { public }
+}
+
+/// Redacts an entry of the coordinators' list of changes. These beginnings are part of the stored format.
+fn redact_stored(entry: &str) -> &str {
+    if entry.starts_with("user ") || entry.starts_with("the grants or limits of user ") {
+        USER_CHANGED
+    } else if entry.starts_with("role ") {
+        ROLE_CHANGED
+    } else if entry.starts_with("tokens from ") {
+        ISSUER_CHANGED
     } else {
-        description
+        entry
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use plinth_system_config::{AccountChange, Amendment, TokenHash, User, UserChange};
+    use plinth_system_config::{Amendment, TokenHash, User, UserChange};
 
     use super::*;
     use crate::issuers::ChangeIssuer;
@@ -118,16 +160,30 @@ mod tests {
             UserChange::Amend(Amendment::default()),
         ] {
             let description = ChangeUser { name: "ada".parse().unwrap(), change }.describe();
-            assert_eq!(redact_change(&description), "a user is changed", "{description}");
+            assert_eq!(redact_stored(&description), "a user is changed", "{description}");
         }
 
         let (user, role) = ("ada".parse().unwrap(), "payroll".to_owned());
         let grant = AccountChange::GrantRole { user, role: role.clone() };
-        assert_eq!(redact_change(&grant.describe()), "a user is changed");
-        assert_eq!(redact_change(&AccountChange::AddRole { role }.describe()), "a role is changed");
+        assert_eq!(redact_stored(&grant.describe()), "a user is changed");
+        assert_eq!(redact_stored(&AccountChange::AddRole { role }.describe()), "a role is changed");
 
         let issuer = ChangeIssuer { name: "https://login.example".to_owned(), issuer: None };
-        assert_eq!(redact_change(&issuer.describe()), "an issuer is changed");
-        assert_eq!(redact_change("backup stops"), "backup stops");
+        assert_eq!(redact_stored(&issuer.describe()), "an issuer is changed");
+        assert_eq!(redact_stored("backup stops"), "backup stops");
+    }
+
+    #[test]
+    fn no_wording_discloses_a_name() {
+        let order = ChangeUser { name: "ada".parse().unwrap(), change: UserChange::Remove };
+        let usual = order.describe();
+        let change = ConfigChange::User(order);
+
+        for (description, stored) in [(&*usual, &*usual), ("ada has left", "a user is changed")] {
+            assert_eq!(public_description(Some(&change), description), "a user is changed");
+            assert_eq!(stored_description(Some(&change), description), stored);
+            assert_eq!(redact_stored(stored), "a user is changed");
+        }
+        assert_eq!(stored_description(None, "shard 1 is split"), "shard 1 is split");
     }
 }

@@ -138,7 +138,7 @@ impl AccountChange {
         }
     }
 
-    /// Describes the change for the audit log. A description with a name begins with `user ` or `role `.
+    /// Describes the change for the audit log.
     #[must_use]
     pub fn describe(&self) -> String {
         let whole = match self {

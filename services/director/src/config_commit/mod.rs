@@ -29,7 +29,7 @@ use std::time::Duration;
 
 use plinth_api::commit_proxy::Peer;
 use plinth_api::coordinator::{Recovery, TeamChange};
-use plinth_api::users::redaction::redact_change;
+use plinth_api::users::redaction::{public_description, stored_description};
 use plinth_service::ChangeRequest;
 use plinth_system_config::{LastRecovery, Recorded};
 use plinth_telemetry::{config_change_span, record_error, set_parent_from_traceparent, step_span};
@@ -80,7 +80,8 @@ async fn commit_traced(
 ) -> Result<(), Fatal> {
     // A trace store has no access control.
     let service = ctx.service.service().to_string();
-    let span = config_change_span(&service, ctx.epoch.0, redact_change(&what));
+    let public = public_description(request.map(|request| &request.change), &what);
+    let span = config_change_span(&service, ctx.epoch.0, public);
     if let Some(traceparent) = request.and_then(|request| request.traceparent.as_deref()) {
         set_parent_from_traceparent(&span, traceparent);
     }
@@ -102,7 +103,8 @@ async fn commit(
     next.validate_after(&before.recorded).map_err(invalid)?;
     let plan = Arc::new(before.amended(next));
     // This entry goes into the trace too. The audit log has the full description.
-    tracing::info!(stamp = %plan.recorded.stamp(), what = redact_change(&what), "the configuration changes");
+    let change = request.map(|request| &request.change);
+    tracing::info!(stamp = %plan.recorded.stamp(), what = public_description(change, &what), "the configuration changes");
 
     let unix_ms = ctx.service.runtime().unix_ms();
     let events = [events::change(&before.recorded, &plan.recorded, &what, request, unix_ms)];
@@ -125,6 +127,7 @@ async fn commit(
 
     let config_version = plan.recorded.config.config_version;
     let changes = &mut account.recovery.changes;
+    let what = stored_description(change, &what).to_owned();
     changes.push(TeamChange { unix_ms, config_version, what });
     let surplus = changes.len().saturating_sub(TOLD);
     changes.drain(..surplus);
