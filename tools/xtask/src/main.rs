@@ -4,7 +4,7 @@
 //!   ARCHITECTURE.md says, and that `make test` can reuse the build of `make up`.
 //! - `cargo xtask openapi` writes each service's OpenAPI document into `openapi/`;
 //!   `cargo xtask openapi --check` only compares.
-//! - `cargo xtask docs` writes the manual's tables of parameters, metrics and flags, and the benchmark's figures;
+//! - `cargo xtask docs` writes the manual's tables of parameters, metrics, findings and flags, and the benchmark's figures;
 //!   `cargo xtask docs --check` only compares. Both read the flags from `plinth`, so build that first.
 //! - `cargo xtask tidy` checks the house rules that no compiler checks.
 

@@ -1,5 +1,6 @@
-//! Generates the tables of parameters, metrics and flags in `docs/reference`. The text around them is edited by hand.
+//! Generates the tables of parameters, metrics, findings and flags in `docs/reference`. The text around them is edited by hand.
 
+mod findings;
 pub(crate) mod flags;
 mod metrics;
 mod parameters;
@@ -7,14 +8,22 @@ mod parameters;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use plinth_api::diagnosis::FindingKind;
 
 /// The line above a generated table.
 const MARKER: &str = "<!-- `cargo xtask docs` generates this table. -->\n\n";
 
-/// Rewrites the tables of parameters and metrics. With `check`, changes nothing and fails if a table is out of date.
+/// Rewrites the tables of parameters, findings and metrics. With `check`, changes nothing and fails if a table is out of date.
 pub(crate) fn generate(check: bool) -> anyhow::Result<()> {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../..");
     update(&root, "docs/reference/parameters.md", "# Parameters\n", check, parameters::table)?;
+    for (heading, kinds) in
+        [("## Problems\n", FindingKind::PROBLEMS), ("## Notices\n", FindingKind::NOTICES)]
+    {
+        update(&root, "docs/reference/findings.md", heading, check, |old| {
+            findings::table(kinds, old)
+        })?;
+    }
     update(&root, "docs/reference/metrics.md", "# Metrics\n", check, |_| metrics::table(&root))
 }
 
@@ -42,6 +51,15 @@ fn update(
             .with_context(|| format!("cannot write {page}"))?;
     }
     Ok(())
+}
+
+/// Returns the last of the `columns` cells in the row of `name`, unless it is empty. People write that cell.
+fn explanation<'a>(table: &'a str, name: &str, columns: usize) -> Option<&'a str> {
+    let start = format!("| `{name}` |");
+    let cells = table.lines().find_map(|row| row.strip_prefix(&start))?;
+    let last =
+        cells.splitn(columns - 1, '|').nth(columns - 2)?.trim_end().strip_suffix('|')?.trim();
+    (!last.is_empty()).then_some(last)
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ const HEADER: &str =
 pub(super) fn table(old: &str) -> anyhow::Result<String> {
     let mut table = HEADER.to_owned();
     for Parameter { name, value, least, most, applied } in Parameters::of_new_cluster().all() {
-        let meaning = meaning(old, name).with_context(|| {
+        let meaning = super::explanation(old, name, 5).with_context(|| {
             format!(
                 "docs/reference/parameters.md does not explain {name}: add the row \"| `{name}` | | | | Its meaning. |\" \
                  and run `cargo xtask docs`"
@@ -25,14 +25,6 @@ pub(super) fn table(old: &str) -> anyhow::Result<String> {
         table += &format!("| `{name}` | {default} | {least} to {most} | {applies} | {meaning} |\n");
     }
     Ok(table)
-}
-
-/// Returns the last cell of a parameter's row, unless it is empty.
-fn meaning<'a>(table: &'a str, name: &str) -> Option<&'a str> {
-    let start = format!("| `{name}` |");
-    let cells = table.lines().find_map(|row| row.strip_prefix(&start))?;
-    let meaning = cells.splitn(4, '|').nth(3)?.trim_end().strip_suffix('|')?.trim();
-    (!meaning.is_empty()).then_some(meaning)
 }
 
 /// Formats bytes in the largest unit that is exact, and other numbers with thousands separators.
