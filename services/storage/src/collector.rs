@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use crate::background::InFlight;
 use crate::env::{Env, disk_failed};
+use crate::faults;
 use crate::large_values::garbage::Garbage;
 use crate::shards::Shards;
 use crate::stream::Stream;
@@ -71,7 +72,9 @@ impl Collector {
     /// Notes the rows that the flushes of some tags have added to their queues.
     pub(crate) fn on_flushed(&mut self, shards: &mut Shards, durable: &[Tag]) {
         for &tag in durable {
-            if let Some(first) = shards.get_mut(tag).and_then(|it| it.stream.take_replaced()) {
+            if let Some(first) =
+                shards.get_mut(tag).and_then(|it| it.stream.values_mut().take_replaced())
+            {
                 self.add(tag, first);
             }
         }
@@ -95,26 +98,13 @@ impl Collector {
         self.queues.retain(|_, queue| queue.first != EMPTY);
         self.due = (!self.queues.is_empty()).then(|| now + CHECK_INTERVAL);
 
-        let window_ms = shards.orders().window_versions() / (VERSIONS_PER_SECOND / 1_000);
-        let delay = Duration::from_millis(window_ms).min(Duration::from_secs(3_600)) + MARGIN;
-        let is_early = self.env.fault("storage.collects_early");
-        let ready = self.queues.iter_mut().filter_map(|(&tag, queue)| {
-            if is_early {
-                return Some((queue.first, tag, EMPTY));
-            }
-            let horizon = horizon(shards, tag);
-            queue.expired.take_if(|(version, _)| *version < queue.first);
-            (queue.first <= horizon).then_some(())?;
-            let (version, time) = *queue.expired.get_or_insert((horizon, now + delay));
-            // A new copy of the tag may have lowered the horizon meanwhile.
-            (time <= now).then_some((queue.first, tag, version.min(horizon)))
-        });
-        let Some((from, tag, through)) = ready.min() else { return };
+        let queues = self.queues.iter().map(|(&tag, queue)| (tag, queue.first));
+        let step = match faults::early_collection(self.env.runtime(), queues) {
+            Some((tag, first)) => Some((first, tag, EMPTY)),
+            None => self.prepare_step(shards, now),
+        };
+        let Some((from, tag, through)) = step else { return };
 
-        // On a quiet cluster, the window keeps its versions indefinitely.
-        if let Some(shard) = shards.get_mut(tag).filter(|_| !is_early) {
-            shard.stream.refuse_reads_below(through);
-        }
         self.queues.entry(tag).and_modify(|queue| queue.first = EMPTY);
         self.env.mark("storage.collects_values");
         let read = self
@@ -122,6 +112,32 @@ impl Collector {
             .read_disk(move |store| Garbage::read(store, tag, (from, through), STEP_VALUES));
         let store = Arc::clone(&self.env.store);
         self.step.push(async move { Collected { tag, from, result: store.collect(read).await } });
+    }
+
+    /// Returns the first version, the tag and the last version of the oldest values that may be deleted. Reads that need
+    /// them are refused from now on.
+    fn prepare_step(
+        &mut self,
+        shards: &mut Shards,
+        now: Instant,
+    ) -> Option<(Version, Tag, Version)> {
+        let window_ms = shards.orders().window_versions() / (VERSIONS_PER_SECOND / 1_000);
+        let delay = Duration::from_millis(window_ms).min(Duration::from_secs(3_600)) + MARGIN;
+        let ready = self.queues.iter_mut().filter_map(|(&tag, queue)| {
+            let horizon = horizon(shards, tag);
+            queue.expired.take_if(|(version, _)| *version < queue.first);
+            (queue.first <= horizon).then_some(())?;
+            let (version, time) = *queue.expired.get_or_insert((horizon, now + delay));
+            // A new copy of the tag may have lowered the horizon meanwhile.
+            (time <= now).then_some((queue.first, tag, version.min(horizon)))
+        });
+        let (from, tag, through) = ready.min()?;
+
+        // On a quiet cluster, the window keeps its versions indefinitely.
+        if let Some(shard) = shards.get_mut(tag) {
+            shard.stream.refuse_reads_below(through);
+        }
+        Some((from, tag, through))
     }
 
     pub(crate) async fn collected(&mut self) -> Collected {

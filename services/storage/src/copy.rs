@@ -244,14 +244,6 @@ impl Copying {
         }
     }
 
-    /// What a careless storage would do: take the copy for whole as soon as everything has come, and
-    /// as of the newest page at that. For a test that shows that this is found out.
-    pub(crate) fn pretend_whole(&mut self) {
-        if self.has_everything() {
-            self.record.applied = self.record.newest;
-        }
-    }
-
     /// The logs have been followed to here.
     pub(crate) fn applied(&mut self, applied: Position) {
         self.record.applied = applied;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_api::common::DiskSpace;
+use plinth_runtime::Runtime;
 use plinth_service::{Context, Exit};
 use plinth_store::StoreError;
 use plinth_types::{StoreId, Tag};
@@ -63,6 +64,10 @@ impl Env {
             archive_threads,
         };
         Arc::new(env)
+    }
+
+    pub(crate) fn runtime(&self) -> &Runtime {
+        self.context.runtime()
     }
 
     /// Returns true if a simulation injects this fault now.

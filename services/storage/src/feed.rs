@@ -22,6 +22,7 @@ use tokio::time::Instant;
 use crate::background::InFlight;
 use crate::command::{KeyWait, refuse, respond};
 use crate::env::Env;
+use crate::faults;
 use crate::history::resumption::Resumption;
 use crate::refusal::Refusal;
 use crate::shards::Shards;
@@ -115,8 +116,9 @@ impl Feed {
     pub(crate) fn on_advance(&mut self, shards: &mut Shards, tag: Tag, committed_before: Version) {
         let Some(stream) = shards.stream(tag) else { return };
         wake(self.early_watches.take((tag, Version::ZERO)..=(tag, stream.committed())));
-        if self.key_watches.len() > 0 && !self.env.fault("storage.forget_watches") {
-            for change in stream.changes_since(committed_before) {
+        if self.key_watches.len() > 0 {
+            let after = faults::on_waking_after(self.env.runtime(), committed_before);
+            for change in stream.history().changes_since(after) {
                 wake(match &change.to {
                     Some(to) => self.key_watches.take(&change.key..to),
                     None => self.key_watches.take(&change.key..=&change.key),
@@ -242,8 +244,8 @@ impl Feed {
         }
         let plan = match stream.archived_changes(request.after) {
             Ok(plan) => plan,
-            Err(Refusal::HistoryGone { .. }) if !self.env.fault("storage.refuses_quiet_ranges") => {
-                return self.resume(shards, request, filter, reply);
+            Err(Refusal::HistoryGone { .. }) => {
+                return self.resume(shards, stream, request, filter, reply);
             }
             Err(refusal) => return refuse(reply, refusal),
         };
@@ -265,14 +267,17 @@ impl Feed {
     fn resume(
         &mut self,
         shards: &Shards,
+        stream: &Stream,
         request: ChangesRequest,
         filter: Option<ChangeFilter>,
         reply: Reply<RowChanges>,
     ) {
-        let resumption = match resumption_for(shards, &request, filter) {
-            Ok(resumption) => resumption,
-            Err(refusal) => return refuse(reply, refusal),
-        };
+        let resumption = resumption_for(shards, &request, filter);
+        let resumption =
+            match faults::on_resumption(self.env.runtime(), stream, request.after, resumption) {
+                Ok(resumption) => resumption,
+                Err(refusal) => return refuse(reply, refusal),
+            };
         self.env.mark("storage.resumes_below_floor");
         self.archive_reads.push(self.env.read_archive(move |store| {
             let result = if reply.is_closed() { Ok(None) } else { resumption.changes(store) };
@@ -324,7 +329,7 @@ impl Feed {
                 );
             }
             Ok(Some(it)) => self.send(reply, Ok(RowChanges { more: true, ..it })),
-            Ok(None) => refuse(reply, stream.history_gone(request.after)),
+            Ok(None) => refuse(reply, stream.history().gone(request.after)),
             Err(error) => {
                 let refusal = Refusal::from(error);
                 refusal.mark_if_inconsistent(self.env.context.runtime());
@@ -334,11 +339,7 @@ impl Feed {
     }
 
     fn send(&mut self, reply: Reply<RowChanges>, mut result: Result<RowChanges, Refusal>) {
-        if let Ok(answer) = &mut result
-            && self.env.fault("storage.feed_skips_change")
-        {
-            answer.changes.pop();
-        }
+        faults::on_changes(self.env.runtime(), &mut result);
 
         // Changes from memory may refer to replaced values, which are read only for those who watch their keys.
         let mut answer = match result {

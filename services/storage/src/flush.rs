@@ -21,6 +21,7 @@ use crate::background::InFlight;
 use crate::config::Limits;
 use crate::conversion::Converter;
 use crate::env::{Env, FULL_PAUSE};
+use crate::faults;
 use crate::history::archive::Retention;
 use crate::retention;
 use crate::shards::{Shard, Shards};
@@ -143,7 +144,8 @@ impl Flusher {
             if let Some(Flush { batch: own, is_partial, unread }) =
                 flush.map_err(|error| Exit::failure(error.to_string()))?
             {
-                shard.stream.charge_history(statistics.large_bytes(&unread, inline_bytes));
+                shard.faults.on_flush(&mut shard.stream);
+                shard.stream.history_mut().charge(statistics.large_bytes(&unread, inline_bytes));
                 batch.0.extend(own.0);
                 flushed.push((tag, is_partial));
             }
@@ -152,8 +154,7 @@ impl Flusher {
             return Ok(());
         }
         statistics.observe(&batch);
-        let skips_sync = self.env.fault("storage.durable_before_sync");
-        let durability = if skips_sync { Durability::Buffered } else { Durability::Synced };
+        let durability = faults::on_durability(self.env.runtime(), Durability::Synced);
         let began = Instant::now();
         let write = self.env.store.write(batch, durability);
         self.writes.push(async move {

@@ -38,11 +38,12 @@ use crate::background::{InFlight, Task};
 use crate::command::{NextPull, TaskId};
 use crate::config::Limits;
 use crate::env::{Env, disk_failed};
+use crate::faults;
 use crate::prefetch::Prefetched;
 use crate::shards::{Pull, Puller, Shard, Shards};
 use crate::stream::{Accepted, Stream, Unusable};
 use crate::tables;
-use crate::window::{Lookup, RowBudget};
+use crate::window::Lookup;
 
 /// A transaction is *large* if it has fetched this many bytes and still misses rows.
 const LARGE_BYTES: usize = 2 << 20;
@@ -238,8 +239,9 @@ impl Ingest {
         answer: PullAnswer,
         next: oneshot::Sender<NextPull>,
     ) -> Result<Option<Advance>, Exit> {
-        let Some(Shard { stream, .. }) = shards.of_task(task) else { return Ok(None) };
-        let Accepted { entries, end, mut known_committed } = match stream.accept(answer) {
+        let Some(shard) = shards.of_task(task) else { return Ok(None) };
+        let stream = &shard.stream;
+        let mut accepted = match stream.accept(answer) {
             Ok(accepted) => accepted,
             Err(unusable @ Unusable::Superseded(_)) => {
                 tracing::info!(tag = %task.tag, %unusable, "nothing more is applied in this epoch");
@@ -251,9 +253,10 @@ impl Ingest {
                 return Ok(None);
             }
         };
-        if self.env.fault("storage.take_all_for_committed") {
-            known_committed = end;
-        }
+        faults::on_accepted(self.env.runtime(), &mut accepted);
+        shard.faults.on_entries(&mut accepted.entries);
+
+        let Accepted { entries, end, known_committed } = accepted;
         let pending = PendingPull {
             task,
             puller: Puller { next, is_quiet: entries.is_empty() },
@@ -313,9 +316,7 @@ impl Ingest {
         let advance = Advance { tag, applied: stream.version(), committed_before };
         let is_damaged = matches!(stop, Stop::Damage(_)) || self.damaged.contains_key(&tag);
         pull.has_lost_data = is_damaged;
-        if env.fault("storage.pop_above_durable") {
-            pull.pop(stream.committed());
-        }
+        faults::after_applying(env.runtime(), stream, |version| pull.pop(version));
 
         match stop {
             Stop::Miss(through, miss) => self.fetch(shards, pending, through, miss),
@@ -371,14 +372,14 @@ impl Ingest {
         let PendingPull { entries, prefetched, known_committed, .. } = pending;
         let (env, tag) = (&self.env, stream.tag());
         let view = prefetched.over(&env.fetcher);
-        stream.keep_references(env.store.is_versioned());
+        stream.values_mut().keep_references(env.store.is_versioned());
 
         // A large transaction that has begun to fetch is finished, or busy neighbours could make it start over forever.
         let is_admitted = prefetched.is_large() && prefetched.bytes() > 0;
 
-        for entry in entries.iter().filter(|_| !env.fault("storage.skip_entry")) {
-            let (_span, drops_old_rows) =
-                (enter_span(env, entry), env.fault("storage.drops_old_rows"));
+        for entry in faults::on_applying(env.runtime(), entries.iter()) {
+            let _span = enter_span(env, entry);
+            let on_budget = faults::on_budgets(env.runtime());
             for transactions in stream.unapplied(entry).chunks(pass.step) {
                 // A small transaction can replace large values, so the limit is tested before each.
                 if !is_admitted && pass.lacks_memory(&env.limits, stream, *known_committed) {
@@ -387,11 +388,7 @@ impl Ingest {
 
                 let version = transactions[transactions.len() - 1].0;
                 let available = self.budgets.available(version, tag);
-                let mut budget = if drops_old_rows {
-                    RowBudget { value_bytes: 0, ..available }
-                } else {
-                    available
-                };
+                let mut budget = on_budget(available);
                 if let Err(error) = stream.apply(entry, transactions, &view, &mut budget) {
                     if matches!(error, StoreError::Corrupt { .. }) {
                         return Ok(Stop::Damage(error));

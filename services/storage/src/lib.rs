@@ -30,6 +30,7 @@
 //! | `driver`; `routes` | the order of events; the endpoints, which reach the driver through `command` |
 //! | `ingest`, `flush`, `read`, `feed`, `retention`, `collector`, `movement`, `conversion`, `statistics`, `scrub`, `kept_config`, `missed_epochs` | their waiting requests, tasks and disk operations |
 //! | `shards` | the assignment, and one `Shard` with all state of each tag |
+//! | `faults` | the deliberate bugs of the simulation |
 //! | [`stream`], [`window`], [`history`], [`copy`], [`records`], `counts`, `load` | each tag's data and its stored state, without tasks or timers |
 //! | [`large_values`], [`tables`], [`value_keys`], [`row`] | the formats on disk |
 //!
@@ -69,6 +70,7 @@ mod counts;
 mod delivery;
 mod driver;
 mod env;
+mod faults;
 mod feed;
 mod flush;
 pub mod history;

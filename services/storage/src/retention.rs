@@ -16,6 +16,7 @@ use tokio::time::Instant;
 
 use crate::background::InFlight;
 use crate::env::{Env, disk_failed};
+use crate::faults;
 use crate::history::SegmentPart;
 use crate::history::archive::{Archive, Retention};
 use crate::history::summarizer::{MERGE_READ_BYTES, SummaryPlan};
@@ -31,11 +32,8 @@ const EARLY_SUMMARY_BYTES: u64 = 2 << 20;
 /// Returns the free bytes above the disk's reserve. History takes no more than that, so it is gone
 /// before commits are refused for lack of space.
 pub(crate) fn spare_bytes(env: &Env) -> u64 {
-    if env.fault("storage.keeps_no_history") {
-        return 0;
-    }
     let spare = env.disk_space().map(|disk| disk.free_bytes.saturating_sub(disk.reserve()));
-    spare.unwrap_or(u64::MAX)
+    faults::on_spare_bytes(env.runtime(), spare.unwrap_or(u64::MAX))
 }
 
 /// Returns the limits of one tag's archive.
@@ -176,9 +174,14 @@ impl HistoryExpiry {
 
     pub(crate) fn finish(&mut self, shards: &mut Shards, step: ExpiryStep) -> Result<(), Exit> {
         match step {
-            ExpiryStep::Summarized(plan, summary)
-                if shards.stream(plan.tag).is_some_and(|it| it.is_current(&plan)) =>
-            {
+            ExpiryStep::Summarized(plan, mut summary) => {
+                let Some(shard) = shards.get(plan.tag).filter(|it| it.stream.is_current(&plan))
+                else {
+                    self.summarize_next();
+                    return Ok(());
+                };
+                shard.faults.on_summary(&mut summary);
+
                 let mut batch = Batch::new();
                 summary
                     .put(&mut batch, plan.tag)
@@ -187,7 +190,7 @@ impl HistoryExpiry {
                 let write = self.env.store.write(batch, Durability::Buffered);
                 self.steps.push(async move { ExpiryStep::SummaryStored(plan, write.await) });
             }
-            ExpiryStep::Summarized(..) | ExpiryStep::SummarizedEarly => self.summarize_next(),
+            ExpiryStep::SummarizedEarly => self.summarize_next(),
             ExpiryStep::SummaryStored(plan, result) => {
                 match (result, shards.get_mut(plan.tag)) {
                     (Ok(()), Some(shard)) => shard.stream.expire(&plan),

@@ -27,10 +27,11 @@ pub(crate) use self::shard::{FlushHold, Shard};
 use crate::command::TaskId;
 use crate::copy::Copying;
 use crate::env::Env;
+use crate::faults::{self, ShardFaults};
 use crate::query;
 use crate::records::{Found, Position};
 use crate::refusal::{Breach, Refusal};
-use crate::stream::{Faults, Stream};
+use crate::stream::Stream;
 
 /// The check of `/readyz` that fails while a tag is stalled.
 const STREAMS_CHECK: &str = "streams";
@@ -227,7 +228,7 @@ impl Shards {
     /// Divides the memory for recent changes equally.
     fn share_memory(&mut self) {
         let count = self.sharing().count();
-        self.streams_mut().for_each(|stream| stream.share_memory(count));
+        self.streams_mut().for_each(|stream| stream.history_mut().share_memory(count));
     }
 
     /// Returns the newest version that any tag knows to be committed.
@@ -358,29 +359,21 @@ impl Shards {
             return Ok(());
         };
         shard.join(it.joining.clone());
-        let (env, stream, joins) = (&self.env, &mut shard.stream, it.joining.is_some());
+        let runtime = self.env.runtime();
+        let stream = &mut shard.stream;
         let applied = stream.version();
-        stream.faults = Faults {
-            no_range_floors: env.fault("storage.clear_without_floor"),
-            short_history: env.fault("storage.short_history"),
-            small_blocks: env.fault("storage.short_history"),
-            counts_deleted_keys: env.fault("storage.counts_deleted_keys"),
-            serves_retired: end.is_some() && env.fault("storage.parent_serves"),
-            skips_old_header: env.fault("storage.skips_old_header"),
-            summary_forgets_deletions: env.fault("storage.summary_forgets_deletions"),
-        };
-        if env.fault("storage.keep_void") {
-            stream.begin(generation, it.ranges.clone(), window_versions, joins);
-        }
-        // A deliberate fault: the parent of a split is narrowed to its first child.
-        let is_child = |child: &&TagAssignment| child.origin.iter().any(|o| o.parents == [it.tag]);
-        let child = self.waiting_children.iter().find(is_child);
-        let ranges = &child.filter(|_| env.fault("storage.narrow_parent")).unwrap_or(it).ranges;
-        stream.assign(generation, ranges.clone(), window_versions, joins).map_err(breached)?;
+
+        shard.faults = ShardFaults::choose(runtime, stream, end.is_some());
+        faults::before_assignment(runtime, stream, it, generation, window_versions);
+        let ranges = faults::on_ranges(runtime, it, &self.waiting_children).to_vec();
+
+        stream
+            .assign(generation, ranges, window_versions, it.joining.is_some())
+            .map_err(breached)?;
         stream.set_loss_floor(loss_floor.unwrap_or_default());
-        end.into_iter().for_each(|end| stream.retire(end));
+        stream.set_end(end);
         if stream.version() < applied {
-            env.mark("storage.dropped_back");
+            self.env.mark("storage.dropped_back");
         }
         Ok(())
     }

@@ -1,32 +1,46 @@
-//! One tag: what has been applied of its stream, what is durable, and what may be read.
+//! One tag's stream of mutations: how far it is applied, what is durable, and what may be read. Does no I/O of its own.
 //!
-//! `durable` is never above `version`, nor above `known_committed`. Reads are answered in
-//! `[oldest, version]`; the store holds `durable`; the changes after `oldest` are in the window. Older versions are
-//! read from the [history](crate::history).
+//! This file follows a stream through an epoch:
 //!
-//! While a copy of the tag is taken from another storage ([`crate::copy`]), none of that holds:
-//! nothing is read until the copy is whole, and then from the version on that made it so.
+//! 1. [`Stream::assign`] begins the epoch, and drops from memory what its recovery may have discarded.
+//! 2. [`Stream::accept`] checks that a log's response continues the epoch's history.
+//! 3. [`Stream::apply`] puts the entries into the window, where reads find them.
+//! 4. [`Stream::advance`] learns which of them are committed. Those enter the history, and [`Stream::flush`] may write them
+//!    to the store. Versions that are durable and old leave the window.
+//!
+//! | owner | state |
+//! |---|---|
+//! | `Positions` | the applied, known committed, durable and oldest readable versions, and their order |
+//! | [`Window`] | the rows of every version from the oldest readable to the applied one, where they differ from the store's |
+//! | [`History`] | the committed changes, for watches and for reads of older versions |
+//! | [`ValueRefs`] | which large values are stored separately |
+//! | [`KeyCounter`] | the known numbers of keys |
+//!
+//! The modules `flush`, `reads`, `past` and `shard` have the other operations that involve several owners.
+//!
+//! While a [copy](crate::copy) of the tag is taken from another storage, the store mixes several versions. Nothing is read
+//! until the copy is whole, and then only from the version on that made it so.
 
-mod backfill;
 mod counts;
-mod feed;
 mod flush;
 mod history;
+mod past;
+mod positions;
 mod reads;
 mod shard;
 mod values;
-
-use std::cell::RefCell;
 
 use plinth_api::log::{Entry, Generation, PullAnswer};
 use plinth_api::storage::TagStatus;
 use plinth_store::{Reader, StoreError};
 use plinth_types::{Epoch, KeyRange, Mutation, Tag, VERSIONS_SINCE, Version};
 
+pub use self::counts::KeyCounter;
 pub use self::flush::{Flush, Urgency};
+pub use self::history::History;
+use self::positions::Positions;
+pub use self::values::ValueRefs;
 use crate::copy::Copying;
-use crate::counts::KeyCounts;
-use crate::history::Recent;
 use crate::history::archive::Archive;
 use crate::load::Load;
 use crate::mutations::{KeptRows, Scope, applied};
@@ -36,35 +50,13 @@ use crate::refusal::Breach;
 use crate::tables::{self, OnDisk};
 use crate::window::{Changes, Commit, Header, RowBudget, Window};
 
-/// Bytes of committed changes that are kept in memory for watchers.
-const RECENT_BYTES: usize = 32 << 20;
-
-/// Deliberate faults and unusual sizes, for simulations.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Faults {
-    /// The summary of expired changes omits deletions.
-    pub summary_forgets_deletions: bool,
-    /// Older reads stay allowed where their rows were not kept.
-    pub no_range_floors: bool,
-    /// A retired tag answers reads as if it still had every change.
-    pub serves_retired: bool,
-    /// A write ignores the header of the row that it replaces.
-    pub skips_old_header: bool,
-    /// The known counts ignore deletions.
-    pub counts_deleted_keys: bool,
-    /// No fault: the blocks of known counts have only a few keys.
-    pub small_blocks: bool,
-    /// No fault: few changes stay in memory, and the archive has small segments and chunks.
-    pub short_history: bool,
-}
-
-/// Why a log's answer is not applied.
+/// The reason why a log's response is not applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unusable {
-    /// The log has begun a newer epoch: what it says is for a later assignment.
+    /// The log has begun a newer epoch, so its entries are for a later assignment.
     #[error("the log has begun epoch {0}")]
     Superseded(Epoch),
-    /// No log in order can say this.
+    /// The response contradicts the epoch's history.
     #[error("version {version} of epoch {epoch} can't follow version {after}")]
     Misfit {
         /// The version that does not fit.
@@ -76,24 +68,25 @@ pub enum Unusable {
     },
 }
 
-/// A log's answer, once it has been checked.
+/// A log's response that has been checked.
 #[derive(Clone, Debug)]
 pub struct Accepted {
     /// Entries to apply, in order.
     pub entries: Vec<Entry>,
-    /// Nothing but the entries is up to here.
+    /// The tag has no other mutations up to this version.
     pub end: Version,
     /// The newest known committed version.
     pub known_committed: Version,
 }
 
-/// What the stream is assigned to.
+/// The stream's current assignment.
 #[derive(Clone, Debug)]
 struct Term {
     generation: Generation,
     ranges: Vec<KeyRange>,
+    /// The number of versions that stay readable in the window.
     window_versions: u64,
-    /// Whether the storage only joins the team: it is not to be read.
+    /// True while the storage only joins the tag's team, and serves no reads.
     joining: bool,
     /// True if the tag has only some of the users' keys.
     is_partial: bool,
@@ -107,48 +100,27 @@ struct Term {
 #[derive(Clone, Debug)]
 pub struct Stream {
     tag: Tag,
+    /// `None` until the first assignment, and after a release.
     term: Option<Term>,
     /// The epoch of the last term, which the versions in memory belong to.
     last_epoch: Epoch,
     is_released: bool,
-    /// The state that the store holds.
-    durable: Position,
-    /// The state after the write in flight.
-    writing: Option<Position>,
-    /// Everything up to here is applied.
-    version: Version,
-    /// No recovery drops a version up to here. It may be above `version`.
-    known_committed: Version,
-    /// The oldest version that the window serves.
-    oldest: Version,
+    /// The progress of the copy from another storage, until that is whole.
+    copy: Option<Copying>,
+
+    positions: Positions,
     window: Window,
     pins: Pins,
-    /// The copy that it is taken from, until that is whole.
-    copy: Option<Copying>,
-    /// What was committed lately, up to `recorded`.
-    recent: Recent,
-    recent_bytes: usize,
-    recorded: Version,
-    archive: Archive,
-    /// Some history has expired or arrived, so a flush is due even without new versions.
-    must_expire: bool,
-    /// As of the durable version. Reads add to them.
-    counts: RefCell<KeyCounts>,
-    /// True if the window may hold references to large values.
-    keeps_references: bool,
-    /// The large values that transactions after this version have written are stored under their versions.
-    values_since: Option<Version>,
-    /// The first row that flushes have added to the queue of replaced values, until the collector takes it.
-    replaced_from: Option<Version>,
-    /// Set only by tests.
-    pub faults: Faults,
+    history: History,
+    values: ValueRefs,
+    counter: KeyCounter,
+    /// Read from the store when the first transaction is applied.
+    kept_rows: Option<KeptRows>,
     pub(crate) load: Load,
-    /// None while nobody has looked.
-    rows: Option<KeptRows>,
 }
 
 impl Stream {
-    /// A tag as the disk knows it. Nothing older is readable.
+    /// Restores a tag from its position on disk. No older version is readable.
     #[must_use]
     pub fn restore(tag: Tag, durable: Position) -> Stream {
         Stream {
@@ -156,36 +128,25 @@ impl Stream {
             term: None,
             last_epoch: Epoch::ZERO,
             is_released: false,
-            recent_bytes: RECENT_BYTES,
-            load: Load::default(),
-            durable,
-            writing: None,
-            version: durable.version,
-            known_committed: durable.version,
-            oldest: durable.version,
+            copy: None,
+            positions: Positions::on_disk(durable, durable.version),
             window: Window::default(),
             pins: Pins::default(),
-            copy: None,
-            recent: Recent::since(durable.version),
-            archive: Archive::empty(durable.version),
-            must_expire: false,
-            counts: RefCell::default(),
-            keeps_references: false,
-            values_since: None,
-            replaced_from: None,
-            faults: Faults::default(),
-            recorded: durable.version,
-            rows: None,
+            history: History::since(durable.version),
+            values: ValueRefs::default(),
+            counter: KeyCounter::default(),
+            kept_rows: None,
+            load: Load::default(),
         }
     }
 
     /// Adds the history that was found on disk.
     #[must_use]
     pub fn with_archive(self, archive: Archive) -> Stream {
-        Stream { archive, ..self }
+        Stream { history: self.history.with_archive(archive), ..self }
     }
 
-    /// A tag of which a copy is being taken.
+    /// Restores a tag whose copy is not whole yet.
     #[must_use]
     pub fn copied(tag: Tag, copy: Copying) -> Stream {
         let mut stream = Stream::restore(tag, Position::default());
@@ -193,153 +154,57 @@ impl Stream {
         stream
     }
 
-    /// The copy that is being taken; none where there is a whole one.
-    #[must_use]
-    pub fn copy(&self) -> Option<&Copying> {
-        self.copy.as_ref()
-    }
-
-    /// Forgets what is here: a copy of these keys is taken from the beginning.
-    pub fn begin_copy(&mut self, ranges: Vec<KeyRange>, with_versions: bool) {
-        self.window = Window::default();
-        self.take_copy(Copying::begin(ranges, with_versions));
-    }
-
-    /// The copy is durable as far as this. The logs are followed once it has everything.
-    pub fn take_copy(&mut self, copy: Copying) {
-        let (applied, newest) = (copy.record().applied, copy.record().newest.version);
-        self.durable = if copy.has_everything() { applied } else { Position::default() };
-        self.writing = None;
-        (self.pins, self.counts, self.values_since) = Default::default();
-        self.version = self.durable.version;
-        self.known_committed = self.durable.version;
-        self.oldest = newest;
-        (self.recent, self.recorded, self.rows) = (Recent::since(newest), newest, None);
-        (self.archive, self.must_expire) = (Archive::empty(newest), false);
-        self.copy = (!copy.is_whole_at(applied.version)).then_some(copy);
-    }
-
-    /// A page of the copy is being written.
-    pub fn begin_page(&mut self) {
-        self.writing = Some(self.durable);
-    }
-
-    /// Whether the storage only joins the tag's team.
-    #[must_use]
-    pub fn is_joining(&self) -> bool {
-        self.term.as_ref().is_some_and(|term| term.joining)
-    }
-
-    pub(crate) fn tag(&self) -> Tag {
-        self.tag
-    }
-
-    /// Everything up to here is applied.
-    #[must_use]
-    pub fn version(&self) -> Version {
-        self.version
-    }
-
-    /// The store holds this.
-    #[must_use]
-    pub fn durable(&self) -> Position {
-        self.durable
-    }
-
-    /// The newest known committed version.
-    #[must_use]
-    pub fn known_committed(&self) -> Version {
-        self.known_committed
-    }
-
-    /// Its keys; none while it is not assigned.
-    #[must_use]
-    pub fn ranges(&self) -> &[KeyRange] {
-        self.term.as_ref().map_or(&[], |term| &term.ranges)
-    }
-
-    /// The generation that it is assigned to.
-    #[must_use]
-    pub fn generation(&self) -> Option<Generation> {
-        self.term.as_ref().map(|term| term.generation)
-    }
-
-    /// Whether a write is under way.
-    #[must_use]
-    pub fn is_writing(&self) -> bool {
-        self.writing.is_some()
-    }
-
-    /// Bytes in memory.
-    #[must_use]
-    pub fn window_bytes(&self) -> usize {
-        self.window.bytes()
-    }
-
-    /// Returns the window's memory if it has changes that await a flush, and otherwise 0.
-    pub(crate) fn backlog_bytes(&self) -> usize {
-        let awaits_flush = self.term.is_some()
-            && self.window.bytes() > 0
-            && self.window.next_change(self.durable.version).is_some();
-        if awaits_flush { self.window.bytes() } else { 0 }
-    }
-
-    /// Where it stands.
-    #[must_use]
-    pub fn status(&self) -> TagStatus {
-        TagStatus {
-            tag: self.tag,
-            version: self.version,
-            durable: self.durable.version,
-            durable_epoch: self.durable.epoch,
-            oldest: self.oldest,
-            known_committed: self.known_committed,
-            copying: self.copy.as_ref().map(Copying::status),
-            history: self.archive.floor(),
-            is_copying_history: self.archive.is_backfilling(),
-            is_idle: false,
-            flushed: self.flushed_through(),
-        }
-    }
-
-    /// Whether what is here agrees with a generation that is to begin.
+    /// Checks that a generation has kept everything that is committed here.
     ///
     /// # Errors
-    /// A recovery dropped what is durable or known to be committed.
+    /// The generation's recovery has dropped a version that is durable or known to be committed.
     pub fn check(&self, generation: Generation) -> Result<(), Breach> {
         let Generation { epoch, recovery_version, .. } = generation;
-        let held = self.held_epoch();
-        if held >= epoch {
+        let version_epoch = self.held_epoch();
+        if version_epoch >= epoch {
+            // The stream has joined this epoch before, so it may have the epoch's own commits.
             return Ok(());
         }
-        let newest = self.writing.unwrap_or(self.durable).version;
-        let copied = self.copy.as_ref().map_or(Version::ZERO, |copy| copy.record().newest.version);
-        let facts = [
-            (newest, "on disk"),
-            (copied, "in a copy"),
-            (self.known_committed, "as known to be committed"),
+
+        // A write in flight can reach the disk at any moment, so it counts as durable.
+        let on_disk = self.positions.writing().unwrap_or(self.durable());
+        let committed = [
+            (on_disk.version, "on disk"),
+            (self.newest_page().version, "in a copy"),
+            (self.known_committed(), "as known to be committed"),
         ];
-        match facts.into_iter().find(|(version, _)| *version > recovery_version) {
-            None => Ok(()),
-            Some((version, what)) => {
-                let (tag, version_epoch) = (self.tag, held);
-                Err(Breach { tag, what, version, version_epoch, recovery_version, epoch })
+        for (version, what) in committed {
+            if version > recovery_version {
+                return Err(Breach {
+                    tag: self.tag,
+                    what,
+                    version,
+                    version_epoch,
+                    recovery_version,
+                    epoch,
+                });
             }
+        }
+        Ok(())
+    }
+
+    /// Returns the newest epoch that anything here belongs to.
+    fn held_epoch(&self) -> Epoch {
+        match self.generation() {
+            Some(generation) => generation.epoch,
+            None => self.durable().epoch.max(self.newest_page().epoch).max(self.last_epoch),
         }
     }
 
-    /// The newest epoch that anything here belongs to.
-    fn held_epoch(&self) -> Epoch {
-        let copied = self.copy.as_ref().map_or(Epoch::ZERO, |copy| copy.record().newest.epoch);
-        let unassigned = self.durable.epoch.max(copied).max(self.last_epoch);
-        self.generation().map_or(unassigned, |held| held.epoch)
+    /// Returns the position of the copy's newest page, which is zero if no copy is being taken.
+    fn newest_page(&self) -> Position {
+        match &self.copy {
+            Some(copy) => copy.record().newest,
+            None => Position::default(),
+        }
     }
 
-    /// Begins a generation, or goes on in it with other ranges.
-    ///
-    /// When it begins, whatever is in memory and not known to be committed is dropped. RV alone
-    /// would not do: a stream that missed an epoch may hold versions that were void by that
-    /// epoch's RV, and yet are below the one of this.
+    /// Begins a generation, or continues in it with other ranges.
     ///
     /// # Errors
     /// As [`Stream::check`]; nothing has changed.
@@ -351,22 +216,25 @@ impl Stream {
         joining: bool,
     ) -> Result<(), Breach> {
         self.check(generation)?;
-        // A process that starts anew within an epoch has nothing in memory that could be void.
+
+        // A new epoch drops everything that is not known to be committed, and pulls it again. The recovery version alone
+        // would not do: a stream that has missed an epoch may hold versions that the missed recovery has discarded, although
+        // they are below this one's. A process that restarts within an epoch has nothing in memory that could be void.
         if self.held_epoch() < generation.epoch {
-            let sure = self.known_committed.min(generation.recovery_version);
-            self.window.drop_above(sure);
-            if let Some(rows) = &mut self.rows {
-                rows.drop_above(sure);
+            let kept = self.known_committed().min(generation.recovery_version);
+            self.window.drop_above(kept);
+            if let Some(rows) = &mut self.kept_rows {
+                rows.drop_above(kept);
             }
-            self.version = self.version.min(sure);
+            self.positions.drop_above(kept);
         }
-        self.begin(generation, ranges, window_versions, joining);
+
+        self.begin_term(generation, ranges, window_versions, joining);
         Ok(())
     }
 
-    /// Begins a generation with all that is in memory, void or not: a part of [`Stream::assign`], and
-    /// alone a deliberate fault.
-    pub(crate) fn begin(
+    /// Records an assignment. This is the last step of [`Stream::assign`], and is wrong without the others.
+    pub(crate) fn begin_term(
         &mut self,
         generation: Generation,
         ranges: Vec<KeyRange>,
@@ -376,6 +244,7 @@ impl Stream {
         // Only the first shard has the empty key, and only the last has the system's rows.
         let holds = |key: &[u8]| ranges.iter().any(|range| range.contains(key));
         let is_partial = self.tag != Tag::SYSTEM && !(holds(b"") && holds(VERSIONS_SINCE));
+
         self.term = Some(Term {
             generation,
             ranges,
@@ -389,40 +258,42 @@ impl Stream {
         self.is_released = false;
     }
 
-    /// Ends the stream's part in an epoch: nothing is served or made durable until it is assigned
-    /// again.
+    /// Ends the stream's part in an epoch. Nothing is served or made durable until it is assigned again.
     pub fn release(&mut self) {
         self.term = None;
         self.is_released = true;
     }
 
-    /// Returns true if the latest assignment has left the tag out.
-    pub(crate) fn is_released(&self) -> bool {
-        self.is_released
-    }
-
-    /// Checks a log's answer to a pull after [`Stream::version`].
+    /// Checks a log's response to a pull after [`Stream::version`].
     ///
     /// # Errors
-    /// The answer comes from another epoch, or is impossible.
+    /// The response comes from another epoch, or is impossible.
     pub fn accept(&self, answer: PullAnswer) -> Result<Accepted, Unusable> {
-        let PullAnswer { entries, mut end, known_committed, generation: newest } = answer;
-        let after = self.version;
+        let PullAnswer { entries, mut end, known_committed, generation: logs_generation } = answer;
+        let after = self.version();
         let Some(generation) = self.generation() else {
             return Err(Unusable::Misfit { version: end, epoch: Epoch::ZERO, after });
         };
-        let begun = newest.map_or(Epoch::ZERO, |newest| newest.epoch);
-        if begun > generation.epoch {
-            return Err(Unusable::Superseded(begun));
+
+        // The log must be in the stream's epoch. In an earlier one it may hold void batches, even below the recovery
+        // version if it has missed an epoch.
+        let logs_epoch = match logs_generation {
+            Some(begun) => begun.epoch,
+            None => Epoch::ZERO,
+        };
+        if logs_epoch > generation.epoch {
+            return Err(Unusable::Superseded(logs_epoch));
         }
-        if begun < generation.epoch {
-            // The log may hold void batches, even below RV if it has missed an epoch.
-            return Err(Unusable::Misfit { version: end, epoch: begun, after });
+        if logs_epoch < generation.epoch {
+            return Err(Unusable::Misfit { version: end, epoch: logs_epoch, after });
         }
-        // No version is between RV and the first one: to be there is to be at RV.
+
+        // No version is used between the recovery version and the epoch's first one, so an end there means the former.
         if end < generation.first_version {
             end = end.min(generation.recovery_version);
         }
+
+        // The entries must ascend. Each is either this epoch's own, or one that its recovery has kept.
         let mut previous = after;
         for &Entry { epoch, version, .. } in &entries {
             let belongs = if version >= generation.first_version {
@@ -445,7 +316,7 @@ impl Stream {
         match entry.messages.iter().find(|message| message.tag == self.tag) {
             Some(own) => own
                 .by_version(entry.version)
-                .filter(|(version, _)| *version > self.version)
+                .filter(|(version, _)| *version > self.version())
                 .collect(),
             None => vec![(entry.version, &[])],
         }
@@ -467,87 +338,111 @@ impl Stream {
     ) -> Result<(), StoreError> {
         let Some(&(last, _)) = transactions.last() else { return Ok(()) };
         let base = OnDisk { store, table: tables::table(self.tag) };
-        let mut rows = self.rows.map_or_else(|| KeptRows::read(&base, self.is_partial()), Ok)?;
-        self.rows = Some(rows);
+
+        // The transactions change a copy of this state, so that a failure leaves it as it was.
+        let mut kept_rows = match self.kept_rows {
+            Some(known) => known,
+            None => KeptRows::read(&base, self.is_partial())?,
+        };
+        self.kept_rows = Some(kept_rows);
+
         for &(version, mutations) in transactions {
+            // Keep the mutations of this tag's keys, and add those that they imply for the rows of leases.
             let scope = self.scope(version);
-            let mutations = applied(version, mutations, &scope, &mut rows);
-            let lease_rows = (entry.row_fields && rows.leases).then(|| scope.unsettled());
-            let header = match () {
-                () if entry.row_fields && !self.faults.skips_old_header => Header::Full,
-                () if rows.versions_since.is_some_and(|since| since < version) => Header::Version,
-                () => Header::Empty,
-            };
+            let mutations = applied(version, mutations, &scope, &mut kept_rows);
+            let lease_rows =
+                if entry.row_fields && kept_rows.leases { Some(scope.unsettled()) } else { None };
+
             let commit = Commit {
                 epoch: entry.epoch,
                 version,
                 mutations: &mutations,
-                header,
+                header: header(entry, version, kept_rows),
                 lease_rows: lease_rows.as_ref(),
-                records_system_keys: rows.backups,
+                records_system_keys: kept_rows.backups,
                 may_end_flush: version == last,
-                keeps_references: self.keeps_references,
+                keeps_references: self.values.keeps_references(),
             };
-            let applied = self.window.apply(&base, commit, budget);
-            applied.inspect_err(|_| self.window.drop_above(self.version))?;
+            if let Err(error) = self.window.apply(&base, commit, budget) {
+                // Undo the earlier transactions too, because the caller retries all of them.
+                self.window.drop_above(self.version());
+                return Err(error);
+            }
         }
-        self.rows = Some(rows);
-        self.version = last;
-        transactions.iter().for_each(|(_, mutations)| self.load.record_writes(mutations));
+
+        self.kept_rows = Some(kept_rows);
+        self.positions.advance_applied(last);
+        for (_, mutations) in transactions {
+            self.load.record_writes(mutations);
+        }
         Ok(())
     }
 
+    /// Returns the keys that a transaction at this version changes here.
     fn scope(&self, version: Version) -> Scope<'_> {
-        let settled = self.copy.as_ref().and_then(|copy| copy.settled_from(version));
+        let settled = match &self.copy {
+            Some(copy) => copy.settled_from(version),
+            None => None,
+        };
         Scope { ranges: self.ranges(), settled }
     }
 
-    /// Everything up to `end` has been applied.
+    /// Records that everything up to `end` is applied, and how much is known to be committed. Then shrinks the window
+    /// towards `window_bytes`.
     pub fn advance(&mut self, end: Version, known_committed: Version, window_bytes: usize) {
-        self.version = self.version.max(end);
-        self.known_committed = self.known_committed.max(known_committed);
-        let committed = self.committed();
-        if committed > self.recorded {
-            self.recent.add(self.window.take_changes(self.recorded, committed));
-            self.recorded = committed;
-        }
+        self.positions.advance_applied(end);
+        self.positions.advance_known_committed(known_committed);
+        self.history.record(&mut self.window, self.positions.committed());
         self.evict(window_bytes);
     }
 
-    fn assert_invariants(&self) {
-        // A copy in progress mixes versions, so no order holds yet.
-        if self.copy.is_none() {
-            debug_assert!(self.durable.version <= self.version, "flushed an unapplied version");
-            debug_assert!(
-                self.durable.version <= self.known_committed,
-                "flushed an uncommitted version"
-            );
+    /// Frees the memory of versions that are durable, and that reads no longer need.
+    fn evict(&mut self, window_bytes: usize) {
+        let durable = self.durable().version;
+        self.history.evict(durable);
+
+        // The window must keep what the store lacks, and what the rows that were fetched from it earlier lack.
+        let ceiling = self.pins.lowest().unwrap_or(durable).min(durable);
+
+        // Versions leave once they are older than the window's span.
+        let window_versions = match &self.term {
+            Some(term) => term.window_versions,
+            None => 0,
+        };
+        let mut oldest = self.version().minus(window_versions).min(ceiling);
+
+        // Under memory pressure they leave sooner. Only the oldest go, so that reads in flight stay valid. A quarter of
+        // the window is kept free for the next entries.
+        if let Some(evicted) = self.window.shrink(window_bytes - window_bytes / 4, ceiling) {
+            oldest = oldest.max(evicted);
         }
+
+        // No version is used between the recovery version and the epoch's first one.
+        if let Some(Generation { recovery_version, first_version, .. }) = self.generation()
+            && oldest > recovery_version
+        {
+            oldest = oldest.max(first_version);
+        }
+
+        self.positions.advance_oldest(oldest);
+        self.window.evict(self.positions.oldest().min(ceiling));
     }
 
-    /// Everything up to here is applied and known to be committed.
-    #[must_use]
-    pub fn committed(&self) -> Version {
-        self.version.min(self.known_committed)
-    }
-
-    /// Whether memory holds too much of what a flush would free: to pull more would only add to it.
-    /// What is not known to be committed does not count, since a pull tells of that.
+    /// Returns true if the window exceeds its limit, and a flush would free some of it. Another pull would only add to it.
+    /// Changes that are not known to be committed do not count, because only a pull can report their commit.
     #[must_use]
     pub fn is_congested(&self, window_bytes: usize) -> bool {
-        self.is_full(window_bytes, self.known_committed)
+        self.is_full(window_bytes, self.known_committed())
     }
 
-    /// The same where so much is about to be known to be committed.
+    /// As [`Stream::is_congested`], once everything up to `known_committed` is known to be committed.
     #[must_use]
     pub fn is_full(&self, window_bytes: usize, known_committed: Version) -> bool {
-        let committed = self.version.min(known_committed.max(self.known_committed));
-        self.window.bytes() > window_bytes && committed > self.durable.version
+        let committed = self.version().min(known_committed.max(self.known_committed()));
+        self.window.bytes() > window_bytes && committed > self.durable().version
     }
 
-    /// What has changed after `before`, up to what is known to be committed once so much is
-    /// applied. `before` is what [`Stream::committed`] was before the entries were applied: they can
-    /// have been known to be committed before they came, and then raise it as they are applied.
+    /// Returns the changes after `before` that would be committed after [`Stream::advance`] with these versions.
     #[must_use]
     pub fn newly_committed(
         &self,
@@ -555,28 +450,183 @@ impl Stream {
         end: Version,
         known_committed: Version,
     ) -> Changes {
-        let committed = self.version.max(end).min(self.known_committed.max(known_committed));
+        let committed = self.version().max(end).min(self.known_committed().max(known_committed));
         self.window.changes(before, committed, usize::MAX)
     }
 
-    fn evict(&mut self, window_bytes: usize) {
-        let recent_bytes = if self.faults.short_history { 2 << 10 } else { self.recent_bytes };
-        self.recent.shrink(recent_bytes, self.durable.version);
-        let ceiling = self.pins.lowest().unwrap_or(self.durable.version).min(self.durable.version);
-        let window_versions = self.term.as_ref().map_or(0, |term| term.window_versions);
-        // Under memory pressure only the oldest versions go, so that reads in flight stay valid. A quarter of the
-        // window is kept free for the next entries.
-        let shrunk = self.window.shrink(window_bytes - window_bytes / 4, ceiling);
-        let mut oldest =
-            self.version.minus(window_versions).min(ceiling).max(shrunk.unwrap_or_default());
-        if let Some(Generation { recovery_version, first_version, .. }) = self.generation()
-            && oldest > recovery_version
-        {
-            // Nothing that is durable is in between.
-            oldest = oldest.max(first_version);
+    /// Forgets the tag's data, so that these keys are copied from the beginning.
+    pub fn begin_copy(&mut self, ranges: Vec<KeyRange>, with_versions: bool) {
+        self.window = Window::default();
+        self.take_copy(Copying::begin(ranges, with_versions));
+    }
+
+    /// Records that a page of the copy is being written. [`Stream::take_copy`] or [`Stream::unflushed`] follows.
+    pub fn begin_page(&mut self) {
+        self.positions.begin_write(self.durable());
+    }
+
+    /// Adopts the durable progress of a copy.
+    pub fn take_copy(&mut self, copy: Copying) {
+        let applied = copy.record().applied;
+        let newest = copy.record().newest.version;
+
+        // The logs are followed only once every page is here. No version before the newest page's will ever be readable.
+        let durable = if copy.has_everything() { applied } else { Position::default() };
+        self.positions = Positions::on_disk(durable, newest);
+        self.history.restart(newest);
+
+        // The pages have replaced the rows that all of this was derived from.
+        self.pins = Pins::default();
+        self.counter.clear();
+        self.values.forget_stored();
+        self.kept_rows = None;
+
+        self.copy = if copy.is_whole_at(applied.version) { None } else { Some(copy) };
+    }
+
+    /// Returns the copy that is being taken, or `None` if the tag is whole.
+    #[must_use]
+    pub fn copy(&self) -> Option<&Copying> {
+        self.copy.as_ref()
+    }
+
+    pub(crate) fn tag(&self) -> Tag {
+        self.tag
+    }
+
+    /// Returns the tag's keys, or none while it is not assigned.
+    #[must_use]
+    pub fn ranges(&self) -> &[KeyRange] {
+        match &self.term {
+            Some(term) => &term.ranges,
+            None => &[],
         }
-        self.oldest = self.oldest.max(oldest);
-        self.window.evict(self.oldest.min(ceiling));
-        self.assert_invariants();
+    }
+
+    /// Returns the generation that the stream is assigned to.
+    #[must_use]
+    pub fn generation(&self) -> Option<Generation> {
+        self.term.as_ref().map(|term| term.generation)
+    }
+
+    /// Returns true while the storage only joins the tag's team.
+    #[must_use]
+    pub fn is_joining(&self) -> bool {
+        matches!(self.term, Some(Term { joining: true, .. }))
+    }
+
+    /// Returns true if the latest assignment has left the tag out.
+    pub(crate) fn is_released(&self) -> bool {
+        self.is_released
+    }
+
+    /// Returns the version up to which everything is applied.
+    #[must_use]
+    pub fn version(&self) -> Version {
+        self.positions.applied()
+    }
+
+    /// Returns the newest known committed version. It may not be applied yet.
+    #[must_use]
+    pub fn known_committed(&self) -> Version {
+        self.positions.known_committed()
+    }
+
+    /// Returns the version up to which everything is both applied and known to be committed.
+    #[must_use]
+    pub fn committed(&self) -> Version {
+        self.positions.committed()
+    }
+
+    /// Returns the state that the store holds.
+    #[must_use]
+    pub fn durable(&self) -> Position {
+        self.positions.durable()
+    }
+
+    /// Returns true while a flush or a page of a copy is in flight.
+    #[must_use]
+    pub fn is_writing(&self) -> bool {
+        self.positions.writing().is_some()
+    }
+
+    pub(crate) fn positions(&self) -> &Positions {
+        &self.positions
+    }
+
+    pub(crate) fn window(&self) -> &Window {
+        &self.window
+    }
+
+    /// Returns the window's memory in bytes.
+    #[must_use]
+    pub fn window_bytes(&self) -> usize {
+        self.window.bytes()
+    }
+
+    /// Returns the window's memory if it has changes that await a flush, and otherwise 0.
+    pub(crate) fn backlog_bytes(&self) -> usize {
+        let awaits_flush = self.term.is_some()
+            && self.window.bytes() > 0
+            && self.window.next_change(self.durable().version).is_some();
+        if awaits_flush { self.window.bytes() } else { 0 }
+    }
+
+    pub(crate) fn history(&self) -> &History {
+        &self.history
+    }
+
+    /// Returns the history, for the changes that concern no other part of the stream.
+    pub fn history_mut(&mut self) -> &mut History {
+        &mut self.history
+    }
+
+    /// Returns the extent of the history on disk.
+    #[must_use]
+    pub fn archive(&self) -> &Archive {
+        self.history.archive()
+    }
+
+    /// Returns the state of the large values.
+    pub fn values_mut(&mut self) -> &mut ValueRefs {
+        &mut self.values
+    }
+
+    pub(crate) fn counter(&self) -> &KeyCounter {
+        &self.counter
+    }
+
+    /// Returns the known numbers of keys.
+    pub fn counter_mut(&mut self) -> &mut KeyCounter {
+        &mut self.counter
+    }
+
+    /// Returns the tag's progress, as the storage reports it.
+    #[must_use]
+    pub fn status(&self) -> TagStatus {
+        TagStatus {
+            tag: self.tag,
+            version: self.version(),
+            durable: self.durable().version,
+            durable_epoch: self.durable().epoch,
+            oldest: self.positions.oldest(),
+            known_committed: self.known_committed(),
+            copying: self.copy.as_ref().map(Copying::status),
+            history: self.archive().floor(),
+            is_copying_history: self.archive().is_backfilling(),
+            is_idle: false,
+            flushed: self.flushed_through(),
+        }
+    }
+}
+
+/// Returns the fields that a transaction of an entry maintains in its rows. They depend on the cluster's format level.
+fn header(entry: &Entry, version: Version, kept_rows: KeptRows) -> Header {
+    if entry.row_fields {
+        return Header::Full;
+    }
+    match kept_rows.versions_since {
+        Some(since) if since < version => Header::Version,
+        _ => Header::Empty,
     }
 }

@@ -347,6 +347,11 @@ impl Archive {
         self.floors_changed = true;
     }
 
+    /// Allows those reads again. Only a negative control does this.
+    pub(crate) fn forget_range_floors(&mut self) {
+        self.range_floors = RangeVersions::default();
+    }
+
     /// Returns true if a range floor refuses the read of a range.
     pub(crate) fn refuses(&self, range: &KeyRange, version: Version) -> bool {
         self.range_floors.is_after(range, version)

@@ -28,8 +28,6 @@ pub struct SummaryPlan {
     pub(crate) read_limit: usize,
     /// True if the tag's own segments will be summarized again, so that their summaries are worth caching.
     pub(crate) will_repeat: bool,
-    /// A deliberate fault.
-    pub(crate) forgets_deletions: bool,
 }
 
 /// Runs [`SummaryPlan`]s. It caches the summaries of segments, because all descendants of a shard refer to the same ones.
@@ -126,9 +124,7 @@ impl Summarizer {
             *read_limit = read_limit.saturating_sub(chunk.size());
             let changes = chunk.changes_after(Version::ZERO).map(|it| it.to_change());
             for change in changes.take_while(|it| it.version <= part.last) {
-                if change.row.is_some() || !plan.forgets_deletions {
-                    summary.record(&change);
-                }
+                summary.record(&change);
             }
         }
 

@@ -130,6 +130,12 @@ impl Summary {
         }
     }
 
+    /// Omits the deletions of keys and of whole ranges. Only a negative control does this.
+    pub(crate) fn forget_deletions(&mut self) {
+        self.layers.iter_mut().for_each(|layer| layer.deleted = RangeVersions::default());
+        self.unknown = RangeVersions::default();
+    }
+
     /// Adds the changes that another summary has for `keys`.
     pub(super) fn extend(&mut self, other: &Summary, keys: &[KeyRange]) {
         for range in keys.iter().filter(|range| !range.is_empty()) {

@@ -20,6 +20,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::shared_calls::SharedCalls;
+use crate::faults;
 use crate::transfer::TransferLimit;
 
 /// The bounds of the time after which another log is asked. It doubles whenever that was in vain, so that a storage whose logs
@@ -185,10 +186,7 @@ impl LogChoice {
                 () = demand.until_overdue(query.after) => Cause::Overdue,
                 () = Flow::until_paused(flow) => Cause::Paused,
             });
-            if context.runtime().fault("storage.never_switches_logs") {
-                return pending().await;
-            }
-
+            faults::before_switching_logs(context.runtime()).await;
             pull_from_others(context, routes, current, &query, usual).await
         };
 

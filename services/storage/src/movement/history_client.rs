@@ -75,7 +75,7 @@ impl BackfillStep {
         let Some(through) = stream.archive().backfill_through(task) else { return };
         let has_left = stream.generation().is_none() || stream.is_retired();
         if is_unsupported || has_left {
-            return stream.stop_backfill();
+            return stream.history_mut().stop_backfill();
         }
         if !knows_level || !stream.prepare_backfill() {
             let _ = reply.send(None);
@@ -86,11 +86,11 @@ impl BackfillStep {
             Action::Discard => Archive::discard_period(tag, through),
             Action::Write(batch) => batch,
             Action::Add(period) => {
-                stream.add_period(task, *period);
+                stream.history_mut().add_period(task, *period);
                 Batch::new()
             }
-            Action::Stop => return stream.stop_backfill(),
-            Action::End => return stream.end_backfill(),
+            Action::Stop => return stream.history_mut().stop_backfill(),
+            Action::End => return stream.history_mut().end_backfill(),
         };
         let write = env.store.write(batch, Durability::Buffered);
 
@@ -98,7 +98,7 @@ impl BackfillStep {
         let progress = Progress {
             epoch,
             through: stream.archive().backfill_through(task).unwrap_or(through),
-            retention: stream.adapted(&retention),
+            retention: stream.history().adapted(&retention),
             free_bytes: retention
                 .limits
                 .bytes

@@ -17,6 +17,7 @@ use crate::command::{FetchedPages, NextPage, TaskId};
 use crate::conversion::Converter;
 use crate::copy::{Copying, Want};
 use crate::env::Env;
+use crate::faults;
 use crate::row;
 use crate::shards::{Shard, Shards};
 use crate::statistics::Statistics;
@@ -91,7 +92,7 @@ impl CopyReceiver {
         let Some(joining) = shard.joining().cloned() else { return };
         self.backfills += 1;
         if !self.env.fault("storage.copies_no_history")
-            && shard.stream.begin_backfill(self.backfills)
+            && shard.stream.history_mut().begin_backfill(self.backfills)
         {
             let client =
                 HistoryClient { env: Arc::clone(&self.env), tag, task: self.backfills, joining };
@@ -145,9 +146,7 @@ impl CopyReceiver {
                     return Ok(());
                 }
             };
-            if env.fault("storage.whole_too_early") {
-                advanced.pretend_whole();
-            }
+            faults::on_page(env.runtime(), &mut advanced);
             unchanged_since = page.header.unchanged_since;
             batch.0.extend(progress.batch(tag, page, &advanced).map_err(unsealed)?.0);
             progress = advanced;
@@ -212,7 +211,7 @@ impl CopyReceiver {
             return Ok(None);
         }
         if let Some(version) = unchanged_since {
-            stream.backdate_history(version);
+            stream.history_mut().backdate(version);
         }
         tracing::info!(%tag, keys, bytes, "a copy has come, and follows the logs now");
         self.fetch_history(shards, tag);

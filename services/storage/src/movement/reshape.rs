@@ -24,6 +24,7 @@ use tokio::time::Instant;
 use crate::background::InFlight;
 use crate::command::{refuse, respond};
 use crate::env::{Env, FULL_PAUSE};
+use crate::faults;
 use crate::history::archive::Archive;
 use crate::history::summarizer::{MERGE_READ_BYTES, SummaryPlan};
 use crate::history::summary::Summary;
@@ -129,10 +130,8 @@ impl Reshaper {
             // A storage that was away may still follow the abandoned shard's parent, for the sake of a sibling.
             return recorded == Some(origin) && !shards.has_unfinished_parent(&child.ranges);
         }
-        let is_early = self.env.fault("storage.child_starts_early");
-        let has_ended = |parent: &Stream| {
-            !parent.is_writing() && (is_early || parent.durable().version >= origin.first_version)
-        };
+        let end = faults::on_parents_end(self.env.runtime(), origin.first_version);
+        let has_ended = |parent: &Stream| !parent.is_writing() && parent.durable().version >= end;
         origin.parents.iter().all(|parent| shards.stream(*parent).is_some_and(has_ended))
     }
 

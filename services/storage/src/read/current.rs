@@ -17,8 +17,9 @@ use crate::background::InFlight;
 use crate::command::{refuse, respond};
 use crate::delivery::Delivery;
 use crate::env::Env;
+use crate::faults;
 use crate::prefetch::{Prefetched, View};
-use crate::query::{self, Found, Query};
+use crate::query::{self, Query};
 use crate::refusal::Refusal;
 use crate::shards::{Shard, Shards};
 use crate::stream::Stream;
@@ -89,11 +90,7 @@ impl Reader {
     }
 
     fn start(&mut self, shards: &mut Shards, mut read: Read) {
-        if self.env.fault("storage.read_too_early") {
-            let applied = shards.streams().map(Stream::version).max().unwrap_or_default();
-            read.query.version = read.query.version.min(applied);
-        }
-        read.query.newest |= self.env.fault("storage.read_newest");
+        faults::on_query(self.env.runtime(), shards.streams(), &mut read.query);
         self.attempt(shards, read, Prefetched::default());
     }
 
@@ -103,6 +100,10 @@ impl Reader {
         let view = if query.bypasses_cache { view.without_cache() } else { view };
         let result = shards.orders().serves(query.epoch);
         let result = result.and_then(|()| query::run(shards.streams(), &view, query, env.limits));
+        let streams = shards.iter().map(|shard| (&shard.stream, shard.faults));
+        let result = faults::on_read(result, streams, |copies| {
+            query::run(copies.iter(), &view, query, env.limits)
+        });
         let mut misses = view.into_misses();
         if let Some(mut miss) = misses.next() {
             if read.reply.is_closed() {
@@ -123,14 +124,7 @@ impl Reader {
             Err(Refusal::WrongShard(key)) if is_in_waiting_child(shards, &key) => {
                 Err(Refusal::Future { asked: query.version, at: Version::ZERO })
             }
-            // A deliberate fault: a storage that has left a team reports its keys as absent.
-            Err(Refusal::WrongShard(_))
-                if query.ranges.is_empty() && env.fault("storage.leaver_serves") =>
-            {
-                let rows = vec![None; query.keys.len()];
-                Ok(Found { version: query.version, rows, ..Found::default() })
-            }
-            result => result,
+            result => faults::on_response(env.runtime(), query, result),
         };
         if matches!(result, Err(Refusal::Future { .. })) && Instant::now() < read.deadline {
             if self.waiters.len() < env.limits.waiting {
@@ -235,8 +229,7 @@ fn compare(
 ) -> Result<RowWatchAnswer, Refusal> {
     shards.orders().serves(request.epoch)?;
     let stream = shards.serving(&request.key)?;
-    let is_early = env.fault("storage.watch_uncommitted");
-    let version = if is_early { stream.version() } else { stream.committed() };
+    let version = faults::on_watched_version(env.runtime(), stream, stream.committed());
     if version < request.from {
         // The value here may be older than the one that the watcher has seen.
         return Ok(RowWatchAnswer { changed: false, row: None, version });

@@ -42,7 +42,7 @@ impl PastReader {
     /// Returns true if the history has a request's version, and the window does too. The window is far cheaper to read.
     pub(crate) fn is_in_window(shards: &Shards, request: &RangeRowsRequest) -> bool {
         let stream = shards.serving(&request.read.range.from);
-        stream.is_ok_and(|it| it.readable(request.version).is_ok() && !it.faults.short_history)
+        stream.is_ok_and(|it| it.readable(request.version).is_ok() && !it.history().is_short())
             && plan(shards, request).is_ok()
     }
 
@@ -66,7 +66,7 @@ impl PastReader {
         let RangeRead { range, reverse, .. } = &request.read;
         let counted = shards.serving(&range.from).ok();
         let counted = counted.filter(|_| request.content == RangeContent::Count && !reverse);
-        let known = counted.and_then(|stream| stream.known_run(range, plan.version));
+        let known = counted.and_then(|stream| stream.counter().known_run(range, plan.version));
 
         self.reads.push(self.env.read_archive(move |store| {
             let read = ArchiveRead { is_unchecked, ..plan.clone() };

@@ -7,6 +7,7 @@ use plinth_types::Tag;
 use tokio::time::Instant;
 
 use super::pull::Pull;
+use crate::faults::ShardFaults;
 use crate::stream::Stream;
 
 pub(crate) struct Shard {
@@ -15,6 +16,7 @@ pub(crate) struct Shard {
     pub(crate) pull: Pull,
     /// The latest time for the next flush; `None` if none is scheduled.
     pub(crate) flush_due: Option<Instant>,
+    pub(crate) faults: ShardFaults,
     /// The sources of the copy, while this storage is joining the tag's team.
     joining: Option<Joining>,
     /// Each [`FlushHold`] is a clone of this.
@@ -27,7 +29,14 @@ pub(crate) struct FlushHold(Arc<()>);
 impl Shard {
     pub(super) fn new(stream: Stream) -> Shard {
         let pull = Pull::default();
-        Shard { stream, pull, flush_due: None, joining: None, holds: Arc::default() }
+        Shard {
+            stream,
+            pull,
+            flush_due: None,
+            faults: ShardFaults::default(),
+            joining: None,
+            holds: Arc::default(),
+        }
     }
 
     pub(crate) fn tag(&self) -> Tag {
@@ -72,9 +81,9 @@ impl Shard {
     /// Records that the flush in flight is durable, resumes a puller that waited for it, and lets the logs drop it.
     pub(crate) fn flushed(&mut self, window_bytes: usize) {
         let stream = &mut self.stream;
+        self.faults.before_flushed(stream);
         stream.flushed(window_bytes);
         let durable = stream.durable().version;
-        debug_assert!(durable <= stream.known_committed(), "flushed an uncommitted version");
         if !stream.is_congested(window_bytes) {
             self.pull.unblock(stream);
         }

@@ -1,39 +1,79 @@
 //! Counts a tag's keys with the help of its [known blocks](crate::counts).
 
-use plinth_store::StoreError;
-use plinth_types::{KeyRange, Version};
+use std::cell::RefCell;
 
-use super::Stream;
-use crate::counts::{BLOCK_KEYS, Run};
+use plinth_store::StoreError;
+use plinth_types::{Key, KeyRange, Version};
+
+use crate::counts::{BLOCK_KEYS, KeyCounts, Run};
 use crate::page::RangePage;
+use crate::window::Window;
 
 /// A count at an old version skips only runs of this many blocks, because each costs it a request.
 const PAST_RUN_BLOCKS: u64 = 8;
 const ANY_VERSION: Version = Version(u64::MAX);
 
-impl Stream {
-    fn block_keys(&self) -> u64 {
-        if self.faults.small_blocks || self.faults.counts_deleted_keys { 2 } else { BLOCK_KEYS }
+/// Counts the keys of one tag, and keeps its known blocks exact.
+#[derive(Clone, Debug, Default)]
+pub struct KeyCounter {
+    /// As of the durable version. Reads add to them.
+    blocks: RefCell<KeyCounts>,
+    has_small_blocks: bool,
+}
+
+/// A readable version, and the changes that lead to it from the durable one.
+#[derive(Clone, Copy)]
+pub(super) struct CountedState<'a> {
+    pub(super) window: &'a Window,
+    pub(super) durable: Version,
+    pub(super) version: Version,
+}
+
+impl CountedState<'_> {
+    /// Returns how many more keys a range has at the version than at the durable one, if the window can tell.
+    fn growth(self, range: &KeyRange) -> Option<i64> {
+        let CountedState { window, durable, version } = self;
+        if window.hidden(durable, version).any(|hidden| hidden.intersection(range).is_some()) {
+            return None;
+        }
+        window.presence_changes(range, durable, version).map(|(_, by)| by).sum()
+    }
+}
+
+impl KeyCounter {
+    /// Chooses blocks of two keys, so that the few keys of a test fill many.
+    pub fn set_small_blocks(&mut self, has_small_blocks: bool) {
+        self.has_small_blocks = has_small_blocks;
     }
 
-    /// Counts a range at a readable version until the page ends. `scan` adds the rows of a part of it to another page.
+    fn block_keys(&self) -> u64 {
+        if self.has_small_blocks { 2 } else { BLOCK_KEYS }
+    }
+
+    /// Forgets all blocks.
+    pub(super) fn clear(&mut self) {
+        self.blocks = RefCell::default();
+    }
+
+    /// Counts a range until the page ends. `scan` adds the rows of a part of it to another page.
     pub(super) fn count(
         &self,
         range: &KeyRange,
-        version: Version,
+        state: CountedState<'_>,
         page: &mut RangePage,
         scan: impl Fn(&KeyRange, &mut RangePage) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
-        let (mut rest, mut uses_blocks) = (range.clone(), true);
+        let mut rest = range.clone();
+        let mut uses_blocks = true;
         while !rest.is_empty() {
             // Add the blocks that begin here, and the changes in them that the disk does not reflect.
-            let counts = self.counts.borrow();
+            let counts = self.blocks.borrow();
             let starts_here = uses_blocks && counts.starts_at(&rest.from);
             if let Some(run) = starts_here.then(|| counts.runs(&rest, ANY_VERSION).next()).flatten()
             {
-                match self
-                    .growth(&run.range(), version)
-                    .and_then(|it| run.keys.checked_add_signed(it))
+                match state
+                    .growth(&run.range())
+                    .and_then(|growth| run.keys.checked_add_signed(growth))
                 {
                     Some(keys) => {
                         page.add_skipped(keys);
@@ -66,48 +106,43 @@ impl Stream {
             };
             let run = Run { from: part.from, to: to.clone(), keys: scanned.count };
             if is_gap {
-                self.add_block(run, version);
+                self.add_block(run, state);
             }
             rest.from = to;
         }
         Ok(())
     }
 
-    /// Returns how many more keys a range has at a version than at the durable one, if the window can tell.
-    fn growth(&self, range: &KeyRange, version: Version) -> Option<i64> {
-        let durable = self.durable.version;
-        if self.window.hidden(durable, version).any(|it| it.intersection(range).is_some()) {
-            return None;
-        }
-        self.window.presence_changes(range, durable, version).map(|(_, by)| by).sum()
-    }
-
-    /// Keeps the result of a scan at a version.
-    fn add_block(&self, run: Run, version: Version) {
-        let growth = self.growth(&run.range(), version);
-        if let Some(keys) = growth.and_then(|it| run.keys.checked_add_signed(-it)) {
+    /// Keeps the result of a scan.
+    fn add_block(&self, run: Run, state: CountedState<'_>) {
+        if let Some(growth) = state.growth(&run.range())
+            && let Some(keys) = run.keys.checked_add_signed(-growth)
+        {
             let block = Run { keys, ..run };
-            self.counts.borrow_mut().insert(block, self.durable.version, self.block_keys());
+            self.blocks.borrow_mut().insert(block, state.durable, self.block_keys());
         }
     }
 
     /// Brings the blocks from the durable version to the one that a flush has just written.
-    pub(super) fn advance_counts(&mut self, to: Version) {
-        let (from, block_keys) = (self.durable.version, self.block_keys());
-        let counts = self.counts.get_mut();
-        let Some(span) = counts.span() else { return };
+    pub(super) fn advance(&mut self, window: &Window, from: Version, to: Version) {
+        let blocks = self.blocks.get_mut();
+        let Some(span) = blocks.span() else { return };
 
-        self.window.hidden(from, to).for_each(|range| counts.forget(range));
-        for (key, by) in self.window.presence_changes(&span, from, to) {
-            if by != Some(-1) || !self.faults.counts_deleted_keys {
-                counts.change(key, by, to, block_keys);
-            }
+        window.hidden(from, to).for_each(|range| blocks.forget(range));
+        for (key, by) in window.presence_changes(&span, from, to) {
+            self.change(key, by, to);
         }
+    }
+
+    /// Records that the flush up to `durable` has changed the number of keys at `key`, or may have.
+    pub(crate) fn change(&mut self, key: &Key, by: Option<i64>, durable: Version) {
+        let block_keys = self.block_keys();
+        self.blocks.get_mut().change(key, by, durable, block_keys);
     }
 
     /// Returns the first long run of a range whose count is known at a durable version.
     pub(crate) fn known_run(&self, range: &KeyRange, version: Version) -> Option<Run> {
-        let least = if self.faults.small_blocks { 1 } else { PAST_RUN_BLOCKS * BLOCK_KEYS };
-        self.counts.borrow().runs(range, version).find(|run| run.keys >= least)
+        let least = if self.has_small_blocks { 1 } else { PAST_RUN_BLOCKS * BLOCK_KEYS };
+        self.blocks.borrow().runs(range, version).find(|run| run.keys >= least)
     }
 }

@@ -4,8 +4,9 @@ use plinth_store::Batch;
 use plinth_store::record::RecordError;
 use plinth_types::{Epoch, KeyRange, RangeSet, Tag, Version};
 
+use super::history::FlushSpan;
 use super::{Stream, Term};
-use crate::history::archive::{Flushed, Retention};
+use crate::history::archive::Retention;
 use crate::large_values::{self, ValueFormat, ValueWriter};
 use crate::records::{self, Position};
 use crate::row;
@@ -40,8 +41,10 @@ impl Stream {
     /// How soon a [`Stream::flush`] is due.
     #[must_use]
     pub fn urgency(&self) -> Urgency {
-        let (durable, target) = (self.durable.version, self.committed());
-        if self.writing.is_some() || (target <= durable && !self.must_expire) || self.term.is_none()
+        let (durable, target) = (self.durable().version, self.committed());
+        if self.is_writing()
+            || (target <= durable && !self.history.needs_flush())
+            || self.term.is_none()
         {
             Urgency::None
         } else if let Some(end) = self.end() {
@@ -61,10 +64,10 @@ impl Stream {
     }
 
     fn is_only_passing_versions(&self) -> bool {
-        let durable = self.durable.version;
+        let durable = self.durable().version;
         self.is_partial()
             && self.is_readable()
-            && !self.must_expire
+            && !self.history.needs_flush()
             && self.generation().is_some_and(|generation| durable >= generation.first_version)
             && self.window.next_change(durable).is_none()
     }
@@ -73,8 +76,8 @@ impl Stream {
     #[must_use]
     pub fn awaits_first_version(&self) -> bool {
         let Some(Term { generation, joining: false, .. }) = &self.term else { return false };
-        let (first, durable) = (generation.first_version, self.durable.version);
-        let has_nothing = self.version >= first && !self.window.changed(durable, self.version);
+        let (first, durable) = (generation.first_version, self.durable().version);
+        let has_nothing = self.version() >= first && !self.window.changed(durable, self.version());
         self.copy.is_none() && durable < first && !has_nothing
     }
 
@@ -92,11 +95,12 @@ impl Stream {
         if self.urgency() == Urgency::None {
             return Ok(None);
         }
-        let changes = self.window.changes(self.durable.version, self.committed(), limit);
+        let durable = self.durable().version;
+        let changes = self.window.changes(durable, self.committed(), limit);
         let version = changes.version;
         let position = Position { epoch: self.epoch_at(version), version };
         assert!(
-            version <= self.known_committed,
+            version <= self.known_committed(),
             "only what is known to be committed is made durable"
         );
 
@@ -104,20 +108,19 @@ impl Stream {
         let writer = values.writer().filter(|_| self.tag != Tag::SYSTEM);
         let mut batch = Batch::new();
         if let Some(writer) = writer {
-            self.values_since.get_or_insert(self.durable.version);
-            let first = self.put_values(&mut batch, &changes, writer)?;
-            self.replaced_from = self.replaced_from.into_iter().chain(first).min();
+            self.values.put(&mut batch, self.tag, &self.window, durable, &changes, writer)?;
         } else {
-            assert!(!self.keeps_references || self.tag == Tag::SYSTEM, "references would dangle");
+            assert!(
+                !self.values.keeps_references() || self.tag == Tag::SYSTEM,
+                "references would dangle"
+            );
         }
 
         // From now on the disk may have lost rows that older reads would need.
-        for (range, version) in changes.floors.iter().filter(|_| !self.faults.no_range_floors) {
-            self.archive.raise_range_floor(range, *version);
-        }
+        self.history.raise_range_floors(&changes.floors);
         let unread =
             changes.floors.iter().filter(|_| writer.is_some()).map(|it| it.0.clone()).collect();
-        self.put_rows(&mut batch, changes, values)?;
+        put_rows(&mut batch, self.tag, changes, values)?;
         self.archive_changes(&mut batch, version, writer, retention)?;
 
         match &mut self.copy {
@@ -127,53 +130,8 @@ impl Stream {
             }
             None => records::put_position(&mut batch, self.tag, position)?,
         }
-        self.writing = Some(position);
+        self.positions.begin_write(position);
         Ok(Some(Flush { batch, is_partial: version < self.committed(), unread }))
-    }
-
-    /// Adds the net changes of the rows, and removes the replaced large values to which nothing can refer.
-    fn put_rows(
-        &self,
-        batch: &mut Batch,
-        changes: Changes,
-        values: ValueFormat,
-    ) -> Result<(), RecordError> {
-        let (table, writer) = (tables::table(self.tag), values.writer());
-        let unreferenced = match writer {
-            _ if table != USER => None,
-            Some(_) => Some(KeyRange { from: tables::end_of(&KeyRange::user_keys()), to: None }),
-            None => Some(KeyRange::all()),
-        };
-
-        for range in &changes.cleared {
-            batch.delete_range(table, range.from.0.clone(), tables::end_of(range).0);
-            if let Some(part) = unreferenced.as_ref().and_then(|it| it.intersection(range)) {
-                tables::delete_values(batch, &part);
-            }
-        }
-
-        let cleared: RangeSet = changes.cleared.iter().collect();
-        let rows =
-            changes.rows.into_iter().filter(|it| it.row.is_some() || !cleared.contains(&it.key));
-        for ChangedRow { key, row, replaced_bytes } in rows {
-            // Deleting a value for every small row would double the work.
-            let is_unreferenced =
-                unreferenced.as_ref().is_some_and(|it| it.contains(key.as_bytes()));
-            if is_unreferenced && replaced_bytes.is_none_or(|bytes| bytes > values.inline_bytes()) {
-                large_values::delete_value(batch, &key, values);
-            }
-            match (row, writer) {
-                (Some(row), Some(writer)) if table == USER && writer.is_large(&row) => {
-                    if is_unreferenced {
-                        writer.put(batch, &key, &row, changes.version)?;
-                    }
-                    batch.put(USER, key.0, row::stub(row));
-                }
-                (Some(row), _) => tables::put_row(batch, self.tag, key, row),
-                (None, _) => drop(batch.delete(table, key.0)),
-            }
-        }
-        Ok(())
     }
 
     fn archive_changes(
@@ -183,62 +141,90 @@ impl Stream {
         writer: Option<ValueWriter>,
         retention: &Retention,
     ) -> Result<(), RecordError> {
-        self.must_expire = false;
         if self.copy.as_ref().is_some_and(|copy| !copy.is_whole_at(through)) {
             // An incomplete copy is no state that the cluster ever had.
+            self.history.skip_flush();
             return Ok(());
         }
-        let retention = &self.adapted(retention);
 
-        let mut changes: Vec<_> = self.recent.between(self.durable.version, through).collect();
-        let referring = changes
-            .iter()
-            .enumerate()
-            .filter_map(|(index, change)| Some((index, self.with_references(change, writer?)?)));
-        let referring: Vec<_> = referring.collect();
-        referring.iter().for_each(|(index, change)| changes[*index] = change);
-
-        let flushed = Flushed {
+        let span = FlushSpan {
             tag: self.tag,
+            after: self.durable().version,
             through,
-            changes: &changes,
             is_linked: writer.is_some(),
-            window_floor: self.oldest,
+            window_floor: self.positions.oldest(),
         };
-        self.archive.begin_flush(batch, &flushed, retention)
-    }
-
-    /// Returns the sizes of segments and chunks that this stream uses.
-    pub(crate) fn adapted(&self, retention: &Retention) -> Retention {
-        match self.faults.short_history {
-            true => Retention { segment_bytes: 8 << 10, chunk_bytes: 200, ..*retention },
-            false => *retention,
-        }
+        self.history.begin_flush(batch, span, retention, |change| {
+            self.values.with_references(&self.window, change, writer?)
+        })
     }
 
     fn epoch_at(&self, version: Version) -> Epoch {
         match self.generation() {
             Some(generation) if version >= generation.first_version => generation.epoch,
-            _ => self.window.epoch_at(version).unwrap_or_default().max(self.durable.epoch),
+            _ => self.window.epoch_at(version).unwrap_or_default().max(self.durable().epoch),
         }
     }
 
-    /// The step that was under way is durable.
+    /// Records that the step in flight is durable.
     pub fn flushed(&mut self, window_bytes: usize) {
-        if let Some(position) = self.writing.take() {
-            self.advance_counts(position.version);
-            self.durable = position;
-            self.archive.end_flush(true);
-            self.window.flushed();
-            self.copy.take_if(|copy| copy.is_whole_at(position.version));
-            self.evict(window_bytes);
+        let Some(written) = self.positions.writing() else { return };
+        let before = self.durable().version;
+
+        self.counter.advance(&self.window, before, written.version);
+        self.positions.finish_write();
+        self.history.flushed();
+        self.window.flushed();
+        self.copy.take_if(|copy| copy.is_whole_at(written.version));
+        self.evict(window_bytes);
+    }
+
+    /// Records that the step in flight did not happen.
+    pub fn unflushed(&mut self) {
+        self.positions.abandon_write();
+        self.history.unflushed();
+    }
+}
+
+/// Adds the net changes of the rows, and removes the replaced large values to which nothing can refer.
+fn put_rows(
+    batch: &mut Batch,
+    tag: Tag,
+    changes: Changes,
+    values: ValueFormat,
+) -> Result<(), RecordError> {
+    let (table, writer) = (tables::table(tag), values.writer());
+    let unreferenced = match writer {
+        _ if table != USER => None,
+        Some(_) => Some(KeyRange { from: tables::end_of(&KeyRange::user_keys()), to: None }),
+        None => Some(KeyRange::all()),
+    };
+
+    for range in &changes.cleared {
+        batch.delete_range(table, range.from.0.clone(), tables::end_of(range).0);
+        if let Some(part) = unreferenced.as_ref().and_then(|it| it.intersection(range)) {
+            tables::delete_values(batch, &part);
         }
     }
 
-    /// The step that was under way did not happen.
-    pub fn unflushed(&mut self) {
-        self.writing = None;
-        self.archive.end_flush(false);
-        self.must_expire |= self.archive.has_copied_periods();
+    let cleared: RangeSet = changes.cleared.iter().collect();
+    let rows = changes.rows.into_iter().filter(|it| it.row.is_some() || !cleared.contains(&it.key));
+    for ChangedRow { key, row, replaced_bytes } in rows {
+        // Deleting a value for every small row would double the work.
+        let is_unreferenced = unreferenced.as_ref().is_some_and(|it| it.contains(key.as_bytes()));
+        if is_unreferenced && replaced_bytes.is_none_or(|bytes| bytes > values.inline_bytes()) {
+            large_values::delete_value(batch, &key, values);
+        }
+        match (row, writer) {
+            (Some(row), Some(writer)) if table == USER && writer.is_large(&row) => {
+                if is_unreferenced {
+                    writer.put(batch, &key, &row, changes.version)?;
+                }
+                batch.put(USER, key.0, row::stub(row));
+            }
+            (Some(row), _) => tables::put_row(batch, tag, key, row),
+            (None, _) => drop(batch.delete(table, key.0)),
+        }
     }
+    Ok(())
 }

@@ -1,124 +1,170 @@
-//! Which of a tag's older changes and versions can be served, and from where.
+//! One tag's committed changes: the newest in memory, and the durable ones in the archive on disk.
+//!
+//! A change enters memory once it is known to be committed. The next flush copies it to the archive, and only then may
+//! memory evict it. [`crate::history`] has the formats and the invariants.
 
-use plinth_api::storage::{ChangeFilter, RowChange, RowChanges};
-use plinth_types::{KeyRange, Version};
+use plinth_api::storage::{RowChange, RowChanges};
+use plinth_store::Batch;
+use plinth_store::record::RecordError;
+use plinth_types::{KeyRange, Tag, Version};
 
-use super::Stream;
-use crate::history::archive::{Archive, Retention};
+use crate::history::Recent;
+use crate::history::archive::backfill::CopiedPeriod;
+use crate::history::archive::{Archive, Flushed, Retention};
 use crate::history::reader::ArchiveRead;
-use crate::history::resumption::Resumption;
-use crate::history::summarizer::SummaryPlan;
 use crate::refusal::Refusal;
+use crate::window::Window;
 
+/// Bytes of committed changes that all shards together keep in memory for watchers.
+const RECENT_BYTES: usize = 32 << 20;
 /// Bytes of changes in one response from memory, about.
 const CHANGES_BYTES: usize = 1 << 20;
-/// A watcher cannot wait for the summary of a larger segment.
-const SKIPPED_SEGMENT_BYTES: u64 = 512 << 20;
 
-impl Stream {
-    /// Returns the extent of the history on disk.
-    #[must_use]
-    pub fn archive(&self) -> &Archive {
-        &self.archive
+/// The history of one tag.
+#[derive(Clone, Debug)]
+pub struct History {
+    /// The newest committed changes, up to `recorded`.
+    recent: Recent,
+    recorded: Version,
+    /// This tag's part of [`RECENT_BYTES`].
+    recent_bytes: usize,
+    archive: Archive,
+    /// Some history has expired or arrived, so a flush is due even without new versions.
+    needs_flush: bool,
+    /// True if few changes stay in memory, and the archive has small segments and chunks.
+    is_short: bool,
+}
+
+/// The flush that [`History::begin_flush`] adds to.
+#[derive(Clone, Copy)]
+pub(super) struct FlushSpan {
+    pub(super) tag: Tag,
+    /// The durable version before the flush.
+    pub(super) after: Version,
+    /// The durable version after the flush.
+    pub(super) through: Version,
+    /// True from format level 17 on. The changes may then have references.
+    pub(super) is_linked: bool,
+    /// The oldest version that the window serves.
+    pub(super) window_floor: Version,
+}
+
+impl History {
+    /// Creates a history that knows no change up to `version`.
+    pub(super) fn since(version: Version) -> History {
+        History {
+            recent: Recent::since(version),
+            recorded: version,
+            recent_bytes: RECENT_BYTES,
+            archive: Archive::empty(version),
+            needs_flush: false,
+            is_short: false,
+        }
+    }
+
+    /// Adds the archive that was found on disk.
+    pub(super) fn with_archive(self, archive: Archive) -> History {
+        History { archive, ..self }
+    }
+
+    /// Forgets every change, and begins again after `version`. The limits stay.
+    pub(super) fn restart(&mut self, version: Version) {
+        *self = History {
+            recent_bytes: self.recent_bytes,
+            is_short: self.is_short,
+            ..History::since(version)
+        };
     }
 
     /// Lets the history of a new copy begin before its last page, at a version since which its source saw no change.
-    pub(crate) fn backdate_history(&mut self, unchanged_since: Version) {
+    pub(crate) fn backdate(&mut self, unchanged_since: Version) {
         debug_assert_eq!(self.archive.bytes(), 0, "the copy has already followed the logs");
         self.archive = Archive::empty(unchanged_since.min(self.archive.floor()));
     }
 
-    /// Returns the reads that summarize the expired history, if there is any. Store their result, and then call
-    /// [`Stream::expire`].
-    pub fn check_retention(&mut self, retention: &Retention) -> Option<SummaryPlan> {
-        self.must_expire |= self.archive.awaits_flush(retention);
-        let through = self.archive.to_summarize(retention).filter(|_| self.term.is_some())?;
-        Some(self.summary_plan(through))
+    /// Limits the recent changes in memory to this tag's part among `shards`.
+    pub(crate) fn share_memory(&mut self, shards: usize) {
+        self.recent_bytes = RECENT_BYTES / shards.max(1);
     }
 
-    /// Prepares the summary of all changes up to a version. They must be durable.
-    pub(crate) fn summary_plan(&self, through: Version) -> SummaryPlan {
-        SummaryPlan {
-            tag: self.tag,
-            // The keys of a tag are unknown while it is not assigned.
-            ranges: self
-                .term
-                .as_ref()
-                .map_or_else(|| vec![KeyRange::all()], |term| term.ranges.clone()),
-            floor: self.archive.floor(),
-            through,
-            parts: self.archive.segments_through(self.tag, through),
-            read_limit: usize::MAX,
-            will_repeat: false,
-            forgets_deletions: self.faults.summary_forgets_deletions,
+    /// Chooses tiny sizes, with which a simulation's few changes reach the disk and fill many segments.
+    pub(crate) fn set_short(&mut self, is_short: bool) {
+        self.is_short = is_short;
+    }
+
+    pub(crate) fn is_short(&self) -> bool {
+        self.is_short
+    }
+
+    /// Returns the sizes of segments and chunks that this history uses.
+    pub(crate) fn adapted(&self, retention: &Retention) -> Retention {
+        if self.is_short {
+            Retention { segment_bytes: 8 << 10, chunk_bytes: 200, ..*retention }
+        } else {
+            *retention
         }
     }
 
-    /// Prepares to skip the segments that a watcher has yet to read, and that are from before this process. For later
-    /// changes, memory shows which ranges they have touched.
-    pub(crate) fn skipping_plan(&self, ranges: &[KeyRange], after: Version) -> Option<SummaryPlan> {
-        let through = self.recent.start().min(self.durable.version);
-        (after < through && self.archive.largest_segment() <= SKIPPED_SEGMENT_BYTES).then(|| {
-            let mut plan = SummaryPlan {
-                ranges: ranges.to_vec(),
-                will_repeat: true,
-                ..self.summary_plan(through)
-            };
-            plan.parts.retain(|part| part.last > after);
-            plan.parts.sort_by_key(|part| part.first);
-            plan
-        })
+    pub(super) fn archive(&self) -> &Archive {
+        &self.archive
     }
 
-    /// Returns true if no segment of a plan can have been deleted since the plan was made.
-    pub(crate) fn is_current(&self, plan: &SummaryPlan) -> bool {
-        self.copy.is_none()
-            && self.archive.floor() == plan.floor
-            && plan.through <= self.durable.version
+    /// Returns the version after which every change has passed through memory.
+    pub(super) fn memory_start(&self) -> Version {
+        self.recent.start()
     }
 
-    /// Makes a flush due, which deletes the history that a plan has summarized.
-    pub fn expire(&mut self, plan: &SummaryPlan) {
-        if self.is_current(plan) {
-            self.archive.set_summarized(plan.through);
-            self.must_expire = true;
+    /// Returns the version up to which changes have been recorded.
+    pub(super) fn recorded(&self) -> Version {
+        self.recorded
+    }
+
+    /// Takes the changes up to a committed version out of the window.
+    pub(super) fn record(&mut self, window: &mut Window, committed: Version) {
+        if committed > self.recorded {
+            self.recent.add(window.take_changes(self.recorded, committed));
+            self.recorded = committed;
         }
     }
 
-    /// Prepares the reads that decide whether a watch can resume below the archive's floor.
-    ///
-    /// # Errors
-    /// There is no whole copy here, or commits were lost after the watch's version.
-    pub fn resumption(
+    /// Evicts the oldest changes that exceed the limit of memory, if they are durable.
+    pub(super) fn evict(&mut self, durable: Version) {
+        let limit = if self.is_short { 2 << 10 } else { self.recent_bytes };
+        self.recent.shrink(limit, durable);
+    }
+
+    /// Returns the changes after a version, as far as memory still has them.
+    pub(crate) fn changes_since(&self, after: Version) -> impl Iterator<Item = &RowChange> {
+        self.recent.between(after, self.recorded)
+    }
+
+    /// Returns one response with the changes of some ranges after a version, if memory still has them all.
+    pub(super) fn read_memory(
         &self,
         ranges: &[KeyRange],
         after: Version,
-        has_create_versions: bool,
-        filter: Option<ChangeFilter>,
-    ) -> Result<Resumption, Refusal> {
-        self.check_position(after)?;
-        let floor = self.archive.floor();
-        let has_rows = |range| {
-            floor <= self.durable.version
-                && KeyRange::user_keys().covers(range)
-                && !self.archive.refuses(range, floor)
-        };
-        let ranges = ranges
-            .iter()
-            .filter(|it| !it.is_empty())
-            .map(|it| (it.clone(), has_rows(it)))
-            .collect();
-        Ok(Resumption {
-            after,
-            at_floor: self.archived_changes(floor)?,
-            ranges,
-            has_create_versions,
-            filter,
+    ) -> Result<RowChanges, Refusal> {
+        self.recent.after(after, self.recorded, ranges, CHANGES_BYTES)
+    }
+
+    /// Prepares a read of the changes after a version from the disk, if none of them has expired.
+    pub(super) fn read_archive(&self, tag: Tag, after: Version) -> Result<ArchiveRead, Refusal> {
+        if after < self.archive.floor() {
+            return Err(self.gone(after));
+        }
+        Ok(ArchiveRead {
+            tag,
+            version: after,
+            segments: self.archive.segments_after(tag, after),
+            writer_ranges: self.archive.writer_ranges(),
+            cache: self.archive.chunk_cache(),
+            cache_bytes: if self.is_short { 1 << 10 } else { self.recent_bytes / 2 },
+            is_unchecked: false,
         })
     }
 
     /// Returns the refusal of a watch that needs changes below the archive's floor.
-    pub(crate) fn history_gone(&self, asked: Version) -> Refusal {
+    pub(crate) fn gone(&self, asked: Version) -> Refusal {
         Refusal::HistoryGone {
             asked,
             oldest: self.archive.next_floor(),
@@ -126,104 +172,110 @@ impl Stream {
         }
     }
 
-    /// Returns the committed changes of ranges after a version, from memory. Replaced rows may be references.
-    ///
-    /// # Errors
-    /// There is no whole copy here, or some changes are not in memory: try [`Stream::archived_changes`].
-    pub fn changes(&self, ranges: &[KeyRange], after: Version) -> Result<RowChanges, Refusal> {
-        self.check_position(after)?;
-        self.recent.after(after, self.recorded, ranges, CHANGES_BYTES)
+    /// Returns the version up to which changes have expired and must be summarized. Makes a flush due for the changes
+    /// that need no further summary.
+    pub(super) fn check_retention(&mut self, retention: &Retention) -> Option<Version> {
+        self.needs_flush |= self.archive.awaits_flush(retention);
+        self.archive.to_summarize(retention)
     }
 
-    /// Returns the committed changes after a version, as far as memory still has them.
-    pub fn changes_since(&self, after: Version) -> impl Iterator<Item = &RowChange> {
-        self.recent.between(after, self.recorded)
+    /// Makes a flush due that deletes the changes up to a version. Their summary must have been written.
+    pub(super) fn expire(&mut self, through: Version) {
+        self.archive.set_summarized(through);
+        self.needs_flush = true;
     }
 
-    /// Prepares a read of the changes after a version from the disk. Its result is valid if this returns the same
-    /// afterwards.
-    ///
-    /// # Errors
-    /// There is no whole copy here, or some changes have expired.
-    pub fn archived_changes(&self, after: Version) -> Result<ArchiveRead, Refusal> {
-        self.check_position(after)?;
-        if after < self.archive.floor() {
-            return Err(self.history_gone(after));
+    /// Returns true if a flush is due even without new versions.
+    pub(super) fn needs_flush(&self) -> bool {
+        self.needs_flush
+    }
+
+    /// Refuses reads of each range below its version from now on.
+    pub(super) fn raise_range_floors(&mut self, floors: &[(KeyRange, Version)]) {
+        for (range, version) in floors {
+            self.archive.raise_range_floor(range, *version);
         }
-        let segments = self.archive.segments_after(self.tag, after);
-        Ok(ArchiveRead {
-            tag: self.tag,
-            version: after,
-            segments,
-            writer_ranges: self.archive.writer_ranges(),
-            cache: self.archive.chunk_cache(),
-            cache_bytes: if self.faults.short_history { 1 << 10 } else { self.recent_bytes / 2 },
-            is_unchecked: false,
-        })
     }
 
-    /// Prepares a read of users' keys at an older version from the disk. Its result is valid if this returns the same
-    /// afterwards.
-    ///
-    /// # Errors
-    /// [`Refusal::PastGone`] if the version is no longer kept, [`Refusal::Future`] if it is not durable yet.
-    pub fn archived_range(&self, range: &KeyRange, asked: Version) -> Result<ArchiveRead, Refusal> {
-        let version = match self.generation() {
-            // Nothing was committed between the recovery version and the epoch's first version.
-            Some(generation) if asked < generation.first_version => {
-                asked.min(generation.recovery_version)
+    /// Allows those reads again. Only a negative control does this.
+    pub(crate) fn forget_range_floors(&mut self) {
+        self.archive.forget_range_floors();
+    }
+
+    /// Adds to a flush the rows that archive its changes and expire old ones. `with_references` returns the form in which
+    /// a change is stored, if that differs. [`History::flushed`] or [`History::unflushed`] follows.
+    pub(super) fn begin_flush(
+        &mut self,
+        batch: &mut Batch,
+        span: FlushSpan,
+        retention: &Retention,
+        with_references: impl Fn(&RowChange) -> Option<RowChange>,
+    ) -> Result<(), RecordError> {
+        let FlushSpan { tag, after, through, is_linked, window_floor } = span;
+        let retention = self.adapted(retention);
+        self.needs_flush = false;
+
+        // Only the changes with large values are copied.
+        let mut changes: Vec<&RowChange> = self.recent.between(after, through).collect();
+        let mut referring = Vec::new();
+        for (index, change) in changes.iter().enumerate() {
+            if let Some(change) = with_references(change) {
+                referring.push((index, change));
             }
-            _ => asked,
-        };
-        let read = match self.archived_changes(version) {
-            Err(Refusal::HistoryGone { oldest, has_expired, .. }) => {
-                Err(Refusal::PastGone { asked, oldest, has_expired })
-            }
-            Err(Refusal::WatchBeforeLoss { .. }) => Err(Refusal::ReadBeforeLoss(asked)),
-            read => read,
-        }?;
-        if self.archive.refuses(range, version) {
-            Err(Refusal::RangeGone(asked))
-        } else if version > self.durable.version {
-            Err(Refusal::Future { asked, at: self.durable.version })
-        } else {
-            Ok(read)
         }
-    }
-
-    /// Returns true if a manual recovery has given up data since `version`. No change reports such a loss, and the
-    /// history of an emptied shard looks as if it had never had a key.
-    pub(super) fn is_before_loss(&self, version: Version) -> bool {
-        version < self.loss_floor()
-    }
-
-    /// Returns the oldest version that a loss permits. The start of an era counts as a loss without being recorded.
-    fn loss_floor(&self) -> Version {
-        let Some(term) = &self.term else { return Version::ZERO };
-        term.loss_floor.max(term.generation.first_version.era_start())
-    }
-
-    /// Refuses lower versions until the next assignment.
-    pub(crate) fn set_loss_floor(&mut self, floor: Version) {
-        if let Some(term) = &mut self.term {
-            term.loss_floor = floor;
+        for (index, change) in &referring {
+            changes[*index] = change;
         }
+
+        let flushed = Flushed { tag, through, changes: &changes, is_linked, window_floor };
+        self.archive.begin_flush(batch, &flushed, &retention)
     }
 
-    fn check_position(&self, after: Version) -> Result<(), Refusal> {
-        self.check_whole()?;
-        if self.is_before_loss(after) {
-            let oldest = self.loss_floor().max(self.archive.floor());
-            return Err(Refusal::WatchBeforeLoss { asked: after, oldest });
-        }
-        Ok(())
+    /// Takes the place of [`History::begin_flush`] in a flush that archives nothing.
+    pub(super) fn skip_flush(&mut self) {
+        self.needs_flush = false;
     }
 
-    pub(super) fn check_whole(&self) -> Result<(), Refusal> {
-        if self.is_joining() || self.copy.is_some() {
-            Err(Refusal::Joining(self.tag))
-        } else {
-            Ok(())
-        }
+    /// Counts the large values that the flush in flight has removed unread towards the limits of the history.
+    pub(crate) fn charge(&mut self, bytes: u64) {
+        self.archive.charge(bytes);
+    }
+
+    /// Records that the flush in flight is durable.
+    pub(super) fn flushed(&mut self) {
+        self.archive.end_flush(true);
+    }
+
+    /// Records that the flush in flight did not happen.
+    pub(super) fn unflushed(&mut self) {
+        self.archive.end_flush(false);
+        self.needs_flush |= self.archive.has_copied_periods();
+    }
+
+    /// Lets a task add earlier history, in place of any other task. Returns false if the archive takes none.
+    pub fn begin_backfill(&mut self, task: u64) -> bool {
+        self.archive.begin_backfill(task)
+    }
+
+    /// Returns true if the rows of a period may be written. Otherwise a flush must first delete the rows of a discarded
+    /// archive, and is made due unless one is in flight.
+    pub(super) fn prepare_backfill(&mut self, is_writing: bool) -> bool {
+        let has_garbage = self.archive.has_garbage();
+        self.needs_flush |= has_garbage && !is_writing;
+        !has_garbage
+    }
+
+    /// Makes a flush due that lowers the floor by a period.
+    pub fn add_period(&mut self, task: u64, period: CopiedPeriod) {
+        self.archive.add_period(task, period);
+        self.needs_flush |= self.archive.has_copied_periods();
+    }
+
+    pub(crate) fn end_backfill(&mut self) {
+        self.archive.refuse_backfills();
+    }
+
+    pub(crate) fn stop_backfill(&mut self) {
+        self.archive.stop_backfill();
     }
 }

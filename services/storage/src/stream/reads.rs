@@ -8,6 +8,7 @@ use plinth_store::{Reader, Table};
 use plinth_types::{AtomicOp, Epoch, Key, KeyRange, Mutation, Row, Tag, VALUE_LIMIT, Version};
 
 use super::Stream;
+use super::counts::CountedState;
 use crate::mutations::applied;
 use crate::page::RangePage;
 use crate::pins::WindowPin;
@@ -18,7 +19,7 @@ use crate::window::Lookup;
 impl Stream {
     /// Keeps every change that is not durable yet in the window for as long as the pin lives.
     pub(crate) fn pin(&mut self) -> WindowPin {
-        self.pins.pin(self.durable.version)
+        self.pins.pin(self.durable().version)
     }
 
     /// Whether a pin still holds. A copy invalidates all pins.
@@ -42,7 +43,7 @@ impl Stream {
         entries: impl Iterator<Item = &'a Entry>,
         through: Version,
     ) -> Vec<Lookup> {
-        let Some(mut rows) = self.rows else { return Vec::new() };
+        let Some(mut rows) = self.kept_rows else { return Vec::new() };
         let (mut parts, mut row_fields) = (Vec::new(), true);
         for entry in entries {
             row_fields &= entry.row_fields;
@@ -86,10 +87,10 @@ impl Stream {
         let in_gap = version > recovery_version && version < first_version;
         if self.is_before_loss(version) {
             Err(Refusal::ReadBeforeLoss(version))
-        } else if version < self.oldest || in_gap {
-            Err(Refusal::TooOld { asked: version, oldest: self.oldest })
-        } else if version > self.version {
-            Err(Refusal::Future { asked: version, at: self.version })
+        } else if version < self.positions.oldest() || in_gap {
+            Err(Refusal::TooOld { asked: version, oldest: self.positions.oldest() })
+        } else if version > self.version() {
+            Err(Refusal::Future { asked: version, at: self.version() })
         } else {
             Ok(())
         }
@@ -105,7 +106,7 @@ impl Stream {
         version: Version,
         store: &dyn Reader,
     ) -> Result<Option<Row>, Refusal> {
-        if self.archive.refuses_key(key, version) {
+        if self.archive().refuses_key(key, version) {
             return Err(Refusal::RangeGone(version));
         }
         let base = OnDisk { store, table: tables::table(self.tag) };
@@ -123,19 +124,30 @@ impl Stream {
         page: &mut RangePage,
         store: &dyn Reader,
     ) -> Result<(), Refusal> {
-        if self.archive.refuses(range, version) {
+        if self.archive().refuses(range, version) {
             return Err(Refusal::RangeGone(version));
         }
         let base = OnDisk { store, table: page.table(self.tag) };
         // Prefetched rows lack the flushes since their pin was taken.
-        let durable = self.pins.lower_bound().unwrap_or(self.durable.version);
+        let durable = self.pins.lower_bound().unwrap_or(self.durable().version);
         let scan = |range: &KeyRange, page: &mut RangePage| {
             self.window.range(&base, range, version, durable, page)
         };
-        Ok(if page.is_forward_count() {
-            self.count(range, version, page, scan)
+        if page.is_forward_count() {
+            let state =
+                CountedState { window: &self.window, durable: self.durable().version, version };
+            Ok(self.counter.count(range, state, page, scan)?)
         } else {
-            scan(range, page)
-        }?)
+            Ok(scan(range, page)?)
+        }
+    }
+
+    /// Refuses the window's reads below a durable version, so that the values which only they need can be deleted.
+    pub fn refuse_reads_below(&mut self, version: Version) {
+        assert!(
+            version <= self.durable().version,
+            "the store would not have the oldest readable version"
+        );
+        self.positions.advance_oldest(version);
     }
 }

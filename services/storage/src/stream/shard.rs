@@ -2,7 +2,7 @@
 
 use plinth_types::{KeyRange, Version};
 
-use super::{RECENT_BYTES, Stream};
+use super::Stream;
 
 impl Stream {
     /// Returns true if the tag is assigned and has only some of the users' keys.
@@ -10,10 +10,10 @@ impl Stream {
         self.term.as_ref().is_some_and(|term| term.is_partial)
     }
 
-    /// Marks the tag as retired for this assignment. It is flushed as soon as it reaches `end`, and no further.
-    pub(crate) fn retire(&mut self, end: Version) {
+    /// Retires the tag for this assignment if it has an end. It is flushed as soon as it reaches that, and no further.
+    pub(crate) fn set_end(&mut self, end: Option<Version>) {
         if let Some(term) = &mut self.term {
-            term.end = Some(end);
+            term.end = end;
         }
     }
 
@@ -27,7 +27,7 @@ impl Stream {
 
     /// Returns the keys that may be read here. A retired tag has none: its versions advance without its children's changes.
     pub(crate) fn served_ranges(&self) -> &[KeyRange] {
-        if self.is_retired() && !self.faults.serves_retired { &[] } else { self.ranges() }
+        if self.is_retired() { &[] } else { self.ranges() }
     }
 
     /// Returns true if this is a member's complete copy.
@@ -41,19 +41,14 @@ impl Stream {
             && self.is_readable()
             && !self.is_retired()
             && self.generation().is_some_and(|it| self.committed() >= it.first_version)
-            && !self.window.changed(self.committed(), self.version)
+            && !self.window.changed(self.committed(), self.version())
     }
 
     /// Returns the version up to which every mutation is on disk.
     pub(super) fn flushed_through(&self) -> Version {
         if !self.is_partial() {
-            return self.durable.version;
+            return self.durable().version;
         }
-        self.window.next_change(self.durable.version).map_or(self.version, |next| next.minus(1))
-    }
-
-    /// Limits the recent changes in memory to this tag's part among `shards`.
-    pub(crate) fn share_memory(&mut self, shards: usize) {
-        self.recent_bytes = RECENT_BYTES / shards.max(1);
+        self.window.next_change(self.durable().version).map_or(self.version(), |next| next.minus(1))
     }
 }

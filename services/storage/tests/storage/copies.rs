@@ -168,7 +168,7 @@ impl Newcomer {
         let Replica { stream, store, .. } = &mut self.replica;
         let period = self.period.take().filter(|(from, ..)| *from == index);
         if period.is_none() {
-            stream.begin_backfill(1);
+            stream.history_mut().begin_backfill(1);
         }
         let through = stream.archive().backfill_through(1);
         let Some(through) = through.filter(|_| stream.prepare_backfill()) else { return false };
@@ -201,7 +201,7 @@ impl Newcomer {
         }
         let period = writer.finish().unwrap();
         let has_more = !period.is_empty();
-        stream.add_period(1, period);
+        stream.history_mut().add_period(1, period);
         has_more
     }
 

@@ -40,7 +40,7 @@ impl Cluster {
         entry.messages[0].mutations = mutations;
 
         let Replica { stream, store, .. } = &mut self.replica;
-        stream.keep_references(true);
+        stream.values_mut().keep_references(true);
         stream.apply(&entry, &stream.unapplied(&entry), &**store, &mut budget).unwrap();
         stream.advance(entry.version, entry.version, 0);
         let retention = Retention::new(self.history, 0);

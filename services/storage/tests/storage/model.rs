@@ -209,7 +209,7 @@ impl Replica {
                 .into_iter()
                 .fold(Stream::restore(TAG, durable), Stream::with_archive),
         };
-        stream.faults.small_blocks = true;
+        stream.counter_mut().set_small_blocks(true);
         Replica {
             disk,
             store,
@@ -227,7 +227,7 @@ impl Replica {
 
     pub(crate) fn pull(&mut self, truth: &Truth, limit: usize) {
         let answer = truth.pull(self.stream.version(), limit);
-        self.stream.keep_references(self.store.is_versioned());
+        self.stream.values_mut().keep_references(self.store.is_versioned());
         match self.stream.accept(answer) {
             Ok(mut accepted) => {
                 for entry in accepted.entries {
