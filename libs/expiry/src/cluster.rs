@@ -10,7 +10,7 @@ use plinth_system_config::{Feature, Recorded};
 use plinth_types::{Key, KeyRange, KeyRow, Mutation, Row, Value, Version, Versionstamp};
 use tokio::time::Instant;
 
-use crate::leases::RenewalIndex;
+use crate::leases::renewal_index::RenewalIndex;
 
 /// The time limit for one transaction.
 const WITHIN: Duration = Duration::from_secs(5);

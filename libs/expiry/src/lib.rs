@@ -5,6 +5,7 @@
 //! entry points.
 
 mod cluster;
+mod faults;
 pub mod leases;
 pub mod outcomes;
 

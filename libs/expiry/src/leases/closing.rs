@@ -25,7 +25,7 @@ use super::entries::Entry;
 use super::origin::LeaseOrigin;
 use super::rows::{self, Due, Lease};
 use super::sweeper;
-use crate::{Cluster, Commit};
+use crate::{Cluster, Commit, faults};
 
 /// The time that a lookup may spend on sweeping a closed lease. Renewals of other leases may be waiting for it.
 const SWEEP_TIME: Duration = Duration::from_millis(500);
@@ -59,7 +59,7 @@ pub(super) async fn close_expired<C: Cluster>(
     let (version, key) = (cluster.read_version(deadline).await?, rows::record_key(due.id));
     let record = cluster.values(version, std::slice::from_ref(&key), deadline).await?.pop();
     let is_due = record.flatten().as_ref().and_then(Lease::from_value) == Some(due.lease);
-    if !is_due || cluster.runtime().fault("leases.never_close") {
+    if !faults::on_closing(cluster.runtime(), is_due) {
         return Ok(());
     }
 
@@ -125,7 +125,7 @@ pub async fn is_any_closed<C: Cluster>(
             if let Err(error) = sweeper::sweep_tail(cluster, version, last, deadline).await {
                 tracing::debug!(%error, "cannot sweep the key list of a closed lease");
             }
-            return Ok(!cluster.runtime().fault("leases.report_closed_as_ended"));
+            return Ok(faults::on_closed(cluster.runtime(), true));
         }
     }
     Ok(false)

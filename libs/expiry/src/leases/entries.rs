@@ -9,7 +9,7 @@ use plinth_types::{Key, KeyRange, Version};
 use tokio::time::Instant;
 
 use super::rows;
-use crate::Cluster;
+use crate::{Cluster, faults};
 
 /// The entries that are checked before a whole page is, so that scattered keys waste only a short read.
 const SAMPLE: usize = 16;
@@ -55,7 +55,7 @@ pub(super) async fn exact_range<C: Cluster>(
             && rows.iter().zip(entries).all(|(found, entry)| {
                 found.key == entry.key && found.row.lease == Some(first.id) && entry.id == first.id
             });
-        if !is_same && !cluster.runtime().fault("leases.presume_adjacent_keys") {
+        if !faults::on_adjacent_keys(cluster.runtime(), is_same) {
             return Ok(None);
         }
     }

@@ -19,12 +19,13 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::rows::{self, ClockRecord, Due, Mark};
+use super::saving;
+use super::shared::Shared;
 use super::stored_clock::Reading;
 use super::timeline::Timeline;
 use super::uptime::Uptime;
-use super::{Shared, saving};
 use crate::cluster::deadline;
-use crate::{Cluster, Commit};
+use crate::{Cluster, Commit, faults};
 
 /// The interval between probes. A lease can be late by two of these: one until its mark, and one until it is found.
 const PROBE: Duration = Duration::from_millis(200);
@@ -265,14 +266,7 @@ impl<C: Cluster> Keeper<C> {
             self.missed_ms = 0;
         }
 
-        let mut step = step.unwrap_or_default();
-        if runtime.fault("leases.count_outages") {
-            step = gap;
-        } else if runtime.fault("leases.fast_clock") {
-            step *= 2;
-        } else if runtime.fault("leases.slow_clock") {
-            step /= 20;
-        }
+        let step = faults::on_clock_step(runtime, step.unwrap_or_default(), gap);
         // A record of this process goes back only if the cluster's data was rolled back.
         let is_own = record.leader == self.id && record.time_ms >= self.record.time_ms;
         if is_own || record == self.record {

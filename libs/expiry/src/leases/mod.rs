@@ -14,7 +14,9 @@
 //! | module | job |
 //! |---|---|
 //! | `rows` | the stored format |
+//! | `renewal_index` | the batch that last renewed each lease, as far as this process has read them |
 //! | `batches` | finds the renewals that share a row, and dissolves such rows when they are due |
+//! | `shared` | the state that the tasks below share with requests |
 //! | `keeper` | advances the clock in one process, the *leader*, and takes over if the leader stops |
 //! | `uptime` | measures the time that counts |
 //! | `saving` | decides when the clock is saved |
@@ -41,29 +43,33 @@ mod lost_shards;
 mod origin;
 mod reaper;
 mod removal;
+pub(crate) mod renewal_index;
 pub mod rows;
 mod saving;
 mod schedule;
+mod shared;
 mod stored_clock;
 mod sweeper;
 mod timeline;
 mod uptime;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use plinth_api::{ErrorCode, Problem};
 use plinth_runtime::Scope;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use self::shared::Shared;
 use crate::Cluster;
 
-pub use batches::{RenewalIndex, last_renewals};
+pub use batches::last_renewals;
 pub use closing::is_any_closed;
 pub use origin::LeaseOrigin;
 pub use removal::{Leftover, Revocation, remove_keys, revoke};
+pub use renewal_index::RenewalIndex;
 pub use stored_clock::{Reading, StoredClock, remaining};
 
 /// The lag of expiry at which grants begin to be delayed.
@@ -79,18 +85,6 @@ const LAST_SAVE: Duration = Duration::from_secs(1);
 /// A handle to the task that [`expire_leases`] starts. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct LeaseExpiry(Arc<Shared>);
-
-#[derive(Debug, Default)]
-struct Shared {
-    /// Ends the keeper's rest.
-    wake: Notify,
-    /// How long the oldest due lease has waited. The leader measures it, and other processes read it with the clock.
-    lag_ms: AtomicU64,
-    reading: watch::Sender<Reading>,
-    is_stopping: AtomicBool,
-    /// True while the keeper's steps succeed, and the stored clock may be minutes behind because the cluster is idle.
-    saves_rarely: watch::Sender<bool>,
-}
 
 impl LeaseExpiry {
     /// Reports that a grant has been committed. If it is the cluster's only lease, its TTL begins to count a little

@@ -22,8 +22,9 @@ use super::batches::{self, Dissolved};
 use super::removal::{self, Leftover};
 use super::rows::{Batch, Due};
 use super::schedule::{BULK, Overdue, Scan, Schedule};
+use super::shared::Shared;
 use super::timeline::Timeline;
-use super::{Shared, closing, lost_shards};
+use super::{closing, lost_shards};
 use crate::Cluster;
 use crate::cluster::deadline;
 

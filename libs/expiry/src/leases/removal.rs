@@ -24,7 +24,7 @@ use super::batches::last_renewals;
 use super::closing;
 use super::entries::{self, Entry};
 use super::rows::{self, Due, Lease};
-use crate::{Cluster, Commit};
+use crate::{Cluster, Commit, faults};
 
 /// The number of attached keys up to which a lease ends atomically.
 const KEYS: usize = 1_024;
@@ -209,7 +209,7 @@ impl<'a, C: Cluster> Removal<'a, C> {
 
         let bytes: usize = attached.iter().map(|entry| entry.key.0.len()).sum();
         let is_large = attached.len() > KEYS || bytes > KEY_BYTES;
-        if is_large || self.cluster.runtime().fault("leases.count_detached_keys") {
+        if faults::on_large_removal(self.cluster.runtime(), is_large) {
             self.clear_attached(attached, is_contended).await?;
             return Ok(Leftover::Keys { due, from: next, is_large });
         }
@@ -242,10 +242,8 @@ impl<'a, C: Cluster> Removal<'a, C> {
         // Closing a lease does not stop atomic operations on its keys, so conflicts might never end. The storages can
         // check the lease instead, provided that the key's own row names it: see `headers`.
         let mut headers = vec![None; attached.len()];
-        if is_contended
-            && self.cluster.supports(Feature::LeasedClears)
-            && !self.cluster.runtime().fault("leases.conflict_with_keys")
-        {
+        let uses_leased_clears = is_contended && self.cluster.supports(Feature::LeasedClears);
+        if faults::on_leased_clears(self.cluster.runtime(), uses_leased_clears) {
             let keys: Vec<Key> = attached.iter().map(|entry| entry.key.clone()).collect();
             headers = self.cluster.rows(self.version, &keys, 0, self.deadline).await?;
 
@@ -353,7 +351,7 @@ pub async fn revoke<C: Cluster>(
         return Ok(Some(Revocation { was_open: false, leftover }));
     };
 
-    let mut leftover = if is_contended && !cluster.runtime().fault("leases.never_close") {
+    let mut leftover = if faults::on_closing(cluster.runtime(), is_contended) {
         closing::close_despite_renewals(&mut removal.commit, id);
         all_keys(Due { id, lease })
     } else {

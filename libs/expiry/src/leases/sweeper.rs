@@ -23,7 +23,7 @@ use super::entries::{self, Entry};
 use super::rows::{self, Lease};
 use super::timeline::Timeline;
 use crate::cluster::deadline;
-use crate::{Cluster, Commit};
+use crate::{Cluster, Commit, faults};
 
 /// The pause between two passes, and after a failure to read the lists.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -78,7 +78,7 @@ impl<C: Cluster> Sweeper<C> {
     async fn pass(&self, mut rest: KeyRange, min_entries: usize) {
         loop {
             let (is_leader, mut pause) = (self.timelines.borrow().is_some(), INTERVAL);
-            if is_leader && !self.cluster.runtime().fault("leases.never_sweep") {
+            if faults::on_sweeping(self.cluster.runtime(), is_leader) {
                 match self.step(&rest, min_entries).await {
                     Ok(Some(next)) => (rest, pause) = next,
                     Ok(None) => return,
@@ -190,8 +190,6 @@ async fn remove<C: Cluster>(
         is_repeatable: true,
         ..Commit::default()
     };
-    if cluster.runtime().fault("leases.sweep_without_conflict") {
-        commit.reads.clear();
-    }
+    faults::on_sweep(cluster.runtime(), &mut commit);
     cluster.commit(commit, deadline).await.map(|_| entries.to_vec())
 }
