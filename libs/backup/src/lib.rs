@@ -9,6 +9,7 @@
 //! |---|---|
 //! | `bucket` | the operations on a destination, and their implementations |
 //! | [`format`](mod@format) | the names and contents of objects |
+//! | `faults` | the deliberate bugs of the simulation |
 //! | `envelope` | compression, encryption and checksums |
 //! | `store` | reads and writes typed objects |
 //! | `catalog` | finds the timelines in a bucket, and searches them |
@@ -33,6 +34,7 @@ mod bucket;
 mod catalog;
 mod envelope;
 mod error;
+mod faults;
 pub mod format;
 mod jobs;
 pub mod mistakes;

@@ -9,7 +9,7 @@ use plinth_types::{Key, KeyRange, Version};
 
 use crate::catalog::READERS;
 use crate::format::{END, Entry, Manifest, Object, Page, Segment};
-use crate::{Error, Store};
+use crate::{Error, Store, faults};
 
 /// A page or a segment.
 pub(crate) enum Content {
@@ -90,7 +90,7 @@ impl<'a> Replay<'a> {
         let (manifest, _): (Manifest, _) =
             store.load(&restore.timeline, Object::Manifest(restore.snapshot)).await?;
         let (version, end) = (restore.point.version, manifest.point.version);
-        if version < end && !store.runtime.fault("backup.restore_inside_snapshot") {
+        if faults::on_inside_snapshot(&store.runtime, version < end) {
             return Err(Error::Refused(format!(
                 "the snapshot ends at version {end}, so it cannot restore version {version}"
             )));

@@ -28,6 +28,7 @@ use crate::commits::{Commit, Commits};
 use crate::connection::{self, ConnectError};
 use crate::env::Env;
 use crate::error::ClientError;
+use crate::faults;
 use crate::leases::{Leases, revocation};
 use crate::reads::Reads;
 use crate::reads::freshness::{Freshness, Read, VersionedRead};
@@ -130,7 +131,7 @@ impl Database {
         coordinators: KnownCoordinators,
     ) -> Database {
         let mut followed = follow(scope, peers.clone(), coordinators);
-        followed.is_restorer = runtime.fault("client.served_while_restoring");
+        faults::on_followed(runtime, &mut followed);
         Database::following(followed, connection, runtime, scope, peers)
     }
 

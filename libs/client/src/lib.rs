@@ -67,6 +67,7 @@
 //! | `versions` | `ReadVersions`: the rounds, the newest committed version, and the last change up to each recent version |
 //! | `routes` | the checks of the routes to the director and the commit proxies |
 //! | `env`, `connection`, `origin`, `compat`, `batching` | `Env`: the runtime, the connections and the layout; helpers for connecting, restored clusters, earlier releases and batches |
+//! | `faults` | the deliberate bugs of the simulation |
 //! | `attempts` | `Attempts`: one request's deadline, pauses and last failure |
 //! | `topology`, `timeline`, `error` | `Followed`: the newest layout; the time that a request spends in each stage; the errors |
 //!
@@ -88,6 +89,7 @@ mod database;
 mod env;
 mod error;
 mod expiry;
+mod faults;
 mod imported_keys;
 mod leases;
 mod origin;

@@ -11,6 +11,7 @@ use plinth_service::{KnownCoordinators, Transport};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::env::Env;
+use crate::faults;
 
 /// The pause after a check, before the same peer is checked again. A slow cluster is doubted all the time.
 const PAUSE: Duration = Duration::from_millis(400);
@@ -50,11 +51,7 @@ pub(crate) async fn keep(env: Env, transport: Transport, coordinators: KnownCoor
             }
         }
 
-        // A deliberate fault: every call takes the direct route.
-        if env.runtime.fault("client.uses_no_relays") {
-            continue;
-        }
-        for peer in peers {
+        for peer in faults::on_peers(&env.runtime, peers) {
             if in_flight.insert(peer.clone()) {
                 checks.push(check(&transport, &coordinators, peer));
             }

@@ -12,7 +12,7 @@ use super::env::{Env, WITHIN};
 use super::restore::standby::StandbyJob;
 use super::rows::Rows;
 use crate::succession::{self, End, Successor};
-use crate::{Error, Store};
+use crate::{Error, Store, faults};
 
 /// A primary without a standby reads the bucket at this many segment intervals.
 const SLOW_INTERVALS: u32 = 5;
@@ -94,9 +94,7 @@ async fn find_demotion(
 ) -> Result<Option<BackupChange>, Error> {
     let tenure = config.tenure();
     let successor = succession::successor(store, &tenure).await?;
-    let Some(successor) =
-        successor.filter(|_| !env.runtime.fault("standby.primary_ignores_successor"))
-    else {
+    let Some(successor) = faults::on_successor(&env.runtime, successor) else {
         return Ok(None);
     };
 

@@ -10,13 +10,14 @@ use std::time::Duration;
 use plinth_api::commit_proxy::{Committed, GROUP_MEMBERS};
 use plinth_runtime::Scope;
 use plinth_system_config::Feature;
-use plinth_types::{Key, Mutation};
+use plinth_types::Mutation;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
 use super::{Commit, Commits};
 use crate::attempts::Deadline;
 use crate::error::ClientError;
+use crate::faults;
 use crate::timeline::{self, Stage};
 
 /// The maximum size of a member's key and value. Larger puts gain little, and would slow the others down.
@@ -220,9 +221,7 @@ async fn commit_members(
     // The marker takes one more place.
     let mut mutations = Vec::with_capacity(members.len() + 1);
     mutations.extend(members.iter().map(|member| member.put.clone()));
-    if commits.env.runtime.fault("client.group_omits_write") {
-        mutations[0] = Mutation::Set { key: Key::from("omitted"), value: "".into() };
-    }
+    faults::on_group(&commits.env.runtime, &mut mutations);
     let group =
         Commit { mutations, obeys_fences, members: members.len() as u16, ..Commit::default() };
 

@@ -30,6 +30,7 @@ use self::marker::Marker;
 use crate::attempts::{Attempt, Attempts, Deadline, retry};
 use crate::env::Env;
 use crate::error::ClientError;
+use crate::faults;
 use crate::reads::Reads;
 use crate::timeline::{self, Stage};
 use crate::topology::Topology;
@@ -185,9 +186,7 @@ impl Commits {
         let attempt = CommitAttempt(self.env.runtime.random_u128());
         let newest = self.versions.recent(request.epoch, BLIND_AGE).unwrap_or_default();
         let marker = Marker::add_to(request, attempt, newest);
-        if self.env.runtime.fault("client.mark_not_read") {
-            request.reads.pop();
-        }
+        faults::on_marked(&self.env.runtime, request);
         marker
     }
 

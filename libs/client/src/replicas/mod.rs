@@ -44,6 +44,7 @@ pub(crate) use self::table::{Preference, ReadSize};
 use crate::attempts::Attempt;
 use crate::env::Env;
 use crate::error::ClientError;
+use crate::faults;
 use crate::timeline::{self, Stage};
 use crate::topology::{Followed, Topology};
 use crate::versions::ReadVersions;
@@ -210,11 +211,10 @@ impl Replicas {
     ) -> ClientError {
         let Replicas { runtime, outages, .. } = self;
         let replicas = || topology.storages(tag).cloned().collect();
-        if refusals.iter().all(|it| it.facts.contains_key(PARTIAL_HISTORY))
+        let may_have_version = refusals.iter().all(|it| it.facts.contains_key(PARTIAL_HISTORY))
             && ((is_one_behind && outages.expects_catch_up(tag, replicas()))
-                || outages.expects_replica(topology, tag))
-            && !runtime.fault("client.ignores_absent_replica")
-        {
+                || outages.expects_replica(topology, tag));
+        if faults::on_absent_replica(runtime, may_have_version) {
             runtime.mark("client.history_of_absent_replica");
             let detail =
                 format!("a storage of shard {tag} that may have this version is down or behind");

@@ -6,6 +6,7 @@ use plinth_types::{KeyRange, Mutation, Value, Versionstamp};
 
 use super::{Transaction, limit};
 use crate::error::ClientError;
+use crate::faults;
 use crate::transaction::idempotency::{IdempotencyId, Outcome, OutcomeRecord, expiry_of};
 
 impl Transaction {
@@ -34,9 +35,9 @@ impl Transaction {
         let reader = &self.database.reads().keys;
         let reads = keys.each_ref().map(|key| reader.value(version, key, self.deadline));
         let values = futures::future::try_join_all(reads).await?;
-        let conflicts = !self.database.env().runtime.fault("client.id_not_read");
+        let conflicts = faults::on_id_reads(&self.database.env().runtime, &keys);
         self.state(|state| {
-            state.has_read(keys.iter().filter(|_| conflicts).map(KeyRange::single))?;
+            state.has_read(conflicts.iter().map(KeyRange::single))?;
             state.has_looked_up = true;
             let rows = ids.iter().zip(&values);
             state.expiries.extend(rows.filter_map(|(id, value)| expiry_of(id, value.as_ref()?)));

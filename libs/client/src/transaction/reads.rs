@@ -7,6 +7,7 @@ use plinth_types::{Key, KeyRange, Row, SYSTEM_KEYSPACE, Value, Version};
 
 use super::Transaction;
 use crate::error::ClientError;
+use crate::faults;
 use crate::reads::options::{Isolation, Projection, RangeOptions, RowOptions, RowPage};
 use crate::reads::ranges::RangeView;
 use crate::transaction::overlay::Known;
@@ -256,8 +257,8 @@ impl Transaction {
         } else {
             KeyRange::user_keys()
         };
-        let (range, reverse, mut number) = selector.search(&all);
-        number += usize::from(self.database.env().runtime.fault("client.selector_off_by_one"));
+        let (range, reverse, number) = selector.search(&all);
+        let number = faults::on_selector(&self.database.env().runtime, number);
         let options = RowOptions {
             limit: number,
             reverse,

@@ -21,6 +21,7 @@ use crate::attempts::{Attempt, Attempts, Deadline, PEER, retry_read};
 use crate::batching::collect;
 use crate::env::Env;
 use crate::error::ClientError;
+use crate::faults;
 use crate::timeline::{self, Stage};
 use crate::topology::Topology;
 
@@ -107,9 +108,8 @@ impl ReadVersions {
         topology: &Arc<Topology>,
         left: Duration,
     ) -> Result<Attempt<Version>, ClientError> {
-        if self.env.runtime.fault("client.old_read_version")
-            && let Some(version) = self.recent(topology.epoch(), SNAPSHOT_AGE)
-        {
+        let recent = || self.recent(topology.epoch(), SNAPSHOT_AGE);
+        if let Some(version) = faults::old_read_version(&self.env.runtime, recent) {
             return Ok(Attempt::Done(version));
         }
         match self.join_round(topology, left.min(PEER)).await {

@@ -33,6 +33,7 @@ use crate::attempts::{Attempt, Attempts, Deadline};
 use crate::compat;
 use crate::env::Env;
 use crate::error::ClientError;
+use crate::faults;
 use crate::origin::check_origin;
 use crate::replicas::{Preference, Replicas, no_storage};
 use crate::topology::Topology;
@@ -310,10 +311,7 @@ impl Poll<'_> {
             };
             *newest = answer.changes.last().map(|change| change.version).max(*newest);
             if let Some(mut others) = merged.take() {
-                if self.feed.env.runtime.fault("client.feed_ahead") {
-                    let newest = answer.version.max(others.version);
-                    (answer.version, others.version) = (newest, newest);
-                }
+                faults::before_merge(&self.feed.env.runtime, &mut answer, &mut others);
                 answer = others.merge(answer);
                 answer.limit(MERGED_BYTES);
             }
@@ -407,9 +405,8 @@ impl Poll<'_> {
     fn is_behind(self, answer: &RowChanges) -> bool {
         // Without changes to send, a storage waits a moment for the read version.
         let tolerance = if answer.changes.is_empty() { 0 } else { TOLERATED_LAG };
-        !answer.more
-            && answer.version.plus(tolerance) < self.read_version
-            && !self.feed.env.runtime.fault("client.feed_trusts_stalled_replica")
+        let is_behind = !answer.more && answer.version.plus(tolerance) < self.read_version;
+        faults::on_lag(&self.feed.env.runtime, is_behind)
     }
 
     async fn call(

@@ -15,7 +15,7 @@ use super::undo::{self, Marker};
 use super::{Phase, Restoring, check_target, fence, mapping, replace, stage};
 use crate::jobs::claim::{Claim, Record};
 use crate::jobs::env::{Env, WITHIN};
-use crate::{Error, Replay, Step, Store};
+use crate::{Error, Replay, Step, Store, faults};
 
 /// Makes the target of a prefix restore unavailable and empty.
 pub(super) async fn prepare(
@@ -113,7 +113,7 @@ async fn undo_unfinished(
 ) -> Result<(), Error> {
     let version = env.database.read_version(WITHIN).await?;
     let row = env.database.get_raw(&undo::marker_key(), version, WITHIN).await?;
-    let row = row.filter(|_| !env.runtime.fault("backup.keeps_half_restore"));
+    let row = faults::on_undo_marker(&env.runtime, row);
     let Some(Marker { target, before, .. }) = Marker::in_backup(row, store, restore).await? else {
         return Ok(());
     };

@@ -19,7 +19,7 @@ use super::difference::Change;
 use super::{Restoring, leases, packed};
 use crate::jobs::claim::{Claim, Job};
 use crate::jobs::env::{Env, WITHIN};
-use crate::{Error, Store, original_config};
+use crate::{Error, Store, faults, original_config};
 
 /// The packed rows that are read at a time.
 const READ_ROWS: usize = 32;
@@ -144,9 +144,7 @@ pub(super) async fn run<J: Undoing>(env: &Env, claim: &Claim<'_, J>) -> Result<(
 
 async fn reverse<J: Undoing>(env: &Env, claim: &Claim<'_, J>, batch: &Key) -> Result<(), Error> {
     let mut steps: Vec<Step> = packed::unpack(env, batch, READ_ROWS).try_collect().await?;
-    if env.runtime.fault("backup.undo_skips_step") {
-        steps.pop();
-    }
+    faults::on_undo_steps(&env.runtime, &mut steps);
     let lease = |step: &Step| match step {
         Step::Set { lease, .. } => lease.map(LeaseId),
         Step::Clear(_) | Step::ClearRange(..) => None,

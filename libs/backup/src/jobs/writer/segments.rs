@@ -25,7 +25,7 @@ use crate::jobs::claim::Config;
 use crate::jobs::env::WITHIN;
 use crate::jobs::flush;
 use crate::jobs::timeline::{Intent, TimelineState};
-use crate::{Error, format_time};
+use crate::{Error, faults, format_time};
 
 /// The feed is read this many times per default interval, and each read records a time mark.
 const POLLS: u32 = 4;
@@ -174,7 +174,7 @@ impl Writer<'_> {
     async fn load_own(&self, number: u64, token: u64) -> Result<Option<(Segment, u64)>, Error> {
         match self.store.load::<Segment>(&self.id, Object::Segment(number)).await {
             Ok((segment, _))
-                if segment.token != token && !self.env.runtime.fault("backup.any_token") =>
+                if faults::on_foreign_segment(&self.env.runtime, segment.token != token) =>
             {
                 let why =
                     "another copy of this cluster writes to it, or the cluster has lost commits";
@@ -228,9 +228,7 @@ impl Writer<'_> {
         if intent.config > Some(config.stamp()) {
             return Err(Error::Superseded);
         }
-        if self.env.runtime.fault("backup.skips_change") {
-            buffer.changes.pop();
-        }
+        faults::on_segment(&self.env.runtime, &mut buffer.changes);
         let encoded = intent.config.map(|_| encode_stored(config)).transpose();
         let marks = self.env.clock().marks_from(state.mark, intent.to);
         let mut mark = marks.last().copied().unwrap_or(state.mark);

@@ -11,10 +11,10 @@ use plinth_types::{Key, Mutation};
 use super::holder::{Holder, clear_staged, staged_prefix};
 use super::state::{LogPosition, Phase, PrimaryState, Staged};
 use super::view;
-use crate::Error;
 use crate::format::Entry;
 use crate::jobs::restore::batches::keep_last_writes;
 use crate::jobs::restore::{mapping, packed};
+use crate::{Error, faults};
 
 /// A transaction is staged if it is larger than this many usual commits. The limits on a commit are then far off.
 const WHOLE_COMMITS: usize = 4;
@@ -62,9 +62,8 @@ pub(super) async fn changes(
         "invariant 6: a standby's version never goes back within a timeline"
     );
     let commit_bytes = holder.env.limits.commit_bytes;
-    let cuts_anywhere = holder.env.runtime.fault("standby.splits_transactions");
-    let mut transactions =
-        changes.chunk_by(|a, b| a.version == b.version && !cuts_anywhere).peekable();
+    let is_same = faults::on_same_transaction(&holder.env.runtime, |a, b| a.version == b.version);
+    let mut transactions = changes.chunk_by(is_same).peekable();
 
     loop {
         // The first transaction is taken whatever its size.
@@ -106,12 +105,12 @@ pub(super) async fn changes(
 pub(super) async fn stage(holder: &Holder<'_>, entries: Vec<Entry>) -> Result<(), Error> {
     for list in cut(entries, holder.env.limits.commit_bytes) {
         let job = holder.claim.job().await;
-        if job.state.is_none() || holder.env.runtime.fault("standby.reloads_in_place") {
-            holder.commit(mutations(list), |_| {}).await?;
-        } else {
+        if faults::on_served_state(&holder.env.runtime, job.state.is_some()) {
             holder
                 .commit(packed::pack(&list_key(job.staged), list)?, |job| job.staged += 1)
                 .await?;
+        } else {
+            holder.commit(mutations(list), |_| {}).await?;
         }
     }
     Ok(())

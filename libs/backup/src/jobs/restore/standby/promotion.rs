@@ -17,7 +17,7 @@ use crate::jobs::env::WITHIN;
 use crate::jobs::restore::undo::{self, Marker};
 use crate::plan::version_floor;
 use crate::succession::{self, End, Successor};
-use crate::{Error, Store};
+use crate::{Error, Store, faults};
 
 /// How long a forced promotion waits for one step of the bucket.
 const BUCKET_TIMEOUT: Duration = Duration::from_millis(2_500);
@@ -176,7 +176,7 @@ pub(super) async fn open(holder: &Holder<'_>, floor: Version) -> Result<(), Erro
     };
 
     let version = env.database.read_version(WITHIN).await?;
-    if version < floor && !env.runtime.fault("standby.keeps_version") {
+    if faults::on_low_version(&env.runtime, version < floor) {
         holder.change(StandbyChange::RaiseVersion(floor)).await?;
         let epoch = holder.config.layout.epoch;
         let _ = timeout(WITHIN, env.await_config(|it| it.layout.epoch > epoch)).await;
