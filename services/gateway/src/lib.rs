@@ -16,6 +16,7 @@
 //! | `core`; `cluster` | the database, the memory of responses, leases and watches; the view of the control plane |
 //! | `activity` | the record of slow requests, and of busy keys and users |
 //! | `access`; `import_row` | authentication, passwords, grants, quotas and rate limits; the stored state of an import |
+//! | `faults` | the deliberate bugs of the simulation |
 //!
 //! A front end reaches data only through a `Scoped`, which requires a `Principal`, and only `access` can create one.
 //! Requests, watches, transactions and buffers are bounded by [`Config`].
@@ -39,6 +40,7 @@ mod config;
 mod core;
 mod errors;
 mod etcd;
+mod faults;
 mod gateway;
 mod http;
 mod import_row;

@@ -22,6 +22,7 @@ use crate::access::{Gatekeeper, Principal};
 use crate::activity::{Access, Recorder, Subject};
 use crate::config::Config;
 use crate::errors::failed;
+use crate::faults;
 
 /// The database and the resources that requests share.
 pub(crate) struct Engine {
@@ -174,17 +175,14 @@ impl<'a> Scoped<'a> {
         &self,
         ranges: impl Iterator<Item = KeyRange>,
     ) -> Result<(), Failure> {
-        match self.principal.may_write(ranges) {
-            Err(_) if self.engine.context.runtime().fault("gateway.write_unchecked") => Ok(()),
-            result => result,
-        }
+        faults::on_write_check(self.engine.context.runtime(), self.principal.may_write(ranges))
     }
 
     pub(crate) fn authorize_read(&self, range: &KeyRange) -> Result<(), Failure> {
-        match self.principal.may(Permission::Read, range) {
-            Err(_) if self.engine.context.runtime().fault("gateway.read_unchecked") => Ok(()),
-            result => result,
-        }
+        faults::on_read_check(
+            self.engine.context.runtime(),
+            self.principal.may(Permission::Read, range),
+        )
     }
 
     /// Authorizes the read that a request asks for, and counts it.

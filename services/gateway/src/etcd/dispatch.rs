@@ -24,6 +24,7 @@ use super::output::{Body, Output, error_response, http_status};
 use super::server::Server;
 use super::{auth, probes};
 use crate::activity::RequestLabel;
+use crate::faults;
 
 /// The longest time until a short call's response begins, as in the HTTP API.
 const SHORT_CALL_LIMIT: Duration = Duration::from_secs(60);
@@ -191,9 +192,7 @@ async fn run(method: &Method, call: &Call, head: &Parts, input: Input) -> Result
 /// reports it.
 fn reported(call: &Call, error: Error) -> Error {
     let server = call.server();
-    if server.is_cut_off()
-        || server.gateway.context().runtime().fault("gateway.etcd_late_is_no_leader")
-    {
+    if faults::on_cut_off(server.gateway.context().runtime(), server.is_cut_off()) {
         return error;
     }
     error.with_leader()

@@ -11,6 +11,7 @@ use super::validate::Footprint;
 use crate::core::engine::Scoped;
 use crate::etcd::error::Error;
 use crate::etcd::turns::{Turn, Turns};
+use crate::faults;
 
 /// The number of contended attempts that fail if their deletes might find nothing. Later ones may commit without an event, so
 /// that a Txn finishes while others keep deleting and creating its keys.
@@ -118,10 +119,8 @@ impl<'a> Contender<'a> {
         request: &TxnRequest,
     ) -> Result<Option<KeyReservation>, Error> {
         let context = self.scoped.context();
-        if !self.reserves
-            || self.footprint.guards.is_empty()
-            || context.runtime().fault("gateway.etcd_never_reserve")
-        {
+        let reserves = self.reserves && !self.footprint.guards.is_empty();
+        if !faults::on_reserving(context.runtime(), reserves) {
             return Ok(None);
         }
 

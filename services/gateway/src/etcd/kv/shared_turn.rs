@@ -27,6 +27,7 @@ use super::single_key::{self, KeyState, VALUE_BYTES};
 use crate::core::engine::Scoped;
 use crate::etcd::error::Error;
 use crate::etcd::turns::{RESERVING_TURNS, Turns};
+use crate::faults;
 
 /// How long a task waits for the clients of a round to come back. Without it, the first of them would run alone, and conflict.
 const LINGER: Duration = Duration::from_millis(20);
@@ -251,7 +252,7 @@ impl Rounds {
     ) -> Result<bool, ClientError> {
         let left = || deadline.saturating_duration_since(Instant::now());
         let transaction = self.database.begin(left());
-        let _reservation = if reserves && !self.runtime.fault("gateway.etcd_never_reserve") {
+        let _reservation = if faults::on_reserving(&self.runtime, reserves) {
             let keys = vec![KeyRange::single(&self.key)];
             Some(transaction.reserve(&self.scope, keys.clone(), keys, false).await?)
         } else {

@@ -19,7 +19,8 @@ use plinth_types::Version;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::machine::{Faults, Machine};
+use super::faults::Faults;
+use super::machine::Machine;
 use super::open::{Command, cancel_reason, prepare};
 use super::slot::{Slot, Stop, Woken};
 use crate::core::watch::WatchGroup;
@@ -193,18 +194,10 @@ impl Driver {
                 self.machine.cancel(id, String::new());
             }
             Command::Progress(revision) => {
-                self.read_faults();
-                self.machine.request_progress(revision);
+                let faults = Faults::choose(self.call.context().runtime());
+                faults.request_progress(&mut self.machine, revision);
             }
         }
-    }
-
-    fn read_faults(&mut self) {
-        let runtime = self.call.context().runtime();
-        self.machine.faults = Faults {
-            progress_ahead: runtime.fault("gateway.etcd_progress_ahead"),
-            split_revision: runtime.fault("gateway.etcd_split_revision"),
-        };
     }
 
     fn resume(&mut self, slot: Slot) {
@@ -225,7 +218,7 @@ impl Driver {
 
     /// Returns responses with at most `room` bytes of changes. A slot that does not fit is first in the next batch.
     fn next_batch(&mut self, room: usize) -> Result<Vec<WatchResponse>, Error> {
-        self.read_faults();
+        let faults = Faults::choose(self.call.context().runtime());
         let mut bytes = 0;
         for _ in 0..BATCH_WATCHES {
             let next = self.ready.pop_front_if(|(slot, _)| {
@@ -246,7 +239,8 @@ impl Driver {
                 self.handles.remove(&id);
             }
         }
-        let responses = self.machine.take_responses().into_iter().map(|response| {
+        let responses = faults.on_responses(self.machine.take_responses());
+        let responses = responses.into_iter().map(|response| {
             let header = response.header.as_ref().and_then(|it| self.call.header(it.revision));
             WatchResponse { header, ..response }
         });

@@ -34,13 +34,6 @@ const FRAGMENT_BYTES: usize = 3 << 19;
 /// The most progress requests that wait for responses. Further ones share the last response.
 const PROGRESS_REQUESTS: usize = 64;
 
-/// Deliberate bugs, which show that the simulation's checks can fail.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Faults {
-    pub(super) progress_ahead: bool,
-    pub(super) split_revision: bool,
-}
-
 /// An authorized request to create a watch.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct NewWatch {
@@ -102,7 +95,6 @@ pub(super) struct Machine {
     /// The number of watches whose keys cannot be read.
     lost: usize,
     outbox: Vec<WatchResponse>,
-    pub(super) faults: Faults,
 }
 
 impl Machine {
@@ -239,12 +231,7 @@ impl Machine {
     }
 
     /// The header has the last event's revision, because some clients resume after the header's.
-    fn send_events(&mut self, empty: WatchResponse, mut events: Vec<Event>, may_fragment: bool) {
-        if self.faults.split_revision && events.len() > 1 {
-            let rest = events.split_off(1);
-            self.outbox.push(WatchResponse { events, ..empty.clone() });
-            events = rest;
-        }
+    fn send_events(&mut self, empty: WatchResponse, events: Vec<Event>, may_fragment: bool) {
         if !may_fragment && !events.is_empty() {
             return self.outbox.push(WatchResponse { events, ..empty });
         }
@@ -280,9 +267,6 @@ impl Machine {
     /// Asks for a progress response at `revision` or above, which was current after the request arrived.
     pub(super) fn request_progress(&mut self, revision: Version) {
         self.learn_revision(revision);
-        if self.faults.progress_ahead {
-            return self.outbox.push(response(NO_WATCH, revision));
-        }
         // Raising the goal of a running round could keep it from ever ending.
         let requests = self.next_round.map_or(0, |round| round.requests) + 1;
         let requests = requests.min(PROGRESS_REQUESTS);
@@ -325,8 +309,13 @@ impl Machine {
             return Some(Round { goal: announced, is_holding: true, ..round });
         }
         self.watches.values_mut().for_each(|watch| watch.announced = reached);
-        self.outbox.extend(std::iter::repeat_n(response(NO_WATCH, reached), round.requests));
+        self.send_progress(reached, round.requests);
         None
+    }
+
+    /// Responds to progress requests. Every watch must have reached `revision`.
+    pub(super) fn send_progress(&mut self, revision: Version, requests: usize) {
+        self.outbox.extend(std::iter::repeat_n(response(NO_WATCH, revision), requests));
     }
 }
 

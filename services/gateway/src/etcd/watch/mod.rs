@@ -6,10 +6,12 @@
 //! | `slot` | waits for one watch's changes |
 //! | `events` | turns the changes of a revision into events |
 //! | `machine` | decides which responses the stream sends, and in which order; no I/O |
+//! | `faults` | spoils the machine's inputs and responses in simulations |
 //! | `driver` | the task of one stream, which connects these |
 
 mod driver;
 mod events;
+mod faults;
 mod machine;
 mod open;
 mod slot;

@@ -3,6 +3,7 @@ use plinth_types::{Row, Value};
 use proptest::prelude::*;
 
 use super::*;
+use crate::etcd::watch::faults::Faults;
 
 fn change(version: u64, key: &str, previous: Option<&str>, value: Option<&str>) -> RowChange {
     let row = |value: &str| Row::new(value.into(), Some(Version(version)));
@@ -215,6 +216,7 @@ struct Watcher {
 #[derive(Default)]
 struct World {
     machine: Machine,
+    faults: Faults,
     /// The keys that each version wrote, from version 1 on.
     log: Vec<Vec<u8>>,
     watchers: Vec<Watcher>,
@@ -264,10 +266,11 @@ impl World {
             Step::Tick(index) => {
                 self.machine.tick(pick(index).map_or(0, |it| self.watchers[it].id))
             }
-            Step::Progress => self.machine.request_progress(Version(revision)),
+            Step::Progress => self.faults.request_progress(&mut self.machine, Version(revision)),
             Step::Release => self.machine.release(),
         }
-        self.machine.take_responses().iter().try_for_each(|response| self.check(response))
+        let responses = self.faults.on_responses(self.machine.take_responses());
+        responses.iter().try_for_each(|response| self.check(response))
     }
 
     /// A response must contain exactly the events between the client's previous and its new resume point.
@@ -328,8 +331,8 @@ fn the_checks_notice_both_deliberate_faults() {
     let advance = Step::Advance { watch: 0, by: 1 };
     let steps = [create, Step::Commit(vec![1, 2]), Step::Progress, advance];
     let passes = |progress_ahead, split_revision| {
-        let mut world = World::default();
-        world.machine.faults = Faults { progress_ahead, split_revision };
+        let faults = Faults { progress_ahead, split_revision };
+        let mut world = World { faults, ..World::default() };
         steps.iter().all(|step| world.run(step.clone()).is_ok())
     };
     assert_eq!(
