@@ -40,6 +40,6 @@ pub(crate) async fn mark_ready(
         ctx.blocked(Blocker::new(reason));
         sleep(RETRY).await;
     }
-    ctx.stalled(None);
+    ctx.unblocked();
     Ok(())
 }

@@ -167,7 +167,7 @@ async fn prove(
             asking.push(ask(store, service.clone(), RETRY));
         }
     }
-    ctx.stalled(None);
+    ctx.unblocked();
     Ok(())
 }
 

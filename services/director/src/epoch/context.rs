@@ -220,18 +220,16 @@ impl EpochContext {
 
     /// Shows why the phase waits.
     pub(crate) fn blocked(&self, blocker: Blocker) {
-        self.stalled(Some(blocker.description.clone()));
-        self.progress.show_blocker(blocker);
-    }
-
-    /// Shows that the phase goes on, or only in words why it waits. Prefer [`EpochContext::blocked`] for the latter.
-    pub(crate) fn stalled(&self, reason: Option<String>) {
-        if let Some(phase) = self.progress.stall(reason.clone())
-            && let Some(reason) = reason
-        {
+        let reason = blocker.description.clone();
+        if let Some(phase) = self.progress.stall(Some(blocker)) {
             self.mark(format_args!("director.stalled.{phase}"));
             tracing::warn!(epoch = self.epoch.0, reason, "recovery is stalled");
         }
+    }
+
+    /// Shows that the phase goes on.
+    pub(crate) fn unblocked(&self) {
+        self.progress.stall(None);
     }
 
     /// Calls a component or storage of the epoch.

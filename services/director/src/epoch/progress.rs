@@ -18,8 +18,7 @@ pub(crate) const STANDBY: &str = "standby";
 #[derive(Default)]
 struct Timeline {
     epoch: Epoch,
-    stalled: Option<String>,
-    /// The facts of the latest stall that had any.
+    /// The reason why the current phase waits.
     blocker: Option<Blocker>,
     phases: Vec<(RecoveryPhase, Duration, Option<Duration>)>,
     rate: Option<RateStatus>,
@@ -69,22 +68,18 @@ impl Progress {
     /// The phase that was entered last has ended.
     pub(crate) fn leave(&self, at: Duration) {
         let mut timeline = self.timeline();
-        timeline.stalled = None;
+        timeline.blocker = None;
         if let Some((_, since, took @ None)) = timeline.phases.last_mut() {
             *took = Some(at.saturating_sub(*since));
         }
     }
 
     /// Why the phase waits, or that it goes on. Answers the phase if the reason has changed.
-    pub(crate) fn stall(&self, reason: Option<String>) -> Option<RecoveryPhase> {
+    pub(crate) fn stall(&self, blocker: Option<Blocker>) -> Option<RecoveryPhase> {
         let mut timeline = self.timeline();
-        let has_changed = timeline.stalled != reason;
-        timeline.stalled = reason;
+        let has_changed = timeline.blocker != blocker;
+        timeline.blocker = blocker;
         timeline.phases.last().filter(|_| has_changed).map(|(phase, ..)| *phase)
-    }
-
-    pub(crate) fn show_blocker(&self, blocker: Blocker) {
-        self.timeline().blocker = Some(blocker);
     }
 
     pub(crate) fn data(&self) -> Option<DataEstimate> {
@@ -135,13 +130,11 @@ impl Progress {
         let phase = timeline.phases.last().map_or(STANDBY, |(phase, ..)| phase.as_str());
         let others = timeline.redundancy.iter().chain(&timeline.disks).chain(&timeline.damage);
         let shortcomings: Vec<_> = others.chain(timeline.losses.values()).cloned().collect();
-        let is_current =
-            |blocker: &Blocker| timeline.stalled.as_ref() == Some(&blocker.description);
         Status {
             epoch: timeline.epoch,
             phase: phase.to_owned(),
-            stalled: timeline.stalled.clone(),
-            blocker: timeline.blocker.clone().filter(is_current),
+            stalled: timeline.blocker.as_ref().map(|blocker| blocker.description.clone()),
+            blocker: timeline.blocker.clone(),
             rate: timeline.rate.clone(),
             data: timeline.data,
             checked_unix_ms: timeline.checked_unix_ms,
@@ -182,8 +175,8 @@ mod tests {
         progress.enter(RecoveryPhase::ReadingLayout, Duration::from_millis(1));
         progress.leave(Duration::from_millis(5));
         progress.enter(RecoveryPhase::Locking, Duration::from_millis(5));
-        assert!(progress.stall(Some("no logs".to_owned())).is_some());
-        assert_eq!(progress.stall(Some("no logs".to_owned())), None);
+        assert!(progress.stall(Some(Blocker::new("no logs"))).is_some());
+        assert_eq!(progress.stall(Some(Blocker::new("no logs"))), None);
         let status = progress.status();
         assert_eq!((status.epoch, status.phase.as_str()), (Epoch(7), "locking"));
         assert_eq!(status.stalled.as_deref(), Some("no logs"));

@@ -63,7 +63,7 @@ pub(crate) async fn run(ctx: &EpochContext) -> Result<Read, Fatal> {
             }
         }
     };
-    ctx.stalled(None);
+    ctx.unblocked();
     check(ctx, &coordinated)?;
     assert!(
         coordinated.recorded.as_ref().is_none_or(|recorded| recorded.config.epoch < ctx.epoch),

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use plinth_api::commit_proxy::Peer;
+use plinth_api::diagnosis::Blocker;
 use plinth_api::events::ClusterEvent;
 use plinth_api::{Nothing, commit_proxy, log, resolver, sequencer};
 use plinth_system_config::{LastRecovery, Layout, StorageMember};
@@ -135,12 +136,9 @@ async fn await_storages(ctx: &EpochContext, plan: &Plan, read: &Read) {
         {
             lacking = absent_majority(plan, &ready.config.layout, &joined, &nodes);
         }
-        let Some(names) = lacking else { break };
+        let Some(blocker) = lacking else { break };
 
-        ctx.stalled(Some(format!(
-            "no majority of the config team is up: waiting for {names}; if they never return, decide \
-             with `plinth recover`"
-        )));
+        ctx.blocked(blocker);
         tokio::select! {
             biased;
             Ok(()) = live.changed() => {}
@@ -148,19 +146,20 @@ async fn await_storages(ctx: &EpochContext, plan: &Plan, read: &Read) {
             () = sleep(RETRY) => {}
         }
     }
-    ctx.stalled(None);
+    ctx.unblocked();
 }
 
-/// Names the absent members of a layout's config team, unless the others are a majority. The services in `joined` have joined
+/// Blames the absent members of a layout's config team, unless the others are a majority. The services in `joined` have joined
 /// this epoch.
 fn absent_majority(
     plan: &Plan,
     layout: &Layout<ServiceRef>,
     joined: &BTreeSet<ServiceRef>,
     nodes: &Registry,
-) -> Option<String> {
+) -> Option<Blocker> {
     let team = layout.config_team();
     let mut absent = Vec::new();
+    let mut blamed = Vec::new();
     for StorageMember { store, service } in team {
         // A member that has left the team need not join the epoch, because it is sent the configuration directly.
         let is_running = matches!(nodes.find(service, *store), WorkerStatus::Up(_));
@@ -170,6 +169,7 @@ fn absent_majority(
             continue;
         }
 
+        blamed.push(&service.node);
         if is_running {
             absent.push(format!("{service} (it runs; check its disk for free space)"));
         } else {
@@ -178,7 +178,15 @@ fn absent_majority(
     }
 
     let present = team.len() - absent.len();
-    if present > team.len() / 2 { None } else { Some(absent.join(", ")) }
+    if present > team.len() / 2 {
+        return None;
+    }
+
+    let reason = format!(
+        "no majority of the config team is up: waiting for {}; if they never return, decide with `plinth recover`",
+        absent.join(", ")
+    );
+    Some(Blocker::new(reason).blaming(blamed).suggesting_recovery())
 }
 
 fn last_recovery(ctx: &EpochContext, plan: &Plan, read: &Read) -> LastRecovery {

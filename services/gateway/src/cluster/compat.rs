@@ -1,7 +1,7 @@
 //! Recovers the facts from the sentences of a 0.4.0 director or coordinator, which sends nothing else. No I/O.
 //!
-//! Delete this module once a rolling upgrade can no longer start from 0.4.0, and every director sends a `blocker` with each
-//! `stalled`. The patterns are that release's wording, and must not follow later changes.
+//! Delete this module once a rolling upgrade can no longer start from 0.4.0. The patterns are that release's wording, and must
+//! not follow later changes.
 
 use std::collections::BTreeSet;
 

@@ -38,7 +38,7 @@ pub(super) async fn run(ctx: &EpochContext, recorded: Recorded) -> Result<Locked
     loop {
         match remains(&recorded, &ask(ctx, &recorded).await) {
             Ok(remains) => {
-                ctx.stalled(None);
+                ctx.unblocked();
                 tracing::warn!(?remains, "the earlier logs are given up");
                 let (logs, damaged) = (Vec::new(), Vec::new());
                 let given_up = Some(remains);

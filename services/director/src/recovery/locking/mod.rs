@@ -17,6 +17,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use plinth_api::coordinator::CoordinatedState;
+use plinth_api::diagnosis::Blocker;
 use plinth_api::log::{LOCK, LockAnswer, LockRequest};
 use plinth_api::{CallError, ErrorCode, Target};
 use plinth_system_config::Recorded;
@@ -206,8 +207,7 @@ async fn lock(ctx: &EpochContext, recorded: &Recorded) -> Result<Outcome, Fatal>
             // Every recovery begins without locks, which is no reason to suggest a manual one.
             Verdict::NotEnough { .. } if began.elapsed() < PROBE_LIMIT => RETRY,
             Verdict::NotEnough { lacking } => {
-                let way_out = "if none of them can be brought back, decide with `plinth recover`";
-                ctx.stalled(Some(format!("{lacking}; {way_out}")));
+                ctx.blocked(too_few_logs(recorded, &set, &lacking));
                 salvage.assign_storages(&set.locked(), &nodes);
                 RETRY
             }
@@ -224,6 +224,17 @@ async fn lock(ctx: &EpochContext, recorded: &Recorded) -> Result<Outcome, Fatal>
             () = sleep(wait) => {}
         }
     }
+}
+
+/// Returns the blocker for a set that is not enough. It blames the logs that do not count as locked.
+fn too_few_logs(recorded: &Recorded, set: &LockSet<'_>, lacking: &str) -> Blocker {
+    let locked = set.locked();
+    let logs = recorded.config.layout.logs.iter().map(|log| &log.service);
+    let missing = logs.filter(|service| locked.iter().all(|log| log.service != **service));
+
+    let way_out = "if none of them can be brought back, decide with `plinth recover`";
+    let blocker = Blocker::new(format!("{lacking}; {way_out}"));
+    blocker.blaming(missing.map(|service| &service.node)).suggesting_recovery()
 }
 
 /// Returns the services that get no grace once enough logs are locked.

@@ -91,9 +91,9 @@ pub(crate) async fn run(
 
         match step::next(placed, awaited) {
             // Later phases look storages up in the registry, so wait until it shows the new ones.
-            Step::Take(placement) if !are_registered(&nodes, &placement) => ctx.stalled(None),
+            Step::Take(placement) if !are_registered(&nodes, &placement) => ctx.unblocked(),
             Step::Take(placement) => {
-                ctx.stalled(None);
+                ctx.unblocked();
                 let taking =
                     take(ctx, &nodes, locked, &parameters, &placement, &mut probes, &mut foremen);
                 match taking.await? {
