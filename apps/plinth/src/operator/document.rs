@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use serde::Deserialize;
 use serde_json::Value;
 
 use crate::cli::AskArgs;
@@ -68,4 +69,10 @@ mod tests {
         let rows: Vec<_> = facts.iter().map(|(path, value)| format!("{path}={value}")).collect();
         assert_eq!(rows, ["a.b.0=1", "a.b.1=x", "c=-", "d=-"]);
     }
+}
+
+/// Returns none if this part of the status is unavailable.
+pub(super) fn ask<T: for<'a> Deserialize<'a>>(args: &AskArgs, path: &str) -> Option<T> {
+    let document: Value = request(args, path, None, ANSWER).ok()?;
+    T::deserialize(document).ok()
 }

@@ -12,7 +12,7 @@ use plinth_types::NodeId;
 use serde_json::{Value, json};
 
 use super::shards::{TTL_KEYS_ADVICE, quoted, restore_command};
-use super::status;
+use super::{document, status};
 use crate::cli::RecoverArgs;
 use crate::connection::confirm::confirm;
 use crate::connection::request::{Refused, failed, request};
@@ -49,7 +49,7 @@ fn check_nodes_are_known(args: &RecoverArgs) -> Result<(), Refused> {
     }
     // Coordinators that have lost the configuration know no names, and that must not prevent a recovery.
     let Some(census) = status::census(&args.ask) else { return Ok(()) };
-    let Some(Nodes { ordered, .. }) = status::ask(&args.ask, NODES.path) else { return Ok(()) };
+    let Some(Nodes { ordered, .. }) = document::ask(&args.ask, NODES.path) else { return Ok(()) };
     // The census omits the nodes that are drained or removed.
     let known: BTreeSet<&str> =
         census.nodes.iter().chain(ordered.iter().map(|it| &it.node)).map(NodeId::as_str).collect();

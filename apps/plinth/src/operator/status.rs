@@ -13,10 +13,10 @@ use plinth_api::standby::{ClusterRole, StandbyState};
 use plinth_runtime::Runtime;
 use plinth_types::ServiceRef;
 use serde::Deserialize;
-use serde_json::Value;
 
 use super::check::describe_size;
-use super::{document, summary};
+use super::document::{self, ask};
+use super::summary;
 use crate::cli::AskArgs;
 use crate::connection::request::{ANSWER, Answer, Sent, exchange, failed, request};
 use crate::output::{columns, duration, listing, note, say, standby_role};
@@ -109,12 +109,6 @@ fn is_down(census: &Census, service: &ServiceRef) -> bool {
 /// Returns none if no coordinator that has a configuration responds.
 pub(super) fn census(args: &AskArgs) -> Option<Census> {
     ask::<ClusterHealth>(args, "/v1/cluster/health")?.census
-}
-
-/// Returns none if this part of the status is unavailable.
-pub(super) fn ask<T: for<'a> Deserialize<'a>>(args: &AskArgs, path: &str) -> Option<T> {
-    let document: Value = request(args, path, None, ANSWER).ok()?;
-    T::deserialize(document).ok()
 }
 
 /// Returns one line for each combination of releases, with the nodes that run it.
