@@ -7,6 +7,8 @@
 //! then keeps only the newest skipped entry, and pushes it when the log may be able to take it. That entry reveals the gap, which
 //! the log fills from the other logs. A frozen log therefore costs the proxy a bounded amount of memory.
 
+pub(crate) mod faults;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,8 +56,10 @@ impl LogProgress {
     fn unsent_due(&self) -> Option<Duration> {
         self.unsent.as_ref()?;
         match self.retry_at {
-            Some(at) => (self.pushes == 0).then_some(at),
-            None => self.has_capacity().then_some(Duration::ZERO),
+            // A log that has failed is tried with one push at a time.
+            Some(at) if self.pushes == 0 => Some(at),
+            None if self.has_capacity() => Some(Duration::ZERO),
+            Some(_) | None => None,
         }
     }
 
@@ -76,19 +80,6 @@ struct PendingBatch {
     is_awaited: Vec<bool>,
 }
 
-/// Deliberate faults, which the real runtime never has.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct QuorumFaults {
-    /// The first log gets nothing, and counts as if it had acknowledged.
-    pub(crate) skips_first_log: bool,
-    /// One log's acknowledgement commits a batch.
-    pub(crate) counts_one_log: bool,
-    /// A majority of all logs commits a batch, whichever tags they hold.
-    pub(crate) ignores_tags: bool,
-    /// No log is ever skipped.
-    pub(crate) is_unbounded: bool,
-}
-
 /// The state of one epoch's logs, as this proxy sees it.
 #[derive(Debug)]
 pub(crate) struct Quorum {
@@ -102,7 +93,6 @@ pub(crate) struct Quorum {
     newest: Version,
     /// The logs that were first to confirm the epoch for the last read version.
     fastest: Arc<[usize]>,
-    pub(crate) faults: QuorumFaults,
 }
 
 impl Quorum {
@@ -124,7 +114,6 @@ impl Quorum {
             pending: BTreeMap::new(),
             newest: Version::ZERO,
             fastest: (0..members.logs.len()).collect(),
-            faults: QuorumFaults::default(),
             members,
         }
     }
@@ -165,23 +154,24 @@ impl Quorum {
         let Some(version) = entries.first().map(|entry| entry.version) else { return Vec::new() };
         self.newest = self.newest.max(version);
 
+        // Skip the logs that have failed or are congested. If the others are no quorum, the batch needs them all the same.
         let mut is_awaited: Vec<bool> =
             self.logs.iter().map(|log| log.retry_at.is_none() && log.has_capacity()).collect();
-        if self.faults.is_unbounded || !self.quorums.cover_every_tag(|log| is_awaited[log]) {
+        if !self.quorums.cover_every_tag(|log| is_awaited[log]) {
             is_awaited.fill(true);
         }
 
+        // Only the newest entry is kept for a skipped log. Batches may be resolved out of order, so this may not be that one.
         let mut pushes = Vec::with_capacity(entries.len());
         for ((index, log), entry) in self.logs.iter_mut().enumerate().zip(entries) {
-            if index == 0 && self.faults.skips_first_log {
-                log.durable = version;
-            } else if is_awaited[index] {
+            if is_awaited[index] {
                 log.unsent.take_if(|unsent| unsent.version < version);
                 pushes.push(log.begin(index, entry));
             } else if version == self.newest {
                 log.unsent = Some(entry);
             }
         }
+
         self.pending.insert(version, PendingBatch { batch, is_awaited });
         pushes
     }
@@ -196,23 +186,29 @@ impl Quorum {
         result: Result<Version, PeerFailure>,
         now: Duration,
     ) -> Result<(), (Work, PeerFailure)> {
-        let (log, version) = (&mut self.logs[push.log], push.entry.version);
+        let version = push.entry.version;
+        let log = &mut self.logs[push.log];
         log.pushes -= 1;
         log.bytes -= push.bytes;
 
+        // A success covers all earlier versions too. Responses may overtake each other, so the highest counts.
         let failure = match result {
             Ok(durable) => {
-                (log.durable, log.retry_at) = (log.durable.max(durable), None);
+                log.durable = log.durable.max(durable);
+                log.retry_at = None;
                 log.unsent.take_if(|unsent| unsent.version <= durable);
                 return Ok(());
             }
             Err(failure) => failure,
         };
+
+        // Skip the log for a while. Keep its newest entry, because no later batch may come to reveal the gap.
         log.retry_at = Some(now + RETRY_PAUSE);
         if version == self.newest && version > log.durable {
             log.unsent = Some(push.entry);
         }
 
+        // The batch is lost if the remaining logs are no quorum, or if this one has been locked by a later epoch.
         let Some(pending) = self.pending.get_mut(&version) else { return Ok(()) };
         pending.is_awaited[push.log] = false;
         let may_count = |log: usize| pending.is_awaited[log] || self.logs[log].durable >= version;
@@ -226,11 +222,10 @@ impl Quorum {
     pub(crate) fn pop_committed(&mut self) -> Option<Work> {
         let oldest = self.pending.first_entry()?;
         let has_synced = |log: usize| self.logs[log].durable >= *oldest.key();
-        let synced = || (0..self.logs.len()).filter(|log| has_synced(*log)).count();
-        let is_committed = self.quorums.cover_every_tag(has_synced)
-            || (self.faults.counts_one_log && synced() > 0)
-            || (self.faults.ignores_tags && 2 * synced() > self.logs.len());
-        is_committed.then(|| oldest.remove().batch)
+        if !self.quorums.cover_every_tag(has_synced) {
+            return None;
+        }
+        Some(oldest.remove().batch)
     }
 
     /// Returns the time at which [`Quorum::retries`] has something to push.
@@ -240,10 +235,16 @@ impl Quorum {
 
     /// Returns the pushes that tell skipped logs how far the others are.
     pub(crate) fn retries(&mut self, now: Duration) -> Vec<Push> {
-        let logs = self.logs.iter_mut().enumerate();
-        let due = logs.filter(|(_, log)| log.unsent_due().is_some_and(|at| at <= now));
-        due.filter_map(|(index, log)| log.unsent.take().map(|entry| log.begin(index, entry)))
-            .collect()
+        let mut pushes = Vec::new();
+        for (index, log) in self.logs.iter_mut().enumerate() {
+            if let Some(due) = log.unsent_due()
+                && due <= now
+                && let Some(entry) = log.unsent.take()
+            {
+                pushes.push(log.begin(index, entry));
+            }
+        }
+        pushes
     }
 }
 

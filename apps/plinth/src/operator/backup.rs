@@ -12,7 +12,7 @@ use plinth_api::backup::{
     Timelines, WhichBackup,
 };
 use plinth_api::standby::ClusterRole;
-use plinth_backup::{Error, Verification, format_point};
+use plinth_backup::{Verification, format_point};
 use plinth_system_config::backup::{Continuous, Location};
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -147,7 +147,7 @@ fn start(
 
 fn stop(ask: &AskArgs, flags: ConfirmArgs) -> Result<(), Refused> {
     // Gateways of earlier releases know no roles.
-    if super::status::ask::<ClusterRole>(ask, "/v1/standby").is_some_and(|it| it.has_standby) {
+    if super::document::ask::<ClusterRole>(ask, "/v1/standby").is_some_and(|it| it.has_standby) {
         note!(
             "plinth: warning: until the backup is on again, its standby gets no changes, and this cluster will not notice a promotion"
         );
@@ -173,15 +173,11 @@ fn status(ask: &AskArgs) -> Result<(), Refused> {
     let status: BackupStatus = insist(ask, STATUS, &Sent::Nothing)?.read()?;
 
     // Gateways of earlier releases know no roles.
-    let role = (!ask.json).then(|| super::status::ask::<ClusterRole>(ask, "/v1/standby")).flatten();
+    let role =
+        (!ask.json).then(|| super::document::ask::<ClusterRole>(ask, "/v1/standby")).flatten();
     let standby = role.and_then(|it| it.standby);
     print(ask, &json!(status), &report::status(&status, standby.as_ref()));
     Ok(())
-}
-
-/// Returns true if a backup cannot be read without a key. The cluster may know that key, as it does for a REST request.
-fn lacks_key(problems: &[String]) -> bool {
-    problems.iter().any(|problem| Error::names_missing_key(problem))
 }
 
 fn list(ask: &AskArgs, which: &WhichArgs) -> Result<(), Refused> {
@@ -193,7 +189,8 @@ fn list(ask: &AskArgs, which: &WhichArgs) -> Result<(), Refused> {
     let listed: Timelines = match &location {
         Some(location) => {
             let timelines = with_store(location, plinth_backup::list).map_err(failure)?;
-            let needs_key = timelines.iter().any(|it| lacks_key(&it.problems));
+            // The cluster may know the key, as it does for a REST request.
+            let needs_key = timelines.iter().any(|timeline| timeline.needs_key);
             needs_key.then(in_cluster).and_then(Result::ok).unwrap_or(Timelines { timelines })
         }
         None => in_cluster()?,
@@ -249,9 +246,10 @@ fn verify(ask: &AskArgs, args: &JobArgs) -> Result<(), Refused> {
             let result =
                 with_store(&location, async |store| plinth_backup::verify(store, show).await);
             redraw("");
-            let Verification { rows, bytes, problems, percent, .. } = result.map_err(failure)?;
+            let Verification { rows, bytes, problems, percent, needs_key, .. } =
+                result.map_err(failure)?;
             let state = if problems.is_empty() { "done" } else { "failed" }.to_owned();
-            let retried = lacks_key(&problems).then(in_cluster).and_then(Result::ok).flatten();
+            let retried = needs_key.then(in_cluster).and_then(Result::ok).flatten();
             retried.or(Some(JobStatus {
                 url: location.url,
                 state,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_api::commit_proxy::Peer;
+use plinth_api::diagnosis::Blocker;
 use plinth_api::{CallError, Endpoint, ErrorCode, Target};
 use plinth_service::{Context, KnownCoordinators};
 use plinth_system_config::RecoveryPhase;
@@ -217,14 +218,18 @@ impl EpochContext {
         self.service.runtime().mark(mark);
     }
 
-    /// Shows why the phase waits, or that it goes on.
-    pub(crate) fn stalled(&self, reason: Option<String>) {
-        if let Some(phase) = self.progress.stall(reason.clone())
-            && let Some(reason) = reason
-        {
+    /// Shows why the phase waits.
+    pub(crate) fn blocked(&self, blocker: Blocker) {
+        let reason = blocker.description.clone();
+        if let Some(phase) = self.progress.stall(Some(blocker)) {
             self.mark(format_args!("director.stalled.{phase}"));
             tracing::warn!(epoch = self.epoch.0, reason, "recovery is stalled");
         }
+    }
+
+    /// Shows that the phase goes on.
+    pub(crate) fn unblocked(&self) {
+        self.progress.stall(None);
     }
 
     /// Calls a component or storage of the epoch.

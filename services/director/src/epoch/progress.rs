@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use plinth_api::diagnosis::Blocker;
 use plinth_api::director::{CopyProgress, DataEstimate, PhaseTime, RateStatus, Status};
 use plinth_api::shards::Shards;
+use plinth_api::shortcomings::{Shortcoming, sentences};
 use plinth_system_config::{PhaseDuration, RecoveryPhase};
 use plinth_types::{Epoch, StoreId};
 use tokio::sync::watch;
@@ -16,17 +18,18 @@ pub(crate) const STANDBY: &str = "standby";
 #[derive(Default)]
 struct Timeline {
     epoch: Epoch,
-    stalled: Option<String>,
+    /// The reason why the current phase waits.
+    blocker: Option<Blocker>,
     phases: Vec<(RecoveryPhase, Duration, Option<Duration>)>,
     rate: Option<RateStatus>,
     copies: Vec<CopyProgress>,
     data: Option<DataEstimate>,
     checked_unix_ms: Option<u64>,
-    damage: Vec<String>,
-    degraded: Vec<String>,
-    disks: Vec<String>,
-    /// Descriptions of the storages that have commits which a recovery has discarded.
-    losses: BTreeMap<StoreId, String>,
+    damage: Vec<Shortcoming>,
+    redundancy: Vec<Shortcoming>,
+    disks: Vec<Shortcoming>,
+    /// The storages that have commits which a recovery has discarded.
+    losses: BTreeMap<StoreId, Shortcoming>,
 }
 
 /// The course of a recovery. Times count from the appointment.
@@ -65,17 +68,17 @@ impl Progress {
     /// The phase that was entered last has ended.
     pub(crate) fn leave(&self, at: Duration) {
         let mut timeline = self.timeline();
-        timeline.stalled = None;
+        timeline.blocker = None;
         if let Some((_, since, took @ None)) = timeline.phases.last_mut() {
             *took = Some(at.saturating_sub(*since));
         }
     }
 
     /// Why the phase waits, or that it goes on. Answers the phase if the reason has changed.
-    pub(crate) fn stall(&self, reason: Option<String>) -> Option<RecoveryPhase> {
+    pub(crate) fn stall(&self, blocker: Option<Blocker>) -> Option<RecoveryPhase> {
         let mut timeline = self.timeline();
-        let has_changed = timeline.stalled != reason;
-        timeline.stalled = reason;
+        let has_changed = timeline.blocker != blocker;
+        timeline.blocker = blocker;
         timeline.phases.last().filter(|_| has_changed).map(|(phase, ..)| *phase)
     }
 
@@ -88,7 +91,7 @@ impl Progress {
     }
 
     /// Shows the damaged replicas, and when the check last finished a pass.
-    pub(crate) fn show_check(&self, damage: Vec<String>, checked_unix_ms: Option<u64>) {
+    pub(crate) fn show_check(&self, damage: Vec<Shortcoming>, checked_unix_ms: Option<u64>) {
         let mut timeline = self.timeline();
         (timeline.damage, timeline.checked_unix_ms) = (damage, checked_unix_ms);
     }
@@ -98,41 +101,46 @@ impl Progress {
         self.timeline().rate = Some(rate);
     }
 
-    /// The disks that have too little room, in words.
-    pub(crate) fn show_disks(&self, disks: Vec<String>) {
+    /// Shows the disks that have too little free space.
+    pub(crate) fn show_disks(&self, disks: Vec<Shortcoming>) {
         self.timeline().disks = disks;
     }
 
     /// How far the copies are, and where copies are lacking. What has changed is logged.
-    pub(crate) fn show_copies(&self, copies: Vec<CopyProgress>, degraded: Vec<String>) {
+    pub(crate) fn show_copies(&self, copies: Vec<CopyProgress>, lacking: Vec<Shortcoming>) {
         let mut timeline = self.timeline();
-        if timeline.degraded != degraded {
-            match degraded.is_empty() {
-                true => tracing::info!("every copy is there"),
-                false => tracing::warn!(degraded = degraded.join("; "), "copies are lacking"),
+        if timeline.redundancy != lacking {
+            if lacking.is_empty() {
+                tracing::info!("every copy is there");
+            } else {
+                tracing::warn!(degraded = sentences(&lacking).join("; "), "copies are lacking");
             }
         }
-        (timeline.copies, timeline.degraded) = (copies, degraded);
+        timeline.copies = copies;
+        timeline.redundancy = lacking;
     }
 
     /// Shows for the rest of the epoch that a storage has discarded commits. Returns false if that was shown already.
-    pub(crate) fn show_loss(&self, storage: StoreId, description: String) -> bool {
-        self.timeline().losses.insert(storage, description).is_none()
+    pub(crate) fn show_loss(&self, storage: StoreId, loss: Shortcoming) -> bool {
+        self.timeline().losses.insert(storage, loss).is_none()
     }
 
     pub(crate) fn status(&self) -> Status {
         let timeline = self.timeline();
         let phase = timeline.phases.last().map_or(STANDBY, |(phase, ..)| phase.as_str());
-        let others = timeline.degraded.iter().chain(&timeline.disks).chain(&timeline.damage);
+        let others = timeline.redundancy.iter().chain(&timeline.disks).chain(&timeline.damage);
+        let shortcomings: Vec<_> = others.chain(timeline.losses.values()).cloned().collect();
         Status {
             epoch: timeline.epoch,
             phase: phase.to_owned(),
-            stalled: timeline.stalled.clone(),
+            stalled: timeline.blocker.as_ref().map(|blocker| blocker.description.clone()),
+            blocker: timeline.blocker.clone(),
             rate: timeline.rate.clone(),
             data: timeline.data,
             checked_unix_ms: timeline.checked_unix_ms,
             copies: timeline.copies.clone(),
-            degraded: others.chain(timeline.losses.values()).cloned().collect(),
+            degraded: sentences(&shortcomings),
+            shortcomings,
             phases: timeline
                 .phases
                 .iter()
@@ -167,8 +175,8 @@ mod tests {
         progress.enter(RecoveryPhase::ReadingLayout, Duration::from_millis(1));
         progress.leave(Duration::from_millis(5));
         progress.enter(RecoveryPhase::Locking, Duration::from_millis(5));
-        assert!(progress.stall(Some("no logs".to_owned())).is_some());
-        assert_eq!(progress.stall(Some("no logs".to_owned())), None);
+        assert!(progress.stall(Some(Blocker::new("no logs"))).is_some());
+        assert_eq!(progress.stall(Some(Blocker::new("no logs"))), None);
         let status = progress.status();
         assert_eq!((status.epoch, status.phase.as_str()), (Epoch(7), "locking"));
         assert_eq!(status.stalled.as_deref(), Some("no logs"));

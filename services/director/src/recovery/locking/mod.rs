@@ -5,6 +5,7 @@
 //! accepts nothing of an earlier epoch** (invariants 2 and 3), and with the quorum of
 //! [`machine`] **an acknowledged commit survives** (invariant 5).
 
+mod faults;
 mod given_up;
 mod machine;
 mod salvage;
@@ -16,20 +17,22 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use plinth_api::coordinator::CoordinatedState;
+use plinth_api::diagnosis::Blocker;
 use plinth_api::log::{LOCK, LockAnswer, LockRequest};
 use plinth_api::{CallError, ErrorCode, Target};
 use plinth_system_config::Recorded;
 use plinth_types::{Incarnation, Pid, ServiceRef, StoreId, Tag, Version};
 use tokio::time::{Instant, sleep, timeout};
 
-use self::machine::{LockSet, Miscount, Patience, Verdict, recovery_version};
+use self::faults::Miscount;
+use self::machine::{LockSet, Patience, Verdict, recovery_version};
 use self::salvage::Salvage;
 use self::witnesses::Witnesses;
 use crate::config::{LOCK_LIMIT, PROBE_LIMIT, RETRY};
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::{Fatal, RedactedError, is_superseded};
 use crate::epoch::log_plan::LockedLog;
-use crate::epoch::registry::{Registry, WorkerStatus};
+use crate::epoch::registry::WorkerStatus;
 
 pub(crate) use self::given_up::Remains;
 
@@ -112,19 +115,8 @@ impl Locked {
     }
 }
 
-/// Locks the logs. The parameters that come of it are old ones where a test of the checks wants that.
-pub(crate) async fn run(ctx: &EpochContext, state: &CoordinatedState) -> Result<Locked, Fatal> {
-    let mut locked = lock_recorded(ctx, state).await?;
-    if let Some(recorded) = &mut locked.recorded
-        && ctx.service.runtime().fault("director.write_old_parameters_back")
-    {
-        recorded.config.parameters = ctx.initial.parameters.clone();
-    }
-    Ok(locked)
-}
-
 /// Locks the recorded layout's logs, or those of a newer layout where a log keeps one.
-async fn lock_recorded(
+pub(crate) async fn run(
     ctx: &EpochContext,
     coordinated: &CoordinatedState,
 ) -> Result<Locked, Fatal> {
@@ -163,7 +155,7 @@ async fn lock(ctx: &EpochContext, recorded: &Recorded) -> Result<Outcome, Fatal>
     let suspects = suspects(ctx, recorded).await;
     let patience = Patience::new(recorded, Duration::from_millis(appointment.group_age_ms));
     let mut set = LockSet::new(recorded, &suspects, patience);
-    set.miscount = miscount(ctx);
+    let mut miscount = Miscount::begin(ctx.service.runtime(), recorded, &mut set);
     let mut registry = ctx.registry();
     let mut attempts = FuturesUnordered::new();
     let mut under_way = BTreeSet::new();
@@ -177,7 +169,9 @@ async fn lock(ctx: &EpochContext, recorded: &Recorded) -> Result<Outcome, Fatal>
         let unanswered: Vec<(StoreId, ServiceRef)> =
             set.unanswered().map(|(store, service)| (store, service.clone())).collect();
         for (store, service) in unanswered {
-            match worker_status(&set, &nodes, store, &service) {
+            let mut status = nodes.find(&service, store);
+            miscount.on_status(&nodes, &service, &mut status);
+            match status {
                 WorkerStatus::Up(pid) => {
                     // It is asked all the same: it may be the last one.
                     let is_damaged = damaged.get(&store) == Some(&pid.incarnation);
@@ -190,15 +184,20 @@ async fn lock(ctx: &EpochContext, recorded: &Recorded) -> Result<Outcome, Fatal>
                 WorkerStatus::Coming | WorkerStatus::Unknown => set.hope(store, None),
             }
         }
-        witnesses.begin_calls(&mut set, &nodes);
+        if set.wants_testimony() && !miscount.skips_testimony() {
+            witnesses.begin_calls(&mut set, &nodes);
+        }
 
-        let wait = match set.judge(ctx.elapsed()) {
+        let mut verdict = set.judge(ctx.elapsed());
+        miscount.on_verdict(&set, &mut verdict);
+        let wait = match verdict {
             Verdict::Newer(newer) => {
                 ctx.mark("director.layout_was_stale");
                 return Ok(Outcome::Newer(newer));
             }
             Verdict::Enough => {
-                let locked = locked(recorded, &set);
+                let mut locked = locked(recorded, &set);
+                miscount.on_locked(&mut locked.logs);
                 if !locked.damaged.is_empty() {
                     ctx.mark("director.log_damaged");
                 }
@@ -208,8 +207,7 @@ async fn lock(ctx: &EpochContext, recorded: &Recorded) -> Result<Outcome, Fatal>
             // Every recovery begins without locks, which is no reason to suggest a manual one.
             Verdict::NotEnough { .. } if began.elapsed() < PROBE_LIMIT => RETRY,
             Verdict::NotEnough { lacking } => {
-                let way_out = "if none of them can be brought back, decide with `plinth recover`";
-                ctx.stalled(Some(format!("{lacking}; {way_out}")));
+                ctx.blocked(too_few_logs(recorded, &set, &lacking));
                 salvage.assign_storages(&set.locked(), &nodes);
                 RETRY
             }
@@ -218,7 +216,7 @@ async fn lock(ctx: &EpochContext, recorded: &Recorded) -> Result<Outcome, Fatal>
             biased;
             Some(attempt) = attempts.next() => {
                 under_way.remove(&attempt.store);
-                took(&mut set, &mut damaged, attempt)?;
+                took(&mut set, &mut miscount, &mut damaged, attempt)?;
             }
             response = witnesses.next_response() => witnesses.record(&mut set, response),
             Ok(()) = registry.changed() => {}
@@ -226,6 +224,17 @@ async fn lock(ctx: &EpochContext, recorded: &Recorded) -> Result<Outcome, Fatal>
             () = sleep(wait) => {}
         }
     }
+}
+
+/// Returns the blocker for a set that is not enough. It blames the logs that do not count as locked.
+fn too_few_logs(recorded: &Recorded, set: &LockSet<'_>, lacking: &str) -> Blocker {
+    let locked = set.locked();
+    let logs = recorded.config.layout.logs.iter().map(|log| &log.service);
+    let missing = logs.filter(|service| locked.iter().all(|log| log.service != **service));
+
+    let way_out = "if none of them can be brought back, decide with `plinth recover`";
+    let blocker = Blocker::new(format!("{lacking}; {way_out}"));
+    blocker.blaming(missing.map(|service| &service.node)).suggesting_recovery()
 }
 
 /// Returns the services that get no grace once enough logs are locked.
@@ -244,40 +253,6 @@ async fn suspects(ctx: &EpochContext, recorded: &Recorded) -> BTreeSet<ServiceRe
     suspects
 }
 
-/// What is counted wrongly: nothing, outside of a simulation of these faults.
-fn miscount(ctx: &EpochContext) -> Miscount {
-    let runtime = ctx.service.runtime();
-    let by_name = runtime.fault("director.counts_logs_by_name");
-    let torn = runtime.fault("director.counts_torn_logs");
-    let one_lock = runtime.fault("director.locks_one_log");
-
-    // The storages would make up for the other faults.
-    let without_storages =
-        runtime.fault("director.ignores_storages") || by_name || torn || one_lock;
-    Miscount {
-        by_name,
-        as_desired: runtime.fault("director.counts_desired_logs"),
-        torn,
-        one_lock,
-        without_storages,
-    }
-}
-
-/// Where a log is. If logs are identified by name, this is the worker with that name.
-fn worker_status<'a>(
-    set: &LockSet<'_>,
-    nodes: &'a Registry,
-    store: StoreId,
-    service: &ServiceRef,
-) -> WorkerStatus<'a> {
-    let found = nodes.find(service, store);
-    let named = nodes.named(service).filter(|_| set.miscount.by_name);
-    match (found, named) {
-        (WorkerStatus::Lost(_), Some(pid)) => WorkerStatus::Up(pid),
-        (found, _) => found,
-    }
-}
-
 async fn attempt(ctx: &EpochContext, store: StoreId, pid: Pid) -> Attempt {
     let request = LockRequest { epoch: ctx.epoch, director: ctx.service.pid().incarnation };
     let target = Target::from(&pid);
@@ -292,16 +267,14 @@ async fn attempt(ctx: &EpochContext, store: StoreId, pid: Pid) -> Attempt {
 
 fn took(
     set: &mut LockSet<'_>,
+    miscount: &mut Miscount<'_>,
     damaged: &mut BTreeMap<StoreId, Incarnation>,
     attempt: Attempt,
 ) -> Result<(), Fatal> {
     let Attempt { store, pid, result } = attempt;
     match result {
         Ok(mut answer) => {
-            if set.miscount.by_name {
-                // Else the choice of the version would find the contradiction.
-                answer.known_committed = Version::ZERO;
-            }
+            miscount.on_answer(store, &mut answer);
             set.answered(store, pid, answer);
         }
         Err(error) if is_superseded(&error) => {
