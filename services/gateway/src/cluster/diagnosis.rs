@@ -296,7 +296,7 @@ impl Observation {
             .extend(self.overload().or_else(|| self.slow_requests.clone().filter(|_| is_serving)));
         findings.extend(self.redundancy().filter(|_| !is_explained || self.lacks_space()));
         findings.extend(self.waits(&blamed));
-        findings.extend(self.reports().flat_map(certificate_problems));
+        findings.extend(self.certificates());
         findings.extend(self.issuers.iter().map(|problem| {
             Finding::new(FindingKind::Issuer, problem).action(
                 "repair the identity provider, or replace its keys with `plinth users issuer add`",
@@ -305,6 +305,16 @@ impl Observation {
         findings.extend(self.open_gateways());
         findings.extend(self.backups.iter().cloned());
         findings
+    }
+
+    /// Reports the problems of the nodes' certificates. If their reports are late, the coordinator's warnings have the same
+    /// sentences, but not the nodes.
+    fn certificates(&self) -> Vec<Finding> {
+        if self.nodes.is_some() {
+            return self.reports().flat_map(certificate_problems).collect();
+        }
+        let warnings = self.coordinator.iter().flat_map(|status| &status.warnings);
+        warnings.map(|warning| Finding::new(FindingKind::Certificate, warning)).collect()
     }
 
     fn open_gateways(&self) -> Option<Finding> {

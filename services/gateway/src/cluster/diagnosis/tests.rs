@@ -522,6 +522,17 @@ fn lost_commits_wait_for_the_operator() {
     assert_eq!(findings[0].action.as_deref(), Some("run `plinth recover`, and read its plan"));
 }
 
+#[test]
+fn a_certificate_is_reported_although_the_reports_of_the_nodes_are_late() {
+    let mut seen = healthy();
+    let warning = "node-2: the certificate expires within 3 days";
+    seen.coordinator.as_mut().unwrap().warnings.push(warning.to_owned());
+    assert_eq!(seen.findings(), [], "the reports take precedence");
+
+    seen.nodes = None;
+    assert_eq!(seen.findings(), [Finding::new(FindingKind::Certificate, warning)]);
+}
+
 /// Returns the findings if the director and the coordinator send only their sentences, as release 0.4.0 does.
 fn findings_from_sentences(seen: &Observation) -> Vec<Finding> {
     let mut seen = seen.clone();
