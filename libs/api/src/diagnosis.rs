@@ -91,8 +91,10 @@ pub struct Blocker {
     /// The reason, for people.
     pub description: String,
     /// The nodes that are awaited or at fault, if known.
+    #[serde(default)]
     pub nodes: BTreeSet<NodeId>,
     /// True if the way out may be a manual recovery.
+    #[serde(default)]
     pub suggests_recovery: bool,
 }
 

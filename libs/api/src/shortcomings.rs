@@ -255,6 +255,7 @@ pub fn sentences(shortcomings: &[Shortcoming]) -> Vec<String> {
 }
 
 /// Decodes a list without the kinds of later releases, which must not make a director's whole status unreadable.
+/// Their sentences remain in `degraded`, from which the gateway reports them.
 pub(crate) fn decode_known<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Vec<Shortcoming>, D::Error> {
@@ -331,6 +332,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::diagnosis::Blocker;
     use crate::director::Status;
 
     #[test]
@@ -343,5 +345,11 @@ mod tests {
         let status = json!({"epoch": 7, "phase": "", "phases": [], "shortcomings": shortcomings});
         let status: Status = serde_json::from_value(status).unwrap();
         assert_eq!(status.shortcomings, [Shortcoming::FewLogs { present: 2, wanted: 3 }]);
+    }
+
+    #[test]
+    fn a_blocker_needs_only_its_description() {
+        let blocker: Blocker = serde_json::from_value(json!({"description": "no logs"})).unwrap();
+        assert_eq!(blocker, Blocker::new("no logs"));
     }
 }

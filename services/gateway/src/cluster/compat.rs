@@ -1,13 +1,13 @@
 //! Recovers the facts from the sentences of a 0.4.0 director or coordinator, which sends nothing else. No I/O.
 //!
-//! Delete this module once a rolling upgrade can no longer start from 0.4.0. The patterns are that release's wording, and must
-//! not follow later changes.
+//! Delete this module once a rolling upgrade can no longer start from 0.4.0, but keep the fallback in [`complete_director`], which
+//! also reports the unknown shortcomings of a later release. The patterns are 0.4.0's wording, and must not follow later changes.
 
 use std::collections::BTreeSet;
 
 use plinth_api::check::DamageKind;
 use plinth_api::diagnosis::Blocker;
-use plinth_api::shortcomings::{LogLag, Shortcoming};
+use plinth_api::shortcomings::{LogLag, Shortcoming, sentences};
 use plinth_api::{coordinator, director};
 use plinth_types::{NodeId, ServiceRef, Tag};
 
@@ -23,11 +23,13 @@ pub(super) fn complete(seen: &mut Observation) {
 /// Adds the facts that a director has left out. `nodes` are the cluster's.
 pub(super) fn complete_director(status: &mut director::Status, nodes: &[NodeId]) {
     complete_blocker(&mut status.blocker, status.stalled.as_deref(), nodes);
-    if !status.shortcomings.is_empty() {
+    if status.shortcomings.len() >= status.degraded.len() {
         return;
     }
 
-    for sentence in &status.degraded {
+    // Release 0.4.0 sends no facts, and those of a later release's new kinds were dropped in decoding.
+    let explained = sentences(&status.shortcomings);
+    for sentence in status.degraded.iter().filter(|sentence| !explained.contains(sentence)) {
         let known = about_copies(sentence).or_else(|| about_one_node(sentence));
         status.shortcomings.push(known.unwrap_or_else(|| Shortcoming::ImpairedNodes {
             nodes: named_nodes(sentence, nodes).into_iter().collect(),

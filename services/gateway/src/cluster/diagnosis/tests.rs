@@ -672,3 +672,21 @@ fn every_sentence_of_a_0_4_0_director_gives_its_facts() {
         assert_eq!(status.shortcomings, [shortcoming]);
     }
 }
+
+#[test]
+fn an_unknown_shortcoming_is_reported_beside_a_known_one() {
+    let known = Shortcoming::FewLogs { present: 2, wanted: 3 };
+    let unknown = "the clock of node-3 runs backwards";
+    let director = json!({
+        "epoch": 7, "phase": "fully_recovered", "phases": [],
+        "degraded": [unknown, known.to_string()],
+        "shortcomings": [{"kind": "unheard_of"}, known],
+    });
+    let mut seen =
+        Observation { director: Some(serde_json::from_value(director).unwrap()), ..healthy() };
+    compat::complete(&mut seen);
+
+    let findings = seen.findings();
+    assert_eq!(summaries(&findings), ["warning node_impaired node-3", "warning under_replicated"]);
+    assert_eq!(findings[0].cause, unknown);
+}
