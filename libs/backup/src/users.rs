@@ -112,7 +112,7 @@ pub async fn restored_config(store: &Store, restore: &Restore) -> Result<Config,
     for (cluster, name) in last_notices(store).await? {
         match read_notice(store, &name).await {
             // A successor has the backup's key, so this cluster is none.
-            Err(Error::Settings(_)) if cluster != own => {}
+            Err(Error::Settings(_) | Error::NeedsKey(_)) if cluster != own => {}
             notice => add(notice?),
         }
     }
@@ -193,6 +193,7 @@ async fn read_notice(store: &Store, name: &str) -> Result<Newest, Error> {
             Error::Damaged { object: object.clone(), detail: remedy(&error) }
         }
         OpenError::Newer(_) => Error::Refused(format!("cannot read {object}: {}", remedy(&error))),
+        OpenError::NeedsKey => Error::NeedsKey(format!("cannot read {object}: {}", remedy(&error))),
         _ => Error::Settings(format!("cannot read {object}: {}", remedy(&error))),
     })?;
     let config = decode_config(&object, &stored).map_err(|error| Error::Refused(remedy(&error)))?;
