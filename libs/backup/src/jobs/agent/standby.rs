@@ -40,20 +40,20 @@ impl Agent {
     /// # Errors
     /// The cluster is unavailable.
     pub async fn role(&self) -> Result<ClusterRole, Error> {
-        self.read_role().await.map(|(role, _)| role)
+        let rows = Rows::read(&self.env).await?;
+        self.role_from(&rows).map(|(role, _)| role)
     }
 
-    async fn read_role(&self) -> Result<(ClusterRole, Backups), Error> {
-        let rows = Rows::read(&self.env).await?;
+    fn role_from(&self, rows: &Rows) -> Result<(ClusterRole, Backups), Error> {
         let backups = self.env.topology()?.backups().clone();
         let origin = backups.origin.as_ref().filter(|it| it.promoted.is_some());
-        let standby = standby::status(&rows, &backups, self.env.runtime.unix_ms());
+        let standby = standby::status(rows, &backups, self.env.runtime.unix_ms());
         let promoted_at = origin.filter(|_| standby.is_none()).map(|it| it.point);
         Ok((ClusterRole { standby, has_standby: backups.has_standby, promoted_at }, backups))
     }
 
-    async fn require_standby(&self) -> Result<(StandbyStatus, Restore), Error> {
-        let (role, backups) = self.read_role().await?;
+    fn require_standby(&self, rows: &Rows) -> Result<(StandbyStatus, Restore), Error> {
+        let (role, backups) = self.role_from(rows)?;
         role.standby.zip(backups.restore).ok_or_else(|| refused(&BackupError::NoStandby))
     }
 
@@ -74,11 +74,12 @@ impl Agent {
             )));
         }
 
-        let (mut status, restore) = self.require_standby().await?;
+        let rows = Rows::read(&self.env).await?;
+        let (mut status, restore) = self.require_standby(&rows)?;
         let default_ms = self.env.limits.segment_interval.as_millis() as u64;
         let interval_ms =
             restore.standby.as_ref().and_then(|it| it.interval_ms).unwrap_or(default_ms);
-        let unnoticed = StandbyJob::unnoticed(&Rows::read(&self.env).await?, &restore);
+        let unnoticed = StandbyJob::unnoticed(&rows, &restore);
         check_promotion(&status, unnoticed, request.force, MAX_BEHIND_MS + interval_ms)?;
 
         if request.force && request.dry_run {
@@ -117,7 +118,8 @@ impl Agent {
     /// # Errors
     /// The cluster is no standby.
     pub async fn demote(&self) -> Result<StandbyStatus, Error> {
-        let (status, restore) = self.require_standby().await?;
+        let rows = Rows::read(&self.env).await?;
+        let (status, restore) = self.require_standby(&rows)?;
         self.order(BackupChange::Standby { id: restore.id, change: StandbyChange::Discard })
             .await?;
         Ok(status)
