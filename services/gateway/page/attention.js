@@ -50,7 +50,7 @@ function machineItems(figures, findings) {
 
   // The syncs of a starved node only seem slow.
   const isExplained = resources?.cpu_wait_percent >= LIMITS.waitPercent
-    || findings.some((it) => ['slow_requests', 'node_impaired'].includes(it.kind) && it.nodes?.includes(node));
+    || findings.some((it) => it.kind === 'slow_requests' && it.nodes?.includes(node));
   const memory = resources?.memory_bytes / resources?.memory_limit_bytes;
   const disk = 1 - resources?.disk?.free_bytes / resources?.disk?.total_bytes;
   const isDiskReported = findings.some((it) => it.kind === 'disk_full' && it.nodes?.includes(node));
