@@ -13,9 +13,7 @@ use plinth_api::shortcomings::Shortcoming;
 use plinth_api::storage::{self, Status};
 use plinth_api::{Nothing, log};
 use plinth_system_config::Layout;
-use plinth_types::{
-    ConfigVersion, Incarnation, NodeId, Pid, ServiceKind, ServiceRef, StoreId, Tag, Version,
-};
+use plinth_types::{Incarnation, NodeId, Pid, ServiceKind, ServiceRef, StoreId, Tag, Version};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -24,7 +22,7 @@ use super::assignments::Acknowledged;
 use super::foremen::Foremen;
 use super::meter::Meter;
 use super::teams::log_repair::{LogTracker, LogTroubles};
-use super::teams::{CopyTracker, MoveTracker, Sites, Sizes, View};
+use super::teams::{CopyTracker, MoveTracker, Sites, Sizes, View, faults};
 use crate::config::{HEAVY_BACKLOG_BYTES, MAX_MERGED_BYTES, PROBE_LIMIT, STEADY_AFTER};
 use crate::config_commit::CurrentPlan;
 use crate::epoch::context::EpochContext;
@@ -310,15 +308,7 @@ async fn probe_storages(
         let mut status = status.ok().filter(|status| status.store == store)?;
         let known = acknowledged.get(&store).filter(|(by, _)| *by == peer.pid.incarnation);
         status.config_version = status.config_version.or(known.map(|(_, version)| *version));
-        // A deliberate fault: every report counts as current, and a released copy as complete.
-        if ctx.service.runtime().fault("director.trusts_stale_reports") {
-            status.config_version = Some(ConfigVersion(u64::MAX));
-            let released = std::mem::take(&mut status.released);
-            let leftovers = status.tags.iter_mut().filter(|it| released.contains(&it.tag));
-            leftovers.for_each(|it| it.copying = None);
-        }
-        // A deliberate fault: planned work takes its source for failing, and does not wait for history.
-        status.is_full |= ctx.service.runtime().fault("director.hurries_moves");
+        faults::on_status(ctx.service.runtime(), &mut status);
         Some((store, status))
     });
     join_all(asked).await.into_iter().flatten().collect()

@@ -1,12 +1,27 @@
 //! Deliberate bugs, which the simulation's checks must notice. The real runtime has none of them.
 
+use plinth_api::storage::Status;
 use plinth_runtime::Runtime;
-use plinth_types::{ServiceRef, StoreId};
+use plinth_types::{ConfigVersion, ServiceRef, StoreId};
 
 use super::change::{Change, Step};
 use super::sizes::Sizes;
 use super::view::View;
 use crate::epoch::plan::Plan;
+
+/// Falsifies a storage's report.
+pub(crate) fn on_status(runtime: &Runtime, status: &mut Status) {
+    // Every report counts as current, and a released copy as complete.
+    if runtime.fault("director.trusts_stale_reports") {
+        status.config_version = Some(ConfigVersion(u64::MAX));
+        let released = std::mem::take(&mut status.released);
+        let leftovers = status.tags.iter_mut().filter(|copy| released.contains(&copy.tag));
+        leftovers.for_each(|copy| copy.copying = None);
+    }
+
+    // Planned work takes its source for failing, and does not wait for history.
+    status.is_full |= runtime.fault("director.hurries_moves");
+}
 
 /// No disk seems to have reported its free space.
 pub(crate) fn on_sizes(runtime: &Runtime, sizes: &mut Sizes) {
