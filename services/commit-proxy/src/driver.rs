@@ -353,7 +353,8 @@ impl Driver {
                 Command::Report { batch, members, request } => {
                     let span = self.span_of(batch);
                     let call = calls::report(self.caller(&members), members, batch, request);
-                    self.calls.push(faults::on_report(&self.context, batch, call.instrument(span)));
+                    let call = Box::pin(call.instrument(span));
+                    self.calls.push(faults::on_report(&self.context, batch, call));
                 }
                 Command::AskReadVersion { round, tickets, members } => {
                     let spans = tickets.iter().filter_map(|ticket| self.reads.get(ticket));

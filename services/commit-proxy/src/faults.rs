@@ -96,10 +96,10 @@ pub(crate) fn on_first_log(runtime: &Runtime, calls: &InFlight, pushes: &mut Vec
 pub(crate) fn on_report(
     context: &Context,
     batch: Work,
-    call: impl Future<Output = Done> + Send + 'static,
+    call: BoxFuture<'static, Done>,
 ) -> BoxFuture<'static, Done> {
     if !context.runtime().fault("commit_proxy.answer_before_reported") {
-        return call.boxed();
+        return call;
     }
 
     let late = async move {

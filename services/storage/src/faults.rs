@@ -1,7 +1,7 @@
 //! Deliberate bugs that simulations must notice. The real runtime never has them.
 //!
-//! Each function spoils an input or an output of a decision. Fault points that only choose a legal behaviour, such as
-//! small pages or a slow disk, are where that behaviour is.
+//! Each function spoils an input or an output of a decision. Most fault points that only choose a legal behaviour, such as
+//! small pages or a slow disk, are where that behaviour is. A stream's small sizes are chosen here, because one bug needs them.
 
 use std::future::pending;
 
@@ -50,7 +50,7 @@ impl ShardFaults {
         }
     }
 
-    /// A write ignores the header of the row that it replaces, as it did below format level 13.
+    /// Entries are applied as below format level 13: a write ignores the header of the row that it replaces, and keeps no lease rows.
     pub(crate) fn on_entries(self, entries: &mut [Entry]) {
         if self.skips_old_header {
             entries.iter_mut().for_each(|entry| entry.row_fields = false);

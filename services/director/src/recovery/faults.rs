@@ -1,6 +1,5 @@
 //! Deliberate faults in the phases of a recovery, which the real runtime never has. Most are bugs that simulations must notice.
 
-use plinth_system_config::LastRecovery;
 use plinth_types::{VERSION_GAP, Version};
 
 use super::locking::Locked;
@@ -53,12 +52,6 @@ pub(super) fn on_versions(ctx: &EpochContext, locked: &Locked, versions: &mut Ve
 }
 
 /// The epoch opens without its system transaction, and so has no record of its recovery.
-pub(super) async fn on_system_transaction<F: Future<Output = Result<LastRecovery, Fatal>>>(
-    ctx: &EpochContext,
-    phase: impl FnOnce() -> F,
-) -> Result<Option<LastRecovery>, Fatal> {
-    if ctx.service.runtime().fault("director.skip_system_transaction") {
-        return Ok(None);
-    }
-    phase().await.map(Some)
+pub(super) fn skips_system_transaction(ctx: &EpochContext) -> bool {
+    ctx.service.runtime().fault("director.skip_system_transaction")
 }

@@ -102,8 +102,12 @@ pub(crate) async fn recover(ctx: &EpochContext) -> Result<Infallible, Fatal> {
 
     // Commit the whole configuration as the epoch's first transaction, and wait until the config team has it on disk. That
     // tests the path of a commit, and lets the cluster start again after the loss of every coordinator (invariant 11).
-    let proving = || system_transaction::run(ctx, &plan, &read, reshaped);
-    let proving = faults::on_system_transaction(ctx, proving);
+    let proving = async {
+        if faults::skips_system_transaction(ctx) {
+            return Ok(None);
+        }
+        system_transaction::run(ctx, &plan, &read, reshaped).await.map(Some)
+    };
     let last_recovery = ctx.phase(Phase::SystemTransaction, proving).await?;
 
     // Open the commit proxies, which ends the pause for clients. Then start the tasks that tend a serving epoch.

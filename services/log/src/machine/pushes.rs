@@ -1,6 +1,7 @@
 //! Pushes, which the log appends in the order of the chain `prev` → `version`.
 //!
-//! The log never has a hole, so its durable version acknowledges all earlier ones, and its end tells a recovery all that it holds.
+//! The log never has a hole, apart from what it has dropped or skipped under invariant 9. Its durable version therefore acknowledges
+//! all earlier ones, and its end tells a recovery all that it holds.
 
 use plinth_api::log::Entry;
 

@@ -195,7 +195,9 @@ impl Driver {
             }
             Command::Progress(revision) => {
                 let faults = Faults::choose(self.call.context().runtime());
-                faults.request_progress(&mut self.machine, revision);
+                if !faults.sends_progress_ahead(&mut self.machine, revision) {
+                    self.machine.request_progress(revision);
+                }
             }
         }
     }

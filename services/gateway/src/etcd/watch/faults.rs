@@ -21,14 +21,13 @@ impl Faults {
         }
     }
 
-    /// Passes a request for progress to the machine. With the bug, the response overtakes the events before it.
-    pub(super) fn request_progress(self, machine: &mut Machine, revision: Version) {
+    /// The response to a request for progress overtakes the events before it. Returns true if it has been sent that way.
+    pub(super) fn sends_progress_ahead(self, machine: &mut Machine, revision: Version) -> bool {
         if self.progress_ahead {
             machine.learn_revision(revision);
             machine.send_progress(revision, 1);
-        } else {
-            machine.request_progress(revision);
         }
+        self.progress_ahead
     }
 
     /// The first of several events is sent alone, as if its response were complete.

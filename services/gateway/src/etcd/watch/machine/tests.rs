@@ -266,7 +266,11 @@ impl World {
             Step::Tick(index) => {
                 self.machine.tick(pick(index).map_or(0, |it| self.watchers[it].id))
             }
-            Step::Progress => self.faults.request_progress(&mut self.machine, Version(revision)),
+            Step::Progress => {
+                if !self.faults.sends_progress_ahead(&mut self.machine, Version(revision)) {
+                    self.machine.request_progress(Version(revision));
+                }
+            }
             Step::Release => self.machine.release(),
         }
         let responses = self.faults.on_responses(self.machine.take_responses());
