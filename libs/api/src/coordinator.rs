@@ -91,7 +91,8 @@ pub struct Status {
     /// The same problem, with its facts. Release 0.4.0 omits it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub blocker: Option<Blocker>,
-    /// The nodes that ended the previous epoch, as far as the leader has seen that. Release 0.4.0 omits them.
+    /// The nodes that ended the previous epoch or began the outage, as far as the leader has seen that. Empty once an epoch is
+    /// ready. Release 0.4.0 omits them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub suspects: Option<BTreeSet<NodeId>>,
     /// Conditions that need an operator but do not affect service yet, such as a certificate that expires soon.
@@ -369,6 +370,12 @@ pub struct EpochEnded {
     /// Peers that did not answer.
     #[serde(default)]
     pub suspects: Vec<ServiceRef>,
+    /// The nodes that status blames, in addition to those of `suspects`. They do not affect the next recovery.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub blamed_nodes: BTreeSet<NodeId>,
+    /// True if the way out may be a manual recovery, should the next epochs fail in the same way.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub suggests_recovery: bool,
     /// The nodes that this epoch and earlier ones had trouble with.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub faulty_nodes: Vec<crate::director::FaultyNode>,

@@ -177,6 +177,8 @@ async fn report_end(ctx: &EpochContext, fatal: &Fatal) {
         director: ctx.service.pid().incarnation,
         reason: fatal.reason.clone(),
         suspects: fatal.suspects.clone(),
+        blamed_nodes: fatal.blamed_nodes.clone(),
+        suggests_recovery: fatal.suggests_recovery,
         faulty_nodes: ctx.health.hand_over(),
         later: fatal.later,
         planned: fatal.is_planned,

@@ -1,5 +1,6 @@
 //! Chooses the next director among the standbys. It gathers the facts by which [`Preference`] ranks their nodes.
 
+use plinth_api::diagnosis::Blocker;
 use plinth_types::NodeId;
 use tokio::time::Instant;
 
@@ -15,7 +16,7 @@ pub(super) fn choose(
     ctx: TermContext<'_>,
     past: &PastDirectors,
     state: &ClusterState,
-) -> Result<Candidate, String> {
+) -> Result<Candidate, Blocker> {
     let (now, preference) = (Instant::now(), preference(ctx, state));
     let reports = ctx.registry.reports();
 
@@ -26,10 +27,9 @@ pub(super) fn choose(
         let missing = reports.without_id(now, &cluster.initial_nodes, cluster.cluster_id);
         if !missing.is_empty() {
             let names: Vec<&str> = missing.iter().map(|node| node.as_str()).collect();
-            return Err(format!(
-                "these nodes have not written the cluster's id yet: {}",
-                names.join(", ")
-            ));
+            let reason =
+                format!("these nodes have not written the cluster's id yet: {}", names.join(", "));
+            return Err(Blocker::new(reason).blaming(&missing));
         }
     }
 
@@ -37,7 +37,7 @@ pub(super) fn choose(
     spent.extend(state.appointed.as_ref().map(|appointed| appointed.pid.incarnation));
     reports
         .candidate(now, &spent, |node| rank(&preference, state, node))
-        .ok_or_else(|| "no standby director is running; start one".to_owned())
+        .ok_or_else(|| Blocker::new("no standby director is running; start one"))
 }
 
 fn preference(ctx: TermContext<'_>, state: &ClusterState) -> Preference {

@@ -201,6 +201,9 @@ impl<'a> AppointedDirector<'a> {
                 let cause = why.unwrap_or_else(|| VOID_CAUSE.to_owned());
                 break Ending { cause, kind: EndingKind::Voided };
             }
+            if is_ready {
+                view.show_ready();
+            }
             if is_ready && let Some(span) = span.take() {
                 // Enter the span once more, because its end is the time at which it was last exited.
                 span.in_scope(|| tracing::info!(%epoch, "the recovery is over"));
@@ -239,7 +242,7 @@ impl<'a> AppointedDirector<'a> {
     fn exclude(&self, defect: &str) -> Ending {
         let director = &self.appointed.service;
         self.ctx.faults.exclude(&director.node, format!("its director {defect}"));
-        Ending::blameless(format!("{director} {defect}"))
+        Ending { cause: format!("{director} {defect}"), kind: EndingKind::Excluded }
     }
 
     /// Returns if the director cannot read the layout although this leader serves it, as when its node loses large packets.

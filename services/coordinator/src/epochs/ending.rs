@@ -36,6 +36,8 @@ pub(super) enum EndingKind {
     Voided,
     /// The director was lost without a report. Its node may be at fault.
     Lost(Loss),
+    /// The director is alive but cannot serve, and its node has been excluded for that.
+    Excluded,
     /// The director has exited or cannot serve, and nothing suggests that its node is at fault.
     Blameless,
 }
@@ -44,6 +46,15 @@ pub(super) enum EndingKind {
 pub(super) enum Loss {
     Gone,
     Silent,
+}
+
+/// The facts that status reports about the end of an epoch. No decision depends on them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Blame {
+    /// The nodes that may have caused the end.
+    pub(super) nodes: BTreeSet<NodeId>,
+    /// True if the way out may be a manual recovery.
+    pub(super) suggests_recovery: bool,
 }
 
 impl Ending {
@@ -55,15 +66,19 @@ impl Ending {
         Ending { cause, kind: EndingKind::Blameless }
     }
 
-    /// Returns the nodes that may have caused the end of this appointment.
-    pub(super) fn suspects(&self, appointed: &Appointed) -> BTreeSet<NodeId> {
+    /// Returns the blame for the end of an epoch whose director ran on `director_node`.
+    pub(super) fn blame(&self, director_node: &NodeId) -> Blame {
         match &self.kind {
             EndingKind::Reported(report) => {
-                report.suspects.iter().map(|service| service.node.clone()).collect()
+                let suspects = report.suspects.iter().map(|service| &service.node);
+                let nodes = suspects.chain(&report.blamed_nodes).cloned().collect();
+                Blame { nodes, suggests_recovery: report.suggests_recovery }
             }
-            EndingKind::Lost(_) => BTreeSet::from([appointed.service.node.clone()]),
+            EndingKind::Lost(_) | EndingKind::Excluded => {
+                Blame { nodes: BTreeSet::from([director_node.clone()]), suggests_recovery: false }
+            }
             EndingKind::Requested { .. } | EndingKind::Voided | EndingKind::Blameless => {
-                BTreeSet::new()
+                Blame::default()
             }
         }
     }

@@ -46,7 +46,7 @@ impl Succession {
             }
             // The next recovery follows from a change, which may be another caller's.
             EndingKind::Voided => self.requester = None,
-            EndingKind::Lost(_) | EndingKind::Blameless => {}
+            EndingKind::Lost(_) | EndingKind::Excluded | EndingKind::Blameless => {}
         }
 
         // A leader may appoint one more director while the cluster is stopping, which is no failure to report later.

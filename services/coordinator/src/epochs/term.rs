@@ -172,7 +172,10 @@ impl<'a> Term<'a> {
                 self.ctx.faults.replace(report.epoch, &report.faulty_nodes);
             }
             EndingKind::Requested { .. } => self.backoff.record_request(appointed.epoch),
-            EndingKind::Voided | EndingKind::Lost(_) | EndingKind::Blameless => {}
+            EndingKind::Voided
+            | EndingKind::Lost(_)
+            | EndingKind::Excluded
+            | EndingKind::Blameless => {}
         }
         self.ctx.faults.end_epoch(appointed.epoch);
 
@@ -187,7 +190,7 @@ impl<'a> Term<'a> {
             tracing::warn!(epoch = %appointed.epoch, director = %appointed.service, cause, "the epoch is over");
         }
         self.ctx.env.meters.count_end(was_ready);
-        self.view.show_end(ending.suspects(appointed));
+        self.view.show_end(ending.blame(&appointed.service.node), was_ready);
     }
 
     /// Waits until a standby is running and the backoff has passed. Returns `None` if this coordinator is stopping.
@@ -222,11 +225,11 @@ impl<'a> Term<'a> {
                 Ok(_) if is_backing_off && !backoff.is_zero() => {
                     let cause =
                         self.succession.observed_cause().unwrap_or("its director has ended");
-                    let problem = Blocker::new(format!(
+                    let problem = self.view.get().failing(format!(
                         "{failed} epochs in a row have failed: the next one begins in {} ms. The last one ended: {cause}",
                         delay.as_millis()
                     ));
-                    self.view.show_problem(Some(problem.blaming(&self.view.get().suspects)));
+                    self.view.show_problem(Some(problem));
                     backoff
                 }
                 Ok(candidate) => {
@@ -237,7 +240,7 @@ impl<'a> Term<'a> {
                     home_wait
                 }
                 Err(problem) => {
-                    self.view.show_problem(Some(Blocker::new(problem)));
+                    self.view.show_problem(Some(problem));
                     if self.dismiss(state).await {
                         env.context.runtime().mark("coordinator.dismissed_director");
                     }

@@ -250,19 +250,22 @@ impl Rounds<'_> {
                     Ok(_) => return self.await_membership(outcome).await,
                     // An operator or a membership change must act first, so retry slowly.
                     Err(CallError::Problem(problem)) if problem.code == ErrorCode::NotReady => {
-                        self.waiting_for(
-                            &format!("an order to be added as a member: {}", problem.detail),
-                            &[],
-                        );
+                        let reason =
+                            format!("an order to be added as a member: {}", problem.detail);
+                        let blocker = Blocker::new(reason).blaming([&request.member.service.node]);
+                        founder.startup().report_waiting(&blocker, &[]);
                         return sleep(JOIN_PAUSE).await;
                     }
-                    Err(error) => obstacle = Some(format!("{service} to admit it: {error}")),
+                    Err(error) => {
+                        let blocker = Blocker::new(format!("{service} to admit it: {error}"));
+                        obstacle = Some(blocker.blaming([&service.node]));
+                    }
                 }
             }
         }
 
         if let Some(obstacle) = obstacle {
-            self.waiting_for(&obstacle, &[]);
+            founder.startup().report_waiting(&obstacle, &[]);
         }
     }
 

@@ -67,13 +67,14 @@ pub(super) fn own_status(node: &Node, group: Option<&Group>) -> Status {
     let is_ready = state.appointed.is_some() && state.ready_epoch == state.epoch;
     // One epoch after another that fails must not look like one that is only slow.
     let cause = state.appointed.as_ref().map(|appointed| &appointed.cause);
-    let failing = cause.filter(|_| !is_ready && state.failed_epochs() > 1).map(|cause| {
-        Blocker::new(format!("the previous epoch failed: {cause}")).blaming(&view.suspects)
-    });
+    let failing = cause
+        .filter(|_| !is_ready && state.failed_epochs() > 1)
+        .map(|cause| view.failing(format!("the previous epoch failed: {cause}")));
     let no_leader = leader.is_none().then(|| Blocker::new("the coordinators have no leader"));
     let no_quorum = group
         .has_lost_quorum()
         .then(|| Blocker::new("no majority of the coordinators responds to the leader"));
+    let suspects = view.suspects();
     let blocker = view.problem.or(waiting).or(no_leader).or(no_quorum).or(failing);
     Status {
         service,
@@ -94,7 +95,7 @@ pub(super) fn own_status(node: &Node, group: Option<&Group>) -> Status {
         config_version: state.config_version(),
         problem: blocker.clone().map(|blocker| blocker.description),
         blocker,
-        suspects: Some(view.suspects),
+        suspects: Some(suspects),
         director: state.appointed.clone(),
         leader,
         warnings,
@@ -139,7 +140,7 @@ pub(super) async fn status(
         Err(error) => Status {
             ready: false,
             problem: Some(error.to_string()),
-            blocker: Some(Blocker::new(error.to_string())),
+            blocker: Some(Blocker::new(error.to_string()).blaming([&leader.service.node])),
             ..own
         },
     })

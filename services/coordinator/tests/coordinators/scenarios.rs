@@ -203,6 +203,8 @@ async fn an_ended_epoch_names_the_cause_and_the_suspects() {
             director: first.pid().incarnation,
             reason: "log-1@node-2 is gone".to_owned(),
             suspects: vec![service(ServiceKind::Log, 2)],
+            blamed_nodes: [service(ServiceKind::Storage, 3).node].into(),
+            suggests_recovery: false,
             later: None,
             planned: false,
         };
@@ -219,6 +221,12 @@ async fn an_ended_epoch_names_the_cause_and_the_suspects() {
         let status = world.until(1, "followed again", |status| is_appointed(status, &third)).await;
         let cause = status.director.unwrap().cause;
         assert!(cause.contains("director-1@node-2") && cause.contains(&told.cause), "{cause}");
+        let blamed = &epoch_end.blamed_nodes;
+        world
+            .until(1, "still blamed", |status| {
+                status.suspects.as_ref().is_some_and(|nodes| blamed.is_subset(nodes))
+            })
+            .await;
     })
     .await;
 }
@@ -235,6 +243,8 @@ async fn the_next_epoch_is_above_what_a_director_was_told_of() {
             director: first.pid().incarnation,
             reason: "a log is locked by a later epoch".to_owned(),
             suspects: Vec::new(),
+            blamed_nodes: [].into(),
+            suggests_recovery: false,
             later: Some(Epoch(1_000_000_000)),
             planned: false,
         };

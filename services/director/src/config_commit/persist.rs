@@ -145,15 +145,16 @@ async fn prove(
     let began = Instant::now();
     while !proof.is_complete() {
         // A storage that has lost what the logs have dropped never confirms.
-        let lacking = |proof: &Proof| {
-            format!("{}; if that lasts, decide with `plinth recover`", proof.lacking())
+        let blocker = |proof: &Proof| {
+            let reason =
+                format!("{}; if that lasts, decide with `plinth recover`", proof.lacking());
+            Blocker::new(reason).blaming(proof.awaited_nodes()).suggesting_recovery()
         };
         let Ok(Some((store, answer))) = timeout_at(deadline, asking.next()).await else {
-            return Err(Fatal::new(format!("not durable in time: {}", lacking(proof))));
+            return Err(Fatal::blocked(blocker(proof).prefixed("not durable in time: ")));
         };
         if began.elapsed() >= SLOW {
-            let blocker = Blocker::new(lacking(proof)).blaming(proof.awaited_nodes());
-            ctx.blocked(blocker.suggesting_recovery());
+            ctx.blocked(blocker(proof));
         }
         let confirms = match answer {
             Ok(Some(answer)) => proof.offer(store, &answer),

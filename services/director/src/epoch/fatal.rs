@@ -1,8 +1,10 @@
 //! Why a director ends.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use plinth_api::commit_proxy::Peer;
+use plinth_api::diagnosis::Blocker;
 use plinth_api::node_faults::is_gone;
 use plinth_api::{CallError, ErrorCode, TransportError};
 use plinth_types::{Epoch, NodeId, ServiceRef, Version};
@@ -17,6 +19,10 @@ pub(crate) struct Fatal {
     pub(crate) reason: String,
     /// The services that did not answer.
     pub(crate) suspects: Vec<ServiceRef>,
+    /// The nodes that status blames, in addition to those of `suspects`. Unlike suspects, they change neither locking nor placement.
+    pub(crate) blamed_nodes: BTreeSet<NodeId>,
+    /// The way out may be a manual recovery.
+    pub(crate) suggests_recovery: bool,
     /// The sign, if any, that a node is at fault.
     pub(crate) evidence: Option<Box<Evidence>>,
     /// Nothing is wrong, but a later epoch or another director has taken over.
@@ -46,14 +52,32 @@ pub(crate) enum Evidence {
 }
 
 impl Fatal {
-    pub(crate) fn with(self, evidence: Evidence) -> Fatal {
+    /// Adds evidence, and blames the nodes that it shows to be at fault.
+    pub(crate) fn with(mut self, evidence: Evidence) -> Fatal {
+        if let Evidence::Nodes { nodes, .. } = &evidence {
+            self = self.blaming(nodes);
+        }
         Fatal { evidence: Some(Box::new(evidence)), ..self }
+    }
+
+    /// Adds nodes for status to blame.
+    pub(crate) fn blaming<'a>(mut self, nodes: impl IntoIterator<Item = &'a NodeId>) -> Fatal {
+        self.blamed_nodes.extend(nodes.into_iter().cloned());
+        self
+    }
+
+    /// Ends an epoch that has waited too long for `blocker`, with the same nodes and advice.
+    pub(crate) fn blocked(blocker: Blocker) -> Fatal {
+        let Blocker { description, nodes, suggests_recovery } = blocker;
+        Fatal { blamed_nodes: nodes, suggests_recovery, ..Fatal::new(description) }
     }
 
     pub(crate) fn new(reason: impl Into<String>) -> Fatal {
         Fatal {
             reason: reason.into(),
             suspects: Vec::new(),
+            blamed_nodes: BTreeSet::new(),
+            suggests_recovery: false,
             evidence: None,
             superseded: false,
             later: None,
@@ -190,6 +214,22 @@ mod tests {
         let (proxy, log) = (service("commit-proxy-1@node-2"), service("log-1@node-3"));
         let fatal = Fatal::exited(&proxy, "no answer", vec![log.clone()]);
         assert_eq!(fatal.suspects, [proxy, log]);
+    }
+
+    #[test]
+    fn blaming_a_node_makes_no_suspect() {
+        let node = service("storage-1@node-3").node;
+        let blocker = Blocker::new("no majority confirms").blaming([&node]);
+        let blocked = Fatal::blocked(blocker.suggesting_recovery());
+        assert!(blocked.suggests_recovery);
+
+        let evidence =
+            Evidence::Nodes { nodes: vec![node.clone()], reason: "it was cut off".into() };
+        let cut_off = Fatal::new("silence").with(evidence);
+        for fatal in [blocked, cut_off, Fatal::new("lost packets").blaming([&node])] {
+            assert_eq!(fatal.blamed_nodes, BTreeSet::from([node.clone()]));
+            assert!(fatal.suspects.is_empty(), "{fatal:?}");
+        }
     }
 
     #[test]

@@ -47,9 +47,9 @@ async fn hand_over(ctx: &EpochContext, current: &CurrentPlan) -> Result<(), Fata
     if vacated.is_empty() || !recruiting::start_standbys(ctx, &plan, &vacated).await? {
         return Ok(());
     }
-    let needed = vacated.iter().filter(|node| has_role(plan.layout(), node));
-    let names: Vec<&str> = needed.map(NodeId::as_str).collect();
-    if names.is_empty() {
+    let needed: Vec<&NodeId> =
+        vacated.iter().filter(|node| has_role(plan.layout(), node)).collect();
+    if needed.is_empty() {
         return Ok(());
     }
 
@@ -60,7 +60,8 @@ async fn hand_over(ctx: &EpochContext, current: &CurrentPlan) -> Result<(), Fata
     }
 
     ctx.mark("director.hands_over");
-    Err(Fatal::planned(format!("planned stop of {}", names.join(", "))))
+    let names: Vec<&str> = needed.iter().map(|node| node.as_str()).collect();
+    Err(Fatal::planned(format!("planned stop of {}", names.join(", "))).blaming(needed))
 }
 
 /// Waits for a leader on another node that has adopted this director, and so is ready to appoint the next.

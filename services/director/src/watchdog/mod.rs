@@ -77,7 +77,7 @@ async fn watch_packets(ctx: EpochContext, current: CurrentPlan) {
             && should_leave(&ctx, &plan, &node, packets::REASON.to_owned())
         {
             ctx.mark("director.leaves_narrow_node");
-            return ctx.fail(Fatal::new(format!("{node} loses large packets")));
+            return ctx.fail(Fatal::new(format!("{node} loses large packets")).blaming([&node]));
         }
         turn += 1;
     }
@@ -94,7 +94,7 @@ pub(crate) async fn first_narrow_node(ctx: &EpochContext, plan: &Plan) -> Fatal 
             && ctx.health.avoided(&ctx.nodes()).contains(&node)
         {
             ctx.mark("director.leaves_narrow_node");
-            return Fatal::new(format!("{node} loses large packets"));
+            return Fatal::new(format!("{node} loses large packets")).blaming([&node]);
         }
         turn += 1;
     }
@@ -115,7 +115,8 @@ async fn watch_processors(ctx: EpochContext, current: CurrentPlan) {
                 && depends_on(&plan, node)
                 && should_leave(&ctx, &plan, node, starved(figures.cpu_wait_percent))
             {
-                return ctx.fail(Fatal::new(format!("{node} is short of processor time")));
+                let reason = format!("{node} is short of processor time");
+                return ctx.fail(Fatal::new(reason).blaming([node]));
             }
         }
     }

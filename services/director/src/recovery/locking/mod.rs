@@ -66,7 +66,7 @@ impl Locked {
         store: StoreId,
         pid: &Pid,
         answer: LockAnswer,
-    ) -> Result<Vec<Tag>, String> {
+    ) -> Result<Vec<Tag>, Fatal> {
         let Some(recorded) = &self.recorded else { return Ok(Vec::new()) };
         let suspects = BTreeSet::new();
         let mut set = LockSet::new(recorded, &suspects, Patience::new(recorded, Duration::ZERO));
@@ -82,10 +82,10 @@ impl Locked {
             && is_member
             && recovery_version.is_some_and(|it| it < answer.known_committed)
         {
-            return Err(format!(
-                "the locked logs lack version {}, which is committed",
-                answer.known_committed
-            ));
+            let committed = answer.known_committed;
+            return Err(Fatal::new(format!(
+                "the locked logs lack version {committed}, which is committed"
+            )));
         }
         let torn = self.logs.iter().find(|log| log.answer.torn_end);
         if let Some(torn) = torn
@@ -93,10 +93,9 @@ impl Locked {
             && is_member
             && Some(answer.end) > recovery_version
         {
-            return Err(format!(
-                "the end of {} is torn, and a late log reaches further",
-                torn.service
-            ));
+            let reason =
+                format!("the end of {} is torn, and a late log reaches further", torn.service);
+            return Err(Fatal::new(reason).blaming([&torn.service.node]));
         }
 
         let is_usable = is_majority || Some(answer.end) >= recovery_version;
@@ -105,10 +104,9 @@ impl Locked {
         let counting = set.locked();
         let counts = |store| counting.iter().find(|log| log.answer.store == store);
         if let Some(lost) = self.logs.iter().find(|log| counts(log.answer.store).is_none()) {
-            return Err(format!(
-                "{} lacks what another log has or knows to be committed",
-                lost.service
-            ));
+            let reason =
+                format!("{} lacks what another log has or knows to be committed", lost.service);
+            return Err(Fatal::new(reason).blaming([&lost.service.node]));
         }
         let late = counts(store).filter(|_| is_usable && !is_newer);
         Ok(late.map(|log| log.tags.clone()).unwrap_or_default())
@@ -226,15 +224,16 @@ async fn lock(ctx: &EpochContext, recorded: &Recorded) -> Result<Outcome, Fatal>
     }
 }
 
-/// Returns the blocker for a set that is not enough. It blames the logs that do not count as locked.
+/// Returns the blocker for a set that is not enough. It blames the logs that do not count as locked for all their tags.
 fn too_few_logs(recorded: &Recorded, set: &LockSet<'_>, lacking: &str) -> Blocker {
     let locked = set.locked();
-    let logs = recorded.config.layout.logs.iter().map(|log| &log.service);
-    let missing = logs.filter(|service| locked.iter().all(|log| log.service != **service));
+    let missing = recorded.config.layout.logs.iter().filter(|member| {
+        !locked.iter().any(|log| log.service == member.service && log.tags == member.tags)
+    });
 
     let way_out = "if none of them can be brought back, decide with `plinth recover`";
     let blocker = Blocker::new(format!("{lacking}; {way_out}"));
-    blocker.blaming(missing.map(|service| &service.node)).suggesting_recovery()
+    blocker.blaming(missing.map(|member| &member.service.node)).suggesting_recovery()
 }
 
 /// Returns the services that get no grace once enough logs are locked.

@@ -119,7 +119,7 @@ pub(crate) async fn run(
             Step::Stall(lacking) => {
                 if let Some(log) = probes.restarted_log() {
                     let reason = format!("{log} was started again after it had been locked");
-                    return Err(Fatal::new(reason));
+                    return Err(Fatal::new(reason).blaming([&log.node]));
                 }
                 probes.retry_unresponsive();
                 ctx.blocked(foremen.blocker(lacking));

@@ -44,7 +44,7 @@ pub(super) async fn lock_new_logs(
             (Some(answer), Some(store)) => {
                 let missing_commit = Some(answer.known_committed);
                 let held = locked.late(store, &log.pid, answer);
-                let held = held.map_err(|reason| Fatal { missing_commit, ..Fatal::new(reason) })?;
+                let held = held.map_err(|fatal| Fatal { missing_commit, ..fatal })?;
                 if !held.is_empty() {
                     ctx.mark("director.kept_a_late_log");
                 }

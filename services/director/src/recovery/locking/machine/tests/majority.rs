@@ -172,7 +172,7 @@ fn a_log_that_responds_after_the_recovery_version_is_chosen_keeps_its_tags() {
     assert_eq!(late(lock_answer(9, 9_000, 9_000)), Ok(vec![]), "the layout does not name it");
 
     // A commit above the recovery version shows that a locked log has lost data.
-    let error = late(lock_answer(3, 950, 950)).unwrap_err();
+    let error = late(lock_answer(3, 950, 950)).unwrap_err().reason;
     assert!(error.contains("lack version 950"), "{error}");
 }
 
