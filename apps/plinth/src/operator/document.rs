@@ -56,6 +56,12 @@ fn collect(value: &Value, path: String, facts: &mut Vec<(String, String)>) {
     }
 }
 
+/// Returns none if this part of the status is unavailable.
+pub(super) fn ask<T: for<'a> Deserialize<'a>>(args: &AskArgs, path: &str) -> Option<T> {
+    let document: Value = request(args, path, None, ANSWER).ok()?;
+    T::deserialize(document).ok()
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -69,10 +75,4 @@ mod tests {
         let rows: Vec<_> = facts.iter().map(|(path, value)| format!("{path}={value}")).collect();
         assert_eq!(rows, ["a.b.0=1", "a.b.1=x", "c=-", "d=-"]);
     }
-}
-
-/// Returns none if this part of the status is unavailable.
-pub(super) fn ask<T: for<'a> Deserialize<'a>>(args: &AskArgs, path: &str) -> Option<T> {
-    let document: Value = request(args, path, None, ANSWER).ok()?;
-    T::deserialize(document).ok()
 }
