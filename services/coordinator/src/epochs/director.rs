@@ -30,8 +30,10 @@ const VOID_CAUSE: &str = "the appointment is void";
 const FOREMAN_LIMIT: Duration = Duration::from_millis(250);
 /// The first phase of a recovery, as the director's monitor stream names it.
 const READING_LAYOUT: &str = "reading_layout";
-/// How long that phase may last while this leader serves reads. Before a planned recovery, it includes waits of 3.5 s for workers.
-const READING_LIMIT: Duration = Duration::from_secs(5);
+/// How long that phase may last while this leader serves reads. A new leader waits as long again.
+const READING_LIMIT: Duration = Duration::from_secs(3);
+/// The same before a planned recovery, when the phase includes waits of 3.5 s for workers, and commits continue.
+const PLANNED_READING_LIMIT: Duration = Duration::from_secs(5);
 
 /// The director of the latest appointment. Its methods return the epoch's ending, and the caller records it.
 pub(super) struct AppointedDirector<'a> {
@@ -166,6 +168,7 @@ impl<'a> AppointedDirector<'a> {
     pub(super) async fn watch(
         &self,
         mut span: Option<Span>,
+        succession: &Succession,
         view: &SharedView,
         events: &mut mpsc::Receiver<Event>,
     ) -> Option<Ending> {
@@ -182,7 +185,7 @@ impl<'a> AppointedDirector<'a> {
             view.show_phase(line.state);
         });
         let mut watching = std::pin::pin!(watching);
-        let mut stuck = std::pin::pin!(self.until_stuck(view));
+        let mut stuck = std::pin::pin!(self.until_stuck(view, succession.is_planned(epoch)));
         let mut unreachable = std::pin::pin!(until_unreachable(ctx, appointed));
 
         // The epoch ends if the appointment is voided, the director exits or falls silent, or a new epoch is requested.
@@ -247,7 +250,8 @@ impl<'a> AppointedDirector<'a> {
 
     /// Returns if the director cannot read the layout although this leader serves it, as when its node loses large packets.
     /// The director would wait for ever, because it cannot tell this from the lack of a majority.
-    async fn until_stuck(&self, view: &SharedView) {
+    async fn until_stuck(&self, view: &SharedView, is_planned: bool) {
+        let limit = if is_planned { PLANNED_READING_LIMIT } else { READING_LIMIT };
         let is_reading = || view.get().phase.as_deref() == Some(READING_LAYOUT);
         // A deliberate fault: heartbeats are all that a director must show.
         let is_checked = !self.ctx.env.context.runtime().fault("coordinator.keeps_stuck_director");
@@ -262,7 +266,7 @@ impl<'a> AppointedDirector<'a> {
 
             if !is_served {
                 served_since = Instant::now();
-            } else if served_since.elapsed() >= self.ctx.lengthened(READING_LIMIT) {
+            } else if served_since.elapsed() >= self.ctx.lengthened(limit) {
                 return;
             }
         }

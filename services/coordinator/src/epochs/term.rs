@@ -106,7 +106,7 @@ impl<'a> Term<'a> {
         let ending = match director.reported_ending() {
             Some(ending) => Some(ending),
             None => match director.contact(&state, &self.succession, self.is_first).await {
-                Ok(span) => director.watch(span, self.view, events).await,
+                Ok(span) => director.watch(span, &self.succession, self.view, events).await,
                 Err(ending) => director.reported_ending().or(Some(ending)),
             },
         };
