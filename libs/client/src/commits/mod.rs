@@ -172,8 +172,7 @@ impl Commits {
                 return Ok(committed);
             }
             if !is_blind {
-                let doubt = doubt.filter(|_| is_marked);
-                return Err(doubt.map_or(error, ClientError::CommitInDoubt));
+                return Err(doubt.filter(|_| is_marked).map_or(error, ClientError::CommitInDoubt));
             }
             // No attempt at a blind write took effect; this one read too long ago.
             fresh = true;
