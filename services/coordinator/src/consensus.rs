@@ -189,7 +189,11 @@ impl Consensus {
             Network::new(peers, contacts, (id, raft_id), progress.clone(), admission.clone());
         let config = raft::config().map_err(|error| error.to_string())?;
         let log = LogStore::new(store).behind(machine.saved());
-        let log = log.with_faults_of(self.env.context.runtime());
+        let mut log = log.with_faults_of(self.env.context.runtime());
+        if !self.env.context.runtime().fault("coordinator.resumes_without_write") {
+            let confirmed = log.confirm_leadership(raft_id).await;
+            confirmed.map_err(|error| format!("Raft does not start: {error}"))?;
+        }
         let raft = Raft::new(raft_id, config, network.clone(), log, machine);
         let raft = self
             .env

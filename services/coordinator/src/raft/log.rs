@@ -60,6 +60,23 @@ impl LogStore {
         LogStore { saved: Some(saved), ..self }
     }
 
+    /// Writes the vote again if this member led before its restart, to show that its disk works.
+    ///
+    /// openraft resumes such a leadership without a write. With a full disk, the member would exit at its next entry, restart,
+    /// and resume again, and its heartbeats would keep the others from electing a leader.
+    ///
+    /// # Errors
+    /// The vote cannot be read or written.
+    pub(crate) async fn confirm_leadership(&mut self, raft_id: u64) -> Result<(), Failure> {
+        if let Some(vote) = self.read_vote().await?
+            && vote.is_committed()
+            && vote.leader_id.node_id == raft_id
+        {
+            self.save_vote(&vote).await?;
+        }
+        Ok(())
+    }
+
     /// The entries from `from` (inclusive) to `to` (exclusive; none: the end).
     ///
     /// # Errors

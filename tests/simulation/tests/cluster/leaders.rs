@@ -133,10 +133,60 @@ fn pause_under_excluded_leader(control: Option<&str>) -> Duration {
 }
 
 #[test]
+fn zz_sweep() {
+    for control in [None, Some("coordinator.excluded_leader_stands_again")] {
+        for variant in 0..4 {
+            let mut trial = Trial::start(3, NEAR, Role::Leader, control);
+            switch_on_at_coordinator(&trial, &trial.entry, CUT_CALLER);
+            if variant % 2 == 1 {
+                switch_on_at_coordinator(&trial, &trial.peer, CUT_CALLER);
+            }
+            switch_on_at_coordinator(&trial, &trial.victim, CUT_CALLEE);
+            if variant < 2 {
+                let log = format!("log-1@{}", trial.victim);
+                trial.testbed.world.faults().switch_on_at(&log, UNRESPONSIVE, When::Always);
+            } else {
+                for kind in ["log", "foreman", "storage"] {
+                    let log = format!("{kind}-1@{}", trial.victim);
+                    trial.testbed.world.faults().switch_on_at(&log, NO_INCOMING, When::Always);
+                }
+            }
+            trial.testbed.pass(ms(8_000));
+            let marks = trial.testbed.world.faults().marks();
+            println!(
+                "{control:?} {variant} {:?}: {:?}",
+                marks.get("coordinator.left_excluded_node"),
+                &trial.pauses()[..2]
+            );
+        }
+    }
+}
+
+#[test]
 fn excluded_leader_does_not_win_the_election_after_its_own_transfer() {
     let bound = UNREACHABLE_PAUSE + ms(1_000);
     assert!(pause_under_excluded_leader(None) <= bound);
     assert!(pause_under_excluded_leader(Some("coordinator.excluded_leader_stands_again")) > bound);
+}
+
+/// Returns the longest pause if the leader's disk refuses writes. A silent coordinator delays each of its restarts, so that its
+/// foreman sees no crash loop.
+fn pause_under_leader_with_full_disk(control: Option<&str>) -> Duration {
+    let mut trial = start(5, Role::Leader, control);
+    let mut others = trial.testbed.other_than(&trial.victim);
+    others.retain(|node| *node != trial.peer && *node != trial.entry);
+    switch_on_at_coordinator(&trial, &others[0], UNRESPONSIVE);
+
+    pause_without_sequencer(&mut trial, Duration::ZERO, |trial| {
+        trial.testbed.cluster.set_disk(&trial.victim, DiskDelays::default(), true);
+    })
+}
+
+#[test]
+fn leader_with_a_full_disk_does_not_resume_after_its_restart() {
+    let pauses =
+        [None, Some("coordinator.resumes_without_write")].map(pause_under_leader_with_full_disk);
+    assert!(pauses[0] <= UNREACHABLE_PAUSE && pauses[1] > UNREACHABLE_PAUSE, "{pauses:?}");
 }
 
 /// Shields only the director, whose heartbeats continue, and restarts the writer's gateway. Returns true if the writer resumes.
