@@ -118,6 +118,11 @@ impl<Req, Resp> Endpoint<Req, Resp> {
     pub const fn patch(path: &'static str) -> Self {
         Endpoint { method: Method::PATCH, path, link: None, types: PhantomData }
     }
+    /// A DELETE.
+    #[must_use]
+    pub const fn delete(path: &'static str) -> Self {
+        Endpoint { method: Method::DELETE, path, link: None, types: PhantomData }
+    }
 }
 
 /// The destination of a call.

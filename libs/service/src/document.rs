@@ -87,7 +87,7 @@ pub(crate) fn by_method(item: &PathItem) -> impl Iterator<Item = (Method, &Opera
 }
 
 /// Adds problem codes to an operation's responses.
-fn declare(operation: &mut Operation, codes: &[ErrorCode]) {
+pub(crate) fn declare(operation: &mut Operation, codes: &[ErrorCode]) {
     for code in codes {
         let status = code.status();
         let response = operation

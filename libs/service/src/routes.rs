@@ -2,16 +2,12 @@
 
 use std::sync::{Arc, OnceLock};
 
-use plinth_api::Endpoint;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use utoipa::openapi::{InfoBuilder, OpenApi, OpenApiBuilder};
-use utoipa_axum::router::UtoipaMethodRouter;
 
 use crate::caller::Access;
 use crate::document;
-use crate::failure::Answer;
 use crate::link::LinkRoutes;
+use crate::operation::Operation;
 use crate::router::Handler;
 
 /// Routes that are made once a process, without their state. To declare them takes longer than all else
@@ -70,52 +66,37 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
 
     /// Adds routes that need no proof.
     #[must_use]
-    pub fn anyone(self, routes: UtoipaMethodRouter<S>) -> Self {
-        self.add(Access::Anyone, routes)
+    pub fn anyone(self, operation: impl Into<Operation<S>>) -> Self {
+        self.add(Access::Anyone, operation.into())
     }
 
     /// Adds routes for users. Anonymous callers are let in: the handler decides what they may do.
     #[must_use]
-    pub fn user(self, routes: UtoipaMethodRouter<S>) -> Self {
-        self.add(Access::User, routes)
+    pub fn user(self, operation: impl Into<Operation<S>>) -> Self {
+        self.add(Access::User, operation.into())
     }
 
     /// Adds routes that read the cluster's state: see [`StateReads`](crate::StateReads).
     #[must_use]
-    pub fn observer(self, routes: UtoipaMethodRouter<S>) -> Self {
-        self.add(Access::Observer, routes)
+    pub fn observer(self, operation: impl Into<Operation<S>>) -> Self {
+        self.add(Access::Observer, operation.into())
     }
 
     /// Adds routes for the administrator, and for services that forward the administrator's requests.
     #[must_use]
-    pub fn administrator(self, routes: UtoipaMethodRouter<S>) -> Self {
-        self.add(Access::Administrator, routes)
+    pub fn administrator(self, operation: impl Into<Operation<S>>) -> Self {
+        self.add(Access::Administrator, operation.into())
     }
 
     /// Adds routes for services of the cluster.
     #[must_use]
-    pub fn service(self, routes: UtoipaMethodRouter<S>) -> Self {
-        self.add(Access::Service, routes)
+    pub fn service(self, operation: impl Into<Operation<S>>) -> Self {
+        self.add(Access::Service, operation.into())
     }
 
-    /// Lets services call an operation on links too. Its route must be there, for services alone.
-    #[must_use]
-    pub fn linked<Req, Resp, F>(
-        mut self,
-        endpoint: &Endpoint<Req, Resp>,
-        handler: impl Fn(S, Req) -> F + Clone + Send + Sync + 'static,
-    ) -> Self
-    where
-        Req: DeserializeOwned + Send + 'static,
-        Resp: Serialize + 'static,
-        F: Future<Output = Answer<Resp>> + Send + 'static,
-    {
-        self.links.add(endpoint, handler);
-        self
-    }
-
-    fn add(mut self, access: Access, routes: UtoipaMethodRouter<S>) -> Self {
-        let (schemas, paths, service) = routes;
+    fn add(mut self, access: Access, operation: Operation<S>) -> Self {
+        let Operation { schemas, paths, service, links } = operation;
+        self.links.merge(links);
         for (path, methods) in document::add(&mut self.document, schemas, paths, access) {
             self.handlers.push(Handler { path, methods, access, service: service.clone() });
         }

@@ -5,27 +5,26 @@ use std::time::Duration;
 use axum::extract::State;
 use axum::response::Response;
 use http::HeaderMap;
-use plinth_api::backup::{self, BackupChanged, ChangeBackup};
-use plinth_api::client_trust::{ChangeClientTrust, ClientTrustChanged};
-use plinth_api::config::{ConfigPatch, ConfigPatched, LevelRaised, PatchQuery, RaiseLevel};
+use plinth_api::backup::{self, CHANGE_BACKUP, ChangeBackup};
+use plinth_api::client_trust::{CHANGE_CLIENT_TRUST, ChangeClientTrust};
+use plinth_api::config::{ConfigPatch, PATCH_CONFIG, PatchQuery, RAISE_LEVEL, RaiseLevel};
 use plinth_api::config_change::ConfigChange;
-use plinth_api::director::{Appointment, Dismissal, LayoutQuery, LiveLayout, Status};
-use plinth_api::events::FindingsReport;
-use plinth_api::issuers::{ChangeIssuer, IssuerChanged};
-use plinth_api::layout_updates::{LayoutUpdate, LayoutUpdateQuery};
-use plinth_api::members::{MembersRecorded, RecordMembers};
-use plinth_api::nodes::{NodeOrdered, OrderNode};
+use plinth_api::director::{self, Appointment, Dismissal, LayoutQuery, LiveLayout, Status};
+use plinth_api::events::{FindingsReport, REPORT_FINDINGS};
+use plinth_api::issuers::{CHANGE_ISSUER, ChangeIssuer};
+use plinth_api::layout_updates::{LAYOUT_UPDATE, LayoutUpdateQuery};
+use plinth_api::members::{RECORD_MEMBERS, RecordMembers};
+use plinth_api::nodes::{ORDER_NODE, OrderNode};
 use plinth_api::shortcomings::sentences;
-use plinth_api::users::{self, AccountsChanged, ChangeAccounts, ChangeUser, UserChanged};
+use plinth_api::users::{self, CHANGE_ACCOUNTS, CHANGE_USER, ChangeAccounts, ChangeUser};
 use plinth_api::{ErrorCode, Nothing};
 use plinth_service::{
-    Answer, ChangeRequest, FENCED, Fails as _, Failure, Json, Query, Routes, SharedRoutes, changed,
+    Answer, ChangeRequest, FENCED, Failure, Json, Query, Routes, SharedRoutes, changed, operations,
 };
 use plinth_telemetry::current_traceparent;
 use plinth_types::{Epoch, Incarnation};
 use serde_json::value::RawValue;
 use tokio::time::{Instant, timeout};
-use utoipa_axum::routes;
 
 use crate::config::LAYOUT_WAIT_MAX;
 use crate::epoch::handle::{Accepted, DirectorHandle};
@@ -69,62 +68,92 @@ const MEMBERS_REFUSALS: &[ErrorCode] = &[
     ErrorCode::CommitUnknownResult,
 ];
 
+/// Descriptions that several operations share.
+const CHANGE_RESULT: &str = "The result of the change";
+const ETAG: &str = "The ETag of the configuration that is changed";
+
 pub(crate) fn shared_routes() -> &'static Routes<DirectorHandle> {
     static ROUTES: SharedRoutes<DirectorHandle> = SharedRoutes::new();
     ROUTES.get_or_init(routes)
 }
 
 fn routes() -> Routes<DirectorHandle> {
-    Routes::new()
+    let routes = operations! {
+        /// Begins an epoch. The answer comes at once; the monitor stream shows the recovery.
+        service: json(director::APPOINT, appoint)
+            .returns("This director has the epoch")
+            .fails(FENCED);
+        /// Stops this director if its epoch has ended, so that another can be started.
+        service: json(director::DISMISS, dismiss)
+            .returns("Acknowledged; the director exits if it serves that epoch")
+            .fails(FENCED);
+        /// Returns the layout and its current processes. With `index`, waits until it changes.
+        service: query(director::LAYOUT, layout)
+            .returns("The live layout")
+            .fails(&[ErrorCode::NotReady]);
+        /// Waits until the layout differs from the caller's, and returns the difference.
+        service: custom(LAYOUT_UPDATE, layout_update)
+            .parameters::<LayoutUpdateQuery>()
+            .returns("The change, if there is one")
+            .fails(&[ErrorCode::NotReady]);
+        /// Changes parameters, by the same steps as any other configuration change. Only while commits are
+        /// accepted; before, the coordinators' leader does it.
+        service: custom(PATCH_CONFIG, patch_config)
+            .parameters::<PatchQuery>()
+            .if_match(ETAG)
+            .returns(CHANGE_RESULT)
+            .fails(CHANGE_REFUSALS);
+        /// Raises the format level.
+        service: custom(RAISE_LEVEL, raise_format_level)
+            .parameters::<PatchQuery>()
+            .if_match(ETAG)
+            .returns(CHANGE_RESULT)
+            .fails(LEVEL_REFUSALS);
+        /// Changes the state of a node.
+        service: custom(ORDER_NODE, order_node).returns(CHANGE_RESULT).fails(ORDER_REFUSALS);
+        /// Adds, changes or removes a user.
+        service: custom(CHANGE_USER, change_user)
+            .returns(CHANGE_RESULT)
+            .fails(&[ErrorCode::NotReady, ErrorCode::Overloaded])
+            .fails(users::REFUSALS);
+        /// Changes users, roles or the switch for authentication.
+        service: custom(CHANGE_ACCOUNTS, change_accounts)
+            .returns(CHANGE_RESULT)
+            .fails(&[ErrorCode::NotReady, ErrorCode::Overloaded, ErrorCode::PreconditionFailed])
+            .fails(users::REFUSALS);
+        /// Adds, changes or removes an issuer of users' tokens.
+        service: custom(CHANGE_ISSUER, change_issuer)
+            .returns(CHANGE_RESULT)
+            .fails(&[ErrorCode::NotReady, ErrorCode::Overloaded])
+            .fails(users::REFUSALS);
+        /// Changes the certificates that etcd's clients need.
+        service: custom(CHANGE_CLIENT_TRUST, change_client_trust)
+            .returns(CHANGE_RESULT)
+            .fails(&[ErrorCode::NotReady, ErrorCode::Overloaded])
+            .fails(users::REFUSALS);
+        /// Starts or stops the backup, or begins or ends a restore.
+        service: custom(CHANGE_BACKUP, change_backup)
+            .returns(CHANGE_RESULT)
+            .fails(&[ErrorCode::NotReady])
+            .fails(backup::REFUSALS);
+        /// Records the coordinators' membership, at their leader's request.
+        service: custom(RECORD_MEMBERS, record_members)
+            .returns("The membership is recorded and stored")
+            .fails(MEMBERS_REFUSALS);
+        /// Stores the beginnings and ends of a gateway's findings in the history of events.
+        service: json(REPORT_FINDINGS, report_findings)
+            .returns("Any new events are committed")
+            .fails(&[ErrorCode::NotReady]);
+        /// Returns the director's status, including the phases of its recovery.
+        observer: custom(director::STATUS, status).returns("The director's status");
+    };
+    routes
         .describe("Plinth director", "Recovers the transaction system and watches over an epoch.")
-        .service(routes!(appoint).fails(FENCED))
-        .service(routes!(dismiss).fails(FENCED))
-        .service(routes!(layout).fails(&[ErrorCode::NotReady]))
-        .service(routes!(layout_update).fails(&[ErrorCode::NotReady]))
-        .service(routes!(change).fails(CHANGE_REFUSALS))
-        .service(routes!(raise_level).fails(LEVEL_REFUSALS))
-        .service(routes!(order_node).fails(ORDER_REFUSALS))
-        .service(
-            routes!(change_user)
-                .fails(&[ErrorCode::NotReady, ErrorCode::Overloaded])
-                .fails(users::REFUSALS),
-        )
-        .service(
-            routes!(change_accounts)
-                .fails(&[ErrorCode::NotReady, ErrorCode::Overloaded, ErrorCode::PreconditionFailed])
-                .fails(users::REFUSALS),
-        )
-        .service(
-            routes!(change_issuer)
-                .fails(&[ErrorCode::NotReady, ErrorCode::Overloaded])
-                .fails(users::REFUSALS),
-        )
-        .service(
-            routes!(change_client_trust)
-                .fails(&[ErrorCode::NotReady, ErrorCode::Overloaded])
-                .fails(users::REFUSALS),
-        )
-        .service(routes!(change_backup).fails(&[ErrorCode::NotReady]).fails(backup::REFUSALS))
-        .service(routes!(record_members).fails(MEMBERS_REFUSALS))
-        .service(routes!(report_findings).fails(&[ErrorCode::NotReady]))
-        .observer(routes!(status))
         .merge(crate::checker::http::routes())
         .merge(crate::distributor::http::routes())
 }
 
-/// Begins an epoch. The answer comes at once; the monitor stream shows the recovery.
-#[utoipa::path(
-    put,
-    path = "/v1/appointment",
-    request_body = Appointment,
-    responses(
-        (status = 200, description = "This director has the epoch", body = Nothing),
-    )
-)]
-async fn appoint(
-    State(handle): State<DirectorHandle>,
-    Json(appointment): Json<Appointment>,
-) -> Answer<Nothing> {
+async fn appoint(handle: DirectorHandle, appointment: Appointment) -> Answer<Nothing> {
     is_this(&handle, appointment.director)?;
     if appointment.epoch == Epoch::ZERO {
         return Err(Failure::new(ErrorCode::InvalidRequest, "epoch: the first epoch is 1"));
@@ -153,17 +182,7 @@ async fn appoint(
     }
 }
 
-/// Stops this director if its epoch has ended, so that another can be started.
-#[utoipa::path(
-    put,
-    path = "/v1/dismissal",
-    request_body = Dismissal,
-    responses((status = 200, description = "Acknowledged; the director exits if it serves that epoch", body = Nothing))
-)]
-async fn dismiss(
-    State(handle): State<DirectorHandle>,
-    Json(dismissal): Json<Dismissal>,
-) -> Answer<Nothing> {
+async fn dismiss(handle: DirectorHandle, dismissal: Dismissal) -> Answer<Nothing> {
     is_this(&handle, dismissal.director)?;
     handle.dismiss(dismissal);
     Ok(Json(Nothing {}))
@@ -178,31 +197,12 @@ fn is_this(handle: &DirectorHandle, meant: Incarnation) -> Result<(), Failure> {
     Err(Failure::new(ErrorCode::WrongIncarnation, detail))
 }
 
-/// Returns the layout and its current processes. With `index`, waits until it changes.
-#[utoipa::path(
-    get,
-    path = "/v1/layout",
-    params(LayoutQuery),
-    responses(
-        (status = 200, description = "The live layout", body = LiveLayout),
-    )
-)]
-async fn layout(
-    State(handle): State<DirectorHandle>,
-    Query(query): Query<LayoutQuery>,
-) -> Answer<LiveLayout> {
+async fn layout(handle: DirectorHandle, query: LayoutQuery) -> Answer<LiveLayout> {
     await_layout(&handle, query.wait_ms, |live| query.index != Some(live.index)).await?;
     let current = handle.live.subscribe().borrow().clone();
     current.map(Json).ok_or_else(|| no_layout(&handle))
 }
 
-/// Waits until the layout differs from the caller's, and returns the difference.
-#[utoipa::path(
-    get,
-    path = "/v1/layout/updates",
-    params(LayoutUpdateQuery),
-    responses((status = 200, description = "The change, if there is one", body = LayoutUpdate))
-)]
 async fn layout_update(
     State(handle): State<DirectorHandle>,
     Query(query): Query<LayoutUpdateQuery>,
@@ -229,17 +229,7 @@ async fn await_layout(
     }
 }
 
-/// Stores the beginnings and ends of a gateway's findings in the history of events.
-#[utoipa::path(
-    post,
-    path = "/v1/findings",
-    request_body = FindingsReport,
-    responses((status = 200, description = "Any new events are committed", body = Nothing))
-)]
-async fn report_findings(
-    State(handle): State<DirectorHandle>,
-    Json(report): Json<FindingsReport>,
-) -> Answer<Nothing> {
+async fn report_findings(handle: DirectorHandle, report: FindingsReport) -> Answer<Nothing> {
     let Some(historian) = handle.findings.get() else {
         return Err(Failure::new(ErrorCode::NotReady, "the history of events is not loaded yet"));
     };
@@ -262,17 +252,7 @@ async fn make(
     Ok(changed(None, handle.changes.make(request.into()).await?))
 }
 
-/// Changes parameters, by the same steps as any other configuration change. Only while commits are
-/// accepted; before, the coordinators' leader does it.
-#[utoipa::path(
-    patch,
-    path = "/v1/config",
-    operation_id = "patch_config",
-    params(PatchQuery, ("If-Match" = String, Header, description = "The ETag of the configuration that is changed")),
-    request_body = ConfigPatch,
-    responses((status = 200, description = "The result of the change", body = ConfigPatched))
-)]
-async fn change(
+async fn patch_config(
     State(handle): State<DirectorHandle>,
     Query(query): Query<PatchQuery>,
     headers: HeaderMap,
@@ -282,16 +262,7 @@ async fn change(
     make(&handle, ChangeRequest::conditional(change, &headers, query)?).await
 }
 
-/// Raises the format level.
-#[utoipa::path(
-    put,
-    path = "/v1/format_level",
-    operation_id = "raise_format_level",
-    params(PatchQuery, ("If-Match" = String, Header, description = "The ETag of the configuration that is changed")),
-    request_body = RaiseLevel,
-    responses((status = 200, description = "The result of the change", body = LevelRaised))
-)]
-async fn raise_level(
+async fn raise_format_level(
     State(handle): State<DirectorHandle>,
     Query(query): Query<PatchQuery>,
     headers: HeaderMap,
@@ -301,14 +272,6 @@ async fn raise_level(
     make(&handle, ChangeRequest::conditional(change, &headers, query)?).await
 }
 
-/// Changes the state of a node.
-#[utoipa::path(
-    put,
-    path = "/v1/standing",
-    operation_id = "order_node",
-    request_body = OrderNode,
-    responses((status = 200, description = "The result of the change", body = NodeOrdered))
-)]
 async fn order_node(
     State(handle): State<DirectorHandle>,
     Json(order): Json<OrderNode>,
@@ -316,14 +279,6 @@ async fn order_node(
     make(&handle, order).await
 }
 
-/// Adds, changes or removes a user.
-#[utoipa::path(
-    put,
-    path = "/v1/users",
-    operation_id = "change_user",
-    request_body = ChangeUser,
-    responses((status = 200, description = "The result of the change", body = UserChanged))
-)]
 async fn change_user(
     State(handle): State<DirectorHandle>,
     Json(order): Json<ChangeUser>,
@@ -331,14 +286,6 @@ async fn change_user(
     make(&handle, order).await
 }
 
-/// Changes users, roles or the switch for authentication.
-#[utoipa::path(
-    put,
-    path = "/v1/accounts",
-    operation_id = "change_accounts",
-    request_body = ChangeAccounts,
-    responses((status = 200, description = "The result of the change", body = AccountsChanged))
-)]
 async fn change_accounts(
     State(handle): State<DirectorHandle>,
     Json(order): Json<ChangeAccounts>,
@@ -346,14 +293,6 @@ async fn change_accounts(
     make(&handle, order).await
 }
 
-/// Adds, changes or removes an issuer of users' tokens.
-#[utoipa::path(
-    put,
-    path = "/v1/issuers",
-    operation_id = "change_issuer",
-    request_body = ChangeIssuer,
-    responses((status = 200, description = "The result of the change", body = IssuerChanged))
-)]
 async fn change_issuer(
     State(handle): State<DirectorHandle>,
     Json(order): Json<ChangeIssuer>,
@@ -361,14 +300,6 @@ async fn change_issuer(
     make(&handle, order).await
 }
 
-/// Changes the certificates that etcd's clients need.
-#[utoipa::path(
-    put,
-    path = "/v1/client_trust",
-    operation_id = "change_client_trust",
-    request_body = ChangeClientTrust,
-    responses((status = 200, description = "The result of the change", body = ClientTrustChanged))
-)]
 async fn change_client_trust(
     State(handle): State<DirectorHandle>,
     Json(order): Json<ChangeClientTrust>,
@@ -376,14 +307,6 @@ async fn change_client_trust(
     make(&handle, order).await
 }
 
-/// Starts or stops the backup, or begins or ends a restore.
-#[utoipa::path(
-    put,
-    path = "/v1/backups",
-    operation_id = "change_backup",
-    request_body = ChangeBackup,
-    responses((status = 200, description = "The result of the change", body = BackupChanged))
-)]
 async fn change_backup(
     State(handle): State<DirectorHandle>,
     Json(order): Json<ChangeBackup>,
@@ -391,14 +314,6 @@ async fn change_backup(
     make(&handle, order).await
 }
 
-/// Records the coordinators' membership, at their leader's request.
-#[utoipa::path(
-    put,
-    path = "/v1/members",
-    operation_id = "record_members",
-    request_body = RecordMembers,
-    responses((status = 200, description = "The membership is recorded and stored", body = MembersRecorded))
-)]
 async fn record_members(
     State(handle): State<DirectorHandle>,
     Json(order): Json<RecordMembers>,
@@ -406,12 +321,6 @@ async fn record_members(
     make(&handle, order).await
 }
 
-/// Returns the director's status, including the phases of its recovery.
-#[utoipa::path(
-    get,
-    path = "/v1/status",
-    responses((status = 200, description = "The director's status", body = Status))
-)]
 async fn status(State(handle): State<DirectorHandle>) -> Answer<Status> {
     let mut status = handle.progress.status();
     let nodes = handle.registry.borrow().clone();

@@ -1,12 +1,11 @@
 //! The resolver's endpoints.
 
 use axum::extract::State;
-use plinth_api::resolver::{Assignment, RESOLVE, Resolution, Status, Verdicts};
+use plinth_api::resolver::{self, Assignment, Resolution, Status, Verdicts};
 use plinth_api::{ErrorCode, Nothing};
-use plinth_service::{Answer, FENCED, Fails as _, Json, Routes, SharedRoutes};
+use plinth_service::{Answer, FENCED, Json, Routes, SharedRoutes, operations};
 use plinth_telemetry::record_version;
 use tracing::Span;
-use utoipa_axum::routes;
 
 use crate::driver::{Event, Handle};
 
@@ -17,37 +16,33 @@ pub(crate) fn shared_routes() -> &'static Routes<Handle> {
 }
 
 fn routes() -> Routes<Handle> {
-    Routes::new()
-        .describe("Plinth resolver", "Decides which transactions of a key range conflict.")
-        .service(routes!(assign).fails(FENCED))
-        .service(routes!(resolve).fails(FENCED).fails(&[ErrorCode::Overloaded]))
-        .observer(routes!(status).fails(&[ErrorCode::NotReady]))
-        .linked(&RESOLVE, |handle, batch| resolve(State(handle), Json(batch)))
+    let routes = operations! {
+        tag = "resolver";
+
+        /// Assigns the resolver to an epoch, with an empty history. A lower epoch, or another director of the same epoch, is
+        /// refused.
+        service: json(resolver::ASSIGN, assign).fails(FENCED);
+        /// Decides a batch, once the one before it is decided. The same batch always gets the same verdicts.
+        service: linked_json(resolver::RESOLVE, resolve)
+            .fails(FENCED)
+            .fails(&[ErrorCode::Overloaded]);
+        /// Returns the resolver's status.
+        observer: custom(resolver::STATUS, status).fails(&[ErrorCode::NotReady]);
+    };
+    routes.describe("Plinth resolver", "Decides which transactions of a key range conflict.")
 }
 
-/// Assigns the resolver to an epoch, with an empty history. A lower epoch, or another director of the same epoch, is
-/// refused.
-#[utoipa::path(put, path = "/v1/assignment", tag = "resolver", request_body = Assignment,
-    responses((status = 200, body = Nothing)))]
-async fn assign(
-    State(handle): State<Handle>,
-    Json(assignment): Json<Assignment>,
-) -> Answer<Nothing> {
+async fn assign(handle: Handle, assignment: Assignment) -> Answer<Nothing> {
     handle.ask(|reply| Event::Assign(assignment, reply)).await?;
     Ok(Json(Nothing {}))
 }
 
-/// Decides a batch, once the one before it is decided. The same batch always gets the same verdicts.
-#[utoipa::path(post, path = "/v1/resolutions", tag = "resolver", request_body = Resolution,
-    responses((status = 200, body = Verdicts)))]
-async fn resolve(State(handle): State<Handle>, Json(batch): Json<Resolution>) -> Answer<Verdicts> {
+async fn resolve(handle: Handle, batch: Resolution) -> Answer<Verdicts> {
     record_version(&Span::current(), batch.version.0);
     let verdicts = handle.ask(|reply| Event::Resolve(batch, reply)).await?;
     Ok(Json(Verdicts { verdicts }))
 }
 
-/// Returns the resolver's status.
-#[utoipa::path(get, path = "/v1/status", tag = "resolver", responses((status = 200, body = Status)))]
 async fn status(State(handle): State<Handle>) -> Answer<Status> {
     handle.answer(Event::Status).await
 }

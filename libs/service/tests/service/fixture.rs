@@ -12,7 +12,7 @@ use plinth_api::{
 };
 use plinth_runtime::{Runtime, Scope, ScopeGuard};
 use plinth_service::{
-    Answer, Caller, Context, Exit, Fails as _, Failure, Host, HostOptions, Json, Path, Query,
+    Answer, Caller, Context, Exit, Failure, Host, HostOptions, Json, Operation, Path, Query,
     Routes, Secret, Secrets, Sender, SenderEpoch, Transport,
 };
 use plinth_types::ClusterId;
@@ -132,8 +132,7 @@ impl Drop for Held {
     }
 }
 
-#[utoipa::path(post, path = "/v1/held", request_body = Parcel, responses((status = 200, body = Parcel)))]
-async fn hold(State(counted): State<Counted>, Json(parcel): Json<Parcel>) -> Answer<Parcel> {
+async fn hold(counted: Counted, parcel: Parcel) -> Answer<Parcel> {
     counted.handled.fetch_add(1, Ordering::SeqCst);
     counted.held.fetch_add(1, Ordering::SeqCst);
     let _held = Held(Arc::clone(&counted.held));
@@ -157,8 +156,7 @@ pub(crate) fn routes(counted: Counted) -> Routes {
         .service(routes!(panic_in_task))
         .anyone(routes!(never))
         .anyone(routes!(relay))
-        .service(routes!(hold).fails(&[ErrorCode::Conflict]))
-        .linked(&HOLD, |counted, parcel| hold(State(counted), Json(parcel)))
+        .service(Operation::linked_json(&HOLD, hold).fails(&[ErrorCode::Conflict]))
         .with_state(counted)
 }
 

@@ -5,11 +5,10 @@ use std::time::Duration;
 use axum::extract::State;
 use axum::response::Response;
 use plinth_api::ErrorCode;
-use plinth_api::shards::{ChangeShards, REFUSALS, Shards, ShardsChanged};
-use plinth_service::{Answer, Fails as _, Failure, Json, Routes, changed};
+use plinth_api::shards::{self, ChangeShards, REFUSALS, Shards};
+use plinth_service::{Answer, Failure, Json, Routes, changed, operations};
 use plinth_system_config::ShardChange;
 use tokio::time::timeout;
-use utoipa_axum::routes;
 
 use crate::epoch::handle::DirectorHandle;
 
@@ -17,13 +16,18 @@ use crate::epoch::handle::DirectorHandle;
 const LISTING_WAIT: Duration = Duration::from_secs(2);
 
 pub(crate) fn routes() -> Routes<DirectorHandle> {
-    Routes::new()
-        .service(routes!(list_shards).fails(&[ErrorCode::NotReady]))
-        .service(routes!(change_shards).fails(REFUSALS))
+    operations! {
+        /// Returns the shards with their sizes, nodes and moves.
+        service: custom(shards::LIST, list_shards)
+            .returns("The shards")
+            .fails(&[ErrorCode::NotReady]);
+        /// Stores a request to split, merge or move shards.
+        service: custom(shards::CHANGE, change_shards)
+            .returns("The request is durable, or was not needed")
+            .fails(REFUSALS);
+    }
 }
 
-/// Returns the shards with their sizes, nodes and moves.
-#[utoipa::path(get, path = "/v1/shards", responses((status = 200, description = "The shards", body = Shards)))]
 async fn list_shards(State(handle): State<DirectorHandle>) -> Answer<Shards> {
     let not_ready = || Failure::new(ErrorCode::NotReady, "the epoch is still recovering");
     let live = handle.live.subscribe();
@@ -37,9 +41,6 @@ async fn list_shards(State(handle): State<DirectorHandle>) -> Answer<Shards> {
     listing.map(Json).ok_or_else(not_ready)
 }
 
-/// Stores a request to split, merge or move shards.
-#[utoipa::path(put, path = "/v1/shards", request_body = ChangeShards,
-    responses((status = 200, description = "The request is durable, or was not needed", body = ShardsChanged)))]
 async fn change_shards(
     State(handle): State<DirectorHandle>,
     Json(order): Json<ChangeShards>,

@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use axum::extract::State;
 use plinth_api::check::{
     CHECKSUM_ROWS, Checkpoint, Checksum, ChecksumRequest, DataSize, Estimate, EstimateRequest,
     ScrubProgress, ScrubRequest,
@@ -23,13 +22,8 @@ use crate::refusal::Refusal;
 const SCAN_WAIT: Duration = Duration::from_secs(1);
 const SCAN_POLL: Duration = Duration::from_millis(20);
 
-/// Returns the checksum of the first rows of a range at a version.
-#[utoipa::path(post, path = "/v1/row_checksums", tag = "storage", request_body = ChecksumRequest,
-    responses((status = 200, body = Checksum)))]
-pub(super) async fn checksum(
-    State(handle): State<Handle>,
-    Json(request): Json<ChecksumRequest>,
-) -> Answer<Checksum> {
+/// `POST /v1/row_checksums`.
+pub(super) async fn checksum(handle: Handle, request: ChecksumRequest) -> Answer<Checksum> {
     let ChecksumRequest { epoch, version, range, limit } = request;
     let query = Query { bypasses_cache: true, ..Query::new(epoch, version) };
     let mut checksum = super::checksum::checksum(&handle, &query, range.clone(), limit).await?;
@@ -60,25 +54,13 @@ async fn count(handle: &Handle, base: Query, range: KeyRange) -> Result<u64, Fai
     Ok(keys)
 }
 
-/// Verifies the next part of the data that checksums do not cover, such as the history. Fails with `damaged` if that part
-/// is damaged, or if the storage already knows of damage.
-#[utoipa::path(post, path = "/v1/scrubs", tag = "storage", request_body = ScrubRequest,
-    responses((status = 200, body = ScrubProgress)))]
-pub(super) async fn scrub(
-    State(handle): State<Handle>,
-    Json(request): Json<ScrubRequest>,
-) -> Answer<ScrubProgress> {
+/// `POST /v1/scrubs`.
+pub(super) async fn scrub(handle: Handle, request: ScrubRequest) -> Answer<ScrubProgress> {
     handle.answer(|reply| Command::Scrub(request, reply)).await
 }
 
-/// Counts users' keys if they are few, and otherwise estimates their number and size from a sample. Fails with
-/// `not_ready` until the scan that fills the sample has finished.
-#[utoipa::path(post, path = "/v1/estimates", tag = "storage", request_body = EstimateRequest,
-    responses((status = 200, body = Estimate)))]
-pub(super) async fn estimate_size(
-    State(handle): State<Handle>,
-    Json(request): Json<EstimateRequest>,
-) -> Answer<Estimate> {
+/// `POST /v1/estimates`.
+pub(super) async fn estimate_size(handle: Handle, request: EstimateRequest) -> Answer<Estimate> {
     let newest = Query { newest: true, ..Query::new(request.epoch, Version::ZERO) };
     let (mut seen, mut counted) = (DataSize::default(), true);
     for range in &request.ranges {
@@ -103,12 +85,7 @@ pub(super) async fn estimate_size(
     Err(Refusal::Starting("the storage is still sampling its data").into())
 }
 
-/// Keeps the newer of this checkpoint and the saved one in memory, and returns it.
-#[utoipa::path(put, path = "/v1/checkpoint", tag = "storage", request_body = Checkpoint,
-    responses((status = 200, body = Checkpoint)))]
-pub(super) async fn checkpoint(
-    State(handle): State<Handle>,
-    Json(offered): Json<Checkpoint>,
-) -> Answer<Checkpoint> {
+/// `PUT /v1/checkpoint`.
+pub(super) async fn checkpoint(handle: Handle, offered: Checkpoint) -> Answer<Checkpoint> {
     handle.answer(|reply| Command::Checkpoint(Box::new(offered), reply)).await
 }
