@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::PatchState;
 use crate::coordinator::FoundingMember;
-use crate::{Endpoint, ErrorCode, Problem};
+use crate::{Endpoint, ErrorCode, Nothing, Problem};
 
 /// `POST /v1/members`: adds a coordinator that is running and waiting to join.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -146,5 +146,10 @@ pub fn refused(error: &MembersError) -> Problem {
 
 /// `PUT /v1/members` of a gateway or coordinator.
 pub const ORDER_MEMBER: Endpoint<OrderMember, MemberOrdered> = Endpoint::put("/v1/members");
+/// `POST /v1/members` at a gateway or coordinator.
+pub const ADD_MEMBER: Endpoint<AddMember, MemberOrdered> = Endpoint::post("/v1/members");
+/// `DELETE /v1/members/{service}` at a gateway or coordinator.
+pub const REMOVE_MEMBER: Endpoint<Nothing, MemberOrdered> =
+    Endpoint::delete("/v1/members/{service}");
 /// `PUT /v1/members` of a director.
 pub const RECORD_MEMBERS: Endpoint<RecordMembers, MembersRecorded> = Endpoint::put("/v1/members");

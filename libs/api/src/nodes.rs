@@ -5,7 +5,7 @@ use plinth_types::{ConfigVersion, Epoch, NodeId, ServiceRef};
 use serde::{Deserialize, Serialize};
 
 use crate::config::PatchState;
-use crate::{Endpoint, ErrorCode, Problem};
+use crate::{Endpoint, ErrorCode, Nothing, Problem};
 
 /// Changes the state of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -109,3 +109,10 @@ pub fn refused(error: &NodeStateError) -> Problem {
 
 /// `PUT /v1/standing`.
 pub const ORDER_NODE: Endpoint<OrderNode, NodeOrdered> = Endpoint::put("/v1/standing");
+/// `POST /v1/nodes/{node}/drain` at a gateway or coordinator.
+pub const DRAIN_NODE: Endpoint<Nothing, NodeOrdered> = Endpoint::post("/v1/nodes/{node}/drain");
+/// `DELETE /v1/nodes/{node}/drain` at a gateway or coordinator.
+pub const USE_NODE_AGAIN: Endpoint<Nothing, NodeOrdered> =
+    Endpoint::delete("/v1/nodes/{node}/drain");
+/// `DELETE /v1/nodes/{node}` at a gateway or coordinator.
+pub const REMOVE_NODE: Endpoint<Nothing, NodeOrdered> = Endpoint::delete("/v1/nodes/{node}");

@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use axum::extract::State;
 use plinth_api::foreman::{
-    AnnounceResponse, Announcement, CreateWorker, Deleted, Echo, Health, HealthQuery, RetireWorker,
-    Worker, WorkerState, Workers, WorkersQuery,
+    self, AnnounceResponse, Announcement, CreateWorker, Deleted, Echo, Health, HealthQuery,
+    RetireWorker, Worker, WorkerState, Workers, WorkersQuery,
 };
 use plinth_api::{ErrorCode, Nothing, Problem};
-use plinth_service::{Answer, Fails as _, Failure, Json, Path, Query, Routes, SharedRoutes};
+use plinth_service::{
+    Answer, Fails as _, Failure, Json, Path, Query, Routes, SharedRoutes, operations,
+};
 use plinth_types::{ServiceKind, ServiceName};
 use utoipa_axum::routes;
 
@@ -29,18 +31,33 @@ fn shared_routes() -> &'static Routes<Handle> {
 }
 
 fn routes_of() -> Routes<Handle> {
+    let derived = operations! {
+        tag = "foreman";
+
+        /// The node's health: whether every log and storage that exists here has announced itself.
+        observer: query(foreman::HEALTH, health);
+        /// Starts a worker, or returns the existing one with this name.
+        service: json(foreman::CREATE, create)
+            .fails(WORKER)
+            .fails(&[ErrorCode::StaleEpoch, ErrorCode::DiskFull]);
+        /// Removes a durable worker, after confirming with the coordinators that the recorded layout no longer lists it. Its
+        /// directory is renamed, and deleted an hour later.
+        service: json(foreman::RETIRE, retire)
+            .fails(WORKER)
+            .fails(&[ErrorCode::NotFound, ErrorCode::StaleEpoch]);
+        /// Registers a worker.
+        service: json(foreman::ANNOUNCE, announce).fails(WORKER);
+        /// Returns the request, so that the caller can test the network with large packets.
+        service: custom(foreman::ECHO, echo);
+    };
     Routes::new()
         .describe("Plinth foreman", "A node's workers: lists, starts and ends them.")
         .observer(routes!(list))
         .observer(routes!(show).fails(&[ErrorCode::NotFound]))
-        .observer(routes!(health))
-        .service(routes!(create).fails(WORKER).fails(&[ErrorCode::StaleEpoch, ErrorCode::DiskFull]))
         .service(
             routes!(remove).fails(WORKER).fails(&[ErrorCode::NotFound, ErrorCode::NotImplemented]),
         )
-        .service(routes!(retire).fails(WORKER).fails(&[ErrorCode::NotFound, ErrorCode::StaleEpoch]))
-        .service(routes!(announce).fails(WORKER))
-        .service(routes!(echo))
+        .merge(derived)
 }
 
 pub(crate) fn routes(handle: Handle) -> Routes {
@@ -53,9 +70,6 @@ pub fn openapi() -> utoipa::openapi::OpenApi {
     shared_routes().openapi()
 }
 
-/// Returns the request, so that the caller can test the network with large packets.
-#[utoipa::path(post, path = "/v1/echo", tag = "foreman", request_body = Echo,
-    responses((status = 200, body = Echo)))]
 async fn echo(Json(request): Json<Echo>) -> Json<Echo> {
     Json(request)
 }
@@ -81,10 +95,7 @@ async fn show(State(handle): State<Handle>, Path(name): Path<String>) -> Answer<
     })
 }
 
-/// Starts a worker, or returns the existing one with this name.
-#[utoipa::path(post, path = "/v1/workers", tag = "foreman", request_body = CreateWorker,
-    responses((status = 200, body = Worker)))]
-async fn create(State(handle): State<Handle>, Json(request): Json<CreateWorker>) -> Answer<Worker> {
+async fn create(handle: Handle, request: CreateWorker) -> Answer<Worker> {
     let name = request.name;
     let limit = Duration::from_millis(request.wait_ms.min(MAX_WAIT_MS));
     let exits = handle.worker(name).map_or(0, |worker| worker.exits);
@@ -117,26 +128,13 @@ async fn remove(State(handle): State<Handle>, Path(name): Path<String>) -> Answe
     Ok(Json(Nothing {}))
 }
 
-/// Removes a durable worker, after confirming with the coordinators that the recorded layout no longer lists it. Its
-/// directory is renamed, and deleted an hour later.
-#[utoipa::path(post, path = "/v1/workers/retire", tag = "foreman", request_body = RetireWorker,
-    responses((status = 200, body = Nothing)))]
-async fn retire(
-    State(handle): State<Handle>,
-    Json(request): Json<RetireWorker>,
-) -> Answer<Nothing> {
+async fn retire(handle: Handle, request: RetireWorker) -> Answer<Nothing> {
     let (context, coordinators) = (handle.context.clone(), handle.coordinators.clone());
     removal::retire(&context, coordinators, handle, request).await?;
     Ok(Json(Nothing {}))
 }
 
-/// Registers a worker.
-#[utoipa::path(post, path = "/v1/workers/announce", tag = "foreman", request_body = Announcement,
-    responses((status = 200, body = AnnounceResponse)))]
-async fn announce(
-    State(handle): State<Handle>,
-    Json(announcement): Json<Announcement>,
-) -> Answer<AnnounceResponse> {
+async fn announce(handle: Handle, announcement: Announcement) -> Answer<AnnounceResponse> {
     let name = announcement.name;
     if let Some(other) = handle.other_announced(&announcement)
         && handle.is_alive(&other).await
@@ -147,10 +145,7 @@ async fn announce(
     handle.ask(|answer| Message::Announce(announcement, answer)).await.map(Json)
 }
 
-/// The node's health: whether every log and storage that exists here has announced itself.
-#[utoipa::path(get, path = "/v1/health", tag = "foreman", params(HealthQuery),
-    responses((status = 200, body = Health)))]
-async fn health(State(handle): State<Handle>, Query(query): Query<HealthQuery>) -> Answer<Health> {
+async fn health(handle: Handle, query: HealthQuery) -> Answer<Health> {
     let limit = query.wait.as_deref().map_or(Ok(Duration::ZERO), parse_wait)?;
     handle.wait(limit, |snapshot| snapshot.missing.is_empty()).await;
     Ok(Json(handle.snapshot.borrow().health()))

@@ -36,13 +36,6 @@ pub(super) async fn read_holding(node: &Node, group: &Group) -> Result<Coordinat
 }
 
 /// `GET /v1/holding`.
-#[utoipa::path(
-    get,
-    path = "/v1/holding",
-    tag = "holding",
-    summary = "Returns the coordinators' state, read linearizably",
-    responses((status = 200, body = CoordinatedState))
-)]
 pub(super) async fn coordinated(
     State(node): State<Shared>,
     Forwarded(forwarded): Forwarded,
@@ -59,14 +52,6 @@ pub(super) async fn coordinated(
 }
 
 /// `PUT /v1/holding`.
-#[utoipa::path(
-    put,
-    path = "/v1/holding",
-    tag = "holding",
-    summary = "Compare-and-set of the layout",
-    request_body = RecordRequest,
-    responses((status = 200, body = Nothing))
-)]
 pub(super) async fn record(
     State(node): State<Shared>,
     Forwarded(forwarded): Forwarded,
@@ -85,14 +70,6 @@ pub(super) async fn record(
 }
 
 /// `PUT /v1/ready`.
-#[utoipa::path(
-    put,
-    path = "/v1/ready",
-    tag = "holding",
-    summary = "An epoch has become ready",
-    request_body = ReadyRequest,
-    responses((status = 200, body = Nothing))
-)]
 pub(super) async fn ready(
     State(node): State<Shared>,
     Forwarded(forwarded): Forwarded,
@@ -111,14 +88,6 @@ pub(super) async fn ready(
 }
 
 /// `PUT /v1/farewell`.
-#[utoipa::path(
-    put,
-    path = "/v1/farewell",
-    tag = "holding",
-    summary = "Records why a director is exiting",
-    request_body = EpochEnded,
-    responses((status = 200, body = Nothing))
-)]
 pub(super) async fn farewell(
     State(node): State<Shared>,
     Forwarded(forwarded): Forwarded,
@@ -139,14 +108,6 @@ pub(super) async fn farewell(
 }
 
 /// `PUT /v1/node_faults`.
-#[utoipa::path(
-    put,
-    path = "/v1/node_faults",
-    tag = "holding",
-    summary = "Replaces this coordinator's copy of the nodes' recent faults",
-    request_body = FaultsReport,
-    responses((status = 200, body = Nothing))
-)]
 pub(super) async fn node_faults(
     State(node): State<Shared>,
     Json(report): Json<FaultsReport>,

@@ -12,13 +12,6 @@ use crate::consensus::{Group, Route};
 use crate::registry::health::{HealthInputs, assess};
 
 /// `GET /v1/cluster/health`. It answers whatever is broken.
-#[utoipa::path(
-    get,
-    path = "/v1/cluster/health",
-    tag = "status",
-    summary = "How many node failures the cluster tolerates, and what is missing",
-    responses((status = 200, body = ClusterHealth))
-)]
 pub(super) async fn health(
     State(node): State<Shared>,
     Forwarded(forwarded): Forwarded,

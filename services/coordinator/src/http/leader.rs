@@ -9,14 +9,6 @@ use crate::consensus::Route;
 use crate::handover::move_leadership;
 
 /// `PUT /v1/leader`.
-#[utoipa::path(
-    put,
-    path = "/v1/leader",
-    tag = "raft",
-    summary = "Makes one attempt to move the leadership to a node, as forwarded by a gateway",
-    request_body = MoveLeader,
-    responses((status = 200, body = LeaderMove))
-)]
 pub(super) async fn move_leader(
     State(node): State<Shared>,
     Forwarded(forwarded): Forwarded,

@@ -12,14 +12,6 @@ use crate::consensus::Route;
 use crate::manual_recovery;
 
 /// `GET /v1/recovery_plan`.
-#[utoipa::path(
-    get,
-    path = "/v1/recovery_plan",
-    tag = "status",
-    summary = "A manual recovery plan, if the cluster cannot recover by itself",
-    params(PlanQuery),
-    responses((status = 200, body = RecoveryPlan))
-)]
 pub(super) async fn recovery_plan(
     State(node): State<Shared>,
     Forwarded(forwarded): Forwarded,
@@ -39,14 +31,6 @@ pub(super) async fn recovery_plan(
 }
 
 /// `POST /v1/recovery_plan`.
-#[utoipa::path(
-    post,
-    path = "/v1/recovery_plan",
-    tag = "status",
-    summary = "Applies the recovery plan",
-    request_body = CarryOut,
-    responses((status = 200, body = CarriedOut))
-)]
 pub(super) async fn carry_out(
     State(node): State<Shared>,
     Forwarded(forwarded): Forwarded,

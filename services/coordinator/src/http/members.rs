@@ -22,13 +22,6 @@ pub(super) const REFUSALS: &[ErrorCode] =
     &[ErrorCode::NotFound, ErrorCode::Unsatisfiable, ErrorCode::CommitUnknownResult];
 
 /// `GET /v1/members`.
-#[utoipa::path(
-    get,
-    path = "/v1/members",
-    tag = "members",
-    summary = "The members of the coordinators' group, and the new membership if a change is in progress",
-    responses((status = 200, body = Members))
-)]
 pub(super) async fn members(
     State(node): State<Shared>,
     Forwarded(forwarded): Forwarded,
@@ -56,17 +49,7 @@ async fn read(group: &Group) -> Result<Members, Failure> {
 }
 
 /// `POST /v1/members`.
-#[utoipa::path(
-    post,
-    path = "/v1/members",
-    operation_id = "add_member",
-    tag = "members",
-    summary = "Adds a running coordinator to the group",
-    params(PatchQuery),
-    request_body = AddMember,
-    responses((status = 200, description = "The change is durable, was not needed, or passed a dry run", body = MemberOrdered))
-)]
-pub(super) async fn add(
+pub(super) async fn add_member(
     State(node): State<Shared>,
     forwarded: Forwarded,
     Query(query): Query<PatchQuery>,
@@ -83,16 +66,7 @@ pub(super) async fn add(
 }
 
 /// `DELETE /v1/members/{service}`.
-#[utoipa::path(
-    delete,
-    path = "/v1/members/{service}",
-    operation_id = "remove_member",
-    tag = "members",
-    summary = "Removes a coordinator from the group",
-    params(("service" = ServiceRef, Path, description = "The coordinator, such as coordinator-1@node-1"), PatchQuery),
-    responses((status = 200, description = "The change is durable, was not needed, or passed a dry run", body = MemberOrdered))
-)]
-pub(super) async fn remove(
+pub(super) async fn remove_member(
     State(node): State<Shared>,
     forwarded: Forwarded,
     Path(service): Path<ServiceRef>,
@@ -103,16 +77,7 @@ pub(super) async fn remove(
 }
 
 /// `PUT /v1/members`.
-#[utoipa::path(
-    put,
-    path = "/v1/members",
-    operation_id = "order_member",
-    tag = "members",
-    summary = "Adds or removes a coordinator, as forwarded by a gateway or coordinator",
-    request_body = OrderMember,
-    responses((status = 200, description = "The change is durable, was not needed, or passed a dry run", body = MemberOrdered))
-)]
-pub(super) async fn order(
+pub(super) async fn order_member(
     State(node): State<Shared>,
     forwarded: Forwarded,
     Json(order): Json<OrderMember>,
@@ -189,15 +154,6 @@ async fn carry_out(
 }
 
 /// `POST /v1/joining`.
-#[utoipa::path(
-    post,
-    path = "/v1/joining",
-    operation_id = "join",
-    tag = "members",
-    summary = "Registers a coordinator's new address, or its new identity after it has lost its votes",
-    request_body = JoinRequest,
-    responses((status = 200, body = Nothing))
-)]
 pub(super) async fn join(
     State(node): State<Shared>,
     Forwarded(forwarded): Forwarded,

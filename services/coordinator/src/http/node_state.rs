@@ -4,7 +4,7 @@ use axum::extract::State;
 use axum::response::Response;
 use plinth_api::ErrorCode;
 use plinth_api::config::PatchQuery;
-use plinth_api::nodes::{NodeOrdered, OrderNode};
+use plinth_api::nodes::OrderNode;
 use plinth_service::{Failure, Json, Path, Query};
 use plinth_system_config::NodeState;
 use plinth_types::NodeId;
@@ -17,19 +17,7 @@ pub(super) const REFUSALS: &[ErrorCode] =
     &[ErrorCode::NotFound, ErrorCode::Unsatisfiable, ErrorCode::CommitUnknownResult];
 
 /// `POST /v1/nodes/{node}/drain`.
-#[utoipa::path(
-    post,
-    path = "/v1/nodes/{node}/drain",
-    operation_id = "drain_node",
-    tag = "nodes",
-    summary = "Moves all services and data off a node",
-    params(("node" = NodeId, Path, description = "The node's name, such as node-4"), PatchQuery),
-    responses(
-        (status = 200, description = "The change is durable, was not needed, or passed a dry run", body = NodeOrdered),
-        (status = 202, description = "No epoch is ready. The coordinators recorded the change, and the next epoch will store it", body = NodeOrdered),
-    )
-)]
-pub(super) async fn drain(
+pub(super) async fn drain_node(
     State(node): State<Shared>,
     forwarded: Forwarded,
     Path(meant): Path<NodeId>,
@@ -39,19 +27,7 @@ pub(super) async fn drain(
 }
 
 /// `DELETE /v1/nodes/{node}/drain`.
-#[utoipa::path(
-    delete,
-    path = "/v1/nodes/{node}/drain",
-    operation_id = "use_node_again",
-    tag = "nodes",
-    summary = "Returns a draining or removed node to service",
-    params(("node" = NodeId, Path, description = "The node's name, such as node-4"), PatchQuery),
-    responses(
-        (status = 200, description = "The change is durable, was not needed, or passed a dry run", body = NodeOrdered),
-        (status = 202, description = "No epoch is ready. The coordinators recorded the change, and the next epoch will store it", body = NodeOrdered),
-    )
-)]
-pub(super) async fn use_again(
+pub(super) async fn use_node_again(
     State(node): State<Shared>,
     forwarded: Forwarded,
     Path(meant): Path<NodeId>,
@@ -61,19 +37,7 @@ pub(super) async fn use_again(
 }
 
 /// `DELETE /v1/nodes/{node}`.
-#[utoipa::path(
-    delete,
-    path = "/v1/nodes/{node}",
-    operation_id = "remove_node",
-    tag = "nodes",
-    summary = "Removes a drained node, which is then not used even if it reports",
-    params(("node" = NodeId, Path, description = "The node's name, such as node-4"), PatchQuery),
-    responses(
-        (status = 200, description = "The change is durable, was not needed, or passed a dry run", body = NodeOrdered),
-        (status = 202, description = "No epoch is ready. The coordinators recorded the change, and the next epoch will store it", body = NodeOrdered),
-    )
-)]
-pub(super) async fn remove(
+pub(super) async fn remove_node(
     State(node): State<Shared>,
     forwarded: Forwarded,
     Path(meant): Path<NodeId>,
@@ -83,19 +47,7 @@ pub(super) async fn remove(
 }
 
 /// `PUT /v1/standing`.
-#[utoipa::path(
-    put,
-    path = "/v1/standing",
-    operation_id = "order_node",
-    tag = "nodes",
-    summary = "Changes the state of a node, as forwarded by a gateway or coordinator",
-    request_body = OrderNode,
-    responses(
-        (status = 200, description = "The change is durable, was not needed, or passed a dry run", body = NodeOrdered),
-        (status = 202, description = "No epoch is ready. The coordinators recorded the change, and the next epoch will store it", body = NodeOrdered),
-    )
-)]
-pub(super) async fn order(
+pub(super) async fn order_node(
     State(node): State<Shared>,
     forwarded: Forwarded,
     Json(order): Json<OrderNode>,

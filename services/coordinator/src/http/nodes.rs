@@ -58,14 +58,6 @@ async fn until_informed(registry: &Registry, has_enough: fn(&Registry) -> bool) 
 }
 
 /// `GET /v1/nodes`.
-#[utoipa::path(
-    get,
-    path = "/v1/nodes",
-    tag = "nodes",
-    summary = "The running nodes, and those that are draining or removed",
-    params(NodesQuery),
-    responses((status = 200, body = Nodes))
-)]
 pub(super) async fn nodes(
     State(node): State<Shared>,
     Forwarded(forwarded): Forwarded,
@@ -110,17 +102,7 @@ fn ordered(state: &ClusterState) -> Vec<ListedNode> {
 }
 
 /// `POST /v1/nodes`.
-#[utoipa::path(
-    post,
-    path = "/v1/nodes",
-    operation_id = "report_node",
-    tag = "nodes",
-    summary = "Registers a node or renews its registration. Refused if another running foreman has the node's name",
-    params(ReportQuery),
-    request_body = NodeReport,
-    responses((status = 200, body = NodeOrders))
-)]
-pub(super) async fn report(
+pub(super) async fn report_node(
     State(node): State<Shared>,
     Forwarded(forwarded): Forwarded,
     Query(query): Query<ReportQuery>,
@@ -147,13 +129,6 @@ pub(super) async fn report(
 }
 
 /// `GET /v1/processes`.
-#[utoipa::path(
-    get,
-    path = "/v1/processes",
-    tag = "nodes",
-    summary = "The processes of the cluster",
-    responses((status = 200, body = Processes))
-)]
 pub(super) async fn processes(
     State(node): State<Shared>,
     Forwarded(forwarded): Forwarded,

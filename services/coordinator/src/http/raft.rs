@@ -1,6 +1,5 @@
 //! Raft's messages.
 
-use axum::extract::State;
 use openraft::raft::AppendEntriesResponse;
 use plinth_api::ErrorCode;
 use plinth_api::foreman::Echo;
@@ -41,18 +40,7 @@ async fn member_of(node: &Node, id: GroupId, to: u64) -> Result<Group, Failure> 
 }
 
 /// `POST /v1/raft/append`.
-#[utoipa::path(
-    post,
-    path = "/v1/raft/append",
-    tag = "raft",
-    summary = "Appends entries, or serves as the leader's heartbeat",
-    request_body = Object,
-    responses((status = 200, body = Object))
-)]
-pub(super) async fn append(
-    State(node): State<Shared>,
-    Json(request): Json<AppendMessage>,
-) -> Answer<AppendAnswer> {
+pub(super) async fn append(node: Shared, request: AppendMessage) -> Answer<AppendAnswer> {
     if let Some(shown) = &request.shown {
         // A leader has everything that was ever agreed upon, and says what it knows of this member.
         group_of(&node, request.group_id, request.to)?.admission.decide([shown]);
@@ -69,36 +57,14 @@ pub(super) async fn append(
 }
 
 /// `POST /v1/raft/pre_vote`.
-#[utoipa::path(
-    post,
-    path = "/v1/raft/pre_vote",
-    tag = "raft",
-    summary = "Asks whether a vote would be granted, and changes nothing",
-    request_body = Object,
-    responses((status = 200, body = Object))
-)]
-pub(super) async fn pre_vote(
-    State(node): State<Shared>,
-    Json(request): Json<PreVoteMessage>,
-) -> Answer<PreVoteAnswer> {
+pub(super) async fn pre_vote(node: Shared, request: PreVoteMessage) -> Answer<PreVoteAnswer> {
     let group = member_of(&node, request.group_id, request.to).await?;
     let granted = grants_pre_vote(&group.raft, &group.contact, &request.message).await;
     Ok(Json(PreVoteAnswer { granted }))
 }
 
 /// `POST /v1/raft/transfer`.
-#[utoipa::path(
-    post,
-    path = "/v1/raft/transfer",
-    tag = "raft",
-    summary = "Stands for election at the request of a leader that is stopping",
-    request_body = Object,
-    responses((status = 200, body = Object))
-)]
-pub(super) async fn transfer(
-    State(node): State<Shared>,
-    Json(request): Json<PreVoteMessage>,
-) -> Answer<PreVoteAnswer> {
+pub(super) async fn transfer(node: Shared, request: PreVoteMessage) -> Answer<PreVoteAnswer> {
     let group = member_of(&node, request.group_id, request.to).await?;
 
     // A shorter log would lose the election. A longer one shows that the request is late: each new leader appends an entry.
@@ -109,68 +75,26 @@ pub(super) async fn transfer(
 }
 
 /// `POST /v1/raft/call_back`.
-#[utoipa::path(
-    post,
-    path = "/v1/raft/call_back",
-    tag = "raft",
-    summary = "Calls the sender, and reports whether it has responded",
-    request_body = Object,
-    responses((status = 200, body = Object))
-)]
-pub(super) async fn call_back(
-    State(node): State<Shared>,
-    Json(request): Json<CallBackMessage>,
-) -> Answer<CallBackAnswer> {
+pub(super) async fn call_back(node: Shared, request: CallBackMessage) -> Answer<CallBackAnswer> {
     let group = group_of(&node, request.group_id, request.to)?;
     let voters = Voters::new(&group.raft, &group.network);
     Ok(Json(voters.call_back(request.message.caller).await))
 }
 
 /// `POST /v1/raft/echo`.
-#[utoipa::path(
-    post,
-    path = "/v1/raft/echo",
-    operation_id = "member_echo",
-    tag = "raft",
-    summary = "Returns the request, to show that large packets pass in both directions",
-    request_body = Echo,
-    responses((status = 200, body = Echo))
-)]
-pub(super) async fn echo(Json(request): Json<Echo>) -> Json<Echo> {
+pub(super) async fn member_echo(Json(request): Json<Echo>) -> Json<Echo> {
     Json(request)
 }
 
 /// `POST /v1/raft/survey`.
-#[utoipa::path(
-    post,
-    path = "/v1/raft/survey",
-    tag = "raft",
-    summary = "Counts the voters that this coordinator can call, and that can call it",
-    request_body = Object,
-    responses((status = 200, body = Object))
-)]
-pub(super) async fn survey(
-    State(node): State<Shared>,
-    Json(request): Json<SurveyMessage>,
-) -> Answer<SurveyAnswer> {
+pub(super) async fn survey(node: Shared, request: SurveyMessage) -> Answer<SurveyAnswer> {
     let group = group_of(&node, request.group_id, request.to)?;
     let connected = Voters::new(&group.raft, &group.network).count_connected().await;
     Ok(Json(SurveyAnswer { connected }))
 }
 
 /// `POST /v1/raft/vote`.
-#[utoipa::path(
-    post,
-    path = "/v1/raft/vote",
-    tag = "raft",
-    summary = "Asks for a vote",
-    request_body = Object,
-    responses((status = 200, body = Object))
-)]
-pub(super) async fn vote(
-    State(node): State<Shared>,
-    Json(request): Json<VoteMessage>,
-) -> Answer<VoteAnswer> {
+pub(super) async fn vote(node: Shared, request: VoteMessage) -> Answer<VoteAnswer> {
     let group = member_of(&node, request.group_id, request.to).await?;
     let candidate = request.message.vote.leader_id;
     group.progress.note_vote(candidate.node_id, candidate);
@@ -183,18 +107,7 @@ pub(super) async fn vote(
 }
 
 /// `POST /v1/raft/snapshot`.
-#[utoipa::path(
-    post,
-    path = "/v1/raft/snapshot",
-    tag = "raft",
-    summary = "Sends a piece of a snapshot",
-    request_body = Object,
-    responses((status = 200, body = Object))
-)]
-pub(super) async fn snapshot(
-    State(node): State<Shared>,
-    Json(request): Json<SnapshotMessage>,
-) -> Answer<SnapshotAnswer> {
+pub(super) async fn snapshot(node: Shared, request: SnapshotMessage) -> Answer<SnapshotAnswer> {
     let group = member_of(&node, request.group_id, request.to).await?;
     let (vote, _receiving) = (request.message.vote, group.contact.receiving());
     let answer = group.raft.install_snapshot(request.message).await;
@@ -205,18 +118,9 @@ pub(super) async fn snapshot(
 }
 
 /// `POST /v1/raft/progress`.
-#[utoipa::path(
-    post,
-    path = "/v1/raft/progress",
-    operation_id = "member_progress",
-    tag = "raft",
-    summary = "Returns what a member has acknowledged and must therefore still have",
-    request_body = Object,
-    responses((status = 200, body = Object))
-)]
-pub(super) async fn progress(
-    State(node): State<Shared>,
-    Json(request): Json<ProgressMessage>,
+pub(super) async fn member_progress(
+    node: Shared,
+    request: ProgressMessage,
 ) -> Answer<ProgressAnswer> {
     let group = group_of(&node, request.group_id, request.to)?;
     let ProgressQuery { service, raft_id, pid } = request.message;

@@ -104,13 +104,6 @@ pub(super) fn own_status(node: &Node, group: Option<&Group>) -> Status {
 }
 
 /// `GET /v1/status`.
-#[utoipa::path(
-    get,
-    path = "/v1/status",
-    tag = "status",
-    summary = "Leader, members, epoch, director, and how this coordinator started",
-    responses((status = 200, body = Status))
-)]
 pub(super) async fn status(
     State(node): State<Shared>,
     Forwarded(forwarded): Forwarded,
@@ -210,13 +203,6 @@ pub(super) async fn layout(
 }
 
 /// `GET /v1/recoveries`.
-#[utoipa::path(
-    get,
-    path = "/v1/recoveries",
-    tag = "status",
-    summary = "The last recoveries, newest first",
-    responses((status = 200, body = Recoveries))
-)]
 pub(super) async fn recoveries(
     State(node): State<Shared>,
     Forwarded(forwarded): Forwarded,
@@ -235,14 +221,6 @@ pub(super) async fn recoveries(
 }
 
 /// `POST /v1/recoveries`.
-#[utoipa::path(
-    post,
-    path = "/v1/recoveries",
-    tag = "status",
-    summary = "Begins a new epoch",
-    request_body = BeginRecovery,
-    responses((status = 200, body = Begun))
-)]
 pub(super) async fn begin_recovery(
     State(node): State<Shared>,
     Forwarded(forwarded): Forwarded,
@@ -267,14 +245,6 @@ pub(super) async fn begin_recovery(
 }
 
 /// `POST /v1/version_skips`.
-#[utoipa::path(
-    post,
-    path = "/v1/version_skips",
-    tag = "status",
-    summary = "Begins a new epoch above a version",
-    request_body = SkipVersions,
-    responses((status = 200, body = Begun))
-)]
 pub(super) async fn skip_versions(
     State(node): State<Shared>,
     Forwarded(forwarded): Forwarded,

@@ -10,13 +10,6 @@ use super::Shared;
 use crate::config::QUORUM_PATIENCE;
 
 /// `GET /v1/voter`.
-#[utoipa::path(
-    get,
-    path = "/v1/voter",
-    tag = "raft",
-    summary = "Succeeds if this coordinator is a voter that leads or that the leader reaches",
-    responses((status = 200, body = Voter))
-)]
 pub(super) async fn voter(State(node): State<Shared>) -> Answer<Voter> {
     let refuse = |reason: &str| Err(Failure::new(ErrorCode::NotReady, reason));
     let is_joining = node.founder.is_joining().await;

@@ -25,9 +25,10 @@ pub(crate) use election::{ElectionTimer, LeaderContact, grants_pre_vote};
 pub(crate) use log::LogStore;
 pub(crate) use machine::{Machine, peek, voters};
 pub(crate) use network::{
-    AppendAnswer, AppendMessage, CallBackAnswer, CallBackMessage, Grouped, Network, PROGRESS,
-    PreVoteAnswer, PreVoteMessage, PreVoteRequest, ProgressAnswer, ProgressMessage, ProgressQuery,
-    SnapshotAnswer, SnapshotMessage, SurveyAnswer, SurveyMessage, VoteAnswer, VoteMessage,
+    APPEND, AppendAnswer, AppendMessage, CALL_BACK, CallBackAnswer, CallBackMessage, ECHO, Grouped,
+    Network, PRE_VOTE, PROGRESS, PreVoteAnswer, PreVoteMessage, PreVoteRequest, ProgressAnswer,
+    ProgressMessage, ProgressQuery, SNAPSHOT, SURVEY, SnapshotAnswer, SnapshotMessage,
+    SurveyAnswer, SurveyMessage, TRANSFER, VOTE, VoteAnswer, VoteMessage,
 };
 pub(crate) use progress::{Admission, Progress, ProgressTable, StoredProgress, Trust};
 pub(crate) use world::{World, with_random};

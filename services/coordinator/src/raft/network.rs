@@ -137,19 +137,22 @@ pub(crate) const APPEND: Endpoint<AppendMessage, AppendAnswer> = Endpoint::post(
 /// `POST /v1/raft/vote`.
 pub(crate) const VOTE: Endpoint<VoteMessage, VoteAnswer> = Endpoint::post("/v1/raft/vote");
 /// `POST /v1/raft/pre_vote`.
-const PRE_VOTE: Endpoint<PreVoteMessage, PreVoteAnswer> = Endpoint::post("/v1/raft/pre_vote");
+pub(crate) const PRE_VOTE: Endpoint<PreVoteMessage, PreVoteAnswer> =
+    Endpoint::post("/v1/raft/pre_vote");
 /// `POST /v1/raft/transfer`.
-const TRANSFER: Endpoint<PreVoteMessage, PreVoteAnswer> = Endpoint::post("/v1/raft/transfer");
+pub(crate) const TRANSFER: Endpoint<PreVoteMessage, PreVoteAnswer> =
+    Endpoint::post("/v1/raft/transfer");
 /// `POST /v1/raft/call_back`.
-const CALL_BACK: Endpoint<CallBackMessage, CallBackAnswer> = Endpoint::post("/v1/raft/call_back");
+pub(crate) const CALL_BACK: Endpoint<CallBackMessage, CallBackAnswer> =
+    Endpoint::post("/v1/raft/call_back");
 /// `POST /v1/raft/survey`.
-const SURVEY: Endpoint<SurveyMessage, SurveyAnswer> = Endpoint::post("/v1/raft/survey");
+pub(crate) const SURVEY: Endpoint<SurveyMessage, SurveyAnswer> = Endpoint::post("/v1/raft/survey");
 /// `POST /v1/raft/snapshot`.
 pub(crate) const SNAPSHOT: Endpoint<SnapshotMessage, SnapshotAnswer> =
     Endpoint::post("/v1/raft/snapshot");
 
 /// `POST /v1/raft/echo`.
-const ECHO: Endpoint<Echo, Echo> = Endpoint::post("/v1/raft/echo");
+pub(crate) const ECHO: Endpoint<Echo, Echo> = Endpoint::post("/v1/raft/echo");
 
 /// The size of a call back and of its response. A director's calls need more than one packet too.
 const ECHO_BYTES: usize = 2 << 10;
