@@ -21,6 +21,7 @@ mod version;
 
 use std::process::ExitCode;
 
+use plinth_api::coordinator::CONFIG;
 use plinth_types::ServiceKind;
 
 use cli::Command;
@@ -75,7 +76,7 @@ fn run(disk: MakeDisk, command: &Command) -> ExitCode {
         Command::Events(args) => end(reports::events::events(args)),
         Command::Check(args) => check::check(args),
         Command::Config(args) => match &args.action {
-            None => document::show(&args.ask, "/v1/config", parameters::with_defaults),
+            None => document::show(&args.ask, CONFIG.path, parameters::with_defaults),
             Some(cli::ConfigAction::Get { name }) => parameters::get(&args.ask, name.as_deref()),
             Some(cli::ConfigAction::Set(set)) => configuration::set(&args.ask, set),
             Some(cli::ConfigAction::Raise(raise)) => configuration::raise(&args.ask, raise),

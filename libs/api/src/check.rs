@@ -234,3 +234,7 @@ pub const CHECKPOINT: Endpoint<Checkpoint, Checkpoint> = Endpoint::put("/v1/chec
 pub const STATUS: Endpoint<Nothing, CheckStatus> = Endpoint::get("/v1/check");
 /// `PUT /v1/check` at the director.
 pub const SET_SPEED: Endpoint<CheckSpeed, CheckStatus> = Endpoint::put("/v1/check");
+/// `POST /v1/check` at a gateway.
+pub const START: Endpoint<Nothing, CheckStatus> = Endpoint::post("/v1/check");
+/// `DELETE /v1/check` at a gateway.
+pub const CANCEL: Endpoint<Nothing, CheckStatus> = Endpoint::delete("/v1/check");

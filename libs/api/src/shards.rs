@@ -222,8 +222,10 @@ pub const MERGE: Endpoint<Boundaries, ShardsChanged> = Endpoint::post("/v1/shard
 pub const MOVE: Endpoint<MoveShard, ShardsChanged> = Endpoint::post("/v1/shards/move");
 /// `POST /v1/shards/abandon` at a gateway.
 pub const ABANDON: Endpoint<AbandonShard, ShardsChanged> = Endpoint::post("/v1/shards/abandon");
-/// The path at a gateway where `PUT` pauses balancing and `DELETE` resumes it.
-pub const PAUSE_PATH: &str = "/v1/shards/pause";
+/// `PUT /v1/shards/pause` at a gateway.
+pub const PAUSE: Endpoint<Nothing, ShardsChanged> = Endpoint::put("/v1/shards/pause");
+/// `DELETE /v1/shards/pause` at a gateway.
+pub const RESUME: Endpoint<Nothing, ShardsChanged> = Endpoint::delete("/v1/shards/pause");
 /// `POST /v1/measurements` at a storage.
 pub const MEASURE: Endpoint<MeasureRequest, Measurement> = Endpoint::post("/v1/measurements");
 /// `POST /v1/sweeps` at a storage.

@@ -5,7 +5,9 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use plinth_api::coordinator::{NODES, Nodes};
+use plinth_api::config::{PATCH_CONFIG, RAISE_LEVEL};
+use plinth_api::coordinator::{CONFIG, NODES, Nodes};
+use plinth_api::members::ADD_MEMBER;
 use plinth_system_config::FORMAT_LEVEL;
 use reqwest::Method;
 use serde_json::Value;
@@ -48,6 +50,11 @@ fn report(
     ExitCode::SUCCESS
 }
 
+/// Returns the query of a change that can be a dry run.
+fn query(dry_run: bool) -> &'static str {
+    if dry_run { "?dry_run=true" } else { "" }
+}
+
 fn change(args: &AskArgs, set: &SetArgs) -> Result<Answer, Refused> {
     let mut parameters = serde_json::Map::new();
     for (name, value) in &set.assignments {
@@ -60,8 +67,8 @@ fn change(args: &AskArgs, set: &SetArgs) -> Result<Answer, Refused> {
     }
 
     let body = serde_json::json!({ "parameters": parameters });
-    let path = if set.dry_run { "/v1/config?dry_run=true" } else { "/v1/config" };
-    upon_what_is_read(args, &Method::PATCH, path, &body)
+    let path = format!("{}{}", PATCH_CONFIG.path, query(set.dry_run));
+    upon_what_is_read(args, &Method::PATCH, &path, &body)
 }
 
 /// Describes the first assignment that lowers a limit of the history, which storages then delete for good.
@@ -71,7 +78,7 @@ fn loss_of_history(args: &AskArgs, set: &SetArgs) -> Result<Option<String>, Refu
             continue;
         }
 
-        let config = exchange(args, "/v1/config", &Sent::Nothing, ANSWER)?.document;
+        let config = exchange(args, CONFIG.path, &Sent::Nothing, ANSWER)?.document;
         if let Some(current) = config["parameters"][name].as_u64()
             && *value < current
         {
@@ -93,7 +100,7 @@ fn upon_what_is_read(
 ) -> Result<Answer, Refused> {
     let mut tries = 1;
     loop {
-        let tag = exchange(args, "/v1/config", &Sent::Nothing, ANSWER)?.tag;
+        let tag = exchange(args, CONFIG.path, &Sent::Nothing, ANSWER)?.tag;
         let tag = tag.ok_or_else(|| {
             Refused::new(FAILURE, "the configuration was returned without an ETag".to_owned())
         })?;
@@ -121,8 +128,7 @@ pub(crate) fn raise(args: &AskArgs, raise: &RaiseArgs) -> ExitCode {
     }
 
     let body = serde_json::json!({ "level": level, "without": raise.without });
-    let query = if raise.dry_run { "?dry_run=true" } else { "" };
-    let path = format!("/v1/format_level{query}");
+    let path = format!("{}{}", RAISE_LEVEL.path, query(raise.dry_run));
     report(args, upon_what_is_read(args, &Method::PUT, &path, &body), raised)
 }
 
@@ -193,7 +199,7 @@ pub(crate) fn order(args: &AskArgs, action: &NodesAction) -> ExitCode {
         NodesAction::Undrain(order) => (order, "/drain", Sent::Delete),
         NodesAction::Remove(order) => (order, "", Sent::Delete),
     };
-    let query = if *dry_run { "?dry_run=true" } else { "" };
+    let query = query(*dry_run);
     report(args, exchange(args, &format!("/v1/nodes/{on}{drain}{query}"), &sent, CHANGE), ordered)
 }
 
@@ -222,13 +228,12 @@ fn ordered(document: &Value) -> String {
 
 /// Lists the coordinators, or adds or removes one and prints what became of it.
 pub(crate) fn order_member(args: &AskArgs, action: &MembersAction) -> ExitCode {
-    let query = |dry_run: bool| if dry_run { "?dry_run=true" } else { "" };
     let body;
     let (path, sent) = match action {
         MembersAction::List => return status::members(args),
         MembersAction::Add { service, address, dry_run } => {
             body = serde_json::json!({ "service": service, "address": address });
-            (format!("/v1/members{}", query(*dry_run)), Sent::Post(&body))
+            (format!("{}{}", ADD_MEMBER.path, query(*dry_run)), Sent::Post(&body))
         }
         MembersAction::Remove { service, dry_run, confirm: flags } => {
             let effect = format!("remove {service} from the coordinators");

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use plinth_api::coordinator::{ProcessRow, Recoveries};
+use plinth_api::coordinator::{ProcessRow, RECOVERIES, Recoveries};
 use plinth_api::director::LiveLayout;
 use plinth_api::gateway::ClusterStatus;
 use rustix::process::Signal;
@@ -258,7 +258,7 @@ fn restoration(cluster: &Cluster) -> Option<Restoration> {
 
         // Commits resume before the recovery is listed.
         let is_listed = |listed: &Recoveries| !listed.recoveries.is_empty();
-        let listed = cluster.poll("/v1/recoveries", REPORT_TIMEOUT, is_listed)?;
+        let listed = cluster.poll(RECOVERIES.path, REPORT_TIMEOUT, is_listed)?;
         Some(format!("{traces}/trace/{}", listed.recoveries.first()?.trace_id.as_ref()?))
     };
     Some(Restoration { source, trace: trace() })

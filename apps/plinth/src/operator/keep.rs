@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use plinth_api::ErrorCode;
 use plinth_api::coordinator::{CONFIG, HEALTH, NODES};
+use plinth_api::members::ADD_MEMBER;
 use plinth_node::keep::{Action, Goal, Step, Survey, list};
 use plinth_system_config::NodeState;
 use plinth_types::{NodeId, ServiceRef};
@@ -200,7 +201,7 @@ fn execute(args: &AskArgs, action: &Action) -> Result<(), Refused> {
             send(&format!("/v1/nodes/{node}"), &Sent::Delete)
         }
         Action::AddMember(service, address) => {
-            send("/v1/members", &Sent::Post(&json!({"service": service, "address": address})))
+            send(ADD_MEMBER.path, &Sent::Post(&json!({"service": service, "address": address})))
         }
         Action::RemoveMember(service) => send(&format!("/v1/members/{service}"), &Sent::Delete),
     }

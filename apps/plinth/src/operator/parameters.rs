@@ -6,6 +6,7 @@
 use std::io::IsTerminal as _;
 use std::process::ExitCode;
 
+use plinth_api::coordinator::CONFIG;
 use plinth_system_config::{Applied, Parameter, Parameters};
 use serde::Deserialize as _;
 use serde_json::{Value, json};
@@ -42,7 +43,7 @@ fn annotate(config: &Value, is_terminal: bool) -> Option<String> {
 
 /// Prints one value of the configuration, or all parameters.
 pub(crate) fn get(args: &AskArgs, name: Option<&str>) -> ExitCode {
-    let text = request(args, "/v1/config", None, ANSWER).and_then(|config| {
+    let text = request(args, CONFIG.path, None, ANSWER).and_then(|config| {
         let parameters = parameters(&config).ok_or_else(|| {
             Refused::new(FAILURE, "the response has no valid parameters".to_owned())
         })?;

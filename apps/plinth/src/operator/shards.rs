@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use plinth_api::backup::BackupStatus;
 use plinth_api::config::PatchState;
 use plinth_api::shards::{
-    ABANDON, AbandonShard, Boundaries, LIST, MERGE, MOVE, MoveShard, PAUSE_PATH, SPLIT, Shard,
+    ABANDON, AbandonShard, Boundaries, LIST, MERGE, MOVE, MoveShard, PAUSE, RESUME, SPLIT, Shard,
     ShardMove, Shards, ShardsChanged,
 };
 use plinth_types::{Key, Tag};
@@ -62,9 +62,9 @@ fn run(ask: &AskArgs, action: &ShardsAction) -> Result<(), Refused> {
         }
         ShardsAction::Pause => {
             let put = Sent::Change { method: &reqwest::Method::PUT, tag: "*", body: &json!({}) };
-            order(ask, PAUSE_PATH, &put, "balancing is paused")
+            order(ask, PAUSE.path, &put, "balancing is paused")
         }
-        ShardsAction::Resume => order(ask, PAUSE_PATH, &Sent::Delete, "balancing is resumed"),
+        ShardsAction::Resume => order(ask, RESUME.path, &Sent::Delete, "balancing is resumed"),
         ShardsAction::Abandon { shard, confirm } => abandon(ask, Tag(*shard), *confirm),
     }
 }

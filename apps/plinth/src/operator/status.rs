@@ -5,8 +5,10 @@ use std::process::ExitCode;
 
 use plinth_api::ErrorCode;
 use plinth_api::backup::BackupStatus;
-use plinth_api::coordinator::{ClusterHealth, Nodes, Recoveries};
-use plinth_api::diagnosis::{Census, Finding, NodeReleases, Traffic};
+use plinth_api::coordinator::{
+    ClusterHealth, HEALTH, MEMBERS, NODES, Nodes, RECOVERIES, Recoveries,
+};
+use plinth_api::diagnosis::{Census, Finding, NodeReleases, TRAFFIC, Traffic};
 use plinth_api::director::{LiveLayout, ServiceDisk};
 use plinth_api::gateway::ClusterStatus;
 use plinth_api::standby::{ClusterRole, StandbyState};
@@ -46,10 +48,10 @@ pub(crate) fn status(args: &AskArgs) -> ExitCode {
         status,
         backup,
         has_standby,
-        nodes: ask(args, "/v1/nodes"),
-        health: ask(args, "/v1/cluster/health"),
-        recoveries: ask(args, "/v1/recoveries"),
-        traffic: ask(args, "/v1/traffic"),
+        nodes: ask(args, NODES.path),
+        health: ask(args, HEALTH.path),
+        recoveries: ask(args, RECOVERIES.path),
+        traffic: ask(args, TRAFFIC.path),
         unix_ms: Runtime::real().unix_ms(),
     };
     say(&columns(seen.problems().into_iter().chain(seen.figures()).chain(seen.services())));
@@ -58,7 +60,7 @@ pub(crate) fn status(args: &AskArgs) -> ExitCode {
 
 /// Prints the nodes, including those that are down.
 pub(crate) fn nodes(args: &AskArgs) -> ExitCode {
-    document::show(args, "/v1/nodes", |document| {
+    document::show(args, NODES.path, |document| {
         summary::nodes(document, &census(args).unwrap_or_default().down)
     })
 }
@@ -66,9 +68,9 @@ pub(crate) fn nodes(args: &AskArgs) -> ExitCode {
 /// Prints the coordinators. Without a majority the list cannot be confirmed, so the last known one is printed.
 pub(crate) fn members(args: &AskArgs) -> ExitCode {
     if args.json {
-        return document::show(args, "/v1/members", |_| None);
+        return document::show(args, MEMBERS.path, |_| None);
     }
-    match exchange(args, "/v1/members", &Sent::Nothing, ANSWER) {
+    match exchange(args, MEMBERS.path, &Sent::Nothing, ANSWER) {
         Ok(Answer { document, .. }) => {
             say(&summary::members(&document).unwrap_or_else(|| document::table(&document)));
         }
@@ -108,7 +110,7 @@ fn is_down(census: &Census, service: &ServiceRef) -> bool {
 
 /// Returns none if no coordinator that has a configuration responds.
 pub(super) fn census(args: &AskArgs) -> Option<Census> {
-    ask::<ClusterHealth>(args, "/v1/cluster/health")?.census
+    ask::<ClusterHealth>(args, HEALTH.path)?.census
 }
 
 /// Returns one line for each combination of releases, with the nodes that run it.

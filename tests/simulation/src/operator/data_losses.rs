@@ -12,7 +12,7 @@ use bytes::Bytes;
 use http::{Method, StatusCode};
 use plinth_api::backup::BackupStatus;
 use plinth_api::coordinator::{self, RecoveryPlan};
-use plinth_api::shards::{self, AbandonShard, Boundaries, MoveShard, ShardsChanged};
+use plinth_api::shards::{self, AbandonShard, Boundaries, MoveShard};
 use plinth_api::{Client, Endpoint, Nothing, Target, storage};
 use plinth_system_config::{Recorded, Service};
 use plinth_types::{KeyRange, NodeId, ServiceRef, StoreId, Tag, Version};
@@ -27,7 +27,6 @@ use crate::nemesis::Directive;
 const DOOMED: &str = LANES[1];
 /// The first key of the doomed shard, and of the next one.
 const BOUNDARIES: [&str; 2] = ["ledger/m", "ledger/n"];
-const PAUSE_BALANCING: Endpoint<Nothing, ShardsChanged> = Endpoint::put(shards::PAUSE_PATH);
 const BACKUP: Endpoint<Nothing, BackupStatus> = Endpoint::get("/v1/backup");
 /// The nemesis has carried out a directive after this time.
 const TAKES_EFFECT: Duration = Duration::from_millis(2);
@@ -182,7 +181,7 @@ fn tag_of(recorded: &Recorded, key: &str) -> anyhow::Result<Tag> {
 
 /// Gives the doomed lane a shard, and stops the balancing, which would put other shards on its storages.
 async fn split(shift: &Shift<'_>) -> anyhow::Result<()> {
-    persist("pause balancing", async || shift.call(&PAUSE_BALANCING, &Nothing {}).await).await?;
+    persist("pause balancing", async || shift.call(&shards::PAUSE, &Nothing {}).await).await?;
     let split = Boundaries { keys: BOUNDARIES.map(Into::into).to_vec() };
     persist("order a split", async || shift.call(&shards::SPLIT, &split).await).await?;
     persist("split", async || {

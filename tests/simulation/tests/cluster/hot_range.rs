@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail, ensure};
 use futures::future::try_join_all;
-use plinth_api::shards::{self, Shards, ShardsChanged};
-use plinth_api::{Endpoint, Nothing, Target};
+use plinth_api::shards::{self, Shards};
+use plinth_api::{Nothing, Target};
 use plinth_client::Database;
 use plinth_runtime::{Runtime, Scope};
 use plinth_service::{Peers, Sender, Transport};
@@ -35,7 +35,6 @@ const READERS: usize = 64;
 const REQUEST_KEYS: usize = 10;
 const PERIOD: Duration = Duration::from_secs(4);
 const TIMEOUT: Duration = Duration::from_secs(30);
-const PAUSE: Endpoint<Nothing, ShardsChanged> = Endpoint::put(shards::PAUSE_PATH);
 
 fn key(number: usize) -> Key {
     Key::from(format!("{number:05}").as_str())
@@ -211,7 +210,7 @@ fn a_hot_range_reaches_70_percent_of_the_uniform_rate_within_five_minutes() -> a
 fn a_hot_range_stays_slow_while_balancing_is_paused() -> anyhow::Result<()> {
     simulate(async |trial, uniform| {
         let gateway = Target::address(trial.gateway.address());
-        trial.peers.call(&gateway, &PAUSE, &Nothing {}, None, TIMEOUT).await?;
+        trial.peers.call(&gateway, &shards::PAUSE, &Nothing {}, None, TIMEOUT).await?;
         for _ in 0..12 {
             let (rate, listing) = trial.measure().await?;
             ensure!(100 * rate < 45 * uniform, "{rate} of {uniform} requests/s");

@@ -18,7 +18,6 @@ use tokio::time::{Instant, sleep};
 const PATIENCE: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(20);
 const ROUND_TRIPS: usize = 3;
-const PAUSE: Endpoint<Nothing, ShardsChanged> = Endpoint::put(shards::PAUSE_PATH);
 /// The fault points that make an earlier copy look complete. A copy that fetches history flushes afterwards. That leaves
 /// the earlier copy behind the logs, and the director would reject it for that reason alone.
 const LATE_RETURN: [&str; 3] =
@@ -80,7 +79,7 @@ fn survives_round_trips(faults: &[&str]) -> bool {
         let operator = Operator { gateway, peers };
         operator.gateway.ready(PATIENCE).await?;
         assert!(matches!(operator.gateway.put("m/key", "value").await, Fate::Committed(_)));
-        operator.order(&PAUSE, &Nothing {}).await;
+        operator.order(&shards::PAUSE, &Nothing {}).await;
         operator.order(&shards::SPLIT, &Boundaries { keys: vec!["m".into(), "n".into()] }).await;
         let home = operator.shard_when(|it| it.nodes.len() == 1).await.nodes.remove(0);
         let away = nodes.iter().find(|node| **node != home).expect("another node");

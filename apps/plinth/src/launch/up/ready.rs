@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use plinth_api::backup::{BackupStatus, JobStatus};
-use plinth_api::coordinator::{ProcessRow, Processes, Recoveries};
+use plinth_api::coordinator::{PROCESSES, ProcessRow, Processes, RECOVERIES, Recoveries};
 use plinth_api::gateway::ClusterStatus;
 use plinth_api::standby::StandbyStatus;
 use plinth_runtime::Runtime;
@@ -207,7 +207,7 @@ async fn follow_restore(
 }
 
 async fn recovery_trace(client: &reqwest::Client, gateways: &[String]) -> Option<String> {
-    let all: Recoveries = get(client, gateways.first()?, "/v1/recoveries").await.ok()?;
+    let all: Recoveries = get(client, gateways.first()?, RECOVERIES.path).await.ok()?;
     all.recoveries.into_iter().next()?.trace_id
 }
 
@@ -217,7 +217,7 @@ async fn processes(
 ) -> anyhow::Result<Vec<ProcessRow>> {
     let mut last = anyhow!("there is no gateway");
     for gateway in gateways {
-        match get::<Processes>(client, gateway, "/v1/processes").await {
+        match get::<Processes>(client, gateway, PROCESSES.path).await {
             Ok(answer) => return Ok(answer.processes),
             Err(error) => last = error,
         }

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
+use plinth_api::coordinator::CONFIG;
 use plinth_api::users::{AuthenticationSwitch, NewUser};
 use plinth_node::cluster_file::token_hash;
 use plinth_system_config::{Authentication, User};
@@ -131,7 +132,7 @@ fn pruning(args: &AskArgs, declared: &Users) -> Result<Option<String>, Refused> 
 }
 
 fn configuration(args: &AskArgs) -> Result<Configuration, Refused> {
-    let configuration: Configuration = insist(args, "/v1/config", &Sent::Nothing)?.read()?;
+    let configuration: Configuration = insist(args, CONFIG.path, &Sent::Nothing)?.read()?;
     if configuration.redacted {
         let message = "only the administrator may change users; use --admin-token-file FILE";
         return Err(Refused::new(FAILURE, message.to_owned()));

@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use axum::extract::State;
-use plinth_api::check::{CheckSpeed, CheckStatus, SET_SPEED, STATUS};
+use plinth_api::check::{CANCEL, CheckSpeed, CheckStatus, SET_SPEED, START, STATUS};
 use plinth_api::{Endpoint, ErrorCode, Nothing, Target};
-use plinth_service::{Answer, Fails as _, Failure, Json, LED, Query, Routes};
+use plinth_service::{Answer, Failure, Json, LED, Query, Routes, operations};
 use serde::Serialize;
-use utoipa_axum::routes;
 
 use crate::http::parse::NoBody;
 use crate::http::state::HttpGateway;
@@ -15,20 +14,22 @@ use crate::http::state::HttpGateway;
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) fn routes() -> Routes<HttpGateway> {
-    Routes::new()
-        .administrator(routes!(get_check).fails(LED))
-        .administrator(routes!(start_check).fails(LED))
-        .administrator(routes!(cancel_check).fails(LED))
+    operations! {
+        tag = "cluster";
+
+        /// Returns the progress and the findings of the replica check.
+        administrator: custom(STATUS, get_check).fails(LED);
+        /// Starts comparing all replicas at full speed, unless such a pass is running. Poll `GET /v1/check` for the result.
+        administrator: custom(START, start_check).fails(LED);
+        /// Slows the running pass down to background speed.
+        administrator: custom(CANCEL, cancel_check).fails(LED);
+    }
 }
 
-/// Returns the progress and the findings of the replica check.
-#[utoipa::path(get, path = "/v1/check", tag = "cluster", responses((status = 200, body = CheckStatus)))]
 async fn get_check(State(gateway): State<HttpGateway>) -> Answer<CheckStatus> {
     forward(&gateway, &STATUS, &Nothing {}).await
 }
 
-/// Starts comparing all replicas at full speed, unless such a pass is running. Poll `GET /v1/check` for the result.
-#[utoipa::path(post, path = "/v1/check", tag = "cluster", responses((status = 200, body = CheckStatus)))]
 async fn start_check(
     State(gateway): State<HttpGateway>,
     _: Query<Nothing>,
@@ -37,8 +38,6 @@ async fn start_check(
     forward(&gateway, &SET_SPEED, &CheckSpeed { fast: true }).await
 }
 
-/// Slows the running pass down to background speed.
-#[utoipa::path(delete, path = "/v1/check", tag = "cluster", responses((status = 200, body = CheckStatus)))]
 async fn cancel_check(
     State(gateway): State<HttpGateway>,
     _: Query<Nothing>,

@@ -7,21 +7,17 @@ use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 use http::HeaderMap;
 use plinth_api::config::{
-    ConfigPatch, ConfigPatched, LevelRaised, PATCH_CONFIG, PatchQuery, PatchState, RAISE_LEVEL,
-    RaiseLevel,
+    ConfigPatch, PATCH_CONFIG, PatchQuery, PatchState, RAISE_LEVEL, RaiseLevel,
 };
-use plinth_api::coordinator::{
-    BeginRecovery, Begun, CarriedOut, CarryOut, ClusterHealth, PlanQuery, Processes, Recoveries,
-    RecoveryPlan,
-};
-use plinth_api::diagnosis::{Traffic, TrafficQuery};
+use plinth_api::coordinator::{self, BeginRecovery, CarryOut, ClusterHealth, PlanQuery};
+use plinth_api::diagnosis::{TRAFFIC, Traffic, TrafficQuery};
 use plinth_api::director::LiveLayout;
 use plinth_api::gateway::ClusterStatus;
 use plinth_api::resources::ResourceHistory;
-use plinth_api::{Answered, ErrorCode, Nothing, Target, coordinator, director};
+use plinth_api::{Answered, ErrorCode, Nothing, Target, director};
 use plinth_service::{
     Answer, Caller, Condition, Fails as _, Failure, Json, LED, Query, Routes, changed,
-    config_response, tagged,
+    config_response, operations, tagged,
 };
 use plinth_system_config::SystemConfig;
 use plinth_types::ServiceRef;
@@ -55,27 +51,55 @@ const PATCH_REFUSALS: &[ErrorCode] = &[
 ];
 
 pub(crate) fn routes() -> Routes<HttpGateway> {
+    let derived = operations! {
+        tag = "cluster";
+
+        /// Returns how many node failures the cluster tolerates, and what is missing. Also works during an outage.
+        observer: custom(coordinator::HEALTH, get_cluster_health);
+        /// Returns the rates of requests for keys and transactions over the last five minutes or hour, summed over all gateways.
+        observer: query(TRAFFIC, get_traffic);
+        /// Changes the given parameters atomically. Other parameters keep their values.
+        administrator: custom(PATCH_CONFIG, patch_config)
+            .parameters::<PatchQuery>()
+            .if_match("The ETag of the current configuration, or *")
+            .returns_made_or_recorded()
+            .fails(LED)
+            .fails(PATCH_REFUSALS);
+        /// Raises the format level. Every node must support the new level, and it cannot be lowered again.
+        administrator: custom(RAISE_LEVEL, raise_format_level)
+            .parameters::<PatchQuery>()
+            .if_match("The ETag of the current configuration, or *")
+            .returns_made_or_recorded()
+            .fails(LED)
+            .fails(PATCH_REFUSALS)
+            .fails(&[ErrorCode::NotFound]);
+        /// Returns the latest recoveries, newest first.
+        observer: custom(coordinator::RECOVERIES, list_recoveries).fails(LED);
+        /// Starts a recovery, and returns without waiting for it. `/v1/status` shows its progress.
+        administrator: custom(coordinator::BEGIN_RECOVERY, begin_recovery)
+            .fails(LED)
+            .fails(&[ErrorCode::Overloaded]);
+        /// Returns a manual recovery plan and its risks, if the cluster cannot recover by itself.
+        observer: custom(coordinator::RECOVERY_PLAN, get_recovery_plan)
+            .parameters::<PlanQuery>()
+            .fails(LED)
+            .fails(DECIDED);
+        /// Applies the recovery plan, provided that it still has this `id`. `/v1/status` shows the progress.
+        administrator: custom(coordinator::CARRY_OUT, carry_out_recovery_plan)
+            .fails(LED)
+            .fails(DECIDED)
+            .fails(&[ErrorCode::Superseded]);
+        /// Returns the cluster's processes and their roles.
+        observer: custom(coordinator::PROCESSES, list_processes).fails(LED);
+    };
     Routes::new()
         .observer(routes!(status))
-        .observer(routes!(health))
-        .observer(routes!(traffic))
         .observer(routes!(resources))
         .observer(routes!(config).fails(LED))
-        .administrator(routes!(patch_config).fails(LED).fails(PATCH_REFUSALS))
-        .administrator(
-            routes!(raise_format_level)
-                .fails(LED)
-                .fails(PATCH_REFUSALS)
-                .fails(&[ErrorCode::NotFound]),
-        )
         .observer(routes!(layout).fails(&[ErrorCode::NotReady]))
-        .observer(routes!(recoveries).fails(LED))
-        .administrator(routes!(begin_recovery).fails(LED).fails(&[ErrorCode::Overloaded]))
-        .observer(routes!(recovery_plan).fails(LED).fails(DECIDED))
-        .administrator(routes!(carry_out).fails(LED).fails(DECIDED).fails(&[ErrorCode::Superseded]))
-        .observer(routes!(processes).fails(LED))
         // Open like `/metrics` and `/v1/info`, or Prometheus would need the administrator's token.
         .anyone(routes!(scrape_targets).fails(LED))
+        .merge(derived)
 }
 
 /// The live layout: as the appointed director tells it, else as it was last followed.
@@ -104,17 +128,12 @@ async fn status(State(gateway): State<HttpGateway>, caller: Caller) -> Answer<Cl
     Ok(Json(caller.view(gateway.observer().status().await)))
 }
 
-/// Returns the rates of requests for keys and transactions over the last five minutes or hour, summed over all gateways.
-#[utoipa::path(get, path = "/v1/traffic", operation_id = "get_traffic", tag = "cluster", params(TrafficQuery), responses((status = 200, body = Traffic)))]
-async fn traffic(
-    State(gateway): State<HttpGateway>,
-    Query(query): Query<TrafficQuery>,
-) -> Json<Traffic> {
+async fn get_traffic(gateway: HttpGateway, query: TrafficQuery) -> Answer<Traffic> {
     let history = gateway.traffic();
     if query.local {
-        return Json(history.local(query.hour));
+        return Ok(Json(history.local(query.hour)));
     }
-    Json(history.cluster(gateway.coordinators(), query.hour).await)
+    Ok(Json(history.cluster(gateway.coordinators(), query.hour).await))
 }
 
 /// Returns the nodes' processor time, memory and sync times over the last hour. Also works during an outage.
@@ -143,16 +162,6 @@ async fn config(
     Ok(tagged(&asked, &tag, served(Answered { body: config_response(caller, body), served_by })))
 }
 
-/// Changes the given parameters atomically. Other parameters keep their values.
-#[utoipa::path(
-    patch, path = "/v1/config", tag = "cluster",
-    params(PatchQuery, ("If-Match" = String, Header, description = "The ETag of the current configuration, or *")),
-    request_body = ConfigPatch,
-    responses(
-        (status = 200, description = "The change is durable, was not needed, or passed a dry run", body = ConfigPatched),
-        (status = 202, description = "No epoch is ready. The coordinators recorded the change, and the next epoch will store it", body = ConfigPatched),
-    )
-)]
 async fn patch_config(
     State(gateway): State<HttpGateway>,
     Query(query): Query<PatchQuery>,
@@ -166,16 +175,6 @@ async fn patch_config(
     Ok(changed(answer.served_by, answer.body))
 }
 
-/// Raises the format level. Every node must support the new level, and it cannot be lowered again.
-#[utoipa::path(
-    put, path = "/v1/format_level", tag = "cluster",
-    params(PatchQuery, ("If-Match" = String, Header, description = "The ETag of the current configuration, or *")),
-    request_body = RaiseLevel,
-    responses(
-        (status = 200, description = "The change is durable, was not needed, or passed a dry run", body = LevelRaised),
-        (status = 202, description = "No epoch is ready. The coordinators recorded the change, and the next epoch will store it", body = LevelRaised),
-    )
-)]
 async fn raise_format_level(
     State(gateway): State<HttpGateway>,
     Query(query): Query<PatchQuery>,
@@ -200,9 +199,7 @@ async fn layout(State(gateway): State<HttpGateway>, caller: Caller) -> Answer<Li
     Ok(Json(caller.view(live(&gateway).await?)))
 }
 
-/// Returns the latest recoveries, newest first.
-#[utoipa::path(get, path = "/v1/recoveries", operation_id = "list_recoveries", tag = "cluster", responses((status = 200, body = Recoveries)))]
-async fn recoveries(
+async fn list_recoveries(
     State(gateway): State<HttpGateway>,
     caller: Caller,
 ) -> Result<Response, Failure> {
@@ -210,11 +207,6 @@ async fn recoveries(
     Ok(served(answer.map(|recoveries| caller.view(recoveries))))
 }
 
-/// Starts a recovery, and returns without waiting for it. `/v1/status` shows its progress.
-#[utoipa::path(
-    post, path = "/v1/recoveries", tag = "cluster", request_body = BeginRecovery,
-    responses((status = 200, body = Begun))
-)]
 async fn begin_recovery(
     State(gateway): State<HttpGateway>,
     _: Query<Nothing>,
@@ -223,12 +215,7 @@ async fn begin_recovery(
     gateway.coordinators().order(&coordinator::BEGIN_RECOVERY, &request, ORDER).await.map(served)
 }
 
-/// Returns a manual recovery plan and its risks, if the cluster cannot recover by itself.
-#[utoipa::path(
-    get, path = "/v1/recovery_plan", operation_id = "get_recovery_plan", tag = "cluster", params(PlanQuery),
-    responses((status = 200, body = RecoveryPlan))
-)]
-async fn recovery_plan(
+async fn get_recovery_plan(
     State(gateway): State<HttpGateway>,
     caller: Caller,
     Query(query): Query<PlanQuery>,
@@ -238,13 +225,7 @@ async fn recovery_plan(
     Ok(served(answer.map(|plan| caller.view(plan))))
 }
 
-/// Applies the recovery plan, provided that it still has this `id`. `/v1/status` shows the progress.
-#[utoipa::path(
-    post, path = "/v1/recovery_plan", operation_id = "carry_out_recovery_plan", tag = "cluster",
-    request_body = CarryOut,
-    responses((status = 200, body = CarriedOut))
-)]
-async fn carry_out(
+async fn carry_out_recovery_plan(
     State(gateway): State<HttpGateway>,
     _: Query<Nothing>,
     Json(request): Json<CarryOut>,
@@ -252,9 +233,7 @@ async fn carry_out(
     gateway.coordinators().order(&coordinator::CARRY_OUT, &request, CARRYING_OUT).await.map(served)
 }
 
-/// Returns the cluster's processes and their roles.
-#[utoipa::path(get, path = "/v1/processes", operation_id = "list_processes", tag = "cluster", responses((status = 200, body = Processes)))]
-async fn processes(State(gateway): State<HttpGateway>) -> Result<Response, Failure> {
+async fn list_processes(State(gateway): State<HttpGateway>) -> Result<Response, Failure> {
     gateway.coordinators().ask(&coordinator::PROCESSES).await.map(served)
 }
 
@@ -273,9 +252,7 @@ async fn scrape_targets(State(gateway): State<HttpGateway>) -> Answer<Vec<Target
     Ok(Json(vec![TargetGroup { targets }]))
 }
 
-/// Returns how many node failures the cluster tolerates, and what is missing. Also works during an outage.
-#[utoipa::path(get, path = "/v1/cluster/health", operation_id = "get_cluster_health", tag = "cluster", responses((status = 200, body = ClusterHealth)))]
-async fn health(State(gateway): State<HttpGateway>) -> Response {
+async fn get_cluster_health(State(gateway): State<HttpGateway>) -> Response {
     match gateway.coordinators().ask(&coordinator::HEALTH).await {
         Ok(mut answer) => {
             let health = &mut answer.body;

@@ -5,12 +5,11 @@ use std::time::Duration;
 use axum::extract::State;
 use axum::response::Response;
 use plinth_api::config::PatchQuery;
-use plinth_api::coordinator::{self, Members};
-use plinth_api::members::{AddMember, MemberOrdered, ORDER_MEMBER, OrderMember};
+use plinth_api::coordinator;
+use plinth_api::members::{ADD_MEMBER, AddMember, ORDER_MEMBER, OrderMember, REMOVE_MEMBER};
 use plinth_api::{ErrorCode, Target};
-use plinth_service::{Fails as _, Failure, Json, LED, Path, Query, Routes};
+use plinth_service::{CHANGE_MADE, Failure, Json, LED, Path, Query, Routes, operations};
 use plinth_types::ServiceRef;
-use utoipa_axum::routes;
 
 use crate::http::parse::NoBody;
 use crate::http::respond::served;
@@ -24,26 +23,32 @@ const REFUSALS: &[ErrorCode] =
     &[ErrorCode::NotFound, ErrorCode::Unsatisfiable, ErrorCode::CommitUnknownResult];
 
 pub(crate) fn routes() -> Routes<HttpGateway> {
-    Routes::new()
-        .observer(routes!(members).fails(LED))
-        .administrator(routes!(add).fails(LED).fails(REFUSALS))
-        .administrator(routes!(remove).fails(LED).fails(REFUSALS))
+    operations! {
+        tag = "cluster";
+
+        /// Returns the coordinators, and the new membership if a change is in progress.
+        observer: custom(coordinator::MEMBERS, list_members).fails(LED);
+        /// Adds a running coordinator to the group, and returns when the change is durable.
+        administrator: custom(ADD_MEMBER, add_member)
+            .parameters::<PatchQuery>()
+            .returns(CHANGE_MADE)
+            .fails(LED)
+            .fails(REFUSALS);
+        /// Removes a coordinator from the group, and returns when the change is durable.
+        administrator: custom(REMOVE_MEMBER, remove_member)
+            .path_parameter::<ServiceRef>("service", "The coordinator, such as coordinator-1@node-1")
+            .parameters::<PatchQuery>()
+            .returns(CHANGE_MADE)
+            .fails(LED)
+            .fails(REFUSALS);
+    }
 }
 
-/// Returns the coordinators, and the new membership if a change is in progress.
-#[utoipa::path(get, path = "/v1/members", operation_id = "list_members", tag = "cluster", responses((status = 200, body = Members)))]
-async fn members(State(gateway): State<HttpGateway>) -> Result<Response, Failure> {
+async fn list_members(State(gateway): State<HttpGateway>) -> Result<Response, Failure> {
     gateway.coordinators().ask(&coordinator::MEMBERS).await.map(served)
 }
 
-/// Adds a running coordinator to the group, and returns when the change is durable.
-#[utoipa::path(
-    post, path = "/v1/members", operation_id = "add_member", tag = "cluster",
-    params(PatchQuery),
-    request_body = AddMember,
-    responses((status = 200, description = "The change is durable, was not needed, or passed a dry run", body = MemberOrdered))
-)]
-async fn add(
+async fn add_member(
     State(gateway): State<HttpGateway>,
     Query(query): Query<PatchQuery>,
     Json(AddMember { service, address }): Json<AddMember>,
@@ -58,13 +63,7 @@ async fn add(
     gateway.coordinators().order(&ORDER_MEMBER, &order, LIMIT).await.map(served)
 }
 
-/// Removes a coordinator from the group, and returns when the change is durable.
-#[utoipa::path(
-    delete, path = "/v1/members/{service}", operation_id = "remove_member", tag = "cluster",
-    params(("service" = ServiceRef, Path, description = "The coordinator, such as coordinator-1@node-1"), PatchQuery),
-    responses((status = 200, description = "The change is durable, was not needed, or passed a dry run", body = MemberOrdered))
-)]
-async fn remove(
+async fn remove_member(
     State(gateway): State<HttpGateway>,
     Path(service): Path<ServiceRef>,
     Query(query): Query<PatchQuery>,

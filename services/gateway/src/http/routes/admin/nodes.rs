@@ -4,12 +4,11 @@ use axum::extract::State;
 use axum::response::Response;
 use plinth_api::ErrorCode;
 use plinth_api::config::PatchQuery;
-use plinth_api::coordinator::{self, Nodes};
-use plinth_api::nodes::{NodeOrdered, ORDER_NODE, OrderNode};
-use plinth_service::{Fails as _, Failure, LED, Path, Query, Routes, changed};
+use plinth_api::coordinator;
+use plinth_api::nodes::{DRAIN_NODE, ORDER_NODE, OrderNode, REMOVE_NODE, USE_NODE_AGAIN};
+use plinth_service::{Failure, LED, Path, Query, Routes, changed, operations};
 use plinth_system_config::NodeState;
 use plinth_types::NodeId;
-use utoipa_axum::routes;
 
 use crate::cluster::CHANGE;
 use crate::http::parse::NoBody;
@@ -20,30 +19,44 @@ use crate::http::state::HttpGateway;
 const REFUSALS: &[ErrorCode] =
     &[ErrorCode::NotFound, ErrorCode::Unsatisfiable, ErrorCode::CommitUnknownResult];
 
+/// Describes the parameter of the paths.
+const NODE_NAME: &str = "The node's name, such as node-4";
+
 pub(crate) fn routes() -> Routes<HttpGateway> {
-    Routes::new()
-        .observer(routes!(nodes).fails(LED))
-        .administrator(routes!(drain).fails(LED).fails(REFUSALS))
-        .administrator(routes!(use_again).fails(LED).fails(REFUSALS))
-        .administrator(routes!(remove).fails(LED).fails(REFUSALS))
+    operations! {
+        tag = "cluster";
+
+        /// Returns the running nodes with their workers, and the nodes that are draining or removed.
+        observer: custom(coordinator::NODES, list_nodes).fails(LED);
+        /// Moves all services and data off a node. `ordered` in `GET /v1/nodes` shows what remains.
+        administrator: custom(DRAIN_NODE, drain_node)
+            .path_parameter::<NodeId>("node", NODE_NAME)
+            .parameters::<PatchQuery>()
+            .returns_made_or_recorded()
+            .fails(LED)
+            .fails(REFUSALS);
+        /// Returns a draining or removed node to service.
+        administrator: custom(USE_NODE_AGAIN, use_node_again)
+            .path_parameter::<NodeId>("node", NODE_NAME)
+            .parameters::<PatchQuery>()
+            .returns_made_or_recorded()
+            .fails(LED)
+            .fails(REFUSALS);
+        /// Removes a drained node, which is then not used even if it reports.
+        administrator: custom(REMOVE_NODE, remove_node)
+            .path_parameter::<NodeId>("node", NODE_NAME)
+            .parameters::<PatchQuery>()
+            .returns_made_or_recorded()
+            .fails(LED)
+            .fails(REFUSALS);
+    }
 }
 
-/// Returns the running nodes with their workers, and the nodes that are draining or removed.
-#[utoipa::path(get, path = "/v1/nodes", operation_id = "list_nodes", tag = "cluster", responses((status = 200, body = Nodes)))]
-async fn nodes(State(gateway): State<HttpGateway>) -> Result<Response, Failure> {
+async fn list_nodes(State(gateway): State<HttpGateway>) -> Result<Response, Failure> {
     gateway.coordinators().ask(&coordinator::NODES).await.map(served)
 }
 
-/// Moves all services and data off a node. `ordered` in `GET /v1/nodes` shows what remains.
-#[utoipa::path(
-    post, path = "/v1/nodes/{node}/drain", operation_id = "drain_node", tag = "cluster",
-    params(("node" = NodeId, Path, description = "The node's name, such as node-4"), PatchQuery),
-    responses(
-        (status = 200, description = "The change is durable, was not needed, or passed a dry run", body = NodeOrdered),
-        (status = 202, description = "No epoch is ready. The coordinators recorded the change, and the next epoch will store it", body = NodeOrdered),
-    )
-)]
-async fn drain(
+async fn drain_node(
     State(gateway): State<HttpGateway>,
     Path(node): Path<NodeId>,
     Query(query): Query<PatchQuery>,
@@ -52,16 +65,7 @@ async fn drain(
     stand(&gateway, node, NodeState::Draining, query).await
 }
 
-/// Returns a draining or removed node to service.
-#[utoipa::path(
-    delete, path = "/v1/nodes/{node}/drain", operation_id = "use_node_again", tag = "cluster",
-    params(("node" = NodeId, Path, description = "The node's name, such as node-4"), PatchQuery),
-    responses(
-        (status = 200, description = "The change is durable, was not needed, or passed a dry run", body = NodeOrdered),
-        (status = 202, description = "No epoch is ready. The coordinators recorded the change, and the next epoch will store it", body = NodeOrdered),
-    )
-)]
-async fn use_again(
+async fn use_node_again(
     State(gateway): State<HttpGateway>,
     Path(node): Path<NodeId>,
     Query(query): Query<PatchQuery>,
@@ -70,16 +74,7 @@ async fn use_again(
     stand(&gateway, node, NodeState::InUse, query).await
 }
 
-/// Removes a drained node, which is then not used even if it reports.
-#[utoipa::path(
-    delete, path = "/v1/nodes/{node}", operation_id = "remove_node", tag = "cluster",
-    params(("node" = NodeId, Path, description = "The node's name, such as node-4"), PatchQuery),
-    responses(
-        (status = 200, description = "The change is durable, was not needed, or passed a dry run", body = NodeOrdered),
-        (status = 202, description = "No epoch is ready. The coordinators recorded the change, and the next epoch will store it", body = NodeOrdered),
-    )
-)]
-async fn remove(
+async fn remove_node(
     State(gateway): State<HttpGateway>,
     Path(node): Path<NodeId>,
     Query(query): Query<PatchQuery>,

@@ -2,14 +2,13 @@
 
 use axum::extract::State;
 use plinth_api::shards::{
-    AbandonShard, Boundaries, CHANGE, ChangeShards, LIST, MoveShard, REFUSALS, Shards,
-    ShardsChanged,
+    ABANDON, AbandonShard, Boundaries, CHANGE, ChangeShards, LIST, MERGE, MOVE, MoveShard, PAUSE,
+    REFUSALS, RESUME, SPLIT, Shards, ShardsChanged,
 };
 use plinth_api::{ErrorCode, Nothing, Target};
-use plinth_service::{Answer, Fails as _, Failure, Json, LED, Query, Routes};
+use plinth_service::{Answer, Failure, Json, LED, Query, Routes, operations};
 use plinth_system_config::{Feature, ShardChange, ShardError};
 use tokio::time::{Duration, Instant, sleep};
-use utoipa_axum::routes;
 
 use crate::cluster::CHANGE as CHANGE_LIMIT;
 use crate::http::parse::NoBody;
@@ -21,17 +20,26 @@ const RECOVERY_WAIT: Duration = Duration::from_secs(3);
 const RETRY: Duration = Duration::from_millis(50);
 
 pub(crate) fn routes() -> Routes<HttpGateway> {
-    Routes::new()
-        .observer(routes!(list_shards).fails(LED))
-        .administrator(routes!(split_shards).fails(LED).fails(REFUSALS))
-        .administrator(routes!(merge_shards).fails(LED).fails(REFUSALS))
-        .administrator(routes!(move_shard).fails(LED).fails(REFUSALS))
-        .administrator(routes!(abandon_shard).fails(LED).fails(REFUSALS))
-        .administrator(routes!(pause_balancing, resume_balancing).fails(LED).fails(REFUSALS))
+    operations! {
+        tag = "shards";
+
+        /// Returns the shards with their sizes, load, nodes and moves.
+        observer: custom(LIST, list_shards).fails(LED);
+        /// Makes a shard begin at each of the keys. This ends the epoch. These boundaries are never merged automatically.
+        administrator: custom(SPLIT, split_shards).fails(LED).fails(REFUSALS);
+        /// Merges the shard that begins at each key with the one before it, after moving it to that one's nodes. This ends the epoch.
+        administrator: custom(MERGE, merge_shards).fails(LED).fails(REFUSALS);
+        /// Moves one copy of a shard. Unless balancing is paused, it may be moved again.
+        administrator: custom(MOVE, move_shard).fails(LED).fails(REFUSALS);
+        /// Replaces an unavailable shard with an empty one. Its keys are lost for good, unless they are restored from a backup.
+        administrator: custom(ABANDON, abandon_shard).fails(LED).fails(REFUSALS);
+        /// Pauses automatic splits, merges and balancing. Repairs, drains and moves in progress continue.
+        administrator: custom(PAUSE, pause_balancing).fails(LED).fails(REFUSALS);
+        /// Resumes automatic splits, merges and balancing.
+        administrator: custom(RESUME, resume_balancing).fails(LED).fails(REFUSALS);
+    }
 }
 
-/// Returns the shards with their sizes, load, nodes and moves.
-#[utoipa::path(get, path = "/v1/shards", tag = "shards", responses((status = 200, body = Shards)))]
 async fn list_shards(State(gateway): State<HttpGateway>) -> Answer<Shards> {
     let peers = gateway.context().peers();
     let list = |director: Target| async move {
@@ -46,8 +54,6 @@ async fn list_shards(State(gateway): State<HttpGateway>) -> Answer<Shards> {
     when_ready(&gateway, list).await
 }
 
-/// Makes a shard begin at each of the keys. This ends the epoch. These boundaries are never merged automatically.
-#[utoipa::path(post, path = "/v1/shards/split", tag = "shards", request_body = Boundaries, responses((status = 200, body = ShardsChanged)))]
 async fn split_shards(
     State(gateway): State<HttpGateway>,
     _: Query<Nothing>,
@@ -56,8 +62,6 @@ async fn split_shards(
     order(&gateway, ShardChange::Split(at.keys.into_iter().collect())).await
 }
 
-/// Merges the shard that begins at each key with the one before it, after moving it to that one's nodes. This ends the epoch.
-#[utoipa::path(post, path = "/v1/shards/merge", tag = "shards", request_body = Boundaries, responses((status = 200, body = ShardsChanged)))]
 async fn merge_shards(
     State(gateway): State<HttpGateway>,
     _: Query<Nothing>,
@@ -66,8 +70,6 @@ async fn merge_shards(
     order(&gateway, ShardChange::Merge(at.keys.into_iter().collect())).await
 }
 
-/// Moves one copy of a shard. Unless balancing is paused, it may be moved again.
-#[utoipa::path(post, path = "/v1/shards/move", tag = "shards", request_body = MoveShard, responses((status = 200, body = ShardsChanged)))]
 async fn move_shard(
     State(gateway): State<HttpGateway>,
     _: Query<Nothing>,
@@ -76,8 +78,6 @@ async fn move_shard(
     order(&gateway, ShardChange::Move { tag: shard, from, to }).await
 }
 
-/// Replaces an unavailable shard with an empty one. Its keys are lost for good, unless they are restored from a backup.
-#[utoipa::path(post, path = "/v1/shards/abandon", tag = "shards", request_body = AbandonShard, responses((status = 200, body = ShardsChanged)))]
 async fn abandon_shard(
     State(gateway): State<HttpGateway>,
     _: Query<Nothing>,
@@ -86,8 +86,6 @@ async fn abandon_shard(
     order(&gateway, ShardChange::Abandon(shard)).await
 }
 
-/// Pauses automatic splits, merges and balancing. Repairs, drains and moves in progress continue.
-#[utoipa::path(put, path = "/v1/shards/pause", tag = "shards", responses((status = 200, body = ShardsChanged)))]
 async fn pause_balancing(
     State(gateway): State<HttpGateway>,
     _: Query<Nothing>,
@@ -96,8 +94,6 @@ async fn pause_balancing(
     order(&gateway, ShardChange::Pause(true)).await
 }
 
-/// Resumes automatic splits, merges and balancing.
-#[utoipa::path(delete, path = "/v1/shards/pause", tag = "shards", responses((status = 200, body = ShardsChanged)))]
 async fn resume_balancing(
     State(gateway): State<HttpGateway>,
     _: Query<Nothing>,
