@@ -123,43 +123,18 @@ fn leader_that_cannot_be_called_never_leads_again() {
     }
 }
 
-/// Returns the longest pause if commits wait for the log on the leader's node, and nothing on that node responds.
+/// Returns the longest pause if commits wait for the log on the leader's node, and that log does not respond.
+/// The other coordinators cannot call the leader, so its successor does not get its vote.
 fn pause_under_excluded_leader(control: Option<&str>) -> Duration {
     let mut trial = Trial::start(3, NEAR, Role::Leader, control);
-    switch_on_at_node(&trial, &trial.victim, UNRESPONSIVE);
-    trial.testbed.pass(ms(8_000));
-    println!("{control:?}: {}", trial.account());
-    trial.pauses()[0]
-}
+    switch_on_at_coordinator(&trial, &trial.entry, CUT_CALLER);
+    switch_on_at_coordinator(&trial, &trial.peer, CUT_CALLER);
+    switch_on_at_coordinator(&trial, &trial.victim, CUT_CALLEE);
+    let log = format!("log-1@{}", trial.victim);
+    trial.testbed.world.faults().switch_on_at(&log, UNRESPONSIVE, When::Always);
 
-#[test]
-fn zz_sweep() {
-    for control in [None, Some("coordinator.excluded_leader_stands_again")] {
-        for variant in 0..4 {
-            let mut trial = Trial::start(3, NEAR, Role::Leader, control);
-            switch_on_at_coordinator(&trial, &trial.entry, CUT_CALLER);
-            if variant % 2 == 1 {
-                switch_on_at_coordinator(&trial, &trial.peer, CUT_CALLER);
-            }
-            switch_on_at_coordinator(&trial, &trial.victim, CUT_CALLEE);
-            if variant < 2 {
-                let log = format!("log-1@{}", trial.victim);
-                trial.testbed.world.faults().switch_on_at(&log, UNRESPONSIVE, When::Always);
-            } else {
-                for kind in ["log", "foreman", "storage"] {
-                    let log = format!("{kind}-1@{}", trial.victim);
-                    trial.testbed.world.faults().switch_on_at(&log, NO_INCOMING, When::Always);
-                }
-            }
-            trial.testbed.pass(ms(8_000));
-            let marks = trial.testbed.world.faults().marks();
-            println!(
-                "{control:?} {variant} {:?}: {:?}",
-                marks.get("coordinator.left_excluded_node"),
-                &trial.pauses()[..2]
-            );
-        }
-    }
+    trial.testbed.pass(ms(8_000));
+    trial.pauses()[0]
 }
 
 #[test]
