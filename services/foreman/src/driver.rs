@@ -12,7 +12,7 @@ use plinth_service::{Context, STOPPING_CHECK};
 use plinth_store::{Disk, StoreError};
 use plinth_system_config::{FORMAT_LEVEL, NodeState, Stamp};
 use plinth_types::{ClusterId, Epoch, NodeId, ServiceKind, ServiceName, ServiceRef, StoreId};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
 use crate::config::{Config, GATEWAY_GRACE, LAST_REPORT, STOP_GRACE};
@@ -32,6 +32,14 @@ const ROOM: usize = 1 << 20;
 /// add a log that soon fills up too, and take the space that the storages need to empty the logs. A second log is always
 /// allowed, because the cluster needs one to outlast the loss of a node.
 const LEAST_FREE_BYTES: u64 = 64 << 20;
+
+/// Sends the response to a message.
+type Reply = Box<dyn FnOnce() + Send>;
+
+fn deferred<T: Send + 'static>(caller: oneshot::Sender<T>, response: T) -> Reply {
+    // The caller may have gone.
+    Box::new(move || drop(caller.send(response)))
+}
 
 pub(crate) struct Driver {
     context: Context,
@@ -203,6 +211,7 @@ impl Driver {
             let handover_ends = self.planned_stop.as_ref().map(PlannedStop::stop_at);
             let tick = self.machine.next_tick().filter(|_| !stop_asked);
             let tick = tick.map(|after| self.epoch + after);
+            let mut reply = None;
             tokio::select! {
                 biased;
                 written = self.records.finish(), if self.records.is_writing() => {
@@ -222,7 +231,7 @@ impl Driver {
                 () = until(handover_ends), if !stop_asked => self.end_handover(),
                 () = until(stop_rest_at) => {}
                 message = inbox.recv() => match message {
-                    Some(message) => self.take(disk, message)?,
+                    Some(message) => reply = self.take(disk, message)?,
                     None => return Ok(self.last_refusal),
                 },
                 () = until(tick) => self.machine.tick(self.epoch.elapsed()),
@@ -234,6 +243,11 @@ impl Driver {
                 self.machine.stop();
             }
             self.after_step().await?;
+
+            // The caller may rely on the report and on the recorded stores as soon as it has its response.
+            if let Some(send) = reply {
+                send();
+            }
         }
         self.records.finish().await?;
 
@@ -266,9 +280,8 @@ impl Driver {
         self.context.request_stop();
     }
 
-    fn take(&mut self, disk: &dyn Disk, message: Message) -> Result<(), DirectoryError> {
+    fn take(&mut self, disk: &dyn Disk, message: Message) -> Result<Option<Reply>, DirectoryError> {
         let now = self.epoch.elapsed();
-        // The caller may have gone: nobody waits for the answer then.
         match message {
             Message::Announce(announcement, answer) => {
                 let response = self.machine.announce(now, &announcement);
@@ -283,28 +296,28 @@ impl Driver {
                 if let Err(refusal) = &response {
                     tracing::warn!(worker = %announcement.name, pid = %announcement.pid, %refusal, "an announcement is refused");
                 }
-                let _ = answer.send(response);
+                return Ok(Some(deferred(answer, response)));
             }
             Message::Create(request, answer) => {
                 let created = match self.has_room_for(disk, request.name)? {
                     true => self.machine.create(now, &request),
                     false => Err(Refusal::Full { name: request.name, node: self.node().clone() }),
                 };
-                let _ = answer.send(created);
+                return Ok(Some(deferred(answer, created)));
             }
             Message::Remove(name, answer) => {
-                let _ = answer.send(self.machine.remove(name));
+                return Ok(Some(deferred(answer, self.machine.remove(name))));
             }
             Message::Retire(name, store, answer) => {
-                let _ = answer.send(self.machine.retire(name, store));
+                return Ok(Some(deferred(answer, self.machine.retire(name, store))));
             }
             Message::Discard(name, store, answer) => {
                 let discarded = self.discard(disk, name, store)?;
-                let _ = answer.send(discarded);
+                return Ok(Some(deferred(answer, discarded)));
             }
             Message::Resume(name, answer) => {
                 self.machine.want(now, name);
-                let _ = answer.send(Ok(()));
+                return Ok(Some(deferred(answer, Ok(()))));
             }
             Message::Refused { reason, is_final } => self.note_refusal(reason, is_final),
             // A node that has never been part of a cluster has nobody to wait for.
@@ -319,7 +332,7 @@ impl Driver {
                 self.machine.ended(now, name, number, last_words);
             }
         }
-        Ok(())
+        Ok(None)
     }
 
     /// Applies a coordinator's response to this node's report.
