@@ -1,18 +1,19 @@
 //! The authorities and the revoked certificates of etcd's clients, as the administrator sees and changes them.
 
 use axum::extract::State;
-use plinth_api::ErrorCode;
 use plinth_api::client_trust::{
     CHANGE_CLIENT_TRUST, ChangeClientTrust, ClientTrustChanged, ClientTrustReport, SetClientTrust,
 };
 use plinth_api::users::REFUSALS;
-use plinth_service::{Answer, Fails as _, Failure, Json, LED, Routes};
+use plinth_api::{ErrorCode, Nothing};
+use plinth_service::{Answer, Fails as _, Failure, Json, LED, Query, Routes};
 use plinth_system_config::ClientTrustChange;
 use plinth_tls::ClientPolicy;
 use utoipa_axum::routes;
 
 use crate::cluster::{ASK, CHANGE};
 use crate::errors::invalid;
+use crate::http::parse::NoBody;
 use crate::http::state::HttpGateway;
 
 const NO_TLS: &str = "this gateway does not serve etcd's API with TLS, so its clients could not show a certificate; start \
@@ -52,6 +53,7 @@ async fn show(State(gateway): State<HttpGateway>) -> Answer<ClientTrustReport> {
 )]
 async fn set(
     State(gateway): State<HttpGateway>,
+    _: Query<Nothing>,
     Json(request): Json<SetClientTrust>,
 ) -> Answer<ClientTrustChanged> {
     let authorities = request.authorities.map(|texts| checked(&gateway, &texts)).transpose()?;
@@ -76,6 +78,10 @@ fn checked(gateway: &HttpGateway, texts: &[String]) -> Result<Vec<String>, Failu
     delete, path = "/v1/client_trust", operation_id = "remove_client_trust", tag = "users",
     responses((status = 200, description = "The change is durable, and reaches other gateways within a second", body = ClientTrustChanged))
 )]
-async fn remove(State(gateway): State<HttpGateway>) -> Answer<ClientTrustChanged> {
+async fn remove(
+    State(gateway): State<HttpGateway>,
+    _: Query<Nothing>,
+    _: NoBody,
+) -> Answer<ClientTrustChanged> {
     change(&gateway, ClientTrustChange::Remove).await
 }
