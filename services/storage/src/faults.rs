@@ -39,7 +39,7 @@ impl ShardFaults {
 
         // Small sizes are legal. With the usual ones, a simulation has too few keys for any count to be known.
         stream.history_mut().set_short(is_short);
-        stream.counter_mut().set_small_blocks(has_small_blocks || counts_deleted_keys);
+        stream.key_counter_mut().set_small_blocks(has_small_blocks || counts_deleted_keys);
 
         ShardFaults {
             no_range_floors,
@@ -77,7 +77,7 @@ impl ShardFaults {
         let deleted: Vec<Key> =
             changes.filter(|(_, by)| *by == Some(-1)).map(|(key, _)| key.clone()).collect();
         for key in deleted {
-            stream.counter_mut().change(&key, Some(1), written.version);
+            stream.key_counter_mut().change(&key, Some(1), written.version);
         }
     }
 

@@ -592,12 +592,12 @@ impl Stream {
         &mut self.values
     }
 
-    pub(crate) fn counter(&self) -> &KeyCounter {
+    pub(crate) fn key_counter(&self) -> &KeyCounter {
         &self.counter
     }
 
     /// Returns the known numbers of keys.
-    pub fn counter_mut(&mut self) -> &mut KeyCounter {
+    pub fn key_counter_mut(&mut self) -> &mut KeyCounter {
         &mut self.counter
     }
 

@@ -66,7 +66,7 @@ impl PastReader {
         let RangeRead { range, reverse, .. } = &request.read;
         let counted = shards.serving(&range.from).ok();
         let counted = counted.filter(|_| request.content == RangeContent::Count && !reverse);
-        let known = counted.and_then(|stream| stream.counter().known_run(range, plan.version));
+        let known = counted.and_then(|stream| stream.key_counter().known_run(range, plan.version));
 
         self.reads.push(self.env.read_archive(move |store| {
             let read = ArchiveRead { is_unchecked, ..plan.clone() };

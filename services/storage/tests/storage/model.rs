@@ -209,7 +209,7 @@ impl Replica {
                 .into_iter()
                 .fold(Stream::restore(TAG, durable), Stream::with_archive),
         };
-        stream.counter_mut().set_small_blocks(true);
+        stream.key_counter_mut().set_small_blocks(true);
         Replica {
             disk,
             store,
