@@ -129,10 +129,11 @@ fn needs<'v>(view: &'v View<'_>) -> Vec<Need<'v>> {
     repair::missing_copies(view).into_iter().chain(draining).chain(crowded).collect()
 }
 
-/// Returns true if a copy is absent, needed or in progress. The next decisions then depend on the free space.
+/// Returns true if a copy is absent, stuck, needed or in progress. The next decisions then depend on the free space.
 pub(crate) fn is_unsettled(view: &View<'_>) -> bool {
     let is_changing = |team: &Team| {
-        let keeping_up = view.here(team).filter(|member| !view.is_full(member.store));
+        let keeps_up = |store| !view.is_full(store) && !view.is_stuck(store);
+        let keeping_up = view.here(team).filter(|member| keeps_up(member.store));
         keeping_up.count() < team.members.len() || !team.joining.is_empty()
     };
     let has_moves = !view.recorded.config.sharding.moves.is_empty();

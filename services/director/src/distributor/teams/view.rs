@@ -269,7 +269,7 @@ impl View<'_> {
     }
 
     /// Returns true if a member pops nothing of a tag, while another member does.
-    fn is_stuck(&self, store: StoreId) -> bool {
+    pub(super) fn is_stuck(&self, store: StoreId) -> bool {
         self.teams().any(|team| {
             let is_stuck = |member| self.stuck.contains(&(member, team.tag));
             let members = || team.members.iter().map(|member| member.store);

@@ -92,7 +92,10 @@ fn responding_member_is_dropped_for_a_nearly_full_disk_only_if_it_alone_is_stuck
     scene.stuck.extend([11, 12, 13].map(|store| (StoreId(store), Tag(1))));
     assert_eq!(scene.next(), None);
 
+    // The logs' disks are measured only while the teams are unsettled.
+    assert!(!scene.look(is_unsettled));
     scene.stuck.retain(|(store, _)| *store == ABSENT);
+    assert!(scene.look(is_unsettled));
     scene.step();
     assert_eq!(scene.team(1).0, [11, 12]);
 }
