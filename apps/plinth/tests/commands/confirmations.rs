@@ -164,13 +164,25 @@ fn an_empty_variable_or_a_misplaced_url_changes_nothing_even_with_yes() -> Outco
         ("restore --from gs://b/old --overwrite", "--from is a key"),
         ("restore --from /usr --overwrite", "--from is a key"),
         ("restore --all --into '' --overwrite", "--into is empty"),
-        ("users add a --expires-in 90", "90d"),
-        ("users grant billing --write=", "the prefix is empty"),
         ("restore --to s3://b/old --overwrite", "--to is a key"),
         ("backup start s3://b/prod --retention 30", "30d"),
         ("backup stop --cluster-id ''", "--cluster-id"),
     ] {
         let run = run(&gateway, Caller::Script, &format!("{line} --yes"), "")?;
+        let is_refused = run.status == Some(2) && run.changes.is_empty();
+        ensure!(is_refused && run.text.contains(advice), "{line}: {run:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_grant_without_its_prefix_or_a_lifetime_without_a_unit_is_refused() -> Outcome {
+    let gateway = start()?;
+    for (line, advice) in [
+        ("users grant billing --write=", "the prefix is empty"),
+        ("users add a --expires-in 90", "90d"),
+    ] {
+        let run = run(&gateway, Caller::Script, line, "")?;
         let is_refused = run.status == Some(2) && run.changes.is_empty();
         ensure!(is_refused && run.text.contains(advice), "{line}: {run:?}");
     }
