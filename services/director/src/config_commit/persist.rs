@@ -16,7 +16,7 @@ use plinth_telemetry::record_version;
 use plinth_types::{
     Key, LAST_CHANGE_KEY, Mutation, ServiceRef, StoreId, VERSIONS_SINCE, Value, Version,
 };
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::proof::Proof;
 use crate::config::{ASSIGN_LIMIT, RETRY, SHARD_CONFIG_WAIT};
@@ -27,6 +27,8 @@ use crate::epoch::plan::Plan;
 use crate::epoch::registry::WorkerStatus;
 use crate::meters::Step;
 
+/// How long after a failed commit the proxy's reason for its exit may arrive.
+const EXIT_REPORT_LIMIT: Duration = Duration::from_millis(100);
 /// After so long the status says what is waited for.
 const SLOW: Duration = Duration::from_secs(2);
 
@@ -112,8 +114,15 @@ pub(crate) async fn commit_system(
     };
     let proxy = plan.recruits.commit_proxies.first();
     let proxy = proxy.ok_or_else(|| Fatal::new("the epoch has no commit proxy"))?;
-    let committed =
-        ctx.tell_once(proxy, "committing the system transaction", COMMIT, &request, limit).await?;
+    let result =
+        ctx.tell_once(proxy, "committing the system transaction", COMMIT, &request, limit).await;
+    let committed = match result {
+        Ok(committed) => committed,
+        Err(fatal) if fatal.superseded || fatal.evidence.is_some() => return Err(fatal),
+        // A proxy that fails a commit exits, and only its monitor learns which peer was at fault. Without that evidence,
+        // every later recovery would choose the same peer.
+        Err(fatal) => return Err(timeout(EXIT_REPORT_LIMIT, ctx.failed()).await.unwrap_or(fatal)),
+    };
     record_version(&tracing::Span::current(), committed.version.0);
     Ok(committed.version)
 }

@@ -82,6 +82,14 @@ impl Progress {
         timeline.phases.last().filter(|_| has_changed).map(|(phase, ..)| *phase)
     }
 
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.timeline().blocker.is_some()
+    }
+
+    pub(crate) fn has_entered(&self, phase: RecoveryPhase) -> bool {
+        self.timeline().phases.iter().any(|(entered, ..)| *entered == phase)
+    }
+
     pub(crate) fn data(&self) -> Option<DataEstimate> {
         self.timeline().data
     }

@@ -44,7 +44,7 @@ use crate::{checker, historian, ratekeeper, watchdog};
 /// A cluster has no other way to become writable. No phase is undone or repeated: any failure ends the director, and its
 /// successor begins again at the top. Each phase must therefore leave a state from which another recovery can start.
 pub(crate) async fn recover(ctx: &EpochContext) -> Result<Infallible, Fatal> {
-    watchdog::start_reports(ctx);
+    watchdog::start_with_recovery(ctx);
 
     // Read the last recorded layout, which names the logs that may hold commits. This director's appointment has voided the
     // earlier ones, so none of them can record another layout after this read.

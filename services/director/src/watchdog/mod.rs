@@ -5,6 +5,7 @@
 //! The rules are in [`plinth_api::node_faults`].
 
 mod blame;
+mod isolation;
 mod packets;
 mod probation;
 mod processors;
@@ -47,9 +48,13 @@ pub(crate) fn start(ctx: &EpochContext, current: &CurrentPlan) {
     }
 }
 
-/// Starts to report the nodes' faults. A leader that is elected during the recovery needs them too.
-pub(crate) fn start_reports(ctx: &EpochContext) {
-    drop(ctx.service.scope().spawn("reporting faults", report_faults(ctx.clone())));
+/// Starts the tasks that a recovery needs. A leader that is elected during it must learn the nodes' faults too.
+pub(crate) fn start_with_recovery(ctx: &EpochContext) {
+    let scope = ctx.service.scope();
+    drop(scope.spawn("reporting faults", report_faults(ctx.clone())));
+    if !ctx.service.runtime().fault("director.stays_when_cut_off") {
+        drop(scope.spawn("testing connections", isolation::watch(ctx.clone())));
+    }
 }
 
 async fn patrol(ctx: EpochContext, current: CurrentPlan) {

@@ -164,6 +164,47 @@ fn leader_with_a_full_disk_does_not_resume_after_its_restart() {
     assert!(pauses[0] <= UNREACHABLE_PAUSE && pauses[1] > UNREACHABLE_PAUSE, "{pauses:?}");
 }
 
+/// Returns true if commits resume although the next director's node can run no log, and it cannot call one of the others.
+fn resumes_after_cut_off_director(control: Option<&str>) -> bool {
+    let mut trial = start(3, Role::Director, control);
+    trial.testbed.cluster.set_disk(&trial.victim, DiskDelays::default(), true);
+    for kind in ["log", "foreman"] {
+        let callee = format!("{kind}-1@{}", trial.entry);
+        trial.testbed.world.faults().switch_on_at(&callee, CUT_CALLEE, When::Always);
+    }
+    let director = format!("director-1@{}", trial.victim);
+    trial.testbed.world.faults().switch_on_at(&director, CUT_CALLER, When::Always);
+    let layout = live_layout(&mut trial.testbed, &trial.entry).recorded.config.layout;
+    assert!(trial.testbed.cluster.kill(&layout.sequencer));
+
+    trial.testbed.pass(ms(15_000));
+    let before = trial.commits.borrow().len();
+    trial.testbed.pass(ms(1_000));
+    trial.commits.borrow().len() > before
+}
+
+#[test]
+fn director_that_cannot_call_a_needed_log_gives_way() {
+    assert!(resumes_after_cut_off_director(None));
+    assert!(!resumes_after_cut_off_director(Some("director.stays_when_cut_off")));
+}
+
+#[test]
+fn log_that_fails_the_system_transaction_is_left_out() {
+    let mut trial = Trial::start(3, NEAR, Role::Log, None);
+    let pause = pause_without_sequencer(&mut trial, Duration::ZERO, |trial| {
+        let faults = trial.testbed.world.faults();
+        for node in [&trial.victim, &trial.peer, &trial.entry] {
+            for number in 1..10 {
+                let proxy = format!("commit-proxy-{number}@{node}");
+                faults.switch_on_at(&proxy, CUT_CALLER, When::Always);
+            }
+        }
+        faults.switch_on_at(&format!("log-1@{}", trial.victim), CUT_CALLEE, When::Always);
+    });
+    assert!(pause <= UNREACHABLE_PAUSE, "{}", trial.account());
+}
+
 /// Shields only the director, whose heartbeats continue, and restarts the writer's gateway. Returns true if the writer resumes.
 fn resumes_beside_shielded_director(control: Option<&str>) -> bool {
     let mut trial = start(3, Role::Director, control);
