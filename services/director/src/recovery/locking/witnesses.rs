@@ -16,6 +16,7 @@ use plinth_api::Nothing;
 use plinth_api::commit_proxy::Peer;
 use plinth_api::storage::{STATUS, Status};
 use plinth_system_config::{Recorded, StorageTeam};
+use plinth_telemetry::untraced;
 use plinth_types::{Epoch, ServiceRef, StoreId, Version};
 use tokio::time::sleep;
 
@@ -130,7 +131,7 @@ impl<'a> Witnesses<'a> {
 }
 
 async fn ask(ctx: &EpochContext, store: StoreId, peer: Peer) -> Response {
-    match ctx.call(&peer, STATUS, &Nothing {}, ASSIGN_LIMIT).await {
+    match untraced(ctx.call(&peer, STATUS, &Nothing {}, ASSIGN_LIMIT)).await {
         Ok(status) if status.store == store => {
             Response::Storage(store, Some(testimony(peer.service, &status)))
         }
