@@ -166,16 +166,16 @@ fn leader_with_a_full_disk_does_not_resume_after_its_restart() {
 
 /// Returns true if commits resume although the next director's node can run no log, and it cannot call one of the others.
 fn resumes_after_cut_off_director(control: Option<&str>) -> bool {
-    let mut trial = start(3, Role::Director, control);
+    let mut trial = start(3, Role::Log, control);
+    let layout = live_layout(&mut trial.testbed, &trial.entry).recorded.config.layout;
     trial.testbed.cluster.set_disk(&trial.victim, DiskDelays::default(), true);
     for kind in ["log", "foreman"] {
-        let callee = format!("{kind}-1@{}", trial.entry);
+        let callee = format!("{kind}-1@{}", trial.peer);
         trial.testbed.world.faults().switch_on_at(&callee, CUT_CALLEE, When::Always);
     }
     let director = format!("director-1@{}", trial.victim);
     trial.testbed.world.faults().switch_on_at(&director, CUT_CALLER, When::Always);
-    let layout = live_layout(&mut trial.testbed, &trial.entry).recorded.config.layout;
-    assert!(trial.testbed.cluster.kill(&layout.sequencer));
+    assert!(trial.testbed.cluster.kill(&layout.director));
 
     trial.testbed.pass(ms(15_000));
     let before = trial.commits.borrow().len();
