@@ -78,7 +78,7 @@ class Writes(ABC):
         self._mutate("add", key=key_json(key), operand=number)
 
     def atomic(self, operation: Operation, key: Key, operand: Data | int) -> None:
-        """Changes a value without a conflict. A number is encoded as eight bytes, little-endian, and needs a counter."""
+        """Changes a value without a conflict. A number is sent as eight bytes, little-endian, and needs a counter."""
         self._mutate(operation, key=key_json(key), operand=_operand(operand))
 
     def append(self, prefix: Key, value: Data) -> None:
