@@ -123,6 +123,8 @@ impl Simulation {
             .min_message_latency(*self.options.latency.start())
             .max_message_latency(*self.options.latency.end())
             .tcp_capacity(TCP_SEGMENTS)
+            // turmoil never frees the port of a failed connect, and a node that is cut off for good keeps trying.
+            .ephemeral_ports(10_000..=u16::MAX)
             .enable_random_order()
             .build()
     }
