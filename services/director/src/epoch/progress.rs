@@ -1,6 +1,6 @@
 //! What the director shows: the phases of its recovery, why it waits, and the latest results of the epoch's tasks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use plinth_api::director::{CopyProgress, DataEstimate, PhaseTime, RateStatus, St
 use plinth_api::shards::Shards;
 use plinth_api::shortcomings::{Shortcoming, sentences};
 use plinth_system_config::{PhaseDuration, RecoveryPhase};
-use plinth_types::{Epoch, StoreId};
+use plinth_types::{Epoch, NodeId, StoreId};
 use tokio::sync::watch;
 
 /// The state shown before an appointment.
@@ -82,8 +82,9 @@ impl Progress {
         timeline.phases.last().filter(|_| has_changed).map(|(phase, ..)| *phase)
     }
 
-    pub(crate) fn is_blocked(&self) -> bool {
-        self.timeline().blocker.is_some()
+    /// Returns the nodes that the current phase waits for, if it is stalled.
+    pub(crate) fn awaited_nodes(&self) -> BTreeSet<NodeId> {
+        self.timeline().blocker.as_ref().map(|blocker| blocker.nodes.clone()).unwrap_or_default()
     }
 
     pub(crate) fn has_entered(&self, phase: RecoveryPhase) -> bool {

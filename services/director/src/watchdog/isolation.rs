@@ -1,9 +1,9 @@
-//! Ends a stalled recovery whose director cannot call a node that is running.
+//! Ends a stalled recovery whose director cannot call a running node that it waits for.
 //!
 //! The fault may be at either end. If it is at this one, a director on another node can use the log that this one lacks, and
 //! nothing else would end the wait.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
 use plinth_system_config::RecoveryPhase;
@@ -29,13 +29,8 @@ pub(super) async fn watch(ctx: EpochContext) {
             return;
         }
 
-        // Each node gives up once, so directors do not keep changing if no node can call the other.
-        if !ctx.progress.is_blocked() || ctx.health.excluded().contains(own) {
-            misses.clear();
-            continue;
-        }
-
-        let unreachable = unreachable_nodes(&ctx).await;
+        // If no node can call the awaited one, directors keep changing. That costs nothing, since none of them can recover.
+        let unreachable = unreachable_nodes(&ctx, &ctx.progress.awaited_nodes()).await;
         misses.retain(|node, _| unreachable.contains(node));
         for node in unreachable {
             let count = misses.entry(node.clone()).or_default();
@@ -50,11 +45,12 @@ pub(super) async fn watch(ctx: EpochContext) {
     }
 }
 
-/// Returns the other nodes that report to the coordinators, but whose foremen do not respond to this director.
-async fn unreachable_nodes(ctx: &EpochContext) -> Vec<NodeId> {
+/// Returns those of the `awaited` other nodes that report to the coordinators, but whose foremen do not respond to this director.
+async fn unreachable_nodes(ctx: &EpochContext, awaited: &BTreeSet<NodeId>) -> Vec<NodeId> {
     let nodes = ctx.nodes();
     let mut probes = Vec::new();
-    for report in nodes.nodes().filter(|report| report.node != ctx.service.service().node) {
+    let others = awaited.iter().filter(|node| **node != ctx.service.service().node);
+    for report in others.filter_map(|node| nodes.node(node)) {
         probes.push(async {
             let response = contact(ctx, &report.foreman, ctx.lengthened(PROBE_LIMIT)).await;
             (response != Contact::Responds).then(|| report.node.clone())
