@@ -233,7 +233,7 @@ pub(crate) fn on_response(
     }
 }
 
-/// A watch is told of a value that is applied, but not known to be committed.
+/// A watch reports a value that is applied, but not known to be committed.
 pub(crate) fn on_watched_version(runtime: &Runtime, stream: &Stream, version: Version) -> Version {
     if runtime.fault("storage.watch_uncommitted") { stream.version() } else { version }
 }

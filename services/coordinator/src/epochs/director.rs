@@ -32,7 +32,7 @@ const FOREMAN_LIMIT: Duration = Duration::from_millis(250);
 const READING_LAYOUT: &str = "reading_layout";
 /// How long that phase may last while this leader serves reads. A new leader waits as long again.
 const READING_LIMIT: Duration = Duration::from_secs(3);
-/// The same before a planned recovery, when the phase includes waits of 3.5 s for workers, and commits continue.
+/// How long that phase may last in a planned recovery, where it waits up to 3.5 s for workers while commits continue.
 const PLANNED_READING_LIMIT: Duration = Duration::from_secs(5);
 
 /// The director of the latest appointment. Its methods return the epoch's ending, and the caller records it.

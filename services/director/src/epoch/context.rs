@@ -227,7 +227,7 @@ impl EpochContext {
         }
     }
 
-    /// Shows that the phase goes on.
+    /// Clears the reason for a wait from the status.
     pub(crate) fn unblocked(&self) {
         self.progress.stall(None);
     }
