@@ -70,7 +70,9 @@ impl<Req: Serialize, Resp: DeserializeOwned> LinkCodec<Req, Resp> {
 pub fn encode_linked<T: Serialize>(message: &T) -> Result<Vec<u8>, postcard::Error> {
     // Measure first. A buffer that grows would copy large values again each time it doubles.
     let bytes = postcard::serialize_with_flavor(message, postcard::ser_flavors::Size::default())?;
-    postcard::to_extend(message, Vec::with_capacity(bytes))
+
+    // `to_extend` would copy a value one byte at a time.
+    postcard::to_io(message, Vec::with_capacity(bytes))
 }
 
 impl<Req, Resp> Endpoint<Req, Resp> {

@@ -33,7 +33,7 @@ pub enum RecordError {
 pub fn seal<T: Serialize>(format: u8, value: &T) -> Result<Bytes, RecordError> {
     let body = |error: postcard::Error| RecordError::Body(error.to_string());
     let mut bytes = vec![format, 0, 0, 0, 0];
-    bytes = postcard::to_extend(value, bytes).map_err(body)?;
+    bytes = postcard::to_io(value, bytes).map_err(body)?;
     let checksum = checksum(format, &bytes[HEADER..]);
     bytes[1..HEADER].copy_from_slice(&checksum.to_le_bytes());
     Ok(bytes.into())

@@ -22,7 +22,7 @@ pub(super) fn pack<T: Serialize>(
 ) -> Result<Vec<Mutation>, Error> {
     let bytes = items
         .into_iter()
-        .try_fold(Vec::new(), |bytes, item| postcard::to_extend(&item, bytes))
+        .try_fold(Vec::new(), |bytes, item| postcard::to_io(&item, bytes))
         .map_err(|error| Error::Refused(format!("cannot encode the rows at {prefix}: {error}")))?;
     let row = |(bytes, number): (&[u8], u32)| Mutation::Set {
         key: [prefix.as_bytes(), &number.to_be_bytes()].concat().into(),
