@@ -121,6 +121,8 @@ features! {
     ClientTrust = 23, "authorities of etcd's clients that all gateways share";
     /// Storages apply the addition that changes only counters.
     AddToCounter = 23, "additions that change only counters";
+    /// Storages append their history and all but small values to files beside their rows.
+    HistoryFiles = 24, "values and history that are written once";
 }
 
 /// The cluster's format level is too low for a feature.

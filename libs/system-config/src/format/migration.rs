@@ -8,7 +8,7 @@ use plinth_types::UserName;
 use serde_json::{Map, Value};
 
 /// The newest level of the written form that this release reads and writes.
-pub const FORMAT_LEVEL: u32 = 23;
+pub const FORMAT_LEVEL: u32 = 24;
 
 /// JSON pointers to the fields that level 12 added. Each is left out while it has its default.
 const LEVEL_12_FIELDS: &[&str] = &[
@@ -53,6 +53,7 @@ const STEPS: [Step; FORMAT_LEVEL as usize] = [
     Step { up: written_the_same, down: written_the_same },
     Step { up: written_the_same, down: from_22_to_21 },
     Step { up: written_the_same, down: from_23_to_22 },
+    Step { up: written_the_same, down: written_the_same },
 ];
 
 /// Why a body can't be brought from one level to the next.
