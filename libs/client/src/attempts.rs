@@ -98,6 +98,7 @@ impl<'a> Attempts<'a> {
             Some(topology) if usable(&topology) && !left.is_zero() => (topology, left),
             _ => self.wait_for(usable).boxed().await?,
         };
+        topology.check_level()?;
 
         if self.epoch.replace(topology.epoch()).is_some_and(|last| last != topology.epoch()) {
             timeline::reassign(Stage::OF_ATTEMPT, Stage::Recovery);

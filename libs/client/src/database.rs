@@ -16,9 +16,7 @@ use plinth_expiry::leases::rows::Lease;
 use plinth_runtime::{Runtime, Scope, ScopeGuard};
 use plinth_service::{KnownCoordinators, Peers, Secret, Transport};
 use plinth_system_config::Feature;
-use plinth_types::{
-    Key, KeyRange, LARGE_VALUE_LIMIT, Mutation, NodeId, Row, VALUE_LIMIT, Value, Version,
-};
+use plinth_types::{Key, KeyRange, LARGE_VALUE_LIMIT, Mutation, NodeId, Row, Value, Version};
 use tokio::sync::watch;
 
 use crate::attempts::Deadline;
@@ -33,7 +31,7 @@ use crate::leases::{Leases, revocation};
 use crate::reads::Reads;
 use crate::reads::freshness::{Freshness, Read, VersionedRead};
 use crate::reads::last_change::LatestChange;
-use crate::reads::options::{Projection, RangeOptions, RowOptions, RowPage, RowRead};
+use crate::reads::options::{RangeOptions, RowOptions, RowPage, RowRead};
 use crate::reads::space::SizedPart;
 use crate::replicas::Replicas;
 use crate::topology::{Followed, Topology, follow};
@@ -233,12 +231,10 @@ impl Database {
         verdict.unwrap_or(Ok(())).map_err(|error| ClientError::Refused(Box::new(error.into())))
     }
 
-    /// Returns the longest value that may be written, in bytes. Before the first layout has arrived this is the limit of
-    /// the newest format level, and the commit is refused if the cluster has a lower one.
+    /// Returns the longest value that may be written, in bytes.
     #[must_use]
     pub fn value_limit(&self) -> usize {
-        let is_large = self.env().followed.look(|it| it.supports(Feature::LargeValues));
-        if is_large.unwrap_or(true) { LARGE_VALUE_LIMIT } else { VALUE_LIMIT }
+        LARGE_VALUE_LIMIT
     }
 
     /// A view of the topology that changes with each newer layout.
@@ -276,7 +272,7 @@ impl Database {
     /// will never serve it.
     pub async fn get(&self, key: &Key, within: Duration) -> Result<Read, ClientError> {
         let deadline = Deadline::after(within);
-        self.reads().fresh.strict(key, Projection::VALUE, deadline).await.map(Read::from)
+        self.reads().fresh.strict(key, u32::MAX, deadline).await.map(Read::from)
     }
 
     /// The key's value at a version that this client knows to be committed and that is at most a
@@ -285,7 +281,7 @@ impl Database {
     /// # Errors
     /// As [`Database::get`].
     pub async fn get_snapshot(&self, key: &Key, within: Duration) -> Result<Read, ClientError> {
-        self.reads().fresh.snapshot(key, Projection::VALUE, within).await.map(Read::from)
+        self.reads().fresh.snapshot(key, u32::MAX, within).await.map(Read::from)
     }
 
     /// The key's value as some storage has it: the newest version that the storage knows to be
@@ -294,7 +290,7 @@ impl Database {
     /// # Errors
     /// As [`Database::get`].
     pub async fn get_stale(&self, key: &Key, within: Duration) -> Result<Read, ClientError> {
-        self.reads().fresh.stale(key, Projection::VALUE, within).await.map(Read::from)
+        self.reads().fresh.stale(key, u32::MAX, within).await.map(Read::from)
     }
 
     /// The key's value with the version of its last change.
@@ -323,13 +319,12 @@ impl Database {
         value_limit: u32,
         within: Duration,
     ) -> Result<RowRead, ClientError> {
-        let projection = Projection::row(value_limit);
         match freshness {
             Freshness::Strict => {
-                self.reads().fresh.strict(key, projection, Deadline::after(within)).await
+                self.reads().fresh.strict(key, value_limit, Deadline::after(within)).await
             }
-            Freshness::Snapshot => self.reads().fresh.snapshot(key, projection, within).await,
-            Freshness::Stale => self.reads().fresh.stale(key, projection, within).await,
+            Freshness::Snapshot => self.reads().fresh.snapshot(key, value_limit, within).await,
+            Freshness::Stale => self.reads().fresh.stale(key, value_limit, within).await,
         }
     }
 
@@ -362,7 +357,7 @@ impl Database {
         within: Duration,
     ) -> Result<Vec<Option<Row>>, ClientError> {
         let deadline = Deadline::after(within);
-        self.reads().keys.rows(version, keys, Projection::row(value_limit), deadline).await
+        self.reads().keys.rows(version, keys, value_limit, deadline).await
     }
 
     /// Returns the value of any key at a recent version.
@@ -405,7 +400,7 @@ impl Database {
         self.reads().ranges.at(version, Deadline::after(within)).page(range, options).await
     }
 
-    /// Returns the number of keys in a range at a recent version. From format level 13 on, the storages count them.
+    /// Returns the number of keys in a range at a recent version. The storages count them.
     ///
     /// # Errors
     /// As [`Transaction::get`](crate::Transaction::get).
@@ -674,8 +669,8 @@ impl Database {
         Ok(next.map(|RowRead { version, row }| Read { version, value: row.map(|row| row.value) }))
     }
 
-    /// As [`Database::watch`], but returns the key's row. From format level 13 on, a value of more than `value_limit`
-    /// bytes is left out. If that of `seen` is, any later write ends the watch; this needs level 13 and a user's key.
+    /// As [`Database::watch`], but returns the key's row. A value of more than `value_limit`
+    /// bytes is left out. If that of `seen` is, any later write ends the watch; this needs a user's key.
     ///
     /// # Errors
     /// As [`Database::watch`].
@@ -729,7 +724,7 @@ impl Database {
         self.row_changes(ranges, after, wait, within).await.map(ChangesAnswer::from)
     }
 
-    /// As [`Database::changes`], with the whole new and replaced rows. Below format level 13 a replaced row has no version.
+    /// As [`Database::changes`], with the whole new and replaced rows.
     ///
     /// # Errors
     /// As [`Database::changes`].
@@ -744,7 +739,7 @@ impl Database {
     }
 
     /// As [`Database::row_changes`], but returns a change about when its writer gets the response, instead of a batch later.
-    /// That can cost a request to each commit proxy. Below format level 16 there is no difference.
+    /// That can cost a request to each commit proxy.
     ///
     /// # Errors
     /// As [`Database::changes`].

@@ -7,7 +7,7 @@ use plinth_api::storage::{RangeAnswer, RangeRead};
 use plinth_expiry::leases::RenewalIndex;
 use plinth_expiry::{Chunk, Cluster, outcomes};
 use plinth_runtime::{Runtime, Scope};
-use plinth_system_config::{Feature, Recorded};
+use plinth_system_config::Recorded;
 use plinth_types::{Key, KeyRange, KeyRow, Row, Value, Version, Versionstamp};
 use tokio::time::Instant;
 
@@ -15,7 +15,7 @@ use crate::attempts::Deadline;
 use crate::commits::Commit;
 use crate::database::Database;
 use crate::error::ClientError;
-use crate::reads::options::{Projection, RowOptions};
+use crate::reads::options::RowOptions;
 use crate::timeline::{self, Stage};
 
 /// Removes the records of idempotency ids and the markers of commit attempts, one round at a time.
@@ -73,10 +73,6 @@ impl Cluster for Database {
         self.topology().map(|topology| look(&topology.live.recorded))
     }
 
-    fn supports(&self, feature: Feature) -> bool {
-        Database::supports(self, feature)
-    }
-
     fn is_served(&self, range: &KeyRange) -> bool {
         self.topology().is_none_or(|topology| topology.serves(range))
     }
@@ -114,7 +110,7 @@ impl Cluster for Database {
         deadline: Instant,
     ) -> Result<Vec<Option<Row>>, ClientError> {
         let deadline = Deadline::at(deadline);
-        self.reads().keys.rows(version, keys, Projection::row(value_limit), deadline).await
+        self.reads().keys.rows(version, keys, value_limit, deadline).await
     }
 
     async fn headers(

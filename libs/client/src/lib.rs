@@ -66,7 +66,7 @@
 //! | `replicas` | `Replicas`: the storages' health, outages and queues of reads |
 //! | `versions` | `ReadVersions`: the rounds, the newest committed version, and the last change up to each recent version |
 //! | `routes` | the checks of the routes to the director and the commit proxies |
-//! | `env`, `connection`, `origin`, `compat`, `batching` | `Env`: the runtime, the connections and the layout; helpers for connecting, restored clusters, earlier releases and batches |
+//! | `env`, `connection`, `origin`, `batching` | `Env`: the runtime, the connections and the layout; helpers for connecting, restored clusters and batches |
 //! | `faults` | the deliberate bugs of the simulation |
 //! | `attempts` | `Attempts`: one request's deadline, pauses and last failure |
 //! | `topology`, `timeline`, `error` | `Followed`: the newest layout; the time that a request spends in each stage; the errors |
@@ -83,7 +83,6 @@
 mod attempts;
 mod batching;
 mod commits;
-mod compat;
 mod connection;
 mod database;
 mod env;

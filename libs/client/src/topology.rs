@@ -8,7 +8,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use plinth_api::director::{LAYOUT, LayoutQuery, LiveLayout};
 use plinth_api::layout_updates::{LAYOUT_UPDATE, LayoutUpdateQuery};
-use plinth_api::{CallError, ErrorCode, Nothing, Target, coordinator};
+use plinth_api::{CallError, ErrorCode, Nothing, Problem, Target, coordinator};
 use plinth_runtime::Scope;
 use plinth_service::{KnownCoordinators, Peers};
 use plinth_system_config::backup::Backups;
@@ -17,6 +17,10 @@ use plinth_types::{Epoch, KeyRange, Pid, Tag};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::error::ClientError;
+
+/// The lowest format level at which this client uses a cluster.
+const LOWEST_SERVED_LEVEL: u32 = 17;
 /// How long the director may hold a long poll.
 const POLL: Duration = Duration::from_secs(10);
 /// How long a coordinator may take to say who the director is.
@@ -94,9 +98,20 @@ impl Topology {
         self.live.require(feature).is_ok()
     }
 
-    /// Returns true if every storage has the operations that return whole rows.
-    pub(crate) fn serves_rows(&self) -> bool {
-        self.supports(Feature::RowFields)
+    /// Refuses a cluster of an earlier release that serves at a level whose services would misread this client's requests.
+    ///
+    /// A cluster that accepts no commits yet passes, because its first recovery may be about to raise the level.
+    pub(crate) fn check_level(&self) -> Result<(), ClientError> {
+        let level = self.live.recorded.config.format_level;
+        if level >= LOWEST_SERVED_LEVEL || !self.live.accepting_commits {
+            return Ok(());
+        }
+
+        let detail = format!(
+            "the cluster is at format level {level}, and this client needs {LOWEST_SERVED_LEVEL}: once every node runs \
+             release 0.3.0 or later, run `plinth config raise {LOWEST_SERVED_LEVEL}`"
+        );
+        Err(ClientError::Refused(Box::new(Problem::new(ErrorCode::Unsatisfiable, detail))))
     }
 
     /// The shards that a range touches, each with its part of the range, in key order.
@@ -306,13 +321,12 @@ async fn follow_director(
     let mut told = false;
     // The layout that this director has sent last, or at first the one that is known from before.
     let mut known = sender.borrow().clone();
-    let mut sends_updates = true;
     let mut first_wait = Duration::ZERO;
     loop {
         // The first question is answered at once, and what is doubted then is older.
         let wait = if told { POLL } else { first_wait };
         let live = known.as_ref().map(|topology| &topology.live);
-        let call = poll(peers, director, live, wait, &mut sends_updates);
+        let call = poll(peers, director, live, wait);
         let answer = tokio::select! {
             biased;
             answer = call => answer,
@@ -351,31 +365,28 @@ async fn follow_director(
 /// Waits for a layout other than `known`. Returns `None` if there is none within `wait`.
 ///
 /// Callers doubt the layout whenever the cluster is slow, so confirming an unchanged one must cost the director next to
-/// nothing. `sends_updates` becomes false if the director's release can only send whole layouts.
+/// nothing.
 async fn poll(
     peers: &Peers,
     director: &Target,
     known: Option<&LiveLayout>,
     wait: Duration,
-    sends_updates: &mut bool,
 ) -> Result<Option<LiveLayout>, CallError> {
     let wait_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
-    let limit = wait + ASK;
-    if *sends_updates {
-        let query = LayoutUpdateQuery::after(known, wait_ms);
-        let misfit = || CallError::Answer {
-            peer: director.address.clone(),
-            detail: "the change does not apply to the known layout".to_owned(),
-        };
-        match peers.call(director, &LAYOUT_UPDATE, &query, None, limit).await {
-            Ok(update) => {
-                return update.change.map(|it| it.apply(known).ok_or_else(misfit)).transpose();
-            }
-            Err(error) if error.code() == Some(ErrorCode::NotFound) => *sends_updates = false,
-            Err(error) => return Err(error),
+    let query = LayoutUpdateQuery::after(known, wait_ms);
+    let update = match peers.call(director, &LAYOUT_UPDATE, &query, None, wait + ASK).await {
+        // A director of release 0.1.0 lacks the route. Its layout is needed only so that `check_level` can name the remedy.
+        Err(error) if error.code() == Some(ErrorCode::NotFound) => {
+            let index = known.filter(|_| !wait.is_zero()).map(|live| live.index);
+            let query = LayoutQuery { index, wait_ms };
+            return peers.call(director, &LAYOUT, &query, None, wait + ASK).await.map(Some);
         }
-    }
-    let query =
-        LayoutQuery { index: known.filter(|_| !wait.is_zero()).map(|it| it.index), wait_ms };
-    peers.call(director, &LAYOUT, &query, None, limit).await.map(Some)
+        update => update?,
+    };
+
+    let misfit = || CallError::Answer {
+        peer: director.address.clone(),
+        detail: "the change does not apply to the known layout".to_owned(),
+    };
+    update.change.map(|change| change.apply(known).ok_or_else(misfit)).transpose()
 }

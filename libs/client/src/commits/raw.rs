@@ -21,8 +21,7 @@ impl RawCommit {
         self.resume_lease(id, ttl, ttl);
     }
 
-    /// Grants a lease that lasts for `remaining`, and for `ttl` after each renewal. If they differ, it needs format
-    /// level 13.
+    /// Grants a lease that lasts for `remaining`, and for `ttl` after each renewal.
     pub fn resume_lease(&mut self, id: LeaseId, ttl: Ttl, remaining: Ttl) {
         let lease = Lease { ttl: remaining, renewed: Versionstamp::default() };
         let mut record = lease.to_value().as_bytes().to_vec();

@@ -13,7 +13,7 @@ use crate::attempts::{Attempt, Attempts, Deadline, PEER};
 use crate::env::Env;
 use crate::error::ClientError;
 use crate::reads::keys::{At, KeyReader};
-use crate::reads::options::{Projection, RowRead};
+use crate::reads::options::RowRead;
 use crate::topology::Topology;
 use crate::versions::{ReadVersions, SNAPSHOT_AGE};
 
@@ -69,13 +69,13 @@ impl FreshReader {
     pub(crate) async fn strict(
         &self,
         key: &Key,
-        projection: Projection,
+        value_limit: u32,
         deadline: Deadline,
     ) -> Result<RowRead, ClientError> {
         let mut attempts = Attempts::new(&self.env.followed, deadline);
         loop {
             let (topology, left) = attempts.next().await?;
-            match self.try_strict(&topology, key, projection, left, deadline).await {
+            match self.try_strict(&topology, key, value_limit, left, deadline).await {
                 Ok(Attempt::Done(read)) => return Ok(read),
                 Ok(Attempt::Again(why)) => attempts.failed(why),
                 Err(ClientError::TooOld) => attempts.failed(ClientError::TooOld.to_string()),
@@ -90,12 +90,12 @@ impl FreshReader {
         &self,
         topology: &Arc<Topology>,
         key: &Key,
-        projection: Projection,
+        value_limit: u32,
         left: Duration,
         deadline: Deadline,
     ) -> Result<Attempt<RowRead>, ClientError> {
         let read_at = |version, left| {
-            maybe_done(self.keys.try_row(topology, key, projection, At::Version(version), left))
+            maybe_done(self.keys.try_row(topology, key, value_limit, At::Version(version), left))
         };
         let expected = self.versions.expected(topology.epoch());
         let mut read = pin!(read_at(expected.unwrap_or_default(), left));
@@ -122,7 +122,7 @@ impl FreshReader {
     pub(crate) async fn snapshot(
         &self,
         key: &Key,
-        projection: Projection,
+        value_limit: u32,
         within: Duration,
     ) -> Result<RowRead, ClientError> {
         let deadline = Deadline::after(within);
@@ -133,25 +133,25 @@ impl FreshReader {
         if let Some((topology, version)) = known
             && let Ok(Attempt::Done(read)) = self
                 .keys
-                .try_row(&topology, key, projection, At::Version(version), PEER.min(within))
+                .try_row(&topology, key, value_limit, At::Version(version), PEER.min(within))
                 .await
         {
             return Ok(read);
         }
-        self.strict(key, projection, deadline).await
+        self.strict(key, value_limit, deadline).await
     }
 
     /// Reads at the newest version that one storage knows to be committed.
     pub(crate) async fn stale(
         &self,
         key: &Key,
-        projection: Projection,
+        value_limit: u32,
         within: Duration,
     ) -> Result<RowRead, ClientError> {
         let mut attempts = Attempts::new(&self.env.followed, Deadline::after(within));
         loop {
             let (topology, left) = attempts.next_in_any_state().await?;
-            match self.keys.try_row(&topology, key, projection, At::Newest, left).await {
+            match self.keys.try_row(&topology, key, value_limit, At::Newest, left).await {
                 Ok(Attempt::Done(read)) => return Ok(read),
                 Ok(Attempt::Again(why)) => attempts.failed(why),
                 Err(ClientError::TooOld) => attempts.failed(ClientError::TooOld.to_string()),

@@ -11,10 +11,9 @@ use plinth_api::storage::READ_BATCH_KEYS;
 use plinth_types::{Key, Row, Tag, Value, Version};
 
 use crate::attempts::{Attempt, Attempts, Deadline, PEER};
-use crate::compat;
 use crate::env::Env;
 use crate::error::ClientError;
-use crate::reads::options::{Projection, RowRead};
+use crate::reads::options::RowRead;
 use crate::replicas::key_batches::{KeyRead, RowsAt};
 use crate::replicas::{Preference, ReadSize, Replicas, recent_attempt};
 use crate::topology::Topology;
@@ -49,7 +48,7 @@ impl KeyReader {
         key: &Key,
         deadline: Deadline,
     ) -> Result<Option<Value>, ClientError> {
-        Ok(self.row(version, key, Projection::VALUE, deadline).await?.map(|row| row.value))
+        Ok(self.row(version, key, u32::MAX, deadline).await?.map(|row| row.value))
     }
 
     /// Returns the values of keys at a version, in order.
@@ -59,7 +58,7 @@ impl KeyReader {
         keys: &[Key],
         deadline: Deadline,
     ) -> Result<Vec<Option<Value>>, ClientError> {
-        let rows = self.rows(version, keys, Projection::VALUE, deadline).await?;
+        let rows = self.rows(version, keys, u32::MAX, deadline).await?;
         Ok(rows.into_iter().map(|row| row.map(|row| row.value)).collect())
     }
 
@@ -68,13 +67,13 @@ impl KeyReader {
         &self,
         version: Version,
         key: &Key,
-        projection: Projection,
+        value_limit: u32,
         deadline: Deadline,
     ) -> Result<Option<Row>, ClientError> {
         let mut attempts = Attempts::new(&self.env.followed, deadline);
         loop {
             let (topology, left) = attempts.next().await?;
-            match self.try_row(&topology, key, projection, At::Version(version), left).await? {
+            match self.try_row(&topology, key, value_limit, At::Version(version), left).await? {
                 Attempt::Done(read) => return Ok(read.row),
                 Attempt::Again(why) => attempts.failed(why),
             }
@@ -86,12 +85,12 @@ impl KeyReader {
         &'a self,
         version: Version,
         keys: &'a [Key],
-        projection: Projection,
+        value_limit: u32,
         deadline: Deadline,
     ) -> BoxFuture<'a, Result<Vec<Option<Row>>, ClientError>> {
         let read = async move {
             if let [key] = keys {
-                return Ok(vec![self.row(version, key, projection, deadline).await?]);
+                return Ok(vec![self.row(version, key, value_limit, deadline).await?]);
             }
             let mut rows = vec![None; keys.len()];
             let mut missing: Vec<(usize, Key)> = keys.iter().cloned().enumerate().collect();
@@ -99,14 +98,13 @@ impl KeyReader {
             while !missing.is_empty() {
                 let (topology, left) = attempts.next().await?;
                 let topology = &*topology;
-                let size =
-                    READ_BATCH_KEYS / if needs_version_rows(topology, projection) { 2 } else { 1 };
-                let groups = by_shard(topology, std::mem::take(&mut missing), size, version)?;
+                let groups = by_shard(topology, std::mem::take(&mut missing), version)?;
                 let ask = async |group: Vec<(usize, Key)>| {
                     let keys = group.iter().map(|(_, key)| key.clone()).collect();
                     (
                         group,
-                        self.try_rows(topology, keys, projection, At::Version(version), left).await,
+                        self.try_rows(topology, keys, value_limit, At::Version(version), left)
+                            .await,
                     )
                 };
                 let requests: Vec<_> = groups.into_iter().map(|group| ask(group).boxed()).collect();
@@ -140,11 +138,11 @@ impl KeyReader {
         &self,
         topology: &Topology,
         key: &Key,
-        projection: Projection,
+        value_limit: u32,
         at: At,
         left: Duration,
     ) -> Result<Attempt<RowRead>, ClientError> {
-        Ok(match self.try_rows(topology, vec![key.clone()], projection, at, left).await? {
+        Ok(match self.try_rows(topology, vec![key.clone()], value_limit, at, left).await? {
             Attempt::Done((version, mut rows)) => {
                 Attempt::Done(RowRead { version, row: rows.pop().flatten() })
             }
@@ -156,8 +154,8 @@ impl KeyReader {
     async fn try_rows(
         &self,
         topology: &Topology,
-        mut keys: Vec<Key>,
-        projection: Projection,
+        keys: Vec<Key>,
+        value_limit: u32,
         at: At,
         left: Duration,
     ) -> Result<Attempt<RowsAt>, ClientError> {
@@ -165,10 +163,6 @@ impl KeyReader {
             At::Version(version) => (version, false),
             At::Newest => (Version::ZERO, true),
         };
-        let has_version_rows = needs_version_rows(topology, projection);
-        if has_version_rows {
-            keys = compat::with_version_rows(keys);
-        }
         let Some(first) = keys.first() else { return Ok(Attempt::Done((version, Vec::new()))) };
         let tag = tag_of(topology, first, version)?;
         let (preference, size) = match first.as_bytes().last() {
@@ -179,26 +173,11 @@ impl KeyReader {
             _ => (Preference::Fastest, ReadSize::Small),
         };
 
-        let (epoch, is_legacy) = (topology.epoch(), !topology.serves_rows());
-        let value_limit = projection.value_limit;
-        let read = KeyRead { epoch, is_legacy, tag, version, newest, keys, value_limit };
+        let read = KeyRead { epoch: topology.epoch(), tag, version, newest, keys, value_limit };
         let ask = |storage: Target| self.replicas.batches().get(storage, &read, left.min(PEER));
         let result = self.replicas.race(topology, tag, preference, size, ask).await;
-        Ok(match recent_attempt(tag, result)? {
-            Attempt::Done((version, mut rows)) if is_legacy => {
-                if has_version_rows {
-                    rows = compat::join_versions(&read.keys, rows);
-                }
-                let limited = rows.into_iter().map(|row| row.map(|row| row.limited(value_limit)));
-                Attempt::Done((version, limited.collect()))
-            }
-            attempt => attempt,
-        })
+        recent_attempt(tag, result)
     }
-}
-
-fn needs_version_rows(topology: &Topology, projection: Projection) -> bool {
-    projection.with_header && !topology.serves_rows()
 }
 
 fn tag_of(topology: &Topology, key: &Key, version: Version) -> Result<Tag, ClientError> {
@@ -207,16 +186,15 @@ fn tag_of(topology: &Topology, key: &Key, version: Version) -> Result<Tag, Clien
         .ok_or_else(|| ClientError::NoStorage { key: key.clone(), version })
 }
 
-/// Divides numbered keys into groups of at most `size` keys of one shard.
+/// Divides numbered keys into groups of at most [`READ_BATCH_KEYS`] keys of one shard.
 fn by_shard(
     topology: &Topology,
     keys: Vec<(usize, Key)>,
-    size: usize,
     version: Version,
 ) -> Result<Vec<Vec<(usize, Key)>>, ClientError> {
     let mut shards: BTreeMap<Tag, Vec<(usize, Key)>> = BTreeMap::new();
     for (index, key) in keys {
         shards.entry(tag_of(topology, &key, version)?).or_default().push((index, key));
     }
-    Ok(shards.values().flat_map(|keys| keys.chunks(size)).map(<[_]>::to_vec).collect())
+    Ok(shards.values().flat_map(|keys| keys.chunks(READ_BATCH_KEYS)).map(<[_]>::to_vec).collect())
 }

@@ -45,7 +45,7 @@ pub(crate) struct Reads {
 impl Reads {
     pub(crate) fn new(env: &Env, versions: &ReadVersions, replicas: &Arc<Replicas>) -> Reads {
         let keys = KeyReader::new(env, replicas);
-        let ranges = RangeReader::new(env, versions, replicas, &keys);
+        let ranges = RangeReader::new(env, versions, replicas);
         Reads {
             system: SystemRangeReader::new(env, replicas),
             fresh: FreshReader::new(env, versions, &keys),

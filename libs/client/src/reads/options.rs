@@ -88,19 +88,3 @@ pub struct RowRead {
     /// The row, if the key exists.
     pub row: Option<Row>,
 }
-
-/// The parts of a row that a reader needs.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Projection {
-    pub(crate) value_limit: u32,
-    /// If false, the header may be missing. That saves work below format level 13.
-    pub(crate) with_header: bool,
-}
-
-impl Projection {
-    pub(crate) const VALUE: Projection = Projection { value_limit: u32::MAX, with_header: false };
-
-    pub(crate) const fn row(value_limit: u32) -> Projection {
-        Projection { value_limit, with_header: true }
-    }
-}

@@ -7,16 +7,14 @@ use futures::future::{BoxFuture, ready};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use plinth_api::storage::{READ_RANGE_ROWS, RangeContent, RangeRead, RangeRows, RangeRowsRequest};
 use plinth_api::{CallError, ErrorCode, Problem, Target};
-use plinth_types::{Key, KeyRange, Row, Tag, Version};
+use plinth_types::{Key, KeyRange, Tag, Version};
 use tokio::time::Instant;
 
 use crate::attempts::{Attempt, Attempts, Deadline, PEER};
-use crate::compat;
 use crate::env::Env;
 use crate::error::ClientError;
 use crate::origin::check_origin;
-use crate::reads::keys::KeyReader;
-use crate::reads::options::{Projection, RowOptions, RowPage};
+use crate::reads::options::{RowOptions, RowPage};
 use crate::replicas::{Preference, ReadSize, Replicas, no_storage, recent_attempt};
 use crate::topology::Topology;
 use crate::versions::ReadVersions;
@@ -34,27 +32,16 @@ pub(crate) struct RangeReader {
     env: Env,
     versions: ReadVersions,
     replicas: Arc<Replicas>,
-    keys: KeyReader,
 }
 
 impl RangeReader {
-    pub(super) fn new(
-        env: &Env,
-        versions: &ReadVersions,
-        replicas: &Arc<Replicas>,
-        keys: &KeyReader,
-    ) -> RangeReader {
-        RangeReader {
-            env: env.clone(),
-            versions: versions.clone(),
-            replicas: Arc::clone(replicas),
-            keys: keys.clone(),
-        }
+    pub(super) fn new(env: &Env, versions: &ReadVersions, replicas: &Arc<Replicas>) -> RangeReader {
+        RangeReader { env: env.clone(), versions: versions.clone(), replicas: Arc::clone(replicas) }
     }
 
     /// Returns a view of a recent version.
     pub(crate) const fn at(&self, version: Version, deadline: Deadline) -> RangeView<'_> {
-        RangeView { reader: self, version, is_past: false, with_headers: true, deadline }
+        RangeView { reader: self, version, is_past: false, deadline }
     }
 
     /// Returns a view of a version in the history, if `range` can be read there.
@@ -90,7 +77,7 @@ impl RangeReader {
             return Ok(RowPage::default());
         }
         let view = match range.from.is_system() {
-            true => RangeView { with_headers: false, ..self.at(version, Deadline::after(within)) },
+            true => self.at(version, Deadline::after(within)),
             false => self.past(range, version, within).await?,
         };
         view.chunk(range, RowOptions { limit, ..RowOptions::default() }).await
@@ -122,8 +109,6 @@ pub(crate) struct RangeView<'a> {
     pub(crate) version: Version,
     /// Reads from the history instead of the window.
     pub(crate) is_past: bool,
-    /// If false, the rows may lack their headers. That saves work below format level 13.
-    pub(crate) with_headers: bool,
     pub(crate) deadline: Deadline,
 }
 
@@ -170,7 +155,7 @@ impl<'a> RangeView<'a> {
         let (mut count, mut rest) = (0, Some(range).filter(|it| !it.is_empty()));
         while let Some(range) = rest {
             let read = RangeRead { range, limit: u32::MAX, reverse: false };
-            let (part, _) = self.first_part(read, u32::MAX, RangeContent::Count).await?;
+            let part = self.first_part(read, u32::MAX, RangeContent::Count).await?;
             (count, rest) = (count + part.count, part.rest);
         }
         Ok(count)
@@ -189,31 +174,18 @@ impl<'a> RangeView<'a> {
             reverse,
         };
         let limit_bytes = u32::try_from(options.limit_bytes.max(1)).unwrap_or(u32::MAX);
-        let (RangeRows { mut rows, rest, .. }, is_legacy) =
+        let RangeRows { rows, rest, .. } =
             self.first_part(read, limit_bytes, RangeContent::Rows { value_limit }).await?;
-        if is_legacy && self.with_headers && !self.is_past {
-            let keys: Vec<Key> = rows.iter().map(|row| row.key.clone()).collect();
-            let headers = self
-                .reader
-                .keys
-                .rows(self.version, &keys, Projection::row(0), self.deadline)
-                .await?;
-            for (item, header) in rows.iter_mut().zip(headers) {
-                let Some(Row { changed, created, count, lease, .. }) = header else { continue };
-                item.row = Row { changed, created, count, lease, ..item.row.clone() };
-            }
-        }
         Ok(RowPage { rows, rest })
     }
 
-    /// Reads from the first shard of a range. The `rest` of the result includes the other shards. Also returns whether
-    /// the cluster is below format level 13.
+    /// Reads from the first shard of a range. The `rest` of the result includes the other shards.
     fn first_part(
         self,
         read: RangeRead,
         limit_bytes: u32,
         content: RangeContent,
-    ) -> BoxFuture<'a, Result<(RangeRows, bool), ClientError>> {
+    ) -> BoxFuture<'a, Result<RangeRows, ClientError>> {
         let RangeView { reader, version, is_past, deadline, .. } = self;
         let work = async move {
             let mut attempts = Attempts::new(&reader.env.followed, deadline);
@@ -233,7 +205,7 @@ impl<'a> RangeView<'a> {
                 let attempt = if is_past {
                     self.ask_history(&topology, tag, &request, limit).await?
                 } else {
-                    let ask = |storage| self.ask(&topology, storage, &request, limit);
+                    let ask = |storage| self.ask(storage, &request, limit);
                     let replicas = &reader.replicas;
                     let race =
                         replicas.race(&topology, tag, Preference::Fastest, ReadSize::Large, ask);
@@ -242,7 +214,7 @@ impl<'a> RangeView<'a> {
                 match attempt {
                     Attempt::Done(part) => {
                         let rest = remainder(&read, &request.read.range, part.rest);
-                        return Ok((RangeRows { rest, ..part }, !topology.serves_rows()));
+                        return Ok(RangeRows { rest, ..part });
                     }
                     Attempt::Again(why) => attempts.failed(why),
                 }
@@ -266,7 +238,7 @@ impl<'a> RangeView<'a> {
     ) -> Result<Attempt<RangeRows>, ClientError> {
         check_origin(topology, self.version)?;
         let replicas = &self.reader.replicas;
-        let ask = |storage| self.ask(topology, storage, request, limit);
+        let ask = |storage| self.ask(storage, request, limit);
         let race = replicas.race(topology, tag, Preference::Fastest, ReadSize::Large, ask);
         let errors = match race.await {
             Ok(part) => return Ok(Attempt::Done(part)),
@@ -278,12 +250,6 @@ impl<'a> RangeView<'a> {
             match error {
                 CallError::Problem(it) if it.code == ErrorCode::TransactionTooOld => {
                     refusals.push(*it)
-                }
-                error if error.code() == Some(ErrorCode::NotFound) => {
-                    refusals.push(Problem::new(
-                        ErrorCode::HistoryGone,
-                        "the storages run a release without history",
-                    ));
                 }
                 error if error.code() == Some(ErrorCode::FutureVersion) => {
                     behind = Some(error.to_string())
@@ -303,17 +269,12 @@ impl<'a> RangeView<'a> {
 
     async fn ask(
         self,
-        topology: &Topology,
         storage: Target,
         request: &RangeRowsRequest,
         limit: Duration,
     ) -> Result<RangeRows, CallError> {
         let peers = &self.reader.env.peers;
-        if topology.serves_rows() {
-            peers.call(&storage, &READ_RANGE_ROWS, request, Some(request.epoch), limit).await
-        } else {
-            compat::read_range(peers, &storage, request, limit).await
-        }
+        peers.call(&storage, &READ_RANGE_ROWS, request, Some(request.epoch), limit).await
     }
 }
 

@@ -21,7 +21,6 @@ use tokio::time::{Instant, timeout_at};
 use tracing::{Instrument as _, Span};
 
 use crate::batching::{Overlap, collect, drain};
-use crate::compat;
 
 /// Reads that may wait for one storage. Further reads go to another replica.
 const QUEUE: usize = 4_096;
@@ -30,8 +29,6 @@ const QUEUE: usize = 4_096;
 #[derive(Clone, Debug)]
 pub(crate) struct KeyRead {
     pub(crate) epoch: Epoch,
-    /// True if the storage may not know [`READ_KEY_ROWS`].
-    pub(crate) is_legacy: bool,
     /// The shard of all the keys.
     pub(crate) tag: Tag,
     pub(crate) version: Version,
@@ -99,10 +96,10 @@ impl KeyBatches {
         read: &KeyRead,
         until: Instant,
     ) -> Answer {
-        let KeyRead { epoch, is_legacy, version, newest, keys, value_limit, .. } = read.clone();
+        let KeyRead { epoch, version, newest, keys, value_limit, .. } = read.clone();
         let reads = vec![KeyRowsRead { version, newest, keys, value_limit }];
         let request = KeyRowsRequest { epoch, reads, is_patient: true };
-        match send(&self.peers, storage, &request, is_legacy, until).await?.pop() {
+        match send(&self.peers, storage, &request, until).await?.pop() {
             Some(KeyRows { problem: Some(problem), .. }) => Err(problem.into()),
             Some(KeyRows { version, rows, .. }) if !rows.is_empty() => Ok((version, rows)),
             _ => Err(incomplete(storage)),
@@ -186,26 +183,10 @@ async fn send(
     peers: &Peers,
     storage: &Target,
     request: &KeyRowsRequest,
-    is_legacy: bool,
     until: Instant,
 ) -> Result<Vec<KeyRows>, CallError> {
     let limit = until.saturating_duration_since(Instant::now());
-    if !is_legacy {
-        return Ok(peers
-            .call(storage, &READ_KEY_ROWS, request, Some(request.epoch), limit)
-            .await?
-            .reads);
-    }
-    let reads = compat::read_keys(peers, storage, request, limit).await?.reads;
-    // Such a storage never cuts a response short.
-    let is_whole = |(read, asked): (&KeyRows, &KeyRowsRead)| {
-        read.problem.is_some() || read.rows.len() == asked.keys.len()
-    };
-    if reads.iter().zip(&request.reads).all(is_whole) {
-        Ok(reads)
-    } else {
-        Err(incomplete(storage))
-    }
+    Ok(peers.call(storage, &READ_KEY_ROWS, request, Some(request.epoch), limit).await?.reads)
 }
 
 fn incomplete(storage: &Target) -> CallError {
@@ -216,7 +197,6 @@ fn incomplete(storage: &Target) -> CallError {
 /// The reads of one request.
 struct Batch {
     epoch: Epoch,
-    is_legacy: bool,
     /// Readers by version, by whether a newer one is welcome, by shard, and by value limit. A shard that lags or has
     /// moved away then affects only its own readers.
     groups: BTreeMap<(Version, bool, Tag, u32), Vec<Request>>,
@@ -225,20 +205,20 @@ struct Batch {
 impl Batch {
     /// Takes the first waiting read, and those from the same epoch that fit in its batch, in order.
     fn take(waiting: &mut Vec<Request>, most_keys: usize) -> Option<Batch> {
-        let KeyRead { epoch, is_legacy, .. } = waiting.first()?.read;
+        let epoch = waiting.first()?.read.epoch;
         let mut groups: BTreeMap<_, Vec<Request>> = BTreeMap::new();
         let mut keys = 0;
         let fitting = waiting.iter().take_while(|Request { read, .. }| {
             let is_first = keys == 0;
             keys += read.keys.len();
-            (read.epoch, read.is_legacy) == (epoch, is_legacy) && (is_first || keys <= most_keys)
+            read.epoch == epoch && (is_first || keys <= most_keys)
         });
         let count = fitting.count();
         for request in waiting.drain(..count) {
             let KeyRead { version, newest, tag, value_limit, .. } = request.read;
             groups.entry((version, newest, tag, value_limit)).or_default().push(request);
         }
-        Some(Batch { epoch, is_legacy, groups })
+        Some(Batch { epoch, groups })
     }
 
     fn reads(&self) -> Vec<KeyRowsRead> {
@@ -266,10 +246,7 @@ impl Batch {
         let until = requests().map(|request| request.until).max().unwrap_or_else(Instant::now);
         let span = requests().next().map_or_else(Span::none, |request| request.span.clone());
         let request = KeyRowsRequest { epoch: self.epoch, reads: self.reads(), is_patient };
-        let error = match send(peers, storage, &request, self.is_legacy, until)
-            .instrument(span)
-            .await
-        {
+        let error = match send(peers, storage, &request, until).instrument(span).await {
             Ok(reads) if self.is_served_by(&reads) => return self.distribute(reads, is_patient),
             Ok(_) => incomplete(storage),
             Err(error) => error,
@@ -314,7 +291,6 @@ mod tests {
         let (answer, answered) = oneshot::channel();
         let read = KeyRead {
             tag: Tag(1),
-            is_legacy: false,
             value_limit: u32::MAX,
             epoch: Epoch(epoch),
             version: Version(version),

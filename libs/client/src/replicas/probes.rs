@@ -82,7 +82,6 @@ impl Prober {
         let version = self.read_versions.recent(topology.epoch(), Duration::MAX);
         Some(KeyRead {
             epoch: topology.epoch(),
-            is_legacy: !topology.serves_rows(),
             tag,
             version: version.unwrap_or_default(),
             newest: version.is_none(),

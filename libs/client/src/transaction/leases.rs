@@ -117,24 +117,16 @@ impl Transaction {
     /// ```
     ///
     /// # Errors
-    /// [`ClientError::Refused`] if the cluster's format level does not allow the TTL. Otherwise as
-    /// [`Transaction::set`].
+    /// As [`Transaction::set`].
     pub fn grant_lease(&self, id: LeaseId, ttl: Ttl) -> Result<(), ClientError> {
-        if let Some(topology) = self.database.topology() {
-            ttl.check_level(topology.live.recorded.config.format_level)
-                .map_err(ClientError::Refused)?;
-        }
         self.state(|state| state.start_lease(id, ttl))
     }
 
-    /// Records the client for which this transaction grants a lease. Does nothing without [`Feature::LeaseOrigins`].
+    /// Records the client for which this transaction grants a lease.
     ///
     /// # Errors
     /// As [`Transaction::set`].
     pub fn set_lease_origin(&self, id: LeaseId, address: SocketAddr) -> Result<(), ClientError> {
-        if !self.database.topology().is_some_and(|it| it.supports(Feature::LeaseOrigins)) {
-            return Ok(());
-        }
         let address = SocketAddr::new(address.ip().to_canonical(), address.port());
         let origin = LeaseOrigin { address, granted_unix_ms: self.database.unix_ms() };
         self.state(|state| state.set_internal(LeaseOrigin::key(id), origin.to_value(), None))
@@ -201,14 +193,8 @@ impl Transaction {
     /// The transaction takes the version of `last` as its read version.
     ///
     /// # Errors
-    /// [`ClientError::Conflict`] if the transaction has another read version, or below [`Feature::UniqueVersions`].
-    /// Otherwise as [`Transaction::set`].
+    /// [`ClientError::Conflict`] if the transaction has another read version. Otherwise as [`Transaction::set`].
     pub fn renew_known_lease(&self, id: LeaseId, last: Lease) -> Result<(), ClientError> {
-        // The commit would not notice an end of the lease that shares the version of `last`.
-        if !self.database.supports(Feature::UniqueVersions) {
-            return Err(ClientError::Conflict);
-        }
-
         self.state(|state| {
             if *state.read_version.get_or_insert(last.renewed.version) != last.renewed.version {
                 return Err(ClientError::Conflict);

@@ -17,8 +17,8 @@ use std::time::Duration;
 use plinth_api::commit_proxy::{Committed, GROUP_MEMBERS, StampPart, StampPlace};
 use plinth_api::leases::Ttl;
 use plinth_types::{
-    AtomicOp, KEY_LIMIT, Key, KeyRange, Mutation, RangeSet, TRANSACTION_APPENDS, TRANSACTION_LIMIT,
-    TRANSACTION_PARTS, VALUE_LIMIT, Value, Version, Versionstamp,
+    AtomicOp, KEY_LIMIT, Key, KeyRange, LARGE_VALUE_LIMIT, Mutation, RangeSet, TRANSACTION_APPENDS,
+    TRANSACTION_LIMIT, TRANSACTION_PARTS, VALUE_LIMIT, Value, Version, Versionstamp,
 };
 
 use self::overlay::Overlay;
@@ -115,7 +115,7 @@ impl Transaction {
     /// [`ClientError::SystemKey`], [`ClientError::Limit`], as with every other write.
     pub fn set(&self, key: &Key, value: &Value) -> Result<(), ClientError> {
         self.state(|state| {
-            state.may_write(key, value, self.database.value_limit())?;
+            state.may_write(key, value, LARGE_VALUE_LIMIT)?;
             if !state.ignores_own {
                 state.overlay.set(key, Some(value.clone()));
             }
@@ -160,11 +160,7 @@ impl Transaction {
     /// As [`Transaction::set`].
     pub fn atomic(&self, key: &Key, op: AtomicOp, operand: &Value) -> Result<(), ClientError> {
         self.state(|state| {
-            let most = if op == AtomicOp::AppendIfFits {
-                VALUE_LIMIT
-            } else {
-                self.database.value_limit()
-            };
+            let most = if op == AtomicOp::AppendIfFits { VALUE_LIMIT } else { LARGE_VALUE_LIMIT };
             state.may_write(key, operand, most)?;
             state.overlay.atomic(key, op, operand);
             let (key, operand) = (key.clone(), operand.clone());
@@ -183,7 +179,7 @@ impl Transaction {
         value: &Value,
     ) -> Result<(), ClientError> {
         self.state(|state| {
-            state.may_write(key, value, self.database.value_limit())?;
+            state.may_write(key, value, LARGE_VALUE_LIMIT)?;
             let place = state.stamp_place(StampPart::Key, key.as_bytes(), offset)?;
             let with = |byte: u8| {
                 let mut key = key.as_bytes().to_vec();
@@ -207,7 +203,7 @@ impl Transaction {
         offset: usize,
     ) -> Result<(), ClientError> {
         self.state(|state| {
-            state.may_write(key, value, self.database.value_limit())?;
+            state.may_write(key, value, LARGE_VALUE_LIMIT)?;
             let place = state.stamp_place(StampPart::Value, value.as_bytes(), offset)?;
             state.overlay.stamped_value(key);
             state.stamps.push(place);

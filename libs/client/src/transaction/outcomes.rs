@@ -2,7 +2,7 @@
 
 use plinth_api::commit_proxy::StampPart;
 use plinth_expiry::outcomes::id_of_expiry;
-use plinth_types::{KeyRange, Mutation, Value, Versionstamp};
+use plinth_types::{KeyRange, LARGE_VALUE_LIMIT, Mutation, Value, Versionstamp};
 
 use super::{Transaction, limit};
 use crate::error::ClientError;
@@ -77,7 +77,7 @@ impl Transaction {
     ) -> Result<(), ClientError> {
         let now = self.database.env().runtime.unix_ms();
         let value = outcome.to_value(now, is_copy).map_err(|_| ClientError::Ended)?;
-        limit("what the idempotency id stands for", value.0.len(), self.database.value_limit())?;
+        limit("what the idempotency id stands for", value.0.len(), LARGE_VALUE_LIMIT)?;
         self.state(|state| {
             let place = state.stamp_place(StampPart::Value, value.as_bytes(), 0)?;
             state.stamps.push(place);

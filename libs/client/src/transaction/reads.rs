@@ -8,7 +8,7 @@ use plinth_types::{Key, KeyRange, Row, SYSTEM_KEYSPACE, Value, Version};
 use super::Transaction;
 use crate::error::ClientError;
 use crate::faults;
-use crate::reads::options::{Isolation, Projection, RangeOptions, RowOptions, RowPage};
+use crate::reads::options::{Isolation, RangeOptions, RowOptions, RowPage};
 use crate::reads::ranges::RangeView;
 use crate::transaction::overlay::Known;
 use crate::transaction::range_progress::{RangeProgress, RangeResult};
@@ -33,7 +33,7 @@ impl Transaction {
         key: &Key,
         isolation: Isolation,
     ) -> Result<Option<Value>, ClientError> {
-        Ok(self.read_key(key, isolation, Projection::VALUE).await?.map(|row| row.value))
+        Ok(self.get_row(key, isolation).await?.map(|row| row.value))
     }
 
     /// Returns a key's row. A row that the transaction has written itself has no version and no lease.
@@ -45,15 +45,6 @@ impl Transaction {
         key: &Key,
         isolation: Isolation,
     ) -> Result<Option<Row>, ClientError> {
-        self.read_key(key, isolation, Projection::row(u32::MAX)).await
-    }
-
-    async fn read_key(
-        &self,
-        key: &Key,
-        isolation: Isolation,
-        projection: Projection,
-    ) -> Result<Option<Row>, ClientError> {
         let known = self.state(|state| {
             state.may_go_on()?;
             state.may_read(&KeyRange::single(key))?;
@@ -62,8 +53,7 @@ impl Transaction {
         let mut stored = None;
         if matches!(known, Known::Base(_)) {
             let version = self.read_version().await?;
-            stored =
-                self.database.reads().keys.row(version, key, projection, self.deadline).await?;
+            stored = self.database.reads().keys.row(version, key, u32::MAX, self.deadline).await?;
             let reads = (isolation == Isolation::Serializable).then(|| KeyRange::single(key));
             self.state(|state| state.has_read(reads))?;
         }
@@ -79,7 +69,7 @@ impl Transaction {
         keys: &[Key],
         isolation: Isolation,
     ) -> Result<Vec<Option<Value>>, ClientError> {
-        let rows = self.read_keys(keys, isolation, Projection::VALUE).await?;
+        let rows = self.get_rows(keys, isolation, u32::MAX).await?;
         Ok(rows.into_iter().map(|row| row.map(|row| row.value)).collect())
     }
 
@@ -94,7 +84,43 @@ impl Transaction {
         isolation: Isolation,
         value_limit: u32,
     ) -> Result<Vec<Option<Row>>, ClientError> {
-        self.read_keys(keys, isolation, Projection::row(value_limit)).await
+        // A key that is named many times is read once, and its value worked out once.
+        let known = self.state(|state| {
+            state.may_go_on()?;
+            keys.iter().try_for_each(|key| state.may_read(&KeyRange::single(key)))?;
+            let known = keys.iter().map(|key| (key, state.own().look(key)));
+            Ok::<_, ClientError>(known.collect::<BTreeMap<_, _>>())
+        })?;
+        // An atomic operation needs the stored value, however long that is.
+        let (mut plain, mut operated) = (Vec::new(), Vec::new());
+        for (&key, known) in &known {
+            match known {
+                Known::Base(ops) if ops.is_empty() || value_limit == u32::MAX => {
+                    plain.push(key.clone())
+                }
+                Known::Base(_) => operated.push(key.clone()),
+                Known::Value(_) => {}
+                Known::Unreadable => return Err(ClientError::Unreadable),
+            }
+        }
+        let mut stored = BTreeMap::new();
+        for (keys, value_limit) in [(plain, value_limit), (operated, u32::MAX)] {
+            if keys.is_empty() {
+                continue;
+            }
+            let version = self.read_version().await?;
+            let rows =
+                self.database.reads().keys.rows(version, &keys, value_limit, self.deadline).await?;
+            let reads = keys.iter().filter(|_| isolation == Isolation::Serializable);
+            self.state(|state| state.has_read(reads.map(KeyRange::single)))?;
+            stored.extend(keys.into_iter().zip(rows));
+        }
+        let mut rows = BTreeMap::new();
+        for (key, known) in known {
+            let row = known.over(stored.remove(key).flatten())?;
+            rows.insert(key, row.map(|row| row.limited(value_limit)));
+        }
+        Ok(keys.iter().map(|key| rows.get(key).cloned().flatten()).collect())
     }
 
     /// The versions of keys' last changes, in order. None where a key has no value, where the transaction itself has
@@ -112,58 +138,13 @@ impl Transaction {
         })?;
         let version = self.read_version().await?;
         let reader = &self.database.reads().keys;
-        let rows = reader.rows(version, keys, Projection::row(0), self.deadline).await?;
+        let rows = reader.rows(version, keys, 0, self.deadline).await?;
         self.state(|state| state.has_read(keys.iter().map(KeyRange::single)))?;
         Ok(rows
             .into_iter()
             .zip(is_own)
             .map(|(row, is_own)| row.filter(|_| !is_own)?.changed)
             .collect())
-    }
-
-    async fn read_keys(
-        &self,
-        keys: &[Key],
-        isolation: Isolation,
-        projection: Projection,
-    ) -> Result<Vec<Option<Row>>, ClientError> {
-        // A key that is named many times is read once, and its value worked out once.
-        let known = self.state(|state| {
-            state.may_go_on()?;
-            keys.iter().try_for_each(|key| state.may_read(&KeyRange::single(key)))?;
-            let known = keys.iter().map(|key| (key, state.own().look(key)));
-            Ok::<_, ClientError>(known.collect::<BTreeMap<_, _>>())
-        })?;
-        // An atomic operation needs the stored value, however long that is.
-        let (mut plain, mut operated) = (Vec::new(), Vec::new());
-        for (&key, known) in &known {
-            match known {
-                Known::Base(ops) if ops.is_empty() || projection.value_limit == u32::MAX => {
-                    plain.push(key.clone())
-                }
-                Known::Base(_) => operated.push(key.clone()),
-                Known::Value(_) => {}
-                Known::Unreadable => return Err(ClientError::Unreadable),
-            }
-        }
-        let mut stored = BTreeMap::new();
-        for (keys, projection) in [(plain, projection), (operated, Projection::VALUE)] {
-            if keys.is_empty() {
-                continue;
-            }
-            let version = self.read_version().await?;
-            let rows =
-                self.database.reads().keys.rows(version, &keys, projection, self.deadline).await?;
-            let reads = keys.iter().filter(|_| isolation == Isolation::Serializable);
-            self.state(|state| state.has_read(reads.map(KeyRange::single)))?;
-            stored.extend(keys.into_iter().zip(rows));
-        }
-        let mut rows = BTreeMap::new();
-        for (key, known) in known {
-            let row = known.over(stored.remove(key).flatten())?;
-            rows.insert(key, row.map(|row| row.limited(projection.value_limit)));
-        }
-        Ok(keys.iter().map(|key| rows.get(key).cloned().flatten()).collect())
     }
 
     /// The keys of a range with their values.
@@ -186,7 +167,7 @@ impl Transaction {
         range: &KeyRange,
         options: RangeOptions,
     ) -> Result<RangeResult, ClientError> {
-        let progress = self.read_range(range, options.into(), false).await?;
+        let progress = self.read_range(range, options.into()).await?;
         let items =
             progress.page.rows.into_iter().map(|it| KeyValue { key: it.key, value: it.row.value });
         Ok(RangeResult { items: items.collect(), more: progress.is_full })
@@ -201,7 +182,7 @@ impl Transaction {
         range: &KeyRange,
         options: RowOptions,
     ) -> Result<RowPage, ClientError> {
-        Ok(self.read_range(range, options, true).await?.page)
+        Ok(self.read_range(range, options).await?.page)
     }
 
     /// Returns the number of keys that a range has at the read version. The transaction's own writes are not counted.
@@ -219,9 +200,8 @@ impl Transaction {
         &self,
         range: &KeyRange,
         options: RowOptions,
-        with_headers: bool,
     ) -> Result<RangeProgress, ClientError> {
-        let view = RangeView { with_headers, ..self.range_view(range).await? };
+        let view = self.range_view(range).await?;
         let mut progress = RangeProgress::new(range, options);
         while let Some((rest, options)) = self.state(|state| progress.next(state.own())) {
             let chunk = view.chunk(&rest, options).await?;
@@ -266,7 +246,7 @@ impl Transaction {
             value_limit: 0,
             ..RowOptions::default()
         };
-        let page = self.read_range(&range, options, false).await?.page;
+        let page = self.read_range(&range, options).await?.page;
         let key = page.rows.into_iter().nth(number.saturating_sub(1)).map(|item| item.key);
         Ok(key.unwrap_or_else(|| match (reverse, all.to) {
             (true, _) => all.from,

@@ -25,12 +25,11 @@ use plinth_api::storage::{
     ROW_CHANGES, RowChanges,
 };
 use plinth_api::{CallError, ErrorCode, Problem, Target};
-use plinth_system_config::{Feature, Service};
+use plinth_system_config::Service;
 use plinth_types::{KeyRange, Pid, Tag, VERSIONS_PER_SECOND, Version};
 use tokio::time::{sleep, timeout};
 
 use crate::attempts::{Attempt, Attempts, Deadline};
-use crate::compat;
 use crate::env::Env;
 use crate::error::ClientError;
 use crate::faults;
@@ -100,9 +99,6 @@ impl ChangeFeed {
                 }
             };
 
-            if !topology.supports(Feature::AppliedChanges) {
-                witness = Witness::Storage;
-            }
             let wait = deadline.left().saturating_sub(within).min(POLL);
             let poll = Poll {
                 feed: self,
@@ -382,11 +378,8 @@ impl Poll<'_> {
             }
         }
 
-        // Some progress may take the watch into the history of a current replica. Storages of releases before format level 8
-        // never reach the read version of a quiet cluster.
-        let is_useful =
-            |version: &Version| *version > self.after || !self.topology.supports(Feature::Subjects);
-        if let Some(version) = furthest.filter(is_useful) {
+        // Some progress may take the watch into the history of a current replica.
+        if let Some(version) = furthest.filter(|version| *version > self.after) {
             return Ok(Attempt::Done(RowChanges { version, ..RowChanges::default() }));
         }
         if failure.is_some() || refusals.is_empty() {
@@ -423,20 +416,13 @@ impl Poll<'_> {
 
         let (peers, limit) = (&self.feed.env.peers, self.deadline.left().max(wait + GRACE));
         let endpoint = if self.witness == Witness::Proxy { APPLIED_CHANGES } else { ROW_CHANGES };
-        let result = match self.topology.serves_rows() {
-            true => peers.call(&target, &endpoint, &request, Some(epoch), limit).await,
-            false => compat::read_changes(peers, &target, &request, limit).await,
-        };
+        let result = peers.call(&target, &endpoint, &request, Some(epoch), limit).await;
 
         // The filter matters only for expired changes, and the ordinary request has no field for it.
         let is_gone = result.as_ref().is_err_and(|it| it.code() == Some(ErrorCode::HistoryGone));
         let Some(filter) = self.filter.filter(|_| is_gone) else { return result };
         let request = FilteredChangesRequest { changes: request, filter };
-        match peers.call(&target, &FILTERED_CHANGES, &request, Some(epoch), limit).boxed().await {
-            // A storage of an earlier release lacks the endpoint, so its refusal stands.
-            Err(error) if error.code() == Some(ErrorCode::NotFound) => result,
-            filtered => filtered,
-        }
+        peers.call(&target, &FILTERED_CHANGES, &request, Some(epoch), limit).boxed().await
     }
 }
 

@@ -6,18 +6,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_api::storage::{
-    RowWatchAnswer, RowWatchRequest, WATCH, WATCH_ROW, WatchAnswer, WatchRequest,
-};
-use plinth_api::{CallError, Target};
-use plinth_types::{Key, Pid, Row, Tag, Version};
+use plinth_api::Target;
+use plinth_api::storage::{RowWatchAnswer, RowWatchRequest, WATCH_ROW};
+use plinth_types::{Key, Pid, Tag, Version};
 use tokio::time::{Instant, sleep_until};
 
 use crate::attempts::{Attempt, Attempts, Deadline, retry_read};
 use crate::env::Env;
 use crate::error::ClientError;
 use crate::reads::Reads;
-use crate::reads::options::{Projection, RowRead};
+use crate::reads::options::RowRead;
 use crate::replicas::{Preference, Replicas};
 use crate::topology::Topology;
 
@@ -91,8 +89,8 @@ impl KeyWatcher {
                 value_limit,
             };
             let target = Target::from(replica);
-            let has_rows = topology.serves_rows();
-            let call = self.ask_to_watch(&target, request.clone(), has_rows, wait + GRACE);
+            let endpoint = WATCH_ROW;
+            let call = self.env.peers.call(&target, &endpoint, &request, Some(epoch), wait + GRACE);
             let mut news = self.env.followed.watch();
             let over = news.wait_for(|newest| {
                 newest.as_ref().is_some_and(|topology| topology.epoch() > epoch)
@@ -174,7 +172,7 @@ impl KeyWatcher {
         }
         let read = |value_limit| {
             let deadline = Deadline::after(CHECK_INTERVAL);
-            self.reads.fresh.strict(&request.key, Projection::row(value_limit), deadline)
+            self.reads.fresh.strict(&request.key, value_limit, deadline)
         };
 
         // The value may be large, so it is read only if the header does not rule out a change.
@@ -191,24 +189,5 @@ impl KeyWatcher {
         let seen_bytes = request.seen.as_ref().map_or(0, |row| row.value.0.len() as u32);
         let RowRead { version, row } = read(request.value_limit.max(seen_bytes)).await.ok()?;
         Some(request.answer(row, version))
-    }
-
-    /// Storages of releases before format level 13 know only values, so the row of their response has no header.
-    async fn ask_to_watch(
-        &self,
-        storage: &Target,
-        request: RowWatchRequest,
-        has_rows: bool,
-        limit: Duration,
-    ) -> Result<RowWatchAnswer, CallError> {
-        let (peers, epoch) = (&self.env.peers, request.epoch);
-        if has_rows {
-            return peers.call(storage, &WATCH_ROW, &request, Some(epoch), limit).await;
-        }
-        let RowWatchRequest { key, seen, from, wait_ms, .. } = request;
-        let request = WatchRequest { epoch, key, seen: seen.map(|row| row.value), from, wait_ms };
-        let WatchAnswer { changed, value, version } =
-            peers.call(storage, &WATCH, &request, Some(epoch), limit).await?;
-        Ok(RowWatchAnswer { changed, row: value.map(|value| Row::new(value, None)), version })
     }
 }

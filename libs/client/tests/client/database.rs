@@ -134,6 +134,37 @@ async fn requests_left_over_from_a_round_are_served_by_later_rounds() {
 }
 
 #[tokio::test]
+async fn a_cluster_below_level_17_is_refused_only_once_it_serves() {
+    for is_serving in [false, true] {
+        let world = World::new().await;
+        // The client's tasks cannot run before the next `await`, so it sees only the changed layout.
+        world.appoint(Epoch(5), 0);
+        world.first.script(|script| {
+            let layout = script.layout.as_mut().unwrap();
+            layout.recorded.config.format_level = 16;
+            layout.accepting_commits = is_serving;
+        });
+        world.database.layouts().wait_for(Option::is_some).await.unwrap();
+
+        let within = Duration::from_millis(200);
+        let read = world.database.get(&Key::from("k"), within).await.map(drop);
+        let write = world.database.write(set(), within).await.map(drop);
+        for result in [read, write] {
+            match result.unwrap_err() {
+                ClientError::Refused(problem) if is_serving => {
+                    assert!(problem.detail.contains("`plinth config raise 17`"), "{problem}");
+                }
+                ClientError::Unavailable { .. } if !is_serving => {}
+                other => panic!("{other:?}"),
+            }
+        }
+        assert!(
+            world.first.script(|script| script.commits.is_empty() && script.batches.is_empty())
+        );
+    }
+}
+
+#[tokio::test]
 async fn a_read_that_is_early_in_its_batch_is_made_alone() {
     let world = World::new().await;
     world.appoint(Epoch(5), 0);

@@ -11,8 +11,8 @@ use plinth_api::coordinator::{
 };
 use plinth_api::director::{LayoutQuery, LiveLayout};
 use plinth_api::storage::{
-    KeysAnswer, KeysRead, ReadAnswer, ReadBatch, ReadBatchAnswer, ReadRequest, WatchAnswer,
-    WatchRequest,
+    KeyRows, KeyRowsAnswer, KeyRowsRead, KeyRowsRequest, RangeContent, RangeRows, RangeRowsRequest,
+    ReadAnswer, ReadRequest, RowWatchAnswer, RowWatchRequest,
 };
 use plinth_api::{ErrorCode, Problem, Target};
 use plinth_client::Database;
@@ -25,8 +25,8 @@ use plinth_system_config::{
     StorageTeam, SystemConfig,
 };
 use plinth_types::{
-    ClusterId, ConfigVersion, Epoch, GroupId, Key, KeyRange, Pid, ServiceRef, StoreId, Value,
-    Version,
+    ClusterId, ConfigVersion, Epoch, GroupId, KeyRange, KeyRow, Pid, Row, ServiceRef, StoreId,
+    Value, Version,
 };
 use utoipa_axum::routes;
 
@@ -208,54 +208,82 @@ async fn read(
     Ok(Json(ReadAnswer { version, values: values.collect(), ranges: vec![] }))
 }
 
-#[utoipa::path(post, path = "/v1/read_batches", responses((status = 200)))]
-async fn read_batch(
+#[utoipa::path(post, path = "/v1/key_rows", responses((status = 200)))]
+async fn key_rows(
     State(played): State<Played>,
-    Json(batch): Json<ReadBatch>,
-) -> Answer<ReadBatchAnswer> {
-    // The client's probes read the first key of a shard, which no test does.
-    if batch.reads.iter().any(|read| read.keys != [Key::default()]) {
+    Json(batch): Json<KeyRowsRequest>,
+) -> Answer<KeyRowsAnswer> {
+    // A read that is made alone, such as a probe, does not count as a batch.
+    let is_batch = !batch.is_patient || batch.reads.len() > 1;
+    if is_batch {
         let keys = batch.reads.iter().map(|read| read.keys.len()).sum();
-        played.script(|script| script.batches.push(keys));
+        let hold = played.script(|script| {
+            script.batches.push(keys);
+            script.hold.clone()
+        });
+        if let Some(mut hold) = hold {
+            hold.wait_for(|open| *open).await.unwrap();
+        }
     }
-    let hold = played.script(|script| script.hold.clone());
-    if let Some(mut hold) = hold {
-        hold.wait_for(|open| *open).await.unwrap();
-    }
+
     let mut reads = Vec::new();
-    for KeysRead { version, newest, keys } in batch.reads {
-        if played.script(|script| script.batches_are_early) {
+    for KeyRowsRead { version, newest, keys, value_limit } in batch.reads {
+        if is_batch && played.script(|script| script.batches_are_early) {
             let problem = Some(Problem::new(ErrorCode::FutureVersion, "played"));
-            reads.push(KeysAnswer { version, values: vec![], problem });
+            reads.push(KeyRows { version, rows: vec![], problem });
             continue;
         }
         let request = ReadRequest { epoch: batch.epoch, version, newest, keys, ranges: vec![] };
         reads.push(match read(State(played.clone()), Json(request)).await {
             Ok(Json(ReadAnswer { version, values, .. })) => {
-                KeysAnswer { version, values, problem: None }
+                let row = |value| Row::new(value, None).limited(value_limit);
+                let rows = values.into_iter().map(|value| value.map(row)).collect();
+                KeyRows { version, rows, problem: None }
             }
-            Err(Failure(problem)) => {
-                KeysAnswer { version, values: vec![], problem: Some(*problem) }
-            }
+            Err(Failure(problem)) => KeyRows { version, rows: vec![], problem: Some(*problem) },
         });
     }
-    Ok(Json(ReadBatchAnswer { reads }))
+    Ok(Json(KeyRowsAnswer { reads }))
 }
 
-#[utoipa::path(post, path = "/v1/watches", responses((status = 200)))]
+#[utoipa::path(post, path = "/v1/range_rows", responses((status = 200)))]
+async fn range_rows(
+    State(played): State<Played>,
+    Json(request): Json<RangeRowsRequest>,
+) -> Answer<RangeRows> {
+    let RangeRowsRequest { epoch, version, read: part, content, .. } = request;
+    let ranges = vec![part.clone()];
+    let request = ReadRequest { epoch, version, newest: false, keys: vec![], ranges };
+    let answer = read(State(played), Json(request)).await?.0.ranges.remove(0);
+
+    let last = answer.items.last().filter(|_| answer.more);
+    let rest = last.and_then(|last| part.range.after(&last.key, part.reverse));
+    let count = answer.items.len() as u64;
+    let mut rows = Vec::new();
+    if let RangeContent::Rows { value_limit } = content {
+        for item in answer.items {
+            rows.push(KeyRow {
+                key: item.key,
+                row: Row::new(item.value, None).limited(value_limit),
+            });
+        }
+    }
+    Ok(Json(RangeRows { rows, count, rest }))
+}
+
+#[utoipa::path(post, path = "/v1/row_watches", responses((status = 200)))]
 async fn watch(
     State(played): State<Played>,
-    Json(request): Json<WatchRequest>,
-) -> Answer<WatchAnswer> {
+    Json(request): Json<RowWatchRequest>,
+) -> Answer<RowWatchAnswer> {
     played.script(|script| script.watched_epochs.push(request.epoch));
     silence(played.script(|script| script.storage_silent || script.watches_silent)).await;
-    let version = request.from.plus(1);
-    let value = (request.key.as_bytes() != b"none").then(|| Value::from("v"));
-    let changed = value != request.seen;
-    if !changed {
+    let row = (request.key.as_bytes() != b"none").then(|| Row::new("v".into(), None));
+    let answer = request.answer(row, request.from.plus(1));
+    if !answer.changed {
         tokio::time::sleep(Duration::from_millis(request.wait_ms.min(20))).await;
     }
-    Ok(Json(WatchAnswer { changed, value: value.filter(|_| changed), version }))
+    Ok(Json(answer))
 }
 
 /// Two played processes and a client. The first one is the coordinator.
@@ -302,7 +330,8 @@ async fn play(scope: &Scope, name: &str, secrets: Secrets) -> (Played, Pid) {
         .service(routes!(read_version))
         .service(routes!(commit))
         .service(routes!(read))
-        .service(routes!(read_batch))
+        .service(routes!(key_rows))
+        .service(routes!(range_rows))
         .service(routes!(watch))
         .with_state(played.clone());
     drop(scope.spawn("played", host.run(routes, std::future::pending())));
@@ -363,7 +392,7 @@ impl World {
         let config = SystemConfig {
             cluster_id: ClusterId(1),
             group_id: GroupId(1),
-            format_level: 1,
+            format_level: 17,
             epoch,
             config_version: ConfigVersion(1),
             coordinators: vec![],

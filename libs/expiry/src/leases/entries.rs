@@ -4,7 +4,6 @@
 //! shows whether the key is still *attached* to the lease that lists it.
 
 use plinth_api::leases::LeaseId;
-use plinth_system_config::Feature;
 use plinth_types::{Key, KeyRange, Version};
 use tokio::time::Instant;
 
@@ -43,8 +42,7 @@ pub(super) async fn exact_range<C: Cluster>(
 
     // A range over several shards could include a lost one, in which the lease has no key.
     let is_one_shard = cluster.with_config(|it| it.shards.within(&range).count() == 1);
-    if first.id != last.id || is_one_shard != Some(true) || !cluster.supports(Feature::LeasedClears)
-    {
+    if first.id != last.id || is_one_shard != Some(true) {
         return Ok(None);
     }
 

@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use plinth_system_config::{Feature, Recorded};
+use plinth_system_config::Recorded;
 use plinth_types::{Key, KeyRange, LeaseId, Mutation, Row};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -36,7 +36,7 @@ pub(super) async fn run<C: Cluster>(cluster: C, timelines: watch::Receiver<Optio
         });
         let Some(origin) = origin else { continue };
         let is_leader = timelines.borrow().is_some();
-        if is_leader && cluster.supports(Feature::RowFields) && compared_origin != Some(origin) {
+        if is_leader && compared_origin != Some(origin) {
             pass(&cluster).await;
             compared_origin = Some(origin);
         }

@@ -382,7 +382,7 @@ impl<C: Cluster> Keeper<C> {
         None
     }
 
-    /// Sets `least_ttl` to its true value. Grants only ever lower it, and those of older gateways do not write it.
+    /// Sets `least_ttl` to its true value. Grants only ever lower it, and those of earlier releases did not write it.
     async fn recount(&self) -> Result<(), C::Error> {
         let (cluster, key) = (&self.cluster, rows::least_ttl_key());
         let deadline = deadline();

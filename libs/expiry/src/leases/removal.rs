@@ -16,7 +16,6 @@
 
 use plinth_api::leases::LeaseId;
 use plinth_api::storage::{RangeAnswer, RangeRead};
-use plinth_system_config::Feature;
 use plinth_types::{Key, KeyRange, Mutation, RangeSet, Version};
 use tokio::time::Instant;
 
@@ -242,8 +241,7 @@ impl<'a, C: Cluster> Removal<'a, C> {
         // Closing a lease does not stop atomic operations on its keys, so conflicts might never end. The storages can
         // check the lease instead, provided that the key's own row names it: see `headers`.
         let mut headers = vec![None; attached.len()];
-        let uses_leased_clears = is_contended && self.cluster.supports(Feature::LeasedClears);
-        if faults::on_leased_clears(self.cluster.runtime(), uses_leased_clears) {
+        if faults::on_leased_clears(self.cluster.runtime(), is_contended) {
             let keys: Vec<Key> = attached.iter().map(|entry| entry.key.clone()).collect();
             headers = self.cluster.rows(self.version, &keys, 0, self.deadline).await?;
 

@@ -14,8 +14,6 @@
 //!
 //! Numbers are eight bytes and big-endian, TTLs are in seconds, and times are in milliseconds. A lease cannot be used
 //! once its record is gone. A `due/` row remains until the last of its keys is removed, so that any process can finish.
-//!
-//! Format levels 5 to 7 define the first four kinds. Their gateways ignore the others and expire leases on their own.
 
 use plinth_api::leases::{LeaseId, Ttl};
 use plinth_types::{AtomicOp, Key, KeyRange, LEASE_KEYS, Mutation, Value, Version, Versionstamp};
@@ -199,7 +197,7 @@ pub(super) struct ClockRecord {
     pub(super) time_ms: u64,
     /// How long the oldest due lease had waited.
     pub(super) lag_ms: u64,
-    /// The earliest deadline of any lease, or 0 if it is unknown. Release 0.2 neither writes nor reads it.
+    /// The earliest deadline of any lease, or 0 if it is unknown. Rows of release 0.2.0 lack it.
     pub(super) first_due_ms: u64,
 }
 

@@ -9,10 +9,10 @@ use futures::StreamExt as _;
 use futures::future::{join_all, try_join_all};
 use futures::stream::FuturesUnordered;
 use plinth_client::{
-    ClientError, Database, Feature, Freshness, Lease, LeaseId, RangeOptions, RawCommit, Transaction,
+    ClientError, Database, Freshness, Lease, LeaseId, RangeOptions, RawCommit, Transaction,
 };
 use plinth_simulation::When;
-use plinth_system_config::{FORMAT_LEVEL, ShardMap};
+use plinth_system_config::ShardMap;
 use plinth_test_simulation::Shape;
 use plinth_test_simulation::campaign::control_seeds;
 use plinth_types::{Key, KeyRange, Mutation, Tag};
@@ -192,14 +192,12 @@ fn numbered(prefix: &str, count: usize) -> Vec<Key> {
 }
 
 fn run(
-    level: u32,
     seed: u64,
     fault: Option<&str>,
     test: impl AsyncFnOnce(&Testbed) -> anyhow::Result<()> + 'static,
 ) -> Result<(), String> {
     let mut shape = Shape::default();
     shape.tuning.first_shards = ShardMap::of_users(vec![("".into(), Tag(1)), ("m".into(), Tag(2))]);
-    shape.tuning.first_level = level;
     shape.parameters.resolvers = 2;
     simulate_on(&shape, seed, fault, async move |bed| {
         bed.service.until(200, "PUT /v1/shards/pause").await;
@@ -215,9 +213,9 @@ fn check(
     test: impl AsyncFnOnce(&Testbed) -> anyhow::Result<()> + Copy + 'static,
 ) {
     for seed in control_seeds() {
-        run(FORMAT_LEVEL, seed, None, test).expect("no control is on");
+        run(seed, None, test).expect("no control is on");
         for (control, finding) in controls {
-            let error = run(FORMAT_LEVEL, seed, Some(control), test).expect_err(control);
+            let error = run(seed, Some(control), test).expect_err(control);
             assert!(error.contains(finding), "{control}: {error}");
         }
     }
@@ -275,14 +273,6 @@ fn renewals_of_a_shared_lease_do_not_starve_and_each_starts_the_ttl() {
         holder.renewed = last_sent.get();
         holder.end(End::Expiry).await
     });
-}
-
-#[test]
-fn closing_needs_no_new_format_level() {
-    let result = run(Feature::LeasedClears.level() - 1, 1, None, async |bed| {
-        ends_beside(bed, Load::LeasedPuts, &[End::Expiry, End::EtcdRevoke]).await
-    });
-    result.expect("on time");
 }
 
 #[test]

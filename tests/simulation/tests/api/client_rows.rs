@@ -1,32 +1,27 @@
-//! The Rust client's reads of whole rows, at format level 13 and across the step to it.
+//! The Rust client's reads of whole rows.
 
 use std::time::Duration;
 
 use plinth_client::{
-    AtomicOp, ClientError, Database, Feature, Freshness, Isolation, Key, KeyRange, LeaseId, Row,
-    RowOptions, Topology, Transaction, Ttl, Value, Version,
+    AtomicOp, ClientError, Database, Freshness, Isolation, Key, KeyRange, LeaseId, Row, RowOptions,
+    Transaction, Ttl, Value, Version,
 };
 use plinth_system_config::ShardMap;
 use plinth_test_simulation::Shape;
-use plinth_types::{LARGE_VALUE_LIMIT, Mutation, Tag, VALUE_LIMIT};
-use tokio::time::{Instant, sleep};
+use plinth_types::{LARGE_VALUE_LIMIT, Tag};
 
-use crate::harness::{Testbed, simulate_on};
+use crate::harness::simulate_on;
 
 const WITHIN: Duration = Duration::from_secs(30);
 const LEASE: LeaseId = LeaseId(7);
 
 /// Runs a test on two shards that meet at `m`.
-fn at_level(
-    level: u32,
-    test: impl AsyncFnOnce(&Testbed, &Database) -> anyhow::Result<()> + 'static,
-) {
+fn run(test: impl AsyncFnOnce(&Database) -> anyhow::Result<()> + 'static) {
     let mut shape = Shape::default();
     shape.tuning.first_shards = ShardMap::of_users(vec![("".into(), Tag(1)), ("m".into(), Tag(2))]);
-    shape.tuning.first_level = level;
     let result = simulate_on(&shape, 1, None, async move |bed| {
         bed.service.until(200, "PUT /v1/shards/pause").await;
-        test(bed, &bed.database()).await
+        test(&bed.database()).await
     });
     result.expect("the test's own checks");
 }
@@ -97,7 +92,7 @@ async fn check_ranges(database: &Database) -> anyhow::Result<()> {
 
 #[test]
 fn headers_follow_writes_and_agree_with_the_lease_rows() {
-    at_level(Feature::RowFields.level(), async |_, database| {
+    run(async |database| {
         check_ranges(database).await?;
         let created = lease(database, &["added", "overwritten", "recreated"]).await?;
         let changed = commit(database, |it| {
@@ -132,70 +127,9 @@ fn headers_follow_writes_and_agree_with_the_lease_rows() {
 }
 
 #[test]
-fn row_fields_take_effect_with_the_epoch_after_the_raise() {
-    at_level(Feature::RowFields.level() - 1, async |bed, database| {
-        let key = Key::from("a");
-        let put = async || commit(database, |it| it.set(&key, &"1".into())).await;
-        put().await?;
-        let order = format!(r#"PUT /v1/format_level {{"level": {}}}"#, Feature::RowFields.level());
-        let raise = async { bed.service.with("if-match", "*").until(200, &order).await };
-        let write = async {
-            let mut layouts = database.layouts();
-            let old_epoch = database.topology().expect("a commit needs a layout").epoch();
-            let mut first = async |holds: fn(&Topology) -> bool| {
-                let found = layouts.wait_for(|now| now.as_deref().is_some_and(holds)).await;
-                found.expect("the client runs").clone().expect("it was tested")
-            };
-            let raised = first(|it| it.live.recorded.config.supports(Feature::RowFields)).await;
-            assert_eq!(raised.epoch(), old_epoch, "the test must see the end of the old epoch");
-            assert!(!raised.supports(Feature::RowFields) && !raised.supports(Feature::LargeValues));
-            assert!(first(|it| it.supports(Feature::RowFields)).await.epoch() > old_epoch);
-        };
-        tokio::join!(raise, write);
-        put().await?;
-        let before = row(database, "a").await?;
-        put().await?;
-        let after = row(database, "a").await?;
-        assert_eq!((after.created, after.count), (before.created, before.count + 1));
-        Ok(())
-    });
-}
-
-#[test]
-fn raising_the_level_names_earlier_leases_and_admits_large_values() {
-    at_level(Feature::RowFields.level() - 1, async |bed, database| {
-        check_ranges(database).await?;
-        let written = lease(database, &["a", "z"]).await?;
-        assert_eq!(leases(database, "z").await?, [None, Some(LEASE)]);
+fn large_values_are_read_in_several_responses() {
+    run(async |database| {
         let large = Value::from(vec![b'v'; LARGE_VALUE_LIMIT]);
-        let refused = commit(database, |it| it.set(&"big".into(), &large)).await;
-        assert!(
-            matches!(refused, Err(ClientError::Limit { limit: VALUE_LIMIT, .. })),
-            "{refused:?}"
-        );
-        let unchecked = vec![Mutation::Set { key: "big".into(), value: large.clone() }];
-        let refused = database.write(unchecked, WITHIN).await;
-        assert!(
-            matches!(refused, Err(ClientError::Refused(_))),
-            "the proxy refuses too: {refused:?}"
-        );
-
-        let order = format!(r#"PUT /v1/format_level {{"level": {}}}"#, Feature::RowFields.level());
-        bed.service.with("if-match", "*").until(200, &order).await;
-        let deadline = Instant::now() + WITHIN;
-        for key in ["a", "z"] {
-            while leases(database, key).await? != [Some(LEASE); 2] {
-                assert!(Instant::now() < deadline, "{key} has no lease in its header");
-                sleep(Duration::from_millis(200)).await;
-            }
-            assert_eq!(
-                row(database, key).await?,
-                Row { lease: Some(LEASE), ..Row::new("1".into(), Some(written)) }
-            );
-        }
-        let events =
-            database.row_changes(&[KeyRange::user_keys()], written, Duration::ZERO, WITHIN).await?;
-        assert_eq!(events.changes, []);
 
         // Four such values do not fit into one response.
         let keys = ["b1", "b2", "b3", "b4"].map(Key::from);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use plinth_simulation::Options;
 use plinth_store::DiskDelays;
-use plinth_system_config::{Feature, ShardMap};
+use plinth_system_config::ShardMap;
 use plinth_test_simulation::Shape;
 use plinth_types::{Key, Tag};
 use serde_json::{Value, json};
@@ -330,17 +330,11 @@ async fn lone_write(bed: &Testbed, gateway: usize) -> (Duration, Duration) {
 
 #[test]
 fn a_lone_event_waits_for_no_second_sync() {
-    let (mut several_proxies, mut upgrading) = (Shape::default(), Shape::default());
+    let mut several_proxies = Shape::default();
     several_proxies.parameters.commit_proxies = 2;
-    upgrading.tuning.first_level = Feature::PartialBatches.level() - 1;
 
-    let cases = [
-        (Shape::default(), true),
-        (several_proxies, true),
-        (sharded_at("lm".into()), true),
-        (upgrading, false),
-    ];
-    for (case, (shape, is_prompt)) in cases.into_iter().enumerate() {
+    let cases = [Shape::default(), several_proxies, sharded_at("lm".into())];
+    for (case, shape) in cases.into_iter().enumerate() {
         simulate(&shape, None, async move |bed| {
             (0..3).for_each(|node| slow_down(bed, node, SYNC));
             bed.anonymous.send("PUT /v1/keys/unwatched v").await.json();
@@ -350,13 +344,9 @@ fn a_lone_event_waits_for_no_second_sync() {
             for gateway in 0..3 {
                 let (response, event) = lone_write(bed, gateway).await;
                 println!("case {case}: response after {response:?}, event after {event:?}");
-                assert_eq!(event < response + SYNC / 2, is_prompt);
+                assert!(event < response + SYNC / 2);
             }
-            // Earlier releases lack both operations.
-            assert_eq!(
-                requests(bed, "commit_waits") + requests(bed, "applied_changes") > 0,
-                is_prompt
-            );
+            assert!(requests(bed, "commit_waits") + requests(bed, "applied_changes") > 0);
         });
     }
 }
