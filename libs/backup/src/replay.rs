@@ -1,11 +1,9 @@
 //! Reads the objects of a restore in order, and checks that they fit together (invariant 1).
 
-use std::ops::Range;
-
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use plinth_system_config::backup::Restore;
-use plinth_types::{Key, KeyRange, Version};
+use plinth_types::{Key, Version};
 
 use crate::catalog::READERS;
 use crate::format::{END, Entry, Manifest, Object, Page, Segment};
@@ -73,20 +71,16 @@ pub struct Replay<'a> {
     manifest: Manifest,
     objects: Vec<Object>,
     pages: usize,
-    /// The positions of the objects that are read.
-    positions: Vec<usize>,
+    /// The position of the first object that is read.
+    first: usize,
 }
 
 impl<'a> Replay<'a> {
-    /// Prepares to read all segments, and the pages that overlap `ranges`, which must be sorted.
+    /// Prepares to read all pages and segments.
     ///
     /// # Errors
     /// The snapshot cannot restore the point, or an object is unreadable.
-    pub async fn new(
-        store: &'a Store,
-        restore: &'a Restore,
-        ranges: &[KeyRange],
-    ) -> Result<Replay<'a>, Error> {
+    pub async fn new(store: &'a Store, restore: &'a Restore) -> Result<Replay<'a>, Error> {
         let (manifest, _): (Manifest, _) =
             store.load(&restore.timeline, Object::Manifest(restore.snapshot)).await?;
         let (version, end) = (restore.point.version, manifest.point.version);
@@ -100,36 +94,12 @@ impl<'a> Replay<'a> {
         objects.extend(
             (restore.snapshot..=restore.last_segment.max(restore.snapshot)).map(Object::Segment),
         );
-        let mut replay = Replay { store, restore, manifest, objects, pages, positions: Vec::new() };
-        for range in ranges {
-            let overlapping = replay.overlapping(range).await?;
-            replay.positions.extend(overlapping);
-        }
-        replay.positions.extend(pages..replay.objects.len());
-        replay.positions.sort_unstable();
-        replay.positions.dedup();
-        Ok(replay)
+        Ok(Replay { store, restore, manifest, objects, pages, first: 0 })
     }
 
-    async fn overlapping(&self, range: &KeyRange) -> Result<Range<usize>, Error> {
-        let first = if range.from.0.is_empty() { 0 } else { self.page_of(&range.from).await? };
-        let end = match &range.to {
-            Some(to) => self.page_of(to).await? + 1,
-            None => self.pages,
-        };
-        Ok(first..end.min(self.pages))
-    }
-
-    /// Finds by bisection the first page that ends after `key`.
-    async fn page_of(&self, key: &Key) -> Result<usize, Error> {
-        let (mut low, mut high) = (0, self.pages);
-        while low < high {
-            let middle = low.midpoint(high);
-            let (page, _): (Page, _) =
-                self.store.load(&self.restore.timeline, self.objects[middle]).await?;
-            if page.to <= *key { low = middle + 1 } else { high = middle }
-        }
-        Ok(low)
+    /// Leaves out the snapshot's pages.
+    pub(crate) fn without_pages(self) -> Replay<'a> {
+        Replay { first: self.pages, ..self }
     }
 
     /// Returns true if the object at a position is a page of the snapshot.
@@ -140,32 +110,29 @@ impl<'a> Replay<'a> {
     /// Returns the part of the objects that precede a position.
     #[must_use]
     pub fn percent(&self, position: usize) -> u32 {
-        (100 * self.positions.partition_point(|it| *it < position) / self.positions.len()) as u32
+        let end = self.objects.len();
+        (100 * (position.clamp(self.first, end) - self.first) / (end - self.first)) as u32
     }
 
     /// Returns the objects from a position on. The restore is complete only if the stream ends without an error.
     #[must_use]
     pub fn steps(&self, from: usize) -> BoxStream<'_, Result<Step, Error>> {
         // One more object is read, so that the first one can be checked against it.
-        let first = self.positions.partition_point(|it| *it < from).saturating_sub(1);
+        let first = from.min(self.objects.len()).saturating_sub(1).max(self.first);
         let load = move |position: usize| async move {
             Content::load(self.store, &self.restore.timeline, self.objects[position])
                 .await
                 .map(|it| (position, it))
         };
-        let (mut chain, mut next) = (Chain { key: Some(Key::default()), segment: None }, 0);
+        let mut chain = Chain { key: (first == 0).then(Key::default), segment: None };
         let check = move |loaded: Result<(usize, (Content, u64)), Error>| {
             let (position, (content, bytes)) = loaded?;
-            if std::mem::replace(&mut next, position + 1) != position {
-                chain = Chain::default();
-            }
             let entries = chain.check(&content).and_then(|()| self.entries(position, content));
             let damaged =
                 |why| self.store.damaged(&self.restore.timeline, self.objects[position], why);
             Ok(Step { position, bytes, entries: entries.map_err(damaged)? })
         };
-        let loaded =
-            stream::iter(self.positions[first..].iter().copied()).map(load).buffered(READERS);
+        let loaded = stream::iter(first..self.objects.len()).map(load).buffered(READERS);
         loaded.map(check).try_filter(move |step| std::future::ready(step.position >= from)).boxed()
     }
 

@@ -86,8 +86,7 @@ export async function listKey(key) {
 /** Adds `ttl` to the entries that have a lease. It is `unknown` if the leases cannot be read. */
 export async function withTtls(entries) {
   const ttls = new Map();
-  // Below format level 13 a listing has no fields, so any key may have a lease.
-  let pending = entries.filter((entry) => entry.key !== undefined && (entry.lease_hash || !entry.change_count)).map((entry) => entry.key).sort();
+  let pending = entries.filter((entry) => entry.key !== undefined && entry.lease_hash).map((entry) => entry.key).sort();
   try {
     while (pending.length) {
       const { items, hasMore } = await readRange('leases', pending[0], successor(pending.at(-1)), FOLDER_BATCH);

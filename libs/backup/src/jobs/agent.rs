@@ -10,7 +10,6 @@ use std::time::Duration;
 use plinth_api::backup::{self, BackupStatus, BackupStopped, Timelines};
 use plinth_client::{ClientError, Database};
 use plinth_service::Context;
-use plinth_system_config::Feature;
 use plinth_system_config::backup::{BackupChange, BackupError, Backups, Location};
 use plinth_telemetry::{Counter, MetricError};
 use plinth_types::{ClusterId, KeyRange, Mutation};
@@ -21,8 +20,8 @@ use super::backup::Backup;
 use super::claim::{Job, JobKind, Record};
 use super::env::{Env, Limits, Order, OrderChange, WITHIN};
 use super::flush::flush;
+use super::restore::Restoring;
 use super::restore::standby::StandbyJob;
-use super::restore::{Restoring, sweep};
 use super::rows::Rows;
 use super::supervisor::{hurry_switches, poll, supervise};
 use super::verification::Verify;
@@ -74,7 +73,6 @@ impl Agent {
         });
         let ((sender, rows), wake) = (watch::channel(None), Arc::new(Notify::new()));
         drop(scope.spawn("reading backup jobs", poll(Arc::clone(&env), sender, Arc::clone(&wake))));
-        drop(scope.spawn("removing the rows of restores", sweep(Arc::clone(&env), rows.clone())));
         drop(scope.spawn("hurrying switches", hurry_switches(Arc::clone(&env), Arc::clone(&wake))));
         for kind in [
             JobKind::Continuous,
@@ -111,12 +109,11 @@ impl Agent {
     /// Returns the configuration of backups, unless the cluster cannot run any job.
     fn backups(&self) -> Result<Backups, Error> {
         let topology = self.env.topology()?;
-        let (level, backups) = (topology.live.recorded.config.format_level, topology.backups());
+        let backups = topology.backups();
         match backups.whole_restore() {
             Some(_) if backups.standby().is_some() => Err(refused(&BackupError::Standby)),
             Some(restore) => Err(refused(&BackupError::Restoring(restore.location.url.clone()))),
             None if backups.import().is_some() => Err(refused(&BackupError::Importing)),
-            None if !Feature::Backups.is_in(level) => Err(refused(&BackupError::Level(level))),
             None => Ok(backups.clone()),
         }
     }

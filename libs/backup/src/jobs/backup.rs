@@ -25,7 +25,7 @@ pub(super) struct Backup {
     pub(super) timeline: Option<TimelineState>,
     pub(super) interruption: Option<JobError>,
     pub(super) expiry_error: Option<JobError>,
-    /// A holder of release 0.3.0 drops this field, which only delays expiry.
+    /// Rows of release 0.3.0 lack this field, which only delays expiry.
     #[serde(default)]
     pub(super) uptime: Uptime,
 }

@@ -43,7 +43,7 @@ pub(super) struct History {
 pub(super) fn fingerprint(config: &Config) -> u64 {
     let mut json = serde_json::to_vec(&(&config.users, &config.issuers)).unwrap_or_default();
 
-    // Every other fingerprint must equal that of release 0.3.0, whose gateways share the row during an upgrade.
+    // Fingerprints are stored, so a configuration without the later settings must keep the one that it had in release 0.3.0.
     if !config.checks_users() && !config.is_open() {
         json.extend_from_slice(b"closed");
     }

@@ -10,10 +10,9 @@
 //! | `snapshot`, `merge`, `source` | produce the backup's keys at the restored version, in order |
 //! | `difference`, `replace` | compare them with the target, count, and write |
 //! | `undo` | saves what is replaced, and puts it back after a failure or cancellation |
-//! | `sweep` | removes the rows that an earlier release has orphaned |
 //! | `leases` | finds the leases that have not ended |
 //! | `ttl` | grants leases with the time that the originals had left |
-//! | `direct`, `batches`, `mapping` | replay a backup without staging, as a new cluster does |
+//! | `direct`, `batches`, `mapping` | replay a whole backup into a new cluster, without staging |
 //! | `standby` | keeps replaying a backup until the cluster is promoted |
 
 mod batches;
@@ -29,7 +28,6 @@ mod source;
 mod stage;
 pub(super) mod standby;
 mod state;
-mod sweep;
 mod ttl;
 mod undo;
 
@@ -37,14 +35,13 @@ use std::time::Duration;
 
 use plinth_system_config::backup::{BackupChange, Restore, Target};
 use plinth_telemetry::{backup_span, record_error, step_span};
-use plinth_types::Mutation;
+use plinth_types::{BACKUP_KEYS, KeyRange, Mutation};
 use tokio::time::sleep;
 use tracing::Instrument as _;
 
 use self::snapshot::Snapshot;
 use self::source::Source;
 pub(super) use self::state::{Phase, Restoring};
-pub(super) use self::sweep::sweep;
 use super::claim::{Claim, Job as _, Record};
 use super::destinations::History;
 use super::env::{Env, WITHIN};
@@ -90,27 +87,16 @@ async fn run_phases(
             (Phase::Undoing(failure), _) => {
                 return abort(env, claim, failure).instrument(step("undo")).await;
             }
-            (Phase::Preparing | Phase::Staged(_), _) => {
-                match direct::prepare(env, claim, restore).instrument(step("prepare")).await {
-                    // Retrying would delete the target's keys at some later time, when nobody expects it.
-                    Err(error) if error.needs_operator() => {
-                        end(env, restore).await?;
-                        Phase::Failed(format!("{error}{UNCHANGED}"))
-                    }
-                    result => result.map(|()| Phase::Loading)?,
-                }
+            (Phase::Preparing | Phase::Loading, Some(_)) | (Phase::Cancelling, _) => {
+                return abort_unstaged(env, claim).await;
             }
-            (Phase::Loading, _) => {
+            (Phase::Preparing | Phase::Staged(_), None) => Phase::Loading,
+            (Phase::Loading, None) => {
                 direct::load(env, claim, restore).instrument(step("load")).await?;
                 Phase::Loaded
             }
             (Phase::Loaded, _) => {
                 end(env, restore).instrument(step("open")).await.map(|()| Phase::Done)?
-            }
-            (Phase::Cancelling, _) => {
-                let clears = [restore.range(), mapping::leased_rows()].map(Mutation::ClearRange);
-                claim.commit(clears.to_vec(), |record| record.job.phase = Phase::Cancelled).await?;
-                return end(env, restore).await;
             }
             (Phase::Done | Phase::Cancelled | Phase::Failed(_), _) => return Ok(()),
         };
@@ -184,6 +170,36 @@ async fn abort(
     };
     claim.commit(vec![stage::clear(&job)], finish).await?;
     if job.is_dry_run { Ok(()) } else { end(env, &job.restore).await }
+}
+
+/// Ends a restore of a prefix that an earlier release began without staging, and removes the keys that it has written.
+///
+/// Such a job can be in any data directory below format level 12, so this stays for as long as those open.
+async fn abort_unstaged(env: &Env, claim: &Claim<'_, Restoring>) -> Result<(), Error> {
+    let job = claim.job().await;
+    let why = "an earlier release began this restore, and this one cannot continue it; repeat the restore";
+    let phase = match job.phase {
+        Phase::Preparing => Phase::Failed(format!("{why}{UNCHANGED}")),
+        Phase::Loading => Phase::Failed(format!("{why}; the target is empty")),
+        _ => Phase::Cancelled,
+    };
+
+    // The job listed leased keys in rows of its own. It may also have replaced a staged job, whose saved rows must not
+    // stay in later backups.
+    let leased = KeyRange::of_prefix(&[BACKUP_KEYS, b"leased/"].concat().into());
+    let mut clears = vec![Mutation::ClearRange(leased), stage::clear(&job), undo::clear()];
+    // The job emptied its target when it left this phase, so every key there is its own.
+    if job.phase != Phase::Preparing {
+        clears.push(Mutation::ClearRange(job.restore.range()));
+    }
+
+    let finish = |record: &mut Record<Restoring>| {
+        record.job.phase = phase;
+        record.job.rows = 0;
+        record.error = None;
+    };
+    claim.commit(clears, finish).await?;
+    end(env, &job.restore).await
 }
 
 /// Refuses a target that has keys, unless they are to be overwritten.

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use plinth_system_config::Feature;
 use plinth_types::{BACKUP_KEYS, Key, KeyRange, Value};
 
 use super::claim::{Job, JobKind, Record};
@@ -15,9 +14,6 @@ pub(super) struct Rows(BTreeMap<Key, Value>);
 
 impl Rows {
     pub(super) async fn read(env: &Env) -> Result<Rows, Error> {
-        if !env.topology()?.live.recorded.config.supports(Feature::Backups) {
-            return Ok(Rows::default());
-        }
         let mut rest = Some(KeyRange::of_prefix(&[BACKUP_KEYS, b"job/"].concat().into()));
         let (version, mut rows) = (env.mark().await?.version, BTreeMap::new());
         // A page can end early, and a job whose row is missed would be taken for absent.

@@ -2,8 +2,8 @@
 //!
 //! An owner's *identity* is its name and its salt, so a new user owns nothing of a removed one with the same name.
 //!
-//! A lease's id begins with a hash of that identity. The stored rows therefore keep the format that older gateways
-//! renew and expire, and each owner's rows are contiguous, so that storages can measure them. An id that begins with
+//! A lease's id begins with a hash of that identity. The stored rows therefore need no field for the
+//! owner, and each owner's rows are contiguous, so that storages can measure them. An id that begins with
 //! no current owner's hash, such as one from an earlier release, has no owner.
 
 use std::borrow::Cow;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::future::{join, join_all};
 use plinth_api::activity::{MissingGateway, SlowRequest};
 use plinth_api::foreman::NodeReport;
-use plinth_api::{Endpoint, ErrorCode, Target, coordinator};
+use plinth_api::{Endpoint, Target, coordinator};
 use plinth_service::Context;
 use plinth_types::{Key, Pid, ServiceKind, ServiceRef};
 use serde::{Deserialize, Serialize};
@@ -108,10 +108,7 @@ impl ActivityRequest {
             let missing = |reason: &str| missing(gateway.to_string(), reason);
             let target = Target::from(&pid.ok_or_else(|| missing("it is not running"))?);
             let response = context.peers().call(&target, &ACTIVITY, request, None, limit).await;
-            response.map_err(|error| match error.code() {
-                Some(ErrorCode::NotFound) => missing("it runs a release before 0.3.0"),
-                _ => missing(&error.to_string()),
-            })
+            response.map_err(|error| missing(&error.to_string()))
         });
 
         let mut activity = ClusterActivity {

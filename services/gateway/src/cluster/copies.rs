@@ -2,8 +2,7 @@
 //!
 //! The director looks once a second, reports a missing copy only when it sees that twice, and begins each epoch knowing
 //! nothing. Its silence therefore does not show that the copies are complete. Every response here is newer than the request
-//! for it, and comes from the very process and directory that the layout names. All routes exist in release 0.2.0 or may be
-//! absent, so the survey also works during an upgrade.
+//! for it, and comes from the very process and directory that the layout names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -195,8 +194,7 @@ async fn ask_member(
 
     let status = status.ok().filter(|it| it.store == store && it.epoch == epoch)?;
     match scrub.map_err(|error| error.code()) {
-        // Release 0.2.0 has no scrubs.
-        Ok(_) | Err(Some(ErrorCode::NotFound)) => Some((status, None)),
+        Ok(_) => Some((status, None)),
         Err(Some(ErrorCode::Damaged)) => {
             Some((status, Some(ReplicaDamage::of_store(member.service.clone(), store, tag))))
         }
@@ -212,7 +210,6 @@ async fn checked_damage(peers: &Peers, topology: &Topology) -> Option<Vec<Replic
         let response = peers.call(&target, &check::STATUS, &Nothing {}, None, LIMIT).await;
         match response.map_err(|error| error.code()) {
             Ok(status) => return Some(status.damaged),
-            Err(Some(ErrorCode::NotFound)) => return Some(Vec::new()),
             Err(Some(ErrorCode::NotReady)) => sleep(RETRY).await,
             Err(_) => return None,
         }

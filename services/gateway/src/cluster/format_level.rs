@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use plinth_api::config_change::ReportedNodes;
-use plinth_api::diagnosis::{Finding, FindingKind, Severity};
+use plinth_api::diagnosis::{Finding, FindingKind};
 use plinth_api::foreman::NodeReport;
 use plinth_system_config::{FORMAT_LEVEL, Feature, LevelError, Recorded};
 use plinth_types::NodeId;
@@ -30,14 +30,7 @@ pub(super) fn notice(recorded: &Recorded, reports: Option<&[NodeReport]>) -> Opt
 /// `verdict` is the result that an order to raise the level would have, if that is known.
 fn describe(level: u32, verdict: Option<Result<(), LevelError>>) -> Finding {
     let missing = Feature::missing_at(level).map(Feature::subject);
-    let enables = format!("level {FORMAT_LEVEL} enables {}", list(&Vec::from_iter(missing)));
-    let (severity, effect) = if !Feature::UniqueVersions.is_in(level) {
-        let safe = Feature::UniqueVersions.level();
-        let risk = format!("below level {safe}, If-Match can lose updates");
-        (Severity::Warning, format!("{risk}; {enables}"))
-    } else {
-        (Severity::Info, enables)
-    };
+    let effect = format!("level {FORMAT_LEVEL} enables {}", list(&Vec::from_iter(missing)));
     let can_be_raised = matches!(verdict, Some(Ok(())));
     let mut nodes: Vec<NodeId> = Vec::new();
     let action = match verdict {
@@ -56,7 +49,7 @@ fn describe(level: u32, verdict: Option<Result<(), LevelError>>) -> Finding {
         "cannot be raised yet".to_owned()
     };
     let cause = format!("the format level is {level}, and {outlook}");
-    let notice = Finding::new(FindingKind::FormatLevel, cause).severity(severity);
+    let notice = Finding::new(FindingKind::FormatLevel, cause);
     notice.blaming(&nodes).effect(effect).action(action)
 }
 
@@ -67,13 +60,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_warning_about_if_match_ends_at_level_9() {
-        for level in 1..FORMAT_LEVEL {
+    fn the_notice_names_the_command_and_the_missing_features() {
+        for level in 17..FORMAT_LEVEL {
             let notice = describe(level, Some(Ok(())));
             let text = notice.to_string();
-            assert_eq!(notice.severity == "warning", level < 9, "{text}");
-            assert_eq!(text.contains("If-Match can lose updates"), level < 9, "{text}");
-            assert_eq!(text.contains("backups"), level < 10, "{text}");
+            assert_eq!(notice.severity, "info", "{text}");
+            assert_eq!(text.contains("standby clusters"), level < 22, "{text}");
             assert!(text.contains(&format!("`plinth config raise {FORMAT_LEVEL}`")), "{text}");
         }
     }
@@ -81,13 +73,13 @@ mod tests {
     #[test]
     fn the_command_is_withheld_until_every_node_supports_the_level() {
         let nodes = vec![
-            ("node-2".parse().unwrap(), NotReading::UpTo(7)),
+            ("node-2".parse().unwrap(), NotReading::UpTo(22)),
             ("node-3".parse().unwrap(), NotReading::Silent),
         ];
         let refused = Err(LevelError::Unreadable { level: FORMAT_LEVEL, nodes });
         for (verdict, phrase) in [(Some(refused), "node-2 and node-3"), (None, "coordinators")] {
-            let text = describe(7, verdict).to_string();
-            assert!(text.contains(phrase) && text.contains("If-Match can lose updates"), "{text}");
+            let text = describe(22, verdict).to_string();
+            assert!(text.contains(phrase), "{text}");
             assert!(text.contains("cannot be raised yet") && !text.contains("plinth"), "{text}");
         }
     }

@@ -6,9 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use plinth_api::Target;
 use plinth_api::diagnosis::Finding;
 use plinth_api::events::{FindingSubject, FindingsReport, REPORT_FINDINGS, Sighting};
-use plinth_api::{ErrorCode, Target};
 use plinth_system_config::{Service, Stamp};
 use plinth_types::NodeId;
 use tokio::sync::mpsc;
@@ -70,7 +70,7 @@ pub(crate) fn report_findings(observer: &Arc<Observer>) {
     }));
 }
 
-/// Returns true if the director has stored the report, or is too old to store any. An empty report matters too: it ends findings.
+/// Returns true if the director has stored the report. An empty report matters too: it ends findings.
 async fn deliver(observer: &Observer, sightings: Vec<Sighting>, outages: &[OutageSpan]) -> bool {
     // The layout names the director even while the coordinators are down.
     let Some(topology) = observer.readiness.topology() else { return false };
@@ -79,8 +79,7 @@ async fn deliver(observer: &Observer, sightings: Vec<Sighting>, outages: &[Outag
     let outages = outages.iter().map(OutageSpan::report).collect();
     let report = FindingsReport { gateway: observer.context.service().clone(), sightings, outages };
     let (peers, director) = (observer.context.peers(), Target::from(director));
-    let response = peers.call(&director, &REPORT_FINDINGS, &report, None, TIMEOUT).await;
-    response.err().is_none_or(|error| error.code() == Some(ErrorCode::NotFound))
+    peers.call(&director, &REPORT_FINDINGS, &report, None, TIMEOUT).await.is_ok()
 }
 
 /// Decides when to read the events again. A read in every round would wake an idle cluster's logs and storages.

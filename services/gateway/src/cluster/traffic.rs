@@ -108,11 +108,6 @@ impl TrafficHistory {
 
 /// Aligns samples by age, which needs no common clock and is exact to one interval.
 fn merge(mut sum: Traffic, other: Traffic) -> Traffic {
-    // A gateway of an earlier release has no samples of an hour.
-    if other.interval_ms != sum.interval_ms {
-        return sum;
-    }
-
     sum.gateways += other.gateways;
     sum.samples.resize(sum.samples.len().max(other.samples.len()), TrafficSample::default());
     for (sum, other) in sum.samples.iter_mut().zip(other.samples) {

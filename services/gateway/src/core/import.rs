@@ -17,7 +17,7 @@
 //! A fence is lifted only when it is closed, and no import begins behind a closed one. So a late order to lift a fence
 //! cannot expose a later import. An import that replaces an interrupted one takes its fence over without a gap.
 //!
-//! Gateways of release 0.3.0 raise no fence, and lift any that they see. A manual recovery can lose it too. An import that
+//! A manual recovery can lose the fence, and an import that release 0.3.0 began has none. An import that
 //! has lost its fence fails, because clients may have read or written its keys. For the same reason the fence is not raised
 //! again. Status reports such an import until the operator has deleted its keys, or has chosen to keep them.
 
@@ -30,7 +30,6 @@ use plinth_api::ErrorCode;
 use plinth_api::import::{BATCH_LIMIT, ImportedKey, ImportedLease, REVISION_LIMIT};
 use plinth_client::{Lease, RawCommit, check_imported_key};
 use plinth_service::Failure;
-use plinth_system_config::Feature;
 use plinth_types::{COMPACTED_KEY, Key, KeyRange, Mutation, Row, Value, Version};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -96,8 +95,8 @@ pub(crate) fn version_floor(revision: Version) -> Result<Version, Failure> {
 
 fn fence_lost() -> Failure {
     refused(
-        "the import has lost its fence to a gateway of an earlier release or to a manual recovery, so clients can see \
-         its partial keys; stop them, complete any upgrade, run `plinth delete --all`, and import again",
+        "the import has lost its fence, as after a manual recovery, so clients can see \
+         its partial keys; stop them, run `plinth delete --all`, and import again",
     )
 }
 
@@ -121,9 +120,8 @@ pub(crate) async fn abandoner<'a>(scoped: &'a Scoped<'a>) -> Result<Importer<'a>
     scoped.principal().may_import()?;
     let importer = Importer { scoped, id: "" };
 
-    // A version is returned only once the topology is known.
+    // The steps need the topology, and a version is returned only once that is known.
     importer.version().await?;
-    scoped.database().require(Feature::RowFields).map_err(failed)?;
     Ok(importer)
 }
 

@@ -39,7 +39,7 @@ pub(crate) struct RenewalCheck {
 
 pub(crate) fn ended(id: LeaseId) -> Failure {
     let detail = format!("there is no lease {id}: it has expired or been revoked");
-    Failure::new(ErrorCode::NotFound, detail)
+    Failure::new(ErrorCode::NotFound, detail).with("lease", id)
 }
 
 /// Draws a random lease id that belongs to the caller.

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::slice;
 
 use plinth_api::leases::{LOCK_TICKET, LeaseId, LockRole};
-use plinth_client::{ClientError, Feature, RowOptions};
+use plinth_client::{ClientError, RowOptions};
 use plinth_types::{Key, KeyRange, KeyRow, Version};
 use tokio::time::Instant;
 
@@ -86,11 +86,10 @@ impl LockQueue {
             owner = found.pop().flatten().and_then(|row| row.lease);
         }
 
-        // The key of a nested lock shares its lease with a ticket. Without leases in rows, a ticket would look like data.
+        // The key of a nested lock shares its lease with a ticket.
         let queueing: BTreeSet<LeaseId> = rows.iter().filter_map(queueing_lease).collect();
         let has_data = rest.is_some()
-            || rows.iter().any(|it| it.row.lease.is_none_or(|id| !queueing.contains(&id)))
-            || database.require(Feature::RowFields).is_err();
+            || rows.iter().any(|it| it.row.lease.is_none_or(|id| !queueing.contains(&id)));
         Ok(LockQueue { contenders: contenders(name, owner, rows), has_data })
     }
 }

@@ -124,7 +124,6 @@ impl Call {
         let gateway = &self.server().gateway;
         let permit = gateway.request_permit().ok_or(Status::TOO_MANY_REQUESTS)?;
         let principal = self.authenticate_monitor().await?;
-        self.server().check_format_level()?;
         gateway.gatekeeper().throttle(&principal).await?;
         Ok(Admission { scoped: gateway.engine().scoped(principal), _permit: permit, _write: None })
     }
@@ -155,7 +154,6 @@ impl Call {
         };
         let principal = self.authenticate().await?;
         self.access_guard().admit(&principal);
-        self.server().check_format_level()?;
         gateway.gatekeeper().throttle(&principal).await?;
         Ok((gateway.engine().scoped(principal), write))
     }

@@ -152,10 +152,6 @@ async fn move_leadership(call: &Call, node: NodeId) -> Result<(), Error> {
             Err(failure) if failure.0.code == ErrorCode::InvalidRequest => {
                 return Err(bad_transferee(&failure.0.detail));
             }
-            Err(failure) if failure.0.code == ErrorCode::NotFound => {
-                let advice = "plinth: the leadership cannot be moved until all coordinators are upgraded; a node hands it over on SIGTERM";
-                return Err(Status::new(Code::Unimplemented, advice).into());
-            }
             Err(failure) => failure.0.detail.clone(),
         };
 

@@ -192,8 +192,6 @@ impl Check {
 
 /// Fails if this port refuses requests for keys, although the gateway could read them.
 fn check_keys_are_served(server: &Server) -> Result<(), String> {
-    server.check_format_level().map_err(|status| status.message)?;
-
     // The native port stays ready during an import, or a load balancer would cut off the import itself.
     if server.gateway.readiness().topology().is_some_and(|it| it.backups().import().is_some()) {
         return Err(unfinished_import().0.detail);

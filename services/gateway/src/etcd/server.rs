@@ -4,9 +4,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_etcd::{Code, Status};
+use plinth_etcd::Status;
 use plinth_service::SharedShell;
-use plinth_system_config::Feature;
 use plinth_types::ServiceRef;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{Mutex, Semaphore, watch};
@@ -143,13 +142,6 @@ impl Server {
             // While the gateway is cut off, a probe is almost always waiting, and notices the cluster's return at once.
             sleep(if is_cut_off { PROBE_INTERVAL / 10 } else { PROBE_INTERVAL }).await;
         }
-    }
-
-    /// Refuses a cluster whose rows lack etcd's fields. Before the first layout has arrived, no data can be reached.
-    pub(super) fn check_format_level(&self) -> Result<(), Status> {
-        let Some(topology) = self.gateway.readiness().topology() else { return Ok(()) };
-        let checked = topology.live.require(Feature::RowFields);
-        checked.map_err(|error| Status::new(Code::FailedPrecondition, format!("plinth: {error}")))
     }
 
     /// Returns true if the gateway cannot get a read version, which etcd's clients know as having no leader.

@@ -6,9 +6,9 @@ use plinth_api::gateway::{
     TransactionAnswer, WatchEvent, Written,
 };
 use plinth_api::shards::Shards;
-use plinth_test_processes::added::{done, operate, refused};
+use plinth_test_processes::added::{done, operate};
 use plinth_test_processes::{Added, Cluster, eventually, golden};
-use plinth_types::{LARGE_VALUE_LIMIT, VALUE_LIMIT, Version};
+use plinth_types::{LARGE_VALUE_LIMIT, Version};
 use reqwest::blocking::Response;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -220,20 +220,11 @@ fn large_values_pass_the_command_line(cluster: &Cluster) -> Outcome {
 }
 
 #[test]
-fn fields_begin_when_the_level_is_raised_and_survive_a_split_a_copy_and_a_crash() -> Outcome {
+fn fields_of_old_keys_begin_at_the_first_start_and_survive_a_split_a_copy_and_a_crash() -> Outcome {
     let directory = tempfile::tempdir()?;
-    let (at, _) = golden::unpack(&golden::of_level(12), directory.path())?;
+    let (at, stored) = golden::unpack(&golden::of_level(12), directory.path())?;
     let cluster = Cluster::start(&at)?;
-    let old = put(&cluster, "overwritten", b"at level 12")?;
-    let only_version = KeyFields { mod_version: Some(old), ..KeyFields::default() };
-    ensure!(fields(&cluster, "overwritten")? == only_version);
-    let file = directory.path().join("value");
-    std::fs::write(&file, vec![b'x'; VALUE_LIMIT + 1])?;
-    refused(&cluster, &["put", "k", "--file", &file.to_string_lossy()], "plinth config raise")?;
-
-    let epoch = cluster.epoch()?;
-    eventually("the level", || done(&cluster, &["config", "raise"], "durable"))?;
-    cluster.ready_above(epoch)?;
+    let old = Version(stored.tags["overwritten"].trim_matches('"').parse()?);
     for key in ["leased", "owned"] {
         eventually("the lease of an old key", || {
             fields(&cluster, key)?.lease_hash.map(drop).context("it has none")

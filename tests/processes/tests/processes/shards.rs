@@ -72,14 +72,12 @@ fn start_move(cluster: &Cluster, shard: &Shard, from: &str, to: &str) -> Outcome
 }
 
 #[test]
-fn a_cluster_of_an_earlier_release_spreads_out_once_its_level_is_raised() -> Outcome {
+fn a_cluster_of_an_earlier_release_spreads_out() -> Outcome {
     let directory = tempfile::tempdir()?;
     let (at, expected) = golden::unpack(&golden::of_level(7), directory.path())?;
     let cluster = Cluster::start(&at)?;
     load(&cluster)?;
     let _added = add(&cluster, 4..=4)?;
-    refused(&cluster, &["shards", "split", "m"], "plinth config raise")?;
-    eventually("the level", || done(&cluster, &["config", "raise"], "durable"))?;
     eventually("the parameter", || done(&cluster, &["config", "set", "shard_bytes=65536"], ""))?;
 
     let stop = AtomicBool::new(false);

@@ -94,7 +94,7 @@ pub(crate) async fn users_at(
 
 /// Restores into memory.
 pub(super) async fn replay(store: &Store, restore: &Restore) -> Result<Rows, Error> {
-    let (replay, mut rows) = (Replay::new(store, restore, &[KeyRange::all()]).await?, Rows::new());
+    let (replay, mut rows) = (Replay::new(store, restore).await?, Rows::new());
     let mut steps = replay.steps(0);
     while let Some(step) = steps.try_next().await? {
         for Entry { key, version, action } in step.entries {

@@ -144,7 +144,7 @@ impl Client {
 
 pub(crate) struct Testbed {
     pub(crate) anonymous: Client,
-    /// Has the cluster secret, like a gateway of an earlier release that forwards a request.
+    /// Has the cluster secret, like a gateway that forwards a request.
     pub(crate) service: Client,
     pub(crate) world: Simulation,
     random: Arc<dyn Random>,

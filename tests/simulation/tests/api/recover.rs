@@ -6,7 +6,7 @@ use std::time::Duration;
 use plinth_backup::MemoryBucket;
 use plinth_simulation::When;
 use plinth_store::DiskDelays;
-use plinth_system_config::{FORMAT_LEVEL, Parameters, SHARDS_LEVEL, ShardMap};
+use plinth_system_config::{FORMAT_LEVEL, Parameters, ShardMap};
 use plinth_test_simulation::Shape;
 use plinth_types::Tag;
 use serde_json::{Value, json};
@@ -20,27 +20,25 @@ const FIFTEEN_DIGITS: u64 = 100_000_000_000_000;
 
 /// Runs a test on a cluster whose shards begin at these keys. The first nodes get the logs and the first shards.
 fn with_shards(
-    level: u32,
     nodes: u32,
     replication: u32,
     starts: &[&'static str],
     test: impl AsyncFnOnce(&Testbed) + 'static,
 ) {
     let parameters = Parameters { replication, ..Parameters::default() };
-    with_parameters(level, nodes, parameters, starts, test);
+    with_parameters(nodes, parameters, starts, test);
 }
 
 /// Runs a test on three nodes that commit on a majority of the logs.
 fn with_majority(starts: &[&'static str], test: impl AsyncFnOnce(&Testbed) + 'static) {
     let parameters = Parameters { majority_commit: 1, ..Parameters::default() };
-    with_parameters(FORMAT_LEVEL, 3, parameters, starts, async move |bed| {
+    with_parameters(3, parameters, starts, async move |bed| {
         bed.service.until_json("GET /v1/config", |it| it["layout"]["majority"] == true).await;
         test(bed).await;
     });
 }
 
 fn with_parameters(
-    level: u32,
     nodes: u32,
     parameters: Parameters,
     starts: &[&'static str],
@@ -49,7 +47,6 @@ fn with_parameters(
     let mut shape = Shape { nodes, parameters, ..Shape::default() };
     let starts = starts.iter().zip(1..).map(|(key, tag)| ((*key).into(), Tag(tag)));
     shape.tuning.first_shards = ShardMap::of_users(starts.collect());
-    shape.tuning.first_level = level;
     shape.tuning.destinations = Arc::new(MemoryBucket::default());
     let result = simulate_on(&shape, 1, None, async move |bed| {
         bed.service.until(200, "PUT /v1/shards/pause").await;
@@ -108,16 +105,7 @@ async fn statuses_at(client: &Client, prefix: &str, version: u64) -> [u16; 3] {
 
 #[test]
 fn an_emptied_shard_is_named_refuses_old_positions_and_is_restored_as_the_plan_says() {
-    lose_a_shard(FORMAT_LEVEL);
-}
-
-#[test]
-fn a_loss_is_as_visible_at_the_previous_releases_level() {
-    lose_a_shard(SHARDS_LEVEL);
-}
-
-fn lose_a_shard(level: u32) {
-    with_shards(level, 3, 1, &["", "m", "n"], async move |bed| {
+    with_shards(3, 1, &["", "m", "n"], async move |bed| {
         let (admin, client) = (&bed.service, &bed.anonymous);
         admin.until(200, r#"PUT /v1/backup {"location": {"url": "s3://backup"}}"#).await;
         for key in ["a/key", "m/key", "m/other"] {
@@ -148,7 +136,7 @@ fn lose_a_shard(level: u32) {
 
         // The refusal outlasts the epoch and the processes, and later versions have their history.
         let after = put(client, "a/key").await;
-        assert_eq!(after < FIFTEEN_DIGITS, level == FORMAT_LEVEL, "{after}");
+        assert!(after < FIFTEEN_DIGITS, "{after}");
         assert_ne!(backed_up(admin, after).await, timeline);
         bed.power(0).await;
         bed.power(3).await;
@@ -161,7 +149,7 @@ fn lose_a_shard(level: u32) {
         let restore = json!({"prefix": "", "from": loss["from"], "to": loss["to"], "version": loss["restore_at"]});
         admin.until(200, &format!("POST /v1/backup/restore {restore}")).await;
         client.until(200, "GET /v1/keys/m/key").await;
-        assert_eq!(admin.until(200, "GET /v1/config").await.json()["format_level"], level);
+        assert_eq!(admin.until(200, "GET /v1/config").await.json()["format_level"], FORMAT_LEVEL);
     });
 }
 
@@ -178,17 +166,16 @@ async fn lose_the_logs(bed: &Testbed) -> (u64, u64) {
 
 #[test]
 fn repeated_losses_in_a_later_era_add_little_and_stay_visible() {
-    with_shards(15, 3, 3, &[""], async |bed| {
+    with_shards(3, 3, &[""], async |bed| {
         let (admin, client) = (&bed.service, &bed.anonymous);
         let warns = |status: &Value| status["notices"].to_string().contains("long_versions");
         assert!(!warns(&admin.until(200, "GET /v1/status").await.json()));
-        let (first_era, _) = lose_the_logs(bed).await;
-        admin.until_json("GET /v1/status", warns).await;
 
-        admin.with("if-match", "*").until(200, r#"PUT /v1/format_level {"level": 16}"#).await;
-        admin.until_json("GET /v1/config", |it| it["versions"]["epoch_start"].is_object()).await;
-        put(client, "a/key").await;
-        assert_eq!(statuses_at(client, "a/", first_era).await, [410; 3]);
+        // An import of a high revision is the quickest way into the second era.
+        let import = json!({"id": "era", "revision": (15 * FIFTEEN_DIGITS).to_string()});
+        admin.until(200, &format!("POST /v1/import {import}")).await;
+        admin.until(200, &format!("POST /v1/import/finish {import}")).await;
+        admin.until_json("GET /v1/status", warns).await;
 
         for _ in 0..2 {
             let (before, after) = lose_the_logs(bed).await;
@@ -201,7 +188,7 @@ fn repeated_losses_in_a_later_era_add_little_and_stay_visible() {
 
 #[test]
 fn the_other_shards_survive_the_loss_of_all_founding_nodes() {
-    with_shards(FORMAT_LEVEL, 6, 3, &["", "m"], async |bed| {
+    with_shards(6, 3, &["", "m"], async |bed| {
         let (admin, client) = (&bed.service.at(3), &bed.anonymous.at(3));
         put(client, "a/key").await;
         let before = put(client, "z/key").await;
@@ -244,7 +231,7 @@ fn the_other_shards_survive_the_loss_of_all_founding_nodes() {
 
 #[test]
 fn a_shard_survives_on_the_destination_of_an_unfinished_move() {
-    with_shards(FORMAT_LEVEL, 3, 1, &["", "m", "n"], async |bed| {
+    with_shards(3, 1, &["", "m", "n"], async |bed| {
         let (admin, client) = (&bed.service, &bed.anonymous);
         bed.world.faults().switch_on("storage.copies_no_history", When::Always);
         put(client, "m/key").await;
@@ -272,7 +259,7 @@ fn a_shard_survives_on_the_destination_of_an_unfinished_move() {
 #[test]
 fn a_member_of_the_config_team_that_was_behind_gets_the_events_it_missed() {
     const STANDS_STILL: &str = "storage.stands_still";
-    with_shards(FORMAT_LEVEL, 3, 3, &["", "m"], async |bed| {
+    with_shards(3, 3, &["", "m"], async |bed| {
         let (admin, faults) = (&bed.service, bed.world.faults());
         faults.switch_on_at("storage-1@node-1", STANDS_STILL, When::Always);
         // The pulls in flight fetch the first change.
@@ -304,7 +291,7 @@ fn a_member_of_the_config_team_that_was_behind_gets_the_events_it_missed() {
 
 #[test]
 fn a_cluster_that_is_only_starting_offers_no_plan() {
-    with_shards(FORMAT_LEVEL, 3, 3, &[""], async |bed| {
+    with_shards(3, 3, &[""], async |bed| {
         put(&bed.anonymous, "a/key").await;
         for delay_ms in [0, 100, 300, 1_000] {
             bed.power(0).await;
@@ -333,7 +320,7 @@ fn a_cluster_that_is_only_starting_offers_no_plan() {
 
 #[test]
 fn a_plan_that_loses_nothing_keeps_the_history() {
-    with_shards(FORMAT_LEVEL, 3, 3, &[""], async |bed| {
+    with_shards(3, 3, &[""], async |bed| {
         let before = put(&bed.anonymous, "a/key").await;
         bed.power(0).await;
         ["node-2", "node-3"].iter().for_each(|node| bed.wipe(node, "storage-"));
@@ -408,7 +395,7 @@ fn a_start_from_storage_keeps_the_commits_that_only_one_remaining_log_has() {
 
 #[test]
 fn data_is_at_risk_from_the_loss_of_a_second_copy_until_the_repair() {
-    with_shards(FORMAT_LEVEL, 6, 3, &["", "m"], async |bed| {
+    with_shards(6, 3, &["", "m"], async |bed| {
         let has = |status: &Value, kind: &str| {
             status["findings"].as_array().is_some_and(|all| all.iter().any(|it| it["kind"] == kind))
         };

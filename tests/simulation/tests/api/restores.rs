@@ -154,41 +154,48 @@ fn a_restore_that_loses_its_snapshot_midway_puts_every_key_back() -> Result<(), 
 }
 
 #[test]
-fn an_unstaged_overwrite_refuses_an_empty_point_and_orphaned_rows_are_removed() -> Result<(), String>
-{
+fn an_unstaged_restore_of_an_earlier_release_ends_cleanly() -> Result<(), String> {
     simulate_on(&shape(&MemoryBucket::default()), 1, None, async |bed| {
         let (admin, database) = (&bed.service, bed.database());
-        admin.send("PUT /v1/keys/a/old v").await.json();
-        let full = backed_up(admin).await;
-        admin.send("DELETE /v1/keys/a/old").await.json();
-        let empty = backed_up(admin).await;
-        admin.send("PUT /v1/keys/a/new v").await.json();
-        let marker = Key::from_static(b"\xff/idempotency/undo/target");
-        for (point, state, key) in [(empty, "failed", "a/new"), (full, "done", "a/old")] {
-            // A gateway of an earlier release replaces a staged restore with its own.
-            let request =
-                json!({"prefix": "tick", "version": point, "overwrite": true, "dry_run": true});
-            let mut plan =
-                admin.send(&format!("POST /v1/backup/restore {request}")).await.json()["restore"]
-                    .take();
-            plan["target"] = json!({"prefix": "a/", "into": "a/", "overwrite": true});
-            let job = json!({"restore": plan, "phase": "preparing", "position": [0, 0], "percent": 0, "rows": 0, "bytes": 0});
-            let (row, value) = (
-                Key::from_static(b"\xff/backup/job/restore"),
-                json!({"update": 0, "job": job}).to_string(),
-            );
-            let rows = [(row.clone(), value.as_str()), (marker.clone(), "orphaned")];
-            let rows = rows.map(|(key, value)| Mutation::Set { key, value: value.into() });
-            let version = database.read_version(SECOND).await?;
-            database.commit_raw(version, vec![KeyRange::single(&row)], rows.into(), SECOND).await?;
+        admin.send("PUT /v1/keys/a/saved v").await.json();
+        let point = backed_up(admin).await;
+        let row = Key::from_static(b"\xff/backup/job/restore");
+        let leftovers =
+            [&b"\xff/idempotency/undo/target"[..], b"\xff/backup/leased/k"].map(Key::from);
 
-            assert_eq!(ended(admin).await["state"], state);
-            let items = admin.until(200, "GET /v1/keys?prefix=a/").await.json()["items"].take();
-            assert!(items[0]["key"] == key && items[1].is_null(), "{items}");
-            sleep(2 * SECOND).await;
+        for (phase, state, problem, keys) in [
+            ("preparing", "failed", "repeat the restore; the target is unchanged", 2),
+            ("loading", "failed", "repeat the restore; the target is empty", 0),
+            ("cancelling", "cancelled", "", 0),
+        ] {
+            admin.until(200, "PUT /v1/keys/a/present v").await;
+            let request =
+                json!({"prefix": "a/", "version": point, "overwrite": true, "dry_run": true});
+            let plan = admin.send(&format!("POST /v1/backup/restore {request}")).await.json();
+
+            // Store the job and its fence as that release did.
+            let job = json!({"restore": plan["restore"], "phase": phase, "position": [0, 0], "percent": 0, "rows": 0, "bytes": 0});
+            let value = json!({"update": 0, "job": job}).to_string();
+            let mut rows = vec![Mutation::Set { key: row.clone(), value: value.as_str().into() }];
+            rows.extend(leftovers.clone().map(|key| Mutation::Set { key, value: "left".into() }));
             let version = database.read_version(SECOND).await?;
-            assert_eq!(database.get_raw(&marker, version, SECOND).await?, None);
+            database.commit_raw(version, vec![KeyRange::single(&row)], rows, SECOND).await?;
+            let order = json!({"change": {"begin_restore": plan["restore"]}});
+            admin.coordinator().send(&format!("PUT /v1/backups {order}")).await.json();
+
+            let job = ended(admin).await;
+            assert_eq!(job["state"], state, "{job}");
+            assert!(job["problems"].to_string().contains(problem), "{job}");
+            let listing = admin.until(200, "GET /v1/keys?prefix=a/").await.json();
+            assert_eq!(listing["items"].as_array().map(Vec::len), Some(keys), "{listing}");
+            let version = database.read_version(SECOND).await?;
+            assert_eq!(database.get_many_raw(&leftovers, version, SECOND).await?, [None, None]);
+            // The holder's last update of the row would conflict with the next job.
+            sleep(2 * SECOND).await;
         }
+
+        let repeated = restore(admin, &json!({"prefix": "a/", "version": point})).await;
+        assert_eq!(repeated["keys"]["restored"], 1, "{repeated}");
         Ok(())
     })
 }

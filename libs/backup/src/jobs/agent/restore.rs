@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use plinth_api::backup::{KeyCounts, PlannedRestore, RestorePlan, RestoreRequest, TtlKeys};
+use plinth_api::backup::{KeyCounts, PlannedRestore, RestorePlan, RestoreRequest};
 use plinth_client::ClientError;
-use plinth_system_config::Feature;
 use plinth_system_config::backup::Target;
 use plinth_types::{Key, KeyRange};
 use tokio::time::{Instant, sleep};
@@ -20,67 +19,25 @@ use crate::{At, Error};
 /// How long a request waits for the counts of a dry run. A longer count continues as a job.
 const COUNTING: Duration = Duration::from_secs(3);
 
-const UNSTAGED: &str = "a process of an earlier release is running, so this restore is not staged: if it is cancelled or fails midway, \
-    keys that --overwrite has deleted stay deleted, and keys with a TTL are deleted and not restored; an older gateway \
-    that runs it also empties the target if all keys were deleted before the point. Finish the upgrade first to avoid this";
-
 impl Agent {
-    /// Returns the keys that a request's bounds select, if it has any.
-    fn restored_range(
-        &self,
-        prefix: &Key,
-        into: &Key,
-        from: Option<Key>,
-        to: Option<Key>,
-    ) -> Result<Option<KeyRange>, Error> {
-        if from.is_none() && to.is_none() {
-            return Ok(None);
-        }
-        let refused = |why: &str| Error::Settings(why.to_owned());
-        if prefix != into {
-            return Err(refused("from and to cannot be combined with into"));
-        }
-        // A gateway of an earlier release would ignore the range, and overwrite the whole prefix.
-        let supported = self.env.topology()?.live.recorded.config.require(Feature::PartialRestores);
-        supported.map_err(|error| refused(&error.to_string()))?;
-        let range = KeyRange { from: from.unwrap_or_default(), to }
-            .intersection(&KeyRange::of_prefix(prefix));
-        range.map(Some).ok_or_else(|| refused("no key with the prefix lies between from and to"))
-    }
-
-    /// Plans the restore of a prefix, and starts it or its dry run. `can_stage` is false while a process of a release
-    /// without staged restores runs.
+    /// Plans the restore of a prefix, and starts it or its dry run.
     ///
     /// # Errors
     /// The backup lacks the point, the target has keys, another restore is running, or a dry run finds that the restore
     /// would fail.
-    pub async fn restore(
-        &self,
-        request: RestoreRequest,
-        can_stage: bool,
-    ) -> Result<PlannedRestore, Error> {
-        let (is_dry_run, overwrites) = (request.dry_run, request.overwrite);
-        let ttl_keys = match request.ttl_keys {
-            Some(TtlKeys::Restore) if !can_stage => {
-                let why = "keys with a TTL cannot be restored while a process of an earlier release runs; finish the upgrade first";
-                return Err(Error::Refused(why.to_owned()));
-            }
-            choice if can_stage => choice,
-            _ => Some(TtlKeys::Skip),
-        };
+    pub async fn restore(&self, request: RestoreRequest) -> Result<PlannedRestore, Error> {
+        let RestoreRequest { dry_run: is_dry_run, ttl_keys, .. } = request;
         let plan = self.plan_restore(request).await?;
-        let mut job = Restoring::new(plan.restore.clone());
-        job.warnings.extend(self.versionstamp_warning(&plan).await?);
-        job.warnings.extend((overwrites && !can_stage).then(|| UNSTAGED.to_owned()));
-        let (warnings, mut keys) = (job.warnings.clone(), None);
-        // An older gateway may take a direct restore, so a dry run checks it as far as the time allows.
-        if is_dry_run || !can_stage {
-            keys = self.count(job.clone().staged(ttl_keys, true)).await?;
-        }
-        if !is_dry_run {
-            let job = if can_stage { job.staged(ttl_keys, false) } else { job };
+        let warnings = Vec::from_iter(self.versionstamp_warning(&plan).await?);
+        let mut job = Restoring::new(plan.restore.clone()).staged(ttl_keys, is_dry_run);
+        job.warnings.clone_from(&warnings);
+
+        let keys = if is_dry_run {
+            self.count(job).await?
+        } else {
             self.submit(JobKind::Restore, job).await?;
-        }
+            None
+        };
         Ok(PlannedRestore { plan, keys, is_counting: is_dry_run && keys.is_none(), warnings })
     }
 
@@ -129,7 +86,7 @@ impl Agent {
             ..
         } = request;
         let into = into.unwrap_or_else(|| prefix.clone());
-        let range = self.restored_range(&prefix, &into, from, to)?;
+        let range = restored_range(&prefix, &into, from, to)?;
         let target = Target { prefix, into, overwrite, range };
         if target.prefix.is_system() || target.into.is_system() {
             return Err(ClientError::SystemKey.into());
@@ -156,4 +113,23 @@ impl Agent {
         check_target(&self.env, &plan.restore).await?;
         Ok(plan)
     }
+}
+
+/// Returns the keys that a request's bounds select, if it has any.
+fn restored_range(
+    prefix: &Key,
+    into: &Key,
+    from: Option<Key>,
+    to: Option<Key>,
+) -> Result<Option<KeyRange>, Error> {
+    if from.is_none() && to.is_none() {
+        return Ok(None);
+    }
+    let refused = |why: &str| Error::Settings(why.to_owned());
+    if prefix != into {
+        return Err(refused("from and to cannot be combined with into"));
+    }
+    let range =
+        KeyRange { from: from.unwrap_or_default(), to }.intersection(&KeyRange::of_prefix(prefix));
+    range.map(Some).ok_or_else(|| refused("no key with the prefix lies between from and to"))
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use plinth_api::backup::{BackupStarted, CreateBackup, RETENTION_MS, StartBackup};
-use plinth_system_config::Feature;
+use plinth_system_config::FORMAT_LEVEL;
 use plinth_system_config::backup::{BackupChange, Location, check_interval};
 use plinth_types::ConfigVersion;
 use tokio::time::timeout;
@@ -39,16 +39,7 @@ impl Agent {
                 ));
             }
         };
-        let is_virtual_host = location.endpoint.as_ref().is_some_and(|it| it.contains('{'));
-        if is_virtual_host {
-            let supported = Feature::VirtualHostBuckets.require(self.level()?);
-            supported.map_err(|error| Error::Refused(error.to_string()))?;
-        }
         location.check().map(|()| location).map_err(|error| refused(&error))
-    }
-
-    fn level(&self) -> Result<u32, Error> {
-        Ok(self.env.topology()?.live.recorded.config.format_level)
     }
 
     /// Chooses the key for a new backup, checks that the destination can hold it, and remembers the destination. Returns
@@ -95,8 +86,8 @@ impl Agent {
     /// The destination is unusable, or the change is refused.
     pub async fn start_backup(&self, request: StartBackup) -> Result<BackupStarted, Error> {
         let StartBackup { location, retention_ms, interval_ms, no_encryption } = request;
-        // A director of an earlier release would ignore the interval.
-        check_interval(interval_ms, self.level()?).map_err(|error| refused(&error))?;
+        // The director checks this too, but only after the destination has been remembered.
+        check_interval(interval_ms, FORMAT_LEVEL).map_err(|error| refused(&error))?;
         let (location, timelines) = self.prepare(Some(location), no_encryption).await?;
         let history = History::read(&self.env).await?;
         let retention_ms = retention_ms.or(history.retention_ms(&location)).unwrap_or(RETENTION_MS);

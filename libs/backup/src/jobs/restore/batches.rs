@@ -2,7 +2,6 @@
 
 use futures::future::try_join;
 use futures::{FutureExt as _, Stream, StreamExt as _};
-use plinth_system_config::backup::Restore;
 use plinth_types::{Key, Mutation};
 
 use super::mapping;
@@ -21,8 +20,7 @@ pub(super) struct Batch {
 }
 
 /// Collects entries until they fill a commit. Small segments therefore share one.
-pub(super) struct Batcher<'a> {
-    restore: &'a Restore,
+pub(super) struct Batcher {
     /// The position of the first entry that is not committed yet.
     start: (usize, usize),
     commit_bytes: usize,
@@ -31,27 +29,25 @@ pub(super) struct Batcher<'a> {
     size: usize,
 }
 
-impl<'a> Batcher<'a> {
-    pub(super) fn new(restore: &'a Restore, start: (usize, usize), commit_bytes: usize) -> Self {
-        Batcher { restore, start, commit_bytes, open: Batch::default(), size: 0 }
+impl Batcher {
+    pub(super) fn new(start: (usize, usize), commit_bytes: usize) -> Self {
+        Batcher { start, commit_bytes, open: Batch::default(), size: 0 }
     }
 
     /// Adds the next object, and returns the batches that it has filled.
-    pub(super) fn push(&mut self, step: Step) -> Result<Vec<Batch>, Error> {
+    pub(super) fn push(&mut self, step: Step) -> Vec<Batch> {
         let Step { position, bytes, entries } = step;
         let skipped = if position == self.start.0 { self.start.1 } else { 0 };
         let mut full = Vec::new();
         for (index, entry) in entries.into_iter().enumerate().skip(skipped) {
-            let size = entry.size();
-            let Some(mutation) = mapping::mutation(self.restore, entry)? else { continue };
-            self.open.mutations.push(mutation);
-            self.size += size;
+            self.size += entry.size();
+            self.open.mutations.push(mapping::exact(entry));
             if self.size >= self.commit_bytes {
                 full.push(self.close((position, index + 1)));
             }
         }
         self.open.bytes += bytes;
-        Ok(full)
+        full
     }
 
     /// Returns the last batch, whose position lies after every object.
@@ -116,7 +112,6 @@ mod tests {
     use std::time::Duration;
 
     use futures::stream;
-    use plinth_system_config::backup::Target;
     use plinth_types::{Row, Version};
     use tokio::time::{Instant, sleep};
 
@@ -125,30 +120,10 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn restore(target: Option<Target>) -> Restore {
-        Restore {
-            id: String::new(),
-            location: Default::default(),
-            timeline: String::new(),
-            snapshot: 0,
-            last_segment: 0,
-            point: Default::default(),
-            config_object: String::new(),
-            version_floor: Version::ZERO,
-            target,
-            standby: None,
-        }
-    }
-
-    fn batches(
-        restore: &Restore,
-        objects: &[Vec<Entry>],
-        start: (usize, usize),
-        commit_bytes: usize,
-    ) -> Vec<Batch> {
-        let (mut batcher, mut batches) = (Batcher::new(restore, start, commit_bytes), Vec::new());
+    fn batches(objects: &[Vec<Entry>], start: (usize, usize), commit_bytes: usize) -> Vec<Batch> {
+        let (mut batcher, mut batches) = (Batcher::new(start, commit_bytes), Vec::new());
         for (position, entries) in objects.iter().cloned().enumerate().skip(start.0) {
-            batches.extend(batcher.push(Step { position, bytes: 1, entries }).unwrap());
+            batches.extend(batcher.push(Step { position, bytes: 1, entries }));
         }
         batches.push(batcher.finish());
         batches
@@ -191,29 +166,27 @@ mod tests {
 
     #[test]
     fn each_position_names_the_state_that_its_batch_leaves_and_can_be_resumed() {
-        let restore = restore(None);
         for seed in 0..200 {
             let objects = random_objects(seed);
             let replayed = |end: (usize, usize)| {
                 let mut rows = BTreeMap::new();
                 for (object, entries) in objects.iter().enumerate() {
                     for (_, entry) in (0..).zip(entries).filter(|it| (object, it.0) < end) {
-                        let mutation = mapping::mutation(&restore, entry.clone());
-                        apply(&mut rows, mutation.unwrap().unwrap());
+                        apply(&mut rows, mapping::exact(entry.clone()));
                     }
                 }
                 rows
             };
 
             let (mut rows, mut counted) = (BTreeMap::new(), 0);
-            for batch in batches(&restore, &objects, (0, 0), 400) {
+            for batch in batches(&objects, (0, 0), 400) {
                 batch.mutations.into_iter().for_each(|it| apply(&mut rows, it));
                 assert_eq!(rows, replayed(batch.position), "seed {seed}");
                 counted += batch.rows;
 
                 // A successor may cut its commits elsewhere.
                 let (mut resumed, mut total) = (rows.clone(), counted);
-                for rest in batches(&restore, &objects, batch.position, 700) {
+                for rest in batches(&objects, batch.position, 700) {
                     rest.mutations.into_iter().for_each(|it| apply(&mut resumed, it));
                     total += rest.rows;
                 }
@@ -223,17 +196,13 @@ mod tests {
     }
 
     #[test]
-    fn only_a_new_cluster_gets_each_key_once_and_in_order() {
+    fn a_commit_has_each_key_once_and_in_order() {
         let set =
             |key: &str| Entry { key: key.into(), version: None, action: Action::Set("v".into()) };
         let objects = [vec![set("b"), set("a")], vec![set("b"), set("b")]];
-        let prefix = Target { prefix: "".into(), into: "".into(), overwrite: false, range: None };
-        for (target, expected) in [(None, "ab"), (Some(prefix), "babb")] {
-            let batch = batches(&restore(target), &objects, (0, 0), usize::MAX).remove(0);
-            let keys: String =
-                batch.mutations.iter().map(|it| it.range().from.to_string()).collect();
-            assert_eq!((keys.as_str(), batch.rows, batch.bytes), (expected, 4, 2));
-        }
+        let batch = batches(&objects, (0, 0), usize::MAX).remove(0);
+        let keys: String = batch.mutations.iter().map(|it| it.range().from.to_string()).collect();
+        assert_eq!((keys.as_str(), batch.rows, batch.bytes), ("ab", 4, 2));
     }
 
     /// Writes five items, each of which takes a second to read and two to write. Returns the error, the numbers of items

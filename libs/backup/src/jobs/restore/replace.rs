@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 
 use plinth_api::backup::{KeyCounts, TtlKeys};
 use plinth_client::{Lease, RawCommit, RowOptions};
-use plinth_system_config::Feature;
-use plinth_types::{Key, KeyRange, Mutation, VALUE_LIMIT, Version};
+use plinth_types::{Key, KeyRange, Mutation, Version};
 
 use super::difference::{Change, Row, compare};
 use super::source::{Rows, Source};
@@ -59,7 +58,6 @@ impl<'a> Walk<'a> {
             && self.ahead.len() < BATCH_SCANS * limits.scan_rows
         {
             let row = self.rows.next().await?;
-            row.as_ref().map_or(Ok(()), |row| check_size(self.env, row))?;
             self.is_exhausted = row.is_none();
             bytes += row.as_ref().map_or(0, size);
             self.ahead.extend(row);
@@ -120,16 +118,6 @@ impl<'a> Walk<'a> {
         self.ahead.drain(..batch.taken);
         batch.next.map(|next| self.rest.from = next).is_some()
     }
-}
-
-/// Refuses a value that the cluster's format level does not allow, so that the check fails and not the replacement.
-fn check_size(env: &Env, Row { key, value, .. }: &Row) -> Result<(), Error> {
-    let bytes = value.0.len();
-    if bytes <= VALUE_LIMIT {
-        return Ok(());
-    }
-    let supported = env.topology()?.live.require(Feature::LargeValues);
-    supported.map_err(|why| Error::Refused(format!("the value of {key} has {bytes} bytes: {why}")))
 }
 
 fn nothing(counts: KeyCounts) -> Error {

@@ -103,7 +103,7 @@ pub(super) async fn run(
         // A dry run replaces an unfinished one, whose rows are still there.
         claim.commit(vec![clear(&job)], |_| {}).await?;
     }
-    let replay = Replay::new(store, &job.restore, &[]).await?;
+    let replay = Replay::new(store, &job.restore).await?.without_pages();
     let mut layers = Section::ALL.map(|section| Layer::new(section.range(target)));
     let (mut steps, mut size) = (replay.steps(job.staged), 0);
     while let Some(step) = steps.try_next().await? {

@@ -1,7 +1,4 @@
 //! The stored state of a restore.
-//!
-//! A release without staged restores cannot decode a row in [`Phase::Staged`] or [`Phase::Undoing`], and so never takes
-//! that job. It reads the other phases, and ignores the fields that it lacks.
 
 use plinth_api::backup::{KeyCounts, TtlKeys};
 use plinth_client::ClientError;
@@ -23,7 +20,7 @@ pub(in crate::jobs) enum Phase {
     Preparing,
     /// A direct restore is writing.
     Loading,
-    /// A direct restore is still to remove the keys that it has written.
+    /// An earlier release's direct restore of a prefix is still to remove the keys that it has written.
     Cancelling,
     /// The data is complete, and the configuration is still to be changed.
     Loaded,
@@ -189,11 +186,8 @@ impl Job for Restoring {
     }
 
     fn cancel(&mut self) {
-        self.phase = match self.phase {
-            Phase::Staged(_) => Phase::Undoing(None),
-            Phase::Preparing => Phase::Cancelled,
-            Phase::Loading => Phase::Cancelling,
-            _ => return,
-        };
+        if matches!(self.phase, Phase::Staged(_)) {
+            self.phase = Phase::Undoing(None);
+        }
     }
 }

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use plinth_api::foreman::NodeReport;
-use plinth_system_config::{Feature, Parameters, Supply};
+use plinth_system_config::{Parameters, Supply};
 use plinth_types::{NodeId, ServiceKind, ServiceRef, StoreId};
 
 use crate::cluster::copies::{CopyState, CopySurvey, Team};
@@ -32,9 +32,7 @@ impl<'a> Placement<'a> {
         let recorded = self.copies.recorded();
         recorded.current_teams().try_for_each(|team| self.check_own_copies(team))?;
 
-        if self.can_receive(ServiceKind::Storage)
-            && recorded.config.supports(Feature::StorageReplacement)
-        {
+        if self.can_receive(ServiceKind::Storage) {
             let due =
                 recorded.resized(&Supply(self.reports.iter().map(NodeReport::supply).collect()));
             // A second node gets its copy only once a third runs, and must not pass before that.

@@ -120,7 +120,7 @@ impl RangeWatch {
     pub(crate) async fn oldest_start(&self, refusal: &Problem) -> Version {
         let oldest = match refusal.oldest_version() {
             Some(after) => after.plus(1),
-            // Storages of earlier releases do not report it.
+            // Only a refusal by a storage is sure to report it.
             None => self.feeds.database.read_version(WITHIN).await.unwrap_or_default(),
         };
         oldest.max(self.at.plus(2))

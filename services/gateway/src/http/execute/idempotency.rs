@@ -1,15 +1,15 @@
 //! Looks up and stores the outcomes of requests with an idempotency key.
 //!
 //! Each owner has its own namespace of keys. Callers without an owner use the shared namespace, as every caller did
-//! in earlier releases, so lookups read both. Without [`Feature::OwnedIdempotency`] a retry may reach an older gateway, which reads
-//! only the shared namespace. The record is then copied there, marked so that other owners ignore it.
+//! in earlier releases, so lookups read both. A shared record that is marked as a copy belongs to an owner, and other
+//! owners ignore it. Only clusters below format level 8 wrote those.
 
 use plinth_api::ErrorCode;
 use plinth_api::gateway::{ReadResult, TransactionAnswer};
 use plinth_api::leases::LeaseId;
 use plinth_client::{ClientError, Outcome, OutcomeRecord, Transaction};
 use plinth_service::Failure;
-use plinth_system_config::{Feature, Permission};
+use plinth_system_config::Permission;
 
 use crate::access::Owner;
 use crate::core::engine::Scoped;
@@ -22,8 +22,6 @@ const GIVEN_UP: serde_json::Value = serde_json::Value::Null;
 /// The state of an idempotency key, as one transaction sees it.
 pub(super) struct Lookup<'a> {
     key: &'a IdempotencyKey,
-    /// The form of the key's fingerprint that is stored.
-    fingerprint: &'a str,
     owner: Option<Owner<'a>>,
     /// True if the request's record is, or will be, in the shared namespace.
     is_shared: bool,
@@ -39,34 +37,18 @@ pub(super) async fn look_up<'a>(
     key: &'a IdempotencyKey,
 ) -> Result<Lookup<'a>, BodyError> {
     let owner = scoped.principal().owner();
-    // During an upgrade, a retry may reach a gateway that knows only the legacy form.
-    let is_legacy = |_: &&String| {
-        let topology = scoped.database().topology();
-        topology.is_some_and(|now| now.live.recorded.config.has_legacy_versionstamps())
-    };
-    let fingerprint = key.legacy_fingerprint.as_ref().filter(is_legacy).unwrap_or(&key.fingerprint);
     let Some(identity) = owner.map(Owner::identity) else {
         let [shared] = transaction.outcome_records([&key.id]).await?;
-        return Ok(Lookup {
-            key,
-            fingerprint,
-            owner,
-            is_shared: true,
-            earlier: replay(shared, key)?,
-        });
+        return Ok(Lookup { key, owner, is_shared: true, earlier: replay(shared, key)? });
     };
     let [own, shared] = transaction.outcome_records([&key.id.owned_by(&identity), &key.id]).await?;
-    let is_free = shared.as_ref().is_none_or(|record| record.outcome.answer == GIVEN_UP);
     let shared_stamp = shared.as_ref().map(|record| record.versionstamp);
     let earlier = match replay(own, key)? {
         None => replay(shared.filter(|record| !record.is_copy), key)?,
         earlier => earlier,
     };
-    let is_shared = match &earlier {
-        Some(earlier) => earlier.versionstamp == shared_stamp,
-        None => is_free && !scoped.database().supports(Feature::OwnedIdempotency),
-    };
-    Ok(Lookup { key, fingerprint, owner, is_shared, earlier })
+    let is_shared = earlier.as_ref().is_some_and(|earlier| earlier.versionstamp == shared_stamp);
+    Ok(Lookup { key, owner, is_shared, earlier })
 }
 
 /// Returns true if the outcome of a request without mutations may be stored. If not, a retry reads again.
@@ -76,8 +58,7 @@ pub(super) fn may_record_reads(scoped: &Scoped<'_>) -> bool {
 }
 
 impl Lookup<'_> {
-    /// Returns the id of the lease that the request grants. An older gateway that replays a shared record reports the
-    /// id without an owner, so such a lease must have none.
+    /// Returns the id of the lease that the request grants. The lease of a shared record has no owner.
     pub(super) fn lease(&self) -> LeaseId {
         let id = self.key.lease();
         self.owner.filter(|_| !self.is_shared).map_or(id, |owner| owner.claim(id))
@@ -102,13 +83,13 @@ impl Lookup<'_> {
         transaction: &Transaction,
         answer: serde_json::Value,
     ) -> Result<(), ClientError> {
-        let (id, outcome) =
-            (&self.key.id, Outcome { fingerprint: self.fingerprint.to_owned(), answer });
-        let Some(owner) = self.owner else { return transaction.set_outcome(id, &outcome) };
-        if self.is_shared {
-            transaction.copy_outcome(id, &outcome)?;
+        let outcome = Outcome { fingerprint: self.key.fingerprint.clone(), answer };
+        match self.owner {
+            Some(owner) => {
+                transaction.set_outcome(&self.key.id.owned_by(&owner.identity()), &outcome)
+            }
+            None => transaction.set_outcome(&self.key.id, &outcome),
         }
-        transaction.set_outcome(&id.owned_by(&owner.identity()), &outcome)
     }
 }
 

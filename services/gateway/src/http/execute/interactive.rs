@@ -17,7 +17,7 @@ use super::idempotency::{look_up, may_record_reads};
 use super::leases::check_leases;
 use super::operations;
 use super::pages::{self, Content};
-use super::rows::Presenter;
+use super::rows;
 use super::sessions::{LIFE, Sessions};
 use super::writes::{authorize, check_and_read};
 use crate::activity::{Access, Subject};
@@ -35,8 +35,7 @@ pub(crate) enum Routed<T> {
     Remote(Remote),
 }
 
-/// Permission to forward a request. It is issued only after authorization, because older gateways trust whatever a
-/// service sends them.
+/// Permission to forward a request. It is issued only after authorization, so that a refused request reaches no other gateway.
 pub(crate) struct Remote {
     id: SessionId,
     owner: Option<String>,
@@ -110,12 +109,11 @@ impl<'a> Interactive<'a> {
         self.count(&step);
 
         let transaction = self.sessions.grow(number, step.retained_bytes())?.ok_or_else(ended)?;
-        let (presenter, mut reservation) =
-            (Presenter::of(self.scoped.database()), self.scoped.begin_read(0).await?);
+        let mut reservation = self.scoped.begin_read(0).await?;
         Ok(Routed::Local(match step {
             Step::Get(key) => {
                 let found = operations::get(&transaction, &key, &mut reservation).await?;
-                StepResult::Value(presenter.answer(key, found)?, reservation)
+                StepResult::Value(rows::answer(key, found)?, reservation)
             }
             Step::List(listing) => {
                 let version = transaction.read_version().await.map_err(failed)?;
@@ -128,13 +126,12 @@ impl<'a> Interactive<'a> {
                     &listing,
                     content,
                     isolation,
-                    presenter,
                     &mut reservation,
                 );
-                StepResult::Page(rows.await?.with_values(presenter), reservation)
+                StepResult::Page(rows.await?.with_values(), reservation)
             }
             Step::Preview(range) => StepResult::Preview(
-                operations::preview(&transaction, &range, presenter, &mut reservation).await?,
+                operations::preview(&transaction, &range, &mut reservation).await?,
             ),
             Step::Apply(plan) => {
                 let reads = self.apply(number, &transaction, &plan, &mut reservation).await?;
@@ -162,7 +159,7 @@ impl<'a> Interactive<'a> {
         reservation: &mut Reservation,
     ) -> Result<Vec<ReadResult>, BodyError> {
         self.scoped.expiry().admit(plan.grants()).await?;
-        let reads = check_and_read(&self.scoped, transaction, plan, reservation).await?;
+        let reads = check_and_read(transaction, plan, reservation).await?;
         check_leases(&self.scoped, transaction, &plan.actions).await?;
         check_arithmetic(transaction, plan).await?;
         // A concurrent commit on another thread must see all of the mutations or none.

@@ -13,7 +13,7 @@ use sha2::digest::Output;
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
 
-use super::rows::Presenter;
+use super::rows;
 use crate::core::engine::Scoped;
 use crate::core::memory::{Reservation, UNCOUNTED_BYTES};
 use crate::core::point_read::read_one;
@@ -71,7 +71,6 @@ impl KeyWatch {
         let end = Instant::now() + wait;
         loop {
             self.reservation.shrink_to(0);
-            let presenter = Presenter::of(&self.database);
             let read = self.read(end.saturating_duration_since(Instant::now())).await;
             self.permit.until_fresh().await;
             self.permit.check()?;
@@ -79,7 +78,7 @@ impl KeyWatch {
             // System keys have no version to compare instead of the value.
             let limit = if self.key().is_system() { u32::MAX } else { VALUE_LIMIT as u32 };
             self.last = Some(RowRead { version, row: row.clone().map(|row| row.limited(limit)) });
-            let fields = row.as_ref().map(|row| presenter.fields(row)).unwrap_or_default();
+            let fields = row.as_ref().map(rows::fields).unwrap_or_default();
             let value = row.map(|row| row.value);
             let state = digest(value.as_ref());
             let changed = self.seen.replace(state) != Some(state);

@@ -7,7 +7,7 @@ use plinth_api::gateway::Action;
 use plinth_api::leases::{KeyLease, LeaseAnswer, LeaseId, LeaseStatus, Ttl};
 use plinth_client::Transaction;
 use plinth_service::Failure;
-use plinth_system_config::{Feature, Permission};
+use plinth_system_config::Permission;
 use plinth_types::{Key, KeyRange};
 use tokio::time::Instant;
 
@@ -29,11 +29,6 @@ pub(crate) async fn grant_lease(
 ) -> Result<LeaseAnswer, Failure> {
     scoped.principal().may_somewhere(Permission::Write)?;
     scoped.principal().may_store()?;
-    require_lease_level(scoped)?;
-    if let Some(topology) = scoped.database().topology() {
-        let level = topology.live.recorded.config.format_level;
-        ttl.check_level(level).map_err(|problem| Failure::from(*problem))?;
-    }
     scoped.expiry().admit(1).await.map_err(failed).map_err(before_lookup(key))?;
     let lease = key.map_or_else(|| new_lease(scoped), |key| claim(scoped, key.lease()));
     let granted = scoped.database().run(scoped.deadline(), async |transaction: Transaction| {
@@ -66,7 +61,6 @@ pub(crate) async fn grant_lease(
 
 pub(crate) async fn renew_lease(scoped: &Scoped<'_>, id: LeaseId) -> Result<LeaseAnswer, Failure> {
     authorize_lease(scoped, Permission::Write, id)?;
-    require_lease_level(scoped)?;
 
     let began = Instant::now();
     let RenewalCheck { refused, undecided } = check_renewals(scoped, &[id]).await?;
@@ -131,9 +125,7 @@ pub(super) async fn check_leases(
 ) -> Result<(), BodyError> {
     let mut checked = BTreeSet::new();
     for action in actions {
-        let Action::SetLeased(_, _, lease) = action else { continue };
-        require_lease_level(scoped)?;
-        if let KeyLease::Granted(id) = *lease
+        if let Action::SetLeased(_, _, KeyLease::Granted(id)) = *action
             && checked.insert(id)
         {
             authorize_lease(scoped, Permission::Write, id)?;
@@ -142,12 +134,4 @@ pub(super) async fn check_leases(
         }
     }
     Ok(())
-}
-
-/// Refuses leases while some storages may not support them.
-fn require_lease_level(scoped: &Scoped<'_>) -> Result<(), Failure> {
-    scoped
-        .database()
-        .require(Feature::Leases)
-        .map_err(|error| plinth_api::Problem::from(error).into())
 }

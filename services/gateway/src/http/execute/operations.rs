@@ -1,17 +1,16 @@
 //! Checks, reads and mutations on a transaction. Callers must have authorized them.
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use plinth_api::ErrorCode;
 use plinth_api::gateway::{Action, DeletePreview, Operand, ReadResult};
 use plinth_api::leases::{KeyLease, LeaseId};
-use plinth_api::{ErrorCode, Problem};
 use plinth_client::timeline::note_contention;
 use plinth_client::{ClientError, Isolation, RowOptions, RowRead, Transaction};
 use plinth_service::Failure;
-use plinth_system_config::Feature;
-use plinth_types::{AtomicOp, Key, KeyRange, LARGE_VALUE_LIMIT, Row, VALUE_LIMIT, Value};
+use plinth_types::{Key, KeyRange, Row, VALUE_LIMIT, Value};
 
 use super::pages::{self, Content};
-use super::rows::{Presenter, check_read_size, read_many};
+use super::rows::{self, check_read_size, read_many};
 use crate::core::memory::Reservation;
 use crate::errors::BodyError;
 use crate::http::request::{ANSWER_BYTES, Expected, Listing, MAX_ROWS, ReadSpec, max_range_bytes};
@@ -45,25 +44,7 @@ pub(super) fn change(
             transaction.set_versionstamped_value(key, value, *offset)
         }
     };
-    actions.iter().try_for_each(|action| apply(action).map_err(|error| with_advice(error, action)))
-}
-
-/// Names the command that raises the format level, if a higher level would accept the refused value.
-fn with_advice(error: ClientError, action: &Action) -> ClientError {
-    let is_append = matches!(action, Action::Atomic(_, AtomicOp::AppendIfFits, _));
-    match error {
-        ClientError::Limit { limit: VALUE_LIMIT, actual: ..=LARGE_VALUE_LIMIT, .. }
-            if !is_append =>
-        {
-            let (mut problem, level) = (Problem::from(error), Feature::LargeValues.level());
-            problem.detail = format!(
-                "{} below format level {level}: run `plinth config raise {level}`",
-                problem.detail
-            );
-            ClientError::Refused(Box::new(problem))
-        }
-        _ => error,
-    }
+    actions.iter().try_for_each(apply)
 }
 
 /// Performs reads concurrently and returns their results in the requested order. Afterwards `reservation` covers the
@@ -71,7 +52,6 @@ fn with_advice(error: ClientError, action: &Action) -> ClientError {
 pub(super) async fn read(
     transaction: &Transaction,
     wanted: &[ReadSpec],
-    presenter: Presenter,
     reservation: &mut Reservation,
 ) -> Result<Vec<ReadResult>, BodyError> {
     if wanted.is_empty() {
@@ -85,7 +65,7 @@ pub(super) async fn read(
     let ranges = wanted.iter().filter(|wanted| wanted.key().is_none()).cloned();
     let share = ANSWER_BYTES / wanted.len();
     let ranges = stream::iter(ranges.collect::<Vec<_>>())
-        .map(|wanted| read_range(transaction.clone(), wanted, share, presenter))
+        .map(|wanted| read_range(transaction.clone(), wanted, share))
         .buffered(CONCURRENT)
         .map_err(BodyError::from)
         .try_fold((Vec::new(), 0), async |(mut results, mut bytes), result| {
@@ -100,7 +80,7 @@ pub(super) async fn read(
     let in_order = wanted.iter().filter_map(|wanted| {
         let Some(key) = wanted.key() else { return ranges.next() };
         let row = rows.next()?;
-        let fields = row.as_ref().map(|row| presenter.fields(row)).unwrap_or_default();
+        let fields = row.as_ref().map(rows::fields).unwrap_or_default();
         Some(ReadResult::Key { key: key.clone(), value: row.map(|row| row.value), fields })
     });
     Ok(in_order.collect())
@@ -110,15 +90,14 @@ async fn read_range(
     transaction: Transaction,
     wanted: ReadSpec,
     limit_bytes: usize,
-    presenter: Presenter,
 ) -> Result<Option<ReadResult>, ClientError> {
     let ReadSpec::Range { range, limit, reverse } = wanted else { return Ok(None) };
     // One row more than requested shows whether there are more.
     let rows = usize::try_from(limit).unwrap_or(usize::MAX);
     let options = RowOptions { limit: rows + 1, limit_bytes, reverse, ..RowOptions::default() };
-    let page = presenter.read_range(&transaction, &range, options).await?;
+    let page = transaction.get_row_range(&range, options).await?;
     let more = page.rows.len() > rows || page.rest.is_some();
-    let items = page.rows.into_iter().take(rows).map(|row| presenter.item(row)).collect();
+    let items = page.rows.into_iter().take(rows).map(rows::item).collect();
     let KeyRange { from, to } = range;
     Ok(Some(ReadResult::Range { from, to, items, more }))
 }
@@ -186,14 +165,12 @@ pub(super) async fn get(
 pub(super) async fn preview(
     transaction: &Transaction,
     range: &KeyRange,
-    presenter: Presenter,
     reservation: &mut Reservation,
 ) -> Result<DeletePreview, Failure> {
     let listing = Listing::new(Some(range.clone()), Some(MAX_ROWS), false, None)?;
     let (content, isolation) = (Content::KeysOnly, Isolation::Snapshot);
     let page =
-        pages::in_transaction(transaction, &listing, content, isolation, presenter, reservation)
-            .await?;
+        pages::in_transaction(transaction, &listing, content, isolation, reservation).await?;
     let (would_delete, more) = (page.rows.len() as u64, page.cursor.is_some());
     Ok(DeletePreview { would_delete, more, version: page.version })
 }

@@ -8,7 +8,7 @@ use plinth_client::{ClientError, Isolation, RowOptions, RowPage, Transaction};
 use plinth_service::Failure;
 use plinth_types::{KEY_LIMIT, KeyRange, KeyRow, LARGE_VALUE_LIMIT, Version};
 
-use super::rows::Presenter;
+use super::rows;
 use crate::core::memory::Reservation;
 use crate::errors::failed;
 use crate::http::request::{ANSWER_BYTES, Cursor, Listing};
@@ -33,13 +33,13 @@ pub(super) struct ListedRows {
 }
 
 impl ListedRows {
-    pub(super) fn with_values(self, presenter: Presenter) -> Page {
-        let items = self.rows.into_iter().map(|row| presenter.item(row)).collect();
+    pub(super) fn with_values(self) -> Page {
+        let items = self.rows.into_iter().map(rows::item).collect();
         Page { items, cursor: self.cursor, version: self.version }
     }
 
-    pub(super) fn keys_only(self, presenter: Presenter) -> KeyPage {
-        let keys = self.rows.into_iter().map(|row| presenter.listed_key(row)).collect();
+    pub(super) fn keys_only(self) -> KeyPage {
+        let keys = self.rows.into_iter().map(rows::listed_key).collect();
         KeyPage { keys, cursor: self.cursor, version: self.version }
     }
 }
@@ -50,13 +50,12 @@ pub(super) async fn in_transaction(
     listing: &Listing,
     content: Content,
     isolation: Isolation,
-    presenter: Presenter,
     reservation: &mut Reservation,
 ) -> Result<ListedRows, Failure> {
     // The transaction has its own deadline.
     let read = |range: KeyRange, options: RowOptions, _| async move {
         let options = RowOptions { isolation, ..options };
-        let page = presenter.read_range(transaction, &range, options).await;
+        let page = transaction.get_row_range(&range, options).await;
         page.map_err(|error| explain(listing, error))
     };
     let page = read_page(listing, content, reservation, read).await?;

@@ -7,13 +7,13 @@ use plinth_api::gateway::{
     DeletePreview, KeyAnswer, KeyCount, KeyPage, Page, RangeChanges, WatchedChange,
 };
 use plinth_api::storage::RowChange;
-use plinth_client::{Database, Freshness, Isolation};
+use plinth_client::{Freshness, Isolation};
 use plinth_service::Failure;
 use plinth_types::{Key, KeyRange, Version};
 use tokio::time::Instant;
 
 use super::pages::{self, Content, ListedRows};
-use super::rows::Presenter;
+use super::rows;
 use super::{operations, standby_reads};
 use crate::core::engine::Scoped;
 use crate::core::memory::{Reservation, UNCOUNTED_BYTES};
@@ -30,9 +30,8 @@ pub(crate) async fn get(
     if let Some(view) = scoped.standby_view().await? {
         return Box::pin(standby_reads::get(scoped, key, view)).await;
     }
-    let presenter = Presenter::of(scoped.database());
     let (found, reservation) = point_read::latest(scoped, &key, freshness).await?;
-    Ok((presenter.answer(key, found)?, reservation))
+    Ok((rows::answer(key, found)?, reservation))
 }
 
 /// Reads a key as it was at a version.
@@ -41,9 +40,8 @@ pub(crate) async fn get_at(
     key: Key,
     version: Version,
 ) -> Result<(KeyAnswer, Reservation), Failure> {
-    let presenter = Presenter::of(scoped.database());
     let (found, reservation) = point_read::at(scoped, &key, version).await?;
-    Ok((presenter.answer(key, found)?, reservation))
+    Ok((rows::answer(key, found)?, reservation))
 }
 
 /// Reads a page at its cursor's version, at `at`, or else at the latest version.
@@ -52,9 +50,8 @@ pub(crate) async fn list(
     listing: Listing,
     at: Option<Version>,
 ) -> Result<(Page, Reservation), Failure> {
-    let presenter = Presenter::of(scoped.database());
     let (rows, reservation) = list_rows(scoped, &listing, at, Content::Values).await?;
-    Ok((rows.with_values(presenter), reservation))
+    Ok((rows.with_values(), reservation))
 }
 
 /// As [`list`], but the values stay in the storages.
@@ -63,9 +60,8 @@ pub(crate) async fn list_keys(
     listing: Listing,
     at: Option<Version>,
 ) -> Result<(KeyPage, Reservation), Failure> {
-    let presenter = Presenter::of(scoped.database());
     let (rows, reservation) = list_rows(scoped, &listing, at, Content::KeysOnly).await?;
-    Ok((rows.keys_only(presenter), reservation))
+    Ok((rows.keys_only(), reservation))
 }
 
 async fn list_rows(
@@ -96,15 +92,8 @@ async fn list_rows(
     if let Some(version) = listing.version {
         transaction.set_read_version(version);
     }
-    let (isolation, presenter) = (Isolation::Snapshot, Presenter::of(scoped.database()));
-    let rows = pages::in_transaction(
-        &transaction,
-        listing,
-        content,
-        isolation,
-        presenter,
-        &mut reservation,
-    );
+    let isolation = Isolation::Snapshot;
+    let rows = pages::in_transaction(&transaction, listing, content, isolation, &mut reservation);
     Ok((rows.await?, reservation))
 }
 
@@ -138,13 +127,7 @@ pub(crate) async fn preview(
 ) -> Result<DeletePreview, Failure> {
     scoped.admit_read(range)?;
     let transaction = scoped.new_transaction(scoped.deadline());
-    operations::preview(
-        &transaction,
-        range,
-        Presenter::of(scoped.database()),
-        &mut scoped.begin_read(0).await?,
-    )
-    .await
+    operations::preview(&transaction, range, &mut scoped.begin_read(0).await?).await
 }
 
 /// Waits up to `wait` for the next changes of a watch, and returns them as one response.
@@ -156,22 +139,20 @@ pub(crate) async fn poll(
     watch.wait(wait).await?;
     // A version cannot be divided, so refusing a large one would end the watch for good.
     let reservation = scoped.reserve_indivisible(watch.pending_bytes()).await?;
-    let (presenter, mut changes) = (Presenter::of(scoped.database()), Vec::new());
+    let mut changes = Vec::new();
     while let Some(fragment) = watch.read(usize::MAX)? {
-        changes.extend(fragment.changes.into_iter().map(|it| presenter.change(it)));
+        changes.extend(fragment.changes.into_iter().map(rows::change));
     }
     Ok((RangeChanges { changes, version: watch.version() }, reservation))
 }
 
 /// Returns the memory for the events of one stream, which outlives the request.
 pub(crate) async fn event_buffer(scoped: &Scoped<'_>) -> Result<EventBuffer, Failure> {
-    let database = scoped.database().clone();
-    Ok(EventBuffer { database, reservation: scoped.reserve(0).await? })
+    Ok(EventBuffer { reservation: scoped.reserve(0).await? })
 }
 
 /// The part of the response budget that a stream holds while it sends a large value.
 pub(crate) struct EventBuffer {
-    database: Database,
     reservation: Reservation,
 }
 
@@ -186,8 +167,7 @@ impl EventBuffer {
         if changes.iter().any(|change| change.size() > UNCOUNTED_BYTES) {
             self.reservation.grow_to(changes.iter().map(RowChange::size).sum()).await?;
         }
-        let presenter = Presenter::of(&self.database);
-        Ok(changes.into_iter().map(|change| presenter.change(change)).collect())
+        Ok(changes.into_iter().map(rows::change).collect())
     }
 
     /// Returns the memory of the last admitted changes, if they needed any.

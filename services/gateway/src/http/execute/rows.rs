@@ -4,90 +4,52 @@ use plinth_api::ErrorCode;
 use plinth_api::gateway::{Item, KeyAnswer, KeyFields, ListedKey, WatchedChange};
 use plinth_api::leases::LeaseId;
 use plinth_api::storage::{READ_BATCH_KEYS, RowChange};
-use plinth_client::{
-    ClientError, Database, Isolation, RangeOptions, RangeResult, RowOptions, RowPage, RowRead,
-    Transaction,
-};
+use plinth_client::{Isolation, RowRead, Transaction};
 use plinth_service::Failure;
-use plinth_system_config::Feature;
-use plinth_types::{Key, KeyRange, KeyRow, Row};
+use plinth_types::{Key, KeyRow, Row};
 
 use crate::core::lease_ids::lease_hash;
 use crate::core::memory::{Reservation, UNCOUNTED_BYTES};
 use crate::errors::BodyError;
 use crate::http::request::READ_BYTES;
 
-/// Turns rows into responses. Take it before the read, so that it shows no field that the read could not return.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Presenter {
-    /// Without this feature the fields of rows have their defaults, which would be wrong for most keys.
-    has_fields: bool,
+pub(super) fn fields(row: &Row) -> KeyFields {
+    // A row without a version is a system key's, the reading transaction's own, or older than format level 7.
+    if row.changed.is_none() {
+        return KeyFields { lease_hash: row.lease.map(hash_text), ..KeyFields::default() };
+    }
+    KeyFields {
+        mod_version: row.changed,
+        create_version: row.created,
+        change_count: Some(row.count),
+        lease_hash: row.lease.map(hash_text),
+    }
 }
 
-impl Presenter {
-    pub(super) fn of(database: &Database) -> Presenter {
-        Presenter { has_fields: database.supports(Feature::RowFields) }
-    }
+/// Returns the value that was read, or `key_not_found`.
+pub(super) fn answer(key: Key, read: RowRead) -> Result<KeyAnswer, Failure> {
+    let RowRead { version, row } = read;
+    let Some(row) = row else {
+        let failure = Failure::new(ErrorCode::KeyNotFound, format!("there is no key {key}"));
+        return Err(failure.with("version", version));
+    };
+    Ok(KeyAnswer { key, version, fields: fields(&row), value: row.value })
+}
 
-    /// Reads a range in a transaction. Below format level 13 its headers would cost a second read and not be shown.
-    pub(super) async fn read_range(
-        self,
-        transaction: &Transaction,
-        range: &KeyRange,
-        options: RowOptions,
-    ) -> Result<RowPage, ClientError> {
-        let RowOptions { limit, limit_bytes, reverse, isolation, value_limit } = options;
-        if self.has_fields || value_limit < u32::MAX {
-            return transaction.get_row_range(range, options).await;
-        }
-        let options = RangeOptions { limit, limit_bytes, reverse, isolation };
-        let RangeResult { items, more } = transaction.get_range(range, options).await?;
-        let rest = items.last().filter(|_| more).and_then(|last| range.after(&last.key, reverse));
-        let rows =
-            items.into_iter().map(|it| KeyRow { key: it.key, row: Row::new(it.value, None) });
-        Ok(RowPage { rows: rows.collect(), rest })
-    }
+pub(super) fn item(KeyRow { key, row }: KeyRow) -> Item {
+    debug_assert!(!row.is_value_omitted(), "the value of {key} was not read");
+    Item { key, fields: fields(&row), value: row.value }
+}
 
-    pub(super) fn fields(self, row: &Row) -> KeyFields {
-        // A row without a version is a system key's, the reading transaction's own, or older than format level 7.
-        if !self.has_fields || row.changed.is_none() {
-            let lease = row.lease.filter(|_| self.has_fields);
-            return KeyFields { lease_hash: lease.map(hash_text), ..KeyFields::default() };
-        }
-        KeyFields {
-            mod_version: row.changed,
-            create_version: row.created,
-            change_count: Some(row.count),
-            lease_hash: row.lease.map(hash_text),
-        }
-    }
+pub(super) fn listed_key(KeyRow { key, row }: KeyRow) -> ListedKey {
+    ListedKey { key, value_bytes: row.value_bytes() as u64, fields: fields(&row) }
+}
 
-    /// Returns the value that was read, or `key_not_found`.
-    pub(super) fn answer(self, key: Key, read: RowRead) -> Result<KeyAnswer, Failure> {
-        let RowRead { version, row } = read;
-        let Some(row) = row else {
-            let failure = Failure::new(ErrorCode::KeyNotFound, format!("there is no key {key}"));
-            return Err(failure.with("version", version));
-        };
-        let fields = KeyFields { mod_version: row.changed, ..self.fields(&row) };
-        Ok(KeyAnswer { key, value: row.value, version, fields })
-    }
-
-    pub(super) fn item(self, KeyRow { key, row }: KeyRow) -> Item {
-        debug_assert!(!row.is_value_omitted(), "the value of {key} was not read");
-        Item { key, fields: self.fields(&row), value: row.value }
-    }
-
-    pub(super) fn listed_key(self, KeyRow { key, row }: KeyRow) -> ListedKey {
-        ListedKey { key, value_bytes: row.value_bytes() as u64, fields: self.fields(&row) }
-    }
-
-    pub(super) fn change(self, change: RowChange) -> WatchedChange {
-        let RowChange { version, key, row, previous, to, .. } = change;
-        let fields = row.as_ref().map(|row| self.fields(row)).unwrap_or_default();
-        let (value, previous) = (row.map(|row| row.value), previous.map(|row| row.value));
-        WatchedChange { version, key, value, previous, to, fields }
-    }
+pub(super) fn change(change: RowChange) -> WatchedChange {
+    let RowChange { version, key, row, previous, to, .. } = change;
+    let fields = row.as_ref().map(fields).unwrap_or_default();
+    let (value, previous) = (row.map(|row| row.value), previous.map(|row| row.value));
+    WatchedChange { version, key, value, previous, to, fields }
 }
 
 fn hash_text(id: LeaseId) -> String {
@@ -151,13 +113,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_that_the_cluster_does_not_keep_are_absent() {
-        let row = Row::new("v".into(), Some(Version(7)));
-        let read = RowRead { version: Version(9), row: Some(row.clone()) };
-        let old = Presenter { has_fields: false };
-        assert_eq!(old.fields(&row), KeyFields::default());
-        let expected = KeyFields { mod_version: Some(Version(7)), ..KeyFields::default() };
-        assert_eq!(old.answer("k".into(), read).unwrap().fields, expected);
-        assert_eq!(Presenter { has_fields: true }.fields(&row).change_count, Some(1));
+    fn a_row_without_a_version_shows_only_its_lease() {
+        let row = Row { lease: Some(LeaseId(7)), ..Row::new("v".into(), None) };
+        let lease_hash = Some(hash_text(LeaseId(7)));
+        assert_eq!(fields(&row), KeyFields { lease_hash, ..KeyFields::default() });
+        assert_eq!(fields(&Row::new("v".into(), Some(Version(7)))).change_count, Some(1));
     }
 }

@@ -10,7 +10,7 @@ use plinth_service::Failure;
 use plinth_types::{Key, KeyRange};
 
 use super::pages::{self, Content, ListedRows};
-use super::rows::Presenter;
+use super::rows;
 use crate::core::engine::Scoped;
 use crate::core::memory::Reservation;
 use crate::core::point_read;
@@ -31,7 +31,7 @@ pub(super) async fn get(
 
     let mut reservation = scoped.begin_read(0).await?;
     let found = point_read::read_one(&mut reservation, 0, read).await?;
-    Ok((Presenter::of(database).answer(key, found)?, reservation))
+    Ok((rows::answer(key, found)?, reservation))
 }
 
 /// A standby keeps no history, so the next page of a listing may be from a later state.

@@ -9,15 +9,14 @@ use plinth_api::gateway::{Action, ReadResult, TransactionAnswer, Written};
 use plinth_api::leases::{KeyLease, LeaseId};
 use plinth_client::{FirstRead, Transaction};
 use plinth_service::Failure;
-use plinth_system_config::{Feature, keys};
-use plinth_types::{Key, LARGE_VALUE_LIMIT, Value, Version};
+use plinth_system_config::keys;
+use plinth_types::{LARGE_VALUE_LIMIT, Version};
 use tokio::sync::Mutex;
 
 use super::counters::check_arithmetic;
 use super::idempotency::{Lookup, before_lookup, look_up, may_record_reads};
 use super::leases::check_leases;
 use super::operations::{change, check, read};
-use super::rows::Presenter;
 use crate::core::engine::Scoped;
 use crate::core::leases::new_lease;
 use crate::core::memory::Reservation;
@@ -120,10 +119,10 @@ async fn commit_plan(
             Vec::new()
         } else if let Some(reservation) = reservation {
             let mut reservation = reservation.lock().await;
-            Box::pin(check_and_read(scoped, &transaction, plan, &mut reservation)).await?
+            Box::pin(check_and_read(&transaction, plan, &mut reservation)).await?
         } else {
             let mut reservation = scoped.reserve(0).await?;
-            Box::pin(check_and_read(scoped, &transaction, plan, &mut reservation)).await?
+            Box::pin(check_and_read(&transaction, plan, &mut reservation)).await?
         };
 
         check_leases(scoped, &transaction, &plan.actions).await?;
@@ -167,14 +166,12 @@ async fn commit_plan(
 /// Evaluates a plan's checks and performs its reads. Afterwards `reservation` covers only the results, so that a
 /// commit holds no more memory than it needs.
 pub(super) async fn check_and_read(
-    scoped: &Scoped<'_>,
     transaction: &Transaction,
     plan: &Plan,
     reservation: &mut Reservation,
 ) -> Result<Vec<ReadResult>, BodyError> {
     check(transaction, &plan.checks, reservation).await?;
-    let reads =
-        read(transaction, &plan.reads, Presenter::of(scoped.database()), reservation).await?;
+    let reads = read(transaction, &plan.reads, reservation).await?;
     reservation.shrink_to(reads.iter().map(ReadResult::size).sum());
     Ok(reads)
 }
@@ -210,17 +207,13 @@ pub(super) async fn authorize<'p>(
 /// A gateway that is cut off from the director has an old configuration, with which it would overwrite ten bytes of the
 /// user's data. The operator's change is stored before it is acknowledged, so every later request sees it here.
 async fn is_legacy_cleared(scoped: &Scoped<'_>) -> Result<bool, Failure> {
-    let rows =
-        [Key::from_static(keys::CLUSTER_FORMAT_LEVEL), keys::parameter("legacy_versionstamps")];
+    let key = keys::parameter("legacy_versionstamps");
     let read = scoped.database().run(scoped.deadline(), async |transaction: Transaction| {
         transaction.read_system_keys();
-        futures::future::try_join(transaction.get(&rows[0]), transaction.get(&rows[1])).await
+        transaction.get(&key).await
     });
-    let (level, parameter) = read.await.map_err(failed)?;
-
-    let number = |row: Option<Value>| serde_json::from_slice::<u32>(row?.as_bytes()).ok();
-    let may_append = number(level).is_some_and(|level| Feature::AppendedVersionstamps.is_in(level));
-    Ok(may_append && number(parameter) == Some(0))
+    let Some(parameter) = read.await.map_err(failed)? else { return Ok(false) };
+    Ok(matches!(serde_json::from_slice::<u32>(parameter.as_bytes()), Ok(0)))
 }
 
 #[cfg(test)]

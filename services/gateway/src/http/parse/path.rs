@@ -59,7 +59,7 @@ impl<'a> Input<'a> {
     }
 }
 
-/// Refuses a value that no cluster accepts. The transaction checks the lower limit of format levels below 13.
+/// Refuses a value that is too large.
 pub(crate) fn user_value(body: Bytes) -> Result<Value, Failure> {
     if body.len() > LARGE_VALUE_LIMIT {
         return Err(over("value", body.len(), LARGE_VALUE_LIMIT));

@@ -27,20 +27,8 @@ impl<T: Parse> Parse for InSession<T> {
     fn parse(input: &mut Input<'_>) -> Result<Self, Failure> {
         let parts = input.parts;
         let id = percent_decode_str(input.split_path().0).decode_utf8_lossy().into_owned();
-        // Forward parameter names unescaped, because older gateways drop a bound whose name is escaped. The request is
-        // refused unless all names are known, so none needs escaping.
-        let mut path_and_query = parts.uri.path().to_owned();
-        for (index, pair) in
-            parts.uri.query().into_iter().flat_map(|query| query.split('&')).enumerate()
-        {
-            let (name, value) = pair.split_at(pair.find('=').unwrap_or(pair.len()));
-            let separator = if index == 0 { "?" } else { "&" };
-            path_and_query.extend([
-                separator,
-                &percent_decode_str(name).decode_utf8_lossy(),
-                value,
-            ]);
-        }
+        let path_and_query =
+            parts.uri.path_and_query().map(ToString::to_string).unwrap_or_default();
         let mut headers = HeaderMap::new();
         for name in [
             header::ACCEPT,

@@ -78,7 +78,7 @@ fn ranges_take_any_bytes_under_any_spelling_of_their_names() {
     assert!(
         matches!(delete, Delete::Apply(plan, _) if plan.actions == [Action::ClearRange(range(b"b", b"c"))])
     );
-    assert_eq!(envelope.path_and_query, "/v1/transactions/x/keys?from=%62&to=c");
+    assert_eq!(envelope.path_and_query, "/v1/transactions/x/keys?%66rom=%62&%74o=c");
 }
 
 #[test]

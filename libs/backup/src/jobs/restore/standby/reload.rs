@@ -41,7 +41,7 @@ pub(super) async fn run(holder: &Holder<'_>, reload: Reload) -> Result<(), Error
 /// Stages the objects that remain. An object that was staged in part is repeated, which gives the same result.
 async fn stage_all(holder: &Holder<'_>, reload: &Reload) -> Result<(), Error> {
     let store = holder.open().await?;
-    let replay = &Replay::new(&store, &reload.plan, &[KeyRange::all()]).await?;
+    let replay = &Replay::new(&store, &reload.plan).await?;
 
     let mut cursor = reload.cursor.clone();
     let write = |Step { position, entries, .. }: Step| {

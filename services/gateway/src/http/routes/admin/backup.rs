@@ -5,10 +5,9 @@ use plinth_api::backup::{
     BackupFinished, BackupStarted, BackupStatus, BackupStopped, CreateBackup, JobStarted,
     PlannedRestore, REFUSALS, RestoreRequest, StartBackup, Timelines, WhichBackup,
 };
-use plinth_api::{ErrorCode, Nothing, Problem, coordinator};
+use plinth_api::{ErrorCode, Nothing, Problem};
 use plinth_backup::{Agent, Error, JobKind, LAST_SEGMENT, mistakes};
 use plinth_service::{Answer, Fails as _, Failure, Json, LED, Query, Routes};
-use plinth_system_config::Feature;
 use tokio::time::{Duration, timeout};
 use utoipa_axum::routes;
 
@@ -161,17 +160,7 @@ async fn restore(
         return Err(invalid(bound, detail));
     }
 
-    let can_stage = can_stage(&gateway).await?;
-    answer(agent(&gateway).await?.restore(request, can_stage).await)
-}
-
-/// Returns false if a running process could not follow a staged restore. One that starts later leaves such a job alone.
-async fn can_stage(gateway: &HttpGateway) -> Result<bool, Failure> {
-    if gateway.started().await?.live.recorded.config.supports(Feature::StagedRestores) {
-        return Ok(true);
-    }
-    let nodes = gateway.coordinators().ask(&coordinator::NODES).await?.body.nodes;
-    Ok(nodes.iter().all(|node| node.reads() >= Some(Feature::StagedRestores.level())))
+    answer(agent(&gateway).await?.restore(request).await)
 }
 
 /// Cancels the restore of a prefix, and puts its target back as it was.

@@ -56,10 +56,5 @@ async fn forward<Req: Serialize>(
     let director = director.ok_or_else(|| not_ready("no director is appointed"))?;
     let target = Target::from(&director.pid);
     let status = gateway.context().peers().call(&target, endpoint, request, None, TIMEOUT).await;
-    status.map(Json).map_err(|error| match error.code() {
-        Some(ErrorCode::NotFound) => {
-            not_ready("the director runs a release without the replica check; finish the upgrade")
-        }
-        _ => not_ready(&format!("the director is not available: {error}")),
-    })
+    status.map(Json).map_err(|error| not_ready(&format!("the director is not available: {error}")))
 }

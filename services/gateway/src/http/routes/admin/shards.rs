@@ -7,7 +7,7 @@ use plinth_api::shards::{
 };
 use plinth_api::{ErrorCode, Nothing, Target};
 use plinth_service::{Answer, Failure, Json, LED, Query, Routes, operations};
-use plinth_system_config::{Feature, ShardChange, ShardError};
+use plinth_system_config::ShardChange;
 use tokio::time::{Duration, Instant, sleep};
 
 use crate::cluster::CHANGE as CHANGE_LIMIT;
@@ -44,12 +44,7 @@ async fn list_shards(State(gateway): State<HttpGateway>) -> Answer<Shards> {
     let peers = gateway.context().peers();
     let list = |director: Target| async move {
         let listed = peers.call(&director, &LIST, &Nothing {}, None, LIST_LIMIT).await;
-        listed.map_err(|error| match error.code() {
-            Some(ErrorCode::NotFound) => {
-                not_ready("the director runs a release without shards; finish the upgrade")
-            }
-            _ => not_ready(&format!("the director is not available: {error}")),
-        })
+        listed.map_err(|error| not_ready(&format!("the director is not available: {error}")))
     };
     when_ready(&gateway, list).await
 }
@@ -107,11 +102,6 @@ fn not_ready(detail: &str) -> Failure {
 }
 
 async fn order(gateway: &HttpGateway, change: ShardChange) -> Answer<ShardsChanged> {
-    // A director of an earlier release would only say that it has no such route.
-    let level = gateway.readiness().topology().map(|it| it.live.recorded.config.format_level);
-    if let Some(level) = level.filter(|level| !Feature::Shards.is_in(*level)) {
-        return Err(plinth_api::shards::refused(&ShardError::Level(level)).into());
-    }
     let (peers, order) = (gateway.context().peers(), &ChangeShards { change });
     let send = |director: Target| async move {
         let changed = peers.call(&director, &CHANGE, order, None, CHANGE_LIMIT).await;
