@@ -2,6 +2,7 @@
 
 mod arguments;
 pub(crate) mod bench;
+mod compat;
 mod conditions;
 pub(crate) mod escapes;
 pub(crate) mod export;

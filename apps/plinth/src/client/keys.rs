@@ -120,8 +120,9 @@ pub(crate) fn put(args: &PutArgs) -> Result<(), Stop> {
     checks.extend(args.if_absent.then(|| conditions::is_absent(&key, true)));
     let set = Setting { key, value: Value::from(value), ttl: args.ttl, lease: args.lease };
     let mutations = vec![Change::Set(set)];
-    changed(&args.common, TransactionRequest { checks, mutations, ..Default::default() })
-        .map_err(conditions::explain)
+    let transaction =
+        TransactionRequest { checks: checks.clone(), mutations, ..Default::default() };
+    changed(&args.common, transaction).map_err(|stop| conditions::explain(stop, &checks))
 }
 
 /// Makes a change; nothing is said of it but in JSON.
@@ -252,8 +253,10 @@ pub(crate) fn delete(args: &DeleteArgs) -> Result<(), Stop> {
     let mutations = vec![Change::Clear(Clearing { key: key.clone() })];
     let checks = conditions::checks(&key, &args.conditions, &args.common)?;
     if !checks.is_empty() {
-        let transaction = TransactionRequest { checks, mutations, ..Default::default() };
-        return changed(&args.common, transaction).map_err(conditions::explain);
+        let transaction =
+            TransactionRequest { checks: checks.clone(), mutations, ..Default::default() };
+        return changed(&args.common, transaction)
+            .map_err(|stop| conditions::explain(stop, &checks));
     }
     let checks = vec![conditions::is_absent(&key, false)];
     let transaction = TransactionRequest { checks, mutations, ..Default::default() };

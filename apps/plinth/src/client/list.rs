@@ -192,23 +192,9 @@ impl<'a> Listing<'a> {
         };
         // With `at`, an expired cursor fails with `history_gone`, so the listing never moves to a later version.
         let state = state_query(self.at, self.is_stale);
-        let path = format!("/v1/keys?{start}{state}&limit={}", self.left.min(PAGE));
-        if self.keys_only {
-            match insist(self.ask, &format!("{path}&keys_only=true"), &Sent::Nothing) {
-                // Gateways of releases before format level 13 do not know the parameter.
-                Err(refused) if refused.is(ErrorCode::InvalidRequest) => {}
-                response => return response?.read(),
-            }
-        }
+        let content = if self.keys_only { "&keys_only=true" } else { "" };
+        let path = format!("/v1/keys?{start}{state}&limit={}{content}", self.left.min(PAGE));
         insist(self.ask, &path, &Sent::Nothing)?.read()
-    }
-
-    fn entry(&self, item: Item) -> Entry {
-        if !self.keys_only {
-            return Entry::Item(item);
-        }
-        let Item { key, value, fields } = item;
-        Entry::Key(ListedKey { key, value_bytes: value.0.len() as u64, fields })
     }
 
     fn advance(&mut self) -> Result<ListedPage, Refused> {
@@ -223,7 +209,7 @@ impl<'a> Listing<'a> {
         let previous = std::mem::replace(&mut self.version, page.version);
         let is_newer = has_expired || previous.is_some() && previous != page.version;
 
-        let items = page.items.into_iter().map(|item| self.entry(item));
+        let items = page.items.into_iter().map(Entry::Item);
         let items: Vec<Entry> = items.chain(page.keys.into_iter().map(Entry::Key)).collect();
         match items.last() {
             Some(last) if self.reverse => self.to = last.key().clone(),

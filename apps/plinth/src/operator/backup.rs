@@ -146,7 +146,6 @@ fn start(
 }
 
 fn stop(ask: &AskArgs, flags: ConfirmArgs) -> Result<(), Refused> {
-    // Gateways of earlier releases know no roles.
     if super::document::ask::<ClusterRole>(ask, "/v1/standby").is_some_and(|it| it.has_standby) {
         note!(
             "plinth: warning: until the backup is on again, its standby gets no changes, and this cluster will not notice a promotion"
@@ -172,7 +171,6 @@ fn detach(ask: &AskArgs) -> Result<(), Refused> {
 fn status(ask: &AskArgs) -> Result<(), Refused> {
     let status: BackupStatus = insist(ask, STATUS, &Sent::Nothing)?.read()?;
 
-    // Gateways of earlier releases know no roles.
     let role =
         (!ask.json).then(|| super::document::ask::<ClusterRole>(ask, "/v1/standby")).flatten();
     let standby = role.and_then(|it| it.standby);

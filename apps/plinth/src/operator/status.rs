@@ -139,8 +139,7 @@ impl Seen {
     fn problems(&self) -> Vec<[String; 2]> {
         let mut rows = Vec::new();
         let mut say = |name: &str, value: &str| rows.push([name.to_owned(), value.to_owned()]);
-        let ClusterStatus { health, epoch, phase, findings, problems, notices, releases, .. } =
-            &self.status;
+        let ClusterStatus { health, epoch, phase, findings, notices, releases, .. } = &self.status;
         let phase = match health.as_str() {
             "recovering" => format!(", {}", phase.replace('_', " ")),
             _ => String::new(),
@@ -156,8 +155,6 @@ impl Seen {
             say("role", "primary; a standby has attached itself to the backup");
         }
 
-        // Gateways of earlier releases report no findings.
-        problems.iter().skip(findings.len()).for_each(|problem| say("problem", problem));
         let label = |notice: &Finding| if notice.severity == "info" { "notice" } else { "warning" };
         let problems = findings.iter().map(|finding| ("problem", finding));
         for (label, finding) in problems.chain(notices.iter().map(|it| (label(it), it))) {
@@ -286,7 +283,7 @@ mod tests {
         let health = json!({"healthy": false, "reasons": ["a symptom"], "census": {
             "nodes": ["a", "b", "c"], "down": ["b", "c"], "stopped": [], "coordinators": 3,
             "coordinators_up": 1, "replication": 3, "write_nodes": 1}});
-        let mut seen = Seen {
+        let seen = Seen {
             backup: None,
             has_standby: false,
             status: ClusterStatus::deserialize(&status).unwrap(),
@@ -306,8 +303,6 @@ mod tests {
             "nodes 1 of 3 up",
         ];
         assert_eq!(lines(&seen), expected);
-        seen.status.findings.clear();
-        assert_eq!(lines(&seen)[1], "problem the same");
         assert_eq!(seen.ago(0), "119 min ago");
     }
 

@@ -96,13 +96,7 @@ impl LeaseSpool {
 
 fn read_page(pool: &GatewayPool<'_>, query: &str) -> Result<LeasePage, Refused> {
     let path = format!("/v1/keys?{query}&leases=true&limit={PAGE_KEYS}");
-    let response = pool.send(&path, &Sent::Nothing).map_err(|mut error| {
-        if error.is(ErrorCode::InvalidRequest) && error.message.contains("\"leases\"") {
-            error.message = "this gateway cannot list TTLs; upgrade it, or use --no-ttl".to_owned();
-        }
-        error
-    });
-    response?.read()
+    pool.send(&path, &Sent::Nothing)?.read()
 }
 
 fn spool_failed(error: impl Display) -> Refused {

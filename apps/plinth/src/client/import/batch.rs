@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use plinth_api::ErrorCode;
 use plinth_api::gateway::{Change, Setting, TransactionRequest};
+use plinth_api::leases::LeaseId;
 use plinth_dump::Record;
 use serde_json::json;
 
 use super::leases::{LeaseName, SharedLeases};
+use crate::client::compat;
 use crate::client::progress::Totals;
 use crate::client::transaction::new_name;
 use crate::connection::request::{GatewayPool, Refused, Sent};
@@ -79,14 +81,41 @@ pub(super) fn commit(
             ..TransactionRequest::default()
         });
         match pool.send("/v1/transactions", &Sent::Named(&body)) {
-            // A lease has ended, so nothing was committed. Only the message says which lease.
+            // A lease has ended, so nothing was committed.
             Err(error) if error.is(ErrorCode::NotFound) && retries < EXPIRY_RETRIES => {
-                let ended = ids.iter().find(|(_, id)| error.message.contains(&id.to_string()));
-                let Some((name, id)) = ended else { return Err(error) };
+                let ended = ended_lease(&error);
+                let Some((name, id)) = ids.iter().find(|(_, id)| Some(**id) == ended) else {
+                    return Err(error);
+                };
                 leases.grant(name, Some(*id))?;
                 retries += 1;
             }
             result => return result.map(drop),
         }
+    }
+}
+
+/// Returns the lease whose end has failed a commit.
+fn ended_lease(error: &Refused) -> Option<LeaseId> {
+    error.fact("lease").or_else(|| compat::ended_lease(error))?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use reqwest::StatusCode;
+
+    use super::*;
+
+    #[test]
+    fn the_ended_lease_is_a_fact_or_in_the_sentence_of_release_0_4_0() {
+        let id = LeaseId(7);
+        let ended = |body, message: &str| {
+            ended_lease(&Refused::of_response(StatusCode::NOT_FOUND, body, message.to_owned()))
+        };
+        assert_eq!(ended(json!({"facts": {"lease": id.to_string()}}), "any wording"), Some(id));
+
+        let sentence = format!("there is no lease {id}: it has expired or been revoked");
+        assert_eq!(ended(json!({}), &sentence), Some(id));
+        assert_eq!(ended(json!({}), "there is no such route"), None);
     }
 }

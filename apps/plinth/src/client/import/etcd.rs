@@ -162,7 +162,7 @@ fn read_accounts(
         error.reworded(message)
     })?;
     let Some(accounts) = accounts else {
-        target.omit_accounts("only etcd's role root may read them", true)?;
+        target.omit_accounts()?;
         return Ok(None);
     };
 
@@ -404,10 +404,11 @@ impl Target<'_> {
         Ok(listed.is_open() || serves_anonymous)
     }
 
-    /// Warns that the import continues without etcd's users, as in release 0.3.0. Fails instead if etcd has authentication
-    /// on, and the keys would be open here.
-    fn omit_accounts(&self, reason: &str, is_enabled: bool) -> Result<(), Refused> {
-        if is_enabled && self.is_open()? {
+    /// Warns that the import continues without the users of an etcd that checks them. Fails instead if the keys would be
+    /// open here.
+    fn omit_accounts(&self) -> Result<(), Refused> {
+        let reason = "only etcd's role root may read them";
+        if self.is_open()? {
             let message = format!(
                 "cannot import etcd's users, because {reason}; without them, the keys would be open to anyone\n\
                  hint: first close the cluster with `plinth users add`, or accept that with --no-users"
@@ -429,19 +430,9 @@ impl Target<'_> {
 
     /// Also prints the warnings about users that an earlier call has not.
     fn begin(&mut self, revision: Version, dry_run: bool) -> Result<(), Refused> {
-        let mut request =
+        let request =
             BeginImport { id: self.id.clone(), revision, dry_run, accounts: self.accounts.clone() };
-        let mut response = self.send("/v1/import", &request);
-
-        let is_unknown = response.as_ref().is_err_and(|error| {
-            error.is(ErrorCode::InvalidRequest) && error.message.contains("unknown field")
-        });
-        if is_unknown && let Some(accounts) = request.accounts.take() {
-            self.omit_accounts("gateways of release 0.3.0 do not accept them", accounts.enabled)?;
-            self.accounts = None;
-            response = self.send("/v1/import", &request);
-        }
-        let step = response?;
+        let step = self.send("/v1/import", &request)?;
 
         let printed = self.outcome.take().unwrap_or_default().warnings;
         for warning in step.accounts.iter().flat_map(|it| &it.warnings) {

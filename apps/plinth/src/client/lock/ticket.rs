@@ -5,7 +5,6 @@
 //! clients, so that a waiter that has died delays none of them.
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
-use plinth_api::ErrorCode;
 use plinth_api::gateway::{Change, Setting, TransactionRequest};
 use plinth_api::leases::{LOCK_TICKET, LeaseApi, LeaseId, LeaseList};
 use plinth_types::{Key, Value, Version};
@@ -103,13 +102,7 @@ impl Ticket {
         while self.may_be_blocked {
             let name = percent_encode(self.name.as_bytes(), NON_ALPHANUMERIC);
             let queue: LeaseList =
-                match insist(ask, &format!("/v1/leases?lock={name}"), &Sent::Nothing) {
-                    Err(refused) if refused.is(ErrorCode::MethodNotAllowed) => {
-                        self.obstacle = Some("the gateway is older than release 0.3.0");
-                        break;
-                    }
-                    response => response?.read()?,
-                };
+                insist(ask, &format!("/v1/leases?lock={name}"), &Sent::Nothing)?.read()?;
             self.obstacle =
                 queue.prefix_has_data.then_some("its name is also a folder of other keys");
             let is_written = self.state == State::Written;

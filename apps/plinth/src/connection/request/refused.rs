@@ -140,6 +140,12 @@ impl Refused {
         said == Some(code.as_str())
     }
 
+    /// Returns one of the `facts` of the cluster's response.
+    pub(crate) fn fact(&self, name: &str) -> Option<&str> {
+        let (_, problem) = self.answer.as_ref()?;
+        problem.get("facts")?.get(name)?.as_str()
+    }
+
     fn has_status(&self, status: StatusCode) -> bool {
         self.answer.as_ref().is_some_and(|(answered, _)| *answered == status)
     }

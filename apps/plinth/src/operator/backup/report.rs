@@ -28,7 +28,7 @@ const fn encryption(is_encrypted: bool) -> &'static str {
     if is_encrypted { "encrypted" } else { "not encrypted" }
 }
 
-/// Describes the settings of the continuous backup. Gateways of earlier releases do not report the retention period.
+/// Describes the settings of the continuous backup.
 pub(super) fn settings(location: &Location, retention_ms: Option<u64>) -> String {
     let retention = retention_ms.map(|ms| format!(", kept for {}", duration(ms)));
     format!("{}{}", encryption(location.key_file.is_some()), retention.unwrap_or_default())

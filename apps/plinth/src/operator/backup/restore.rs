@@ -8,9 +8,9 @@ use std::process::ExitCode;
 use plinth_api::backup::{JobStatus, KeyCounts, PlannedRestore, RestoreRequest};
 use plinth_backup::{At, mistakes};
 use plinth_types::{Key, KeyRange};
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::{Select, cancel, exit, failure, follow, named, print, send, unless_cancelled};
+use super::{Select, cancel, exit, follow, named, print, send, unless_cancelled};
 use crate::cli::{AskArgs, RestoreArgs};
 use crate::client::escapes::unescape;
 use crate::connection::bucket::describe;
@@ -20,9 +20,6 @@ use crate::output::{FAILURE, USAGE, note};
 use crate::signals::on_interrupt;
 
 const PATH: &str = "/v1/backup/restore";
-
-const OLDER_GATEWAY: &str = "this gateway runs an earlier release, whose --overwrite deletes the target first and \
-    does not restore keys with a TTL; finish the upgrade first to avoid this";
 
 const INTERRUPTED: &str = "interrupted; a restore that has begun continues in the cluster: see `plinth backup status`, or end it \
     with `plinth restore --cancel`";
@@ -117,15 +114,7 @@ fn confirm_overwrite(args: &RestoreArgs, request: &RestoreRequest) -> Result<(),
 
 /// Starts a restore or its dry run.
 fn plan(ask: &AskArgs, request: &RestoreRequest) -> Result<PlannedRestore, Refused> {
-    let response: Value = send(ask, PATH, &Sent::Post(&json!(request)))?.read()?;
-    let is_older = response.get("is_counting").is_none();
-    let mut planned: PlannedRestore =
-        serde_json::from_value(response).map_err(|error| failure(error.into()))?;
-    // An older gateway refuses `ttl_keys` as an unknown field, but cannot warn by itself.
-    if request.overwrite && is_older {
-        planned.warnings.push(OLDER_GATEWAY.to_owned());
-    }
-    Ok(planned)
+    send(ask, PATH, &Sent::Post(&json!(request)))?.read()
 }
 
 /// Names the keys that a restore writes.
