@@ -33,7 +33,6 @@
 //! still needs them, so fetching ahead changes nothing above. Memory is bounded: two groups are in flight at a time,
 //! and of a page only its first key and version are kept, of pages as of one version only the first one's.
 
-mod json_page;
 mod stored_page;
 
 use plinth_api::storage::CopyStatus;
@@ -41,7 +40,6 @@ use plinth_store::record::RecordError;
 use plinth_store::{Batch, Change};
 use plinth_types::{Key, KeyRange, Tag, Version};
 
-pub use self::json_page::checksum;
 pub use self::stored_page::{PageFault, PageHeader, StoredPage};
 use crate::history::archive::Archive;
 use crate::records::{self, CopyRecord, Position, StoredCopy};

@@ -15,11 +15,10 @@ use plinth_api::loss::{LOSS_REPORT, LossReport};
 use plinth_api::shards::{MEASURE, MeasureRequest, Measurement, SWEEP, SweepRequest};
 use plinth_api::space::{ESTIMATE_FOLDERS, FolderEstimateRequest, RangeUsage};
 use plinth_api::storage::{
-    self, Assignment, ChangesAnswer, ChangesRequest, KeyRowsAnswer, KeyRowsRequest, Page,
-    PageRequest, PastRead, PastRows, RangeRows, RangeRowsRequest, ReadAnswer, ReadBatch,
-    ReadBatchAnswer, ReadRequest, RowChanges, RowWatchAnswer, RowWatchRequest, ShardConfig,
-    ShardConfigQuery, Size, SizeRequest, Status, SummaryRequest, SummaryResponse, WatchAnswer,
-    WatchRequest,
+    self, Assignment, ChangesAnswer, ChangesRequest, KeyRowsAnswer, KeyRowsRequest, PastRead,
+    PastRows, RangeRows, RangeRowsRequest, ReadAnswer, ReadBatch, ReadBatchAnswer, ReadRequest,
+    RowChanges, RowWatchAnswer, RowWatchRequest, ShardConfig, ShardConfigQuery, Size, SizeRequest,
+    Status, SummaryRequest, SummaryResponse, WatchAnswer, WatchRequest,
 };
 use plinth_api::{ErrorCode, Nothing};
 use plinth_service::{Answer, FENCED, Json, Routes, STORED, SharedRoutes, operations};
@@ -98,9 +97,7 @@ fn routes() -> Routes<Handle> {
             .fails(FENCED)
             .fails(READ)
             .fails(&[ErrorCode::HistoryGone]);
-        /// Returns a page of the data on disk, for a storage that copies the tag.
-        service: json(storage::PAGE, page).fails(FENCED).fails(READ);
-        /// Returns a part of what is on disk as `/v1/pages` does, with the rows in their stored form.
+        /// Returns a page of the rows on disk in their stored form, for a storage that copies the tag.
         service: linked_json(storage::PACKED_PAGE, copies::packed_page).fails(FENCED).fails(READ);
         /// Returns a part of a tag's history, for a new copy of it.
         service: linked_json(storage::HISTORY_PAGE, copies::history_page)
@@ -194,10 +191,6 @@ async fn key_rows(handle: Handle, request: KeyRowsRequest) -> Answer<KeyRowsAnsw
 
 async fn range_rows(handle: Handle, request: RangeRowsRequest) -> Answer<RangeRows> {
     rows::range_rows(&handle, request).await.map(Json)
-}
-
-async fn page(handle: Handle, request: PageRequest) -> Answer<Page> {
-    copies::json_page(&handle, request).await.map(Json)
 }
 
 async fn summary(handle: Handle, request: SummaryRequest) -> Answer<SummaryResponse> {

@@ -46,7 +46,7 @@ pub struct PageHeader {
 
 impl PageHeader {
     /// Returns true if the page's values are [rows with a header](crate::row), and false if they are bare.
-    pub(super) fn has_row_headers(&self) -> bool {
+    fn has_row_headers(&self) -> bool {
         self.with_versions && tables::table(self.tag) == USER
     }
 

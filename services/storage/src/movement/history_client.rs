@@ -11,7 +11,6 @@ use futures::future::BoxFuture;
 use plinth_api::storage::{CopySource, HISTORY_PAGE, HistoryRequest, Joining};
 use plinth_api::{ErrorCode, Target};
 use plinth_store::{Batch, Durability, Store as _, StoreError};
-use plinth_system_config::Feature;
 use plinth_types::{Epoch, Tag, Value, Version};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
@@ -67,17 +66,13 @@ impl BackfillStep {
         let BackfillStep { tag, task, action, reply } = self;
         let mut retention = retention::limits(env, shards, tag, retention::spare_bytes(env));
         let epoch = shards.orders().epoch();
-        // Every cluster with copies has the first feature, so without it the configuration has yet to arrive.
-        let knows_level = shards.supports(Feature::StorageReplacement);
-        let is_unsupported = knows_level && !shards.supports(Feature::VersionedValues);
 
         let Some(stream) = shards.get_mut(tag).map(|shard| &mut shard.stream) else { return };
         let Some(through) = stream.archive().backfill_through(task) else { return };
-        let has_left = stream.generation().is_none() || stream.is_retired();
-        if is_unsupported || has_left {
+        if stream.generation().is_none() || stream.is_retired() {
             return stream.history_mut().stop_backfill();
         }
-        if !knows_level || !stream.prepare_backfill() {
+        if !stream.prepare_backfill() {
             let _ = reply.send(None);
             return;
         }
@@ -198,10 +193,8 @@ impl HistoryClient {
             let call = |limit| peers.call(target, endpoint, request, Some(epoch), limit);
             let response = time_limit.run(usual, call).await;
             let packed = response.map(|it| it.record.0).map_err(|error| match error.code() {
-                // The member runs an earlier release, or has left the team.
-                Some(ErrorCode::NotFound | ErrorCode::WrongShard) => {
-                    Failure::Refused(error.to_string())
-                }
+                // The member has left the team.
+                Some(ErrorCode::WrongShard) => Failure::Refused(error.to_string()),
                 _ => Failure::Transient(error.to_string()),
             })?;
 

@@ -5,10 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{OptionFuture, join};
-use plinth_api::storage::{
-    CopySource, Joining, PACKED_PAGE, PAGE, PageRequest, SUMMARY, SummaryRequest,
-};
-use plinth_api::{ErrorCode, Target};
+use plinth_api::Target;
+use plinth_api::storage::{CopySource, Joining, PACKED_PAGE, PageRequest, SUMMARY, SummaryRequest};
 use plinth_types::{Epoch, Tag, Version};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
@@ -59,8 +57,6 @@ struct PageClient<'a> {
     source: &'a CopySource,
     limit_bytes: u64,
     time_limit: TransferLimit,
-    /// False once the member is known to run a release without packed pages.
-    is_packed: bool,
     /// The maximum time for which pages are gathered.
     group_time: Duration,
     /// The failure that has ended the last group.
@@ -86,7 +82,6 @@ impl<'a> PageClient<'a> {
             source,
             limit_bytes,
             time_limit: TransferLimit::default(),
-            is_packed: true,
             group_time,
             failure: None,
         }
@@ -142,27 +137,12 @@ impl<'a> PageClient<'a> {
         let target = &Target::from(&source.peer.pid);
         let usual = env.limits.pull_wait + env.limits.peer_timeout;
 
-        let mut packed = None;
-        if self.is_packed {
-            let (endpoint, request) = (&PACKED_PAGE, &request);
-            let call = |limit| peers.call(target, endpoint, request, Some(epoch), limit);
-            match self.time_limit.run(usual, call).await {
-                Ok(response) => packed = Some(response.record.0),
-                Err(error) if error.code() == Some(ErrorCode::NotFound) => self.is_packed = false,
-                Err(error) => return Err(error.to_string()),
-            }
-        }
-        let page = match packed {
-            Some(packed) => runtime.unblock(move || StoredPage::unpack(&packed)).await,
-            None => {
-                let (endpoint, request) = (&PAGE, &request);
-                let call = |limit| peers.call(target, endpoint, request, Some(epoch), limit);
-                let page = self.time_limit.run(usual, call).await;
-                let page = page.map_err(|error| error.to_string())?;
-                runtime.unblock(move || StoredPage::from_json(page, with_versions)).await
-            }
-        };
+        let (endpoint, request) = (&PACKED_PAGE, &request);
+        let call = |limit| peers.call(target, endpoint, request, Some(epoch), limit);
+        let response = self.time_limit.run(usual, call).await;
+        let packed = response.map_err(|error| error.to_string())?.record.0;
 
+        let page = runtime.unblock(move || StoredPage::unpack(&packed)).await;
         let page = page.map_err(|fault| {
             tracing::error!(%tag, source = %source.store, %fault, "a page of a copy is refused");
             fault.to_string()
@@ -291,8 +271,6 @@ async fn fetch_summary(
                 let summary = Summary::decode(response.record.as_bytes());
                 best = best.into_iter().chain(summary).min_by_key(Summary::unknown_through);
             }
-            // The member runs an earlier release.
-            Err(error) if error.code() == Some(ErrorCode::NotFound) => {}
             // A healthy member makes the version durable within a flush or two.
             Err(_) if best.is_some() && began.elapsed() > 4 * env.limits.flush_delay => {}
             Err(_) => {

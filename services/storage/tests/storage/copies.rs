@@ -268,14 +268,6 @@ fn give(index: usize, source: &Replica, request: &PageRequest) -> Result<StoredP
     let mut damaged = packed.to_vec();
     damaged[packed.len() / 2] ^= 1;
     assert!(StoredPage::unpack(&damaged.into()).is_err());
-    if index == 0 {
-        return Ok(page);
-    }
-
-    let mut json = page.into_json(request.with_rows).unwrap();
-    let page = StoredPage::from_json(json.clone(), request.with_versions).unwrap();
-    json.version = json.version.plus(1);
-    assert!(StoredPage::from_json(json, request.with_versions).is_err());
     Ok(page)
 }
 

@@ -6,12 +6,13 @@ use std::time::Duration;
 use plinth_api::commit_proxy::Peer;
 use plinth_api::log::{Generation, KEEP, KeepRequest};
 use plinth_api::storage::{
-    ASSIGN, Assignment, CHANGES, ChangesRequest, CopySource, PAGE, PageRequest, READ, STATUS,
-    Status, TagStatus,
+    ASSIGN, Assignment, CHANGES, ChangesRequest, CopySource, PACKED_PAGE, PageRequest, READ,
+    STATUS, Status, TagStatus,
 };
 use plinth_api::{ErrorCode, Nothing};
 use plinth_runtime::{Faults, Runtime};
 use plinth_storage::Limits;
+use plinth_storage::copy::StoredPage;
 use plinth_store::SimulatedDisk;
 use plinth_system_config::{FORMAT_LEVEL, keys};
 use plinth_types::{
@@ -207,9 +208,9 @@ async fn a_page_is_served_only_for_this_directory_and_this_epoch() {
         with_rows: false,
         wait_ms: 0,
     };
-    let page = storage.ask(PAGE, &good).await.unwrap();
-    assert_eq!((page.items.len(), page.range.to.clone()), (1, Some("key 0001\0".into())));
-    assert_eq!(page.checksum, plinth_storage::copy::checksum(&page));
+    let packed = storage.ask(PACKED_PAGE, &good).await.unwrap();
+    let page = StoredPage::unpack(&packed.record.0).unwrap().header;
+    assert_eq!(page.range.to, Some("key 0001\0".into()));
     for (bad, code) in [
         (PageRequest { source: StoreId(6), ..good.clone() }, ErrorCode::WrongShard),
         (PageRequest { tag: Tag(7), ..good.clone() }, ErrorCode::WrongShard),
@@ -217,11 +218,11 @@ async fn a_page_is_served_only_for_this_directory_and_this_epoch() {
         (PageRequest { epoch: Epoch(2), ..good.clone() }, ErrorCode::NotReady),
         (PageRequest { epoch: Epoch(0), ..good.clone() }, ErrorCode::StaleEpoch),
         (
-            PageRequest { at_least: page.version.plus(1_000), ..good.clone() },
+            PageRequest { at_least: page.position.version.plus(1_000), ..good.clone() },
             ErrorCode::FutureVersion,
         ),
     ] {
-        assert_eq!(storage.ask(PAGE, &bad).await.unwrap_err(), code, "{bad:?}");
+        assert_eq!(storage.ask(PACKED_PAGE, &bad).await.unwrap_err(), code, "{bad:?}");
     }
 }
 
