@@ -9,7 +9,6 @@ use plinth_api::contention::{
     reservation_key, tracked_keys,
 };
 use plinth_runtime::Scope;
-use plinth_system_config::Feature;
 use plinth_types::{Key, KeyRange};
 use tokio::sync::oneshot;
 
@@ -104,14 +103,12 @@ impl Transaction {
     /// Makes the transaction conflict with the removal of a key that exists at its read version, but not with overwrites.
     /// If it commits, the key still has its create version, and its count and last version have not decreased.
     ///
-    /// Below format level 17, and for most system keys, it conflicts with every write of the key.
+    /// For most system keys, it conflicts with every write of the key.
     ///
     /// # Errors
     /// As [`Transaction::add_read_conflict`].
     pub fn add_removal_conflict(&self, key: &Key) -> Result<(), ClientError> {
-        // Replacing a proxy begins an epoch, so at this level no commit of the epoch has passed an earlier release.
-        let is_tracked = self.database.supports(Feature::RemovalConflicts)
-            && tracked_keys().iter().any(|keys| keys.contains(key.as_bytes()));
+        let is_tracked = tracked_keys().iter().any(|keys| keys.contains(key.as_bytes()));
         let range = KeyRange::single(key);
         self.add_read_conflict(&if is_tracked { removal_range(&range) } else { range })
     }

@@ -8,10 +8,9 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use futures::future::{join_all, try_join_all};
-use plinth_client::{ClientError, Feature, Lease};
+use plinth_client::{ClientError, Lease};
 use plinth_runtime::Scope;
 use plinth_simulation::{Options, When};
-use plinth_system_config::FORMAT_LEVEL;
 use plinth_test_simulation::Shape;
 use plinth_test_simulation::campaign::control_seeds;
 use plinth_types::{KeyRange, Mutation};
@@ -28,13 +27,11 @@ const READS: &str = "POST /v1/key_rows";
 const COMMITS: &str = "POST /v1/commits";
 
 fn run(
-    level: u32,
     seed: u64,
     fault: Option<&str>,
     test: impl AsyncFnOnce(&Testbed) -> anyhow::Result<()> + 'static,
 ) -> Result<(), String> {
     let mut shape = Shape::default();
-    shape.tuning.first_level = level;
     (shape.parameters.commit_proxies, shape.parameters.resolvers) = (2, 2);
     let options = Options { counts_requests: true, ..Options::default() };
     simulate_with(options, &shape, seed, fault, test)
@@ -46,9 +43,9 @@ fn check(
     test: impl AsyncFnOnce(&Testbed) -> anyhow::Result<()> + Copy + 'static,
 ) {
     for seed in control_seeds() {
-        run(FORMAT_LEVEL, seed, None, test).expect("no control is on");
+        run(seed, None, test).expect("no control is on");
         if let Some((control, finding)) = control {
-            let error = run(FORMAT_LEVEL, seed, Some(control), test).expect_err(control);
+            let error = run(seed, Some(control), test).expect_err(control);
             assert!(error.contains(finding), "{control}: {error}");
         }
     }
@@ -182,12 +179,7 @@ async fn put_beside_removals(bed: &Testbed) -> anyhow::Result<()> {
 
 #[test]
 fn no_txn_misses_the_removal_of_a_compared_key() {
-    let control = "commit_proxy.untracked_removals";
-    check(Some((control, "put again")), put_beside_removals);
-
-    // The control is also how the proxies of earlier releases behave.
-    let level = Feature::VersionedValues.level() - 1;
-    run(level, 1, Some(control), put_beside_removals).expect("the key itself conflicts");
+    check(Some(("commit_proxy.untracked_removals", "put again")), put_beside_removals);
 }
 
 #[test]

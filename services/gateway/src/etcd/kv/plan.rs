@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use plinth_api::leases::LeaseId;
 use plinth_client::timeline::note_contention;
-use plinth_client::{ClientError, Feature, Lease, Transaction};
+use plinth_client::{ClientError, Lease, Transaction};
 use plinth_etcd::{
     Code, CompareTarget, PutRequest, RangeRequest, RangeResponse, Request, RequestOp, Status,
     TxnRequest, TxnResponse,
@@ -374,7 +374,7 @@ impl<'a, 'r> Plan<'a, 'r> {
     ) -> Result<(), Error> {
         // Unless the response needs the rows, keys are read only while they can be cleared one by one, and then counted.
         let keys_only = !deletion.keeps_rows(self.delivery);
-        let (limit, bytes) = if keys_only { (self.listed_keys(), *room) } else { (0, usize::MAX) };
+        let (limit, bytes) = if keys_only { (LISTED_KEYS, *room) } else { (0, usize::MAX) };
         let request = RangeRequest { keys_only, limit, ..RangeRequest::default() };
         let (selection, at) =
             (Selection::new(&request).with_byte_limit(bytes), self.recent().await?);
@@ -383,19 +383,9 @@ impl<'a, 'r> Plan<'a, 'r> {
 
         let (found, bytes) = (&deletion.found, deletion.key_bytes());
         deletion.is_large = bytes > *room;
-        deletion.is_by_key = !found.more && found.count <= self.listed_keys() && !deletion.is_large;
+        deletion.is_by_key = !found.more && found.count <= LISTED_KEYS && !deletion.is_large;
         *room = room.saturating_sub(bytes);
         Ok(())
-    }
-
-    /// Returns the maximum number of keys that a delete clears one by one.
-    fn listed_keys(&self) -> i64 {
-        // Below this level, storages may report even a small range without its keys.
-        if self.scoped.database().supports(Feature::PartialBatches) {
-            LISTED_KEYS
-        } else {
-            i64::MAX
-        }
     }
 
     /// Refuses deletes whose rows must be read from the history, if the storages might not keep them there.
@@ -411,7 +401,6 @@ impl<'a, 'r> Plan<'a, 'r> {
         }
         let ranges: RangeSet = deletions().map(|it| &it.range).collect();
 
-        let stores_once = self.scoped.database().supports(Feature::VersionedValues);
         let topology = self.scoped.topology().await?;
         let parameters = &topology.live.config.parameters;
         // The other half is left for concurrent changes.
@@ -425,7 +414,7 @@ impl<'a, 'r> Plan<'a, 'r> {
             unread.extend(page.rest);
             keys += page.rows.len();
             for it in page.rows {
-                let is_copied = !stores_once || it.row.value_bytes() <= COPIED_VALUE_BYTES;
+                let is_copied = it.row.value_bytes() <= COPIED_VALUE_BYTES;
                 bytes += it.key.0.len() + if is_copied { it.row.value_bytes() } else { 0 };
                 all_bytes += (ROW_OVERHEAD + it.key.0.len() + it.row.value_bytes()) as u64;
             }
