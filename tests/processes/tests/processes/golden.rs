@@ -1,8 +1,10 @@
 //! Every golden data directory starts, with its data and its configuration, and can be raised to the
-//! newest format level.
+//! newest format level. Its first recovery raises an older directory to level 17, and survives a kill in any phase.
 
+use std::path::{Path, PathBuf};
 use std::slice;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use plinth_api::Problem;
@@ -13,21 +15,40 @@ use plinth_api::storage::{RangeContent, RangeRead};
 use plinth_storage::compat::row_store::RowStore;
 use plinth_storage::large_values::ValueStore;
 use plinth_storage::page::RangePage;
-use plinth_storage::records::{self, TABLES};
+use plinth_storage::records::{self, TABLES, USER};
 use plinth_storage::stream::Stream;
-use plinth_store::Disk as _;
+use plinth_store::{Batch, Disk as _, Durability};
 use plinth_store_rocksdb::RocksDisk;
-use plinth_system_config::{Envelope, FORMAT_LEVEL, NodeState, Parameters};
-use plinth_test_processes::added::operate;
-use plinth_test_processes::cluster::{own_findings, with_own_findings};
+use plinth_system_config::{Envelope, FORMAT_LEVEL, NodeState, Parameters, RecoveryPhase};
+use plinth_test_processes::added::{self, operate};
+use plinth_test_processes::cluster::{Starting, free_port, own_findings, up, with_own_findings};
 use plinth_test_processes::golden::{Expected, config};
-use plinth_test_processes::{Cluster, eventually, golden, signal, stores};
+use plinth_test_processes::{Cluster, PATIENCE, eventually, golden, processes_of, signal, stores};
 use plinth_types::{KeyRange, LARGE_VALUE_LIMIT, Tag};
 use rustix::process::Signal;
 use serde_json::json;
+use tokio::time::Instant;
 
 use crate::Outcome;
-use crate::nodes::{ADDED, done, is_listed, left, ordered, refused, start_added};
+use crate::nodes::{ADDED, done, is_listed, left, ordered, start_added};
+
+/// The level to which the first recovery raises an older directory.
+const SERVED_LEVEL: u32 = 17;
+const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];
+
+/// Returns the format level at which a directory serves until an operator raises it.
+fn served_level(expected: &Expected) -> u32 {
+    expected.config.format_level.max(SERVED_LEVEL)
+}
+
+/// Returns the parameters with which a directory serves. Below level 5, versionstamps had their old meaning without one.
+fn served_parameters(expected: &Expected) -> Parameters {
+    let mut parameters = expected.config.parameters.clone();
+    if expected.config.format_level < 5 {
+        parameters.legacy_versionstamps = 1;
+    }
+    parameters
+}
 
 /// All that was written is there.
 fn is_complete(cluster: &Cluster, expected: &Expected) -> Outcome {
@@ -91,7 +112,6 @@ fn advises_to_raise(cluster: &Cluster, level: u32) -> Outcome {
         ensure!(succeeded && !with_own_findings(&text).contains("problem"), "{text}");
         let command = format!("`plinth config raise {FORMAT_LEVEL}`");
         ensure!(text.contains(&command) == (level < FORMAT_LEVEL), "level {level}: {text}");
-        ensure!(text.contains("If-Match can lose updates") == (level < 9), "level {level}: {text}");
         Ok(())
     })
 }
@@ -101,7 +121,7 @@ fn status_recommends_a_higher_level_only_while_every_node_supports_it() -> Outco
     let directory = tempfile::tempdir()?;
     let (at, _) = golden::unpack(&golden::of_level(7), directory.path())?;
     let cluster = Cluster::start(&at)?;
-    advises_to_raise(&cluster, 7)?;
+    advises_to_raise(&cluster, SERVED_LEVEL)?;
 
     // A node that does not report may come back with an older release.
     let nodes: Nodes = cluster.get_json("/v1/nodes")?;
@@ -110,13 +130,13 @@ fn status_recommends_a_higher_level_only_while_every_node_supports_it() -> Outco
     let withheld = eventually("the command is withheld", || {
         let (_, text) = operate(&cluster, &["status"])?;
         ensure!(text.contains("start or upgrade every process on node-3"), "{text}");
-        ensure!(text.contains("If-Match") && !text.contains("config raise"), "{text}");
+        ensure!(!text.contains("config raise"), "{text}");
         Ok(())
     });
     signal(silent.foreman.os_pid, Signal::CONT)?;
     withheld?;
 
-    advises_to_raise(&cluster, 7)?;
+    advises_to_raise(&cluster, SERVED_LEVEL)?;
     let newest = FORMAT_LEVEL.to_string();
     eventually("the level is raised", || raise(&cluster, &[&newest], true, "format level"))?;
     advises_to_raise(&cluster, FORMAT_LEVEL)?;
@@ -149,7 +169,7 @@ fn every_golden_directory_starts_with_its_data_and_configuration() -> Outcome {
             ensure!(config.cluster_id == expected.config.cluster_id);
             ensure!(config.group_id == expected.config.group_id);
             ensure!(config.coordinators == expected.config.coordinators, "{config:#?}");
-            ensure!(config.parameters == expected.config.parameters, "{config:#?}");
+            ensure!(config.parameters == served_parameters(&expected), "{config:#?}");
             ensure!(config.users == expected.config.users, "{config:#?}");
             ensure!(config.issuers == expected.config.issuers, "{config:#?}");
             ensure!(config.client_trust == expected.config.client_trust, "{config:#?}");
@@ -158,9 +178,11 @@ fn every_golden_directory_starts_with_its_data_and_configuration() -> Outcome {
             ensure!(config.authentication == expected.config.authentication, "{config:#?}");
             // An upgraded cluster keeps waiting for all logs.
             ensure!(config.layout.majority == (level >= 20), "{config:#?}");
-            // It is the operator who raises it.
-            ensure!(config.format_level == level && level <= FORMAT_LEVEL, "{config:#?}");
-            ensure!(cluster.stores()? == expected.stores, "other logs or storages");
+            // Only the operator raises it further.
+            ensure!(config.format_level == served_level(&expected), "{config:#?}");
+            // A directory with several shards and no service shard gets one, which may take another recovery.
+            let stores = eventually("the layout", || cluster.stores())?;
+            ensure!(stores == expected.stores, "other logs or storages");
             // The summary of expired changes tells a quiet prefix from one with a deletion.
             for (prefix, status) in
                 [("quiet", 200), ("expired", 410)].into_iter().filter(|_| level >= 16)
@@ -171,11 +193,100 @@ fn every_golden_directory_starts_with_its_data_and_configuration() -> Outcome {
                 ensure!(response.status() == status, "{name}: {prefix}: {}", response.text()?);
             }
             is_complete(&cluster, &expected)?;
-            advises_to_raise(&cluster, level)?;
+            advises_to_raise(&cluster, served_level(&expected))?;
             cluster.put(cluster.gateway()?, "written", "by a later release")?;
             epoch = config.epoch;
             cluster.kill_all()?;
         }
+    }
+    Ok(())
+}
+
+/// Returns the directors' logs, which may not exist yet.
+fn director_logs(at: &Path) -> [PathBuf; 3] {
+    NODES.map(|node| at.join(node).join("director-1.log"))
+}
+
+/// Returns the furthest phase of a recovery that the directors' logs show.
+fn furthest_phase(at: &Path) -> Option<RecoveryPhase> {
+    let mut furthest = None;
+    for log in director_logs(at) {
+        // The last line may be incomplete.
+        for line in std::fs::read_to_string(log).unwrap_or_default().lines() {
+            let Ok(event) = serde_json::from_str::<serde_json::Value>(line) else { continue };
+            let Some(phase) = event["fields"]["phase"].as_str() else { continue };
+            furthest = furthest.max(phase.parse().ok());
+        }
+    }
+    furthest
+}
+
+/// Returns the process ids of the directors, once every node has one.
+fn directors(at: &Path) -> anyhow::Result<Vec<u32>> {
+    let mut directors = processes_of(at)?;
+    directors.retain(|os_pid| {
+        let command = std::fs::read_to_string(format!("/proc/{os_pid}/cmdline"));
+        command.unwrap_or_default().split('\0').nth(1) == Some("director")
+    });
+    ensure!(directors.len() >= NODES.len(), "only {directors:?} are running");
+    Ok(directors)
+}
+
+/// Starts a cluster, and kills all its processes as soon as the recovery enters a phase. Returns the phase that it had
+/// reached, which is a later one if the director was faster than the test.
+fn kill_in_phase(at: &Path, phase: RecoveryPhase) -> anyhow::Result<RecoveryPhase> {
+    for log in director_logs(at) {
+        std::fs::write(log, "")?;
+    }
+    let mut command = up(at, 3)?;
+    command.args(["--gateway-port", &free_port()?.to_string()]);
+    command.args(["--log-format", "json", "--no-jaeger"]);
+    let starting = Starting::run(command, at)?;
+    let directors = eventually("the directors", || directors(at))?;
+
+    // Most phases take a few milliseconds, which is less than `eventually` pauses.
+    let deadline = Instant::now() + PATIENCE;
+    while furthest_phase(at) < Some(phase) {
+        ensure!(Instant::now() < deadline, "the recovery stays in {:?}", furthest_phase(at));
+        std::thread::park_timeout(Duration::from_micros(200));
+    }
+
+    // Killing every process takes longer too, so the recovery is stopped first. A director may have ended by itself.
+    for director in directors {
+        let _ = signal(director, Signal::STOP);
+    }
+    starting.kill_all()?;
+    furthest_phase(at).context("the logs are gone")
+}
+
+/// Each start continues from what the previous kill has left, and gets one phase further.
+#[test]
+fn the_first_recovery_of_an_old_directory_survives_a_kill_in_every_phase() -> Outcome {
+    let mut reached = Vec::new();
+    for level in [1, 4, 7, 11, 15] {
+        let directory = tempfile::tempdir()?;
+        let (at, expected) = golden::unpack(&golden::of_level(level), directory.path())?;
+        for phase in RecoveryPhase::ALL {
+            let killed = kill_in_phase(&at, phase).context(format!("level {level}, {phase}"))?;
+            println!("level {level}: aimed at {phase}, killed in {killed}");
+            reached.push(killed);
+        }
+
+        let cluster = Cluster::start(&at).context(format!("level {level}"))?;
+        let config = config(&cluster)?;
+        ensure!(config.format_level == SERVED_LEVEL, "level {level}: {config:#?}");
+        ensure!(config.parameters == served_parameters(&expected), "level {level}: {config:#?}");
+        is_complete(&cluster, &expected).context(format!("level {level}"))?;
+        eventually("a write", || cluster.put(cluster.gateway()?, "written", "after the kills"))?;
+        is_stored_at(&cluster, SERVED_LEVEL)?;
+        cluster.kill_all()?;
+    }
+
+    // A busy machine may miss single phases. The level changes when the layout is recorded, so both sides of that must occur.
+    let before = RecoveryPhase::Locking..RecoveryPhase::RecordingLayout;
+    let after = RecoveryPhase::RecordingLayout..RecoveryPhase::FullyRecovered;
+    for phases in [before, after] {
+        ensure!(reached.iter().any(|phase| phases.contains(phase)), "no kill in {phases:?}");
     }
     Ok(())
 }
@@ -187,9 +298,7 @@ async fn the_history_in_golden_directories_is_readable() -> Outcome {
     for level in [15, 17, FORMAT_LEVEL] {
         let directory = tempfile::tempdir()?;
         let (at, _) = golden::unpack(&golden::of_level(level), directory.path())?;
-        let path = stores::store(&at, "storage-1", "node-1");
-        let rows = RowStore::open(RocksDisk::default().open(&path, &TABLES).await?)?;
-        let store = ValueStore::open(Arc::new(rows))?;
+        let store = ValueStore::open(Arc::new(open_rows(&at, "node-1").await?))?;
         let found = records::read(&store)?;
 
         // The first round wrote this key before any split, so every shard has inherited that change.
@@ -228,52 +337,66 @@ fn converting(cluster: &Cluster) -> anyhow::Result<usize> {
     Ok(count)
 }
 
+/// Opens the rows of a node's storage, which must not be running.
+async fn open_rows(at: &Path, node: &str) -> anyhow::Result<RowStore> {
+    let path = stores::store(at, "storage-1", node);
+    Ok(RowStore::open(RocksDisk::default().open(&path, &TABLES).await?)?)
+}
+
+/// Gives every storage the same further rows in the format from before level 9, which no cluster writes any more.
+async fn add_old_rows(at: &Path, keys: &[String], value: &str) -> Outcome {
+    let mut batch = Batch::new();
+    for key in keys {
+        batch.put(USER, key.clone(), value.to_owned());
+    }
+    for node in NODES {
+        let rows = open_rows(at, node).await?;
+        ensure!(rows.is_unconverted(), "{node} has rows in the current format");
+        rows.stored().write(batch.clone(), Durability::Synced).await?;
+    }
+    Ok(())
+}
+
 #[test]
 fn rows_are_converted_while_the_cluster_serves_and_across_a_crash() -> Outcome {
     let directory = tempfile::tempdir()?;
     let (at, expected) = golden::unpack(&golden::of_level(7), directory.path())?;
+    let runtime = tokio::runtime::Runtime::new()?;
+
+    // The directory's own rows would be converted by a single write. These sort before them, so those come last.
+    let keys: Vec<String> = (0..15_000).map(|number| format!("bulk/{number:05}")).collect();
+    let value = "v".repeat(2_000);
+    runtime.block_on(add_old_rows(&at, &keys, &value))?;
+
+    // The conversion begins with the first recovery, and reaches this key late.
     let cluster = Cluster::start(&at)?;
-    let (key, value) = (|number: usize| format!("bulk/{number:05}"), "v".repeat(2_000));
-    for batch in 0..40 {
-        let sets: Vec<_> = (0..500)
-            .map(|it| json!({"set": {"key": key(500 * batch + it), "value": value}}))
-            .collect();
-        let request = || {
-            cluster
-                .http()
-                .post(format!("{}/v1/transactions", cluster.gateway().unwrap_or_default()))
-        };
-        eventually("a commit", || {
-            Ok(request().json(&json!({"mutations": sets})).send()?.error_for_status()?)
-        })?;
-    }
-    let tags = |cluster: &Cluster| -> anyhow::Result<Vec<String>> {
-        (0..20_000)
-            .step_by(499)
-            .map(|it| eventually("a read", || golden::tag(cluster, &key(it))))
-            .collect()
-    };
-    let (before, epoch) = (tags(&cluster)?, cluster.epoch()?);
-    eventually("the level is raised", || raise(&cluster, &[], true, "is durable"))?;
-    cluster.ready_above(epoch)?;
-    cluster.put(cluster.gateway()?, "written", "during the conversion")?;
+    let last = &keys[keys.len() - 1];
+    let before = crate::fields::put(&cluster, "written", b"during the conversion")?;
+    cluster.put(cluster.gateway()?, last, "overwritten")?;
     cluster.kill_all()?;
 
     let cluster = Cluster::start(&at)?;
-    ensure!(tags(&cluster)? == before, "versions have changed");
+    is_complete(&cluster, &expected)?;
     eventually("the end of the conversion", || {
         ensure!(converting(&cluster)? == 0);
         Ok(())
     })?;
-    ensure!(tags(&cluster)? == before);
     is_complete(&cluster, &expected)?;
-    ensure!(cluster.get(cluster.gateway()?, &key(19_999))? == Some(value));
-    ensure!(cluster.get(cluster.gateway()?, "written")?.is_some());
-    // The history reaches back across the change of format.
-    let first = before[0].trim_matches('"');
-    let page: serde_json::Value = cluster.get_json(&format!("/v1/keys?prefix=bulk/&at={first}"))?;
-    ensure!(page["items"].as_array().map(Vec::len) == Some(500), "{}", page["cursor"]);
-    cluster.stop()
+    let read = |key: &str| eventually("a read", || cluster.get(cluster.gateway()?, key));
+    for key in keys.iter().step_by(499) {
+        ensure!(read(key)?.as_ref() == Some(&value), "{key} has another value");
+    }
+    ensure!(read("written")?.as_deref() == Some("during the conversion"));
+    ensure!(read(last)?.as_deref() == Some("overwritten"));
+    // The history has the row that was replaced in the old format.
+    ensure!(read(&format!("{last}?at={before}"))? == Some(value));
+    cluster.stop()?;
+
+    for node in NODES {
+        let is_converted = runtime.block_on(open_rows(&at, node))?.is_converted();
+        ensure!(is_converted, "{node} still has rows in the old format");
+    }
+    Ok(())
 }
 
 /// A coordinator's store of a release that had no journals can't be read: it joins anew, the others go on.
@@ -331,8 +454,12 @@ fn is_stored_at(cluster: &Cluster, level: u32) -> Outcome {
 fn asks_for_what_it_needs(cluster: &Cluster) -> Outcome {
     let token = std::fs::read_to_string(cluster.directory().join("admin-token"))?;
     for url in [cluster.gateway()?, &cluster.of_kind("coordinator")?[0].url] {
-        let put =
-            || cluster.http().put(format!("{url}/v1/format_level")).json(&json!({"level": 2}));
+        let put = || {
+            cluster
+                .http()
+                .put(format!("{url}/v1/format_level"))
+                .json(&json!({"level": FORMAT_LEVEL}))
+        };
         let answer = put().header("If-Match", "*").send()?;
         ensure!(answer.status() == 401, "{}", answer.status());
         let answer: Problem = put().bearer_auth(token.trim()).send()?.json()?;
@@ -345,7 +472,7 @@ fn asks_for_what_it_needs(cluster: &Cluster) -> Outcome {
 }
 
 #[test]
-fn a_directory_of_level_1_is_raised_to_the_newest_level_and_takes_an_order_that_level_1_refuses()
+fn a_directory_of_level_1_is_raised_to_the_newest_level_and_takes_an_order_that_level_17_refuses()
 -> Outcome {
     let directory = tempfile::tempdir()?;
     let (at, expected) = golden::unpack(&golden::of_level(1), directory.path())?;
@@ -353,12 +480,11 @@ fn a_directory_of_level_1_is_raised_to_the_newest_level_and_takes_an_order_that_
     let cluster = Cluster::start(&at)?;
     let added = start_added(&cluster)?;
     is_listed(&cluster)?;
-    // The director reads the coordinators' list of nodes once in a while.
-    eventually("a refusal for the level", || {
-        refused(&cluster, &["drain", "node-3"], "level 2 knows no orders about nodes")
-    })?;
+    let use_majority = ["config", "set", "majority_commit=1"];
+    added::refused(&cluster, &use_majority, "cannot store majority_commit")?;
     asks_for_what_it_needs(&cluster)?;
-    raise(&cluster, &["0"], false, "never goes back")?;
+    raise(&cluster, &["1"], false, "never goes back")?;
+    raise(&cluster, &[&SERVED_LEVEL.to_string()], true, "already")?;
     let above = (FORMAT_LEVEL + 1).to_string();
     raise(&cluster, &[&above], false, "this release knows no format level")?;
     raise(&cluster, &[&newest, "--without", "node-9"], false, "no node node-9 is known")?;
@@ -366,21 +492,23 @@ fn a_directory_of_level_1_is_raised_to_the_newest_level_and_takes_an_order_that_
     eventually("every process says what it reads", || {
         raise(&cluster, &[&newest, "--dry-run"], true, "nothing was done")
     })?;
-    ensure!(config(&cluster)?.format_level == 1);
-    is_stored_at(&cluster, 1)?;
-    cluster.put(cluster.gateway()?, "written", "at level 1")?;
-    ensure!(!is_versioned(&cluster, "written")?);
+    ensure!(config(&cluster)?.format_level == SERVED_LEVEL);
+    is_stored_at(&cluster, SERVED_LEVEL)?;
+    ensure!(!is_versioned(&cluster, "overwritten")?);
+    cluster.put(cluster.gateway()?, "written", "at level 17")?;
+    ensure!(is_versioned(&cluster, "written")?);
     let epoch = cluster.epoch()?;
     raise(&cluster, &[&newest], true, "is durable")?;
     cluster.ready_above(epoch)?;
     is_stored_at(&cluster, FORMAT_LEVEL)?;
     raise(&cluster, &[&newest], true, "already")?;
-    raise(&cluster, &["1"], false, "never goes back")?;
+    raise(&cluster, &[&SERVED_LEVEL.to_string()], false, "never goes back")?;
+    added::done(&cluster, &[&use_majority[..], &["--dry-run"]].concat(), "majority_commit")?;
 
     done(&cluster, &["drain", "node-3"], "is durable")?;
     left(&cluster, "node-3", &["coordinator-1@node-3"])?;
     is_complete(&cluster, &expected)?;
-    ensure!(!is_versioned(&cluster, "written")?, "it has not changed since");
+    ensure!(!is_versioned(&cluster, "overwritten")?, "it has not changed since");
     cluster.put(cluster.gateway()?, "written", "at the newest level")?;
     let tag = golden::tag(&cluster, "written")?;
     ensure!(is_versioned(&cluster, "written")?, "{tag}");
@@ -392,9 +520,8 @@ fn a_directory_of_level_1_is_raised_to_the_newest_level_and_takes_an_order_that_
     is_listed(&cluster)?;
     let config = config(&cluster)?;
     ensure!(config.format_level == FORMAT_LEVEL, "{config:#?}");
-    // The old level's meaning of versionstamps has become a parameter.
-    let parameters = Parameters { legacy_versionstamps: 1, ..expected.config.parameters.clone() };
-    ensure!(config.parameters == parameters && !config.layout.majority, "{config:#?}");
+    ensure!(config.parameters == served_parameters(&expected), "{config:#?}");
+    ensure!(config.parameters.legacy_versionstamps == 1 && !config.layout.majority, "{config:#?}");
     let listed = ordered(&cluster, "node-3")?.context("the order is forgotten")?;
     ensure!(listed.standing == NodeState::Draining, "{listed:?}");
     is_complete(&cluster, &expected)?;
