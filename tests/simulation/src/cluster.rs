@@ -22,6 +22,7 @@ use plinth_types::{ClusterId, NodeId, ServiceKind, ServiceName, ServiceRef, Zone
 
 use crate::finite_disk::Capacity;
 use crate::log_disks::LogDisks;
+use crate::recording::Recording;
 
 /// Where the coordinators listen, each on its node.
 pub(crate) const COORDINATOR_PORT: u16 = 4500;
@@ -212,6 +213,23 @@ impl Cluster {
     /// Reports every write of the logs to `log_disks`. Must be called before [`Cluster::power_on`].
     pub(crate) fn watch_logs(&mut self, log_disks: LogDisks) {
         self.log_disks = Some(log_disks);
+    }
+
+    /// Puts a recorded cluster on the disks, which then have these delays. Must be called between [`Cluster::watch_logs`]
+    /// and [`Cluster::power_on`].
+    pub(crate) fn start_from(
+        &mut self,
+        recording: &Recording,
+        delays: &DiskDelays,
+    ) -> anyhow::Result<()> {
+        Arc::make_mut(&mut self.file).cluster = recording.cluster;
+        for (node, disk) in &recording.disks {
+            disk.write_to(&self.node(node)?.disk, delays.clone())?;
+        }
+        if let Some(log_disks) = &self.log_disks {
+            log_disks.begin_after(recording.epoch);
+        }
+        Ok(())
     }
 
     /// Sets [`Shape::from`] once the backup exists. Must be called before [`Cluster::power_on`].

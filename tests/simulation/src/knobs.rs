@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use plinth_node::limits::Tuning;
 use plinth_runtime::Random;
-use plinth_system_config::Feature;
 
 use crate::cluster::Shape;
 
@@ -46,6 +45,15 @@ pub fn turn(random: &dyn Random, shape: &mut Shape) -> Vec<String> {
     draw.turned
 }
 
+/// Turns only the limits, for a cluster whose parameters are on its disks. Returns the knobs that were turned.
+pub(crate) fn turn_limits(random: &dyn Random, shape: &mut Shape) -> Vec<String> {
+    let mut draw = Draw { random, turned: Vec::new() };
+    if !random.next_u64().is_multiple_of(3) {
+        limits(&mut draw, shape);
+    }
+    draw.turned
+}
+
 /// Makes logs and storages handle as little at a time as any seed does.
 pub(crate) fn throttle(tuning: &mut Tuning) {
     let Tuning { log, storage, .. } = tuning;
@@ -69,10 +77,8 @@ fn parameters(draw: &mut Draw<'_>, shape: &mut Shape) {
     let patience = &mut all.system_transaction_timeout_ms;
     draw.knob("system_transaction_timeout_ms", patience, &[3_000, 20_000]);
     draw.knob("window_versions", &mut all.window_versions, &[1_000_000, 2_000_000, 10_000_000]);
-    // Short enough that history expires during a run. Older format levels cannot store this parameter.
-    if Feature::UniqueVersions.is_in(shape.tuning.first_level) {
-        draw.knob("history_ms", &mut all.history_ms, &[2_000, 5_000]);
-    }
+    // Short enough that history expires during a run.
+    draw.knob("history_ms", &mut all.history_ms, &[2_000, 5_000]);
 }
 
 fn limits(draw: &mut Draw<'_>, shape: &mut Shape) {

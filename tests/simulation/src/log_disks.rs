@@ -14,7 +14,7 @@
 
 mod watched;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use plinth_log::records::{Found, Row};
@@ -43,6 +43,10 @@ struct Observations {
     synced: BTreeMap<Epoch, BTreeMap<ServiceRef, Version>>,
     /// The newest layout, as it was first recorded.
     layout: Option<Layout<ServiceRef>>,
+    /// The last epoch before the run, whose writes were not followed.
+    earlier_epoch: Epoch,
+    /// The format levels of the configurations that logs have kept for later epochs.
+    format_levels: BTreeSet<u32>,
     /// The newest acknowledged version that has been checked.
     checked: Version,
     /// The first violation of each check.
@@ -57,6 +61,16 @@ impl LogDisks {
     /// Returns a view of a disk through which a log's writes are followed.
     pub(crate) fn watch(&self, log: &ServiceRef, disk: Arc<dyn Disk>) -> Arc<dyn Disk> {
         Arc::new(WatchedDisk { disk, log: log.clone(), log_disks: self.clone() })
+    }
+
+    /// Leaves out the layouts up to this epoch, which ended before the run.
+    pub(crate) fn begin_after(&self, epoch: Epoch) {
+        self.lock().earlier_epoch = epoch;
+    }
+
+    /// Returns every format level that an epoch of the run has had.
+    pub(crate) fn format_levels(&self) -> BTreeSet<u32> {
+        self.lock().format_levels.clone()
     }
 
     /// Checks a commit that has just been acknowledged.
@@ -108,6 +122,11 @@ impl Observations {
 
     fn recorded(&mut self, recorded: Recorded) {
         let mut layout = recorded.config.layout;
+        if layout.epoch <= self.earlier_epoch {
+            return;
+        }
+        self.format_levels.insert(recorded.config.format_level);
+
         let doubled = layout.storage_teams.iter().find_map(copies_are_apart::check);
         self.note(copies_are_apart::NAME, doubled);
         if self.layout.as_ref().is_some_and(|newest| newest.epoch >= layout.epoch) {

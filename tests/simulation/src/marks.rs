@@ -1,7 +1,7 @@
 //! The rare paths that a campaign has to take. What it never takes, it has not tested.
 
 /// Every mark that is expected to be passed in some seed of a long campaign.
-pub const ALL: [&str; 145] = [
+pub const ALL: [&str; 156] = [
     "backup.expired",
     "backup.half_restore_undone",
     "backup.interrupted",
@@ -120,6 +120,17 @@ pub const ALL: [&str; 145] = [
     "operator.abandoned",
     "operator.commits_lost",
     "operator.founded",
+    "operator.interrupted.accepting_commits",
+    "operator.interrupted.choosing_version",
+    "operator.interrupted.fully_recovered",
+    "operator.interrupted.locking",
+    "operator.interrupted.monitoring",
+    "operator.interrupted.reading_layout",
+    "operator.interrupted.recording_layout",
+    "operator.interrupted.recruiting",
+    "operator.interrupted.replaying",
+    "operator.interrupted.starting_transaction_system",
+    "operator.interrupted.system_transaction",
     "operator.raised",
     "operator.recovered_config_team",
     "operator.recovered_without_logs",

@@ -221,12 +221,17 @@ impl Nemesis {
         }
         if now >= self.next.max(self.quiet_until) {
             let kind = self.kinds[pick(&*self.random, self.kinds.len())];
-            if let Some(what) = self.begin(kind, sim, cluster) {
-                *self.counts.entry(kind.name().to_owned()).or_default() += 1;
-                self.history.record().threats.has_faults |= kind != Kind::ClockStep;
-                self.note(now, &what);
-            }
+            self.strike(kind, sim, cluster);
             self.schedule(now);
+        }
+    }
+
+    /// Begins a fault if that is possible now, and accounts for it.
+    fn strike(&mut self, kind: Kind, sim: &mut Sim<'_>, cluster: &mut Cluster) {
+        if let Some(what) = self.begin(kind, sim, cluster) {
+            *self.counts.entry(kind.name().to_owned()).or_default() += 1;
+            self.history.record().threats.has_faults |= kind != Kind::ClockStep;
+            self.note(sim.elapsed(), &what);
         }
     }
 

@@ -11,7 +11,7 @@ use plinth_api::Target;
 use plinth_runtime::{Random, Scope};
 use plinth_service::{Secrets, Sender, Transport};
 use plinth_simulation::{Options, Simulation, When};
-use plinth_system_config::{Feature, Parameters};
+use plinth_system_config::Parameters;
 use plinth_test_histories::Journal;
 use plinth_types::{NodeId, ServiceRef};
 use tokio::sync::watch;
@@ -28,6 +28,7 @@ use crate::liveness::Liveness;
 use crate::log;
 use crate::nemesis::{Directive, Nemesis};
 use crate::operator::Operator;
+use crate::recording::Recording;
 use crate::reordering::overtake;
 use crate::report::{self, Report};
 use crate::scenario::{self, Scenario, Script};
@@ -106,14 +107,22 @@ fn run_cluster(
     let world = Simulation::new(seed, options);
     switch_on_faults(&world, setup);
     let mut sim = world.sim();
-    let (mut shape, turned) = shape(&world, setup);
+    let recording = setup.variant.and_then(Variant::recorded_level).map(Recording::load);
+    let recording = recording.transpose()?;
+    let (mut shape, turned) = match &recording {
+        Some(recording) => recorded_shape(&world, setup, recording)?,
+        None => shape(&world, setup),
+    };
     let backup = setup.has_backup().then(|| Backup::new(&world, &mut shape.tuning, scenario));
     let (history, weather, journal) = (History::default(), Weather::default(), Journal::default());
     let mut cluster = Cluster::new(&world, &shape)?;
     cluster.watch_logs(history.record().log_disks.clone());
+    if let Some(recording) = &recording {
+        cluster.start_from(recording, &shape.disks)?;
+    }
     cluster.power_on(&mut sim);
     let false_start = FalseStart::draw(&world, &cluster)
-        .filter(|_| setup.controls.is_empty() && scenario.is_none());
+        .filter(|_| setup.controls.is_empty() && scenario.is_none() && recording.is_none());
     let (to_nemesis, directives) = mpsc::channel();
     let (stage, stages) = watch::channel(Stage::Starting);
     let stage = Arc::new(stage);
@@ -140,7 +149,7 @@ fn run_cluster(
         parameters: shape.parameters,
         pace: if scenario.is_some() { 1 } else { pace(&*world.random("pace"), latency) },
         backup: backup.clone(),
-        operator: Operator::new(setup, backup.clone(), to_nemesis.clone()),
+        operator: Operator::new(&world, setup, recording, backup.clone(), to_nemesis.clone()),
         liveness: setup.lasting.map(|pressure| Liveness { pressure, nemesis: to_nemesis.clone() }),
         script: scenario.map(|it| Script::new(it, &world, &setup.controls, to_nemesis)),
     };
@@ -175,9 +184,7 @@ fn shape(world: &Simulation, setup: &Setup) -> (Shape, Vec<String>) {
     let mut turned =
         if setup.knobs { knobs::turn(&*world.random("knobs"), &mut shape) } else { vec![] };
 
-    // A cluster of an older level gets the majority from its operator.
-    let has_majority = Feature::MajorityCommit.is_in(shape.tuning.first_level);
-    if has_majority && setup.scenario.is_none() && Setup::uses_majority(world.seed()) {
+    if setup.scenario.is_none() && Setup::uses_majority(world.seed()) {
         shape.parameters.majority_commit = 1;
         turned.push("majority_commit = 1".to_owned());
     }
@@ -186,6 +193,21 @@ fn shape(world: &Simulation, setup: &Setup) -> (Shape, Vec<String>) {
         shape.tuning.first_shards = workloads::random_shards(&*world.random("shards"));
     }
     (shape, turned)
+}
+
+/// The same for a cluster that starts from recorded disks.
+fn recorded_shape(
+    world: &Simulation,
+    setup: &Setup,
+    recording: &Recording,
+) -> anyhow::Result<(Shape, Vec<String>)> {
+    let mut shape = Shape {
+        nodes: u32::try_from(recording.disks.len())?,
+        parameters: recording.parameters.clone(),
+        ..setup.shape.clone()
+    };
+    let turned = knobs::turn_limits(&*world.random("knobs"), &mut shape);
+    Ok((shape, turned))
 }
 
 /// Switches on the fault points that the seed and the setup select.
@@ -361,6 +383,10 @@ impl Seen {
         }
         if setup.drains_nodes || setup.shape.parameters.replication == 1 {
             nemesis.spare_disks();
+        }
+        // A recorded cluster has no ready epoch yet, whose logs could prove that their configuration is the newest.
+        if setup.variant.and_then(Variant::recorded_level).is_some() {
+            nemesis.spare_config();
         }
         // Without a configuration every log is needed, which no set of sufficient nodes has.
         if self.workloads.changes_parameters() || setup.lasting.is_some() {
@@ -549,8 +575,11 @@ impl Users {
             weather: self.weather,
             parameters: self.parameters,
         };
-        for (_, gateway) in &scene.gateways {
-            if let Err(error) = gateway.ready(START).await {
+        for (node, gateway) in &scene.gateways {
+            if self.operator.has_recording() {
+                // Users and faults begin at once, while the services are still starting.
+                scene.weather.disturb(node, scene.now());
+            } else if let Err(error) = gateway.ready(START).await {
                 scene.findings.report("starts", error.to_string());
                 return Ok(());
             }
@@ -561,11 +590,10 @@ impl Users {
         self.world.faults().switch_on("director.small_chunks", When::OneIn(2));
         self.stage.send_replace(Stage::Working);
         let spawn = |(name, task)| scope.spawn(name, self.operator.when_allowed(name, task));
-        let is_newest_level = self.operator.starts_at_newest_level();
-        let model = self.workloads.model(&scene, is_newest_level);
+        let model = self.workloads.model(&scene);
         let backing_up =
             self.backup.clone().map(|it| ("backup", backup::run(scene.clone(), it).boxed()));
-        let working = self.workloads.start(&scene, &model, is_newest_level);
+        let working = self.workloads.start(&scene, &model);
         let working = working.into_iter().chain(backing_up).map(spawn);
         let working = join_all(working.collect::<Vec<_>>());
         let scripted = match self.script {

@@ -4,13 +4,19 @@ use std::fmt;
 use std::time::Duration;
 
 use clap::ValueEnum;
+use plinth_simulation::When;
 
 use crate::setup::Setup;
 
 /// One seed in this many is a variant. It shares no factor with the moduli that choose a seed's latency and setup.
 const SHARE: u64 = 7;
-/// The number of variants that share those seeds. [`Variant::Lasting`] comes after them, and has a larger share of its own.
-const SHARING: u64 = Variant::Lasting as u64;
+/// Those seeds are divided into this many parts: one for each variant before [`Variant::Level4`], and three in which the
+/// [`OLD_LEVELS`] take turns. [`Variant::Lasting`] has a larger share of its own.
+const SHARING: u64 = Variant::Level4 as u64 + 3;
+const OLD_LEVELS: [Variant; 4] =
+    [Variant::Level4, Variant::Level7, Variant::Level11, Variant::Level22];
+/// The format level of the previous release.
+pub(crate) const PREVIOUS_LEVEL: u32 = 22;
 /// The faults beside a loss that an operator repairs. None of them destroys data.
 const HARMLESS: [&str; 9] = [
     "kill",
@@ -40,15 +46,18 @@ pub enum Variant {
     LostConfigTeam,
     /// Only the logs keep the configuration while shards change. A manual recovery may be needed.
     LostConfig,
-    /// The cluster is founded at format level 4, which is raised during the faults.
+    /// The cluster starts from disks of format level 4, and its level is raised during the faults.
     #[value(name = "level-4")]
     Level4,
-    /// The cluster is founded at format level 7.
+    /// The cluster starts from disks of format level 7.
     #[value(name = "level-7")]
     Level7,
-    /// The cluster is founded at format level 11, and its shards change.
+    /// The cluster starts from disks of format level 11, with several shards.
     #[value(name = "level-11")]
     Level11,
+    /// The cluster is founded at format level 22, which is raised during the faults.
+    #[value(name = "level-22")]
+    Level22,
     /// Only a sufficient set of nodes is repaired, and must serve while the other faults last.
     Lasting,
 }
@@ -56,8 +65,16 @@ pub enum Variant {
 impl Variant {
     /// Returns the variant that a seed draws by itself.
     pub(crate) fn of(seed: u64) -> Option<Variant> {
-        let all = Variant::value_variants();
-        seed.is_multiple_of(SHARE).then(|| all[(seed / SHARE % SHARING) as usize])
+        if !seed.is_multiple_of(SHARE) {
+            return None;
+        }
+
+        let part = seed / SHARE % SHARING;
+        if part < Variant::Level4 as u64 {
+            return Some(Variant::value_variants()[part as usize]);
+        }
+        let turn = seed / (SHARE * SHARING) + part;
+        Some(OLD_LEVELS[(turn % OLD_LEVELS.len() as u64) as usize])
     }
 
     /// Returns the setup of a seed of this variant.
@@ -65,7 +82,7 @@ impl Variant {
     pub fn setup(self, seed: u64) -> Setup {
         // It counts up both in consecutive seeds and in those that draw this variant.
         let number = seed / (SHARE * SHARING) + seed % SHARE;
-        let mut setup = match self {
+        let setup = match self {
             // A lost node would take the only copy with it.
             Variant::OneCopy if number % 4 == 2 => copies(1, Setup::changing_shards(0)),
             Variant::OneCopy => copies(1, Setup::changing_shards(number)),
@@ -83,17 +100,19 @@ impl Variant {
                 setup
             }
             Variant::LostConfig => harmless(Setup::changing_shards(number % 2)),
-            Variant::Level4 | Variant::Level7 => Setup { changes_shards: true, ..Setup::default() },
-            Variant::Level11 => Setup::changing_shards(number % 2),
+            Variant::Level4 | Variant::Level7 | Variant::Level11 => recorded(number),
+            Variant::Level22 => {
+                let mut setup = Setup::changing_shards(number % 2);
+                setup.shape.tuning.first_level = PREVIOUS_LEVEL;
+                setup
+            }
             Variant::Lasting => Setup::lasting(seed),
         };
-        if let Some(level) = self.first_level() {
-            setup.shape.tuning.first_level = level;
-        }
         Setup { variant: Some(self), changes_parameters: Some(false), ..setup }
     }
 
-    pub(crate) const fn first_level(self) -> Option<u32> {
+    /// Returns the format level of the recorded disks from which the cluster starts, unless it is founded.
+    pub(crate) const fn recorded_level(self) -> Option<u32> {
         match self {
             Variant::Level4 => Some(4),
             Variant::Level7 => Some(7),
@@ -118,6 +137,19 @@ impl fmt::Display for Variant {
 fn copies(replication: u32, mut setup: Setup) -> Setup {
     setup.shape.parameters.replication = replication;
     Setup { knobs: false, ..setup }
+}
+
+/// The recording decides the nodes and the parameters.
+fn recorded(number: u64) -> Setup {
+    // Faults last long enough for several attempts at the first recovery.
+    let chaos = Duration::from_secs(12)..=Duration::from_secs(18);
+    let mut setup = Setup { chaos, changes_shards: true, ..Setup::default() };
+
+    // The conversion of rows then takes seconds instead of one write, so that faults meet it.
+    if !number.is_multiple_of(3) {
+        setup.controls.push(("storage.small_pages".to_owned(), When::Always));
+    }
+    setup
 }
 
 fn harmless(setup: Setup) -> Setup {
@@ -149,10 +181,10 @@ mod tests {
     }
 
     #[test]
-    fn a_thousand_seeds_draw_every_variant_a_dozen_times() {
+    fn a_thousand_seeds_draw_every_variant_ten_times() {
         for variant in Variant::value_variants() {
             let seeds = (1..=1_000).filter(|seed| Setup::of(*seed).variant == Some(*variant));
-            assert!(seeds.count() >= 12, "{variant}");
+            assert!(seeds.count() >= 10, "{variant}");
         }
     }
 }

@@ -168,7 +168,8 @@ impl Model {
         }
         let request = get(&format!("/v1/keys/{RECEIPTS}{}", write.number));
         let (receipt, _) = self.send::<KeyAnswer>(request, &[ErrorCode::KeyNotFound]).await?;
-        let stamp = Versionstamp::from_prefix(receipt.value.as_bytes());
+        let stamp = receipt.value.as_bytes().last_chunk::<10>();
+        let stamp = stamp.and_then(|bytes| Versionstamp::from_prefix(bytes));
         let version = stamp.unwrap_or_default().version;
         let commit = Commit { version, stamp, ..Commit::default() };
         self.log().record(first, Event::Committed(write.clone(), commit));
@@ -498,7 +499,8 @@ fn transaction(write: &Write) -> (Builder, Bytes) {
     let mut body = json!({"checks": checks, "reads": write.read.as_slice()});
     if write.route == Route::Receipted {
         let key = format!("{RECEIPTS}{}", write.number);
-        mutations.push(json!({"set_versionstamped_value": {"key": key, "value": ""}}));
+        // The versionstamp follows these ten bytes, or replaces them if the cluster has `legacy_versionstamps`.
+        mutations.push(json!({"set_versionstamped_value": {"key": key, "value": "0123456789"}}));
     } else {
         body["idempotency_id"] = idempotency_key(write).into();
     }

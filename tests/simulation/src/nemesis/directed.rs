@@ -12,19 +12,34 @@ use plinth_types::{NodeId, ServiceKind, ServiceRef};
 use turmoil::Sim;
 
 use super::losses::lose_logs;
-use super::{LastingFault, Nemesis, UNNOTICED, Undo};
+use super::{Kind, LastingFault, Nemesis, UNNOTICED, Undo, pick};
 use crate::cluster::{Cluster, DATA, directory};
 
 /// How many random blocks are tried to find one of users' rows.
 const DRAWS: usize = 100;
 /// A stored row begins with a flag and its version.
 const ROW_HEADER_BITS: u64 = 9 * 8;
+/// The faults that may interrupt a recovery. A `Kill` is aimed at its director.
+const INTERRUPTIONS: [Kind; 8] = [
+    Kind::Kill,
+    Kind::Kill,
+    Kind::KillSeveral,
+    Kind::PowerLoss,
+    Kind::Blackout,
+    Kind::Blackout,
+    Kind::Isolate,
+    Kind::Cut,
+];
 
 /// An instruction from a scenario or an operator.
 pub(crate) enum Directive {
     /// Adds a line to the account.
     Note(String),
     Kill(Vec<ServiceRef>),
+    /// Begins a random fault, which ends by itself, during the recovery of this director.
+    Interrupt(ServiceRef),
+    /// No random fault begins for this time from now.
+    Quiet(Duration),
     /// Kills services and deletes their directories.
     Wipe(Vec<ServiceRef>),
     /// Kills storages and damages a block of users' rows in each.
@@ -76,8 +91,10 @@ impl Nemesis {
     /// Carries out a scenario's instruction.
     pub(crate) fn obey(&mut self, sim: &mut Sim<'_>, cluster: &mut Cluster, directive: &Directive) {
         let now = sim.elapsed();
-        let is_fault =
-            !matches!(directive, Directive::Note(_) | Directive::Heal | Directive::Finish);
+        let is_fault = !matches!(
+            directive,
+            Directive::Note(_) | Directive::Quiet(_) | Directive::Heal | Directive::Finish
+        );
         self.history.record().threats.has_faults |= is_fault;
         match directive {
             Directive::Note(step) => self.note(now, step),
@@ -85,6 +102,8 @@ impl Nemesis {
             Directive::Kill(services) => {
                 services.iter().for_each(|service| _ = self.kill(cluster, service, now));
             }
+            Directive::Interrupt(director) => self.interrupt(sim, cluster, director),
+            Directive::Quiet(time) => self.quiet_until = now + *time,
             Directive::Wipe(services) => {
                 services.iter().for_each(|service| cluster.wipe(service));
                 if services.iter().any(|service| service.kind() == ServiceKind::Coordinator) {
@@ -126,6 +145,15 @@ impl Nemesis {
                     sim.partition(node.as_str(), other.as_str());
                 }
             }
+        }
+    }
+
+    fn interrupt(&mut self, sim: &mut Sim<'_>, cluster: &mut Cluster, director: &ServiceRef) {
+        let kind = INTERRUPTIONS[pick(&*self.random, INTERRUPTIONS.len())];
+        if kind != Kind::Kill {
+            self.strike(kind, sim, cluster);
+        } else if self.kill(cluster, director, sim.elapsed()) {
+            self.note(sim.elapsed(), &format!("killed {director}"));
         }
     }
 

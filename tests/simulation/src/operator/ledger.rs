@@ -8,7 +8,7 @@ use anyhow::{bail, ensure};
 use bytes::Bytes;
 use futures::future::join_all;
 use http::Method;
-use plinth_api::gateway::Page;
+use plinth_api::gateway::{Item, Page};
 use plinth_types::Version;
 use tokio::time::sleep;
 
@@ -109,17 +109,23 @@ impl Ledger {
 
 /// Lists the keys of a lane that have their own name as their value.
 pub(super) async fn read(scene: &Scene, lane: &str) -> anyhow::Result<BTreeSet<String>> {
-    let (mut keys, mut query) = (BTreeSet::new(), Some(format!("prefix={lane}")));
+    let items = list(scene, lane).await?;
+    let intact = items.iter().filter(|item| item.key.as_bytes() == item.value.as_bytes());
+    Ok(intact.map(|item| String::from_utf8_lossy(item.key.as_bytes()).into_owned()).collect())
+}
+
+/// Lists the keys with a prefix.
+pub(super) async fn list(scene: &Scene, prefix: &str) -> anyhow::Result<Vec<Item>> {
+    let (mut items, mut query) = (Vec::new(), Some(format!("prefix={prefix}")));
     while let Some(next) = query {
         let path = format!("/v1/keys?{next}");
         let response = scene.any_gateway().request(Method::GET, &path, Bytes::new()).await?;
         ensure!(response.status().is_success(), "{:?}", response.body());
         let page: Page = serde_json::from_slice(response.body())?;
-        let intact = page.items.iter().filter(|item| item.key.as_bytes() == item.value.as_bytes());
-        keys.extend(intact.map(|item| String::from_utf8_lossy(item.key.as_bytes()).into_owned()));
+        items.extend(page.items);
         query = page.cursor.map(|cursor| format!("cursor={cursor}"));
     }
-    Ok(keys)
+    Ok(items)
 }
 
 #[cfg(test)]

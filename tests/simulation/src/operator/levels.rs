@@ -1,49 +1,74 @@
-//! Raises the format level in random steps, up to the newest, and then usually switches to the majority commit.
+//! Checks the format level at which a cluster first serves, raises it in random steps up to the newest, and then usually
+//! switches to the majority commit.
 
-use std::time::Duration;
+use std::collections::BTreeSet;
 
 use anyhow::ensure;
 use http::HeaderValue;
 use plinth_api::config::{LevelRaised, PatchState, RAISE_LEVEL, RaiseLevel};
+use plinth_api::shards::{self, Boundaries};
 use plinth_api::{Client, Target};
-use plinth_runtime::Scope;
-use plinth_system_config::{FORMAT_LEVEL, Feature, Parameters, Stamp, UNIQUE_VERSIONS_LEVEL, keys};
-use tokio::time::sleep;
+use plinth_system_config::{FORMAT_LEVEL, Feature, Parameters, Stamp};
 
-use super::{CALL, Shift, persist};
+use super::{CALL, Shift, interruptions, persist, recorded_keys};
 use crate::history::{Change, ChangeFate};
+use crate::recording::Recording;
 use crate::scene::Stage;
 use crate::workloads;
 
-/// How long an epoch may continue after a step that ends it, if the response to that step was lost.
-const LAST_COMMITS: Duration = Duration::from_secs(3);
+/// The level to which the first recovery raises an older cluster.
+const SERVED_LEVEL: u32 = 17;
+/// Below this level, a versionstamp without an offset replaces the first ten bytes.
+const APPENDED_VERSIONSTAMPS_LEVEL: u32 = 5;
 
+/// Follows a recorded cluster through its first recovery, raises its level, and checks its keys before and after that.
+pub(super) async fn migrate(shift: &Shift<'_>, recording: &Recording) -> anyhow::Result<()> {
+    let scene = shift.scene;
+
+    // The first recovery turns the old level's behaviour into a parameter, and changes no other.
+    let legacy_versionstamps = u32::from(recording.format_level < APPENDED_VERSIONSTAMPS_LEVEL);
+    let parameters = Parameters { legacy_versionstamps, ..recording.parameters.clone() };
+    let fate = ChangeFate::Unknown(Stamp::default(), parameters.clone());
+    scene.history.record().changes.push(Change { ended: 0, fate });
+
+    if scene.below(4) > 0 {
+        interruptions::interrupt_recovery(shift).await;
+    }
+    let served = persist("serve", async || shift.layout().await).await?.recorded.config;
+    ensure!(served.parameters == parameters, "the first epoch has {:?}", served.parameters);
+
+    // The rows may still be in their old format, and the workloads choose their splits among their own keys.
+    let key = recording.keys[scene.below(recording.keys.len())].key.clone();
+    let _ = workloads::order_shards(scene, &shards::SPLIT, &Boundaries { keys: vec![key] }).await;
+    recorded_keys::check(scene, &recording.keys).await?;
+
+    raise(shift, SERVED_LEVEL).await?;
+    recorded_keys::await_leases(scene, &recording.keys).await?;
+    recorded_keys::check(scene, &recording.keys).await
+}
+
+/// Raises the level of a cluster that must serve at `first` until then. Returns once the cluster has healed.
 pub(super) async fn raise(shift: &Shift<'_>, first: u32) -> anyhow::Result<()> {
     let scene = shift.scene;
-    let founded = persist("read the layout", async || shift.layout().await).await?.recorded.config;
-    ensure!(founded.format_level == first, "founded at level {}", founded.format_level);
-    if founded.has_legacy_versionstamps() {
-        // The first step turns the old level's behaviour into a parameter.
-        let parameters = Parameters { legacy_versionstamps: 1, ..founded.parameters };
-        let fate = ChangeFate::Unknown(Stamp::default(), parameters);
-        scene.history.record().changes.push(Change { ended: 0, fate });
-    }
+    shift.pause(0, 3_000).await;
+    let served = persist("read the layout", async || shift.layout().await).await?.recorded.config;
+    ensure!(served.format_level == first, "the cluster serves at level {}", served.format_level);
+
+    let mut ordered = BTreeSet::from([first]);
     let (mut level, mut durable) = (first, first);
     while level < FORMAT_LEVEL {
         shift.pause(500, 2_000).await;
+        check_kept_levels(shift, &ordered)?;
+
         let step = 1 + scene.below((FORMAT_LEVEL - level) as usize) as u32;
-        let next = if scene.below(3) == 0 { FORMAT_LEVEL } else { level + step };
-        let raised = persist("raise the level", async || raise_to(shift, next).await).await?;
-        shift.note(format!("raised the format level to {next}"));
+        level = if scene.below(3) == 0 { FORMAT_LEVEL } else { level + step };
+        ordered.insert(level);
+        let raised = persist("raise the level", async || raise_to(shift, level).await).await?;
+        shift.note(format!("raised the format level to {level}"));
         scene.runtime.mark("operator.raised");
         if raised.state == PatchState::Durable {
-            durable = next;
+            durable = level;
         }
-        if level < UNIQUE_VERSIONS_LEVEL && next >= UNIQUE_VERSIONS_LEVEL {
-            prepare_model(shift, &raised).await?;
-            shift.release();
-        }
-        level = next;
     }
 
     if scene.below(4) > 0 {
@@ -53,6 +78,14 @@ pub(super) async fn raise(shift: &Shift<'_>, first: u32) -> anyhow::Result<()> {
     scene.until(Stage::Healed).await;
     let last = persist("read the layout", async || shift.layout().await).await?.recorded.config;
     ensure!(last.format_level >= durable, "level {durable} went back to {}", last.format_level);
+    check_kept_levels(shift, &ordered)
+}
+
+/// Checks that every epoch of the run has had only these levels. The logs keep an epoch's configuration before it accepts
+/// commits, so they also show the epochs that were too short for a user to see.
+fn check_kept_levels(shift: &Shift<'_>, allowed: &BTreeSet<u32>) -> anyhow::Result<()> {
+    let kept = shift.scene.history.record().log_disks.format_levels();
+    ensure!(kept.is_subset(allowed), "epochs have had the levels {kept:?}, not only {allowed:?}");
     Ok(())
 }
 
@@ -84,30 +117,4 @@ async fn switch_to_majority(shift: &Shift<'_>) -> anyhow::Result<()> {
     let change = [("majority_commit".to_owned(), 1)].into();
     workloads::change_parameters(shift.scene, &shift.scene.any_gateway(), &config, change).await;
     anyhow::bail!("majority_commit is not set")
-}
-
-/// Waits until each commit has its own version, and gives versionstamps today's meaning. The model needs both.
-async fn prepare_model(shift: &Shift<'_>, raised: &LevelRaised) -> anyhow::Result<()> {
-    let begins_epoch = raised.state == PatchState::Durable;
-    if !begins_epoch {
-        sleep(LAST_COMMITS).await;
-    }
-    persist("serve with unique versions", async || {
-        let config = shift.layout().await?.recorded.config;
-        ensure!(!begins_epoch || config.epoch > raised.epoch, "epoch {} continues", raised.epoch);
-        if config.has_legacy_versionstamps() {
-            let change = [("legacy_versionstamps".to_owned(), 0)].into();
-            workloads::change_parameters(shift.scene, &shift.scene.any_gateway(), &config, change)
-                .await;
-            anyhow::bail!("legacy_versionstamps is set");
-        }
-
-        // The response may have been lost, and the layout shows a change before it is stored and acknowledged.
-        let (scope, _guard) = Scope::new();
-        let row = keys::parameter("legacy_versionstamps");
-        let stored = shift.scene.database(&scope).get(&row, CALL).await?.value;
-        ensure!(stored.is_some_and(|it| it.as_bytes() == b"0"), "the change is not stored yet");
-        Ok(())
-    })
-    .await
 }

@@ -5,12 +5,16 @@
 //! | `ledger` | writes numbered keys, and checks which of them a loss may take |
 //! | `data_losses` | loses a shard or all logs, and repairs that with `abandon` or `recover` |
 //! | `config_losses` | loses copies of the configuration, and repairs that with `recover` |
-//! | `levels` | raises the format level |
+//! | `levels` | checks and raises the format level |
+//! | `interruptions` | aims faults at the phases of a recorded cluster's first recovery |
+//! | `recorded_keys` | checks that cluster's keys |
 
 mod config_losses;
 mod data_losses;
+mod interruptions;
 mod ledger;
 mod levels;
+mod recorded_keys;
 
 use std::sync::mpsc::Sender;
 use std::time::Duration;
@@ -20,6 +24,7 @@ use futures::future::{BoxFuture, FutureExt as _};
 use plinth_api::coordinator::{CARRY_OUT, CarryOut, RECOVERY_PLAN, RecoveryPlan};
 use plinth_api::director::LiveLayout;
 use plinth_api::{Client, Endpoint, Nothing, Target};
+use plinth_simulation::Simulation;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
@@ -27,10 +32,11 @@ use tokio::time::{Instant, sleep};
 
 use crate::backup::Backup;
 use crate::nemesis::Directive;
+use crate::recording::Recording;
 use crate::scene::Scene;
 use crate::setup::Setup;
-use crate::variant::Variant;
-use crate::workloads::{LAYOUT, MODEL};
+use crate::variant::{PREVIOUS_LEVEL, Variant};
+use crate::workloads::LAYOUT;
 
 /// The name under which failures are reported.
 const NAME: &str = "operator";
@@ -42,7 +48,10 @@ const CALL: Duration = Duration::from_secs(25);
 
 /// The operator of one run. Without a variant, it acts only if the configuration is lost while shards change.
 pub(crate) struct Operator {
+    world: Simulation,
     variant: Option<Variant>,
+    /// The disks from which the cluster starts, unless it is founded.
+    recording: Option<Recording>,
     changes_shards: bool,
     backup: Option<Backup>,
     nemesis: Sender<Directive>,
@@ -52,18 +61,26 @@ pub(crate) struct Operator {
 
 impl Operator {
     pub(crate) fn new(
+        world: &Simulation,
         setup: &Setup,
+        recording: Option<Recording>,
         backup: Option<Backup>,
         nemesis: Sender<Directive>,
     ) -> Operator {
-        let (variant, changes_shards) =
-            (setup.variant, setup.changes_shards || setup.balances_load);
-        Operator { variant, changes_shards, backup, nemesis, released: watch::Sender::new(false) }
+        Operator {
+            world: world.clone(),
+            variant: setup.variant,
+            recording,
+            changes_shards: setup.changes_shards || setup.balances_load,
+            backup,
+            nemesis,
+            released: watch::Sender::new(false),
+        }
     }
 
-    /// Returns true if the cluster is founded at the newest format level.
-    pub(crate) fn starts_at_newest_level(&self) -> bool {
-        self.variant.and_then(Variant::first_level).is_none()
+    /// Returns true if the cluster starts from recorded disks.
+    pub(crate) const fn has_recording(&self) -> bool {
+        self.recording.is_some()
     }
 
     /// Delays a workload until its checks apply to the cluster.
@@ -72,13 +89,9 @@ impl Operator {
         name: &str,
         workload: BoxFuture<'static, ()>,
     ) -> BoxFuture<'static, ()> {
-        let waits = match self.variant {
-            // All others assume that no acknowledged commit is lost.
-            Some(Variant::LostLogs) => !["status", "config"].contains(&name),
-            // The model assumes that each commit has its own version.
-            Some(Variant::Level4 | Variant::Level7) => name == MODEL,
-            _ => false,
-        };
+        // All others assume that no acknowledged commit is lost.
+        let waits =
+            self.variant == Some(Variant::LostLogs) && !["status", "config"].contains(&name);
         if !waits {
             return workload;
         }
@@ -100,8 +113,9 @@ impl Operator {
                 Some(Variant::LostLogs) => data_losses::lose_logs(&shift).await,
                 Some(Variant::LostConfigTeam) => config_losses::lose_config_team(&shift).await,
                 Some(Variant::LostConfig) => config_losses::lose_config(&shift).await,
-                variant => match variant.and_then(Variant::first_level) {
-                    Some(level) => levels::raise(&shift, level).await,
+                Some(Variant::Level22) => levels::raise(&shift, PREVIOUS_LEVEL).await,
+                _ => match &self.recording {
+                    Some(recording) => levels::migrate(&shift, recording).await,
                     None => Ok(()),
                 },
             }

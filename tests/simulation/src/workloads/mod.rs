@@ -57,7 +57,7 @@ const OTHERS: [&str; 2] = [WATCHES, SELECTORS];
 const WATCHES: &str = "watches";
 const SELECTORS: &str = "selectors";
 /// The clients of the model of the public API, which every seed has.
-pub(crate) const MODEL: &str = "model";
+const MODEL: &str = "model";
 /// The clients of etcd's API, which half of the seeds have.
 const ETCD: &str = "etcd";
 /// Watchers that must not stall. One seed in three lacks them, because a watched shard is never idle.
@@ -207,17 +207,15 @@ impl Workloads {
     }
 
     /// Prepares the model's clients.
-    pub(crate) fn model(&self, scene: &Scene, has_fields: bool) -> Model {
-        transactions::model(scene, self.leases, has_fields)
+    pub(crate) fn model(&self, scene: &Scene) -> Model {
+        transactions::model(scene, self.leases)
     }
 
-    /// Everything that users do. Each task ends by itself once they no longer work. `is_newest_level` is true if
-    /// the cluster is founded at the newest format level.
+    /// Everything that users do. Each task ends by itself once they no longer work.
     pub(crate) fn start(
         &self,
         scene: &Scene,
         model: &Model,
-        is_newest_level: bool,
     ) -> Vec<(&'static str, BoxFuture<'static, ()>)> {
         let mut tasks: Vec<(&str, BoxFuture<'static, ()>)> = Vec::new();
         let sharing = self.singles.iter().filter_map(|&name| match name {
@@ -252,13 +250,12 @@ impl Workloads {
             tasks.push((ETCD, etcd::run(scene.clone(), model.clone(), self.etcd).boxed()));
         }
         if self.heartbeats {
-            let mut kinds = vec![WatchKind::Range, WatchKind::Key];
-            kinds.extend(is_newest_level.then_some(WatchKind::Etcd));
+            let mut kinds = vec![WatchKind::Range, WatchKind::Key, WatchKind::Etcd];
             kinds.extend(self.has_prompt_backup.then_some(WatchKind::Backup));
             tasks.push((HEARTBEATS, heartbeats::run(scene.clone(), kinds).boxed()));
         }
         if self.quiet_ranges {
-            tasks.push((QUIET_RANGES, quiet_ranges::run(scene.clone(), is_newest_level).boxed()));
+            tasks.push((QUIET_RANGES, quiet_ranges::run(scene.clone()).boxed()));
         }
         if self.changes {
             tasks.push((PARAMETERS, parameters::run(scene.clone()).boxed()));

@@ -65,13 +65,11 @@ struct QuietRange<'a> {
     is_cleared: bool,
 }
 
-/// `has_summaries` is false if the cluster begins below format level 16, and so may refuse any expired version.
-pub(super) async fn run(scene: Scene, has_summaries: bool) {
+pub(super) async fn run(scene: Scene) {
     let ranges = SCRIPTS.into_iter().enumerate().map(|(number, script)| {
         let prefix = format!("quiet/{}/", 2 * number + 1);
         let is_cleared = matches!(script.last(), Some(Step::DeleteRange));
-        QuietRange { scene: &scene, prefix, changes: Vec::new(), is_cleared }
-            .run(script, has_summaries)
+        QuietRange { scene: &scene, prefix, changes: Vec::new(), is_cleared }.run(script)
     });
     tokio::join!(biased; join_all(ranges.collect::<Vec<_>>()), churn(&scene));
 }
@@ -99,7 +97,7 @@ async fn commit(scene: &Scene, transaction: &Json) -> Option<Version> {
 }
 
 impl QuietRange<'_> {
-    async fn run(mut self, script: &[Step], has_summaries: bool) {
+    async fn run(mut self, script: &[Step]) {
         let scene = self.scene;
         for step in script {
             self.change(*step).await;
@@ -117,10 +115,8 @@ impl QuietRange<'_> {
                 Ok(WatchOutcome::Served { events, through }) => {
                     self.check_events(after, events, through)
                 }
-                Ok(WatchOutcome::Refused(claimed)) if has_summaries => {
-                    self.check_refusal(after, claimed, missing)
-                }
-                Ok(WatchOutcome::Refused(_)) | Err(_) => {}
+                Ok(WatchOutcome::Refused(claimed)) => self.check_refusal(after, claimed, missing),
+                Err(_) => {}
             }
             sleep(Duration::from_millis(scene.below(WATCH_PAUSE_MS) as u64)).await;
         }

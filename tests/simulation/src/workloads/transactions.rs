@@ -20,8 +20,9 @@ const MODEL_PAUSE: Duration = Duration::from_millis(250);
 const LEASE_SLACK: Duration = Duration::from_secs(10);
 
 /// Prepares the model's clients for the scene's gateways.
-pub(super) fn model(scene: &Scene, leases: bool, has_fields: bool) -> Model {
-    let options = Options { pause: MODEL_PAUSE, leases, lease_slack: LEASE_SLACK, has_fields };
+pub(super) fn model(scene: &Scene, leases: bool) -> Model {
+    let options =
+        Options { pause: MODEL_PAUSE, leases, lease_slack: LEASE_SLACK, has_fields: true };
     Model::new(Arc::new(Gateways(scene.clone())), options)
 }
 

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use plinth_simulation::When;
+use plinth_system_config::RecoveryPhase;
 use plinth_test_simulation::campaign::{Campaign, Outcome, Summary};
 use plinth_test_simulation::{Report, Setup, Variant, run};
 
@@ -128,11 +129,12 @@ fn load_splits_and_moves_shards_during_failures() {
 }
 
 /// Runs one seed of a variant, which must pass these marks.
-fn variant_passes(variant: Variant, seed: u64, marks: &[&str]) {
+fn variant_passes(variant: Variant, seed: u64, marks: &[&str]) -> Vec<Outcome> {
     let outcomes = all_well(&campaign().with_variant(variant), seed..=seed);
     for mark in marks {
         assert!(passed(&outcomes, mark) > 0, "never {mark}");
     }
+    outcomes
 }
 
 #[test]
@@ -153,8 +155,20 @@ fn a_lost_configuration_is_restored_while_shards_change() {
 }
 
 #[test]
-fn the_format_level_is_raised_from_4_during_failures() {
-    variant_passes(Variant::Level4, 1, &["operator.raised", "model.commit"]);
+fn recorded_clusters_of_old_levels_are_migrated_and_raised_during_failures() {
+    let mut outcomes = Vec::new();
+    for (variant, seed) in [(Variant::Level4, 1), (Variant::Level7, 2), (Variant::Level11, 3)] {
+        outcomes.extend(variant_passes(variant, seed, &["operator.raised", "model.commit"]));
+    }
+
+    let interruptions =
+        RecoveryPhase::ALL.map(|phase| passed(&outcomes, &format!("operator.interrupted.{phase}")));
+    assert!(interruptions.iter().any(|count| *count > 0), "no first recovery was interrupted");
+}
+
+#[test]
+fn the_format_level_of_the_previous_release_is_raised_during_failures() {
+    variant_passes(Variant::Level22, 1, &["operator.raised", "model.commit"]);
 }
 
 #[test]
