@@ -29,7 +29,7 @@ use crate::workloads::CONFIG;
 /// The clocks are this far behind, so that the recording ends before a run begins.
 const BEHIND_MS: i64 = 30_000;
 /// Long enough for the storages to flush.
-const FLUSH: Duration = Duration::from_secs(3);
+const FLUSH: Duration = Duration::from_millis(4_500);
 const ROUNDS: usize = 3;
 
 #[derive(Default)]
@@ -82,12 +82,15 @@ pub fn record(level: u32) -> anyhow::Result<()> {
         }
     }
 
-    // One node after the other, so that the logs end at different versions.
-    for node in nodes.iter().rev() {
+    // One log fails before the others, which then get batches that can never be acknowledged.
+    let layout = progress.borrow().config.clone().context("no configuration")?.layout;
+    let first = nodes.iter().find(|node| **node != layout.sequencer.node).context("no node")?;
+    cluster.power_loss(&mut sim, first, true);
+    for _ in 0..40 {
+        step(&mut sim)?;
+    }
+    for node in &nodes {
         cluster.power_loss(&mut sim, node, true);
-        for _ in 0..8 {
-            step(&mut sim)?;
-        }
     }
     ensure!(sim.elapsed() < Duration::from_millis(BEHIND_MS.unsigned_abs()), "it took too long");
 
@@ -119,7 +122,7 @@ pub fn record(level: u32) -> anyhow::Result<()> {
 fn shape(level: u32) -> Shape {
     let mut shape = Shape::default();
     shape.tuning.first_level = level;
-    shape.tuning.storage.flush_delay = Duration::from_secs(2);
+    shape.tuning.storage.flush_delay = Duration::from_secs(4);
     if level == 7 {
         shape.parameters.commit_proxies = 2;
         shape.parameters.resolvers = 2;
