@@ -27,7 +27,7 @@ pub mod marks;
 pub mod nemesis;
 mod operator;
 pub mod record;
-pub mod recording;
+mod recording;
 mod reordering;
 mod report;
 mod run;

@@ -1,8 +1,6 @@
 //! The disks of a cluster at a format level that this release can open, but no longer write. `images/README.md` describes
 //! the files.
 
-pub mod recorder;
-
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -12,13 +10,13 @@ use futures::FutureExt as _;
 use plinth_store::{Batch, Disk as _, DiskDelays, Durability, SimulatedDisk, Table};
 use plinth_system_config::Parameters;
 use plinth_types::{ClusterId, Epoch, Key, NodeId, Value, Version};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 /// The prefixes of the recorded keys. No workload writes them, but the workloads' keys lie between them.
 pub(crate) const PREFIXES: [&str; 3] = ["archive/", "old/", "users/"];
 
 /// A cluster whose nodes all lost their power under writes.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Deserialize)]
 pub(crate) struct Recording {
     pub(crate) format_level: u32,
     pub(crate) cluster: ClusterId,
@@ -31,7 +29,7 @@ pub(crate) struct Recording {
 }
 
 /// Everything on one node's disk.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Deserialize)]
 pub(crate) struct RecordedDisk {
     files: BTreeMap<PathBuf, Value>,
     stores: BTreeMap<PathBuf, Tables>,
@@ -42,7 +40,7 @@ pub(crate) struct RecordedDisk {
 type Tables = BTreeMap<String, Vec<(Value, Value)>>;
 
 /// A user's key, as its last write left it.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Deserialize)]
 pub(crate) struct RecordedKey {
     pub(crate) key: Key,
     pub(crate) value: Value,
@@ -52,7 +50,7 @@ pub(crate) struct RecordedKey {
 }
 
 /// What must become of a recorded key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum KeyKind {
     /// The key stays.
@@ -68,17 +66,14 @@ pub(crate) enum KeyKind {
 impl Recording {
     /// Reads the recording of a format level.
     pub(crate) fn load(level: u32) -> anyhow::Result<Recording> {
-        let path = path(level);
+        let name = format!("images/level-{level}.json.gz");
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(name);
         let read = || -> anyhow::Result<Recording> {
             let text = std::io::read_to_string(GzDecoder::new(std::fs::File::open(&path)?))?;
             Ok(serde_json::from_str(&text)?)
         };
         read().with_context(|| format!("cannot load {}", path.display()))
     }
-}
-
-fn path(level: u32) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("images/level-{level}.json.gz"))
 }
 
 impl RecordedDisk {

@@ -9,7 +9,6 @@ use anyhow::Context as _;
 use clap::{Parser, Subcommand};
 use plinth_test_simulation::campaign::{self, Campaign, Focus, Outcome, Summary};
 use plinth_test_simulation::record::{self, Heading, Record, SeedDraw};
-use plinth_test_simulation::recording::recorder;
 use plinth_test_simulation::scale::{self, Size};
 use plinth_test_simulation::{Scenario, Setup, log_if_asked, parse_point, run};
 
@@ -75,11 +74,6 @@ enum Command {
     },
     /// What clusters of many sizes cost, as tables in Markdown.
     Scale,
-    /// Records the disks of a cluster of a format level in `tests/simulation/images`.
-    RecordImage {
-        /// The format level.
-        level: u32,
-    },
     /// Many seeds, each in a process of its own.
     Campaign {
         /// How many.
@@ -135,7 +129,6 @@ fn main() -> ExitCode {
             let setup = Setup { faults, overtaking, kept_events: events, ..setup };
             one(seed, &control, setup)
         }
-        Command::RecordImage { level } => recorder::record(level).map(|()| true),
         Command::Cost { size, seed } => cost(seed, &size),
         Command::Throughput { size, load } => throughput(&size, load),
         Command::Scale => {
