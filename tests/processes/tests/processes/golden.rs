@@ -168,7 +168,12 @@ fn every_golden_directory_starts_with_its_data_and_configuration() -> Outcome {
             ensure!(config.epoch > epoch, "epoch {} after {epoch}", config.epoch);
             ensure!(config.cluster_id == expected.config.cluster_id);
             ensure!(config.group_id == expected.config.group_id);
-            ensure!(config.coordinators == expected.config.coordinators, "{config:#?}");
+            // Below level 4, the configuration did not have the coordinators' addresses.
+            let mut coordinators = config.coordinators.clone();
+            if level < 4 {
+                coordinators.iter_mut().for_each(|coordinator| coordinator.address = None);
+            }
+            ensure!(coordinators == expected.config.coordinators, "{config:#?}");
             ensure!(config.parameters == served_parameters(&expected), "{config:#?}");
             ensure!(config.users == expected.config.users, "{config:#?}");
             ensure!(config.issuers == expected.config.issuers, "{config:#?}");
