@@ -109,10 +109,7 @@ fn run_cluster(
     let mut sim = world.sim();
     let recording = setup.variant.and_then(Variant::recorded_level).map(Recording::load);
     let recording = recording.transpose()?;
-    let (mut shape, turned) = match &recording {
-        Some(recording) => recorded_shape(&world, setup, recording)?,
-        None => shape(&world, setup),
-    };
+    let (mut shape, turned) = shape(&world, setup, recording.as_ref());
     let backup = setup.has_backup().then(|| Backup::new(&world, &mut shape.tuning, scenario));
     let (history, weather, journal) = (History::default(), Weather::default(), Journal::default());
     let mut cluster = Cluster::new(&world, &shape)?;
@@ -163,14 +160,26 @@ fn run_cluster(
     let mut report = seen.report(seed, setup, nemesis, sim.elapsed())?;
     if let Some(backup) = backup.filter(|_| seen.findings.is_empty()) {
         drop(sim);
-        let (marks, fired) = backup::rebirth(seed, &setup.controls, &backup, &seen.findings)?;
-        // Other marks would count the new cluster's start as if it were part of the run.
-        for (mark, count) in marks.into_iter().filter(|(mark, _)| mark.contains("backup")) {
-            *report.marks.entry(mark).or_default() += count;
-        }
-        (report.fired, report.violations) = (report.fired + fired, seen.findings.all());
+        restore_backup(setup, &backup, &seen.findings, &mut report)?;
     }
     Ok((report, seen.world))
+}
+
+/// Starts a new cluster from the run's backup, and adds the outcome to the report.
+fn restore_backup(
+    setup: &Setup,
+    backup: &Backup,
+    findings: &Findings,
+    report: &mut Report,
+) -> anyhow::Result<()> {
+    let (marks, fired) = backup::rebirth(report.seed, &setup.controls, backup, findings)?;
+    // Other marks would count the new cluster's start as if it were part of the run.
+    for (mark, count) in marks.into_iter().filter(|(mark, _)| mark.contains("backup")) {
+        *report.marks.entry(mark).or_default() += count;
+    }
+    report.fired += fired;
+    report.violations = findings.all();
+    Ok(())
 }
 
 /// Returns the node that a seed may lose: one of the three that have data. No user asks it, since it never responds again.
@@ -179,8 +188,15 @@ fn doomed(seed: u64, cluster: &Cluster) -> Option<NodeId> {
 }
 
 /// Returns the seed's cluster, and the knobs that were turned.
-fn shape(world: &Simulation, setup: &Setup) -> (Shape, Vec<String>) {
+fn shape(world: &Simulation, setup: &Setup, recording: Option<&Recording>) -> (Shape, Vec<String>) {
     let mut shape = setup.shape.clone();
+    if let Some(recording) = recording {
+        shape.nodes = recording.disks.len() as u32;
+        shape.parameters = recording.parameters.clone();
+        let turned = knobs::turn_limits(&*world.random("knobs"), &mut shape);
+        return (shape, turned);
+    }
+
     let mut turned =
         if setup.knobs { knobs::turn(&*world.random("knobs"), &mut shape) } else { vec![] };
 
@@ -193,21 +209,6 @@ fn shape(world: &Simulation, setup: &Setup) -> (Shape, Vec<String>) {
         shape.tuning.first_shards = workloads::random_shards(&*world.random("shards"));
     }
     (shape, turned)
-}
-
-/// The same for a cluster that starts from recorded disks.
-fn recorded_shape(
-    world: &Simulation,
-    setup: &Setup,
-    recording: &Recording,
-) -> anyhow::Result<(Shape, Vec<String>)> {
-    let mut shape = Shape {
-        nodes: u32::try_from(recording.disks.len())?,
-        parameters: recording.parameters.clone(),
-        ..setup.shape.clone()
-    };
-    let turned = knobs::turn_limits(&*world.random("knobs"), &mut shape);
-    Ok((shape, turned))
 }
 
 /// Switches on the fault points that the seed and the setup select.

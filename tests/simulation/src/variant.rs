@@ -73,7 +73,7 @@ impl Variant {
         if part < Variant::Level4 as u64 {
             return Some(Variant::value_variants()[part as usize]);
         }
-        let turn = seed / (SHARE * SHARING) + part;
+        let turn = 3 * (seed / (SHARE * SHARING)) + part;
         Some(OLD_LEVELS[(turn % OLD_LEVELS.len() as u64) as usize])
     }
 
