@@ -133,7 +133,7 @@ test-compose: build ## partition the containers of compose.yaml
 test-image: ## build the image from a fresh clone, and run the tour
 	@tools/test-image
 
-PREVIOUS ?= 187bae95
+PREVIOUS ?= a0978dae
 test-upgrade: setup ## upgrade the previous release under load, and roll it back
 	$(BUILD)
 	@previous=$$(tools/previous-release $(PREVIOUS)) && tools/isolate $(PYTHON) -m upgrade "$$previous" $(PLINTH)

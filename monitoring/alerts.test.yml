@@ -230,24 +230,6 @@ tests:
               summary: 100% of the requests for keys and transactions fail.
               description: See `plinth status` and the gateways' logs.
 
-  - name: a format level below 9 is a ticket once an upgrade should be over
-    interval: 1m
-    input_series:
-      - series: 'plinth_cluster_format_level{instance="gateway"}'
-        values: 7x200 0 7x168 11x20
-      - series: 'plinth_cluster_format_level{instance="starting"}'
-        values: 0x390
-    alert_rule_test:
-      - {eval_time: 5h, alertname: PlinthFormatLevelUnsafe}
-      - eval_time: 365m
-        alertname: PlinthFormatLevelUnsafe
-        exp_alerts:
-          - exp_labels: {severity: ticket}
-            exp_annotations:
-              summary: If-Match can lose updates at format level 7.
-              description: '`plinth status` shows whether the level can be raised.'
-      - {eval_time: 375m, alertname: PlinthFormatLevelUnsafe}
-
   # The remaining tests use Prometheus' default scrape interval.
   - name: scraped once a minute, neither a recovery nor a single bad sample fires any alert
     interval: 1m

@@ -187,16 +187,6 @@ groups:
           summary: The standby is {{ $value | humanizeDuration }} behind its primary.
           description: Run `plinth status` at both clusters. If the primary is lost, see docs/operate/standby.md.
 
-      - alert: PlinthFormatLevelUnsafe
-        # The level is 0 while a gateway does not know it, which must not restart the wait.
-        expr: max(max_over_time(plinth_cluster_format_level[15m]) > 0) < 9
-        # The level stays low for the duration of a rolling upgrade.
-        for: 6h
-        labels: {severity: ticket}
-        annotations:
-          summary: If-Match can lose updates at format level {{ $value }}.
-          description: '`plinth status` shows whether the level can be raised.'
-
       - alert: PlinthCertificateExpires
         expr: min by (node) (plinth_tls_certificate_expiry_timestamp_seconds) - time() < 30 * 86400
         # By default cert-manager renews exactly 30 days ahead. Give it time to do so.

@@ -1,9 +1,8 @@
 """Upgrades three nodes one after the other under load, rolls them back, and upgrades them again.
 
 The previous release founds the cluster and starts a backup. Each release must read all that the other has stored, and
-nothing acknowledged may be lost or applied twice. Then the format level is raised and commits switch to a majority of
-the logs, after which the previous release must refuse the data and leave it intact. Each release also restores the
-backup that both have written.
+nothing acknowledged may be lost or applied twice. Then the format level is raised, after which the previous release
+must refuse the data and leave it intact. Each release also restores the backup that both have written.
 """
 
 import argparse
@@ -52,6 +51,18 @@ def compare(cluster: Cluster, ledger: dict[str, str], what: str) -> None:
     print(f"{what} has all {len(ledger)} acknowledged transactions, each once")
 
 
+def check_findings(cluster: Cluster, absent: int) -> None:
+    """Each remaining gateway must blame the absent node alone, whichever releases it and the director run."""
+    for node in set(NODES) - {absent}:
+
+        def blames_absent_node(node: int = node) -> bool:
+            findings = cluster.insist(node, "/v1/status")["findings"]
+            blamed = {name for finding in findings for name in finding.get("nodes", [])}
+            return blamed == {cluster.names[absent]}
+
+        wait_for(f"{cluster.names[node]} blames only {cluster.names[absent]}", blames_absent_node)
+
+
 def roll(cluster: Cluster, load: Load, executable: Path, name: str) -> None:
     """Moves each node to another release. The second is killed, so that the other release replays its logs."""
     old_level = level(cluster)
@@ -63,6 +74,7 @@ def roll(cluster: Cluster, load: Load, executable: Path, name: str) -> None:
         else:
             cluster.stop(node)
         load.advance()
+        check_findings(cluster, node)
         cluster.start(node)
         cluster.wait_until_ready()
         load.advance()
@@ -131,9 +143,7 @@ def upgrade(cluster: Cluster, new: Path, backup: str) -> list[Backup]:
         early = back_up(cluster, load, contents, user, old, backup)
 
         load.start()
-        majority.check_refusal(cluster)
         raise_level(cluster, load)
-        majority.switch_on(cluster, load)
         majority.freeze_follower(cluster, load)
         user.verify()
         user.replace()

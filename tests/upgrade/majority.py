@@ -1,4 +1,4 @@
-"""An upgraded cluster waits for all logs until its operator switches it to the majority."""
+"""An upgraded cluster commits on a majority of its logs."""
 
 from typing import Any
 
@@ -7,30 +7,9 @@ from harness import require, wait_for
 from .cluster import NODES, Cluster
 from .load import Load
 
-SWITCH = "config", "set", "majority_commit=1"
-
 
 def layout(cluster: Cluster, node: int = 0) -> dict[str, Any]:
     return dict(cluster.insist(node, "/v1/config")["layout"])
-
-
-def check_refusal(cluster: Cluster) -> None:
-    """The previous release could not recover from such a layout, so the switch must wait for the format level."""
-    early = cluster.attempt(*SWITCH)
-    is_refused = early.returncode != 0 and "plinth config raise" in early.stderr
-    require(is_refused, f"the majority was not refused for its format level: {early.stdout}{early.stderr}")
-
-
-def switch_on(cluster: Cluster, load: Load) -> None:
-    config = cluster.insist(0, "/v1/config")
-    is_on = config["parameters"].get("majority_commit") or config["layout"].get("majority")
-    require(not is_on, "the cluster has switched to the majority by itself")
-
-    cluster.run(*SWITCH)
-    wait_for("the layout commits on a majority", lambda: layout(cluster).get("majority"))
-    load.advance()
-    cluster.wait_until_ready()
-    print("commits wait for a majority of the logs")
 
 
 def find_follower(cluster: Cluster, current: dict[str, Any]) -> int:

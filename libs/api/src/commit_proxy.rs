@@ -61,13 +61,13 @@ pub struct Assignment {
     /// committed one.
     #[serde(default)]
     pub is_only_proxy: bool,
-    /// Whether each transaction gets its own version. The last one of a batch gets the batch's version.
+    /// Must be true. Release 0.4.0 clears this and the next two fields for epochs below format level 13.
     #[serde(default)]
     pub unique_versions: bool,
-    /// Whether the epoch's entries have `row_fields`, and the mutations that carry such fields are accepted.
+    /// Must be true.
     #[serde(default)]
     pub row_fields: bool,
-    /// Whether values of more than 100,000 bytes are accepted.
+    /// Must be true.
     #[serde(default)]
     pub large_values: bool,
     /// Whether commits and read versions wait for a majority of each tag's logs, and not for all logs.

@@ -111,6 +111,14 @@ impl NodeReport {
         living.map(|worker| worker.format_level).fold(self.format_level, Option::min)
     }
 
+    /// Returns true if a process on the node runs a release that does not read `level`. A worker that has not announced
+    /// itself yet does not count.
+    #[must_use]
+    pub fn runs_release_below(&self, level: u32) -> bool {
+        let mut announced = self.workers.iter().filter_map(|worker| worker.format_level);
+        self.format_level < Some(level) || announced.any(|read| read < level)
+    }
+
     /// What the node can run.
     #[must_use]
     pub fn supply(&self) -> NodeSupply {

@@ -13,9 +13,6 @@ pub use crate::foreman::Handover;
 /// The longest handover.
 pub const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Releases that support this format level take part in a handover, whatever level the cluster is at.
-const FIRST_LEVEL: u32 = 17;
-
 /// Returns the stopping nodes, whose leadership and roles are to move to the other nodes in `reports`.
 ///
 /// # Errors
@@ -31,9 +28,6 @@ pub fn nodes_to_vacate(
     }
 
     staying.retain(|report| config.node_state(&report.node) != NodeState::Removed);
-    if let Some(old) = staying.iter().find(|report| report.format_level < Some(FIRST_LEVEL)) {
-        return Err(format!("{} runs an earlier release", old.node));
-    }
 
     // A recovery needs both majorities.
     let stays = |service: &ServiceRef| staying.iter().any(|report| report.node == service.node);

@@ -76,7 +76,6 @@ pub fn refused(error: &IssuerError) -> Problem {
         IssuerError::Url => (ErrorCode::InvalidRequest, "jwks"),
         IssuerError::Subject(_) => (ErrorCode::InvalidRequest, "subjects"),
         IssuerError::Limit { .. } => (ErrorCode::LimitExceeded, "issuer"),
-        IssuerError::Level { .. } => (ErrorCode::Unsatisfiable, "level"),
     };
     Problem::new(code, error.to_string()).with("field", field)
 }

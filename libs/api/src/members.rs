@@ -137,9 +137,7 @@ pub fn refused(error: &MembersError) -> Problem {
         | MembersError::UnderWay { .. }
         | MembersError::TooFar(_)
         | MembersError::NoMajority { .. }
-        | MembersError::Level { .. }
-        | MembersError::Invalid(_)
-        | MembersError::Unwritable(_) => ErrorCode::Unsatisfiable,
+        | MembersError::Invalid(_) => ErrorCode::Unsatisfiable,
     };
     Problem::new(code, error.to_string()).with("field", "service")
 }

@@ -101,8 +101,7 @@ pub fn refused(error: &NodeStateError) -> Problem {
         | NodeStateError::Remaining { .. }
         | NodeStateError::Needed { .. }
         | NodeStateError::NoOther { .. }
-        | NodeStateError::SmallTeam { .. }
-        | NodeStateError::Unwritable { .. } => ErrorCode::Unsatisfiable,
+        | NodeStateError::SmallTeam { .. } => ErrorCode::Unsatisfiable,
     };
     Problem::new(code, error.to_string()).with("field", "node")
 }

@@ -196,7 +196,7 @@ pub fn refused(error: &ShardError) -> Problem {
     let code = match error {
         ShardError::Invalid(_) => ErrorCode::InvalidRequest,
         ShardError::Unknown(_) => ErrorCode::NotFound,
-        ShardError::Impossible(_) | ShardError::Level(_) => ErrorCode::Unsatisfiable,
+        ShardError::Impossible(_) => ErrorCode::Unsatisfiable,
     };
     Problem::new(code, error.to_string())
 }

@@ -10,7 +10,19 @@ use plinth_system_config::{Recorded, StorageTeam};
 use plinth_types::{Epoch, NodeId, ServiceRef, StoreId, Tag, Version, Zone};
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::check::DamageKind;
+/// The way in which a replica failed the check, from the least to the most serious.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema,
+)]
+#[serde(rename_all = "snake_case")]
+pub enum DamageKind {
+    /// The replica's disk or engine returned an error.
+    Unreadable,
+    /// The replica differs from the majority of its team.
+    Differs,
+    /// The replicas differ, and no majority shows which is right.
+    NoMajority,
+}
 
 /// A fault that an epoch continues with. Later releases may add kinds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]

@@ -12,15 +12,13 @@ use plinth_api::{CallError, ErrorCode, Nothing, Problem, Target, coordinator};
 use plinth_runtime::Scope;
 use plinth_service::{KnownCoordinators, Peers};
 use plinth_system_config::backup::Backups;
-use plinth_system_config::{Feature, Service, SystemConfig};
+use plinth_system_config::{Feature, SERVED_LEVEL, Service, SystemConfig};
 use plinth_types::{Epoch, KeyRange, Pid, Tag};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::ClientError;
 
-/// The lowest format level at which this client uses a cluster.
-const LOWEST_SERVED_LEVEL: u32 = 17;
 /// How long the director may hold a long poll.
 const POLL: Duration = Duration::from_secs(10);
 /// How long a coordinator may take to say who the director is.
@@ -103,13 +101,13 @@ impl Topology {
     /// A cluster that accepts no commits yet passes, because its first recovery may be about to raise the level.
     pub(crate) fn check_level(&self) -> Result<(), ClientError> {
         let level = self.live.recorded.config.format_level;
-        if level >= LOWEST_SERVED_LEVEL || !self.live.accepting_commits {
+        if level >= SERVED_LEVEL || !self.live.accepting_commits {
             return Ok(());
         }
 
         let detail = format!(
-            "the cluster is at format level {level}, and this client needs {LOWEST_SERVED_LEVEL}: once every node runs \
-             release 0.3.0 or later, run `plinth config raise {LOWEST_SERVED_LEVEL}`"
+            "the cluster is at format level {level}, and this client needs {SERVED_LEVEL}: once every node runs \
+             release 0.3.0 or later, run `plinth config raise {SERVED_LEVEL}`"
         );
         Err(ClientError::Refused(Box::new(Problem::new(ErrorCode::Unsatisfiable, detail))))
     }

@@ -30,7 +30,7 @@ pub use bootstrap::{BootstrapSource, BootstrapStatus, Rejected};
 pub use change::accounts::{Account, AccountChange, ROOT_USER};
 pub use change::client_trust::{ClientTrustChange, ClientTrustError};
 pub use change::issuers::{IssuerError, has_private_key};
-pub use change::level::{LevelError, NotReading, Readers, UNSAID_LEVEL};
+pub use change::level::{LevelError, NotReading, Readers};
 pub use change::members::{MembersError, MembersStep, check_majority};
 pub use change::nodes::NodeStateError;
 pub use change::parameters::{
@@ -52,7 +52,7 @@ pub use format::level_names::{
     MEMBERS_LEVEL, SERVICE_SHARD_LEVEL, SHARDS_LEVEL, STAGED_RESTORE_LEVEL, SUBJECTS_LEVEL,
     UNIQUE_VERSIONS_LEVEL, USERS_LEVEL, VERSIONS_LEVEL,
 };
-pub use format::migration::{FORMAT_LEVEL, MigrationError};
+pub use format::migration::{FORMAT_LEVEL, MigrationError, PREVIOUS_RELEASE_LEVEL, SERVED_LEVEL};
 pub use format::rows::{
     recorded_from_rows, shards_from_rows, system_changes, system_mutations, system_rows,
 };

@@ -23,7 +23,6 @@ impl ByTag {
         verdicts: &[Verdict],
         mut numbering: Numbering,
         shards: &ShardMap,
-        row_fields: bool,
     ) -> ByTag {
         let (mut by_tag, mut attempts) = (ByTag::default(), CommittedAttempts::default());
         for ((_, transaction), verdict) in transactions.iter_mut().zip(verdicts) {
@@ -32,9 +31,7 @@ impl ByTag {
                 if let Some(attempt) = transaction.take_attempt() {
                     attempts.add(attempt, stamp, numbering.batch);
                 }
-                if row_fields {
-                    name_leases(&mut transaction.mutations);
-                }
+                name_leases(&mut transaction.mutations);
 
                 // The members of a group lead up to its version, with one mutation each.
                 let mut mutations = std::mem::take(&mut transaction.mutations).into_iter();
@@ -102,7 +99,7 @@ impl ByTag {
 mod tests {
     use super::*;
     use plinth_api::commit_proxy::{CommitRequest, GroupCommitRequest};
-    use plinth_types::{CommitAttempt, Epoch, Key, KeyRange};
+    use plinth_types::{CommitAttempt, Epoch, Key, KeyRange, Versionstamp};
 
     fn set(key: &str) -> Mutation {
         Mutation::Set { key: key.into(), value: "v".into() }
@@ -152,11 +149,15 @@ mod tests {
         let mut batch = groups.map(|group| (Ticket(0), group.unwrap()));
         let verdicts = [Verdict::Conflict, Verdict::Commit];
         let shards = ShardMap(vec![(Key::default(), Tag(1))]);
-        let numbering = Numbering::from_first(Some(Version(296)), Version(300));
-        let written = ByTag::committed(&mut batch, &verdicts, numbering, &shards, true);
+        let numbering = Numbering::new(Version(300), 5);
+        let written = ByTag::committed(&mut batch, &verdicts, numbering, &shards);
 
         let mut attempts = CommittedAttempts::default();
-        attempts.add(CommitAttempt(7), numbering.stamp(4), Version(300));
+        attempts.add(
+            CommitAttempt(7),
+            Versionstamp { version: Version(300), index: 0 },
+            Version(300),
+        );
         let row = attempts.into_mutation(Version(300)).unwrap();
         let mutations = vec![set("c"), set("d"), set("c"), row];
         let earlier =
@@ -186,10 +187,14 @@ mod tests {
         let mut batch = [attempt(7, "a", true), attempt(8, "b", true), attempt(9, "c", false)];
         let verdicts = [Verdict::Conflict, Verdict::Commit, Verdict::Commit];
         let shards = ShardMap(vec![(Key::default(), Tag(1))]);
-        let numbering = Numbering::from_first(Some(Version(298)), Version(300));
-        let written = ByTag::committed(&mut batch, &verdicts, numbering, &shards, true);
+        let numbering = Numbering::new(Version(300), 3);
+        let written = ByTag::committed(&mut batch, &verdicts, numbering, &shards);
         let mut attempts = CommittedAttempts::default();
-        attempts.add(CommitAttempt(8), numbering.stamp(1), Version(300));
+        attempts.add(
+            CommitAttempt(8),
+            Versionstamp { version: Version(299), index: 0 },
+            Version(300),
+        );
         let own = Mutation::Set { key: CommitAttempt(9).key(Version(1)), value: "s".into() };
         let row = attempts.into_mutation(Version(300)).unwrap();
         let mutations = vec![set("b"), set("c"), own, row];

@@ -25,7 +25,6 @@ const LATE: Duration = Duration::from_millis(50);
 
 /// The only proxy of an epoch does as one of several, which is no fault, or one of several as the only one.
 pub(crate) fn on_assignment(runtime: &Runtime, assignment: &mut Assignment) {
-    assignment.unique_versions &= !runtime.fault("commit_proxy.shared_version");
     assignment.majority |= runtime.fault("commit_proxy.assumes_majority");
     if assignment.is_only_proxy {
         assignment.is_only_proxy = !runtime.fault("commit_proxy.as_one_of_several");
@@ -52,8 +51,23 @@ pub(crate) fn on_commit(runtime: &Runtime, transaction: &mut Transaction) {
     }
 }
 
+/// Every client of a batch is told the version of the first.
+fn share_version(runtime: &Runtime, commands: &mut [Command]) {
+    let mut first = None;
+    for command in commands {
+        if let Command::AnswerCommit { result: Ok(committed), .. } = command {
+            let shared = *first.get_or_insert(committed.version);
+            if shared != committed.version && runtime.fault("commit_proxy.shared_version") {
+                committed.version = shared;
+            }
+        }
+    }
+}
+
 /// No empty batch goes out; and as it counts as under way, no other follows it.
 pub(crate) fn on_commands(runtime: &Runtime, mut commands: Vec<Command>) -> Vec<Command> {
+    share_version(runtime, &mut commands);
+
     let empty = commands.iter().find_map(|command| match command {
         Command::Begin { batch, tickets, .. } if tickets.is_empty() => Some(*batch),
         _ => None,

@@ -75,7 +75,7 @@ mod tests {
         let keys = [Key::from("a"), Key::from("b"), Key::from("c"), Key::from("d").lease_row()];
         let mut batch = keys.map(clearing);
         let verdicts = [Verdict::Commit, Verdict::Commit, Verdict::Conflict, Verdict::Commit];
-        let numbering = Numbering::from_first(Some(Version(10)), Version(13));
+        let numbering = Numbering::new(Version(13), 4);
         assert_eq!(record(&mut batch[2..], &verdicts[2..], numbering), None);
         assert_eq!(record(&mut batch, &verdicts, numbering), Some(Version(11)));
 
@@ -88,7 +88,7 @@ mod tests {
     #[test]
     fn clearing_the_row_counts_as_a_change() {
         let mut batch = [clearing(Key::from_static(LAST_CHANGE_KEY))];
-        let numbering = Numbering::from_first(None, Version(13));
+        let numbering = Numbering::new(Version(13), 1);
         assert_eq!(record(&mut batch, &[Verdict::Commit], numbering), Some(Version(13)));
     }
 }

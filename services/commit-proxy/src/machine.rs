@@ -155,12 +155,6 @@ impl CommitProxy {
             return Err(Refusal::Closed(epoch));
         }
 
-        // Every log and storage of the epoch must understand the transaction's format.
-        transaction.check_level(served.members.row_fields, served.members.large_values)?;
-        if transaction.members > 1 && !served.members.unique_versions {
-            return Err(Refusal::Group { why: "this epoch's transactions share their versions" });
-        }
-
         served.admission.accept(now, ticket, transaction, &limits, &mut served.batches)
     }
 
@@ -186,7 +180,7 @@ impl CommitProxy {
         let Some(found) = served.batches.get_mut(batch) else { return vec![] };
 
         // A response that does not fit the chain of versions cannot be skipped: the next batch would wait for this one.
-        let needed = Numbering::versions_needed(&served.members, found.len());
+        let needed = Numbering::versions_needed(found.len());
         let Some(place) = served.versions.accept(answer, self.now, needed) else {
             let peer = served.members.sequencer.service.clone();
             let detail = format!("answered ({}, {})", answer.prev, answer.version);
@@ -453,7 +447,7 @@ impl ServedEpoch {
         now: Duration,
         commands: &mut Vec<Command>,
     ) {
-        let needed = Numbering::versions_needed(&self.members, batch.len());
+        let needed = Numbering::versions_needed(batch.len());
         let place = self.versions.take_reserved(now, needed);
         let request = match place {
             Some(_) => None,
@@ -492,6 +486,9 @@ fn check_assignment(assignment: &Assignment) -> Result<(), Refusal> {
     let Assignment { recovery_version, first_version, resolvers, logs, shards, .. } = assignment;
     let problem = if first_version <= recovery_version {
         format!("first_version {first_version} must be above recovery_version {recovery_version}")
+    } else if !(assignment.unique_versions && assignment.row_fields && assignment.large_values) {
+        "the cluster's format level is too low for this release: run `plinth config raise`"
+            .to_owned()
     } else if resolvers.is_empty() {
         "resolvers must not be empty".to_owned()
     } else if logs.is_empty() {

@@ -4,8 +4,6 @@ use plinth_api::resolver::Verdict;
 use plinth_api::{ErrorCode, FenceError, Problem};
 use plinth_types::Epoch;
 
-use crate::transaction::TransactionError;
-
 /// Why a request is refused. But for [`Refusal::Unknown`] it had no effect and never will.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
@@ -21,9 +19,6 @@ pub enum Refusal {
     /// The epoch is not open to clients yet.
     #[error("epoch {0} does not accept commits yet: its recovery goes on")]
     Closed(Epoch),
-    /// The transaction needs a higher format level than the epoch began with.
-    #[error(transparent)]
-    Level(#[from] TransactionError),
     /// A group cannot commit now, but some of its members might.
     #[error("commit the members of this group one by one: {why}")]
     Group {
@@ -87,7 +82,6 @@ impl Refusal {
         match self {
             Refusal::EpochFence(error) => Problem::from(*error).code,
             Refusal::Assignment { .. } => ErrorCode::InvalidRequest,
-            Refusal::Level(error) => Problem::from(error.clone()).code,
             Refusal::Group { .. } => ErrorCode::Unsatisfiable,
             Refusal::Closed(_) => ErrorCode::NotReady,
             Refusal::Full { .. } | Refusal::Throttled => ErrorCode::Overloaded,
@@ -102,9 +96,6 @@ impl Refusal {
 
 impl From<Refusal> for Problem {
     fn from(refusal: Refusal) -> Problem {
-        match refusal {
-            Refusal::Level(error) => error.into(),
-            other => Problem::new(other.code(), other.to_string()),
-        }
+        Problem::new(refusal.code(), refusal.to_string())
     }
 }

@@ -47,9 +47,9 @@ pub(crate) fn assignment(epoch: Epoch) -> Assignment {
         shards: ShardMap::initial(),
         peer_timeout_ms: 1_000,
         is_only_proxy: false,
-        unique_versions: false,
-        row_fields: false,
-        large_values: false,
+        unique_versions: true,
+        row_fields: true,
+        large_values: true,
         majority: false,
         records_last_change: false,
     }

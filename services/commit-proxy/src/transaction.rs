@@ -7,7 +7,6 @@ use plinth_api::commit_proxy::{
 };
 use plinth_api::resolver::Footprint;
 use plinth_api::{ErrorCode, Problem};
-use plinth_system_config::Feature;
 use plinth_types::{
     BACKUP_KEYS, CommitAttempt, ETCD_KEYS, IDEMPOTENCY_KEYS, KEY_LIMIT, Key, KeyRange,
     LARGE_VALUE_LIMIT, LEASE_KEYS, Mutation, TRANSACTION_APPENDS, TRANSACTION_LIMIT,
@@ -92,12 +91,6 @@ pub enum TransactionError {
         /// What is wrong with it.
         reason: &'static str,
     },
-    /// The transaction restores a header that the epoch's storages would not keep.
-    #[error(
-        "restore_row needs an epoch that began at format level {level}: run `plinth config raise {level}`",
-        level = Feature::RowFields.level()
-    )]
-    NoRowFields,
     /// Something is too large.
     #[error("{field} has {actual} bytes, and may have {limit}")]
     Limit {
@@ -139,7 +132,6 @@ impl From<TransactionError> for Problem {
             TransactionError::Members => {
                 Problem::new(ErrorCode::InvalidRequest, detail).with("field", "members")
             }
-            TransactionError::NoRowFields => Problem::new(ErrorCode::Unsatisfiable, detail),
             TransactionError::EmptyRange { field }
             | TransactionError::Stamp { field }
             | TransactionError::Header { field, .. } => {
@@ -255,31 +247,6 @@ impl Transaction {
             return Err(TransactionError::Members);
         }
         Ok(Transaction { members, is_divisible, ..Transaction::validate(commit)? })
-    }
-
-    /// Checks the limits that depend on the format level at which the epoch began.
-    ///
-    /// # Errors
-    /// The first mutation that needs a feature which the epoch lacks.
-    pub fn check_level(
-        &self,
-        row_fields: bool,
-        large_values: bool,
-    ) -> Result<(), TransactionError> {
-        if self.system || (row_fields && large_values) {
-            return Ok(());
-        }
-        for (index, mutation) in self.mutations.iter().enumerate() {
-            if !row_fields && matches!(mutation, Mutation::RestoreRow { .. }) {
-                return Err(TransactionError::NoRowFields);
-            }
-            if !large_values {
-                limit(value_bytes(mutation), VALUE_LIMIT, &|| {
-                    format!("mutations[{index}]'s value")
-                })?;
-            }
-        }
-        Ok(())
     }
 
     /// What the transaction costs a storage, in bytes. It does not change when versionstamps are filled in.

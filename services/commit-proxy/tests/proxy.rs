@@ -92,8 +92,9 @@ async fn version(
     played.step("version").await;
     Ok(Json(played.story(|story| {
         let prev = story.newest;
-        story.newest = if prev == RV { FIRST } else { prev.plus(10) };
-        CommitVersion { prev, version: story.newest, reserved: story.newest }
+        let version = if prev == RV { FIRST } else { prev.plus(10) };
+        story.newest = version.plus(request.reserve);
+        CommitVersion { prev, version, reserved: story.newest }
     })))
 }
 
@@ -247,9 +248,9 @@ impl World {
             shards: ShardMap::initial(),
             peer_timeout_ms,
             is_only_proxy: false,
-            unique_versions: false,
-            row_fields: false,
-            large_values: false,
+            unique_versions: true,
+            row_fields: true,
+            large_values: true,
             majority,
             records_last_change: false,
         };

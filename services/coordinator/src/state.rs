@@ -107,7 +107,7 @@ pub(crate) enum Command {
     },
     /// Records a configuration.
     Record(RecordRequest),
-    /// Records a configuration by its difference from the recorded one. Only from [`Feature::ConfigDeltas`] on.
+    /// Records a configuration by its difference from the recorded one.
     RecordDelta {
         /// The sender's epoch.
         epoch: Epoch,
@@ -145,8 +145,7 @@ pub(crate) enum Command {
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         events: Vec<ClusterEvent>,
     },
-    /// Raises the format level while no epoch is ready. Only once every coordinator is known to know this
-    /// command: one that does not can't read the log any more.
+    /// Raises the format level while no epoch is ready.
     Raise {
         /// The number of the configuration that is changed.
         expected: ConfigVersion,
@@ -260,8 +259,7 @@ impl ClusterState {
     /// entry is a delta if possible. Should this state be stale, applying the delta fails as the request itself would.
     pub(crate) fn command_for(&self, request: RecordRequest) -> Command {
         let base = self.recorded.as_ref().filter(|it| {
-            it.config.supports(Feature::ConfigDeltas)
-                && Some(it.config.config_version) == request.expected
+            Some(it.config.config_version) == request.expected
                 && it.stamp() < request.recorded.stamp()
         });
         let Some(base) = base.filter(|_| request.recorded.check_shards().is_ok()) else {
@@ -536,7 +534,7 @@ impl ClusterState {
         recorded: &Recorded,
         members: &'a Memberships,
     ) -> Option<&'a BTreeSet<ServiceRef>> {
-        // An earlier level can't name two, and its directors know nothing of it.
+        // Raft's log may still have entries of a level that cannot name two, which must have their original effect.
         let named = recorded.config.memberships();
         let is_unnamed = |membership: &&BTreeSet<ServiceRef>| !named.contains(membership);
         let needed = members.iter().chain(&self.moving);

@@ -21,7 +21,6 @@ use plinth_api::{ErrorCode, Nothing};
 use plinth_service::{
     Answer, ChangeRequest, FENCED, Failure, Json, Query, Routes, SharedRoutes, changed, operations,
 };
-use plinth_telemetry::current_traceparent;
 use plinth_types::{Epoch, Incarnation};
 use serde_json::value::RawValue;
 use tokio::time::{Instant, timeout};
@@ -159,8 +158,7 @@ async fn appoint(handle: DirectorHandle, appointment: Appointment) -> Answer<Not
         return Err(Failure::new(ErrorCode::InvalidRequest, "epoch: the first epoch is 1"));
     }
     let asked = appointment.epoch;
-    // A coordinator of release 0.3.0 traces this request instead of naming its span.
-    let traceparent = appointment.traceparent.clone().or_else(current_traceparent);
+    let traceparent = appointment.traceparent.clone();
     let accepted = Accepted {
         appointment,
         traceparent,

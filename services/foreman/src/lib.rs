@@ -28,6 +28,7 @@ mod removal;
 mod resources;
 pub mod spawner;
 mod stop_wait;
+mod upgrade;
 pub mod workers;
 
 use std::sync::Arc;
@@ -68,6 +69,16 @@ async fn run(host: Host, config: Config, disk: Arc<dyn Disk>, spawner: Arc<dyn S
         Ok(directory) => directory,
         Err(error) => return exit(&error),
     };
+
+    // A supervisor should retry after a refusal, because the other nodes may be about to stop.
+    let known = match directory.coordinators(&*disk) {
+        Ok(heard) => heard.targets(&config.coordinators),
+        Err(error) => return exit(&error),
+    };
+    if let Err(refusal) = upgrade::check(&context, &known).await {
+        return Exit::failure(refusal.to_string());
+    }
+
     let (sender, inbox) = mpsc::channel(config::QUEUE);
     let directory_path = config.directory.clone();
     let begun = Driver::begin(context.clone(), config, directory, &disk, spawner, sender.clone());

@@ -122,7 +122,6 @@ struct ServedEpoch {
     /// For how many versions writes are remembered.
     window: u64,
     /// True if each transaction has its own version, instead of sharing that of its batch.
-    unique_versions: bool,
     /// The newest batch decided; RV before the first.
     newest: Version,
     /// The version of the last accepted write to each range of keys.
@@ -177,7 +176,6 @@ impl Resolver {
             recovery_version: recovery,
             first_version: first,
             window: assignment.window_versions,
-            unique_versions: assignment.unique_versions,
             newest: recovery,
             history: ConflictSet::new(first),
             waiting: BTreeMap::new(),
@@ -293,8 +291,7 @@ impl ServedEpoch {
 
         // Writes are noted at their own versions. A client may read at the version of its last commit, and must not
         // conflict with that commit.
-        let step = u64::from(self.unique_versions);
-        let earlier = step * (transactions.len() as u64).saturating_sub(1);
+        let earlier = (transactions.len() as u64).saturating_sub(1);
         let first = version.minus(earlier).max(self.newest.plus(1));
 
         let mut budget = BATCH_BUDGET;
@@ -316,7 +313,7 @@ impl ServedEpoch {
             // The rest of this batch must already conflict with a winner's writes.
             if verdict == Verdict::Commit {
                 for range in &footprint.writes {
-                    self.history.insert(range, first.plus(step * index).min(version));
+                    self.history.insert(range, first.plus(index).min(version));
                 }
             }
             verdicts.push(verdict);

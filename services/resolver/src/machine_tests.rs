@@ -15,7 +15,7 @@ fn assignment(epoch: Epoch) -> Assignment {
         first_version: FIRST,
         range: KeyRange::all(),
         window_versions: WINDOW,
-        unique_versions: false,
+        unique_versions: true,
     }
 }
 
@@ -134,15 +134,15 @@ fn early_batches_wait_for_the_chain() {
 fn a_batch_that_comes_again_gets_the_same_verdicts() {
     let mut resolver = serving();
     let conflicting = vec![transaction(FIRST, "a", "a"), transaction(FIRST, "a", "a")];
-    let first = resolver.resolve(Ticket(1), batch(RV, at(1), conflicting.clone()));
+    let first = resolver.resolve(Ticket(1), batch(RV, at(2), conflicting.clone()));
     let expected = verdicts(first);
     assert_eq!(expected, [Verdict::Commit, Verdict::Conflict]);
-    let again = resolver.resolve(Ticket(2), batch(RV, at(1), conflicting));
+    let again = resolver.resolve(Ticket(2), batch(RV, at(2), conflicting));
     assert_eq!(verdicts(again), expected);
     // While it waits, both callers are answered in the end.
-    assert_eq!(resolver.resolve(Ticket(3), batch(at(2), at(3), vec![])), []);
-    assert_eq!(resolver.resolve(Ticket(4), batch(at(2), at(3), vec![])), []);
-    assert_eq!(resolver.resolve(Ticket(5), batch(at(1), at(2), vec![])).len(), 3);
+    assert_eq!(resolver.resolve(Ticket(3), batch(at(3), at(4), vec![])), []);
+    assert_eq!(resolver.resolve(Ticket(4), batch(at(3), at(4), vec![])), []);
+    assert_eq!(resolver.resolve(Ticket(5), batch(at(2), at(3), vec![])).len(), 3);
 }
 
 #[test]

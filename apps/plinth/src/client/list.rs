@@ -277,20 +277,4 @@ mod tests {
             assert!(server.join().unwrap().iter().all(|it| it.contains("&consistency=stale&")));
         });
     }
-
-    #[test]
-    fn keys_are_listed_with_values_if_the_gateway_knows_no_other_way() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let ask = AskArgs { url: listener.local_addr().unwrap().to_string(), ..AskArgs::default() };
-        let page = json!({"version": "1", "items": [{"key": "a", "value": "red"}]});
-        let responses = [Some((400, json!({"code": "invalid_request"}))), Some((200, page))];
-        std::thread::scope(|scope| {
-            let server = scope.spawn(|| serve(&listener, &responses));
-            let mut pages = Listing::new(&ask, &Key::default(), None, false).keys_only();
-            let items = pages.next().unwrap().unwrap().items;
-            assert!(matches!(items[..], [Entry::Key(ListedKey { value_bytes: 3, .. })]));
-            let requests = server.join().unwrap();
-            assert!(requests[0].contains("keys_only") && !requests[1].contains("keys_only"));
-        });
-    }
 }

@@ -194,12 +194,6 @@ impl From<RowChanges> for ChangesAnswer {
     }
 }
 
-impl From<ChangesAnswer> for RowChanges {
-    fn from(ChangesAnswer { changes, version, more }: ChangesAnswer) -> RowChanges {
-        RowChanges { changes: changes.into_iter().map(RowChange::from).collect(), version, more }
-    }
-}
-
 /// `POST /v1/key_rows`.
 pub const READ_KEY_ROWS: Endpoint<KeyRowsRequest, KeyRowsAnswer> =
     Endpoint::linked_post("/v1/key_rows");

@@ -15,7 +15,8 @@ use super::survey::newest_epoch_start;
 use super::{Doubt, EPOCH_GAP, Held, Inputs, Keeper, Manifest};
 use crate::{
     ANONYMOUS, Coordinator, Feature, Layout, LogEntry, NodeEntry, Parameters, Policies, Recorded,
-    ResolverEntry, ShardMap, StorageMember, StorageTeam, SystemConfig, User, VersionMarks,
+    ResolverEntry, SERVED_LEVEL, ShardMap, StorageMember, StorageTeam, SystemConfig, User,
+    VersionMarks,
 };
 
 type Worker<'a> = (&'a Manifest, &'a Held);
@@ -65,8 +66,16 @@ pub(super) fn rebuild(
             return Err(format!("no responding storage holds tag {tag}"));
         }
     }
-    let format_level = format_level(&storages, &tags, &mut doubts);
-    let users = closed_users(format_level, &mut doubts)?;
+
+    // The level never goes down, so a lower one comes from a storage that was away.
+    let levels = storages.iter().filter_map(|(_, held)| held.format_level);
+    let format_level = levels.fold(SERVED_LEVEL, u32::max);
+
+    // The lost configuration may have had users. One user without grants keeps the data closed.
+    let anonymous = ANONYMOUS.parse::<UserName>().map_err(|error| error.to_string())?;
+    let users = BTreeMap::from([(anonymous, User::default())]);
+    doubts.push(Doubt::UsersLost);
+
     doubt_storages(&storages, newest, &mut doubts);
     let epoch = logs.iter().chain(&storages).map(|(_, held)| held.epoch).fold(newest, Epoch::max);
     // Every coordinator picks the same node.
@@ -77,8 +86,7 @@ pub(super) fn rebuild(
     }
 
     // If the logs then prove unusable, a second manual recovery needs this to avoid a new era.
-    let epoch_start =
-        newest_epoch_start(inputs).filter(|_| Feature::VersionMarks.is_in(format_level));
+    let epoch_start = newest_epoch_start(inputs);
 
     let config = SystemConfig {
         cluster_id: inputs.cluster_id,
@@ -116,14 +124,7 @@ pub(super) fn rebuild(
 /// Returns the parameters of a new cluster of this size, as far as the format level can store them.
 fn default_parameters(format_level: u32, nodes: usize) -> Parameters {
     let majority_commit = u32::from(Feature::MajorityCommit.is_in(format_level));
-    let new = Parameters { majority_commit, ..Parameters::of_new_cluster() };
-    if Feature::AutomaticReplication.is_in(format_level) {
-        new.founded_on(nodes)
-    } else if Feature::AutomaticSizes.is_in(format_level) {
-        Parameters { automatic_replication: 0, ..new }
-    } else {
-        Parameters::default()
-    }
+    Parameters { majority_commit, ..Parameters::of_new_cluster() }.founded_on(nodes)
 }
 
 /// Adds a doubt for each storage that is behind the others, or ahead of the logs' `newest` epoch.
@@ -142,30 +143,6 @@ fn doubt_storages(storages: &[Worker<'_>], newest: Epoch, doubts: &mut Vec<Doubt
             epoch: held.generation,
         },
     ));
-}
-
-/// Returns the cluster's format level. A higher one would shut out the nodes that still run an earlier release.
-fn format_level(storages: &[Worker<'_>], tags: &BTreeSet<Tag>, doubts: &mut Vec<Doubt>) -> u32 {
-    // The level never goes down, so a lower one comes from a storage that was away.
-    if let Some(level) = storages.iter().filter_map(|(_, held)| held.format_level).max() {
-        return level;
-    }
-    // Take the lowest level that can serve whatever rows and shards these storages have.
-    let has_reshaped = tags.iter().any(|tag| *tag > Tag(1));
-    let level =
-        if has_reshaped { Feature::Shards.level() } else { Feature::UniqueVersions.level() };
-    doubts.push(Doubt::AssumedLevel(level));
-    level
-}
-
-/// The lost configuration may have had users, if its level allowed them. One user without grants keeps the data closed.
-fn closed_users(level: u32, doubts: &mut Vec<Doubt>) -> Result<BTreeMap<UserName, User>, String> {
-    if !Feature::Users.is_in(level) {
-        return Ok(BTreeMap::new());
-    }
-    doubts.push(Doubt::UsersLost);
-    let anonymous = ANONYMOUS.parse::<UserName>().map_err(|error| error.to_string())?;
-    Ok(BTreeMap::from([(anonymous, User::default())]))
 }
 
 /// The layout of an epoch whose logs these are. What keeps nothing is named on `node`, and recruited anew.

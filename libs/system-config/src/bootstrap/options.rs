@@ -16,7 +16,7 @@ use super::{
     BootstrapSource, Decision, Floor, ForemanReport, Inputs, Keeper, Known, Missing, decide, logs,
     manifests,
 };
-use crate::{Feature, Recorded, Resumption, Stamp};
+use crate::{Recorded, Resumption, Stamp};
 
 /// What may be lost, or is not known. Each is a sentence for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,8 +51,6 @@ pub enum Doubt {
     DefaultParameters,
     /// The users are not known, so only the administrator will have access.
     UsersLost,
-    /// No storage has recorded the format level, so this one is used.
-    AssumedLevel(u32),
     /// A log that an earlier epoch has left is not used.
     OlderLog {
         /// The log.
@@ -122,10 +120,6 @@ impl fmt::Display for Doubt {
             Doubt::UsersLost => f.write_str(
                 "any users and issuers are lost, so only the administrator will have access to keys: set any authorities and \
                  revoked certificates with `plinth certs clients set` and add the users again, or open the cluster to everyone with `plinth users remove anonymous`",
-            ),
-            Doubt::AssumedLevel(level) => write!(
-                f,
-                "the format level is unknown and becomes {level}; `plinth status` shows whether it can be raised"
             ),
             Doubt::OlderLog { log, epoch, newest } => write!(
                 f,
@@ -247,9 +241,8 @@ pub fn recovery_option(inputs: &Inputs, now_ms: u64) -> Result<RecoveryOption, N
         (Some(Arc::new(rebuilt.0)), None, BootstrapSource::Manifests)
     };
 
-    // Only a configuration that can record the loss may avoid a new era.
-    let can_record = recorded.as_ref().is_some_and(|it| it.config.supports(Feature::VersionMarks));
-    let start = newest_epoch_start(inputs).filter(|_| can_record);
+    // A cluster that begins anew takes a new era.
+    let start = newest_epoch_start(inputs).filter(|_| recorded.is_some());
     let resumption =
         may_lose_commits.then(|| Resumption::after_loss(newest_version(inputs), start, now_ms));
     let mut floor = floor(inputs);

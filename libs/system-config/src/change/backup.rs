@@ -10,9 +10,7 @@ use super::backup_error::BackupError;
 use super::standby::{self, PrimarySettings, StandbyChange};
 use crate::model::backup::{Backups, Continuous, IMPORT_PREFIX, Location, Origin, Restore};
 use crate::model::standby::Tenure;
-use crate::{
-    Authentication, ClientTrust, Feature, Issuer, Recorded, Role, SystemConfig, Unsupported, User,
-};
+use crate::{Authentication, ClientTrust, Feature, Issuer, Recorded, Role, SystemConfig, User};
 
 /// The shortest retention period, in milliseconds.
 pub const LEAST_RETENTION_MS: u64 = 1_000;
@@ -175,22 +173,18 @@ impl BackupChange {
     }
 }
 
-/// Validates the interval between uploads for a cluster of a format level.
+/// Validates the interval between uploads.
 ///
 /// # Errors
 /// [`BackupError::Invalid`].
-pub fn check_interval(interval_ms: Option<u64>, level: u32) -> Result<(), BackupError> {
+pub fn check_interval(interval_ms: Option<u64>) -> Result<(), BackupError> {
     let (least, most) = INTERVAL_MS.into_inner();
-    let why = match interval_ms {
-        Some(it) if !INTERVAL_MS.contains(&it) => {
-            format!("interval_ms is {it}, but must be from {least} to {most}")
-        }
-        Some(_) if !Feature::BackupInterval.is_in(level) => {
-            Unsupported { feature: Feature::BackupInterval, level }.to_string()
-        }
-        _ => return Ok(()),
-    };
-    Err(BackupError::Invalid(why))
+    match interval_ms {
+        Some(interval) if !INTERVAL_MS.contains(&interval) => Err(BackupError::Invalid(format!(
+            "interval_ms is {interval}, but must be from {least} to {most}"
+        ))),
+        _ => Ok(()),
+    }
 }
 
 /// Imported keys have no history, so reads and watches must not begin earlier. An existing origin keeps its timeline, which
@@ -218,7 +212,7 @@ fn start(
     interval_ms: Option<u64>,
 ) -> Result<(), BackupError> {
     location.check()?;
-    check_interval(interval_ms, config.format_level)?;
+    check_interval(interval_ms)?;
     if retention_ms < LEAST_RETENTION_MS {
         let why = format!("retention_ms must be at least {LEAST_RETENTION_MS}");
         return Err(BackupError::Invalid(why));

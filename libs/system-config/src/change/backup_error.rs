@@ -20,7 +20,7 @@ pub enum BackupError {
     /// The change is for a standby.
     #[error("this cluster is not a standby")]
     NoStandby,
-    /// The cluster's format level is too low.
-    #[error("{}", Unsupported { feature: Feature::Backups, level: *.0 })]
+    /// The cluster's format level cannot store a standby.
+    #[error("{}", Unsupported { feature: Feature::Standbys, level: *.0 })]
     Level(u32),
 }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use plinth_types::UserName;
 use serde_json::Value;
 
-use crate::{Feature, Issuer, Recorded, Unsupported};
+use crate::{Issuer, Recorded};
 
 /// Issuers of a cluster at most.
 const ISSUERS: usize = 20;
@@ -47,9 +47,6 @@ pub enum IssuerError {
     /// A subject pattern is malformed.
     #[error("the subject {0:?} must not be empty or contain more than one *")]
     Subject(String),
-    /// Releases of before do not know them.
-    #[error(transparent)]
-    Level(Unsupported),
 }
 
 impl Recorded {
@@ -80,10 +77,7 @@ impl Recorded {
         if *issuers == self.config.issuers {
             return Ok(None);
         }
-        let is_simple = issuer.is_none_or(|it| it.jwks.is_none() && it.subjects.is_empty());
-        let feature = if is_simple { Feature::Users } else { Feature::Subjects };
-        next.number_after(self)
-            .map_err(|level| IssuerError::Level(Unsupported { feature, level }))?;
+        next.config.config_version = self.config.config_version.next();
         Ok(Some(next))
     }
 }

@@ -9,12 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use plinth_types::NodeId;
 
-use crate::{FORMAT_LEVEL, NodeState, Recorded, encode_stored};
-
-/// What a release reads that does not say so: the newest level when releases began to say it.
-pub const UNSAID_LEVEL: u32 = 3;
-
-const _: () = assert!(UNSAID_LEVEL <= FORMAT_LEVEL, "no release before this one wrote more");
+use crate::{FORMAT_LEVEL, NodeState, Recorded, SystemConfig};
 
 /// The nodes that report, each with the highest level that all of its processes say they read; none
 /// where one does not say.
@@ -27,10 +22,8 @@ pub enum NotReading {
     /// It says so.
     #[error("reads up to level {0}")]
     UpTo(u32),
-    /// One of its processes runs a release that does not say, or has not announced itself yet.
-    #[error(
-        "has a process that does not say what it reads, which counts as level {UNSAID_LEVEL}: run the same release everywhere"
-    )]
+    /// One of its processes has not announced itself yet.
+    #[error("has a process that does not say what it reads: retry once it has started")]
     Unsaid,
     /// Nobody knows what it would read when it comes back.
     #[error(
@@ -66,21 +59,6 @@ pub enum LevelError {
         /// Which nodes, and why; never empty.
         nodes: Vec<(NodeId, NotReading)>,
     },
-    /// While no epoch is ready the coordinators record it themselves, in words that a release does not
-    /// know that does not say what it reads.
-    #[error(
-        "no epoch is ready, and coordinators of an older release could not read the order: {}",
-        list(.0)
-    )]
-    NotNow(Vec<(NodeId, NotReading)>),
-    /// It could not be written.
-    #[error("the configuration could not be written at format level {level}: {reason}")]
-    Unwritable {
-        /// What was asked for.
-        level: u32,
-        /// What stands in the way.
-        reason: String,
-    },
 }
 
 fn list(nodes: &[(NodeId, NotReading)]) -> String {
@@ -92,8 +70,20 @@ impl Readers {
     fn fault(&self, node: &NodeId, level: u32) -> Option<NotReading> {
         match self.0.get(node) {
             None => Some(NotReading::Silent),
-            Some(None) => (level > UNSAID_LEVEL).then_some(NotReading::Unsaid),
+            Some(None) => Some(NotReading::Unsaid),
             Some(Some(reads)) => (level > *reads).then_some(NotReading::UpTo(*reads)),
+        }
+    }
+}
+
+impl<S> SystemConfig<S> {
+    /// Raises the level, unless it is higher already. A default that the old level implied becomes a parameter, so that
+    /// programs keep their meaning.
+    pub fn raise_to(&mut self, level: u32) {
+        let was_legacy = self.has_legacy_versionstamps();
+        self.format_level = self.format_level.max(level);
+        if was_legacy && !self.has_legacy_versionstamps() {
+            self.parameters.legacy_versionstamps = 1;
         }
     }
 }
@@ -134,33 +124,15 @@ impl Recorded {
         if !nodes.is_empty() {
             return Err(LevelError::Unreadable { level, nodes });
         }
-        let next = self.with_format_level(level);
-        encode_stored(&next.config)
-            .map_err(|error| LevelError::Unwritable { level, reason: error.to_string() })?;
-        Ok(Some(next))
+        Ok(Some(self.with_format_level(level)))
     }
 
-    /// Whether every node knows the order that the coordinators record while no epoch is ready.
-    ///
-    /// # Errors
-    /// The nodes of which that is not known.
-    pub fn check_order_is_known(&self, readers: &Readers) -> Result<(), LevelError> {
-        let unsaid = |node: &&NodeId| readers.0.get(*node) == Some(&None);
-        let nodes = self.reading_nodes(readers).into_iter().filter(unsaid);
-        let nodes: Vec<_> = nodes.map(|node| (node.clone(), NotReading::Unsaid)).collect();
-        if nodes.is_empty() { Ok(()) } else { Err(LevelError::NotNow(nodes)) }
-    }
-
-    /// The next configuration at another level. A default that the old level implied becomes a parameter, so that
-    /// programs keep their meaning.
+    /// Returns the next configuration, at a higher level.
     #[must_use]
     pub fn with_format_level(&self, level: u32) -> Recorded {
         let mut next = self.clone();
         next.config.config_version = self.config.config_version.next();
-        next.config.format_level = level;
-        if self.config.has_legacy_versionstamps() && !next.config.has_legacy_versionstamps() {
-            next.config.parameters.legacy_versionstamps = 1;
-        }
+        next.config.raise_to(level);
         next
     }
 

@@ -9,10 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use plinth_types::{NodeId, ServiceKind, ServiceRef, Zone};
 
-use crate::{
-    Coordinator, Feature, Invalid, NodeEntry, NodeState, Recorded, SystemConfig, Unsupported,
-    encode_stored, names_of,
-};
+use crate::{Coordinator, Invalid, NodeEntry, NodeState, Recorded, SystemConfig, names_of};
 
 /// The most members. Each further one makes every change slower, and none was ever of use.
 const MOST_MEMBERS: usize = 9;
@@ -94,32 +91,14 @@ pub enum MembersError {
         /// The members that don't answer.
         silent: String,
     },
-    /// Releases of before could not read it.
-    #[error("{}", Unsupported { feature: Feature::Members, level: *.level })]
-    Level {
-        /// The cluster's level.
-        level: u32,
-    },
     /// The configuration would make no sense.
     #[error(transparent)]
     Invalid(#[from] Invalid),
-    /// It could not be written.
-    #[error("the configuration could not be written: {0}")]
-    Unwritable(String),
 }
 
 fn list(members: &BTreeSet<ServiceRef>) -> String {
     let names: Vec<String> = members.iter().map(ToString::to_string).collect();
     names.join(", ")
-}
-
-impl Coordinator {
-    /// What a level can say of it.
-    #[must_use]
-    pub fn at_level(self, level: u32) -> Coordinator {
-        let address = self.address.filter(|_| Feature::Members.is_in(level));
-        Coordinator { address, ..self }
-    }
 }
 
 impl<S> SystemConfig<S> {
@@ -213,12 +192,8 @@ impl Recorded {
     }
 
     fn check_order(&self, service: &ServiceRef) -> Result<(), MembersError> {
-        let level = self.config.format_level;
         if service.kind() != ServiceKind::Coordinator {
             return Err(MembersError::WrongKind(service.clone()));
-        }
-        if !Feature::Members.is_in(level) {
-            return Err(MembersError::Level { level });
         }
         Ok(())
     }
@@ -227,7 +202,7 @@ impl Recorded {
     /// it did not know those: `seen` is what is known of nodes that report.
     ///
     /// # Errors
-    /// It would make no sense, or could not be written.
+    /// It would make no sense.
     pub fn with_members(
         &self,
         coordinators: Vec<Coordinator>,
@@ -246,7 +221,6 @@ impl Recorded {
         config.coordinators = coordinators;
         config.next_coordinators = next_coordinators;
         next.validate_after(self)?;
-        encode_stored(&next.config).map_err(|error| MembersError::Unwritable(error.to_string()))?;
         Ok(next)
     }
 }

@@ -8,7 +8,7 @@
 use plinth_types::{NodeId, ServiceKind, ServiceRef};
 
 use super::parameters::unsatisfied;
-use crate::{ChangeError, NodeEntry, NodeState, Recorded, Supply, SystemConfig, encode_stored};
+use crate::{ChangeError, NodeEntry, NodeState, Recorded, Supply, SystemConfig};
 
 /// The fewest members of a config team that can do without one of them: a change is confirmed by a
 /// majority of the team before it and after, and by nobody who leaves.
@@ -61,14 +61,6 @@ pub enum NodeStateError {
         /// How many members the team has.
         members: usize,
     },
-    /// Releases of before could not read it.
-    #[error("the order could not be written at format level {level}: {reason}")]
-    Unwritable {
-        /// The cluster's level.
-        level: u32,
-        /// What stands in the way.
-        reason: String,
-    },
 }
 
 fn list(services: &[ServiceRef]) -> String {
@@ -118,12 +110,7 @@ impl Recorded {
             (_, NodeState::Draining) => self.check_spare(node, supply)?,
             (_, NodeState::InUse) => {}
         }
-        let next = self.with_node(node, NodeEntry { standing, ..entry });
-        encode_stored(&next.config).map_err(|error| NodeStateError::Unwritable {
-            level: next.config.format_level,
-            reason: error.to_string(),
-        })?;
-        Ok(Some(next))
+        Ok(Some(self.with_node(node, NodeEntry { standing, ..entry })))
     }
 
     /// The next configuration, which differs in one node alone.

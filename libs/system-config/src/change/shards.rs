@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use plinth_types::{Key, NodeId, Tag};
 use serde::{Deserialize, Serialize};
 
-use crate::{BOUNDARY_BYTES, Feature, MOST_SHARDS, Move, NodeEntry, Recorded, Unsupported};
+use crate::{BOUNDARY_BYTES, MOST_SHARDS, Move, NodeEntry, Recorded};
 
 /// A request to change shards. Each is idempotent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -59,9 +59,6 @@ pub enum ShardError {
     /// The cluster's present state does not allow it.
     #[error("{0}")]
     Impossible(String),
-    /// The cluster's format level is too low.
-    #[error("{}", Unsupported { feature: Feature::Shards, level: *.0 })]
-    Level(u32),
 }
 
 impl Recorded {
@@ -91,7 +88,7 @@ impl Recorded {
         if next == *self {
             return Ok(None);
         }
-        next.number_after(self).map_err(ShardError::Level)?;
+        next.config.config_version = self.config.config_version.next();
         Ok(Some(next))
     }
 

@@ -112,7 +112,7 @@ pub enum UserError {
         /// The limit.
         limit: usize,
     },
-    /// Releases of before would let everybody in.
+    /// The cluster's format level is too low.
     #[error(transparent)]
     Level(Unsupported),
 }
@@ -169,9 +169,8 @@ impl Recorded {
         if next.config.users.len() > USERS {
             return Err(UserError::TooMany { what: "too many users".to_owned(), limit: USERS });
         }
-        let feature = if name.is_simple() { Feature::Users } else { Feature::Subjects };
         next.number_after(self)
-            .map_err(|level| UserError::Level(Unsupported { feature, level }))?;
+            .map_err(|level| UserError::Level(Unsupported { feature: Feature::Roles, level }))?;
         Ok(Some(next))
     }
 

@@ -10,10 +10,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::migration::{downgrade, upgrade};
+use super::migration::{check_fields, upgrade};
 use crate::{
-    Directory, Envelope, EnvelopeError, FORMAT_LEVEL, MigrationError, Recorded, Service,
-    ShardSummary, SystemConfig, UnknownPid,
+    Directory, Envelope, EnvelopeError, FORMAT_LEVEL, MigrationError, Recorded, SERVED_LEVEL,
+    Service, ShardSummary, SystemConfig, UnknownPid,
 };
 
 /// Why a configuration can't be written.
@@ -186,7 +186,9 @@ pub fn decode(bytes: &[u8], directory: &Directory) -> Result<SystemConfig<Servic
 /// A level that can't be written, or shards that the configuration does not sum up.
 pub fn encode_stored<T: Stored>(value: &T) -> Result<Bytes, EncodeError> {
     value.check()?;
-    let level = value.level();
+
+    // An operator can change an older configuration if its first recovery is blocked. No earlier release reads that.
+    let level = value.level().max(SERVED_LEVEL);
     if level > FORMAT_LEVEL {
         return Err(EncodeError::NewerLevel { level, newest: FORMAT_LEVEL });
     }
@@ -195,7 +197,7 @@ pub fn encode_stored<T: Stored>(value: &T) -> Result<Bytes, EncodeError> {
     }
     let mut body = serde_json::to_value(value).map_err(EncodeError::Json)?;
     if let Some(config) = T::config_in(&mut body) {
-        downgrade(config, level)?;
+        check_fields(config, level)?;
     }
     Envelope::seal(T::FORMAT, level, &body).map_err(EncodeError::Json)
 }

@@ -1,6 +1,7 @@
 //! The table of format levels: which level enables which feature.
 //!
-//! Code names a [`Feature`], and only this table and the migrations know the numbers.
+//! Code names a [`Feature`], and only this table and the migrations know the numbers. Every cluster that serves has the
+//! features up to [`SERVED_LEVEL`](crate::SERVED_LEVEL), so only code that reads older data asks for those.
 
 use crate::SystemConfig;
 
@@ -163,14 +164,7 @@ impl Feature {
     /// Returns true if the feature is fixed for an epoch, so that enabling it needs a recovery.
     #[must_use]
     pub const fn begins_epoch(self) -> bool {
-        matches!(
-            self,
-            Feature::UniqueVersions
-                | Feature::RowFields
-                | Feature::LargeValues
-                | Feature::VersionMarks
-                | Feature::LastChange
-        )
+        matches!(self, Feature::LastChange)
     }
 }
 
@@ -193,12 +187,6 @@ impl<S> SystemConfig<S> {
     #[must_use]
     pub const fn has_legacy_versionstamps(&self) -> bool {
         !self.supports(Feature::AppendedVersionstamps) || self.parameters.legacy_versionstamps != 0
-    }
-
-    /// Returns true if each transaction has its own version. Below that level, those of a batch share one.
-    #[must_use]
-    pub const fn has_unique_versions(&self) -> bool {
-        self.supports(Feature::UniqueVersions)
     }
 }
 

@@ -14,7 +14,7 @@ const LOSS_MARGIN: u64 = 1_000_000_000_000;
 /// A clock that is further behind the start of an epoch is not trusted.
 const MAX_CLOCK_SKEW_MS: u64 = 86_400_000;
 
-/// The versions that a manual recovery needs and leaves. Empty below format level 16.
+/// The versions that a manual recovery needs and leaves. Empty in a configuration from before format level 16.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct VersionMarks {
     /// The start of the layout's epoch.

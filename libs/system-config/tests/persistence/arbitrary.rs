@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use plinth_system_config::{
     Coordinator, Directory, FORMAT_LEVEL, Feature, Grant, Issuer, JoiningMember, Layout, LogEntry,
-    MEMBERS_LEVEL, NodeEntry, NodeState, Parameters, Permission, Policies, Recorded, ResolverEntry,
-    Service, ShardMap, StorageMember, StorageTeam, SystemConfig, TokenHash, USERS_LEVEL, User,
+    NodeEntry, NodeState, Parameters, Permission, Policies, Recorded, ResolverEntry, Service,
+    ShardMap, StorageMember, StorageTeam, SystemConfig, TokenHash, User,
 };
 use plinth_types::{
     ClusterId, ConfigVersion, Epoch, GroupId, Incarnation, Key, KeyRange, NodeId, Pid, ServiceKind,
@@ -168,31 +168,12 @@ pub(crate) fn recorded() -> impl Strategy<Value = Recorded> {
     let shards = vec((keys(), tags()), 0..5).prop_map(ShardMap);
     let ids = (any::<[u128; 2]>(), 0..=FORMAT_LEVEL, any::<[u64; 2]>());
     (ids, coordinators, parameters(), node_entries(), (users(), issuers()), layouts(), shards)
-        .prop_map(|(ids, coordinators, mut parameters, mut nodes, users, mut layout, shards)| {
-            let (mut users, mut issuers) = users;
+        .prop_map(|(ids, coordinators, parameters, nodes, users, layout, shards)| {
+            let (mut users, issuers) = users;
             let ([cluster, group], format_level, [epoch, config_version]) = ids;
-            let (mut coordinators, mut next_coordinators) = coordinators;
+            let (coordinators, next_coordinators) = coordinators;
             if !Feature::SaltedUsers.is_in(format_level) {
                 users.values_mut().for_each(|user| user.salt = None);
-            }
-            if format_level < USERS_LEVEL {
-                users.clear();
-                issuers.clear();
-            }
-            if format_level < 5 {
-                parameters.legacy_versionstamps = 0;
-            }
-            if format_level < MEMBERS_LEVEL {
-                next_coordinators.clear();
-                coordinators.iter_mut().for_each(|coordinator| coordinator.address = None);
-            }
-            if format_level < 3 {
-                nodes.values_mut().for_each(|entry| entry.standing = NodeState::InUse);
-            }
-            if format_level < 2 {
-                // What earlier levels can't say.
-                parameters.storage_lost_ms = Parameters::default().storage_lost_ms;
-                layout.storage_teams.iter_mut().for_each(|team| team.joining.clear());
             }
             let config = SystemConfig {
                 backups: Default::default(),

@@ -1,6 +1,6 @@
 //! `logs`, `commit_proxies` and `config_team` follow the number of nodes unless they were set.
 
-use plinth_system_config::{ChangeError, NodeEntry, NodeState, Parameters, Recorded};
+use plinth_system_config::{NodeEntry, NodeState, Parameters, Recorded};
 use plinth_types::{ServiceKind, Zone};
 
 use crate::change::{changes, nodes};
@@ -138,14 +138,9 @@ fn size_that_was_set_stays_until_it_is_made_automatic_again() {
 }
 
 #[test]
-fn existing_cluster_keeps_its_sizes_and_needs_level_12_to_change_that() {
-    let mut recorded = samples::recorded(2, 5);
+fn existing_cluster_keeps_its_sizes() {
+    let recorded = samples::recorded(2, 5);
     assert_eq!(recorded.resized(&nodes(12)), recorded.config.parameters);
-    recorded.config.format_level = 11;
-    for name in ["automatic_logs", "automatic_commit_proxies", "automatic_config_team"] {
-        let errors = recorded.propose(&changes(&[(name, 1)]), &nodes(3)).unwrap_err();
-        assert!(matches!(errors[..], [ChangeError::Unwritable { level: 11, .. }]), "{errors:?}");
-    }
 }
 
 #[test]
@@ -173,14 +168,9 @@ fn single_node_keeps_one_copy_until_there_are_three() {
 }
 
 #[test]
-fn replication_that_was_set_stays_and_needs_level_17_to_become_automatic() {
+fn replication_that_was_set_stays() {
     let mut recorded = cluster(1).with_parameters(Parameters::of_new_cluster().founded_on(1));
     let set = recorded.propose(&changes(&[("replication", 1)]), &nodes(1)).unwrap();
     recorded.config.parameters = set.parameters;
     assert_eq!(recorded.resized(&nodes(3)).replication, 1);
-
-    recorded.config.format_level = 16;
-    let errors =
-        recorded.propose(&changes(&[("automatic_replication", 1)]), &nodes(3)).unwrap_err();
-    assert!(matches!(errors[..], [ChangeError::Unwritable { level: 16, .. }]), "{errors:?}");
 }

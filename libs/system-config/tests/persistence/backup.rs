@@ -74,22 +74,20 @@ fn only_a_new_destination_begins_a_timeline() {
 }
 
 #[test]
-fn the_interval_is_bounded_and_needs_level_12() {
+fn the_interval_is_bounded() {
     let change = |interval_ms| BackupChange::Start {
         location: Location { url: "s3://a".to_owned(), ..Location::default() },
         retention_ms: 5_000,
         interval_ms: Some(interval_ms),
     };
-    let mut recorded = samples::recorded(2, 5);
+    let recorded = samples::recorded(2, 5);
     let accepted = [999, 1_000, 30_000, 30_001].map(|it| recorded.with_backup(&change(it)).is_ok());
     assert_eq!(accepted, [false, true, true, false]);
-    recorded.config.format_level = 11;
-    assert!(recorded.with_backup(&change(5_000)).unwrap_err().to_string().contains("level 12"));
 }
 
 #[test]
-fn secrets_relative_paths_and_old_levels_are_refused() {
-    let mut recorded = samples::recorded(2, 5);
+fn secrets_and_relative_paths_are_refused() {
+    let recorded = samples::recorded(2, 5);
     for url in [
         "s3://key:secret@bucket",
         "s3://bucket?token=secret",
@@ -104,8 +102,6 @@ fn secrets_relative_paths_and_old_levels_are_refused() {
             "{url}: {error}"
         );
     }
-    recorded.config.format_level = 9;
-    assert_eq!(start(&recorded, "s3://a", 5_000), Err(BackupError::Level(9)));
 }
 
 #[test]

@@ -8,7 +8,8 @@ use plinth_system_config::bootstrap::{
     Obstacle, decide, recovery_option,
 };
 use plinth_system_config::{
-    BootstrapSource, EpochStart, FORMAT_LEVEL, Parameters, Resumption, ShardMap, encode_stored,
+    BootstrapSource, EpochStart, FORMAT_LEVEL, Parameters, Resumption, SERVED_LEVEL, ShardMap,
+    encode_stored,
 };
 use plinth_types::{ConfigVersion, Epoch, ServiceKind, Tag, Version};
 
@@ -172,7 +173,10 @@ fn row_6_nothing_readable_is_for_the_operator() {
     assert_eq!(option.members, coordinators());
     let recorded = option.recorded.unwrap();
     let config = &recorded.config;
-    assert_eq!(config.parameters, Parameters::default());
+    assert_eq!(
+        config.parameters,
+        Parameters { majority_commit: 0, ..Parameters::of_new_cluster() }
+    );
     assert_eq!(config.stamp().epoch, Epoch(6));
     assert!(config.config_version > ConfigVersion(6));
     // The logs have taken up epoch 5, and are locked as logs of that one.
@@ -262,12 +266,12 @@ fn a_rebuilt_configuration_keeps_the_format_level() {
         let option = recovery_option(&inputs, 0).unwrap();
         let recorded = option.recorded.unwrap();
         encode_stored(&*recorded).unwrap();
-        (recorded.config.format_level, option.doubts.contains(&Doubt::AssumedLevel(9)))
+        recorded.config.format_level
     };
     for level in 1..=FORMAT_LEVEL {
-        assert_eq!(rebuilt([Some(level - 1), Some(level), None]), (level, false));
+        assert_eq!(rebuilt([Some(level - 1), Some(level), None]), level.max(SERVED_LEVEL));
     }
-    assert_eq!(rebuilt([None; 3]), (9, true));
+    assert_eq!(rebuilt([None; 3]), SERVED_LEVEL);
 }
 
 #[test]
@@ -317,7 +321,7 @@ fn only_a_founding_that_may_lose_commits_begins_an_era() {
 }
 
 #[test]
-fn a_rebuilt_configuration_resumes_by_the_newest_epoch_start_if_its_level_allows() {
+fn a_rebuilt_configuration_resumes_by_the_newest_epoch_start() {
     const DAY_MS: u64 = 86_400_000;
     let resumption = |level| {
         let mut inputs = only_logs(&corrupt());
@@ -333,7 +337,6 @@ fn a_rebuilt_configuration_resumes_by_the_newest_epoch_start_if_its_level_allows
         (option.resumption.unwrap(), kept.map(|start| start.unix_ms / DAY_MS))
     };
     assert_eq!(resumption(16), (Resumption::Floor(Version(7_100_000_000_000)), Some(90)));
-    assert_eq!(resumption(15), (Resumption::Era(Version::ZERO.next_era()), None));
 }
 
 #[test]

@@ -79,9 +79,9 @@ fn every_problem_names_its_parameter() {
 #[test]
 fn what_an_older_release_could_not_read_is_refused() {
     let mut recorded = samples::recorded(2, 5);
-    recorded.config.format_level = 1;
-    let all = refused(&recorded, &[("storage_lost_ms", 5_000)], &nodes(3));
-    assert!(all[0].1.contains("format level 1"), "{all:?}");
+    recorded.config.format_level = 19;
+    let all = refused(&recorded, &[("majority_commit", 1)], &nodes(3));
+    assert!(all[0].1.contains("format level 19"), "{all:?}");
     assert!(recorded.propose(&changes(&[("failure_timeout_ms", 500)]), &nodes(3)).is_ok());
 }
 

@@ -111,13 +111,12 @@ fn a_level_that_this_release_does_not_know_is_not_written() {
 }
 
 #[test]
-fn an_older_level_is_written_while_the_cluster_is_at_it() {
+fn a_level_that_no_longer_serves_is_written_in_the_form_of_the_lowest_that_does() {
     let mut recorded = samples::recorded(1, 1);
     recorded.config.format_level = 0;
     let bytes = encode_stored(&recorded).unwrap();
     let text = String::from_utf8(bytes.to_vec()).unwrap();
-    assert!(text.contains("\"level\":0") && text.contains("\"proxies\""), "{text}");
-    assert!(!text.contains("policies"), "{text}");
+    assert!(text.contains("\"level\":17") && text.contains("\"commit_proxies\""), "{text}");
     assert_eq!(decode_stored::<Recorded>(&bytes).unwrap(), recorded);
 }
 

@@ -166,7 +166,7 @@ fn users() -> BTreeMap<UserName, User> {
     [(name("anonymous"), everybody), (name("worker"), worker)].into()
 }
 
-const CONFIGS: [&[u8]; 24] = [
+const CONFIGS: [&[u8]; 25] = [
     include_bytes!("../golden/config-level-0.json"),
     include_bytes!("../golden/config-level-1.json"),
     include_bytes!("../golden/config-level-2.json"),
@@ -191,8 +191,9 @@ const CONFIGS: [&[u8]; 24] = [
     include_bytes!("../golden/config-level-21.json"),
     include_bytes!("../golden/config-level-22.json"),
     include_bytes!("../golden/config-level-23.json"),
+    include_bytes!("../golden/config-level-24.json"),
 ];
-const RECORDED: [&[u8]; 24] = [
+const RECORDED: [&[u8]; 25] = [
     include_bytes!("../golden/recorded-level-0.json"),
     include_bytes!("../golden/recorded-level-1.json"),
     include_bytes!("../golden/recorded-level-2.json"),
@@ -217,6 +218,7 @@ const RECORDED: [&[u8]; 24] = [
     include_bytes!("../golden/recorded-level-21.json"),
     include_bytes!("../golden/recorded-level-22.json"),
     include_bytes!("../golden/recorded-level-23.json"),
+    include_bytes!("../golden/recorded-level-24.json"),
 ];
 
 #[test]

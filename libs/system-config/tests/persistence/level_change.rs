@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use plinth_system_config::{
-    Envelope, FORMAT_LEVEL, LevelError, NodeState, NotReading, Readers, Recorded, UNSAID_LEVEL,
+    Envelope, FORMAT_LEVEL, LevelError, NodeState, NotReading, Readers, Recorded, SERVED_LEVEL,
     decode_stored, encode_stored,
 };
 use plinth_types::NodeId;
@@ -45,7 +45,7 @@ fn every_level_is_raised_to_every_higher_one_and_written_at_it() {
             next.validate_after(&before).unwrap();
             let bytes = encode_stored(&next.config).unwrap();
             let envelope = Envelope::open(&bytes, "plinth.system-config", FORMAT_LEVEL).unwrap();
-            assert_eq!(envelope.level(), to);
+            assert_eq!(envelope.level(), to.max(SERVED_LEVEL));
             assert_eq!(decode_stored::<Recorded>(&encode_stored(&next).unwrap()).unwrap(), next);
             // Nothing else is another.
             let mut expected = before.clone();
@@ -95,17 +95,11 @@ fn every_node_that_can_not_read_it_is_named_with_the_reason() {
 }
 
 #[test]
-fn a_node_that_does_not_say_counts_as_one_of_the_level_before_that_was_said() {
-    let readers = readers(&[None, Some(FORMAT_LEVEL), None]);
-    assert!(at_level(0).raised(UNSAID_LEVEL, &readers, &nobody()).unwrap().is_some());
-    let newest = at_level(0).raised(FORMAT_LEVEL, &readers, &nobody());
-    assert_eq!(newest.is_ok(), FORMAT_LEVEL == UNSAID_LEVEL);
-    // The coordinators' own record of the order is one that it does not know.
-    let LevelError::NotNow(nodes) = at_level(0).check_order_is_known(&readers).unwrap_err() else {
-        panic!("another error")
-    };
-    assert_eq!(nodes, [(node(1), NotReading::Unsaid), (node(3), NotReading::Unsaid)]);
-    assert_eq!(at_level(0).check_order_is_known(&all()), Ok(()));
+fn a_node_with_a_process_that_has_not_announced_itself_blocks_the_change() {
+    let readers = readers(&[None, Some(FORMAT_LEVEL), Some(FORMAT_LEVEL)]);
+    let error = refused(&at_level(SERVED_LEVEL), FORMAT_LEVEL, &readers);
+    let nodes = vec![(node(1), NotReading::Unsaid)];
+    assert_eq!(error, LevelError::Unreadable { level: FORMAT_LEVEL, nodes });
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use plinth_system_config::{
-    Coordinator, MEMBERS_LEVEL, MembersError, MembersStep, NodeEntry, NodeState, Problem, Recorded,
+    Coordinator, MembersError, MembersStep, NodeEntry, NodeState, Problem, Recorded,
     check_majority, decode_stored, encode_stored, names_of,
 };
 use plinth_types::{ServiceKind, ServiceRef, Zone};
@@ -97,20 +97,6 @@ fn what_can_not_be_is_refused_with_the_reason() {
     let many: Vec<u32> = (1..=9).collect();
     let error = recorded(&many, &[]).joining(&member(10)).unwrap_err();
     assert_eq!(error, MembersError::TooMany { members: 9 });
-}
-
-#[test]
-fn a_cluster_at_an_earlier_level_refuses() {
-    let mut old = samples::recorded(5, 9);
-    old.config.format_level = MEMBERS_LEVEL - 1;
-    for refused in [old.joining(&member(4)), old.leaving(&name(3), false)] {
-        assert_eq!(refused, Err(MembersError::Level { level: MEMBERS_LEVEL - 1 }));
-    }
-    let unwritable = old.with_members(members(&[1, 2, 3]), members(&[1, 2]), &BTreeMap::new());
-    assert!(matches!(unwritable, Err(MembersError::Unwritable(_))), "{unwritable:?}");
-    // What it can say, it says.
-    let plain = members(&[1, 2, 3]).into_iter().map(|member| member.at_level(MEMBERS_LEVEL - 1));
-    assert!(old.with_members(plain.collect(), vec![], &BTreeMap::new()).is_ok());
 }
 
 #[test]

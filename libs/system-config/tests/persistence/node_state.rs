@@ -150,14 +150,10 @@ fn a_report_changes_no_order() {
 }
 
 #[test]
-fn an_order_is_written_at_level_3_and_no_lower() {
-    let mut recorded = samples::recorded(2, 5);
+fn an_order_is_stored() {
+    let recorded = samples::recorded(2, 5);
     let next = order(&recorded, 3, NodeState::Draining, 4);
     assert_eq!(decode_stored::<Recorded>(&encode_stored(&next).unwrap()).unwrap(), next);
-    recorded.config.format_level = 2;
-    let error = refused(&recorded, 3, NodeState::Draining, 4);
-    assert!(matches!(error, NodeStateError::Unwritable { level: 2, .. }), "{error}");
-    assert!(error.to_string().contains("node-3"), "{error}");
 }
 
 #[test]

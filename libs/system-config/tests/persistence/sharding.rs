@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use plinth_system_config::{
-    Move, NodeEntry, Recorded, SERVICE_SHARD_LEVEL, ShardChange, ShardError,
+    Feature, Move, NodeEntry, Recorded, SERVED_LEVEL, ShardChange, ShardError,
 };
 use plinth_types::{Key, NodeId, Tag};
 use proptest::prelude::*;
@@ -103,12 +103,12 @@ fn only_shards_on_the_same_storages_merge() {
 }
 
 #[test]
-fn the_first_split_at_level_12_separates_the_service_keys() {
+fn the_first_split_or_the_first_recovery_of_older_shards_separates_the_service_keys() {
     let mut old = recorded(7, 42);
-    old.config.format_level = SERVICE_SHARD_LEVEL - 1;
+    old.config.format_level = Feature::ServiceShard.level() - 1;
     let mut old = settled(carried_out(&old, ShardChange::Split(keys(&["m"]))));
     assert_eq!((old.shards.service_shard(), old.can_reshape()), (None, false));
-    old.config.format_level = SERVICE_SHARD_LEVEL;
+    old.config.raise_to(SERVED_LEVEL);
     let upgraded = settled(reshaped(old));
     let new = settled(carried_out(&recorded(7, 42), ShardChange::Split(keys(&["m"]))));
     assert!(!recorded(7, 42).can_reshape(), "a single shard needs no other");
@@ -135,7 +135,7 @@ fn the_first_split_at_level_12_separates_the_service_keys() {
 
 #[test]
 fn impossible_orders_are_refused() {
-    let mut sample = recorded(7, 42);
+    let sample = recorded(7, 42);
     let refusal = |sample: &Recorded, change| order(sample, change).unwrap_err().to_string();
     let moving =
         |tag, from, to| ShardChange::Move { tag: Tag(tag), from: node(from), to: node(to) };
@@ -155,8 +155,6 @@ fn impossible_orders_are_refused() {
         assert!(refusal.contains(words), "{refusal}");
     }
     assert!(order(&sample, moving(1, 1, 5)).is_ok());
-    sample.config.format_level = 10;
-    assert!(refusal(&sample, ShardChange::Split(keys(&["m"]))).contains("plinth config raise"));
 }
 
 proptest! {

@@ -208,9 +208,9 @@ fn level_21_refuses_every_field_of_standbys() {
     assert!(error.to_string().contains("plinth config raise 22"), "{error}");
 
     for (recorded, field) in [
-        (demoted(), "/backups/restore/standby"),
-        (changed(&demoted(), &promote("second")), "/backups/origin/promoted"),
-        (changed(&primary(), &note_standby(&primary())), "/backups/has_standby"),
+        (demoted(), "backups/restore/standby"),
+        (changed(&demoted(), &promote("second")), "backups/origin/promoted"),
+        (changed(&primary(), &note_standby(&primary())), "backups/has_standby"),
     ] {
         let error = encode_stored(&at_21(recorded)).unwrap_err();
         assert!(error.to_string().contains(field), "{error}");

@@ -21,8 +21,8 @@ use super::leaf::{LeafCopy, OnOriginal};
 use super::policy::{ClientPolicy, format_serial};
 use super::refusal::Refusal;
 use crate::certificate::common_name;
+use crate::crypto::ALGORITHMS;
 use crate::crypto::roots;
-use crate::ecdsa::ALGORITHMS;
 use crate::error::CredentialsError;
 
 /// The sizes of an RSA modulus that ring verifies.

@@ -81,7 +81,7 @@ impl Batch {
         assert!(matches!(self.stage, Stage::Versioning), "a batch is given one place");
         self.stage = Stage::Resolving(place);
 
-        let mut numbering = Numbering::new(members, place.version, self.len());
+        let mut numbering = Numbering::new(place.version, self.len());
         for (_, transaction) in &mut self.transactions {
             let stamp = numbering.advance(transaction.members);
             transaction.stamp(stamp);
@@ -133,17 +133,11 @@ impl Batch {
             committed_work += if *verdict == Verdict::Commit { work } else { 0 };
         }
 
-        let numbering = Numbering::new(members, place.version, self.len());
+        let numbering = Numbering::new(place.version, self.len());
         if members.records_last_change {
             self.last_change = last_change::record(&mut self.transactions, &least, numbering);
         }
-        let by_tag = ByTag::committed(
-            &mut self.transactions,
-            &least,
-            numbering,
-            &members.shards,
-            members.row_fields,
-        );
+        let by_tag = ByTag::committed(&mut self.transactions, &least, numbering, &members.shards);
         self.stage = Stage::Pushing(place, least);
 
         let entries = members.logs.iter().map(|log| Entry {
@@ -153,7 +147,7 @@ impl Batch {
             known_committed,
             messages: by_tag.for_log(&log.tags),
             traceparent: None,
-            row_fields: members.row_fields,
+            row_fields: true,
         });
         let entries = entries.collect();
         ResolvedBatch { version: place.version, entries, admitted_work, committed_work }
@@ -178,16 +172,12 @@ impl Batch {
     }
 
     /// Responds to the clients. Returns the batch's version, and how many of its transactions have committed.
-    pub(super) fn respond(
-        self,
-        members: &Assignment,
-        commands: &mut Vec<Command>,
-    ) -> (Version, u64) {
+    pub(super) fn respond(self, commands: &mut Vec<Command>) -> (Version, u64) {
         let Batch { transactions, len, stage: Stage::Reporting(place, verdicts), .. } = self else {
             panic!("a batch's clients get their responses after it was logged");
         };
 
-        let mut numbering = Numbering::new(members, place.version, len);
+        let mut numbering = Numbering::new(place.version, len);
         let mut committed = 0;
         for ((ticket, transaction), verdict) in transactions.into_iter().zip(verdicts) {
             let Versionstamp { version, index } = numbering.advance(transaction.members);

@@ -137,7 +137,7 @@ impl Batches {
             self.linger = Some(Linger { transactions, until: linger_until });
         }
 
-        let (version, committed) = batch.respond(members, commands);
+        let (version, committed) = batch.respond(commands);
         self.committed += committed;
         Some(version)
     }

@@ -74,8 +74,7 @@ mod tests {
             "no more than is reserved"
         );
         assert_eq!(own.next(at(100), 1), None);
-        // A sequencer of an earlier release reserves nothing.
-        own.reserve(answer(version(9_000), version(9_050), Version::ZERO));
+        own.reserve(answer(version(9_000), version(9_050), version(9_050)));
         assert_eq!(own.next(at(100), 1).unwrap().version, version(9_050));
         // A batch outruns the clock if it has to, and never the reservation.
         own.reserve(answer(version(9_050), version(9_060), version(9_100)));

@@ -318,7 +318,7 @@ fn while_a_batch_finds_its_place_the_next_collects() {
     play.serve(pushing);
     play.serve_all();
     assert_eq!(play.answers.len(), 4);
-    assert_eq!(play.answers[&Ticket(3)], Ok(Committed { version: FIRST.plus(10), index: 1 }));
+    assert_eq!(play.answers[&Ticket(3)], Ok(Committed { version: FIRST.plus(11), index: 0 }));
 }
 
 #[test]

@@ -190,21 +190,6 @@ fn ranges_and_versions_are_checked() {
 }
 
 #[test]
-fn large_values_and_whole_rows_need_an_epoch_at_level_13() {
-    let check = |mutation, is_raised| {
-        Transaction::validate(request(vec![mutation])).unwrap().check_level(is_raised, is_raised)
-    };
-    let row = Box::new(Row { count: 2, ..Row::new("v".into(), Some(Version(1))) });
-    let restore = Mutation::RestoreRow { key: "a".into(), row };
-    assert_eq!(check(set(b"a", VALUE_LIMIT), false), Ok(()));
-    let large = check(set(b"a", VALUE_LIMIT + 1), false);
-    assert!(matches!(large, Err(TransactionError::Limit { limit: VALUE_LIMIT, .. })), "{large:?}");
-    assert_eq!(check(restore.clone(), false), Err(TransactionError::NoRowFields));
-    assert_eq!(check(set(b"a", LARGE_VALUE_LIMIT), true), Ok(()));
-    assert_eq!(check(restore, true), Ok(()));
-}
-
-#[test]
 fn an_append_keeps_the_small_limit() {
     let operand = Value::from(vec![0; VALUE_LIMIT + 1]);
     let append = Mutation::Atomic { key: "a".into(), op: AtomicOp::AppendIfFits, operand };

@@ -31,8 +31,13 @@ pub(super) struct Succession {
 }
 
 impl Succession {
-    /// Records the end of an appointment. `was_ready` is true if its epoch had become ready.
-    pub(super) fn record_end(&mut self, appointed: &Appointed, ending: &Ending, was_ready: bool) {
+    /// Records the end of an appointment.
+    pub(super) fn record_end(
+        &mut self,
+        appointed: &Appointed,
+        ending: &Ending,
+        state: &ClusterState,
+    ) {
         self.suspects.clear();
         match &ending.kind {
             EndingKind::Reported(report) => {

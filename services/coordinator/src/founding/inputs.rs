@@ -122,7 +122,6 @@ fn raft_state(report: &BootstrapReport, responding: &[u64]) -> Known<RaftState> 
                 group_id,
                 members: report.members.iter().cloned().collect(),
                 next_members: report.next_members.iter().cloned().collect(),
-                // Release 0.2.0 reports no ids, so only its names are counted.
                 has_quorum_by_id: report.voter_ids.iter().all(has_majority),
                 epoch: report.epoch,
                 recorded: report.configuration.clone().map(Arc::new),

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use axum::response::Response;
 use http::HeaderValue;
-use plinth_api::config::{PatchState, level_refused};
-use plinth_api::config_change::{ConfigChange, ConfigChanged, ReportedNodes};
+use plinth_api::config::PatchState;
+use plinth_api::config_change::{ConfigChange, ConfigChanged};
 use plinth_api::events::{CONFIG, ClusterEvent};
 use plinth_api::nodes::{self, OrderNode};
 use plinth_api::{CallError, ErrorCode, Target};
@@ -78,7 +78,7 @@ async fn apply(
                 let nodes = node.registry.summary();
                 let mut judged = request.judge(recorded, &nodes)?;
                 if judged.next.is_some() {
-                    check_recordable(&request.change, &state, recorded, &nodes)?;
+                    check_recordable(&request.change, &state)?;
                 }
                 let Some(next) = judged.next.take_if(|_| !request.dry_run) else {
                     let unmade = judged.unmade(request.dry_run);
@@ -104,12 +104,7 @@ async fn apply(
 }
 
 /// Whether the coordinators may record a change themselves, that is without a proof that it is in storage.
-fn check_recordable(
-    change: &ConfigChange,
-    state: &ClusterState,
-    recorded: &Recorded,
-    nodes: &ReportedNodes,
-) -> Result<(), Failure> {
+fn check_recordable(change: &ConfigChange, state: &ClusterState) -> Result<(), Failure> {
     match change {
         ConfigChange::Node(OrderNode { node, standing: NodeState::Removed, .. }) => {
             // The config team of the last ready epoch must confirm the next one.
@@ -121,11 +116,8 @@ fn check_recordable(
             let node = node.clone();
             Err(nodes::refused(&NodeStateError::Remaining { node, services }).into())
         }
-        ConfigChange::FormatLevel(_) => {
-            let known = recorded.check_order_is_known(&nodes.readers);
-            known.map_err(|error| level_refused(&error).into())
-        }
-        ConfigChange::Parameters(_)
+        ConfigChange::FormatLevel(_)
+        | ConfigChange::Parameters(_)
         | ConfigChange::Node(_)
         | ConfigChange::User(_)
         | ConfigChange::Accounts(_)

@@ -300,11 +300,7 @@ impl Connection {
     pub(crate) async fn pre_vote(&self, message: PreVoteRequest) -> bool {
         let message =
             Grouped { group_id: self.network.group_id, to: self.target, shown: None, message };
-        match self.call(&PRE_VOTE, &message, RAFT_CALL_LIMIT).await {
-            Ok(answer) => answer.granted,
-            // Releases before 0.2 lack the route. During a rolling upgrade, the real vote decides for them.
-            Err(error) => error.code() == Some(ErrorCode::NotFound),
-        }
+        self.call(&PRE_VOTE, &message, RAFT_CALL_LIMIT).await.is_ok_and(|answer| answer.granted)
     }
 
     /// Asks the member to succeed this leader, whose log the message describes. Returns true if it stands for election.

@@ -100,20 +100,6 @@ async fn a_stuck_recovery_is_raised_out_of_once_every_node_reads_the_level() {
         assert_eq!((same.state, same.config_version), (PatchState::Unchanged, version));
         assert_eq!(world.holding(1).await.recorded, Some(recorded.clone()));
 
-        // What does not say takes no part in an order that only the coordinators record.
-        world.reads(3, None);
-        loop {
-            match raise(&world, 2, true, &tag, &to(2)).await {
-                Ok(_) => continue,
-                Err(refused) => {
-                    assert_eq!(refused.code(), Some(ErrorCode::Unsatisfiable), "{refused}");
-                    let refused = refused.to_string();
-                    let is_told = refused.contains("no epoch is ready");
-                    assert!(is_told && refused.contains("node-3 has a process"), "{refused}");
-                    break;
-                }
-            }
-        }
         world.reads(3, Some(FORMAT_LEVEL));
         let made = loop {
             match raise(&world, 2, false, &tag, &to(FORMAT_LEVEL)).await {

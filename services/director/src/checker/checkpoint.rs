@@ -16,7 +16,7 @@ use crate::epoch::context::EpochContext;
 
 /// The shortest interval between two exchanges.
 const INTERVAL: Duration = Duration::from_millis(250);
-/// Attempts to restore the state. Storages of an older release never return one.
+/// Attempts to restore the state.
 const ATTEMPTS: usize = 4;
 
 pub(super) async fn restore(ctx: &EpochContext, current: &CurrentPlan) -> CheckStatus {

@@ -114,10 +114,6 @@ async fn ask(ctx: &EpochContext, member: &Member, request: &ScrubRequest) -> Res
     };
     match ctx.call(&peer, SCRUB, request, CHECKSUM_TIMEOUT).await {
         Ok(progress) => Response::Progress { is_done: progress.is_done },
-        // Release 0.2.0 has only checksums. That must not fail every check during a rolling upgrade.
-        Err(error) if error.code() == Some(ErrorCode::NotFound) => {
-            Response::Progress { is_done: true }
-        }
         Err(error) if error.code() == Some(ErrorCode::Damaged) => {
             tracing::warn!(service = %peer.service, %error, "a replica cannot read its data");
             Response::Damaged

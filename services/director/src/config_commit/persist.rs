@@ -70,11 +70,10 @@ async fn commit(
     };
     let mut mutations = mutations
         .map_err(|error| Fatal::new(format!("the configuration can't be written: {error}")))?;
-    if plan.recorded.config.supports(Feature::KeyVersions) {
-        // Storages take the first of these, and keep the versions of keys from there on.
-        let key = Key::from_static(VERSIONS_SINCE);
-        mutations.push(Mutation::Set { key, value: Value::default() });
-    }
+
+    // Storages take the first of these, and keep the versions of keys from there on.
+    let key = Key::from_static(VERSIONS_SINCE);
+    mutations.push(Mutation::Set { key, value: Value::default() });
     if plan.recorded.config.supports(Feature::LastChange) && abandons_shard(&plan.recorded, ready) {
         // No mutation describes the loss of the shard's keys. This one makes the proxy count the commit as a change.
         mutations.push(Mutation::Clear { key: Key::from_static(LAST_CHANGE_KEY) });

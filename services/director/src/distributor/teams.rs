@@ -68,7 +68,6 @@ mod sizes;
 mod view;
 mod zones;
 
-use plinth_system_config::Feature;
 use plinth_types::StoreId;
 
 pub(crate) use self::change::{Change, Relocation, Step, can_confirm};
@@ -109,9 +108,6 @@ fn most_urgent(view: &View<'_>) -> Option<Step> {
     }
 
     // The remaining steps lead to new copies.
-    if !view.recorded.config.supports(Feature::StorageReplacement) {
-        return None;
-    }
     if view.joining().is_empty()
         && let Some(change) = damage::drop_damaged(view)
     {

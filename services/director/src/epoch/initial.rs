@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use plinth_system_config::backup::Restore;
-use plinth_system_config::{Feature, Parameters, ShardMap, User};
+use plinth_system_config::{Parameters, ShardMap, User};
 use plinth_types::UserName;
 
 use crate::config::Config;
@@ -12,7 +12,7 @@ use crate::config::Config;
 /// The settings of a new cluster, from the director's [`Config`].
 pub(crate) struct InitialSettings {
     pub(crate) parameters: Parameters,
-    /// The users' shards, and the service shard if the format level has one.
+    /// The users' shards, and the service shard if there are several.
     pub(crate) shards: ShardMap,
     pub(crate) max_storages: usize,
     pub(crate) format_level: u32,
@@ -22,13 +22,9 @@ pub(crate) struct InitialSettings {
 
 impl From<Config> for InitialSettings {
     fn from(config: Config) -> InitialSettings {
-        let shards = match Feature::ServiceShard.is_in(config.format_level) {
-            true => config.shards.with_service_shard(),
-            false => config.shards,
-        };
         InitialSettings {
             parameters: config.parameters,
-            shards,
+            shards: config.shards.with_service_shard(),
             max_storages: config.most_storages,
             format_level: config.format_level,
             restore: config.restore,

@@ -11,8 +11,8 @@ use plinth_api::{commit_proxy, log, resolver, sequencer, storage};
 use plinth_system_config::backup::{Backups, Restore};
 use plinth_system_config::{
     ConfigDelta, Coordinator, Feature, Layout, LogEntry, NodeEntry, Parameters, Policies, Recorded,
-    ResolverEntry, ShardMap, Sharding, StorageMember, StorageTeam, SystemConfig, User,
-    VersionMarks,
+    ResolverEntry, SERVED_LEVEL, ShardMap, Sharding, StorageMember, StorageTeam, SystemConfig,
+    User, VersionMarks,
 };
 use plinth_types::{
     ClusterId, ConfigVersion, Epoch, GroupId, Incarnation, Key, KeyRange, NodeId, ServiceRef,
@@ -157,18 +157,14 @@ fn carry_over(
     };
     let shards = previous.map_or(&frame.first_shards, |p| &p.shards).clone();
     let previous = previous.map(|previous| &previous.config);
-    let format_level = previous.map_or(frame.first_level, |p| p.format_level);
-    let named = |members: &[Coordinator]| {
-        members.iter().map(|member| member.clone().at_level(format_level)).collect()
-    };
-    let config = SystemConfig {
+    let mut config = SystemConfig {
         cluster_id: frame.cluster,
         group_id: frame.group,
-        format_level,
+        format_level: previous.map_or(frame.first_level, |p| p.format_level),
         epoch: frame.epoch,
         config_version: frame.follows.next(),
-        coordinators: named(&frame.coordinators),
-        next_coordinators: named(&frame.next_coordinators),
+        coordinators: frame.coordinators.clone(),
+        next_coordinators: frame.next_coordinators.clone(),
         parameters: previous.map_or(&recruits.parameters, |p| &p.parameters).clone(),
         policies: previous.map_or_else(Policies::default, |p| p.policies.clone()),
         nodes: every_node(frame, &layout, recruits),
@@ -183,6 +179,7 @@ fn carry_over(
         layout,
         shards: shards.summary(),
     };
+    config.raise_to(SERVED_LEVEL);
     Recorded::new(config, shards)
 }
 
@@ -294,12 +291,6 @@ impl Plan {
             .chain(recruits.logs.iter().map(|log| &log.peer))
     }
 
-    /// Returns true if a log that keeps its entries must also copy a tag from another log.
-    pub(crate) fn has_merging_log(&self) -> bool {
-        let copies = |log: &LogRecruit| matches!(self.replays.get(&log.store), Some(Replay::Copy(sources)) if !sources.is_empty());
-        self.recruits.logs.iter().any(|log| !log.holds.is_empty() && copies(log))
-    }
-
     /// Returns true if a log may still end below the recovery version when it has joined the epoch.
     pub(crate) fn catches_up(&self, log: StoreId) -> bool {
         matches!(self.replays.get(&log), Some(Replay::CatchUp { .. }))
@@ -377,7 +368,7 @@ impl Plan {
                     first_version: layout.first_version,
                     range: entry.range.clone(),
                     window_versions,
-                    unique_versions: self.recorded.config.has_unique_versions(),
+                    unique_versions: true,
                 };
                 (peer.clone(), assignment)
             });
@@ -404,9 +395,9 @@ impl Plan {
             shards: self.recorded.shards.clone(),
             peer_timeout_ms: self.parameters().peer_timeout_ms,
             is_only_proxy: self.recruits.commit_proxies.len() == 1,
-            unique_versions: self.recorded.config.has_unique_versions(),
-            row_fields: self.recorded.config.supports(Feature::RowFields),
-            large_values: self.recorded.config.supports(Feature::LargeValues),
+            unique_versions: true,
+            row_fields: true,
+            large_values: true,
             majority: layout.majority,
             records_last_change: self.recorded.config.supports(Feature::LastChange),
         }
@@ -495,7 +486,7 @@ impl Plan {
             tags,
             logs: self.log_peers(),
             window_versions: self.parameters().window_versions,
-            row_headers: self.recorded.config.has_unique_versions(),
+            row_headers: true,
             loss_floor: self.recorded.config.versions.loss_floor,
             history: storage::HistoryLimits {
                 ms: self.parameters().history_ms,

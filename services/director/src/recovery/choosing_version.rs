@@ -9,7 +9,7 @@
 //! | `recovery` | The last that survives. Those above `known_committed` may have been acknowledged, so they are kept. |
 //! | `first` | The new epoch's first. No batch has a version between `recovery` and this one. |
 
-use plinth_system_config::{EpochStart, Feature, VersionMarks};
+use plinth_system_config::{EpochStart, VersionMarks};
 use plinth_types::{VERSION_GAP, Version};
 
 use super::faults;
@@ -42,15 +42,9 @@ pub(crate) fn marks(
     first: Version,
     founding_loss: Option<Version>,
 ) -> VersionMarks {
-    let (level, previous_loss) = match &locked.recorded {
-        Some(recorded) => (recorded.config.format_level, recorded.config.versions.loss_floor),
-        None => (ctx.initial.format_level, None),
-    };
-    if !Feature::VersionMarks.is_in(level) {
-        return VersionMarks::default();
-    }
-
     // Every later epoch inherits a loss (invariant 14).
+    let previous_loss =
+        locked.recorded.as_ref().and_then(|recorded| recorded.config.versions.loss_floor);
     let loss_floor = previous_loss.max(founding_loss);
     debug_assert!(loss_floor < Some(first), "an epoch begins above every loss");
 

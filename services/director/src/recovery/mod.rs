@@ -10,6 +10,7 @@ mod heartbeats;
 mod late_heartbeats;
 pub(crate) mod locking;
 pub(crate) mod monitoring;
+mod old_level;
 pub(crate) mod reading_layout;
 pub(crate) mod recording_layout;
 pub(crate) mod recruiting;
@@ -21,7 +22,6 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::future::ready;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::join_all;
 use plinth_api::commit_proxy::Peer;
@@ -63,8 +63,9 @@ pub(crate) async fn recover(ctx: &EpochContext) -> Result<Infallible, Fatal> {
     let versions = ctx.phase(Phase::ChoosingVersion, choosing).await?;
 
     // Keep the healthy logs and storages, and find a process for every other role. The plan has the new layout and each
-    // service's assignment, so the remaining phases only carry it out.
+    // service's assignment, so the remaining phases only carry it out. It also raises a format level that is too old to serve.
     let recruiting = ctx.phase(Phase::Recruiting, async {
+        old_level::await_readers(ctx, &locked).await;
         let recruits = recruiting::run(ctx, &read.coordinated, &locked).await?;
         let frame = frame(ctx, &read, &locked, versions).await;
         Plan::draw_up(&frame, locked.recorded.as_ref(), versions, &locked.logs, recruits)
@@ -74,15 +75,14 @@ pub(crate) async fn recover(ctx: &EpochContext) -> Result<Infallible, Fatal> {
 
     // Make the logs discard everything above the recovery version, and wait until a quorum of every tag has the rest. This
     // phase and the next two have long time limits, so a guard abandons them if a recruit dies.
-    let merge_time = replaying::merge_time(&plan, &locked.logs);
     let replay = replaying::run(ctx, &plan, &locked.logs);
-    let replay = monitoring::guard(ctx, &plan, merge_time, replay);
+    let replay = monitoring::guard(ctx, &plan, replay);
     ctx.phase(Phase::Replaying, replay).await?;
 
     // Start the sequencer, the resolvers and the commit proxies, still closed to clients, and assign the storages. A storage
     // that knows of a commit above the recovery version refuses, which ends this recovery before anything is built on the loss.
     let starting = starting_transaction_system::run(ctx, &plan);
-    let starting = monitoring::guard(ctx, &plan, Duration::ZERO, starting);
+    let starting = monitoring::guard(ctx, &plan, starting);
     let started = ctx.phase(Phase::StartingTransactionSystem, starting).await;
     let (assigned, told_by) = remember_commit(ctx, &locked, started).await?;
 
@@ -91,7 +91,7 @@ pub(crate) async fn recover(ctx: &EpochContext) -> Result<Infallible, Fatal> {
     let reshaped = events::reshaped(&plan.recorded, ctx.service.runtime().unix_ms());
     let recording =
         recording_layout::run(ctx, &plan, &read.coordinated, assigned, reshaped.as_slice());
-    let recording = monitoring::guard(ctx, &plan, Duration::ZERO, recording);
+    let recording = monitoring::guard(ctx, &plan, recording);
     let (assigned, keeping) = ctx.phase(Phase::RecordingLayout, recording).await?;
 
     // Watch every component before anything is committed, and assign the storages that return later. The configuration may

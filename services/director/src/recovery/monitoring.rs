@@ -36,22 +36,21 @@ use crate::watchdog;
 /// node loses large packets.
 ///
 /// The time limits of such a phase allow for slow disks and large copies, so they would notice a lost machine only after
-/// up to a minute. `busy` is the time for which the phase itself may keep a component from responding.
+/// up to a minute.
 pub(crate) async fn guard<T>(
     ctx: &EpochContext,
     plan: &Plan,
-    busy: Duration,
     phase: impl Future<Output = Result<T, Fatal>>,
 ) -> Result<T, Fatal> {
     tokio::select! {
         biased;
         result = phase => result,
-        fatal = untraced(first_lost_recruit(ctx, plan, busy)) => Err(fatal),
+        fatal = untraced(first_lost_recruit(ctx, plan)) => Err(fatal),
         fatal = untraced(watchdog::first_narrow_node(ctx, plan)) => Err(fatal),
     }
 }
 
-async fn first_lost_recruit(ctx: &EpochContext, plan: &Plan, busy: Duration) -> Fatal {
+async fn first_lost_recruit(ctx: &EpochContext, plan: &Plan) -> Fatal {
     // An ordinary phase is over by then, and opens no connections for this.
     let failure_timeout_ms = ctx.timeout_ms(plan.parameters().failure_timeout_ms);
     let failure_timeout = Duration::from_millis(failure_timeout_ms);
@@ -60,7 +59,7 @@ async fn first_lost_recruit(ctx: &EpochContext, plan: &Plan, busy: Duration) -> 
         return pending().await;
     }
 
-    let silence = failure_timeout.max(RECRUIT_SILENCE) + busy;
+    let silence = failure_timeout.max(RECRUIT_SILENCE);
     let heartbeats = &Heartbeats::new(plan.components().map(|it| &it.service.node));
     let mut watches = Vec::new();
     for component in plan.components() {

@@ -10,7 +10,6 @@ use std::time::Duration;
 use futures::future::{join_all, try_join_all};
 use plinth_api::Nothing;
 use plinth_api::log::{ASSIGN, Assignment, LOCK, LockRequest, STATUS, bytes_of};
-use plinth_system_config::Feature;
 use plinth_telemetry::untraced;
 use plinth_types::Version;
 use tokio::time::{Instant, sleep};
@@ -84,15 +83,6 @@ async fn await_quorums(ctx: &EpochContext, plan: &Plan) -> Result<(), Fatal> {
         }
     }
     Ok(())
-}
-
-/// Returns the time for which a log may be silent in this phase.
-///
-/// A kept log of release 0.3.0 that gains a tag merges the copy in one step, and does not respond meanwhile. Under
-/// `--one-process`, that can stall its node's other services too.
-pub(crate) fn merge_time(plan: &Plan, locked: &[LockedLog]) -> Duration {
-    let has_old_logs = !plan.recorded.config.supports(Feature::MajorityCommit);
-    if has_old_logs && plan.has_merging_log() { copy_time(locked) } else { Duration::ZERO }
 }
 
 /// Returns the time that a log may need to copy all that another one holds.

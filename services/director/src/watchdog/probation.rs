@@ -78,7 +78,7 @@ async fn test_log(ctx: &EpochContext, plan: &Plan, log: &Peer, syncs: &Syncs) ->
             return TestResult::Down;
         }
         Err(error) if error.is_late() => return explain_timeout(ctx, log).await,
-        // A log of an earlier release has no probe. One that is damaged or full says so itself, and is not recruited.
+        // A log that is damaged or full says so itself, and is not recruited.
         Err(_) => return TestResult::Passed,
     };
 

@@ -1,10 +1,11 @@
-//! The format level is raised while the epoch lasts.
+//! The format level is raised by an operator while the epoch lasts, or by the first recovery on older data.
 
 use http::HeaderValue;
 use plinth_api::config::{LevelRaised, PatchQuery, PatchState, RAISE_LEVEL, RaiseLevel};
-use plinth_api::{CallError, ErrorCode, Target};
+use plinth_api::director::STATUS;
+use plinth_api::{CallError, ErrorCode, Nothing, Target};
 use plinth_system_config::{
-    Envelope, FORMAT_LEVEL, Parameters, Recorded, decode_stored, encode_stored, keys,
+    Envelope, FORMAT_LEVEL, Parameters, Recorded, SERVED_LEVEL, decode_stored, encode_stored, keys,
     recorded_from_rows,
 };
 use plinth_types::ConfigVersion;
@@ -13,7 +14,7 @@ use crate::world::Neighbours;
 use crate::{Director, LIMIT, one_epoch};
 
 /// What one epoch of a release that writes level 1 leaves behind.
-pub(crate) async fn one_epoch_at_level_1() -> Neighbours {
+async fn one_epoch_at_level_1() -> Neighbours {
     let neighbours = one_epoch().await;
     let mut world = neighbours.world();
     let as_level_1 = |recorded: &mut Option<Recorded>| {
@@ -32,7 +33,7 @@ pub(crate) async fn one_epoch_at_level_1() -> Neighbours {
 }
 
 /// The level that the configuration in `\xff/system` is written at, and what its row of its own says.
-pub(crate) fn stored_levels(neighbours: &Neighbours) -> (u32, u32) {
+fn stored_levels(neighbours: &Neighbours) -> (u32, u32) {
     let world = neighbours.world();
     let config = world.row(keys::CONFIG).unwrap();
     let envelope = Envelope::open(config.as_bytes(), "plinth.system-config", FORMAT_LEVEL);
@@ -60,17 +61,49 @@ fn to(level: u32) -> RaiseLevel {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_first_recovery_raises_an_old_level_once_no_reporting_node_is_too_old() {
+    let neighbours = one_epoch_at_level_1().await;
+    let before = neighbours.world().recorded.clone().unwrap();
+    neighbours.world().reads.insert("node-2".to_owned(), Some(15));
+    let director = Director::appointed(&neighbours, &[]).await;
+
+    let target = Target::from(director.context.pid());
+    let blocked = async {
+        loop {
+            let status = director.peers.call(&target, &STATUS, &Nothing {}, None, LIMIT).await;
+            if let Some(blocker) = status.unwrap().blocker
+                && blocker.description.contains("format level")
+            {
+                break blocker;
+            }
+            tokio::task::yield_now().await;
+        }
+    };
+    let blocker = tokio::time::timeout(LIMIT, blocked).await.unwrap();
+    assert_eq!(blocker.nodes, ["node-2".parse().unwrap()].into());
+    assert_eq!(neighbours.world().recorded.as_ref(), Some(&before));
+
+    neighbours.world().reads.clear();
+    let raised = director.until_ready().await.recorded;
+    raised.validate_after(&before).unwrap();
+    assert_eq!(stored_levels(&neighbours), (SERVED_LEVEL, SERVED_LEVEL));
+    assert!(raised.config.versions.epoch_start.is_some());
+    let parameters = Parameters { legacy_versionstamps: 1, ..before.config.parameters };
+    assert_eq!(raised.config.parameters, parameters);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_level_is_raised_in_storage_before_it_is_answered_and_every_later_director_keeps_it() {
     let neighbours = one_epoch_at_level_1().await;
     let director = Director::appointed(&neighbours, &[]).await;
     let before = director.until_ready().await.recorded;
     let version = before.config.config_version;
-    assert_eq!(stored_levels(&neighbours), (1, 1));
+    assert_eq!(stored_levels(&neighbours), (SERVED_LEVEL, SERVED_LEVEL));
 
     let would = director.raise(true, version, &to(FORMAT_LEVEL)).await.unwrap();
     assert_eq!((would.state, would.config_version), (PatchState::DryRun, version));
-    assert_eq!((would.from, would.level), (1, FORMAT_LEVEL));
-    let same = director.raise(false, version, &to(1)).await.unwrap();
+    assert_eq!((would.from, would.level), (SERVED_LEVEL, FORMAT_LEVEL));
+    let same = director.raise(false, version, &to(SERVED_LEVEL)).await.unwrap();
     assert_eq!((same.state, same.config_version), (PatchState::Unchanged, version));
     assert_eq!(neighbours.world().recorded.as_ref(), Some(&before));
 
@@ -84,7 +117,7 @@ async fn a_level_is_raised_in_storage_before_it_is_answered_and_every_later_dire
     for n in 1..=3 {
         assert_eq!(neighbours.count(&format!("log-1@node-{n} PUT /v1/system_config")), 1);
     }
-    // Commit proxies number transactions from the beginning of an epoch on.
+    // Commit proxies record the last change from the beginning of an epoch on.
     director.exit().await;
 
     let director = Director::appointed(&neighbours, &[]).await;
@@ -108,7 +141,7 @@ async fn a_level_that_can_not_be_is_refused_with_the_reason_and_changes_nothing(
     neighbours.world().reads.insert("node-2".to_owned(), Some(low));
     let director = Director::appointed(&neighbours, &[]).await;
     let before = director.until_ready().await.recorded;
-    let without = |node: &str| RaiseLevel { level: 2, without: [node.parse().unwrap()].into() };
+    let without = |node: &str| RaiseLevel { level: 18, without: [node.parse().unwrap()].into() };
     let too_high = format!("node-2 reads up to level {low}");
     for (order, code, field, words) in [
         (to(0), ErrorCode::Unsatisfiable, "level", "never goes back"),

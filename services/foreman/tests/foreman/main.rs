@@ -5,4 +5,5 @@
 mod names;
 mod removal;
 mod stock;
+mod upgrade;
 mod world;

@@ -8,12 +8,12 @@ use std::time::Duration;
 use axum::extract::State;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use plinth_api::coordinator::{Appointed, CoordinatedState, CoordinatorContact};
+use plinth_api::coordinator::{Appointed, CoordinatedState, CoordinatorContact, Nodes};
 use plinth_api::foreman::{
     ANNOUNCE, Announcement, CREATE, CreateWorker, NodeOrders, NodeReport, WORKERS, WorkerState,
     WorkersQuery,
 };
-use plinth_api::{Endpoint, ErrorCode, Target};
+use plinth_api::{CallError, Endpoint, ErrorCode, Target};
 use plinth_foreman::{Config, Ending, Process, ProcessId, Spawner, WorkerOrder};
 use plinth_runtime::{Runtime, Scope, ScopeGuard};
 use plinth_service::{
@@ -55,6 +55,7 @@ pub(crate) async fn live(service: &str) -> (Pid, ScopeGuard) {
 }
 
 type Told = Arc<watch::Sender<CoordinatedState>>;
+type Reports = Arc<watch::Sender<Vec<NodeReport>>>;
 
 #[utoipa::path(get, path = "/v1/holding", responses((status = 200, body = CoordinatedState)))]
 async fn holding(State(told): State<Told>) -> Answer<CoordinatedState> {
@@ -74,6 +75,11 @@ async fn report(State(told): State<Told>, Json(_report): Json<NodeReport>) -> An
         coordinators: named.collect(),
         ..NodeOrders::default()
     }))
+}
+
+#[utoipa::path(get, path = "/v1/nodes", responses((status = 200, body = Nodes)))]
+async fn nodes(State(reports): State<Reports>) -> Answer<Nodes> {
+    Ok(Json(Nodes { nodes: reports.borrow().clone(), ordered: Vec::new() }))
 }
 
 /// Starts workers that do nothing until they are ended.
@@ -112,6 +118,10 @@ impl Process for IdleProcess {
 
 pub(crate) struct World {
     pub(crate) told: Told,
+    /// The nodes that the coordinator lists.
+    pub(crate) reports: Reports,
+    /// Has the foreman's exit once it has ended by itself.
+    pub(crate) exit: watch::Receiver<Option<Exit>>,
     pub(crate) disk: SimulatedDisk,
     pub(crate) directory: PathBuf,
     coordinator: Target,
@@ -128,7 +138,7 @@ async fn serve(
     disk: &SimulatedDisk,
     directory: &Path,
     coordinator: &Target,
-) -> (Pid, ScopeGuard) {
+) -> (Pid, ScopeGuard, watch::Receiver<Option<Exit>>) {
     let (scope, end) = Scope::new();
     let host = Host::bind(runtime.clone(), options("foreman-1@node-1")).await.unwrap();
     let foreman = host.context().pid().clone();
@@ -145,8 +155,9 @@ async fn serve(
         stop_wait: Duration::ZERO,
     };
     let served = plinth_foreman::serve(host, config, Arc::new(disk.clone()), Arc::new(Idle));
-    drop(scope.spawn("foreman", served));
-    (foreman, end)
+    let (ended, exit) = watch::channel(None);
+    drop(scope.spawn("foreman", async move { _ = ended.send_replace(Some(served.await)) }));
+    (foreman, end, exit)
 }
 
 impl World {
@@ -184,17 +195,31 @@ impl World {
         let coordinator = Target::from(host.context().pid());
         let routes = Routes::new().service(routes!(report));
         let routes = if coordinator_answers { routes.service(routes!(holding)) } else { routes };
-        let routes = routes.with_state(Arc::clone(&told));
+        let reports = Reports::default();
+        let listing = Routes::new().service(routes!(nodes)).with_state(Arc::clone(&reports));
+        let routes = routes.with_state(Arc::clone(&told)).merge(listing);
         drop(scope.spawn("coordinator", host.run(routes, std::future::pending::<Exit>())));
 
         let delays = DiskDelays { open: Duration::ZERO..=Duration::ZERO, ..DiskDelays::default() };
         let disk = SimulatedDisk::new("node-1", Runtime::real().random(), delays, None);
         let directory = PathBuf::from("/data/node-1");
-        let (foreman, serving) = serve(&runtime, &disk, &directory, &coordinator).await;
+        let (foreman, serving, exit) = serve(&runtime, &disk, &directory, &coordinator).await;
         let service = Some("director-1@node-1".parse().unwrap());
         let sender = Sender { service, secrets: Secrets::default() };
         let peers = Peers::new(Transport::new(Runtime::real(), scope.clone(), &sender));
-        World { told, disk, directory, coordinator, foreman, peers, runtime, serving, _end: end }
+        World {
+            told,
+            reports,
+            exit,
+            disk,
+            directory,
+            coordinator,
+            foreman,
+            peers,
+            runtime,
+            serving,
+            _end: end,
+        }
     }
 
     /// The foreman is killed, this befalls its directory, and it is started again.
@@ -202,7 +227,8 @@ impl World {
         self.serving = Scope::new().1;
         befalls(&self.disk, &self.directory);
         let World { runtime, disk, directory, coordinator, .. } = &*self;
-        (self.foreman, self.serving) = serve(runtime, disk, directory, coordinator).await;
+        (self.foreman, self.serving, self.exit) =
+            serve(runtime, disk, directory, coordinator).await;
     }
 
     pub(crate) async fn ask<Req: Serialize, Resp: DeserializeOwned>(
@@ -210,9 +236,16 @@ impl World {
         endpoint: Endpoint<Req, Resp>,
         request: &Req,
     ) -> Result<Resp, ErrorCode> {
-        let target = Target::from(&self.foreman);
-        let answer = self.peers.call(&target, &endpoint, request, None, PATIENCE).await;
+        let answer = self.try_ask(endpoint, request).await;
         answer.map_err(|error| error.code().unwrap_or_else(|| panic!("{error}")))
+    }
+
+    pub(crate) async fn try_ask<Req: Serialize, Resp: DeserializeOwned>(
+        &self,
+        endpoint: Endpoint<Req, Resp>,
+        request: &Req,
+    ) -> Result<Resp, CallError> {
+        self.peers.call(&Target::from(&self.foreman), &endpoint, request, None, PATIENCE).await
     }
 
     /// Has a storage made, which makes its directory and announces it as this store.

@@ -19,7 +19,9 @@ use plinth_storage::records::{self, TABLES, USER};
 use plinth_storage::stream::Stream;
 use plinth_store::{Batch, Disk as _, Durability};
 use plinth_store_rocksdb::RocksDisk;
-use plinth_system_config::{Envelope, FORMAT_LEVEL, NodeState, Parameters, RecoveryPhase};
+use plinth_system_config::{
+    Envelope, FORMAT_LEVEL, NodeState, Parameters, RecoveryPhase, SERVED_LEVEL,
+};
 use plinth_test_processes::added::{self, operate};
 use plinth_test_processes::cluster::{Starting, free_port, own_findings, up, with_own_findings};
 use plinth_test_processes::golden::{Expected, config};
@@ -32,8 +34,6 @@ use tokio::time::Instant;
 use crate::Outcome;
 use crate::nodes::{ADDED, done, is_listed, left, ordered, start_added};
 
-/// The level to which the first recovery raises an older directory.
-const SERVED_LEVEL: u32 = 17;
 const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];
 
 /// Returns the format level at which a directory serves until an operator raises it.
@@ -486,7 +486,7 @@ fn a_directory_of_level_1_is_raised_to_the_newest_level_and_takes_an_order_that_
     let added = start_added(&cluster)?;
     is_listed(&cluster)?;
     let use_majority = ["config", "set", "majority_commit=1"];
-    added::refused(&cluster, &use_majority, "cannot store majority_commit")?;
+    added::refused(&cluster, &use_majority, "cannot store parameters/majority_commit")?;
     asks_for_what_it_needs(&cluster)?;
     raise(&cluster, &["1"], false, "never goes back")?;
     raise(&cluster, &[&SERVED_LEVEL.to_string()], true, "already")?;

@@ -8,7 +8,7 @@ use http::HeaderValue;
 use plinth_api::config::{LevelRaised, PatchState, RAISE_LEVEL, RaiseLevel};
 use plinth_api::shards::{self, Boundaries};
 use plinth_api::{Client, Target};
-use plinth_system_config::{FORMAT_LEVEL, Feature, Parameters, Stamp};
+use plinth_system_config::{FORMAT_LEVEL, Feature, Parameters, SERVED_LEVEL, Stamp};
 
 use super::{CALL, Shift, interruptions, persist, recorded_keys};
 use crate::history::{Change, ChangeFate};
@@ -16,8 +16,6 @@ use crate::recording::Recording;
 use crate::scene::Stage;
 use crate::workloads;
 
-/// The level to which the first recovery raises an older cluster.
-const SERVED_LEVEL: u32 = 17;
 /// Below this level, a versionstamp without an offset replaces the first ten bytes.
 const APPENDED_VERSIONSTAMPS_LEVEL: u32 = 5;
 

@@ -5,7 +5,6 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use plinth_api::backup::{BackupStarted, CreateBackup, RETENTION_MS, StartBackup};
-use plinth_system_config::FORMAT_LEVEL;
 use plinth_system_config::backup::{BackupChange, Location, check_interval};
 use plinth_types::ConfigVersion;
 use tokio::time::timeout;
@@ -87,7 +86,7 @@ impl Agent {
     pub async fn start_backup(&self, request: StartBackup) -> Result<BackupStarted, Error> {
         let StartBackup { location, retention_ms, interval_ms, no_encryption } = request;
         // The director checks this too, but only after the destination has been remembered.
-        check_interval(interval_ms, FORMAT_LEVEL).map_err(|error| refused(&error))?;
+        check_interval(interval_ms).map_err(|error| refused(&error))?;
         let (location, timelines) = self.prepare(Some(location), no_encryption).await?;
         let history = History::read(&self.env).await?;
         let retention_ms = retention_ms.or(history.retention_ms(&location)).unwrap_or(RETENTION_MS);

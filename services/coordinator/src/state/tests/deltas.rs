@@ -1,7 +1,5 @@
 //! A configuration that travels through Raft as a delta is recorded exactly as a whole one.
 
-use plinth_system_config::DELTAS_LEVEL;
-
 use super::*;
 
 fn request(expected: u64, recorded: Recorded) -> RecordRequest {
@@ -9,17 +7,16 @@ fn request(expected: u64, recorded: Recorded) -> RecordRequest {
     RecordRequest { epoch: Epoch(2), director: Incarnation(7), expected, recorded, events: vec![] }
 }
 
-fn appointed_at(level: u32) -> ClusterState {
-    let (mut state, mut first) = (ClusterState::default(), recorded(1, 4));
-    first.config.format_level = level;
-    found(&mut state, founding(Some(first), 1));
+fn appointed() -> ClusterState {
+    let mut state = ClusterState::default();
+    found(&mut state, founding(Some(recorded(1, 4)), 1));
     assert_eq!(appoint(&mut state, 7), Epoch(2));
     state
 }
 
 #[test]
 fn delta_is_recorded_once_and_only_on_its_base() {
-    let mut state = appointed_at(DELTAS_LEVEL);
+    let mut state = appointed();
     let command = state.command_for(request(4, recorded(2, 5)));
     assert!(matches!(command, Command::RecordDelta { .. }));
     for _ in 0..2 {
@@ -30,10 +27,4 @@ fn delta_is_recorded_once_and_only_on_its_base() {
     assert!(matches!(state.apply(command.clone()), Applied::Refused(Refusal::Changed { .. })));
     appoint(&mut state, 8);
     assert!(matches!(state.apply(command), Applied::Refused(Refusal::Superseded { .. })));
-}
-
-#[test]
-fn older_coordinators_get_no_delta() {
-    let command = appointed_at(DELTAS_LEVEL - 1).command_for(request(4, recorded(2, 5)));
-    assert!(matches!(command, Command::Record(_)));
 }

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use plinth_system_config::{Feature, MOST_SHARDS};
+use plinth_system_config::MOST_SHARDS;
 use plinth_types::{Key, NodeId, Tag};
 
 use super::change::{Step, order, order_move};
@@ -81,7 +81,7 @@ pub(crate) fn next(view: &View<'_>, epoch_age: Duration) -> Option<Step> {
     {
         return Some(step);
     }
-    if !view.recorded.config.supports(Feature::Shards) || !view.teams().all(is_complete) {
+    if !view.teams().all(is_complete) {
         return None;
     }
     align(view).or_else(|| {

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use plinth_system_config::{Feature, NodeState};
+use plinth_system_config::NodeState;
 use plinth_types::{NodeId, ServiceKind, ServiceRef, StoreId, Tag};
 use tokio::time::Instant;
 
@@ -72,9 +72,6 @@ fn is_obstacle(view: &View<'_>, team: &Team, node: &NodeId) -> bool {
 
 /// Returns the storages of the layout that can delete tags which they have left, each with the tags that it must keep.
 pub(crate) fn unswept(view: &View<'_>) -> Vec<(StoreId, BTreeSet<Tag>)> {
-    if !view.recorded.config.supports(Feature::Shards) {
-        return Vec::new();
-    }
     let mut assigned: BTreeMap<(StoreId, &NodeId), BTreeSet<Tag>> = BTreeMap::new();
     for team in &view.recorded.config.layout.storage_teams {
         for (store, service) in team.everybody() {

@@ -1,7 +1,7 @@
 //! Decides whether planned work must wait for history. Pure.
 //!
 //! A new copy fetches the history of earlier changes once its rows are whole, and a move or a drain keeps its source until
-//! that is done. The copy can end without that history, and always does below format level 17. The source then stays until
+//! that is done. The copy can end without that history. The source then stays until
 //! another copy has a minute of it, or watches and backups would lose theirs if all members were replaced in quick succession.
 
 use std::time::Duration;

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use plinth_system_config::{Feature, MOST_SHARDS};
+use plinth_system_config::MOST_SHARDS;
 use plinth_types::{NodeId, ServiceRef, StoreId, Tag, Zone};
 
 use super::change::{Change, Step};
@@ -235,7 +235,7 @@ pub(super) fn is_apart_from_config(view: &View<'_>, tag: Tag, node: &NodeId) -> 
 
 /// Returns true if the cluster has more nodes than each key has copies.
 pub(crate) fn can_spread(view: &View<'_>) -> bool {
-    view.recorded.config.supports(Feature::Shards) && view.hosts().count() > view.copies(Tag(1))
+    view.hosts().count() > view.copies(Tag(1))
 }
 
 /// Returns the size that automatic splits aim at.

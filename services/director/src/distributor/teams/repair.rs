@@ -3,7 +3,6 @@
 
 use std::cmp::Reverse;
 
-use plinth_system_config::Feature;
 use plinth_types::{StoreId, Tag};
 
 use super::change::Change;
@@ -68,8 +67,7 @@ pub(super) fn drop_lagging(view: &View<'_>) -> Option<Change> {
             return None;
         }
 
-        let keeps_config = view.recorded.config.supports(Feature::Shards)
-            && !view.lacks_data(store)
+        let keeps_config = !view.lacks_data(store)
             && view.teams_of(store).any(|team| team.tag == Tag::SYSTEM)
             && view.teams_of(store).any(|team| team.tag != Tag::SYSTEM);
         let why = format!("it {what}, and must take a copy again");

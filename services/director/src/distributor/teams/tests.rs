@@ -390,14 +390,6 @@ fn nothing_is_begun_that_no_majority_of_the_config_team_would_confirm() {
     assert_eq!(scene.next(), None);
 }
 
-#[test]
-fn a_cluster_that_writes_an_older_level_is_left_as_it_is() {
-    let mut scene = Scene::new();
-    scene.lose();
-    scene.recorded.config.format_level = 1;
-    assert_eq!(scene.next(), None);
-}
-
 fn log(number: u32, store: u128) -> Worker {
     worker(&format!("log-{number}"), Some(StoreId(store)), Some(pid("node", u64::from(number))))
 }

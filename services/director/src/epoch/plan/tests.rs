@@ -105,7 +105,6 @@ fn a_kept_log_copies_nothing_and_a_new_one_each_tag_from_a_log_that_holds_it() {
         copies(&plan),
         [vec![(2, vec![1])], vec![(1, vec![0])], vec![(1, vec![0]), (2, vec![1])]]
     );
-    assert!(plan.has_merging_log());
     let alone =
         Plan::draw_up(&frame(), Some(&previous), versions(), &survivors[..1], recruits(logs));
     assert_eq!(alone.unwrap_err(), PlanError::NoSource(Tag(1)));
@@ -126,7 +125,6 @@ fn a_log_that_was_locked_too_late_gets_back_what_the_layout_before_gave_it() {
     let plan = Plan::draw_up(&frame(), Some(&previous), versions(), &survivors, recruits(logs));
     let plan = plan.unwrap();
     assert_eq!(copies(&plan), [vec![(8, vec![0, 1])], vec![], vec![]]);
-    assert!(!plan.has_merging_log(), "the log that copies starts empty");
     let told: Vec<usize> = plan.layout().logs.iter().map(|log| log.tags.len()).collect();
     assert_eq!(told, [0, 2, 0], "it need not hold them once this layout is recorded");
 }

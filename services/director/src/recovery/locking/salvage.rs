@@ -48,7 +48,7 @@ impl<'a> Salvage<'a> {
 
     /// Begins to assign the running storages that do not pull from these logs yet.
     pub(super) fn assign_storages(&mut self, locked: &[LockedLog], nodes: &Registry) {
-        // Without the majority, storages of an earlier release may be running, and a single log of each tag ends the stall.
+        // Without the majority, a single log of each tag ends the stall.
         let (ctx, recorded) = (self.ctx, self.recorded);
         if !recorded.config.layout.majority {
             return;
@@ -103,7 +103,7 @@ impl<'a> Salvage<'a> {
             tags,
             logs: logs.to_vec(),
             window_versions: parameters.window_versions,
-            row_headers: config.has_unique_versions(),
+            row_headers: true,
             loss_floor: config.versions.loss_floor,
             history: HistoryLimits { ms: parameters.history_ms, bytes: parameters.history_bytes },
             majority: true,

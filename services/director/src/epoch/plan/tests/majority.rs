@@ -98,7 +98,7 @@ fn a_new_log_copies_from_a_complete_one_if_the_layout_waits_for_all_logs() {
     let logs = vec![own_node(1, &[0, 1]), own_node(2, &[0, 1]), own_node(9, &[])];
     let plan = draw_up(&previous, &survivors, logs);
 
-    assert!(!plan.layout().majority && !plan.has_merging_log());
+    assert!(!plan.layout().majority);
     assert_eq!(copies(&plan), [vec![], vec![], vec![(2, vec![0, 1])]]);
     assert_eq!(keeps(&plan), [Some(vec![Tag(0), Tag(1)]), None, Some(vec![])]);
 }
@@ -111,7 +111,7 @@ fn a_kept_log_that_gains_a_tag_merges_a_copy() {
     let logs = vec![own_node(1, &[0, 1]), own_node(2, &[0, 1]), own_node(3, &[0])];
     let plan = draw_up(&previous, &survivors, logs);
 
-    assert!(plan.layout().majority && plan.has_merging_log());
+    assert!(plan.layout().majority);
     assert_eq!(copies(&plan), [vec![], vec![], vec![(1, vec![1])]]);
     assert_eq!(keeps(&plan), [None, None, None]);
 }

@@ -1,0 +1,40 @@
+//! The first recovery on data below [`SERVED_LEVEL`], which raises the cluster to that level.
+//!
+//! The level is recorded with the new layout, so an interrupted recovery leaves either the old configuration or the new one.
+//! Log entries state their own format, and storages convert their rows in the background, so nothing else needs to wait.
+
+use plinth_api::diagnosis::Blocker;
+use plinth_system_config::SERVED_LEVEL;
+use tokio::time::sleep;
+
+use super::locking::Locked;
+use crate::config::RETRY;
+use crate::epoch::context::EpochContext;
+
+/// Waits while this recovery would raise the level beside a node that cannot read it. A node that does not report is no
+/// obstacle, because its release refuses the raised configuration when it returns.
+pub(super) async fn await_readers(ctx: &EpochContext, locked: &Locked) {
+    let Some(previous) = &locked.recorded else { return };
+    let level = previous.config.format_level;
+    if level >= SERVED_LEVEL {
+        return;
+    }
+
+    loop {
+        let nodes = ctx.nodes();
+        let outdated = nodes.nodes().filter(|report| report.runs_release_below(SERVED_LEVEL));
+        let outdated: Vec<_> = outdated.map(|report| &report.node).collect();
+        let Some(first) = outdated.first() else { break };
+
+        let reason = format!(
+            "the format level must rise from {level} to {SERVED_LEVEL}, but {first} runs a release that cannot read it: \
+             stop or upgrade that node"
+        );
+        ctx.blocked(Blocker::new(reason).blaming(outdated));
+        sleep(RETRY).await;
+    }
+    ctx.unblocked();
+    tracing::warn!(
+        "raising the format level from {level} to {SERVED_LEVEL}, the lowest that this release serves"
+    );
+}

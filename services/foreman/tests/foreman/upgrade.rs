@@ -1,0 +1,63 @@
+//! A foreman that starts beside nodes of earlier releases.
+
+use plinth_api::foreman::{NodeReport, WORKERS, WorkersQuery};
+use plinth_runtime::Runtime;
+use plinth_system_config::FORMAT_LEVEL;
+use serde_json::json;
+
+use crate::world::World;
+
+/// The report of a node whose release reads up to `level`.
+fn report(node: &str, level: Option<u32>) -> NodeReport {
+    let foreman = json!({"node": node, "os_pid": 1, "incarnation": format!("{:016x}", 1), "address": "127.0.0.1:1"});
+    let report = json!({
+        "node": node, "zone": node, "foreman": foreman, "cluster": null, "kinds": [], "workers": [], "settled": true,
+        "format_level": level,
+    });
+    serde_json::from_value(report).unwrap()
+}
+
+/// Restarts node-1 in a cluster at `level`, and returns the reason if it refuses to run.
+async fn refusal(world: &mut World, level: u32, reports: Vec<NodeReport>) -> Option<String> {
+    world.reports.send_replace(reports);
+    world.told.send_modify(|told| told.recorded.as_mut().unwrap().config.format_level = level);
+    world.restart(|_, _| {}).await;
+
+    if world.try_ask(WORKERS, &WorkersQuery::default()).await.is_ok() {
+        return None;
+    }
+    let exit = world.exit.wait_for(Option::is_some).await.unwrap();
+    exit.as_ref().map(|exit| exit.reason.clone())
+}
+
+#[tokio::test]
+async fn a_rolling_upgrade_starts_from_the_previous_release_at_a_level_that_serves() {
+    let mut world = World::start(Runtime::real(), true).await;
+    let previous = || report("node-2", Some(22));
+
+    assert_eq!(refusal(&mut world, 17, vec![previous()]).await, None);
+
+    let reason = refusal(&mut world, 16, vec![previous()]).await.unwrap();
+    assert!(reason.contains("`plinth config raise 17`"), "{reason}");
+
+    for level in [None, Some(17), Some(21)] {
+        let reports = vec![previous(), report("node-3", level)];
+        let reason = refusal(&mut world, 17, reports).await.unwrap();
+        assert!(reason.contains("node-3 runs a release before 0.4.0"), "{reason}");
+    }
+}
+
+#[tokio::test]
+async fn a_restart_of_the_whole_cluster_is_not_refused() {
+    let mut world = World::start(Runtime::real(), true).await;
+    let old = |node| report(node, Some(15));
+
+    for reports in [
+        vec![],
+        vec![old("node-1")],
+        vec![NodeReport { stopping: true, ..old("node-2") }],
+        vec![report("node-2", Some(FORMAT_LEVEL)), old("node-3")],
+    ] {
+        assert_eq!(refusal(&mut world, 15, reports.clone()).await, None, "{reports:?}");
+    }
+}
