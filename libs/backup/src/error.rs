@@ -61,12 +61,6 @@ impl Error {
         matches!(self, Error::NeedsKey(_))
     }
 
-    /// Returns true if a stored problem is a missing or damaged object of a timeline. A verification's row has only the
-    /// messages, so the beginning and the URL of these two are part of the stored format.
-    pub(crate) fn names_damage_in(message: &str, timeline: &str) -> bool {
-        message.starts_with("the object ") && message.contains(&format!("/{timeline}/"))
-    }
-
     /// Returns true if an object is missing or damaged.
     pub(crate) const fn is_damage(&self) -> bool {
         matches!(self, Error::Missing(_) | Error::Damaged { .. })

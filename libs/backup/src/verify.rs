@@ -1,5 +1,7 @@
 //! Reads every object that a restore could need, and checks the chains of pages and segments.
 
+use std::collections::BTreeMap;
+
 use futures::{StreamExt as _, stream};
 use plinth_types::Key;
 use serde::{Deserialize, Serialize};
@@ -23,6 +25,9 @@ pub struct Verification {
     pub percent: u32,
     /// The first missing and damaged objects. Complete only at the end.
     pub problems: Vec<String>,
+    /// The first missing or damaged object of each timeline that has one, by the timeline's name. Release 0.4.0 omits this.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub damaged: BTreeMap<String, String>,
     /// True if an object is encrypted, and no key was given. A job does not store this.
     #[serde(skip)]
     pub needs_key: bool,
@@ -90,12 +95,20 @@ pub async fn verify(
             failed.retain(|(id, object, _)| *id != timeline.id || oldest <= object.number());
         }
     }
-    let problems =
-        timelines.iter().flat_map(|it| &it.problems).chain(failed.iter().map(|(.., error)| error));
+
+    let mut problems: Vec<(&str, &Error)> = Vec::new();
+    for timeline in &timelines {
+        problems.extend(timeline.problems.iter().map(|error| (timeline.id.as_str(), error)));
+    }
+    problems.extend(failed.iter().map(|(id, _, error)| (*id, error)));
+    for (id, error) in problems.iter().filter(|(_, error)| error.is_damage()) {
+        result.damaged.entry((*id).to_owned()).or_insert_with(|| error.to_string());
+    }
+
     // Without the right key every notice is unreadable, and the advice to delete it would be wrong.
     let is_readable = timelines.iter().any(|it| it.head.is_some());
     let notices = if is_readable { notice_problems(store).await? } else { Vec::new() };
-    for error in problems.chain(&notices) {
+    for error in problems.into_iter().map(|(_, error)| error).chain(&notices) {
         result.needs_key |= error.needs_key();
         let problem = error.to_string();
         if result.problems.len() < PROBLEMS && !result.problems.contains(&problem) {

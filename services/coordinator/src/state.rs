@@ -40,6 +40,9 @@ pub(crate) struct ClusterState {
     pub(crate) epoch_floor: Epoch,
     /// The latest appointment.
     pub(crate) appointed: Option<Appointed>,
+    /// The first cause of the outage that the latest appointment is to end, if an earlier attempt has failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) outage: Option<String>,
     /// The recorded configuration.
     pub(crate) recorded: Option<Recorded>,
     /// The configuration of the last ready epoch.
@@ -101,6 +104,9 @@ pub(crate) enum Command {
         pid: Pid,
         /// Why.
         cause: String,
+        /// The outage's first cause, if that is not `cause` itself. Release 0.4.0 omits it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        outage: Option<String>,
         /// An epoch that somebody has served or was locked at; the fresh one is far above it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         above: Option<Epoch>,
@@ -280,7 +286,8 @@ impl ClusterState {
             Command::Adopt { recorded, epoch_floor, version_floor } => {
                 self.adopt(recorded, Floor { epoch: epoch_floor, version: version_floor })
             }
-            Command::Appoint { service, pid, cause, above } => {
+            Command::Appoint { service, pid, cause, outage, above } => {
+                self.outage = outage;
                 Ok(self.appoint(service, pid, cause, above))
             }
             Command::Record(request) => self.record(request, members),

@@ -7,10 +7,6 @@ use super::ending::{Ending, EndingKind};
 use super::restart;
 use crate::state::ClusterState;
 
-/// Separates the cause of a failed recovery from that of the outage. Raft stores both in an appointment's one text, from which
-/// a new leader reads them, so this is part of the stored format.
-const OUTAGE: &str = " (the outage began with: ";
-
 /// The facts that the epochs which ended in this term pass on to their successors. A new leader begins without them.
 #[derive(Default)]
 pub(super) struct Succession {
@@ -32,12 +28,7 @@ pub(super) struct Succession {
 
 impl Succession {
     /// Records the end of an appointment.
-    pub(super) fn record_end(
-        &mut self,
-        appointed: &Appointed,
-        ending: &Ending,
-        state: &ClusterState,
-    ) {
+    pub(super) fn record_end(&mut self, appointed: &Appointed, ending: &Ending, state: &ClusterState) {
         self.suspects.clear();
         match &ending.kind {
             EndingKind::Reported(report) => {
@@ -55,12 +46,11 @@ impl Succession {
         }
 
         // A leader may appoint one more director while the cluster is stopping, which is no failure to report later.
-        if was_ready || ending.cause == restart::CAUSE {
+        if state.ready_epoch == appointed.epoch || ending.cause == restart::CAUSE {
             self.outage = Some(ending.cause.clone());
         } else if self.outage.is_none() {
             // The outage began before this term, so only the appointment knows its cause.
-            let first = appointed.cause.split_once(OUTAGE).and_then(|(_, it)| it.strip_suffix(')'));
-            self.outage = Some(first.unwrap_or(&appointed.cause).to_owned());
+            self.outage = Some(state.outage.as_ref().unwrap_or(&appointed.cause).clone());
         }
 
         self.cause = Some(ending.cause.clone());
@@ -116,16 +106,22 @@ impl Succession {
         cause.unwrap_or_else(|| first_cause(state))
     }
 
-    /// Returns the cause to record for the next epoch. Only recoveries that succeed are listed, so after a failed attempt
-    /// the cause also names the failure that began the outage. After an operator's request or change, it does not.
+    /// Returns the failure that began the outage, if an attempt to end it has failed since. After an operator's request or
+    /// change, there is none.
+    pub(super) fn earlier_cause(&self, state: &ClusterState) -> Option<&String> {
+        if self.is_requested || state.voided.is_some() {
+            return None;
+        }
+        self.outage.as_ref().filter(|first| **first != self.last_cause(state))
+    }
+
+    /// Returns the cause to record for the next epoch. Only recoveries that succeed are listed, so it includes the
+    /// [earlier cause](Succession::earlier_cause).
     pub(super) fn next_cause(&self, state: &ClusterState) -> String {
         let cause = self.last_cause(state);
-        let is_failure = !self.is_requested && state.voided.is_none();
-        match &self.outage {
-            Some(first) if is_failure && *first != cause && !cause.contains(OUTAGE) => {
-                format!("{cause}{OUTAGE}{first})")
-            }
-            _ => cause,
+        match self.earlier_cause(state) {
+            Some(first) => format!("{cause} (the outage began with: {first})"),
+            None => cause,
         }
     }
 }

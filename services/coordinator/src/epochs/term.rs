@@ -179,9 +179,7 @@ impl<'a> Term<'a> {
         }
         self.ctx.faults.end_epoch(appointed.epoch);
 
-        let state = self.ctx.group.state();
-        let was_ready = state.ready_epoch == appointed.epoch;
-        self.succession.record_end(appointed, ending, &state);
+        self.succession.record_end(appointed, ending, &self.ctx.group.state());
         self.past.retire(appointed);
 
         let cause = ending.cause.as_str();
@@ -304,6 +302,7 @@ impl<'a> Term<'a> {
             service: candidate.service.clone(),
             pid: candidate.pid.clone(),
             cause: self.succession.next_cause(state),
+            outage: self.succession.earlier_cause(state).cloned(),
             above: self.succession.above(state),
         };
         if let Applied::Appointed(appointed) = self.ctx.group.write(command).await? {

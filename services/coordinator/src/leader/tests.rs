@@ -25,6 +25,7 @@ async fn a_leader_whose_raft_has_stopped_does_not_spin() {
         service: "director-1@node-1".parse().expect("a name"),
         pid: node.env.context.pid().clone(),
         cause: "to write something".to_owned(),
+        outage: None,
         above: None,
     };
     let written = timeout(Duration::from_secs(10), group.raft.client_write(command)).await;

@@ -103,6 +103,7 @@ fn appoint(state: &mut ClusterState, incarnation: u64) -> Epoch {
         service: service(ServiceKind::Director),
         pid: pid(incarnation),
         cause: "a test".to_owned(),
+        outage: None,
         above: None,
     });
     let Applied::Appointed(appointed) = applied else { panic!("{applied:?}") };
@@ -177,6 +178,7 @@ fn nothing_happens_before_the_founding_and_it_happens_once() {
         service: service(ServiceKind::Director),
         pid: pid(1),
         cause: String::new(),
+        outage: None,
         above: None,
     };
     assert_eq!(refusal(state.apply(appoint)), Refusal::NotFounded);
@@ -214,7 +216,7 @@ fn an_appointment_is_above_the_epochs_that_somebody_else_has_heard_of() {
     found(&mut state, founding(Some(recorded(3, 4)), 1 << 20));
     let mut appoint = |above| {
         let (service, pid, cause) = (service(ServiceKind::Director), pid(1), String::new());
-        match state.apply(Command::Appoint { service, pid, cause, above }) {
+        match state.apply(Command::Appoint { service, pid, cause, outage: None, above }) {
             Applied::Appointed(appointed) => (appointed.epoch, state.failed_epochs()),
             applied => panic!("{applied:?}"),
         }

@@ -30,13 +30,7 @@ async fn check(writer: &Writer<'_>) -> Result<(), Error> {
     check_manifest(writer).await?;
     let verification = Rows::read(writer.env).await?.record::<Verify>(JobKind::Verify);
     let verification = verification.filter(|it| it.job.location == writer.job.location);
-    let damage = verification.and_then(|it| {
-        it.job
-            .result
-            .problems
-            .into_iter()
-            .find(|problem| Error::names_damage_in(problem, &writer.id))
-    });
+    let damage = verification.and_then(|mut record| record.job.result.damaged.remove(&writer.id));
     damage.map_or(Ok(()), |problem| Err(Error::Interrupted(problem)))
 }
 

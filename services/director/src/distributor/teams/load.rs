@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use plinth_system_config::Move;
 use plinth_types::{Key, NodeId, Tag};
 
 use super::load_history::STABLE;
@@ -26,8 +27,6 @@ const SHIFT_MEMORY: Duration = Duration::from_secs(1_800);
 /// A shard moves only once the overload has lasted this many times as long as the copy will take. A move cannot be
 /// cancelled, and would otherwise often end after the load has left.
 const COPY_TIME_FACTOR: u64 = 4;
-/// The beginning of the reason for a move.
-const FOR_LOAD: &str = "to balance load";
 
 /// The load of each shard and node, as it will be once the ordered moves are complete.
 pub(crate) struct Loads<'a> {
@@ -92,6 +91,12 @@ impl<'a> Loads<'a> {
     pub(crate) fn overloaded(&self) -> Vec<NodeId> {
         let nodes = self.nodes.iter().filter(|(_, load)| **load > self.limit());
         nodes.map(|(node, _)| (*node).clone()).collect()
+    }
+
+    /// Returns true if an ordered move takes a warm shard off a node that is overloaded until then.
+    fn relieves(&self, order: &Move) -> bool {
+        let moved = self.of_shard(order.tag);
+        moved >= self.warm() && self.of_node(&order.from) + moved > self.limit()
     }
 
     /// Returns true if a shard may move to a node for the sake of size.
@@ -170,7 +175,7 @@ impl<'a> Loads<'a> {
         })?;
 
         let percent = 100 * self.of_node(from) / self.mean;
-        let reason = format!("{FOR_LOAD}: {from} has {percent} % of the mean");
+        let reason = format!("to balance load: {from} has {percent} % of the mean");
         Some(Relief { tag: team.tag, from, to, reason })
     }
 
@@ -179,7 +184,7 @@ impl<'a> Loads<'a> {
         let (recorded, history) = (self.view.recorded, &self.view.sizes.load);
         // A move needs no recovery, and may be enough unless the shard alone overloads a node.
         let moves = &recorded.config.sharding.moves;
-        let is_moving = can_move || moves.iter().any(|it| it.reason.starts_with(FOR_LOAD));
+        let is_moving = can_move || moves.iter().any(|order| self.relieves(order));
         let mut hot = self.hot_shards();
         hot.retain(|tag| !is_moving || self.of_shard(*tag) > self.limit());
 
