@@ -6,6 +6,7 @@ use std::fmt;
 use plinth_types::{Epoch, Key, KeyRange, ServiceRef, StoreId, Tag, Version};
 use serde::{Deserialize, Serialize};
 
+pub use crate::shortcomings::DamageKind;
 use crate::shortcomings::Shortcoming;
 use crate::{Endpoint, Nothing};
 
@@ -90,20 +91,6 @@ pub struct Estimate {
     pub size: DataSize,
     /// True if the keys were few enough to count, false if the figures come from a sample or the engine's statistics.
     pub counted: bool,
-}
-
-/// The way in which a replica failed the check, from the least to the most serious.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema,
-)]
-#[serde(rename_all = "snake_case")]
-pub enum DamageKind {
-    /// The replica's disk or engine returned an error.
-    Unreadable,
-    /// The replica differs from the majority of its team.
-    Differs,
-    /// The replicas differ, and no majority shows which is right.
-    NoMajority,
 }
 
 /// A replica that failed the check.

@@ -10,6 +10,7 @@ use prost::Message;
 use sha2::{Digest as _, Sha256};
 
 use crate::bolt::Meta;
+use crate::bolt::check;
 use crate::bolt::read::{Database, damaged};
 use crate::schema::{self, Accounts, AlarmRecord, CHECKSUM_BYTES, LeaseRecord, Revision};
 use crate::sorter::{Entry, Merge, Scratch, Sorted, Sorter};
@@ -76,7 +77,7 @@ impl Snapshot {
     /// The file is cut off, damaged or unreadable, or a temporary file cannot be written.
     pub fn open(file: File, scratch: &Scratch) -> io::Result<Snapshot> {
         let length = verify_checksum(&file)?;
-        let database = Database::open(file, length)?;
+        let database = check::open(file, length)?;
         check_alarms(&database)?;
         let (index, mut revision) = index_keys(&database, scratch)?;
 
@@ -164,7 +165,7 @@ impl Snapshot {
 /// The file is cut off, damaged or unreadable.
 pub fn accounts_of(file: File) -> io::Result<Accounts> {
     let length = verify_checksum(&file)?;
-    read_accounts(&Database::open(file, length)?)
+    read_accounts(&check::open(file, length)?)
 }
 
 /// Returns the length of the file without its checksum.

@@ -1,20 +1,24 @@
 //! The cryptography provider and the root certificates that TLS configurations are built from.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, ring};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::{NamedGroup, RootCertStore};
 
-use crate::ecdsa::ALGORITHMS;
+use crate::ecdsa;
 use crate::error::CredentialsError;
+
+/// The algorithms with which signatures are verified.
+pub(crate) static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> =
+    LazyLock::new(|| ecdsa::extend(ring_provider().signature_verification_algorithms));
 
 #[expect(
     deprecated,
     reason = "the other one is C that takes minutes to build, and has ciphers that resist quantum computers"
 )]
-pub(crate) fn ring_provider() -> CryptoProvider {
+fn ring_provider() -> CryptoProvider {
     ring::default_provider()
 }
 

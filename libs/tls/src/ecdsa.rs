@@ -2,6 +2,7 @@
 //!
 //! RustCrypto does the arithmetic. It only verifies, so it never sees a private key.
 
+
 use p521::ecdsa::signature::Error;
 use p521::ecdsa::signature::hazmat::PrehashVerifier as _;
 use ring::digest;
@@ -91,9 +92,8 @@ const ADDED: [(SignatureScheme, &[Algorithm]); 3] = [
     ),
 ];
 
-/// ring's algorithms, followed by the additions, so that peers keep preferring the fast ones.
-pub(crate) static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
-    let ring = crate::crypto::ring_provider().signature_verification_algorithms;
+/// Returns ring's algorithms followed by the additions, so that peers keep preferring the fast ones. Leaks its lists.
+pub(crate) fn extend(ring: WebPkiSupportedAlgorithms) -> WebPkiSupportedAlgorithms {
     let mut all = ring.all.to_vec();
     let mut mapping = ring.mapping.to_vec();
     for (scheme, added) in ADDED {
@@ -104,4 +104,4 @@ pub(crate) static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::ne
         }
     }
     WebPkiSupportedAlgorithms { all: all.leak(), mapping: mapping.leak() }
-});
+}

@@ -3,6 +3,7 @@
 //! Every page may be used once, so the check and all later scans take time in proportion to the file's size. It needs one bit
 //! of memory for each page.
 
+use std::fs::File;
 use std::io;
 
 use bytes::Buf as _;
@@ -10,7 +11,14 @@ use bytes::Buf as _;
 use super::read::{Content, DEPTH_LIMIT, Database, Element, Header, damaged, elements, slice};
 use super::{BUCKET_BYTES, FREELIST, HEADER_BYTES, LEAF, NO_FREELIST};
 
-pub(super) fn check(database: &Database) -> io::Result<()> {
+/// Opens the database in the first `length` bytes of a file, and checks its structure.
+pub(crate) fn open(file: File, length: u64) -> io::Result<Database> {
+    let database = Database::open_unchecked(file, length)?;
+    check(&database)?;
+    Ok(database)
+}
+
+fn check(database: &Database) -> io::Result<()> {
     let meta = database.meta;
     let mut checker = Checker { database, used: vec![0; meta.pages.div_ceil(64) as usize] };
     checker.claim(0, 2)?;

@@ -12,7 +12,7 @@
 //!
 //! A bucket's value is its root page (8 bytes) and a counter (8). If the page is 0, its only leaf follows inline.
 
-mod check;
+pub(crate) mod check;
 pub(crate) mod read;
 pub(crate) mod write;
 

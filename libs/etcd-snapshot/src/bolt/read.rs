@@ -34,8 +34,8 @@ pub(crate) struct Database {
 }
 
 impl Database {
-    /// Opens the database in the first `length` bytes of a file, and checks its structure.
-    pub(crate) fn open(file: File, length: u64) -> io::Result<Database> {
+    /// Opens the database in the first `length` bytes of a file. Its structure must be checked before it is scanned.
+    pub(super) fn open_unchecked(file: File, length: u64) -> io::Result<Database> {
         let read_meta = |offset: u64| {
             let mut bytes = [0; Meta::END];
             file.read_exact_at(&mut bytes, offset)?;
@@ -49,8 +49,7 @@ impl Database {
             return Err(damaged(format!("it has {length} of {} bytes", meta.file_bytes())));
         }
 
-        let database = Database { file, meta };
-        super::check::check(&database).map(|()| database)
+        Ok(Database { file, meta })
     }
 
     pub(crate) fn read(&self, offset: u64, length: usize) -> io::Result<Vec<u8>> {

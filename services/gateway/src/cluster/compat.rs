@@ -11,15 +11,6 @@ use plinth_api::shortcomings::{LogLag, Shortcoming, sentences};
 use plinth_api::{coordinator, director};
 use plinth_types::{NodeId, ServiceRef, Tag};
 
-use super::diagnosis::Observation;
-
-/// Adds the facts that the director and the coordinator have left out.
-pub(super) fn complete(seen: &mut Observation) {
-    let nodes = seen.known_nodes().to_vec();
-    seen.director.iter_mut().for_each(|status| complete_director(status, &nodes));
-    seen.coordinator.iter_mut().for_each(|status| complete_coordinator(status, &nodes));
-}
-
 /// Adds the facts that a director has left out. `nodes` are the cluster's.
 pub(super) fn complete_director(status: &mut director::Status, nodes: &[NodeId]) {
     complete_blocker(&mut status.blocker, status.stalled.as_deref(), nodes);

@@ -8,16 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_api::config::{ConfigPatch, PATCH_CONFIG, ParameterChanges, PatchQuery};
-use plinth_api::diagnosis::{Finding, FindingKind};
-use plinth_api::foreman::NodeReport;
 use plinth_client::Topology;
 use plinth_service::Condition;
-use plinth_system_config::{Feature, SystemConfig};
-use plinth_types::{NodeId, ServiceRef};
+use plinth_system_config::Feature;
 use tokio::time::sleep;
 
 use super::observer::Observer;
-use super::wording::list;
 
 /// The pause after an attempt, in which the new configuration normally arrives.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -46,32 +42,4 @@ pub(crate) fn keep_requiring_credentials(observer: &Arc<Observer>) {
 fn lacks_parameter(topology: &Topology) -> bool {
     let config = &topology.live.recorded.config;
     config.supports(Feature::RequiredCredentials) && config.parameters.require_credentials == 0
-}
-
-/// Returns a finding if some gateways require credentials, while others serve the same keys to anyone.
-pub(super) fn open_gateways(
-    config: &SystemConfig<ServiceRef>,
-    reports: &[NodeReport],
-) -> Option<Finding> {
-    let nodes_with = |flag: bool| -> Vec<NodeId> {
-        let matching = reports.iter().filter(|report| report.requires_credentials == Some(flag));
-        matching.map(|report| report.node.clone()).collect()
-    };
-    let (protected, open) = (nodes_with(true), nodes_with(false));
-    if !config.is_open() || protected.is_empty() || open.is_empty() {
-        return None;
-    }
-
-    let feature = Feature::RequiredCredentials;
-    let remedy = if config.supports(feature) {
-        "run `plinth config set require_credentials=1`".to_owned()
-    } else {
-        format!("raise the format level to {}", feature.level())
-    };
-    let cause =
-        format!("--etcd-client-ca is set on {}, but not on {}", list(&protected), list(&open));
-    let finding = Finding::new(FindingKind::GatewayOpen, cause)
-        .effect("anyone who reaches a gateway without it can read and write all keys")
-        .action(format!("set the flag on every node, add a user, or {remedy}"));
-    Some(finding.blaming(&open))
 }

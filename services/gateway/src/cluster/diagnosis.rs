@@ -19,9 +19,10 @@ use plinth_client::Topology;
 use plinth_system_config::{NodeState, RecoveryPhase};
 use plinth_types::{Epoch, NodeId, ServiceRef, StoreId, Tag};
 
-use super::credentials::open_gateways;
+use super::compat;
 use super::margin::Margin;
 use super::node_figures::starvation;
+use super::open_gateways::open_gateways;
 use super::remedies::{Inventory, in_order};
 use super::wording::{are, list};
 
@@ -71,6 +72,17 @@ pub(crate) struct Observation {
 }
 
 impl Observation {
+    /// Adds the facts that a director or a coordinator of the previous release has left out.
+    pub(super) fn complete(&mut self) {
+        let nodes = self.known_nodes().to_vec();
+        if let Some(status) = &mut self.director {
+            compat::complete_director(status, &nodes);
+        }
+        if let Some(status) = &mut self.coordinator {
+            compat::complete_coordinator(status, &nodes);
+        }
+    }
+
     pub(crate) fn census(&self) -> Option<&Census> {
         self.health.as_ref()?.census.as_ref()
     }

@@ -5,31 +5,35 @@ use std::time::Duration;
 
 use plinth_api::backup::{CHANGE_BACKUP, ChangeBackup};
 use plinth_api::coordinator::COORDINATED_STATE;
-use plinth_service::Failure;
+use plinth_service::{Context, Failure};
 use plinth_system_config::Stamp;
 use plinth_system_config::backup::{BackupChange, Point, Restore};
 use plinth_types::Version;
 use tokio::time::sleep;
 
-use super::coordinators::{ASK, CHANGE};
-use super::observer::Observer;
+use super::coordinators::{ASK, CHANGE, Coordinators};
+use super::readiness::Readiness;
 use crate::import_row::ImportRow;
 
 /// The time in which all gateways learn of a new fence, as for the restore of a backup.
 const SETTLE: Duration = Duration::from_secs(1);
 
-pub(crate) struct ImportFence<'a>(pub(crate) &'a Observer);
+pub(crate) struct ImportFence<'a> {
+    pub(super) context: &'a Context,
+    pub(super) coordinators: &'a Coordinators,
+    pub(super) readiness: &'a Readiness,
+}
 
 impl ImportFence<'_> {
     /// Returns the name of the fence that is up. The coordinators are asked, because this gateway's layout may be stale.
     pub(crate) async fn current(&self) -> Result<Option<String>, Failure> {
-        let recorded = self.0.coordinators.ask(&COORDINATED_STATE).await?.body.recorded;
+        let recorded = self.coordinators.ask(&COORDINATED_STATE).await?.body.recorded;
         Ok(recorded.and_then(|it| Some(it.config.backups.import()?.id.clone())))
     }
 
     /// Returns true if an unfinished import is known to have no fence, so that its partial keys are served.
     pub(super) async fn is_lost(&self) -> bool {
-        if self.0.readiness.topology().is_none_or(|it| it.backups().import().is_some()) {
+        if self.readiness.topology().is_none_or(|it| it.backups().import().is_some()) {
             return false;
         }
         let Some(row) = self.unfinished().await else { return false };
@@ -41,14 +45,14 @@ impl ImportFence<'_> {
 
     /// Returns the import's row if it is readable and unfinished.
     async fn unfinished(&self) -> Option<ImportRow> {
-        let database = self.0.readiness.database();
+        let database = self.readiness.database();
         let version = database.read_version(ASK).await.ok()?;
         ImportRow::read(database, version, ASK).await.ok()?.filter(|row| !row.is_finished)
     }
 
     /// Raises a fence for the import of an etcd at `revision`, and returns its name.
     pub(crate) async fn raise(&self, revision: Version) -> Result<String, Failure> {
-        let runtime = self.0.context.runtime();
+        let runtime = self.context.runtime();
         let point = Point { version: revision, unix_ms: runtime.unix_ms() };
         let restore = Restore::of_import(runtime.random_u64(), point);
 
@@ -77,7 +81,7 @@ impl ImportFence<'_> {
     }
 
     async fn change(&self, change: BackupChange) -> Result<(), Failure> {
-        let Observer { coordinators, readiness, .. } = self.0;
+        let ImportFence { coordinators, readiness, .. } = self;
         let changed = coordinators.order(&CHANGE_BACKUP, &ChangeBackup { change }, CHANGE).await?;
 
         // The caller's next request should see the change. It is in force even if the layout is late.

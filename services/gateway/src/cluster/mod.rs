@@ -19,6 +19,7 @@ mod margin;
 mod metrics;
 mod node_figures;
 mod observer;
+mod open_gateways;
 mod outages;
 mod readiness;
 mod recorded_users;

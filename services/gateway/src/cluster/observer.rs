@@ -20,7 +20,7 @@ use super::readiness::Readiness;
 use super::releases::ReleaseCache;
 use super::resource_history::ResourceRecorder;
 use super::stall::StallClock;
-use super::{backups, compat, format_level, node_figures, slow_requests, standby, version_digits};
+use super::{backups, format_level, node_figures, slow_requests, standby, version_digits};
 use crate::activity::Recorder;
 
 pub(crate) struct Observer {
@@ -38,6 +38,14 @@ pub(crate) struct Observer {
 }
 
 impl Observer {
+    pub(crate) fn import_fence(&self) -> ImportFence<'_> {
+        ImportFence {
+            context: &self.context,
+            coordinators: &self.coordinators,
+            readiness: &self.readiness,
+        }
+    }
+
     /// Returns the response of `/v1/status`.
     pub(crate) async fn status(&self) -> ClusterStatus {
         let (mut releases, mut slow_requests, mut figures) = (Vec::new(), None, Vec::new());
@@ -128,7 +136,7 @@ impl Observer {
             topology: self.readiness.topology(),
         };
 
-        compat::complete(&mut seen);
+        seen.complete();
 
         seen.is_outage_long = self.stall.observe(seen.is_epoch_ready());
 
@@ -147,7 +155,7 @@ impl Observer {
         // An open epoch goes on serving without the coordinators.
         if !seen.is_restoring && (seen.is_epoch_ready() || seen.is_open() && seen.has_lost_quorum())
         {
-            let fence = ImportFence(self);
+            let fence = self.import_fence();
             let (probe, copies, is_unfenced) =
                 join3(self.readiness.serves(), self.survey(&seen), fence.is_lost()).await;
             seen.backups.extend(is_unfenced.then(backups::unfenced_import_finding));

@@ -544,7 +544,7 @@ fn findings_from_sentences(seen: &Observation) -> Vec<Finding> {
         coordinator.blocker = None;
         coordinator.suspects = None;
     }
-    compat::complete(&mut seen);
+    seen.complete();
     seen.findings()
 }
 
@@ -684,7 +684,7 @@ fn an_unknown_shortcoming_is_reported_beside_a_known_one() {
     });
     let mut seen =
         Observation { director: Some(serde_json::from_value(director).unwrap()), ..healthy() };
-    compat::complete(&mut seen);
+    seen.complete();
 
     let findings = seen.findings();
     assert_eq!(summaries(&findings), ["warning node_impaired node-3", "warning under_replicated"]);

@@ -322,6 +322,6 @@ impl Steps<'_> {
     }
 
     fn fence(&self) -> ImportFence<'_> {
-        ImportFence(self.gateway.observer())
+        self.gateway.observer().import_fence()
     }
 }
