@@ -173,7 +173,7 @@ pub struct CheckPass {
     pub unscrubbed: BTreeSet<StoreId>,
     /// Replicas that failed a comparison, or found damage in their other data.
     pub damaged: Vec<ReplicaDamage>,
-    /// Replicas that were down, too far behind, or running a release without checksums.
+    /// Replicas that were down, or too far behind.
     pub skipped: Vec<SkippedReplica>,
 }
 
@@ -211,7 +211,7 @@ pub struct CheckSpeed {
 /// `POST /v1/checksums` at a storage. A change to the hash or to the rows that it covers needs a new path, or replicas
 /// would appear to differ during a rolling upgrade.
 pub const CHECKSUM: Endpoint<ChecksumRequest, Checksum> = Endpoint::post("/v1/row_checksums");
-/// `POST /v1/scrubs` at a storage. Release 0.2.0 does not have it.
+/// `POST /v1/scrubs` at a storage.
 pub const SCRUB: Endpoint<ScrubRequest, ScrubProgress> = Endpoint::post("/v1/scrubs");
 /// `POST /v1/estimates` at a storage.
 pub const ESTIMATE: Endpoint<EstimateRequest, Estimate> = Endpoint::post("/v1/estimates");

@@ -592,7 +592,7 @@ pub struct JoinRequest {
 pub const STATUS: Endpoint<Nothing, Status> = Endpoint::get("/v1/status");
 /// `GET /v1/nodes`.
 pub const NODES: Endpoint<Nothing, Nodes> = Endpoint::get("/v1/nodes");
-/// `GET /v1/nodes` as a long poll. Release 0.2 responds at once.
+/// `GET /v1/nodes` as a long poll.
 pub const CHANGED_NODES: Endpoint<NodesQuery, Nodes> = Endpoint::get("/v1/nodes");
 /// The path of a [`REPORT`] with [`ReportQuery::direct`].
 pub const DIRECT_REPORT_PATH: &str = "/v1/nodes?direct=true";
@@ -629,9 +629,9 @@ pub const ACCEPT: Endpoint<AcceptRequest, Accepted> = Endpoint::post("/v1/ballot
 pub const CHOSEN: Endpoint<AcceptRequest, Accepted> = Endpoint::post("/v1/ballots/chosen");
 /// `GET /v1/cluster/health`.
 pub const HEALTH: Endpoint<Nothing, ClusterHealth> = Endpoint::get("/v1/cluster/health");
-/// `GET /v1/voter`. Release 0.2.0 does not have it.
+/// `GET /v1/voter`.
 pub const VOTER: Endpoint<Nothing, Voter> = Endpoint::get("/v1/voter");
-/// `PUT /v1/leader`. Releases before 0.4 lack it.
+/// `PUT /v1/leader`.
 pub const MOVE_LEADER: Endpoint<MoveLeader, LeaderMove> = Endpoint::put("/v1/leader");
 /// `GET /v1/config`.
 pub const CONFIG: Endpoint<Nothing, SystemConfig<ServiceRef>> = Endpoint::get("/v1/config");

@@ -281,7 +281,7 @@ pub struct Echo {
     pub padding: String,
 }
 
-/// `POST /v1/echo`. Releases before 0.4 lack it.
+/// `POST /v1/echo`.
 pub const ECHO: Endpoint<Echo, Echo> = Endpoint::post("/v1/echo");
 /// `GET /v1/workers`.
 pub const WORKERS: Endpoint<WorkersQuery, Workers> = Endpoint::get("/v1/workers");

@@ -41,7 +41,7 @@ pub struct FaultsReport {
     pub faulty_nodes: Vec<FaultyNode>,
 }
 
-/// `PUT /v1/node_faults`, at each coordinator. Releases before 0.4 lack it.
+/// `PUT /v1/node_faults`, at each coordinator.
 pub const REPORT_FAULTS: Endpoint<FaultsReport, Nothing> = Endpoint::put("/v1/node_faults");
 
 /// Returns true if a call has failed because its process no longer exists. The caller must have its own, shorter time limit,

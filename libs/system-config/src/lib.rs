@@ -21,7 +21,6 @@ pub mod backup {
     };
     pub use crate::change::backup_error::BackupError;
     pub use crate::change::standby::{PrimarySettings, StandbyChange};
-    pub use crate::format::level_names::INTERVAL_LEVEL;
     pub use crate::model::backup::{Backups, Continuous, Location, Origin, Point, Restore, Target};
     pub use crate::model::standby::{Promoted, Promotion, Standby, Tenure};
 }
@@ -47,11 +46,6 @@ pub use format::envelope::{Envelope, EnvelopeError};
 pub use format::features::{Feature, Unsupported};
 pub use format::keys;
 pub use format::last_recovery::{LastRecovery, PhaseDuration};
-pub use format::level_names::{
-    AUTOMATIC_SIZES_LEVEL, BACKUP_LEVEL, DELTAS_LEVEL, LEASES_LEVEL, LONG_LEASES_LEVEL,
-    MEMBERS_LEVEL, SERVICE_SHARD_LEVEL, SHARDS_LEVEL, STAGED_RESTORE_LEVEL, SUBJECTS_LEVEL,
-    UNIQUE_VERSIONS_LEVEL, USERS_LEVEL, VERSIONS_LEVEL,
-};
 pub use format::migration::{FORMAT_LEVEL, MigrationError, PREVIOUS_RELEASE_LEVEL, SERVED_LEVEL};
 pub use format::rows::{
     recorded_from_rows, shards_from_rows, system_changes, system_mutations, system_rows,

@@ -16,7 +16,9 @@ use std::collections::BTreeSet;
 use plinth_api::coordinator::{Appointed, Founding, ReadyRequest, RecordRequest, Recovery};
 use plinth_api::events::ClusterEvent;
 use plinth_system_config::bootstrap::{EPOCH_GAP, Floor, apart};
-use plinth_system_config::{ConfigDelta, Feature, NodeEntry, Parameters, Recorded, Stamp};
+use plinth_system_config::{
+    ConfigDelta, Feature, NodeEntry, Parameters, Recorded, SERVED_LEVEL, Stamp,
+};
 use plinth_types::{
     ClusterId, ConfigVersion, Epoch, GroupId, Incarnation, NodeId, Pid, ServiceRef, Version,
 };
@@ -67,8 +69,7 @@ pub(crate) struct ClusterState {
     /// storage, and is none again once Raft has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) moving: Option<BTreeSet<ServiceRef>>,
-    /// The events of the changes since `ready`, which may not be in storage. No decision may depend on them, because
-    /// coordinators of release 0.2.0 ignore them.
+    /// The events of the changes since `ready`, which may not be in storage.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) unstored_events: Vec<ClusterEvent>,
 }
@@ -265,7 +266,9 @@ impl ClusterState {
     /// entry is a delta if possible. Should this state be stale, applying the delta fails as the request itself would.
     pub(crate) fn command_for(&self, request: RecordRequest) -> Command {
         let base = self.recorded.as_ref().filter(|it| {
-            Some(it.config.config_version) == request.expected
+            // Under Compose, coordinators of a much older release may run until the first recovery is over.
+            it.config.format_level >= SERVED_LEVEL
+                && Some(it.config.config_version) == request.expected
                 && it.stamp() < request.recorded.stamp()
         });
         let Some(base) = base.filter(|_| request.recorded.check_shards().is_ok()) else {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use plinth_api::coordinator::{COORDINATED_STATE, NODES};
 use plinth_api::foreman::NodeReport;
-use plinth_api::{Endpoint, ErrorCode, Nothing, Target};
+use plinth_api::{Endpoint, Nothing, Target};
 use plinth_service::Context;
 use plinth_types::{NodeId, ServiceKind};
 use tokio::sync::{mpsc, watch};
@@ -123,14 +123,11 @@ async fn survey_through(
     Some(census.obstacle(own).map_or(Verdict::Stop, Verdict::Wait))
 }
 
-/// Returns the node's name if it passes `/rejoined`, or has no gateway with that probe.
+/// Returns the node's name if it passes `/rejoined`, or has no gateway.
 async fn probe(context: &Context, report: &NodeReport) -> Option<NodeId> {
     if let Some(gateway) = report.workers.iter().find(|it| it.name.kind == ServiceKind::Gateway) {
         let target = Target::from(gateway.pid.as_ref()?);
-        let response = context.peers().call(&target, &REJOINED, &Nothing {}, None, ASK).await;
-        if response.is_err_and(|error| error.code() != Some(ErrorCode::NotFound)) {
-            return None;
-        }
+        context.peers().call(&target, &REJOINED, &Nothing {}, None, ASK).await.ok()?;
     }
     Some(report.node.clone())
 }

@@ -3,10 +3,8 @@
 //! A restart of the whole cluster needs no check: the data of every release opens. It differs from a rolling upgrade in that
 //! no other node still runs the old release.
 
-use std::time::Duration;
-
 use futures::future::select_ok;
-use plinth_api::coordinator::{COORDINATED_STATE, NODES};
+use plinth_api::coordinator::{BOOTSTRAP, NODES};
 use plinth_api::foreman::NodeReport;
 use plinth_api::{CallError, Nothing, Target};
 use plinth_service::Context;
@@ -14,9 +12,6 @@ use plinth_system_config::{FORMAT_LEVEL, PREVIOUS_RELEASE_LEVEL, SERVED_LEVEL};
 use plinth_types::NodeId;
 
 use crate::config::REPORT_LIMIT;
-
-/// The time limit for reading the configuration, which may have to wait for an election.
-const READ_LIMIT: Duration = Duration::from_secs(5);
 
 /// Why this node must not run beside the others.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -64,9 +59,10 @@ pub(crate) async fn check(
         return Err(UnsupportedUpgrade::OldRelease(old.node.clone()));
     }
 
-    let state = peers.call(coordinator, &COORDINATED_STATE, &Nothing {}, None, READ_LIMIT).await;
+    // This is the coordinator's own copy, which needs no quorum. One may be missing for as long as this node is down.
+    let state = peers.call(coordinator, &BOOTSTRAP, &Nothing {}, None, REPORT_LIMIT).await;
     if let Ok(state) = state
-        && let Some(recorded) = state.recorded
+        && let Some(recorded) = state.configuration
         && recorded.config.format_level < SERVED_LEVEL
     {
         return Err(UnsupportedUpgrade::OldLevel(recorded.config.format_level));

@@ -121,7 +121,6 @@ struct ServedEpoch {
     first_version: Version,
     /// For how many versions writes are remembered.
     window: u64,
-    /// True if each transaction has its own version, instead of sharing that of its batch.
     /// The newest batch decided; RV before the first.
     newest: Version,
     /// The version of the last accepted write to each range of keys.

@@ -34,6 +34,6 @@ pub struct HistoryRequest {
     pub limit_bytes: u64,
 }
 
-/// `POST /v1/history_pages`. Releases before format level 17 do not have it.
+/// `POST /v1/history_pages`.
 pub const HISTORY_PAGE: Endpoint<HistoryRequest, PackedResponse> =
     Endpoint::linked_post("/v1/history_pages");

@@ -42,7 +42,7 @@ pub struct FilteredChangesRequest {
     pub filter: ChangeFilter,
 }
 
-/// `POST /v1/filtered_changes`. Release 0.3.0 and earlier ones do not have it.
+/// `POST /v1/filtered_changes`.
 pub const FILTERED_CHANGES: Endpoint<FilteredChangesRequest, RowChanges> =
     Endpoint::post("/v1/filtered_changes");
 
@@ -65,5 +65,5 @@ pub struct SummaryResponse {
     pub record: Value,
 }
 
-/// `POST /v1/summaries`. Releases before format level 16 do not have it.
+/// `POST /v1/summaries`.
 pub const SUMMARY: Endpoint<SummaryRequest, SummaryResponse> = Endpoint::post("/v1/summaries");

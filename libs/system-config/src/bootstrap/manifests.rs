@@ -69,7 +69,8 @@ pub(super) fn rebuild(
 
     // The level never goes down, so a lower one comes from a storage that was away.
     let levels = storages.iter().filter_map(|(_, held)| held.format_level);
-    let format_level = levels.fold(SERVED_LEVEL, u32::max);
+    let recorded_level = levels.max().unwrap_or(SERVED_LEVEL);
+    let format_level = recorded_level.max(SERVED_LEVEL);
 
     // The lost configuration may have had users. One user without grants keeps the data closed.
     let anonymous = ANONYMOUS.parse::<UserName>().map_err(|error| error.to_string())?;
@@ -88,11 +89,11 @@ pub(super) fn rebuild(
     // If the logs then prove unusable, a second manual recovery needs this to avoid a new era.
     let epoch_start = newest_epoch_start(inputs);
 
-    let config = SystemConfig {
+    let mut config = SystemConfig {
         cluster_id: inputs.cluster_id,
         // Of no group: the founding gives its own to the next configuration.
         group_id: GroupId(0),
-        format_level,
+        format_level: recorded_level,
         epoch,
         // Above any that there can have been.
         config_version: ConfigVersion(epoch.0.saturating_add(EPOCH_GAP)),
@@ -116,6 +117,7 @@ pub(super) fn rebuild(
         layout,
         shards: shards.summary(),
     };
+    config.raise_to(format_level);
     let recorded = Recorded::new(config, shards);
     recorded.validate().map_err(|invalid| invalid.to_string())?;
     Ok((recorded, doubts))

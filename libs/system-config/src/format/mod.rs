@@ -7,6 +7,5 @@ pub(crate) mod envelope;
 pub(crate) mod features;
 pub mod keys;
 pub(crate) mod last_recovery;
-pub(crate) mod level_names;
 pub(crate) mod migration;
 pub(crate) mod rows;

@@ -266,6 +266,8 @@ fn a_rebuilt_configuration_keeps_the_format_level() {
         let option = recovery_option(&inputs, 0).unwrap();
         let recorded = option.recorded.unwrap();
         encode_stored(&*recorded).unwrap();
+        let was_legacy = levels.iter().flatten().max().is_some_and(|level| *level < 5);
+        assert_eq!(recorded.config.has_legacy_versionstamps(), was_legacy);
         recorded.config.format_level
     };
     for level in 1..=FORMAT_LEVEL {

@@ -81,13 +81,8 @@ async fn ask_voter(
         for address in env.contacts.of(service) {
             let target = Target::address(&address);
             let peers = env.context.peers();
-            match peers.call(&target, &PROGRESS, &request, None, ASK_LIMIT).await {
-                Ok(response) => return response,
-                // The voter runs a release without this endpoint.
-                Err(CallError::Problem(problem)) if problem.code == ErrorCode::NotFound => {
-                    return ProgressAnswer::default();
-                }
-                Err(_) => {}
+            if let Ok(response) = peers.call(&target, &PROGRESS, &request, None, ASK_LIMIT).await {
+                return response;
             }
         }
         sleep(ADMISSION_PAUSE).await;

@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
-use plinth_api::Nothing;
 use plinth_api::coordinator::{
     CHANGED_NODES, CoordinatorContact, Nodes, NodesQuery, PROCESSES, Processes, REPORT, ReportQuery,
 };
 use plinth_api::foreman::{NodeOrders, NodeReport};
 use plinth_api::nodes::ListedNode;
-use plinth_service::{Answer, Json, Query};
-use plinth_system_config::Recorded;
+use plinth_api::{ErrorCode, Nothing};
+use plinth_service::{Answer, Failure, Json, Query};
+use plinth_system_config::{Recorded, SERVED_LEVEL};
 use plinth_types::{Pid, ServiceKind, ServiceRef};
 use tokio::time::{Instant, sleep};
 
@@ -111,6 +111,7 @@ pub(super) async fn report_node(
     if !node.guard.admits(&report).await? {
         return Ok(Json(NodeOrders::default()));
     }
+    check_release(&node, &report)?;
     if let Registration::Undecided = node.registry.register(&report, forwarded).await? {
         return Ok(Json(NodeOrders::default()));
     }
@@ -126,6 +127,26 @@ pub(super) async fn report_node(
         }));
     }
     Ok(Json(orders(&node, &report)))
+}
+
+/// Refuses a node that was away while the format level rose, and has returned with its old release. Its services would
+/// accept assignments, and silently ignore the fields that they do not know (invariant 10).
+fn check_release(node: &Node, report: &NodeReport) -> Result<(), Failure> {
+    let Some(group) = node.consensus.active() else { return Ok(()) };
+    let Some(level) = group.state().recorded.as_ref().map(|recorded| recorded.config.format_level)
+    else {
+        return Ok(());
+    };
+
+    // The first recovery on older data waits for such nodes to stop, so it must see them.
+    if level < SERVED_LEVEL || !report.runs_release_below(level) {
+        return Ok(());
+    }
+    let detail = format!(
+        "the cluster is at format level {level}, which a process on {} does not read: run a newer release there",
+        report.node
+    );
+    Err(Failure::new(ErrorCode::Unsatisfiable, detail))
 }
 
 /// `GET /v1/processes`.

@@ -82,6 +82,26 @@ async fn holder(world: &World, node: &NodeId) -> Pid {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_whose_release_does_not_read_the_level_is_not_listed() {
+    within_limit(async {
+        let (world, _director, _told, recorded) = ready_world().await;
+        let returned = foreman(7).await;
+        let mut old = report(&returned, None);
+        old.format_level = Some(recorded.config.format_level - 1);
+
+        let (leader, _) = crate::rollback::leader_and_follower(&world).await;
+        let refused = tell(&world, leader, &old).await.unwrap_err();
+        assert!(refused.to_string().contains("run a newer release"), "{refused}");
+        let nodes: Nodes = world.ask(leader, &NODES, &Nothing {}).await.unwrap();
+        assert!(nodes.nodes.iter().all(|report| report.node != node(7)));
+
+        tell(&world, leader, &report(&returned, None)).await.unwrap();
+        assert_eq!(holder(&world, &node(7)).await, returned.pid());
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_second_foreman_has_a_nodes_name_only_once_the_first_has_ended() {
     within_limit(async {
         let (world, _director, _told, _) = ready_world().await;

@@ -135,9 +135,6 @@ async fn checksum(
             tracing::warn!(service = %peer.service, %error, "a replica cannot read its data");
             Response::Unreadable
         }
-        Some(ErrorCode::NotFound) => {
-            Response::Unavailable("the storage runs a release without checksums".to_owned())
-        }
         _ => Response::Unavailable(error.to_string()),
     };
     (response, Duration::ZERO)

@@ -10,7 +10,6 @@ use futures::stream::FuturesUnordered;
 use plinth_api::commit_proxy::Peer;
 use plinth_api::storage::{ASSIGN, TagAssignment};
 use plinth_types::{ConfigVersion, Incarnation, Pid, ServiceRef, StoreId};
-use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::config::{ASSIGN_LIMIT, RETRY};
@@ -24,10 +23,6 @@ use crate::recovery::recording_layout::Keeping;
 
 /// How long the assignment of a newcomer is held back, where a simulation wants a slow network.
 const LATE_JOIN: Duration = Duration::from_secs(1);
-
-/// The latest assignment that each storage has acknowledged, and the process that did. A storage of release 7da9564 does
-/// not report its assignment, but any status requested from that process afterwards reflects at least this one.
-pub(crate) type Acknowledged = BTreeMap<StoreId, (Incarnation, ConfigVersion)>;
 
 /// What a storage is to be told.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -131,7 +126,7 @@ pub(crate) fn start(
     assigned: Assigned,
     keeping: Keeping,
     told_by: &Registry,
-) -> watch::Receiver<Acknowledged> {
+) {
     let wanted = wanted(&current.borrow(), told_by);
     let assigned = assigned
         .into_iter()
@@ -139,13 +134,11 @@ pub(crate) fn start(
     let assigned_storages =
         AssignedStorages { assigned: assigned.collect(), under_way: BTreeSet::new() };
     let (scope, ctx, current) = (ctx.service.scope().clone(), ctx.clone(), current.clone());
-    let (acknowledged, receiver) = watch::channel(Acknowledged::new());
     let task = async move {
-        let fatal = assign(&ctx, &current, assigned_storages, keeping, &acknowledged).await;
+        let fatal = assign(&ctx, &current, assigned_storages, keeping).await;
         ctx.fail(fatal);
     };
     drop(scope.spawn("assigning", task));
-    receiver
 }
 
 async fn assign(
@@ -153,7 +146,6 @@ async fn assign(
     current: &CurrentPlan,
     mut assigned_storages: AssignedStorages,
     mut keeping: Keeping,
-    acknowledged: &watch::Sender<Acknowledged>,
 ) -> Fatal {
     let mut registry = ctx.registry();
     let mut plans = current.subscribe();
@@ -170,7 +162,7 @@ async fn assign(
                 }
                 Due::Assign(store, peer, told) => {
                     let plan = Arc::clone(&plan);
-                    under_way.push(give(ctx, current, acknowledged, plan, store, peer, told));
+                    under_way.push(give(ctx, current, plan, store, peer, told));
                 }
                 Due::Release(peer) => {
                     ctx.live.place(&peer.service, None);
@@ -210,7 +202,6 @@ async fn assign(
 async fn give(
     ctx: &EpochContext,
     current: &CurrentPlan,
-    acknowledged: &watch::Sender<Acknowledged>,
     plan: Arc<Plan>,
     store: StoreId,
     peer: Peer,
@@ -228,9 +219,6 @@ async fn give(
         if assigned.is_none() {
             return Ok(None);
         }
-        acknowledged.send_modify(|latest| {
-            latest.insert(store, (pid.incarnation, plan.recorded.config.config_version));
-        });
         match keep_at_storage(ctx, &plan, store, peer.clone()).await {
             // It has a newer one of this epoch already. The next try brings the newest.
             Err(_) if current.borrow().recorded.stamp() > plan.recorded.stamp() => Ok(None),

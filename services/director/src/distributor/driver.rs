@@ -11,10 +11,8 @@ use plinth_api::shards::{ChangeShards, SWEEP, SweepRequest};
 use plinth_service::Failure;
 use plinth_system_config::{Recorded, ShardChange};
 use plinth_types::{ServiceRef, Tag};
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::assignments::Acknowledged;
 use super::foremen::Foremen;
 use super::observation::{Observation, Observer, copies};
 use super::resizing::Resizing;
@@ -54,17 +52,12 @@ enum NextRound {
 }
 
 /// Runs the distributor until the epoch ends.
-pub(crate) fn start(
-    ctx: &EpochContext,
-    current: &CurrentPlan,
-    account: Account,
-    acknowledged: watch::Receiver<Acknowledged>,
-) {
+pub(crate) fn start(ctx: &EpochContext, current: &CurrentPlan, account: Account) {
     let mut distributor = Distributor {
         ctx: ctx.clone(),
         current: current.clone(),
         account,
-        observer: Observer::new(acknowledged),
+        observer: Observer::default(),
         foremen: Foremen::default(),
         resizing: Resizing::default(),
         log_spread: LogSpread::default(),

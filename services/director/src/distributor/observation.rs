@@ -14,11 +14,9 @@ use plinth_api::storage::{self, Status};
 use plinth_api::{Nothing, log};
 use plinth_system_config::Layout;
 use plinth_types::{Incarnation, NodeId, Pid, ServiceKind, ServiceRef, StoreId, Tag, Version};
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::activity::{Activity, probably_slow, silent_majorities};
-use super::assignments::Acknowledged;
 use super::foremen::Foremen;
 use super::meter::Meter;
 use super::teams::log_repair::{LogTracker, LogTroubles};
@@ -49,7 +47,6 @@ pub(super) struct Observer {
     /// [`View::retained`] as of earlier observations. The logs' reports of the current one are newer than the storages'
     /// statuses, and could make a newcomer look behind.
     retained: BTreeMap<(StoreId, Tag), Version>,
-    acknowledged: Option<watch::Receiver<Acknowledged>>,
     activity: Activity,
     meter: Meter,
     last_look: Option<Instant>,
@@ -130,10 +127,6 @@ impl Observation {
 }
 
 impl Observer {
-    pub(super) fn new(acknowledged: watch::Receiver<Acknowledged>) -> Observer {
-        Observer { acknowledged: Some(acknowledged), ..Observer::default() }
-    }
-
     /// Collects the status of every storage and log.
     pub(super) async fn observe(
         &mut self,
@@ -144,8 +137,7 @@ impl Observer {
         let plan = Arc::clone(&current.borrow());
         let nodes = ctx.nodes();
         let storages = find_storages(ctx, &plan, &nodes);
-        let acknowledged = self.acknowledged.as_ref().map(|it| it.borrow().clone());
-        let mut statuses = probe_storages(ctx, &storages, &acknowledged.unwrap_or_default()).await;
+        let mut statuses = probe_storages(ctx, &storages).await;
         let logs = probe_logs(ctx, &plan).await;
         let (named, now) = (plan.storages(), Instant::now());
         let mut log_troubles = self.logs.note(&plan.recruits.logs, &logs, &nodes, now);
@@ -296,18 +288,14 @@ impl Observer {
     }
 }
 
-/// Returns the status of each storage that responds, each with the assignment that it reflects. `acknowledged` must have
-/// been read before this call.
+/// Returns the status of each storage that responds.
 async fn probe_storages(
     ctx: &EpochContext,
     storages: &BTreeMap<StoreId, Peer>,
-    acknowledged: &Acknowledged,
 ) -> BTreeMap<StoreId, Status> {
     let asked = storages.iter().map(|(&store, peer)| async move {
         let status = ctx.call(peer, storage::STATUS, &Nothing {}, PROBE_LIMIT).await;
         let mut status = status.ok().filter(|status| status.store == store)?;
-        let known = acknowledged.get(&store).filter(|(by, _)| *by == peer.pid.incarnation);
-        status.config_version = status.config_version.or(known.map(|(_, version)| *version));
         faults::on_status(ctx.service.runtime(), &mut status);
         Some((store, status))
     });

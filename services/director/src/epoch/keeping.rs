@@ -23,8 +23,7 @@ pub(crate) async fn keep(ctx: &EpochContext, plan: &Plan, peer: &Peer) -> Result
         match ctx.call(peer, KEEP_DELTA, delta, ASSIGN_LIMIT).await {
             Ok(_) => return Ok(()),
             Err(error @ CallError::Transport(_)) => return Err(error),
-            // The peer has missed the previous configuration, or its release lacks the route. Any other refusal is
-            // repeated below.
+            // The peer has missed the previous configuration. Any other refusal is repeated below.
             Err(error) => tracing::debug!(service = %peer.service, %error, "a delta was refused"),
         }
     }

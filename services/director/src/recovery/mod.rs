@@ -97,7 +97,7 @@ pub(crate) async fn recover(ctx: &EpochContext) -> Result<Infallible, Fatal> {
     // Watch every component before anything is committed, and assign the storages that return later. The configuration may
     // change within the epoch, so these tasks follow the current plan instead of the first.
     let current = watch::Sender::new(Arc::new(plan.clone()));
-    let acknowledged = assignments::start(ctx, &current, assigned, keeping, &told_by);
+    assignments::start(ctx, &current, assigned, keeping, &told_by);
     ctx.phase(Phase::Monitoring, monitoring::run(ctx, &current)).await?;
 
     // Commit the whole configuration as the epoch's first transaction, and wait until the config team has it on disk. That
@@ -119,7 +119,7 @@ pub(crate) async fn recover(ctx: &EpochContext) -> Result<Infallible, Fatal> {
     checker::start(ctx, &current);
     historian::start(ctx, &current);
     if let Some(last_recovery) = last_recovery {
-        distributor::start(ctx, &current, Account { last_recovery, recovery }, acknowledged);
+        distributor::start(ctx, &current, Account { last_recovery, recovery });
     }
 
     // Wait until the storages have caught up or have been replaced. After that, only the end of the epoch remains.

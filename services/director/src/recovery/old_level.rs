@@ -12,7 +12,7 @@ use crate::config::RETRY;
 use crate::epoch::context::EpochContext;
 
 /// Waits while this recovery would raise the level beside a node that cannot read it. A node that does not report is no
-/// obstacle, because its release refuses the raised configuration when it returns.
+/// obstacle, because the coordinators refuse its reports if it returns with such a release.
 pub(super) async fn await_readers(ctx: &EpochContext, locked: &Locked) {
     let Some(previous) = &locked.recorded else { return };
     let level = previous.config.format_level;

@@ -32,7 +32,8 @@ async fn refusal(world: &mut World, level: u32, reports: Vec<NodeReport>) -> Opt
 
 #[tokio::test]
 async fn a_rolling_upgrade_starts_from_the_previous_release_at_a_level_that_serves() {
-    let mut world = World::start(Runtime::real(), true).await;
+    // The coordinators have no quorum.
+    let mut world = World::start(Runtime::real(), false).await;
     let previous = || report("node-2", Some(22));
 
     assert_eq!(refusal(&mut world, 17, vec![previous()]).await, None);

@@ -62,6 +62,14 @@ async fn holding(State(told): State<Told>) -> Answer<CoordinatedState> {
     Ok(Json(told.borrow().clone()))
 }
 
+#[utoipa::path(get, path = "/v1/bootstrap", responses((status = 200, body = Object)))]
+async fn bootstrap(State(told): State<Told>) -> Answer<serde_json::Value> {
+    let configuration = &told.borrow().recorded;
+    Ok(Json(serde_json::json!({
+        "service": "coordinator-1@node-1", "raft_id": 1, "epoch": LATEST, "promised": 0, "configuration": configuration,
+    })))
+}
+
 #[utoipa::path(post, path = "/v1/nodes", request_body = NodeReport, responses((status = 200, body = NodeOrders)))]
 async fn report(State(told): State<Told>, Json(_report): Json<NodeReport>) -> Answer<NodeOrders> {
     let told = told.borrow();
@@ -193,7 +201,7 @@ impl World {
         }));
         let host = Host::bind(Runtime::real(), options("coordinator-1@node-1")).await.unwrap();
         let coordinator = Target::from(host.context().pid());
-        let routes = Routes::new().service(routes!(report));
+        let routes = Routes::new().service(routes!(report)).service(routes!(bootstrap));
         let routes = if coordinator_answers { routes.service(routes!(holding)) } else { routes };
         let reports = Reports::default();
         let listing = Routes::new().service(routes!(nodes)).with_state(Arc::clone(&reports));

@@ -1,7 +1,5 @@
 //! What the coordinators agree on while their membership changes.
 
-use plinth_system_config::MEMBERS_LEVEL;
-
 use super::*;
 
 fn name(on: u32) -> ServiceRef {
@@ -125,7 +123,7 @@ fn a_move_outlives_the_epoch_that_it_began_in() {
 fn a_configuration_of_an_earlier_level_need_not_name_every_member() {
     let mut state = ready();
     let mut old = naming(2, &[1], &[]);
-    old.config.format_level = MEMBERS_LEVEL - 1;
+    old.config.format_level = Feature::Members.level() - 1;
     let request = RecordRequest {
         epoch: Epoch(1),
         director: Incarnation(1),

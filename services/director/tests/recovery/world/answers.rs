@@ -260,7 +260,7 @@ impl World {
                     tags: vec![tag],
                     queue_bytes: 0,
                     lacks: BTreeSet::new(),
-                    config_version: None,
+                    config_version: Some(plinth_types::ConfigVersion(u64::MAX)),
                     released: BTreeSet::new(),
                     is_full: false,
                     format_level: None,
