@@ -117,14 +117,14 @@ impl Connection {
         requests.send_data(frame, is_last)?;
 
         let (head, body) = response.await?.into_parts();
-        Ok(Responses { _requests: requests, body, buffer: BytesMut::new(), metadata: head.headers })
+        Ok(Responses { requests, body, buffer: BytesMut::new(), metadata: head.headers })
     }
 }
 
 /// The responses to one call. Dropping them cancels the call.
 pub struct Responses {
     /// Keeps the client's side of the stream open.
-    _requests: SendStream<Bytes>,
+    requests: SendStream<Bytes>,
     body: RecvStream,
     buffer: BytesMut,
     /// The headers, until trailers replace them. A response without a message may carry its status in the headers.
@@ -132,6 +132,14 @@ pub struct Responses {
 }
 
 impl Responses {
+    /// Queues another request on a stream that [`Connection::stream`] has opened.
+    ///
+    /// # Errors
+    /// The call has ended, or takes only one request.
+    pub fn send(&mut self, request: &impl Message) -> anyhow::Result<()> {
+        Ok(self.requests.send_data(frame(request)?, false)?)
+    }
+
     /// Waits for the next message.
     ///
     /// # Errors

@@ -32,7 +32,7 @@ async fn measure(bench: &Bench) -> anyhow::Result<Value> {
 
     let gigabytes = bench.extent.gigabytes;
     let keys = gigabytes * 1_000_000_000 / VALUE_BYTES as u64;
-    let url = plinth.etcd_url().context("no etcd port")?.to_owned();
+    let url = plinth.etcd_urls().first().context("no etcd port")?.to_owned();
     let load = Load {
         keys,
         connections: 16,

@@ -86,7 +86,9 @@ pub(crate) fn status(system: &System) -> anyhow::Result<Option<StatusClient>> {
 
 pub(crate) async fn grpc_url(system: &System) -> anyhow::Result<String> {
     match system {
-        System::Plinth(plinth) => Ok(plinth.etcd_url().context("no etcd port")?.to_owned()),
+        System::Plinth(plinth) => {
+            Ok(plinth.etcd_urls().first().context("no etcd port")?.to_owned())
+        }
         System::Etcd(_) => system.best_url().await,
     }
 }

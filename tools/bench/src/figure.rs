@@ -33,13 +33,25 @@ pub(crate) struct Figure {
 /// Storage lag under load, or `None` if the cluster did not report it.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(crate) struct Lag {
-    start_ms: Option<u64>,
-    end_ms: Option<u64>,
+    pub(crate) start_ms: Option<u64>,
+    pub(crate) end_ms: Option<u64>,
 }
 
 impl Lag {
+    /// Returns the current lag in milliseconds. A busy cluster may fail to report it, so this retries.
+    pub(crate) async fn read(status: &StatusClient) -> Option<u64> {
+        for _ in 0..LAG_READINGS {
+            match status.lag_ms().await {
+                Ok(lag_ms) => return Some(lag_ms),
+                Err(error) => eprintln!("bench: cannot read the storage lag: {error:#}"),
+            }
+            sleep(std::time::Duration::from_millis(250)).await;
+        }
+        None
+    }
+
     /// A rate at which the lag grows could not be sustained.
-    fn is_steady(self) -> bool {
+    pub(crate) fn is_steady(self) -> bool {
         self.start_ms.zip(self.end_ms).is_some_and(|(start, end)| end <= start + LAG_JITTER_MS)
     }
 }
@@ -75,16 +87,7 @@ impl Figure {
             status.wait_for_storages().await?;
         }
         // The load goes on while a reading is retried.
-        let lag_ms = async || {
-            for _ in 0..LAG_READINGS {
-                match status?.lag_ms().await {
-                    Ok(lag_ms) => return Some(lag_ms),
-                    Err(error) => eprintln!("bench: cannot read the storage lag: {error:#}"),
-                }
-                sleep(std::time::Duration::from_millis(250)).await;
-            }
-            None
-        };
+        let lag_ms = async || Lag::read(status?).await;
         // Replaying an earlier figure's keys would find them in the caches.
         let load = Load { draw_seed: bench.world.random_u64(), ..load };
         let mut driving = plinth_load::start(&bench.world, load)?;

@@ -79,6 +79,12 @@ struct Cli {
     /// The data for `capacity`, in GB [default: 10]
     #[arg(long, env = "BENCH_GIGABYTES", value_parser = positive())]
     gigabytes: Option<u64>,
+    /// How long `kubernetes` keeps history, in seconds; a run takes 6.5 times as long [default: 60]
+    #[arg(long, env = "BENCH_RETENTION", value_parser = clap::value_parser!(u64).range(4..=3_600))]
+    retention: Option<u64>,
+    /// The fixed rate of Kubernetes' requests, per second [default: 1000]
+    #[arg(long, env = "BENCH_RATE", value_parser = positive())]
+    rate: Option<u64>,
     #[command(flatten)]
     large: large::LargeArgs,
 }
@@ -92,7 +98,7 @@ fn positive() -> clap::builder::RangedU64ValueParser {
 enum Part {
     /// Reads and writes beside etcd, both over gRPC, with 1 to 4,096 clients
     Headline,
-    /// A load like that of Kubernetes
+    /// The sustained load of Kubernetes' API servers
     Kubernetes,
     /// Processor time and memory without requests
     Idle,
@@ -128,6 +134,11 @@ struct Extent {
     kills: usize,
     /// The data for `capacity`.
     gigabytes: u64,
+    /// How long both systems keep history in `kubernetes`. A measurement lasts as long.
+    retention: Duration,
+    /// The fixed rate of Kubernetes' requests, per second.
+    mix_rate: u64,
+    mix_size: kubernetes::Size,
 }
 
 impl Extent {
@@ -139,6 +150,9 @@ impl Extent {
         runs: 3,
         kills: 10,
         gigabytes: 10,
+        retention: Duration::from_secs(60),
+        mix_rate: 1_000,
+        mix_size: kubernetes::Size { nodes: 5_000, pods: 10_000 },
     };
     const QUICK: Extent = Extent {
         headline_keys: 200_000,
@@ -148,6 +162,9 @@ impl Extent {
         runs: 1,
         kills: 3,
         gigabytes: 1,
+        retention: Duration::from_secs(6),
+        mix_rate: 200,
+        mix_size: kubernetes::Size { nodes: 600, pods: 1_000 },
     };
 }
 
@@ -182,7 +199,7 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    let result = runtime.block_on(run(cli));
+    let result = tokio::task::LocalSet::new().block_on(&runtime, run(cli));
     runtime.shutdown_background();
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -208,6 +225,8 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
             kills: cli.kills.map_or(preset.kills, NonZeroUsize::get),
             gigabytes: cli.gigabytes.unwrap_or(preset.gigabytes),
             runs: cli.runs.unwrap_or(preset.runs),
+            retention: cli.retention.map_or(preset.retention, Duration::from_secs),
+            mix_rate: cli.rate.unwrap_or(preset.mix_rate),
             ..preset
         },
     };

@@ -29,8 +29,8 @@ pub(crate) enum Deployment {
 pub(crate) struct Plinth {
     up: Process,
     urls: Vec<String>,
-    /// Where the first node serves etcd's API, if it does.
-    etcd_url: Option<String>,
+    /// Where the nodes serve etcd's API, if they do.
+    etcd_urls: Vec<String>,
     log: PathBuf,
     directory: PathBuf,
     client: reqwest::Client,
@@ -55,7 +55,7 @@ impl Plinth {
             options.push("--one-process");
         }
         let plinth = Plinth::spawn(executable, directory, first, &options)?;
-        Ok(Plinth { etcd_url: Some(format!("http://127.0.0.1:{etcd_port}")), ..plinth })
+        Ok(Plinth { etcd_urls: node_urls(first + 3), ..plinth })
     }
 
     fn spawn(
@@ -71,12 +71,11 @@ impl Plinth {
         command.env("PLINTH_MEMORY", format!("{MEMORY_GIB}GiB"));
         let up = Process::spawn_logged(&mut command, &log)?;
 
-        let urls = (first..first + 3).map(|port| format!("http://127.0.0.1:{port}")).collect();
         let client = crate::http::client(Duration::from_secs(5))?;
         Ok(Plinth {
             up,
-            urls,
-            etcd_url: None,
+            urls: node_urls(first),
+            etcd_urls: Vec::new(),
             log,
             directory: directory.to_owned(),
             client,
@@ -88,8 +87,8 @@ impl Plinth {
         &self.urls
     }
 
-    pub(crate) fn etcd_url(&self) -> Option<&str> {
-        self.etcd_url.as_deref()
+    pub(crate) fn etcd_urls(&self) -> &[String] {
+        &self.etcd_urls
     }
 
     pub(crate) fn root(&self) -> u32 {
@@ -178,6 +177,10 @@ impl Plinth {
             Some(_) | None => Ok(rows),
         }
     }
+}
+
+fn node_urls(first_port: u16) -> Vec<String> {
+    (first_port..first_port + 3).map(|port| format!("http://127.0.0.1:{port}")).collect()
 }
 
 /// The end of a log, for a message.

@@ -47,6 +47,17 @@ impl StatusClient {
         Ok(storages.iter().map(|storage| storage.lag_ms).max().unwrap_or_default())
     }
 
+    /// Fails unless a version has left the history.
+    pub(crate) async fn ensure_expired(&self, version: i64) -> anyhow::Result<()> {
+        let request = self.client.get(format!("{}/v1/keys/any?at={version}", self.url));
+        let status = request.header("connection", "close").send().await?.status();
+        ensure!(
+            status == reqwest::StatusCode::GONE,
+            "a read at version {version} returns {status}"
+        );
+        Ok(())
+    }
+
     /// Waits until the storages have applied writes that have only just ended.
     pub(crate) async fn wait_after_writes(&self) -> anyhow::Result<()> {
         sleep(LAG_REPORT_DELAY).await;

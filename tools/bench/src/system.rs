@@ -58,6 +58,14 @@ impl System {
         }
     }
 
+    /// The URL at which every node serves etcd's gRPC API.
+    pub(crate) fn grpc_urls(&self) -> &[String] {
+        match self {
+            System::Plinth(plinth) => plinth.etcd_urls(),
+            System::Etcd(etcd) => etcd.cluster.urls(),
+        }
+    }
+
     /// The URL that a load is sent to: the leader's where there is one, for it serves best.
     pub(crate) async fn best_url(&self) -> anyhow::Result<String> {
         match self {

@@ -1,8 +1,8 @@
-//! Up to six `plinth node` processes on loopback, each with its services in a memory cgroup.
+//! Up to six `plinth node` processes, or three members of etcd, on loopback. Each node has a memory cgroup.
 
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -19,19 +19,32 @@ pub(super) const NEEDS_CGROUPS: &str =
 const NAMES: [&str; 3] = ["node-1", "node-2", "node-3"];
 const ADDED: [&str; 3] = ["node-4", "node-5", "node-6"];
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
+/// etcd needs a quota far above the data. It keeps Raft's entries in memory until a snapshot, so those are as frequent as kubeadm's.
+const ETCD_FLAGS: [&str; 3] =
+    ["--quota-backend-bytes=68719476736", "--snapshot-count=10000", "--log-level=error"];
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Server {
+    Plinth,
+    Etcd,
+}
 
 pub(super) struct Cluster {
+    pub(super) server: Server,
     pub(super) nodes: Vec<Node>,
     /// Nodes that only the phase `grow` starts. They have no gateway at a known address.
     pub(super) added: Vec<Node>,
     pub(super) directory: PathBuf,
     executable: PathBuf,
+    /// The ports of Plinth's coordinators, or those at which etcd's members call each other.
     coordinators: Vec<u16>,
 }
 
 pub(super) struct Node {
     pub(super) name: &'static str,
     pub(super) url: String,
+    /// Where the node serves etcd's API.
+    pub(super) etcd_url: String,
     pub(super) directory: PathBuf,
     command: RefCell<Command>,
     process: Cell<Option<Process>>,
@@ -40,32 +53,32 @@ pub(super) struct Node {
 }
 
 impl Cluster {
-    /// Creates the cluster's files and cgroups, but starts nothing.
+    /// Creates the files and cgroups of a cluster of Plinth, but starts nothing.
     pub(super) fn create(
         bench: &Bench,
         directory: PathBuf,
         parent: &Parent,
         memory_mib: u64,
     ) -> anyhow::Result<Cluster> {
-        let gateways = adjacent_ports(NAMES.len())?;
+        let first_port = adjacent_ports(2 * NAMES.len())?;
+        let ports = (first_port..).zip(first_port + NAMES.len() as u16..);
         let mut nodes = Vec::new();
-        for (name, port) in NAMES.into_iter().zip(gateways..).chain(ADDED.map(|name| (name, 0))) {
+        for (name, (port, etcd_port)) in
+            NAMES.into_iter().zip(ports).chain(ADDED.map(|name| (name, (0, 0))))
+        {
             let cgroup = parent.create(name, memory_mib << 20).context(NEEDS_CGROUPS)?;
             let plinth = cgroup.command(&bench.plinth);
             let mut command = node_command(plinth, &directory, name, &directory.join(name));
             command.args(["--gateway-bind", &format!("127.0.0.1:{port}")]);
+            if etcd_port != 0 {
+                command.args(["--etcd-bind", &format!("127.0.0.1:{etcd_port}")]);
+            }
             command.env("PLINTH_MEMORY", format!("{memory_mib}MiB"));
-            nodes.push(Node {
-                name,
-                url: format!("http://127.0.0.1:{port}"),
-                directory: directory.join(name),
-                command: command.into(),
-                process: Cell::default(),
-                cgroup,
-                peak_anonymous_bytes: Cell::default(),
-            });
+            let node = Node::new(name, port, &directory, command, cgroup);
+            nodes.push(Node { etcd_url: url(etcd_port), ..node });
         }
         let cluster = Cluster {
+            server: Server::Plinth,
             added: nodes.split_off(NAMES.len()),
             nodes,
             directory,
@@ -74,6 +87,43 @@ impl Cluster {
         };
         cluster.init(&[])?;
         Ok(cluster)
+    }
+
+    /// Creates the cgroups of a cluster of etcd, but starts nothing.
+    pub(super) fn create_etcd(
+        bench: &Bench,
+        directory: PathBuf,
+        parent: &Parent,
+        memory_mib: u64,
+    ) -> anyhow::Result<Cluster> {
+        let executable = bench.etcd.clone().context("there is no etcd")?;
+        let coordinators = coordinator_ports(NAMES.len())?;
+        let peers = NAMES.into_iter().zip(coordinators.iter().copied().map(url));
+        let members: Vec<String> =
+            peers.clone().map(|(name, url)| format!("{name}={url}")).collect();
+
+        let mut nodes = Vec::new();
+        for ((name, peer_url), port) in peers.zip(adjacent_ports(NAMES.len())?..) {
+            let cgroup = parent.create(name, memory_mib << 20).context(NEEDS_CGROUPS)?;
+            let mut command = cgroup.command(&executable);
+            command.args(ETCD_FLAGS).arg("--data-dir").arg(directory.join(name));
+            command.args(["--name", name, "--initial-cluster", &members.join(",")]);
+            command.args([
+                "--listen-client-urls",
+                &url(port),
+                "--advertise-client-urls",
+                &url(port),
+            ]);
+            command.args([
+                "--listen-peer-urls",
+                &peer_url,
+                "--initial-advertise-peer-urls",
+                &peer_url,
+            ]);
+            nodes.push(Node::new(name, port, &directory, command, cgroup));
+        }
+        let added = Vec::new();
+        Ok(Cluster { server: Server::Etcd, nodes, added, directory, executable, coordinators })
     }
 
     fn init(&self, flags: &[&str]) -> anyhow::Result<()> {
@@ -134,6 +184,32 @@ impl Cluster {
 }
 
 impl Node {
+    fn new(name: &'static str, port: u16, parent: &Path, command: Command, cgroup: Cgroup) -> Node {
+        Node {
+            name,
+            url: url(port),
+            etcd_url: url(port),
+            directory: parent.join(name),
+            command: command.into(),
+            process: Cell::default(),
+            cgroup,
+            peak_anonymous_bytes: Cell::default(),
+        }
+    }
+
+    /// Starts a new member of a running cluster of etcd.
+    pub(super) fn join_etcd(&self) -> anyhow::Result<()> {
+        self.command.borrow_mut().arg("--initial-cluster-state=existing");
+        self.start()
+    }
+
+    /// Kills the node and deletes its data.
+    pub(super) async fn wipe(&self) -> anyhow::Result<()> {
+        self.kill().await?;
+        // Deleting gigabytes on this thread would stall the load.
+        Ok(tokio::fs::remove_dir_all(&self.directory).await?)
+    }
+
     pub(super) fn start(&self) -> anyhow::Result<()> {
         let log = self.directory.with_extension("log");
         self.process.set(Some(Process::spawn_logged(&mut self.command.borrow_mut(), &log)?));
@@ -151,4 +227,16 @@ impl Node {
         }
         Ok(())
     }
+}
+
+/// Returns the space that a directory takes.
+pub(super) async fn disk_mib(directory: &Path) -> anyhow::Result<u64> {
+    // `du` fails if a compaction deletes a file meanwhile, but still prints the sum.
+    let output = tokio::process::Command::new("du").arg("-sm").arg(directory).output().await?;
+    let text = String::from_utf8(output.stdout)?;
+    Ok(text.split_whitespace().next().context("du printed nothing")?.parse()?)
+}
+
+fn url(port: u16) -> String {
+    format!("http://127.0.0.1:{port}")
 }

@@ -1,7 +1,11 @@
 //! `make test-large`: imports more data than fits in memory, then measures, restarts and rebuilds the cluster.
+//!
+//! The phase `kubernetes` has its own clusters, and is the only one that also runs on etcd.
 
 mod cgroup;
 mod cluster;
+mod kubernetes;
+mod repairs;
 mod results;
 mod trial;
 
@@ -11,7 +15,7 @@ use plinth_load::Order;
 use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::cluster::{Cluster, NEEDS_CGROUPS};
+use self::cluster::{Cluster, NEEDS_CGROUPS, Server};
 use self::results::Results;
 use self::trial::Trial;
 use crate::Bench;
@@ -24,7 +28,7 @@ pub(crate) struct LargeArgs {
     /// The memory limit of each node in `large`, page cache included
     #[arg(long, default_value_t = 1_024, value_parser = clap::value_parser!(u64).range(1..1 << 30))]
     memory_mib: u64,
-    /// The phases of `large`. The others use the cluster of the first import, by default a sorted one
+    /// The phases of `large`. Most use the cluster of the first import, by default a sorted one
     #[arg(
         long,
         value_enum,
@@ -32,6 +36,12 @@ pub(crate) struct LargeArgs {
         default_value = "sorted,random,rates,restart,rebuild,backup,values"
     )]
     phases: Vec<Phase>,
+    /// The number of pods of 10 kB in the phase `kubernetes`
+    #[arg(long, env = "BENCH_LARGE_PODS", default_value_t = 1_200_000, value_parser = clap::value_parser!(u64).range(1_000..))]
+    large_pods: u64,
+    /// How long that phase runs the mix on those pods before its repairs
+    #[arg(long, env = "BENCH_LARGE_SECONDS", default_value_t = 1_800, value_parser = clap::value_parser!(u64).range(12..=86_400))]
+    large_seconds: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -52,32 +62,80 @@ enum Phase {
     Grow,
     /// Read values of 1.5 MiB with 4,096 clients
     Values,
+    /// Run the load of Kubernetes on a small and a large cluster, and restart and replace a node under it
+    Kubernetes,
+}
+
+/// What one cluster is used for.
+#[derive(Clone, Copy)]
+enum Purpose {
+    Import(Order),
+    SmallKubernetes,
+    LargeKubernetes,
+}
+
+/// Returns the name, the server and the purpose of each cluster that the phases need, in order.
+fn plan(phases: &[Phase], has_etcd: bool) -> Vec<(&'static str, Server, Purpose)> {
+    let import = |phase: &Phase| match phase {
+        Phase::Sorted => Some(("sorted", Server::Plinth, Purpose::Import(Order::Sorted))),
+        Phase::Random => Some(("random", Server::Plinth, Purpose::Import(Order::Random))),
+        _ => None,
+    };
+    let mut clusters: Vec<_> = phases.iter().filter_map(import).collect();
+    if clusters.is_empty() && phases.iter().any(|phase| *phase != Phase::Kubernetes) {
+        clusters.extend(import(&Phase::Sorted));
+    }
+
+    if phases.contains(&Phase::Kubernetes) {
+        // etcd comes first, because it needs the most disk space, and Plinth's data is kept after a miss.
+        if has_etcd {
+            clusters.push(("small-etcd", Server::Etcd, Purpose::SmallKubernetes));
+            clusters.push(("large-etcd", Server::Etcd, Purpose::LargeKubernetes));
+        }
+        clusters.push(("small-plinth", Server::Plinth, Purpose::SmallKubernetes));
+        clusters.push(("large-plinth", Server::Plinth, Purpose::LargeKubernetes));
+    }
+    clusters
 }
 
 /// Returns the results and the number of missed targets.
 pub(crate) async fn run(bench: &Bench, args: &LargeArgs) -> anyhow::Result<(Value, usize)> {
     let parent = cgroup::Parent::prepare().context(NEEDS_CGROUPS)?;
-    let import = |phase: &Phase| match phase {
-        Phase::Sorted => Some(("sorted", Order::Sorted)),
-        Phase::Random => Some(("random", Order::Random)),
-        _ => None,
-    };
-    let mut imports: Vec<_> = args.phases.iter().filter_map(import).collect();
-    if imports.is_empty() {
-        imports.extend(import(&Phase::Sorted));
-    }
     // Catch these signals, or the cgroups would be left behind.
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let (mut results, mut phases) = (Results::default(), args.phases.as_slice());
-    for (name, order) in imports {
+    let mut small_window = None;
+    for (name, server, purpose) in plan(&args.phases, bench.etcd.is_some()) {
         let directory = bench.fresh(&format!("large-{name}"))?;
-        let cluster = Cluster::create(bench, directory, &parent, args.memory_mib)?;
+        let cluster = match server {
+            Server::Plinth => Cluster::create(bench, directory, &parent, args.memory_mib)?,
+            Server::Etcd => Cluster::create_etcd(bench, directory, &parent, args.memory_mib)?,
+        };
         let missed_before = results.missed();
-        results.order = name;
-        let trial = Trial::new(bench, args, &cluster, order, &mut results)?;
+        results.cluster = name;
+        results.is_reference = server == Server::Etcd;
+
+        let trial = async {
+            let results = &mut results;
+            match purpose {
+                Purpose::Import(order) => {
+                    let trial = Trial::new(bench, args, &cluster, order, results)?;
+                    trial.run(std::mem::take(&mut phases)).await
+                }
+                Purpose::SmallKubernetes => {
+                    let trial = kubernetes::Trial { bench, args, cluster: &cluster, results };
+                    small_window = Some(trial.run_small().await?);
+                    Ok(())
+                }
+                Purpose::LargeKubernetes => {
+                    let trial = kubernetes::Trial { bench, args, cluster: &cluster, results };
+                    trial.run_large(small_window.take()).await
+                }
+            }
+        };
         let outcome = tokio::select! {
-            outcome = trial.run(std::mem::take(&mut phases)) => Some(outcome),
+            outcome = trial => Some(outcome),
             never = cluster.sample_memory() => match never {},
             _ = interrupt.recv() => None,
             _ = terminate.recv() => None,
@@ -85,19 +143,17 @@ pub(crate) async fn run(bench: &Bench, args: &LargeArgs) -> anyhow::Result<(Valu
         cluster.kill().await?;
         record_memory(&cluster, &mut results);
         let Some(outcome) = outcome else { bail!("interrupted") };
-        results.completed("import", outcome);
+        results.completed("the trial", outcome);
         if results.missed() == missed_before {
             std::fs::remove_dir_all(&cluster.directory)?;
         } else {
             eprintln!("bench: data and logs are kept in {}", cluster.directory.display());
         }
     }
-    println!(
-        "## {} keys, {} MiB per node\n\n{}",
-        args.large_keys,
-        args.memory_mib,
-        results.table()
-    );
+
+    let has_import = args.phases.iter().any(|phase| *phase != Phase::Kubernetes);
+    let keys = if has_import { format!("{} keys, ", args.large_keys) } else { String::new() };
+    println!("## {keys}{} MiB per node\n\n{}", args.memory_mib, results.table());
     Ok((json!(results.rows), results.missed()))
 }
 

@@ -7,8 +7,10 @@ use crate::table::Table;
 #[derive(Default)]
 pub(super) struct Results {
     pub(super) rows: Vec<Row>,
-    /// The import order of the cluster that is being tested.
-    pub(super) order: &'static str,
+    /// The name of the cluster that is being tested.
+    pub(super) cluster: &'static str,
+    /// True if that cluster is etcd, whose figures have no targets.
+    pub(super) is_reference: bool,
 }
 
 #[derive(Serialize)]
@@ -57,7 +59,8 @@ impl Results {
     }
 
     fn add(&mut self, name: &str, result: String, target: &'static str, met: Option<bool>) {
-        let row = Row { name: format!("{}: {name}", self.order), result, target, met };
+        let met = met.filter(|_| !self.is_reference);
+        let row = Row { name: format!("{}: {name}", self.cluster), result, target, met };
         eprintln!("bench: {} | {} | {}", row.name, row.result, row.verdict());
         self.rows.push(row);
     }

@@ -7,13 +7,12 @@ mod large_values;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
-use plinth_api::coordinator::Recoveries;
+use anyhow::ensure;
 use plinth_load::{Amount, Import, Load, Mix, Operation, Order, Pace, Protocol, Report, drive};
-use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::Cluster;
+use super::repairs::{self, REBUILD_TIMEOUT, START_TIMEOUT, check_stability, ensure_healthy};
 use super::results::Results;
 use super::{LargeArgs, Phase};
 use crate::Bench;
@@ -26,9 +25,7 @@ const READS_PER_SECOND: f64 = 200.0;
 const REQUESTS_DURING_REBUILD: Pace = Pace::Open(1_000.0);
 /// The number of values that are verified after a phase.
 const SAMPLE: u64 = 10_000;
-const START_TIMEOUT: Duration = Duration::from_secs(120);
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(120);
-const REBUILD_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 pub(super) struct Trial<'a> {
     bench: &'a Bench,
@@ -56,8 +53,10 @@ impl<'a> Trial<'a> {
     /// Imports the keys and runs the phases. Fails only if the import does, since everything else needs its data.
     pub(super) async fn run(mut self, phases: &[Phase]) -> anyhow::Result<()> {
         self.cluster.start()?;
-        wait_for("the cluster to start", START_TIMEOUT, async || self.ensure_healthy().await)
-            .await?;
+        wait_for("the cluster to start", START_TIMEOUT, async || {
+            ensure_healthy(self.cluster).await
+        })
+        .await?;
         // The reader needs a key before the import proper begins.
         self.import.write_until(&self.bench.world, &self.load(Operation::Put), 1).await?;
 
@@ -147,24 +146,9 @@ impl<'a> Trial<'a> {
             "none failed, p99 < 1 s",
             met,
         );
-        let stability = self.check_stability(&name, since_unix_ms).await;
+        let stability = check_stability(self.cluster, self.results, &name, since_unix_ms).await;
         self.results.completed("listing recoveries", stability);
         outcome.map(|()| rate)
-    }
-
-    async fn check_stability(&mut self, name: &str, since_unix_ms: u64) -> anyhow::Result<()> {
-        let Recoveries { recoveries } = self.status.get("/v1/recoveries").await?;
-        let new = recoveries.iter().filter(|recovery| recovery.started_unix_ms >= since_unix_ms);
-        let causes: Vec<_> = new.map(|recovery| &recovery.cause).collect();
-        let changes = recoveries.iter().flat_map(|recovery| &recovery.changes);
-        let changes = changes.filter(|it| it.unix_ms >= since_unix_ms).map(|it| &it.what).collect();
-        for (kind, events) in [("recoveries", causes), ("storage replacements", changes)] {
-            let result = events
-                .first()
-                .map_or("0".to_owned(), |event| format!("{}, such as: {event}", events.len()));
-            self.results.check(&format!("{name}, {kind}"), result, "none", events.is_empty());
-        }
-        Ok(())
     }
 
     async fn rates(&mut self) -> anyhow::Result<()> {
@@ -223,30 +207,15 @@ impl<'a> Trial<'a> {
         let seconds = started.elapsed().as_secs_f64();
         let name = "restart after kill -9, to a write and a read";
         self.results.check(name, format!("{seconds:.2} s"), "within 3 s", seconds <= 3.0);
-        wait_for("all nodes", START_TIMEOUT, async || self.ensure_healthy().await).await
+        wait_for("all nodes", START_TIMEOUT, async || ensure_healthy(self.cluster).await).await
     }
 
     async fn rebuild(&mut self) -> anyhow::Result<()> {
-        let node = &self.cluster.nodes[2];
-        let lost = self.stores_on(node.name).await?;
-        ensure!(!lost.is_empty(), "{} has no copy to lose", node.name);
         let mix = Mix { get: 1, put: 1, ..Mix::default() };
         let load = Load { mix, pace: REQUESTS_DURING_REBUILD, ..self.load(Operation::Get) };
         let mut driving = plinth_load::start(&self.bench.world, load)?;
-        node.kill().await?;
-        // Deleting gigabytes on this thread would stall the load.
-        tokio::fs::remove_dir_all(&node.directory).await?;
-        node.start()?;
         let started = Instant::now();
-        let outcome = wait_for("the rebuild", REBUILD_TIMEOUT, async || {
-            self.ensure_healthy().await?;
-            // The cluster also looks healthy until it has noticed the loss.
-            let stores = self.stores_on(node.name).await?;
-            let new = stores.iter().filter(|store| !lost.contains(store)).count();
-            ensure!(new >= lost.len(), "{} has {new} of {} new copies", node.name, lost.len());
-            Ok(())
-        })
-        .await;
+        let outcome = repairs::replace(self.cluster, &self.cluster.nodes[2]).await;
         let report = driving.report();
         let is_correct = ["wrong_value", "key_not_found"]
             .iter()
@@ -256,26 +225,6 @@ impl<'a> Trial<'a> {
         outcome?;
         let seconds = format!("{:.0} s", started.elapsed().as_secs_f64());
         self.results.check("rebuild of a wiped node", seconds, "completes", true);
-        Ok(())
-    }
-
-    /// The store id of each full team member on a node.
-    async fn stores_on(&self, node: &str) -> anyhow::Result<Vec<Value>> {
-        let config: Value = self.status.get("/v1/config").await?;
-        let teams = config["layout"]["storage_teams"].as_array().context("no storage teams")?;
-        let members = teams.iter().filter_map(|team| team["members"].as_array()).flatten();
-        let on_node = members.filter(|member| member["service"].to_string().contains(node));
-        Ok(on_node.map(|member| member["store"].clone()).collect())
-    }
-
-    async fn ensure_healthy(&self) -> anyhow::Result<()> {
-        for node in &self.cluster.nodes {
-            let status = StatusClient::new(&node.url)?.status().await?;
-            let copies = status.director.map(|director| director.copies).unwrap_or_default();
-            let copied: u64 = copies.iter().map(|copy| copy.keys).sum();
-            ensure!(copies.is_empty(), "{copied} keys copied");
-            ensure!(status.health == "ready", "{}: {}", status.health, status.problems.join("; "));
-        }
         Ok(())
     }
 }

@@ -1,15 +1,14 @@
 //! The large trial's growth from three nodes to six, and the departure of two.
 
-use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::ensure;
 use plinth_api::shards::Shards;
 use plinth_load::{Load, Mix, Operation, Pace};
 use tokio::time::{Instant, sleep};
 
 use super::{REBUILD_TIMEOUT, Trial, p99_ms, summary};
-use crate::large::cluster::Node;
+use crate::large::cluster::{Node, disk_mib};
 use crate::status::wait_for;
 
 const REQUESTS: Pace = Pace::Open(500.0);
@@ -26,7 +25,7 @@ impl Trial<'_> {
                 Ok(())
             })
             .await?;
-        let before = storage_mib(&cluster.nodes)?;
+        let before = storage_mib(&cluster.nodes).await?;
 
         cluster.added.iter().try_for_each(Node::start)?;
         let settled = async |goal, is_reached: &dyn Fn(&Shards) -> bool| {
@@ -62,7 +61,7 @@ impl Trial<'_> {
         );
 
         let has_shrunk = wait_for("the disks to shrink", RECLAIM_TIMEOUT, async || {
-            let now = storage_mib(&cluster.nodes)?;
+            let now = storage_mib(&cluster.nodes).await?;
             ensure!(
                 now.iter().zip(&before).all(|(now, before)| now * 4 < before * 3),
                 "{now:?} MiB"
@@ -70,7 +69,7 @@ impl Trial<'_> {
             Ok(())
         });
         let met = has_shrunk.await.is_ok();
-        let result = format!("{before:?} to {:?} MiB", storage_mib(&cluster.nodes)?);
+        let result = format!("{before:?} to {:?} MiB", storage_mib(&cluster.nodes).await?);
         self.results.check("the old nodes' storages", result, "shrink by a quarter or more", met);
 
         let is_off = |name: &'static str| {
@@ -115,13 +114,10 @@ fn shares(listing: &Shards) -> Vec<f64> {
     listing.nodes.iter().map(|node| node.bytes as f64 / total.max(1) as f64).collect()
 }
 
-fn storage_mib(nodes: &[Node]) -> anyhow::Result<Vec<u64>> {
-    let measure = |node: &Node| {
-        // `du` fails if a compaction deletes a file meanwhile, but still prints the sum.
-        let output =
-            Command::new("du").arg("-sm").arg(node.directory.join("storage-1")).output()?;
-        let text = String::from_utf8(output.stdout)?;
-        Ok(text.split_whitespace().next().context("du printed nothing")?.parse()?)
-    };
-    nodes.iter().map(measure).collect()
+async fn storage_mib(nodes: &[Node]) -> anyhow::Result<Vec<u64>> {
+    let mut sizes = Vec::new();
+    for node in nodes {
+        sizes.push(disk_mib(&node.directory.join("storage-1")).await?);
+    }
+    Ok(sizes)
 }

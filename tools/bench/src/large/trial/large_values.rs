@@ -7,6 +7,7 @@ use plinth_load::{Amount, Import, Load, Operation, Order, drive};
 use tokio::time::sleep;
 
 use super::{Trial, summary};
+use crate::large::repairs::check_stability;
 
 const KEYS: u64 = 200;
 const VALUE_BYTES: usize = 3 << 19;
@@ -50,6 +51,6 @@ impl Trial<'_> {
         self.results.check(&name, result, "correct or refused", met);
         let met = calm.succeeded == KEYS;
         self.results.check("one reader afterwards", summary(&calm), "all correct", met);
-        self.check_stability(&name, since_unix_ms).await
+        check_stability(self.cluster, self.results, &name, since_unix_ms).await
     }
 }
