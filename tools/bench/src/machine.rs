@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::Context as _;
+use rustix::fs::{major, minor};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -43,6 +44,19 @@ pub(crate) fn etcd_version(executable: &Path) -> String {
 pub(crate) fn load_average() -> String {
     let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
     text.split(' ').next().unwrap_or("unknown").to_owned()
+}
+
+/// Returns the bytes that anything has written to the block device that holds a directory, or `None` if there is no such device.
+///
+/// The processes' own `write_bytes` would not do. It counts a whole folio of the page cache, which can have a megabyte, each time
+/// that one block of it is written and synced.
+pub(crate) fn written_bytes(directory: &Path) -> Option<u64> {
+    let device = rustix::fs::stat(directory).ok()?.st_dev;
+    let path = format!("/sys/dev/block/{}:{}/stat", major(device), minor(device));
+    let counters = std::fs::read_to_string(path).ok()?;
+    // The seventh counter is that of written sectors, which have 512 bytes on any device.
+    let sectors: u64 = counters.split_ascii_whitespace().nth(6)?.parse().ok()?;
+    Some(sectors * 512)
 }
 
 fn syncs_per_second(directory: &Path) -> anyhow::Result<f64> {

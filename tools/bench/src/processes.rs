@@ -72,6 +72,10 @@ pub(crate) fn tree(root: u32) -> anyhow::Result<Vec<u32>> {
     Ok(found)
 }
 
+pub(crate) fn all_running(processes: &[u32]) -> bool {
+    processes.iter().all(|process| parent_if_running(*process).is_some())
+}
+
 /// The parent of a process that is no zombie.
 fn parent_if_running(process: u32) -> Option<u32> {
     let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
@@ -93,27 +97,11 @@ pub(crate) fn peak_resident(process: u32) -> Option<u64> {
     memory_field(process, "status", "VmHWM:")
 }
 
-/// Returns the bytes that processes have written to disks since they started, or `None` if one has ended.
-///
-/// The kernel counts a page when it becomes dirty, and counts it as cancelled if its file is deleted before it is written.
-pub(crate) fn written_bytes(processes: &[u32]) -> Option<u64> {
-    let mut dirtied: u64 = 0;
-    let mut cancelled: u64 = 0;
-    for process in processes {
-        dirtied += number_field(*process, "io", "write_bytes:")?;
-        cancelled += number_field(*process, "io", "cancelled_write_bytes:")?;
-    }
-    Some(dirtied.saturating_sub(cancelled))
-}
-
 fn memory_field(process: u32, file: &str, name: &str) -> Option<u64> {
-    number_field(process, file, name).map(|kib| kib << 10)
-}
-
-fn number_field(process: u32, file: &str, name: &str) -> Option<u64> {
     let text = std::fs::read_to_string(format!("/proc/{process}/{file}")).ok()?;
     let line = text.lines().find_map(|line| line.strip_prefix(name))?;
-    line.split_ascii_whitespace().next()?.parse().ok()
+    let kib: u64 = line.split_ascii_whitespace().next()?.parse().ok()?;
+    Some(kib << 10)
 }
 
 #[cfg(test)]

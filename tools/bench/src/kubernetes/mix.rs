@@ -1,6 +1,7 @@
 //! Fills a cluster, and then sends the API servers' requests at a pace, one window at a time.
 
 use std::convert::Infallible;
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::api_servers::{ApiServers, Kind, SHARES};
 use super::resource::Resource;
 use super::tally::{Meters, Window};
+use crate::Bench;
 
 /// The requests in flight at saturation.
 pub(super) const CLIENTS: usize = 256;
@@ -36,6 +38,8 @@ pub(crate) struct Size {
 /// API servers on a filled cluster. Their watches and periodic calls go on until this is dropped.
 pub(crate) struct Mix {
     world: Runtime,
+    /// A directory on the servers' disk.
+    data_dir: PathBuf,
     servers: Rc<ApiServers>,
     /// The revision at which the cluster was full.
     pub(super) filled_revision: i64,
@@ -45,18 +49,18 @@ pub(crate) struct Mix {
 impl Mix {
     /// Creates the objects on an empty cluster whose nodes serve etcd's API at `urls`, and opens the watches.
     pub(crate) async fn start(
-        world: &Runtime,
+        bench: &Bench,
         urls: &[String],
         size: Size,
         retention: Duration,
     ) -> anyhow::Result<Mix> {
-        let servers = Rc::new(ApiServers::new(world, urls, retention));
+        let servers = Rc::new(ApiServers::new(&bench.world, urls, retention));
         fill(&servers, &servers.pods, size.pods).await?;
         fill(&servers, &servers.nodes, size.nodes).await?;
         fill(&servers, &servers.leases, size.nodes).await?;
         let filled_revision = servers.pods.current_revision(0).await;
         let filled_revision =
-            filled_revision.map_err(|failure| anyhow!("cannot read the revision: {failure:?}"))?;
+            filled_revision.map_err(|failure| anyhow!("cannot read the revision: {failure}"))?;
         // The first window must not count the filling.
         servers.tally.take();
 
@@ -68,19 +72,25 @@ impl Mix {
                 background.spawn_local(Rc::clone(resource).watch(filled_revision));
             }
         }
-        Ok(Mix { world: world.clone(), servers, filled_revision, _background: background })
+        Ok(Mix {
+            world: bench.world.clone(),
+            data_dir: bench.data_dir.clone(),
+            servers,
+            filled_revision,
+            _background: background,
+        })
     }
 
     /// Sends requests until `step` ends, and verifies their events. Returns the figures and the step's result.
     ///
-    /// The costs are those of the processes `servers`.
+    /// The processor time is that of the processes `servers`.
     pub(crate) async fn during<T>(
         &self,
         pace: Pace,
         servers: &[u32],
         step: impl Future<Output = T>,
     ) -> (Window, T) {
-        let meters = Meters::start(servers);
+        let meters = Meters::start(servers, &self.data_dir);
         let mut requests = JoinSet::new();
         let result = tokio::select! {
             result = step => result,

@@ -80,8 +80,7 @@ async fn measure(bench: &Bench, system: &mut System) -> anyhow::Result<Run> {
         plinth.configure("history_bytes", HISTORY_BYTES).await?;
     }
 
-    let mix =
-        Mix::start(&bench.world, system.grpc_urls(), bench.extent.mix_size, retention).await?;
+    let mix = Mix::start(bench, system.grpc_urls(), bench.extent.mix_size, retention).await?;
     let session = Session { mix, retention, servers: system.processes()?, status: status(system)? };
     let [saturated, saturated_with_lists] = session.measure(Pace::Closed).await?;
     let [fixed, fixed_with_lists] =

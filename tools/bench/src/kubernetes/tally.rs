@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::path::Path;
 use std::time::Duration;
 
 use plinth_grpc::CallError;
@@ -9,7 +10,8 @@ use plinth_load::CpuMeter;
 use serde::Serialize;
 use tokio::time::Instant;
 
-use crate::processes::written_bytes;
+use crate::machine::written_bytes;
+use crate::processes::all_running;
 
 /// Both systems keep three copies, one on each node.
 const NODES: f64 = 3.0;
@@ -25,6 +27,18 @@ pub(super) enum Failure {
     NoObject,
     /// The server has returned something that a correct one cannot.
     Wrong(&'static str),
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Failure::Call(error) => write!(f, "a call failed: {error}"),
+            Failure::Timeout => write!(f, "a call timed out"),
+            Failure::Cancelled(reason) => write!(f, "a watch was cancelled: {reason}"),
+            Failure::NoObject => write!(f, "a request found no idle object"),
+            Failure::Wrong(finding) => write!(f, "wrong result: {finding}"),
+        }
+    }
 }
 
 impl From<CallError> for Failure {
@@ -79,7 +93,7 @@ impl Tally {
 
         let count = counts.entry(kind).or_default();
         if *count == 0 {
-            eprintln!("bench: in the mix: {failure:?}");
+            eprintln!("bench: {failure}");
         }
         *count += 1;
     }
@@ -89,6 +103,7 @@ impl Tally {
 pub(super) struct Meters<'a> {
     started: Instant,
     servers: &'a [u32],
+    directory: &'a Path,
     server_cpu: CpuMeter,
     generator_cpu: CpuMeter,
     written_before: Option<u64>,
@@ -101,23 +116,25 @@ pub(super) struct Usage {
     written_bytes: Option<u64>,
 }
 
-impl Meters<'_> {
-    pub(super) fn start(servers: &[u32]) -> Meters<'_> {
+impl<'a> Meters<'a> {
+    /// Begins to measure these processes, and the disk that holds `directory`.
+    pub(super) fn start(servers: &'a [u32], directory: &'a Path) -> Meters<'a> {
         Meters {
             started: Instant::now(),
             servers,
+            directory,
             server_cpu: CpuMeter::start(servers),
             generator_cpu: CpuMeter::start(&[std::process::id()]),
-            written_before: written_bytes(servers),
+            written_before: written_bytes(directory),
         }
     }
 
-    /// If a server has ended, its share is unknown, and so is the servers' total.
     pub(super) fn read(mut self) -> Usage {
-        let written = written_bytes(self.servers).zip(self.written_before);
+        let written = written_bytes(self.directory).zip(self.written_before);
         Usage {
             time: self.started.elapsed(),
-            server_cpu: written.and(self.server_cpu.read()),
+            // The time of a server that has ended is unknown.
+            server_cpu: self.server_cpu.read().filter(|_| all_running(self.servers)),
             generator_cpu: self.generator_cpu.read(),
             written_bytes: written.map(|(now, before)| now.saturating_sub(before)),
         }
@@ -134,7 +151,7 @@ pub(crate) struct Window {
     pub(crate) generator_cpu_us: Option<f64>,
     /// The bytes of all values whose writes were acknowledged.
     pub(crate) value_bytes: u64,
-    /// The bytes that an average node wrote to its disk for each of those.
+    /// The bytes that reached the disk for each of those, per node.
     pub(crate) written_per_byte: Option<f64>,
     /// The time from when an update was due until its response.
     pub(crate) update_p50_ms: Option<f64>,

@@ -172,6 +172,16 @@ impl Cluster {
         self.nodes.iter().flat_map(|node| node.cgroup.processes()).collect()
     }
 
+    /// Waits until the kernel has killed a process for lack of memory, and returns the name of its node.
+    pub(super) async fn until_out_of_memory(&self) -> &'static str {
+        loop {
+            if let Some(node) = self.nodes.iter().find(|node| node.cgroup.oom_kills() > Some(0)) {
+                return node.name;
+            }
+            sleep(SAMPLE_INTERVAL).await;
+        }
+    }
+
     /// The kernel's own peak includes the page cache, which grows to any limit, so anonymous memory is sampled.
     pub(super) async fn sample_memory(&self) -> Infallible {
         loop {

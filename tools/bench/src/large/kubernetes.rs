@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, bail};
 use plinth_load::Pace;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -83,7 +83,7 @@ impl Trial<'_> {
         let urls: Vec<String> = cluster.nodes.iter().map(|node| node.etcd_url.clone()).collect();
         eprintln!("bench: etcd's API is at {}", urls.join(","));
         let started = Instant::now();
-        let mix = Mix::start(&self.bench.world, &urls, size, retention).await?;
+        let mix = Mix::start(self.bench, &urls, size, retention).await?;
         if cluster.server == Server::Plinth {
             StatusClient::new(&cluster.nodes[0].url)?.wait_after_writes().await?;
         }
@@ -119,7 +119,11 @@ impl Trial<'_> {
     ) -> anyhow::Result<()> {
         let started = Instant::now();
         let timed = async {
-            step.await?;
+            tokio::select! {
+                outcome = step => outcome?,
+                // Nothing restarts such a node, so the step would wait until its timeout.
+                node = self.cluster.until_out_of_memory() => bail!("{node} has run out of memory"),
+            }
             let time = started.elapsed();
             sleep(AFTER_REPAIR).await;
             anyhow::Ok(time)
