@@ -10,7 +10,6 @@ use plinth_system_config::{Recorded, StorageTeam};
 use plinth_types::{Epoch, NodeId, ServiceRef, StoreId, Tag, Version, Zone};
 use serde::{Deserialize, Deserializer, Serialize};
 
-
 /// The way in which a replica failed the check, from the least to the most serious.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema,

@@ -2,7 +2,6 @@
 //!
 //! RustCrypto does the arithmetic. It only verifies, so it never sees a private key.
 
-
 use p521::ecdsa::signature::Error;
 use p521::ecdsa::signature::hazmat::PrehashVerifier as _;
 use ring::digest;

@@ -23,7 +23,6 @@ use super::refusal::Refusal;
 use crate::certificate::common_name;
 use crate::crypto::ALGORITHMS;
 use crate::crypto::roots;
-use crate::crypto::ALGORITHMS;
 use crate::error::CredentialsError;
 
 /// The sizes of an RSA modulus that ring verifies.

@@ -28,7 +28,12 @@ pub(super) struct Succession {
 
 impl Succession {
     /// Records the end of an appointment.
-    pub(super) fn record_end(&mut self, appointed: &Appointed, ending: &Ending, state: &ClusterState) {
+    pub(super) fn record_end(
+        &mut self,
+        appointed: &Appointed,
+        ending: &Ending,
+        state: &ClusterState,
+    ) {
         self.suspects.clear();
         match &ending.kind {
             EndingKind::Reported(report) => {

@@ -179,7 +179,9 @@ impl<'a> Term<'a> {
         }
         self.ctx.faults.end_epoch(appointed.epoch);
 
-        self.succession.record_end(appointed, ending, &self.ctx.group.state());
+        let state = self.ctx.group.state();
+        let was_ready = state.ready_epoch == appointed.epoch;
+        self.succession.record_end(appointed, ending, &state);
         self.past.retire(appointed);
 
         let cause = ending.cause.as_str();

@@ -111,7 +111,8 @@ impl Session {
         expiry?;
 
         let alone = self.window(pace, self.watch_lag()).await?;
-        let beside_lists = self.window(pace, self.mix.beside_lists(self.watch_lag())).await?;
+        let mut beside_lists = self.window(pace, self.mix.beside_lists(self.watch_lag())).await?;
+        beside_lists.is_valid &= beside_lists.window.list_ms.is_some();
         Ok([alone, beside_lists])
     }
 

@@ -12,7 +12,7 @@ pub(super) struct Measurement {
     #[serde(flatten)]
     pub(super) window: Window,
     pub(super) lag: Option<Lag>,
-    /// True if no request failed, a compaction ran, and the system kept up.
+    /// True if no request failed, a compaction ran, the system kept up, and at least one of any lists ended.
     pub(super) is_valid: bool,
 }
 
