@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use plinth_api::Target;
-use plinth_api::commit_proxy::Committed;
 use plinth_api::leases::LeaseId;
 use plinth_api::space::{FolderQuery, SpaceUsage};
 use plinth_api::storage::{ChangeFilter, ChangesAnswer, PastRows, RowChanges};
@@ -50,11 +49,13 @@ pub struct Database {
 /// The state that the clones of a database share. Each owner uses only those before it.
 struct Owners {
     env: Env,
+    scope: Scope,
     versions: ReadVersions,
     replicas: Arc<Replicas>,
     reads: Arc<Reads>,
-    commits: Arc<Commits>,
-    groups: Groups,
+    commits: Commits,
+    /// The lanes of the handles that ignore fences, and of those that obey them.
+    groups: [Groups; 2],
     watches: Watches,
     leases: Leases,
     /// Keeps the tasks of a connection from outside; a service's live in its own scope.
@@ -146,18 +147,18 @@ impl Database {
         let replicas = Arc::new(Replicas::start(&env, scope, &versions));
         let reads = Arc::new(Reads::new(&env, &versions, &replicas));
 
-        let commits = Arc::new(Commits::new(&env, &versions, &reads));
-        let groups = Groups::new(scope, &commits);
+        let commits = Commits::new(&env, &versions, &reads);
         let watches = Watches::new(&env, &versions, &replicas, &reads);
         let leases = Leases::new(&reads);
 
         let owners = Owners {
             env,
+            scope: scope.clone(),
             versions,
             replicas,
             reads,
             commits,
-            groups,
+            groups: Default::default(),
             watches,
             leases,
             _connection: connection,
@@ -182,7 +183,11 @@ impl Database {
     }
 
     pub(crate) fn groups(&self) -> &Groups {
-        &self.owners.groups
+        &self.owners.groups[usize::from(self.obeys_fences)]
+    }
+
+    pub(crate) fn scope(&self) -> &Scope {
+        &self.owners.scope
     }
 
     pub(crate) fn leases(&self) -> &Leases {
@@ -584,23 +589,8 @@ impl Database {
     }
 }
 
-/// # Writing outside a transaction
+/// # Raw commits
 impl Database {
-    /// Commits blind writes, once: mutations that depend on nothing read. A commit whose fate is
-    /// not known is settled by another attempt.
-    ///
-    /// # Errors
-    /// [`ClientError::Unavailable`] at the deadline; [`ClientError::CommitUnknownResult`] if an
-    /// attempt's fate is not known even then.
-    pub async fn write(
-        &self,
-        mutations: Vec<Mutation>,
-        within: Duration,
-    ) -> Result<Committed, ClientError> {
-        let commit = Commit { mutations, obeys_fences: self.obeys_fences, ..Commit::default() };
-        self.groups().commit(commit, Deadline::after(within)).await
-    }
-
     /// Commits `mutations` unless one of `reads` was written after `version`. The mutations must write one of these keys,
     /// so that a repeated attempt conflicts with the first.
     ///

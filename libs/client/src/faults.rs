@@ -7,6 +7,7 @@ use plinth_api::storage::RowChanges;
 use plinth_runtime::Runtime;
 use plinth_types::{Key, Mutation, Version};
 
+use crate::commits::Commit;
 use crate::topology::Followed;
 
 /// The client is served while the cluster is being restored, as only the restore itself should be.
@@ -44,11 +45,25 @@ pub(crate) fn on_marked(runtime: &Runtime, request: &mut CommitRequest) {
     }
 }
 
-/// A group omits the put of its first member.
-pub(crate) fn on_group(runtime: &Runtime, puts: &mut [Mutation]) {
-    if runtime.fault("client.group_omits_write") {
-        puts[0] = Mutation::Set { key: Key::from("omitted"), value: "".into() };
+/// A group of puts omits its first one, or a group of updates does not conflict with the writes of its keys.
+pub(crate) fn on_group(runtime: &Runtime, group: &mut Commit) {
+    if group.reads.is_empty() {
+        if runtime.fault("client.group_omits_write") {
+            group.mutations[0] = Mutation::Set { key: Key::from("omitted"), value: "".into() };
+        }
+    } else if runtime.fault("client.group_without_conflicts") {
+        group.reads.retain(|range| range.from.is_system());
     }
+}
+
+/// A round that responds without a commit reads at a cached version.
+pub(crate) fn on_round_version(runtime: &Runtime, needs_latest: bool) -> bool {
+    needs_latest && !runtime.fault("client.round_at_cached_version")
+}
+
+/// A member does not see the writes of those before it.
+pub(crate) fn on_member_rows<'a, T>(runtime: &Runtime, latest: &'a T, stored: &'a T) -> &'a T {
+    if runtime.fault("client.member_misses_earlier_writes") { stored } else { latest }
 }
 
 /// A version counts as gone, although a replica that is down or behind may have it.

@@ -61,7 +61,7 @@
 //! | `expiry`, `imported_keys` | nothing: they run the daemons of `plinth_expiry` on a database, and check an import's keys |
 //! | `transaction` | `Transaction`: one read version, its conflict ranges, and the writes that are not yet committed |
 //! | `database` | nothing: `Database` connects the owners, and delegates its public methods to them |
-//! | `commits`; `watches`; `leases` | `Commits`: each commit's attempts and marker; `Groups`: the small puts that wait to share a commit; `Watches`: the requests that wait at storages; `Leases`: this process's reading of the lease clock |
+//! | `commits`; `watches`; `leases` | `Commits`: each commit's attempts and marker; `Groups`: the puts and updates that wait to share a read and a commit; `Watches`: the requests that wait at storages; `Leases`: this process's reading of the lease clock |
 //! | `reads` | `Reads`: one reader for each kind of read, as listed in that module |
 //! | `replicas` | `Replicas`: the storages' health, outages and queues of reads |
 //! | `versions` | `ReadVersions`: the rounds, the newest committed version, and the last change up to each recent version |
@@ -101,6 +101,7 @@ mod transaction;
 mod versions;
 mod watches;
 
+pub use commits::groups::{KeyUpdate, KeyWrite, WriteInFlight};
 pub use commits::raw::RawCommit;
 pub use connection::ConnectError;
 pub use database::Database;
@@ -116,7 +117,7 @@ pub use transaction::idempotency::{ID_LIMIT, IdempotencyId, Outcome, OutcomeReco
 pub use transaction::range_progress::RangeResult;
 pub use transaction::run::FirstRead;
 pub use transaction::selector::KeySelector;
-pub use transaction::{ENDED_LEASE_WAIT, KeyReservation, LEASED_KEY_LIMIT, Transaction};
+pub use transaction::{ENDED_LEASE_WAIT, KeyReservation, LEASED_KEY_LIMIT, Transaction, Updated};
 
 pub use plinth_api::leases::{LeaseId, Ttl};
 pub use plinth_api::storage::{PastRow, PastRows, RowChange, RowChanges};

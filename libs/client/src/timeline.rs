@@ -160,13 +160,13 @@ pub fn stage_times() -> [(Stage, Duration); STAGES] {
     Stage::ALL.map(|stage| (stage, Duration::from_micros(micros[stage as usize].into())))
 }
 
-/// Moves time from [`Stage::Commit`] to the stages in which another task has waited while it committed for this request.
-pub(crate) fn adopt(times: &[(Stage, Duration)]) {
+/// Moves time from the stage `from` to the stages in which another task has waited while it worked for this request.
+pub(crate) fn adopt(from: Stage, times: &[(Stage, Duration)]) {
     update(|Timeline { micros, .. }| {
-        for (stage, time) in times {
+        for (stage, time) in times.iter().filter(|(stage, _)| *stage != Stage::Gateway) {
             let time = u32::try_from(time.as_micros()).unwrap_or(u32::MAX);
-            let moved = time.min(micros[Stage::Commit as usize]);
-            micros[Stage::Commit as usize] -= moved;
+            let moved = time.min(micros[from as usize]);
+            micros[from as usize] -= moved;
             micros[*stage as usize] = micros[*stage as usize].saturating_add(moved);
         }
     });

@@ -1,6 +1,7 @@
 //! What a batch writes, by tag.
 
 use std::collections::BTreeMap;
+use std::iter;
 
 use plinth_api::log::{EarlierCommit, TagMutations};
 use plinth_api::resolver::Verdict;
@@ -10,7 +11,7 @@ use plinth_types::{CommittedAttempts, Mutation, Tag, Version};
 use crate::command::Ticket;
 use crate::leases::name_leases;
 use crate::numbering::Numbering;
-use crate::transaction::Transaction;
+use crate::transaction::{Transaction, begins_member};
 
 /// Mutations by tag, each tag's in order. A range that is cleared is split over the shards.
 #[derive(Debug, Default)]
@@ -33,14 +34,14 @@ impl ByTag {
                 }
                 name_leases(&mut transaction.mutations);
 
-                // The members of a group lead up to its version, with one mutation each.
-                let mut mutations = std::mem::take(&mut transaction.mutations).into_iter();
+                // The members of a group lead up to its version.
+                let mut mutations =
+                    std::mem::take(&mut transaction.mutations).into_iter().peekable();
                 for distance in (1..transaction.members).rev() {
-                    by_tag.add(
-                        mutations.next(),
-                        Some(stamp.version.minus(distance.into())),
-                        shards,
-                    );
+                    let first = mutations.next();
+                    let rest = iter::from_fn(|| mutations.next_if(|next| !begins_member(next)));
+                    let version = stamp.version.minus(distance.into());
+                    by_tag.add(first.into_iter().chain(rest), Some(version), shards);
                 }
                 let earlier = Some(stamp.version).filter(|own| *own < numbering.batch);
                 by_tag.add(mutations, earlier, shards);
@@ -123,13 +124,20 @@ mod tests {
     }
 
     fn group(keys: &[&str], members: u16) -> Result<Transaction, crate::TransactionError> {
+        group_of(keys.iter().copied().map(set).collect(), members)
+    }
+
+    fn group_of(
+        mutations: Vec<Mutation>,
+        members: u16,
+    ) -> Result<Transaction, crate::TransactionError> {
         let marker = Mutation::Set { key: CommitAttempt(7).key(Version(1)), value: "s".into() };
         let commit = CommitRequest {
             epoch: Epoch(1),
             read_version: None,
             reads: vec![],
             writes: vec![],
-            mutations: keys.iter().copied().map(set).chain([marker]).collect(),
+            mutations: mutations.into_iter().chain([marker]).collect(),
             stamps: vec![],
             system: false,
             begins: false,
@@ -163,6 +171,29 @@ mod tests {
         let earlier =
             Vec::from([298, 299].map(|it| EarlierCommit { version: Version(it), mutations: 1 }));
         assert_eq!(written.for_log(&[Tag(1)]), [TagMutations { tag: Tag(1), mutations, earlier }]);
+    }
+
+    #[test]
+    fn the_rows_of_a_lease_have_the_version_of_their_member() {
+        let lease = plinth_types::LeaseId(9);
+        let attach = Mutation::Set { key: Key::from("a").lease_row(), value: lease.to_value() };
+        for invalid in [vec![attach.clone(), set("a")], vec![set("a"), clear("a", "b")]] {
+            assert_eq!(group_of(invalid, 1), Err(crate::TransactionError::Members));
+        }
+
+        let remove = Mutation::Clear { key: "a".into() };
+        let group = group_of(vec![set("a"), attach.clone(), remove.clone(), set("a")], 3);
+        let mut batch = [(Ticket(0), group.unwrap())];
+        let shards = ShardMap(vec![(Key::default(), Tag(1))]);
+        let numbering = Numbering::from_first(Some(Version(298)), Version(300));
+        let written = ByTag::committed(&mut batch, &[Verdict::Commit], numbering, &shards, true);
+
+        let message = written.for_log(&[Tag(1)]).remove(0);
+        let leased = Mutation::SetLeased { key: "a".into(), value: "v".into(), lease };
+        assert_eq!(message.mutations[..4], [leased, attach, remove, set("a")]);
+        let earlier = [(298, 2), (299, 1)]
+            .map(|(version, mutations)| EarlierCommit { version: Version(version), mutations });
+        assert_eq!(message.earlier, earlier);
     }
 
     #[test]

@@ -32,8 +32,8 @@ pub struct Transaction {
     pub begins: bool,
     /// Whether its last mutation is an attempt's key.
     pub has_attempt: bool,
-    /// The number of consecutive versions that it takes: 1, unless it is a group. Each of a group's first mutations has its
-    /// own version, and the last version has all the rest.
+    /// The number of consecutive versions that it takes: 1, unless it is a group. Each mutation of a user's key begins
+    /// a member, which has the next version.
     pub members: u16,
     /// Whether it is a group that is refused instead of delayed.
     pub is_divisible: bool,
@@ -63,7 +63,9 @@ pub enum TransactionError {
     #[error("it has reads, so it needs a read_version")]
     NoReadVersion,
     /// A group's mutations do not match its number of members.
-    #[error("a group must have 1 to {GROUP_MEMBERS} members, and one set of a user's key for each")]
+    #[error(
+        "a group must have 1 to {GROUP_MEMBERS} members, each of which sets or clears one user's key"
+    )]
     Members,
     /// A range that no key can be in.
     #[error("{field} has a range whose end is not above its start")]
@@ -235,14 +237,21 @@ impl Transaction {
     /// As [`Transaction::validate`]; [`TransactionError::Members`].
     pub fn validate_group(request: GroupCommitRequest) -> Result<Transaction, TransactionError> {
         let GroupCommitRequest { commit, members, is_divisible } = request;
-        let count = usize::from(members);
-        let is_put = |it: &Mutation| matches!(it, Mutation::Set { key, .. } if !key.is_system());
+        let own = commit.mutations.len().saturating_sub(usize::from(commit.has_attempt));
+        let mutations = &commit.mutations[..own];
+        let leases = KeyRange::lease_keys();
+        let is_allowed = |mutation: &Mutation| match mutation {
+            Mutation::Set { key, .. } => !key.is_system() || leases.contains(key.as_bytes()),
+            _ => begins_member(mutation),
+        };
 
         // Every member changes a key, so the group's last version is also its last change.
         let is_valid = (1..=GROUP_MEMBERS).contains(&members)
             && !commit.system
-            && commit.mutations.len() == count + usize::from(commit.has_attempt)
-            && commit.mutations[..count].iter().all(is_put);
+            && mutations.first().is_some_and(begins_member)
+            && mutations.iter().all(is_allowed)
+            && mutations.iter().filter(|mutation| begins_member(mutation)).count()
+                == usize::from(members);
         if !is_valid {
             return Err(TransactionError::Members);
         }
@@ -320,6 +329,16 @@ impl Transaction {
             reads: clip(&self.reads),
             writes: clip(&self.writes),
         }
+    }
+}
+
+/// Returns true for the first mutation of a group's member. Any others set the rows that attach its key to a lease.
+pub(crate) fn begins_member(mutation: &Mutation) -> bool {
+    match mutation {
+        Mutation::Set { key, .. } | Mutation::SetLeased { key, .. } | Mutation::Clear { key } => {
+            !key.is_system()
+        }
+        _ => false,
     }
 }
 

@@ -1,7 +1,7 @@
 //! The rare paths that a campaign has to take. What it never takes, it has not tested.
 
 /// Every mark that is expected to be passed in some seed of a long campaign.
-pub const ALL: [&str; 156] = [
+pub const ALL: [&str; 157] = [
     "backup.expired",
     "backup.half_restore_undone",
     "backup.interrupted",
@@ -16,6 +16,7 @@ pub const ALL: [&str; 156] = [
     "client.feed_replica_behind",
     "client.history_of_absent_replica",
     "client.unknown_commit_found",
+    "client.updates_share_a_commit",
     "commit-proxy.answers.commit_unknown_result",
     "commit-proxy.answers.conflict",
     "commit-proxy.answers.transaction_too_old",

@@ -1,255 +1,240 @@
-//! Commits concurrent small puts as a group: one request, one marker and one verdict, but a version for each (ADR 44).
+//! Queues the writes of single keys that share a read and a commit (ADR 44). No I/O.
 //!
-//! While few puts are in flight, each is committed by its caller. Further ones join the *open* group, which closes when any
-//! earlier put ends, when it is full, or after [`MAX_WAIT`]. A task of its own commits the group, so that a caller that leaves
-//! does not affect the others. If the cluster refuses the group, nothing of it has taken effect, and each member commits alone.
+//! While few are in flight, each caller commits alone. Further ones become *members* and wait in a [`Lane`]. A lane exists
+//! while its task runs, which serves the members in rounds.
 
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use plinth_api::commit_proxy::{Committed, GROUP_MEMBERS};
-use plinth_runtime::Scope;
-use plinth_system_config::Feature;
-use plinth_types::Mutation;
-use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, timeout};
+use plinth_api::leases::LeaseId;
+use plinth_types::{Key, Row, Tag, Value, Version};
+use tokio::sync::{Notify, oneshot};
+use tokio::time::Instant;
 
-use super::{Commit, Commits};
 use crate::attempts::Deadline;
 use crate::error::ClientError;
-use crate::faults;
-use crate::timeline::{self, Stage};
+use crate::timeline::Stage;
 
-/// The maximum size of a member's key and value. Larger puts gain little, and would slow the others down.
-const MEMBER_BYTES: usize = 2 << 10;
-/// So many puts may be in flight before the next one waits. Smaller groups would not repay the wait.
-const DIRECT_PUTS: usize = 4;
-/// The longest that a group stays open, in case the puts ahead of it are delayed or the proxy is distant.
-const MAX_WAIT: Duration = Duration::from_millis(5);
-/// A group has its first member's deadline. A put whose own differs by more than about this commits alone.
-const DEADLINE_SPREAD: Duration = Duration::from_millis(100);
+/// The maximum size of a member's key and value, and of a value that a round reads. Larger ones gain little.
+pub(crate) const MEMBER_BYTES: usize = 32 << 10;
+/// A round takes no further member once it has so many bytes, so that its commit does not slow the others down.
+const ROUND_BYTES: usize = 256 << 10;
+/// So many puts, and so many updates, may be in flight alone. Smaller groups would not repay their task.
+const DIRECT_WRITES: usize = 4;
 
-/// Decides which commits go to the proxy together.
-pub(crate) struct Groups {
-    scope: Scope,
-    commits: Arc<Commits>,
-    puts: Arc<Mutex<PendingPuts>>,
+/// A write of one key that depends only on that key's row.
+pub struct KeyUpdate {
+    /// A user's key.
+    pub key: Key,
+    /// The length of the longest value that it may write.
+    pub value_bytes: usize,
+    /// The only lease that it may name.
+    pub lease: Option<LeaseId>,
+    /// True if it may clear the key.
+    pub may_clear: bool,
+    /// True if the decision, or the caller of an update that writes, needs the stored value.
+    pub reads_value: bool,
+    /// The highest version with which the decision compares those of the row.
+    pub compared_version: Version,
+    /// Chooses the write, if any. It may be called several times, and with rows that never commit.
+    pub decide: Decision,
 }
 
-/// The small puts that have not ended.
+type Decision = Box<dyn Fn(Option<&Row>) -> Option<KeyWrite> + Send + Sync>;
+
+/// The effect of a [`KeyUpdate`].
+#[derive(Clone, Debug)]
+pub enum KeyWrite {
+    /// Sets the value, with or without a lease.
+    Set(Value, Option<LeaseId>),
+    /// Removes the key, which must exist.
+    Clear,
+}
+
+impl KeyWrite {
+    /// Returns the row that this write leaves in the place of `previous`.
+    #[must_use]
+    pub fn applied_to(&self, previous: Option<&Row>, version: Version) -> Option<Row> {
+        match self {
+            KeyWrite::Set(value, lease) => {
+                Some(Row::replacing(previous, value.clone(), version, *lease))
+            }
+            KeyWrite::Clear => None,
+        }
+    }
+}
+
+/// The members that can share a round.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Lane {
+    /// Puts that read nothing.
+    Puts,
+    /// Updates of different keys. Those that read other shards have other lanes, so a lost shard stalls only its own
+    /// (invariant 13).
+    Shard { tag: Tag, has_lease: bool },
+    /// Updates of a key that may be contended, which would make a shared round conflict.
+    Key(Key),
+}
+
+pub(crate) struct Member {
+    pub(crate) update: Arc<KeyUpdate>,
+    pub(crate) deadline: Deadline,
+    pub(crate) reply: oneshot::Sender<(Outcome, Option<StageTimes>)>,
+}
+
+/// The time that a round's commit has spent in each stage.
+pub(crate) type StageTimes = Arc<[(Stage, Duration)]>;
+
+/// The result of a round for one member. A row is the one that the member has seen.
+#[derive(Clone)]
+pub(crate) enum Outcome {
+    /// The version is that of the member's write. If it has none, it is that of the last write before it.
+    Committed { row: Option<Row>, committed: Committed, has_written: bool },
+    /// The member writes nothing, and has read at a version that was requested after it arrived.
+    Read { row: Option<Row>, version: Version },
+    /// The member has had no effect. Another round may serve it.
+    Again,
+    /// The member has had no effect, and no round can serve it.
+    Alone,
+    /// The commit has failed for a reason that concerns all members. It may have taken effect.
+    Failed(ClientError),
+}
+
+/// The lanes of one client. A clone shares them.
+#[derive(Clone, Default)]
+pub(crate) struct Groups(Arc<Mutex<Queues>>);
+
 #[derive(Default)]
-struct PendingPuts {
-    /// Their number, including the open group's.
-    count: usize,
-    open: Option<OpenGroup>,
+struct Queues {
+    lanes: BTreeMap<Lane, Queue>,
+    /// The number of small puts in flight, alone or as members.
+    puts: usize,
+    /// The same for the updates of each key.
+    updates: BTreeMap<Key, usize>,
 }
 
-/// A group that takes members until this is dropped, or until its task stops waiting.
-struct OpenGroup {
-    members: mpsc::Sender<Member>,
-    deadline: Instant,
-    obeys_fences: bool,
-    _close: oneshot::Sender<()>,
+#[derive(Default)]
+struct Queue {
+    members: VecDeque<Member>,
+    /// Notified when a round may begin.
+    due: Arc<Notify>,
 }
 
-struct Member {
-    put: Mutation,
-    /// Dropped if the group's task ends without an outcome.
-    reply: oneshot::Sender<MemberOutcome>,
+/// Counts a write as in flight until it is dropped.
+pub struct WriteInFlight {
+    groups: Groups,
+    /// The key of an update.
+    key: Option<Key>,
 }
 
-struct MemberOutcome {
-    result: Result<Committed, ClientError>,
-    /// The group's waits outside [`Stage::Commit`], if there were any.
-    waits: Option<Arc<[(Stage, Duration)]>>,
-}
-
-/// Counts some puts as pending until it is dropped, and then closes the open group.
-struct Flight<'a> {
-    puts: &'a Mutex<PendingPuts>,
-    count: usize,
-}
-
-enum Route<'a> {
-    Alone(Option<Flight<'a>>),
-    Grouped(oneshot::Receiver<MemberOutcome>),
+/// The other writes that an arriving one finds in flight.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Traffic {
+    Quiet,
+    Busy,
+    SameKey,
 }
 
 impl Groups {
-    pub(crate) fn new(scope: &Scope, commits: &Arc<Commits>) -> Groups {
-        Groups { scope: scope.clone(), commits: Arc::clone(commits), puts: Arc::default() }
+    fn lock(&self) -> MutexGuard<'_, Queues> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// As [`Commits::commit`], but a small blind put may share its request with others.
-    pub(crate) async fn commit(
-        &self,
-        commit: Commit,
-        deadline: Deadline,
-    ) -> Result<Committed, ClientError> {
-        let _flight = match self.route(&commit, deadline) {
-            Route::Alone(flight) => flight,
-            Route::Grouped(outcome) => match wait_for_group(outcome).await {
-                // The reason may concern only another member.
-                Err(ClientError::Refused(_)) => None,
-                result => return result,
-            },
+    pub(crate) fn begin_put(&self) -> (WriteInFlight, Traffic) {
+        let mut queues = self.lock();
+        queues.puts += 1;
+        let is_busy = queues.puts > DIRECT_WRITES || queues.lanes.contains_key(&Lane::Puts);
+        let traffic = if is_busy { Traffic::Busy } else { Traffic::Quiet };
+        (WriteInFlight { groups: self.clone(), key: None }, traffic)
+    }
+
+    pub(crate) fn begin_update(&self, key: &Key) -> (WriteInFlight, Traffic) {
+        let mut queues = self.lock();
+        let count = queues.updates.entry(key.clone()).or_default();
+        *count += 1;
+
+        let traffic = if *count > 1 || queues.lanes.contains_key(&Lane::Key(key.clone())) {
+            Traffic::SameKey
+        } else if queues.updates.len() > DIRECT_WRITES {
+            Traffic::Busy
+        } else {
+            Traffic::Quiet
         };
-        self.commits.commit(commit, deadline).await
+        (WriteInFlight { groups: self.clone(), key: Some(key.clone()) }, traffic)
     }
 
-    fn route(&self, commit: &Commit, deadline: Deadline) -> Route<'_> {
-        let Some(put) = small_blind_put(commit) else { return Route::Alone(None) };
-        let is_eager = self.commits.env.runtime.fault("client.groups_eagerly");
+    /// Queues a member. If that creates the lane, returns its signal, and the caller must start its task.
+    pub(crate) fn push(&self, lane: &Lane, member: Member) -> Option<Arc<Notify>> {
+        let mut queues = self.lock();
+        let Some(queue) = queues.lanes.get_mut(lane) else {
+            let queue = queues.lanes.entry(lane.clone()).or_default();
+            queue.members.push_back(member);
+            return Some(Arc::clone(&queue.due));
+        };
 
-        let mut puts = lock(&self.puts);
-        let is_quiet = puts.open.is_none() && puts.count < DIRECT_PUTS && !is_eager;
-        if is_quiet || !self.may_group() {
-            puts.count += 1;
-            return Route::Alone(Some(Flight { puts: &self.puts, count: 1 }));
+        queue.members.push_back(member);
+        if *lane != Lane::Puts || queue.members.len() >= GROUP_MEMBERS.into() {
+            queue.due.notify_one();
         }
+        None
+    }
 
-        let (reply, outcome) = oneshot::channel();
-        let mut member = Member { put: put.clone(), reply };
-        if let Some(open) = &puts.open
-            && !open.members.is_closed()
+    /// Returns true if members wait, false if none does, and `None` if the lane was empty at `end` and has been removed.
+    pub(crate) fn has_members(&self, lane: &Lane, end: Instant) -> Option<bool> {
+        let mut queues = self.lock();
+        let has_members = !queues.lanes.get(lane)?.members.is_empty();
+        if !has_members && Instant::now() >= end {
+            queues.lanes.remove(lane);
+            return None;
+        }
+        Some(has_members)
+    }
+
+    /// Takes the members of a round. Those whose callers have left are dropped.
+    pub(crate) fn take(&self, lane: &Lane) -> Vec<Member> {
+        let mut queues = self.lock();
+        let Some(queue) = queues.lanes.get_mut(lane) else { return Vec::new() };
+
+        let limit = usize::from(GROUP_MEMBERS);
+        let mut members = Vec::with_capacity(queue.members.len().min(limit));
+        let mut bytes = 0;
+        while members.len() < limit
+            && bytes < ROUND_BYTES
+            && let Some(member) = queue.members.pop_front()
         {
-            // Callers on other threads take their deadlines in a slightly different order than they get here.
-            let deadlines = open.deadline..=open.deadline + DEADLINE_SPREAD;
-            if !deadlines.contains(&(deadline.at + MAX_WAIT))
-                || open.obeys_fences != commit.obeys_fences
-            {
-                return Route::Alone(None);
-            }
-            match open.members.try_send(member) {
-                Ok(()) => {
-                    puts.count += 1;
-                    return Route::Grouped(outcome);
-                }
-                Err(error) => member = error.into_inner(),
+            if !member.reply.is_closed() {
+                bytes += member.update.key.0.len() + member.update.value_bytes;
+                members.push(member);
             }
         }
-
-        // The new group replaces one that is full or has stopped waiting.
-        let ((members, queue), (close, closed)) =
-            (mpsc::channel(GROUP_MEMBERS.into()), oneshot::channel());
-        let obeys_fences = commit.obeys_fences;
-        let _ = members.try_send(member);
-        puts.count += 1;
-        puts.open = Some(OpenGroup { members, deadline: deadline.at, obeys_fences, _close: close });
-        drop(puts);
-
-        let (commits, puts) = (Arc::clone(&self.commits), Arc::clone(&self.puts));
-        drop(self.scope.spawn("group commit", async move {
-            let members = collect(queue, closed).await;
-            let _flight = Flight { puts: &puts, count: members.len() };
-            let work = commit_members(&commits, members, obeys_fences, deadline);
-            timeline::record(Instant::now(), work).await;
-        }));
-        Route::Grouped(outcome)
-    }
-
-    /// A sampled request commits alone so that its trace is complete, and one during a recovery so that its timeline is.
-    fn may_group(&self) -> bool {
-        let followed = &self.commits.env.followed;
-        followed.look(|it| it.supports(Feature::GroupCommits) && it.live.accepting_commits)
-            == Some(true)
-            && plinth_telemetry::current_traceparent().is_none()
+        members
     }
 }
 
-impl Drop for Flight<'_> {
+impl Member {
+    pub(crate) fn finish(self, outcome: Outcome, times: Option<&StageTimes>) {
+        // The caller may have left.
+        let _ = self.reply.send((outcome, times.cloned()));
+    }
+}
+
+impl Drop for WriteInFlight {
     fn drop(&mut self) {
-        let mut puts = lock(self.puts);
-        puts.count -= self.count;
-        puts.open = None;
-    }
-}
+        let mut queues = self.groups.lock();
+        let Some(key) = &self.key else {
+            // Puts collect for as long as the proxy is busy with an earlier one.
+            queues.puts -= 1;
+            if let Some(queue) = queues.lanes.get(&Lane::Puts) {
+                queue.due.notify_one();
+            }
+            return;
+        };
 
-fn lock(puts: &Mutex<PendingPuts>) -> MutexGuard<'_, PendingPuts> {
-    puts.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Returns the only mutation of a commit that can be a member. Such commits cannot conflict, so they can share a verdict.
-fn small_blind_put(commit: &Commit) -> Option<&Mutation> {
-    let [put @ Mutation::Set { key, value }] = commit.mutations.as_slice() else { return None };
-    let is_member = commit.read_version.is_none()
-        && commit.reads.is_empty()
-        && commit.writes.is_empty()
-        && commit.stamps.is_empty()
-        && !commit.is_marked
-        && !key.is_system()
-        && key.0.len() + value.0.len() <= MEMBER_BYTES;
-    is_member.then_some(put)
-}
-
-async fn wait_for_group(
-    outcome: oneshot::Receiver<MemberOutcome>,
-) -> Result<Committed, ClientError> {
-    let _stage = timeline::enter(Stage::Commit);
-    let Ok(MemberOutcome { result, waits }) = outcome.await else {
-        return Err(ClientError::CommitUnknownResult("the client is stopping".to_owned()));
-    };
-
-    if let Some(waits) = waits {
-        timeline::adopt(&waits);
-    }
-    result
-}
-
-/// Waits until a group closes, and returns its members.
-async fn collect(mut queue: mpsc::Receiver<Member>, closed: oneshot::Receiver<()>) -> Vec<Member> {
-    let _ = timeout(MAX_WAIT, closed).await;
-    queue.close();
-
-    let mut members = Vec::with_capacity(queue.len());
-    while queue.recv_many(&mut members, GROUP_MEMBERS.into()).await > 0 {}
-    members
-}
-
-/// Commits a group, and gives each member its version.
-async fn commit_members(
-    commits: &Commits,
-    mut members: Vec<Member>,
-    obeys_fences: bool,
-    deadline: Deadline,
-) {
-    members.retain(|member| !member.reply.is_closed());
-    if members.is_empty() {
-        return;
-    }
-
-    // The marker takes one more place.
-    let mut mutations = Vec::with_capacity(members.len() + 1);
-    mutations.extend(members.iter().map(|member| member.put.clone()));
-    faults::on_group(&commits.env.runtime, &mut mutations);
-    let group =
-        Commit { mutations, obeys_fences, members: members.len() as u16, ..Commit::default() };
-
-    // Like a lone commit, a group is not retried once nobody waits for it.
-    let abandoned = async {
-        for member in &mut members {
-            member.reply.closed().await;
+        match queues.updates.get_mut(key) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => drop(queues.updates.remove(key)),
         }
-    };
-    let result = tokio::select! {
-        biased;
-        result = commits.commit(group, deadline) => result,
-        () = abandoned => return,
-    };
-
-    let is_wait = |(stage, time): &(Stage, Duration)| {
-        !matches!(stage, Stage::Commit | Stage::Gateway) && !time.is_zero()
-    };
-    let waits: Vec<(Stage, Duration)> =
-        timeline::stage_times().into_iter().filter(is_wait).collect();
-    let waits: Option<Arc<[(Stage, Duration)]>> = (!waits.is_empty()).then(|| waits.into());
-
-    // The response and the marker both have the last member's version.
-    let distances = (0..members.len() as u64).rev();
-    for (member, distance) in members.into_iter().zip(distances) {
-        let own = |last: Committed| Committed { version: last.version.minus(distance), ..last };
-        let _ = member
-            .reply
-            .send(MemberOutcome { result: result.clone().map(own), waits: waits.clone() });
     }
 }

@@ -57,8 +57,21 @@ pub(crate) struct Commit {
     pub(crate) begins: bool,
     /// True if each attempt must pass the fence of an import or a restore.
     pub(crate) obeys_fences: bool,
-    /// If above 1, this is a group of so many sets, each of which gets its own version.
+    /// If above 1, this is a group of so many writes, each of which gets its own version.
     pub(crate) members: u16,
+    /// True for a group that the proxy should refuse rather than delay.
+    pub(crate) is_divisible: bool,
+}
+
+impl Commit {
+    /// Returns true if the commit has only mutations. It then cannot conflict, so it can share a verdict with others.
+    pub(crate) fn is_blind(&self) -> bool {
+        self.read_version.is_none()
+            && self.reads.is_empty()
+            && self.writes.is_empty()
+            && self.stamps.is_empty()
+            && !self.is_marked
+    }
 }
 
 impl From<Commit> for GroupCommitRequest {
@@ -103,7 +116,7 @@ impl Commits {
         commit: Commit,
         deadline: Deadline,
     ) -> Result<Committed, ClientError> {
-        let Commit { read_version, is_marked, obeys_fences, .. } = commit;
+        let Commit { read_version, is_marked, obeys_fences, is_divisible, .. } = commit;
         let mut group = GroupCommitRequest::from(commit);
         let is_blind = read_version.is_none();
         let mut marker: Option<Marker> = None;
@@ -139,7 +152,7 @@ impl Commits {
             }
 
             // Members may part only while no attempt of their group can still commit.
-            group.is_divisible = is_blind && unknown.is_none();
+            group.is_divisible = is_divisible && unknown.is_none();
             let sent = Instant::now();
             let error = match self.try_commit(&topology, &group, left, &mut attempts).await {
                 Ok(Attempt::Done(committed)) => {

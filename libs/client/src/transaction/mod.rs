@@ -4,10 +4,12 @@ mod contention;
 mod counters;
 pub(crate) mod idempotency;
 mod leases;
+mod members;
 mod outcomes;
 mod overlay;
 pub(crate) mod range_progress;
 mod reads;
+mod rounds;
 pub(crate) mod run;
 pub(crate) mod selector;
 
@@ -29,6 +31,7 @@ use crate::error::ClientError;
 
 pub use contention::KeyReservation;
 pub use leases::{ENDED_LEASE_WAIT, LEASED_KEY_LIMIT};
+pub use members::Updated;
 
 /// A transaction. A clone is the same transaction; its reads may be made at the same time.
 #[derive(Clone)]
@@ -259,12 +262,23 @@ impl Transaction {
     }
 
     async fn commit_by(&self, deadline: Deadline, members: u16) -> Result<(), ClientError> {
-        let commit = self.state(|state| {
+        let commit = self.end(members)?;
+        if commit.mutations.is_empty() && commit.writes.is_empty() {
+            return Ok(());
+        }
+        let committed = self.database.commit_or_join(commit, deadline).await?;
+        self.state(|state| state.committed = Some(committed));
+        Ok(())
+    }
+
+    /// Ends the transaction, and returns its commit.
+    fn end(&self, members: u16) -> Result<Commit, ClientError> {
+        self.state(|state| {
             state.may_go_on()?;
             state.ended = true;
             state.limit()?;
             let is_blind = state.reads.is_empty();
-            let commit = Commit {
+            Ok(Commit {
                 read_version: state.read_version.filter(|_| !is_blind),
                 reads: std::mem::take(&mut state.reads).into_iter().collect(),
                 writes: std::mem::take(&mut state.writes).into_iter().collect(),
@@ -274,15 +288,9 @@ impl Transaction {
                 begins: state.is_cached,
                 obeys_fences: self.database.obeys_fences,
                 members,
-            };
-            Ok::<_, ClientError>(commit)
-        })?;
-        if commit.mutations.is_empty() && commit.writes.is_empty() {
-            return Ok(());
-        }
-        let committed = self.database.groups().commit(commit, deadline).await?;
-        self.state(|state| state.committed = Some(committed));
-        Ok(())
+                is_divisible: is_blind,
+            })
+        })
     }
 
     /// The version that it reads at, where it has one yet.

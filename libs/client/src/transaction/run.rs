@@ -20,7 +20,7 @@ const BACKOFF: Duration = Duration::from_millis(4);
 const MAX_BACKOFF: Duration = Duration::from_millis(500);
 
 /// How old a version may be for [`FirstRead::Cached`]. The older it is, the likelier is a conflict.
-const CACHED_AGE: Duration = Duration::from_millis(20);
+pub(super) const CACHED_AGE: Duration = Duration::from_millis(20);
 
 /// At which version the first attempt of [`Database::run_from`] reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

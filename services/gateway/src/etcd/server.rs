@@ -13,7 +13,6 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::health_checks::HealthChecks;
-use super::kv::shared_turn::SharedTurns;
 use super::turns::Turns;
 use crate::cluster::{EtcdMembers, EtcdSurvey};
 use crate::config::{EtcdConfig, EtcdPort};
@@ -39,7 +38,6 @@ pub(super) struct Server {
     pub(super) members: EtcdMembers,
     pub(super) health_checks: HealthChecks,
     pub(super) turns: Turns,
-    pub(super) shared_turns: SharedTurns,
     /// Permits for short calls, including those whose request is still arriving.
     pub(super) calls: Arc<Semaphore>,
     /// Permits for streams, and for calls that wait for a lock or an election.
@@ -79,7 +77,6 @@ impl Server {
             members: EtcdMembers::default(),
             health_checks: HealthChecks::default(),
             turns: Turns::default(),
-            shared_turns: SharedTurns::default(),
             calls: Arc::new(Semaphore::new(2 * config.requests)),
             streams: Arc::new(Semaphore::new(config.etcd.streams)),
             logins: Arc::new(Semaphore::new(config.requests)),

@@ -13,7 +13,7 @@ use plinth_types::Key;
 use tokio::sync::OwnedMutexGuard;
 
 /// After a Txn has conflicted in its turn, so many following ones reserve their keys without trying first.
-pub(super) const RESERVING_TURNS: u8 = 32;
+const RESERVING_TURNS: u8 = 32;
 
 /// The queue of each key for which a transaction has or awaits a turn. A clone shares the queues.
 #[derive(Clone, Debug, Default)]

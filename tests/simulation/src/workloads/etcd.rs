@@ -1,9 +1,10 @@
 //! The clients of etcd's API ([`EtcdModel`]), over its JSON transport.
 
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use plinth_test_histories::Anomaly;
 use plinth_test_histories::model::{EtcdModel, Model};
 
+use super::etcd_updates;
 use super::transactions::world;
 use crate::cluster::ETCD_PORT;
 use crate::inspector::CONVERGENCE;
@@ -13,9 +14,10 @@ use crate::scene::Scene;
 pub(super) async fn run(scene: Scene, model: Model, sets: usize) {
     let gateways =
         scene.gateways.iter().map(|(node, gateway)| (node.clone(), gateway.at_port(ETCD_PORT)));
-    let etcd =
-        EtcdModel::new(&model, world(Scene { gateways: gateways.collect(), ..scene.clone() }));
-    join_all((0..sets).flat_map(|_| etcd.clients())).await;
+    let at_etcd = Scene { gateways: gateways.collect(), ..scene.clone() };
+    let etcd = EtcdModel::new(&model, world(at_etcd.clone()));
+    join(join_all((0..sets).flat_map(|_| etcd.clients())), etcd_updates::run(at_etcd)).await;
+
     // The inspector reports a cluster that does not recover.
     if scene.any_gateway().ready(CONVERGENCE).await.is_ok()
         && let Err(Anomaly { name, seen }) = etcd.finish().await

@@ -5,6 +5,7 @@ mod check;
 mod config;
 mod counters;
 mod etcd;
+mod etcd_updates;
 mod heartbeats;
 mod members;
 mod nodes;

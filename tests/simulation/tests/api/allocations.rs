@@ -34,7 +34,7 @@ const BOUNDS: [(&str, usize); 6] = [
     (
         r#"POST /v3/kv/txn {"compare":[{"key":"KEY","target":"VERSION","version":1}],
             "success":[{"request_put":{"key":"KEY","value":"bmV3"}}]}"#,
-        229,
+        170,
     ),
 ];
 

@@ -1,4 +1,4 @@
-//! Puts that share a commit, and Txns that share a turn on a hot key (ADR 44).
+//! Puts that share a commit, and Txns that share the rounds of a hot key (ADR 44).
 //!
 //! Keys and values have four characters, so that they are valid base64 for etcd's JSON.
 
@@ -13,22 +13,30 @@ use plinth_test_simulation::Shape;
 use plinth_test_simulation::campaign::control_seeds;
 use plinth_types::{KEY_LIMIT, Key, KeyRange, Mutation};
 use serde_json::{Value, json};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::harness::{Testbed, simulate_with};
 
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Asserts that `test` passes, and that it fails with the given text under the control.
-fn check(
+pub(crate) fn check(
     control: Option<(&str, &str)>,
     test: impl AsyncFnOnce(&Testbed) -> anyhow::Result<()> + Copy + 'static,
 ) {
     let mut shape = Shape::default();
     (shape.parameters.commit_proxies, shape.parameters.resolvers) = (2, 2);
+    check_on(&shape, control, test);
+}
+
+pub(crate) fn check_on(
+    shape: &Shape,
+    control: Option<(&str, &str)>,
+    test: impl AsyncFnOnce(&Testbed) -> anyhow::Result<()> + Copy + 'static,
+) {
     let run = |seed: u64, fault: Option<&str>| {
         let options = Options { counts_requests: true, ..Options::default() };
-        simulate_with(options, &shape, seed, fault, test)
+        simulate_with(options, shape, seed, fault, test)
     };
 
     for seed in control_seeds() {
@@ -40,20 +48,25 @@ fn check(
     }
 }
 
-async fn call(bed: &Testbed, client: usize, path: &str, body: Value) -> anyhow::Result<Value> {
+pub(crate) async fn call(
+    bed: &Testbed,
+    client: usize,
+    path: &str,
+    body: Value,
+) -> anyhow::Result<Value> {
     let reply = bed.anonymous.etcd().at(client % 3).send(&format!("POST /v3/{path} {body}")).await;
     ensure!(reply.status == 200, "{path}: {reply:?}");
     Ok(reply.json())
 }
 
-fn requests(bed: &Testbed, path: &str) -> u64 {
+pub(crate) fn requests(bed: &Testbed, path: &str) -> u64 {
     let (traffic, kind) =
         (bed.world.traffic().expect("requests are counted"), format!("POST {path}"));
     traffic.requests().get(kind.as_str()).copied().unwrap_or(0)
 }
 
 /// Returns a number that etcd's JSON has as a string, or 0 if it is absent.
-fn number(value: &Value) -> u64 {
+pub(crate) fn number(value: &Value) -> u64 {
     value.as_str().and_then(|it| it.parse().ok()).unwrap_or(0)
 }
 
@@ -170,18 +183,20 @@ fn put_if(result: &str, operand: &str, value: &str) -> Value {
 
 #[test]
 fn txns_that_share_a_turn_lose_no_increment() {
-    check(Some(("gateway.etcd_shared_turn_stale", "won twice")), async |bed| {
+    check(Some(("client.member_misses_earlier_writes", "a loser has written")), async |bed| {
         call(bed, 0, "kv/put", json!({"key": "turn", "value": "0000"})).await?;
 
         // All clients of a gateway learn the same value from a round, so every later round has rivals for it.
         let increment = async |client: usize| {
             let (mut seen, mut won) = (0_u32, Vec::new());
-            for _ in 0..20 {
+            for _ in 0..40 {
                 let txn = put_if("EQUAL", &format!("{seen:04}"), &format!("{:04}", seen + 1));
                 let response = call(bed, client, "kv/txn", txn).await?;
                 if response["succeeded"] == true {
                     won.push(seen);
                     seen += 1;
+                    // A winner knows the next value first. Let the others compete for it.
+                    sleep(SECOND / 10).await;
                     continue;
                 }
 
@@ -203,6 +218,8 @@ fn txns_that_share_a_turn_lose_no_increment() {
 
         let stored = call(bed, 0, "kv/range", json!({"key": "turn"})).await?;
         ensure!(number(&stored["kvs"][0]["value"]) == won.len() as u64, "{stored}");
+        let puts = number(&stored["kvs"][0]["version"]) - 1;
+        ensure!(puts == won.len() as u64, "a loser has written too: {stored}");
         Ok(())
     });
 }

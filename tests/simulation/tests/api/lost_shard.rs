@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::harness::{Client, Testbed, simulate_on};
 use crate::revisions::{current_revision, watch_from};
+use crate::updates::update;
 
 const SECOND: Duration = Duration::from_secs(1);
 const NODES: usize = 6;
@@ -184,6 +185,31 @@ fn only_the_watches_of_a_lost_shard_stop_and_they_report_it() {
         for ((path, stream), expected) in paths.iter().zip(&streams).zip(expected) {
             assert_eq!(events(&stream.body), expected, "{path}: {}", stream.body);
             assert_eq!(stream.body.contains("waited"), expected.contains(&"unavailable"), "{path}");
+        }
+    });
+}
+
+#[test]
+fn updates_of_a_lost_shard_do_not_hold_up_those_of_others() {
+    with_shards(1, async |cluster| {
+        cluster.lose().await;
+        let etcd = cluster.bed.anonymous.etcd();
+        let create = async |prefix: &str, last: char| {
+            let began = Instant::now();
+            let txn = update(&format!("{prefix}{last}"), 0, "some", 0);
+            (etcd.send(&format!("POST /v3/kv/txn {txn}")).await, began.elapsed())
+        };
+
+        // In base64, the keys begin with `m/` and `a/`.
+        let (lost, others) = tokio::join!(
+            join_all(('A'..='P').map(|last| create("bS8", last))),
+            join_all(('A'..='P').map(|last| create("YS8", last))),
+        );
+        for (reply, time) in others {
+            assert!(reply.json()["succeeded"] == true && time < SECOND, "{reply:?} after {time:?}");
+        }
+        for (reply, time) in lost {
+            assert!(reply.status == 503 && time < 7 * SECOND, "{reply:?} after {time:?}");
         }
     });
 }

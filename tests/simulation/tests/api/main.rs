@@ -33,6 +33,7 @@ mod revisions;
 mod rollouts;
 mod shapes;
 mod skewed_txns;
+mod updates;
 mod versionstamps;
 mod watch_costs;
 mod watches;

@@ -316,6 +316,10 @@ controls! {
         a_gateway_whose_progress_overtakes_events: "gateway.etcd_progress_ahead" by ["etcd: progress"];
         a_gateway_that_splits_a_revision: "gateway.etcd_split_revision" by ["etcd: watch"];
     }
+    etcd_groups {
+        a_round_without_conflict_ranges: "client.group_without_conflicts" by ["etcd: updates"];
+        a_member_that_misses_earlier_writes: "client.member_misses_earlier_writes" by ["etcd: updates"];
+    }
     etcd_lost_responses {
         a_client_that_repeats_a_txn_of_unknown_outcome: "client.conflict_for_unknown" by ["etcd: outcome"];
     }

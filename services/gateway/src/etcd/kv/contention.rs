@@ -88,15 +88,13 @@ impl<'a> Contender<'a> {
     /// Waits for the Txns that are already queued for the keys.
     pub(super) async fn wait_for_others(&mut self, deadline: Instant) -> Result<(), Status> {
         let footprint = self.footprint;
-        let Some(others) = self.turns.ahead_of(footprint.written_keys()) else { return Ok(()) };
 
         // Optimistic attempts of such a Txn would fail, or make the one whose turn it is fail.
         let contested = footprint.written_keys().filter(|key| footprint.guards.contains(*key));
         if footprint.depends_on_contents && self.turns.are_committing(contested) {
             return Box::pin(self.take_turn(deadline)).await;
         }
-        let _stage = timeline::enter(timeline::Stage::Conflicts);
-        Box::pin(timeout_at(deadline, others)).await.map_err(|_| Status::TIMEOUT)
+        wait_for_turns(self.turns, footprint, deadline).await
     }
 
     /// Begins the transaction of the next attempt.
@@ -196,4 +194,15 @@ impl<'a> Contender<'a> {
     fn may_write(&self, range: &KeyRange) -> bool {
         self.scoped.principal().may(Permission::Write, range).is_ok()
     }
+}
+
+/// Waits for the present turns on the keys that a Txn may write.
+pub(super) async fn wait_for_turns(
+    turns: &Turns,
+    footprint: &Footprint,
+    deadline: Instant,
+) -> Result<(), Status> {
+    let Some(others) = turns.ahead_of(footprint.written_keys()) else { return Ok(()) };
+    let _stage = timeline::enter(timeline::Stage::Conflicts);
+    Box::pin(timeout_at(deadline, others)).await.map_err(|_| Status::TIMEOUT)
 }

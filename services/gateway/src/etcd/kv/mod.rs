@@ -7,11 +7,10 @@
 //! | `lookahead` | finds the keys that one read can fetch together | no |
 //! | `selection` | filters, sorts and limits the rows of a Range | no |
 //! | `overlay` | shows a Txn's earlier writes to its later reads | no |
-//! | `single_key` | evaluates a Txn on one key against that key's row | no |
+//! | `single_key` | turns a Txn on one key into an update that can join a group | no |
 //! | `scan` | runs compares and selections over a range | yes |
 //! | `range`, `txn`, `compaction` | authorize and run the requests | yes |
 //! | `contention` | takes turns and reserves keys for a Txn that keeps conflicting | yes |
-//! | `shared_turn` | decides concurrent Txns on one key with one read and one commit | yes |
 //! | `plan`, `results` | make one attempt at a Txn, and read its response; `steps` is what they share | yes |
 //! | `range_cursor`, `range_sort`, `range_parts` | read the rows of a large response in parts | yes |
 //! | `pieces`, `range_output` | send them | yes |
@@ -31,7 +30,6 @@ mod range_sort;
 mod results;
 mod scan;
 mod selection;
-pub(super) mod shared_turn;
 mod single_key;
 mod steps;
 pub(super) mod txn;
@@ -109,8 +107,7 @@ async fn execute(call: &Call, request: TxnRequest) -> Result<(TxnResponse, Rows)
 
     let is_forced = call.context().runtime().fault("gateway.txn_in_pieces");
     let delivery = if is_forced { Delivery::InPieces } else { Delivery::Whole };
-    let (turns, shared) = (&call.server().turns, Some(&call.server().shared_turns));
-    let result = txn::execute(&scoped, turns, shared, &request, delivery).await;
+    let result = txn::execute(&scoped, &call.server().turns, &request, delivery).await;
     WriteSlot::finish(slot);
     result
 }

@@ -1,107 +1,140 @@
-//! Evaluates a Txn that uses only one key against that key's row. No I/O.
-//!
-//! Such a Txn compares no revisions, so its branch can be chosen before the puts ahead of it have their versions.
+//! Turns a Txn that uses only one key into an update that can share its read and its commit (ADR 44). No I/O.
 
+use plinth_api::leases::LeaseId;
+use plinth_client::{KeyUpdate, KeyWrite};
 use plinth_etcd::{
-    Compare, CompareTarget, PutRequest, PutResponse, RangeRequest, RangeResponse, Request,
-    RequestOp, Response, ResponseOp, TxnRequest, TxnResponse,
+    Compare, CompareResult, CompareTarget, DeleteRangeResponse, Operand, PutResponse, RangeRequest,
+    RangeResponse, Request, RequestOp, Response, ResponseOp, TxnRequest, TxnResponse,
 };
 use plinth_types::{Key, Row, Value, Version};
 
 use super::compare::{holds, holds_without_key};
-use super::lookahead::requests;
-use crate::etcd::convert::{etcd_key_range, etcd_key_value, header};
+use super::lookahead::{reads_values, requests};
+use crate::etcd::convert::{etcd_key_value, header, requested_version};
 
-/// The maximum size of a key, and of a value that is put or stored. Responses then need no reserved memory.
-pub(super) const VALUE_BYTES: usize = 2 << 10;
-/// The maximum number of operations in a branch: a put and a get.
+/// The maximum number of operations in a branch: a write and a get.
 const OPERATIONS: usize = 2;
 
-/// Returns the key of a validated Txn that compares it, may put it without a lease, and otherwise only gets it.
-pub(super) fn key_of(txn: &TxnRequest) -> Option<Key> {
+/// Returns the update for a validated Txn that compares one key, may write it, and otherwise only gets it. `lease` is the
+/// stored id of the only lease that it names.
+pub(super) fn update_of(txn: &TxnRequest, lease: Option<LeaseId>) -> Option<KeyUpdate> {
     let key = &txn.compare.first()?.key;
-    let is_plain_compare = |it: &Compare| {
-        it.key == *key
-            && it.range_end.is_empty()
-            && !matches!(it.target(), CompareTarget::Create | CompareTarget::Mod)
-    };
-    let is_plain_operation = |request: &Request| match request {
-        Request::Put(put) => {
-            put.key == *key
-                && put.value.len() <= VALUE_BYTES
-                && put.lease == 0
-                && !put.ignore_value
-                && !put.ignore_lease
-        }
-        Request::Range(range) => {
-            *range == RangeRequest { key: key.clone(), ..RangeRequest::default() }
-        }
-        Request::DeleteRange(_) | Request::Txn(_) => false,
-    };
+    let is_on_key = |compare: &Compare| compare.key == *key && compare.range_end.is_empty();
+    let compares_value = txn.compare.iter().any(|compare| compare.target() == CompareTarget::Value);
 
-    let branches = [&txn.success, &txn.failure];
-    let is_single = key.len() <= VALUE_BYTES
-        && txn.compare.iter().all(is_plain_compare)
-        && branches.iter().all(|it| it.len() <= OPERATIONS && requests(it).all(is_plain_operation))
-        && branches.iter().any(|it| put_in(it).is_some());
-    is_single.then(|| etcd_key_range(key, &[]))?.as_single().cloned()
-}
-
-/// Returns true if all compares hold for the row.
-pub(super) fn succeeds(txn: &TxnRequest, row: Option<&Row>) -> bool {
-    match row.map(|row| etcd_key_value(Key::default(), row.clone())) {
-        Some(stored) => txn.compare.iter().all(|compare| holds(compare, &stored)),
-        None => txn.compare.iter().all(holds_without_key),
+    // Alone, a compare such as `version > 0` conflicts only with removals. In a group it would conflict with every write.
+    let is_exact = |compare: &Compare| {
+        compare.result() == CompareResult::Equal || compare.target() == CompareTarget::Lease
+    };
+    if !txn.compare.iter().all(is_on_key) || !(compares_value || txn.compare.iter().any(is_exact)) {
+        return None;
     }
-}
 
-/// Returns the value that a branch puts, if it has a put.
-pub(super) fn written(txn: &TxnRequest, succeeded: bool) -> Option<Value> {
-    put_in(branch(txn, succeeded)).map(|put| Value(put.value.clone()))
-}
+    let mut value_bytes = None;
+    let mut may_clear = false;
+    let mut reads_value = compares_value;
+    for branch in [&txn.success, &txn.failure] {
+        if branch.len() > OPERATIONS {
+            return None;
+        }
+        for request in requests(branch) {
+            match request {
+                Request::Put(put) if put.key == *key && !put.ignore_value && !put.ignore_lease => {
+                    value_bytes = value_bytes.max(Some(put.value.len()));
+                }
+                Request::DeleteRange(delete)
+                    if delete.key == *key && delete.range_end.is_empty() =>
+                {
+                    may_clear = true;
+                }
+                Request::Range(range)
+                    if *range == (RangeRequest { key: key.clone(), ..RangeRequest::default() }) =>
+                {
+                    continue;
+                }
+                _ => return None,
+            }
+            reads_value |= reads_values(branch);
+        }
+    }
+    if value_bytes.is_none() && !may_clear {
+        return None;
+    }
 
-fn branch(txn: &TxnRequest, succeeded: bool) -> &[RequestOp] {
-    if succeeded { &txn.success } else { &txn.failure }
-}
-
-/// Validation allows at most one put of a key in a branch.
-fn put_in(branch: &[RequestOp]) -> Option<&PutRequest> {
-    requests(branch).find_map(|request| match request {
-        Request::Put(put) => Some(put),
+    let revisions = txn.compare.iter().filter_map(|compare| match compare.operand {
+        Some(Operand::ModRevision(revision) | Operand::CreateRevision(revision)) => {
+            requested_version(revision)
+        }
         _ => None,
+    });
+    let request = txn.clone();
+    Some(KeyUpdate {
+        key: Key(key.clone()),
+        value_bytes: value_bytes.unwrap_or(0),
+        lease,
+        may_clear,
+        reads_value,
+        compared_version: revisions.max().unwrap_or(Version::ZERO),
+        decide: Box::new(move |row| {
+            let (_, branch) = choose_branch(&request, row);
+            requests(branch).find_map(|request| write_of(request, row, lease))
+        }),
     })
 }
 
-/// A key at a revision.
-pub(super) struct KeyState<'k> {
-    pub(super) key: &'k Key,
-    pub(super) row: Option<Row>,
-    pub(super) revision: Version,
+/// Returns whether all compares hold for the row, and the branch that this selects.
+fn choose_branch<'t>(txn: &'t TxnRequest, row: Option<&Row>) -> (bool, &'t [RequestOp]) {
+    let succeeded = match row.map(|row| etcd_key_value(Key::default(), row.clone())) {
+        Some(stored) => txn.compare.iter().all(|compare| holds(compare, &stored)),
+        None => txn.compare.iter().all(holds_without_key),
+    };
+    (succeeded, if succeeded { &txn.success } else { &txn.failure })
 }
 
-impl KeyState<'_> {
-    /// Runs a branch and returns the Txn's response. A put takes the next revision.
-    pub(super) fn apply(&mut self, txn: &TxnRequest, succeeded: bool) -> TxnResponse {
-        let mut responses = Vec::new();
-        for request in requests(branch(txn, succeeded)) {
-            let stored = self.row.clone().map(|row| etcd_key_value(self.key.clone(), row));
-            let response = if let Request::Put(put) = request {
-                self.revision = self.revision.plus(1);
-                let value = Value(put.value.clone());
-                self.row = Some(Row::replacing(self.row.as_ref(), value, self.revision, None));
-
-                let prev_kv = stored.filter(|_| put.prev_kv);
-                Response::Put(PutResponse { header: header(self.revision), prev_kv })
-            } else {
-                Response::Range(RangeResponse {
-                    header: header(self.revision),
-                    count: i64::from(stored.is_some()),
-                    kvs: Vec::from_iter(stored),
-                    ..RangeResponse::default()
-                })
-            };
-            responses.push(ResponseOp { response: Some(response) });
+/// Validation allows no put beside another write of its key, so at most one operation of a branch changes the key.
+fn write_of(request: &Request, row: Option<&Row>, lease: Option<LeaseId>) -> Option<KeyWrite> {
+    match request {
+        Request::Put(put) => {
+            Some(KeyWrite::Set(Value(put.value.clone()), lease.filter(|_| put.lease != 0)))
         }
-        TxnResponse { header: header(self.revision), succeeded, responses }
+        Request::DeleteRange(_) if row.is_some() => Some(KeyWrite::Clear),
+        _ => None,
     }
+}
+
+/// Returns the response of a Txn whose update has found `row` at `revision`. Its write has the next revision.
+pub(super) fn respond(
+    txn: &TxnRequest,
+    key: &Key,
+    lease: Option<LeaseId>,
+    mut row: Option<Row>,
+    mut revision: Version,
+) -> TxnResponse {
+    let (succeeded, branch) = choose_branch(txn, row.as_ref());
+    let mut responses = Vec::with_capacity(branch.len());
+    for request in requests(branch) {
+        let stored = row.clone().map(|row| etcd_key_value(key.clone(), row));
+        let count = i64::from(stored.is_some());
+        if let Some(write) = write_of(request, row.as_ref(), lease) {
+            revision = revision.plus(1);
+            row = write.applied_to(row.as_ref(), revision);
+        }
+
+        let header = header(revision);
+        let response = match request {
+            Request::Put(put) => {
+                Response::Put(PutResponse { header, prev_kv: stored.filter(|_| put.prev_kv) })
+            }
+            Request::DeleteRange(delete) => {
+                let prev_kvs = Vec::from_iter(stored.filter(|_| delete.prev_kv));
+                Response::DeleteRange(DeleteRangeResponse { header, deleted: count, prev_kvs })
+            }
+            Request::Range(_) | Request::Txn(_) => {
+                let kvs = Vec::from_iter(stored);
+                Response::Range(RangeResponse { header, count, kvs, ..RangeResponse::default() })
+            }
+        };
+        responses.push(ResponseOp { response: Some(response) });
+    }
+    TxnResponse { header: header(revision), succeeded, responses }
 }

@@ -5,23 +5,25 @@
 
 use bytes::Bytes;
 use plinth_api::ErrorCode;
+use plinth_client::{KeyUpdate, Updated, timeline};
 use plinth_etcd::{PutRequest, PutResponse, Request, RequestOp, Response, TxnRequest, TxnResponse};
 use plinth_service::Failure;
 use plinth_system_config::Permission;
 use plinth_types::Key;
+use prost::Message as _;
 use tokio::time::Instant;
 
-use super::contention::{Contender, Stage};
+use super::contention::{Contender, Stage, wait_for_turns};
 use super::lookahead::requests;
 use super::plan::Plan;
 use super::results::Rows;
-use super::shared_turn::{Arrival, SharedTurns};
+use super::single_key;
 use super::steps::Delivery;
 use super::validate::Footprint;
 use crate::activity::{Access, Subject};
 use crate::core::engine::Scoped;
 use crate::core::lease_ids::stored_lease_id;
-use crate::core::leases::authorize_lease_keys;
+use crate::core::leases::{authorize_attachment, authorize_lease_keys};
 use crate::core::memory::Reservation;
 use crate::etcd::convert::etcd_key_range;
 use crate::etcd::error::Error;
@@ -54,7 +56,7 @@ pub(crate) async fn run(
     turns: &Turns,
     request: TxnRequest,
 ) -> Result<(TxnResponse, Reservation), Error> {
-    match execute(scoped, turns, None, &request, Delivery::Whole).await? {
+    match execute(scoped, turns, &request, Delivery::Whole).await? {
         (response, Rows::Included(memory)) => Ok((response, memory)),
         (_, Rows::Deferred(_)) => Err(mismatch()),
     }
@@ -64,7 +66,6 @@ pub(crate) async fn run(
 pub(super) async fn execute(
     scoped: &Scoped<'_>,
     turns: &Turns,
-    shared: Option<&SharedTurns>,
     request: &TxnRequest,
     delivery: Delivery,
 ) -> Result<(TxnResponse, Rows), Error> {
@@ -84,22 +85,27 @@ pub(super) async fn execute(
     count(scoped, &request.success);
     let deadline = Instant::now() + scoped.deadline();
 
-    let shared = shared.filter(|_| footprint.depends_on_contents && delivery == Delivery::Whole);
-    let _first = match shared.and_then(|it| it.arrive(scoped, turns, request, deadline)) {
-        None => None,
-        Some(Arrival::First(first)) => Some(first),
-        Some(Arrival::Queued(queued)) => {
-            if let Some(response) = Box::pin(queued.response()).await? {
+    let mut _in_flight = None;
+    if delivery == Delivery::Whole
+        && let Some(update) = shareable_update(scoped, request, &footprint).await
+    {
+        let key = update.key.clone();
+        let lease = update.lease;
+        wait_for_turns(turns, &footprint, deadline).await?;
+        match scoped.database().update(update, deadline, scoped.deadline()).await? {
+            Updated::Alone(in_flight) => _in_flight = in_flight,
+            Updated::Done { row, version } => {
+                let response = single_key::respond(request, &key, lease, row, version);
                 if !response.succeeded {
+                    timeline::note_contention(&key);
                     count(scoped, &request.failure);
                 }
-                let memory = scoped.reserve(0).await;
+                let memory = scoped.reserve_indivisible(response.encoded_len()).await;
                 let memory = memory.map_err(|failure| Error::from(failure).after_commit(true))?;
                 return Ok((response, Rows::Included(memory)));
             }
-            None
         }
-    };
+    }
 
     let plan = decide(scoped, turns, request, &footprint, delivery, deadline).await?;
     let has_committed = plan.writes();
@@ -110,6 +116,31 @@ pub(super) async fn execute(
         count(scoped, &request.failure);
     }
     Ok((response, rows))
+}
+
+/// Returns the update for a Txn that may join a group.
+///
+/// A quota or a lease refuses only the branch that is taken, so a Txn that either might refuse runs alone. So does one whose lease
+/// is not stored under the caller's own id, once its round has found that out.
+async fn shareable_update(
+    scoped: &Scoped<'_>,
+    request: &TxnRequest,
+    footprint: &Footprint,
+) -> Option<KeyUpdate> {
+    let principal = scoped.principal();
+    let lease =
+        footprint.leases.first().map(|id| stored_lease_id(principal.etcd_lease_owner(), *id));
+    let update = single_key::update_of(request, lease)?;
+    if footprint.leases.len() > 1 || principal.may_store().is_err() {
+        return None;
+    }
+
+    if let Some(lease) = lease
+        && !principal.shares_leases()
+    {
+        authorize_attachment(scoped, lease).await.ok()?;
+    }
+    Some(update)
 }
 
 /// Counts the operations of a branch for `/v1/top`.
