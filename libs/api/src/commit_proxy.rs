@@ -123,8 +123,9 @@ pub const GROUP_MEMBERS: u16 = 128;
 /// Writes that commit together or not at all, but at consecutive versions.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct GroupCommitRequest {
-    /// The members, each of which is one `set` of a user's key, and then the attempt's key if there is one. The reads are
-    /// checked once for all members. Versionstamps are those of the last member.
+    /// The members, and then the attempt's key if there is one. A member is one `set` of a user's key. From format level 24 on,
+    /// it may also be a `clear`, or be followed by the `set`s of its lease's rows. The reads are checked once for all members.
+    /// Versionstamps are those of the last member.
     pub commit: CommitRequest,
     /// The number of members, from 1 to 128.
     pub members: u16,

@@ -62,7 +62,7 @@ impl Database {
         commit_time: Duration,
     ) -> Result<Updated, ClientError> {
         let is_plain = update.lease.is_none() && !update.may_clear;
-        let feature = if is_plain { Feature::GroupCommits } else { Feature::HistoryFiles };
+        let feature = if is_plain { Feature::GroupCommits } else { Feature::MixedGroups };
         if !self.may_join(&update.key, update.value_bytes, feature) {
             return Ok(Updated::Alone(None));
         }

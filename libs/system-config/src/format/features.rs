@@ -122,6 +122,8 @@ features! {
     ClientTrust = 23, "authorities of etcd's clients that all gateways share";
     /// Storages apply the addition that changes only counters.
     AddToCounter = 23, "additions that change only counters";
+    /// A member of a group may clear its key, or attach it to a lease.
+    MixedGroups = 24, "deletes and leases in group commits";
     /// Storages append their history and all but small values to files beside their rows.
     HistoryFiles = 24, "values and history that are written once";
 }

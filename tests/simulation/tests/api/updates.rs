@@ -140,7 +140,7 @@ fn the_marker_settles_a_round_whose_response_is_lost() {
 #[test]
 fn deletes_and_leased_puts_commit_alone_while_proxies_may_refuse_them() {
     let mut shape = Shape::default();
-    shape.tuning.first_level = Feature::HistoryFiles.level() - 1;
+    shape.tuning.first_level = Feature::MixedGroups.level() - 1;
     check_on(&shape, None, async |bed| {
         call(bed, 0, "lease/grant", json!({"ID": 7, "TTL": 600})).await?;
         let delete = async |client: usize| {
