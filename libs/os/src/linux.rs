@@ -1,7 +1,7 @@
 //! The implementation for Linux. `lib.rs` states what callers rely on.
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, IoSliceMut};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::fs::FileExt as _;
@@ -11,7 +11,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use rustix::fs::{Advice, FallocateFlags, MemfdFlags, fadvise, fallocate, memfd_create};
-use rustix::io::Errno;
+use rustix::io::{Errno, ReadWriteFlags, preadv2};
 use rustix::net::sockopt::socket_peercred;
 use rustix::process::{
     Pid, PidfdFlags, Signal, getpid, pidfd_open, pidfd_send_signal, set_child_subreaper,
@@ -350,6 +350,14 @@ pub fn reserve_space(file: &File, size: u64) -> io::Result<()> {
 /// The system refuses the request, for example for a pipe.
 pub fn drop_cached_pages(file: &File) -> io::Result<()> {
     Ok(fadvise(file, 0, None, Advice::DontNeed)?)
+}
+
+/// Fills a buffer from a file's pages in the page cache. Returns false if some are not there, or on any error, which an
+/// ordinary read then reports.
+#[must_use]
+pub fn read_cached(file: &File, buffer: &mut [u8], offset: u64) -> bool {
+    let length = buffer.len();
+    preadv2(file, &mut [IoSliceMut::new(buffer)], offset, ReadWriteFlags::NOWAIT) == Ok(length)
 }
 
 #[cfg(test)]

@@ -22,6 +22,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use bytes::Bytes;
+use plinth_store::data_files::FILES;
 use plinth_store::{Batch, Change, StoreError, Table};
 use rocksdb::WriteBatch;
 use rocksdb::properties::NUM_DELETES_ACTIVE_MEM_TABLE;
@@ -81,7 +82,7 @@ impl Deletions {
         for change in batches.iter().flat_map(|batch| &batch.0) {
             found.has_garbage |= Some(change.table()) == blob_table;
             match change {
-                Change::Put(..) => {}
+                Change::Put(..) | Change::DeleteRange(FILES, ..) => {}
                 Change::Delete(table, key) => {
                     found.singles += 1;
                     found.cached_keys.extend(engine.cache_of(table).map(|_| key.clone()));

@@ -120,12 +120,14 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
+    use crate::data_files::DataFiles;
 
     fn engine(directory: &TempDir) -> Engine {
         let mut options = Options::default();
         options.create_if_missing(true);
         options.create_missing_column_families(true);
         Engine {
+            data_files: DataFiles::open(directory.path(), 1).unwrap(),
             db: DB::open_cf(&options, directory.path(), ["t"]).unwrap(),
             ranges: None,
             blobs: None,

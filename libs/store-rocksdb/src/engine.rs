@@ -8,6 +8,7 @@ use rocksdb::{CStrLike, ColumnFamily, DB, ErrorKind};
 
 use crate::blobs::Blobs;
 use crate::damage::{Damage, is_missing_file};
+use crate::data_files::DataFiles;
 use crate::ffi::Jobs;
 use crate::memory::FileSizes;
 use crate::range_cache::RangeCache;
@@ -22,6 +23,7 @@ pub(crate) struct Engine {
     pub(crate) db: DB,
     pub(crate) ranges: Option<RangeCache>,
     pub(crate) blobs: Option<Blobs>,
+    pub(crate) data_files: DataFiles,
     pub(crate) jobs: Arc<Jobs>,
     pub(crate) tables: Vec<Table>,
     pub(crate) directory: String,
@@ -111,12 +113,17 @@ impl Engine {
         let is_of_log = error.as_ref().contains(".log:");
         let error = self.error(error);
         if is_of_log || !matches!(error, StoreError::Full { .. }) {
-            tracing::error!(%error, "a write failed: the store accepts nothing more until it is opened again");
-            let detail = format!("stopped after a failed write: {error}");
-            // The first failure is the one that is remembered.
-            let _ = self.failed.set(self.io(detail));
+            self.stop(&error);
         }
         error
+    }
+
+    /// Refuses everything until the store is opened again.
+    pub(crate) fn stop(&self, error: &StoreError) {
+        tracing::error!(%error, "a write failed: the store accepts nothing more until it is opened again");
+        let detail = format!("stopped after a failed write: {error}");
+        // The first failure is the one that is remembered.
+        let _ = self.failed.set(self.io(detail));
     }
 
     pub(crate) fn io(&self, detail: String) -> StoreError {

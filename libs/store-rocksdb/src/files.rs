@@ -161,7 +161,7 @@ pub(crate) fn sync_files(directory: &Path, ending: &str) -> Result<(), StoreErro
     Ok(())
 }
 
-fn sync_directory(directory: &Path) -> io::Result<()> {
+pub(crate) fn sync_directory(directory: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 

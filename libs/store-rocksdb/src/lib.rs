@@ -7,11 +7,12 @@
 //! lost something synced is refused as damaged, once: the next open takes what is left, which is
 //! all of it as it was at an earlier moment. One that can't tell even that is refused each time.
 //!
-//! Damage to a table file or a blob file fails the reads that meet it. Other reads and all writes continue.
+//! Damage to a table file, a blob file or a data file fails the reads that meet it. Other reads and all writes continue.
 
 mod blobs;
 mod compaction;
 mod damage;
+mod data_files;
 mod deleted_ranges;
 mod deleted_runs;
 mod engine;

@@ -110,6 +110,11 @@ impl Tuning {
         Some(Ingester::open(directory, table, self.family(table), self.options.write_buffer / 4))
     }
 
+    /// Returns the number of data files that a store keeps open, beside RocksDB's own.
+    pub(crate) fn open_data_files(&self) -> usize {
+        self.options.open_files.unsigned_abs() as usize / 4
+    }
+
     pub(crate) fn speed_up(&self) -> u32 {
         self.options.speed_up.max(1)
     }

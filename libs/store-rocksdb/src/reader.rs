@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use plinth_store::data_files::{Extent, FILES};
 use plinth_store::{Direction, Reader, ScanLimit, Scanned, StoreError, Table};
 use rocksdb::{ColumnFamily, DB, ErrorKind, ReadOptions, ReadTier};
 
@@ -65,6 +66,14 @@ impl Reader for RocksReader {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let engine = &self.engine;
         engine.check()?;
+        if table == FILES {
+            return match (Extent::from_key(key), self.tier) {
+                (None, _) => Ok(None),
+                (Some(extent), Tier::Cache) => engine.data_files.read_cached(extent).map(Some),
+                (Some(extent), Tier::Disk) => engine.data_files.read(extent),
+            };
+        }
+
         let read = || {
             let value = engine.db().get_pinned_cf_opt(engine.table(table)?, key, &self.lookups);
             let value = value.map_err(|error| self.error(error))?;

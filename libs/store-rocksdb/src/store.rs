@@ -1,6 +1,6 @@
 //! One open RocksDB.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
@@ -8,6 +8,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use plinth_store::data_files::FILES;
 use plinth_store::{
     Batch, Direction, DirectoryLock, Durability, EngineCounters, GroupCommit, Reader, ScanLimit,
     Scanned, Store, StoreError, Table,
@@ -19,6 +20,7 @@ use rocksdb::{DB, DEFAULT_COLUMN_FAMILY_NAME};
 
 use crate::compaction::Compactor;
 use crate::damage::monitor::DamageMonitor;
+use crate::data_files::DataFiles;
 use crate::engine::{BLOB_BYTES, Engine, GARBAGE_BYTES, classify};
 use crate::ffi::{self, Jobs};
 use crate::files::{self, STORE_LOCK};
@@ -74,6 +76,7 @@ impl RocksStore {
         let engine = Arc::new(Engine {
             ranges: tuning.range_cache(&db, &tables),
             blobs: tuning.blobs(&tables),
+            data_files: DataFiles::open(directory, tuning.open_data_files())?,
             db,
             jobs,
             tables,
@@ -105,7 +108,9 @@ impl RocksStore {
     fn accepts(&self, batch: &Batch) -> Result<(), StoreError> {
         self.engine.check()?;
         for changes in batch.0.chunk_by(|a, b| a.table() == b.table()) {
-            self.engine.table(changes[0].table())?;
+            if changes[0].table() != FILES {
+                self.engine.table(changes[0].table())?;
+            }
         }
         Ok(())
     }
@@ -144,6 +149,10 @@ impl Store for RocksStore {
         self.queue.write(batch, durability)
     }
 
+    fn data_files(&self) -> BTreeMap<u32, u64> {
+        self.engine.data_files.lengths()
+    }
+
     fn report_garbage(&self, bytes: u64) {
         if let Some(blobs) = self.engine.blobs.as_ref().filter(|_| bytes > 0) {
             blobs.report(bytes);
@@ -167,8 +176,10 @@ impl Store for RocksStore {
                 + engine.property(table, BLOB_BYTES)
                 + engine.property(table, CUR_SIZE_ALL_MEM_TABLES)
         };
+        let file_bytes: u64 = engine.data_files.lengths().values().sum();
         EngineCounters {
-            stored_bytes: engine.tables().iter().map(stored).sum(),
+            stored_bytes: engine.tables().iter().map(stored).sum::<u64>() + file_bytes,
+            appended_bytes: engine.data_files.appended_bytes(),
             stalled: self.writer.stalled(),
             log_bytes: self.writer.log_bytes(),
             flush_bytes: engine.jobs.flush_bytes.load(Relaxed),

@@ -1,4 +1,4 @@
-//! How a group of batches is written to RocksDB.
+//! How a group of batches is written: first its appends to data files, then its rows to RocksDB, and then its removals of files.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -6,6 +6,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 use std::time::Duration;
 
+use bytes::Bytes;
+use plinth_store::data_files::{Extent, FILES, FileChange};
 use plinth_store::{Batch, Change, StoreError};
 use rocksdb::properties::IS_WRITE_STOPPED;
 use rocksdb::{ErrorKind, WriteBatch, WriteOptions};
@@ -56,10 +58,20 @@ impl Writer {
     pub(crate) fn stalled(&self) -> Duration {
         Duration::from_micros(self.stalled_micros.load(Relaxed))
     }
-}
 
-impl plinth_store::Engine for Writer {
-    fn write(&self, batches: &[&Batch], is_synced: bool) -> Result<(), StoreError> {
+    /// Makes appends durable.
+    fn append(&self, mut appends: Vec<(Extent, &Bytes)>) -> Result<(), StoreError> {
+        appends.sort_by_key(|(extent, _)| (extent.file, extent.offset));
+        let unsynced = self.engine.data_files.write(&appends)?;
+
+        // The kernel may have dropped the pages whose sync failed, and one of them can also hold earlier appends.
+        let synced = unsynced.sync();
+        let synced =
+            synced.map_err(|error| self.engine.io(format!("cannot sync a data file: {error}")));
+        synced.inspect_err(|error| self.engine.stop(error))
+    }
+
+    fn write_rows(&self, batches: &[&Batch], is_synced: bool) -> Result<(), StoreError> {
         let Some(cache) = &self.engine.ranges else { return write(self, batches, is_synced) };
 
         // Measuring visits every blob file, which is too slow for each write.
@@ -68,6 +80,42 @@ impl plinth_store::Engine for Writer {
             cache.resize(self.engine.file_sizes(cache.table()));
         }
         cache.write(batches, || write(self, batches, is_synced))
+    }
+}
+
+impl plinth_store::Engine for Writer {
+    fn write(&self, batches: &[&Batch], is_synced: bool) -> Result<(), StoreError> {
+        let engine = &self.engine;
+        let changes = || batches.iter().flat_map(|batch| &batch.0);
+        let mut appends = Vec::new();
+        let mut removals = Vec::new();
+        for change in changes().filter_map(FileChange::of) {
+            match change {
+                FileChange::Append(extent, bytes) => appends.push((extent, bytes)),
+                FileChange::Remove(file) => removals.push(file),
+            }
+        }
+
+        // The rows count too. Otherwise each attempt on a nearly full disk could leave its appends behind.
+        if !appends.is_empty() {
+            engine.check()?;
+            engine.check_room(
+                changes().map(|it| it.size() + CHANGE_OVERHEAD).sum::<usize>() + WRITE_OVERHEAD,
+            )?;
+            self.append(appends)?;
+        }
+        if removals.is_empty() {
+            return self.write_rows(batches, is_synced);
+        }
+
+        // Removals alone must work on a full disk, so they sync the earlier writes without adding one.
+        if changes().count() == removals.len() {
+            engine.check()?;
+            engine.db().flush_wal(true).map_err(|error| engine.write_failed(error))?;
+        } else {
+            self.write_rows(batches, true)?;
+        }
+        removals.into_iter().try_for_each(|file| engine.data_files.remove(file))
     }
 
     fn directory(&self) -> &str {
@@ -141,10 +189,14 @@ fn is_stalled(error: &rocksdb::Error) -> bool {
 }
 
 fn merge(engine: &Engine, batches: &[&Batch]) -> Result<WriteBatch, StoreError> {
-    let sizes = batches.iter().flat_map(|batch| &batch.0).map(|it| it.size() + CHANGE_OVERHEAD);
+    let rows = batches.iter().flat_map(|batch| &batch.0).filter(|it| it.table() != FILES);
+    let sizes = rows.map(|it| it.size() + CHANGE_OVERHEAD);
     let mut together = WriteBatch::with_capacity_bytes(sizes.sum::<usize>() + WRITE_OVERHEAD);
     for changes in batches.iter().flat_map(|batch| batch.0.chunk_by(|a, b| a.table() == b.table()))
     {
+        if changes[0].table() == FILES {
+            continue;
+        }
         let family = engine.table(changes[0].table())?;
         for change in changes {
             match change {

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, TryFutureExt as _};
 
+use crate::data_files::{Extent, FILES};
 use crate::{
     Batch, Direction, DirectoryLock, Disk, Durability, OpenedJournal, Rows, Store, StoreError,
     Table,
@@ -74,6 +75,39 @@ macro_rules! conformance_tests {
             }
         )*
     };
+}
+
+/// Tests the [data files](crate::data_files). It is not among the macro's cases, because journals have none.
+pub async fn data_files_are_appended_read_and_removed(disk: &dyn Disk, directory: &Path) {
+    let read = |store: &dyn Store, file, offset, length| {
+        store.get(FILES, &Extent { file, offset, length }.key()).expect("the file can be read")
+    };
+    let store = open(disk, directory).await;
+    let mut first = Batch::new();
+    first.append(1, 0, "one".into()).append(2, 0, "two".into()).append(1, 3, "three".into());
+    first.put("left", "row", "1");
+    store.write(first, Durability::Synced).await.expect("the write succeeds");
+
+    // A failed write leaves such a gap.
+    let mut second = Batch::new();
+    second.append(1, 100, "four".into());
+    store.write(second, Durability::Buffered).await.expect("the write succeeds");
+    assert_eq!(store.data_files(), [(1, 104), (2, 3)].into());
+    assert_eq!(read(&*store, 1, 3, 5), Some("three".into()));
+    assert_eq!(read(&*store, 2, 0, 3), Some("two".into()));
+    assert_eq!(read(&*store, 3, 0, 3), None);
+
+    let mut removal = Batch::new();
+    removal.remove_file(2).remove_file(3);
+    store.write(removal, Durability::Synced).await.expect("the write succeeds");
+    assert_eq!(read(&*store, 2, 0, 3), None);
+    drop(store);
+
+    let store = open(disk, directory).await;
+    assert_eq!(store.data_files(), [(1, 104)].into());
+    assert_eq!(read(&*store, 1, 0, 3), Some("one".into()));
+    assert_eq!(read(&*store, 1, 100, 4), Some("four".into()));
+    assert_eq!(store.get("left", b"row"), Ok(Some("1".into())));
 }
 
 /// A disk whose stores are all journals, so that the suite tests these.

@@ -8,11 +8,13 @@
 //! behind that was killed before its sync is durable by then.
 
 pub mod conformance;
+pub mod data_files;
 mod group_commit;
 mod journal;
 pub mod record;
 mod simulated;
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -260,6 +262,11 @@ pub trait Store: Reader + Send + Sync {
         durability: Durability,
     ) -> BoxFuture<'static, Result<(), StoreError>>;
 
+    /// Returns the length of each [data file](data_files), by its number. Does not wait for the disk.
+    fn data_files(&self) -> BTreeMap<u32, u64> {
+        BTreeMap::new()
+    }
+
     /// Reports that completed writes have deleted large values of this size. The engine cannot tell that from the
     /// deletions, and uses it to decide when to free their space.
     fn report_garbage(&self, _bytes: u64) {}
@@ -287,11 +294,13 @@ pub struct EngineCounters {
     pub flush_bytes: u64,
     /// The total bytes written by compactions.
     pub compaction_bytes: u64,
+    /// The total bytes appended to data files.
+    pub appended_bytes: u64,
     /// The estimated bytes that compactions have yet to rewrite.
     pub pending_compaction_bytes: u64,
     /// The bytes of deleted large values that are still in their files.
     pub garbage_bytes: u64,
-    /// The bytes in all tables, after compression and including garbage. Data that is not yet flushed counts as it is in memory.
+    /// The bytes in all tables and data files, after compression and including garbage. Data that is not yet flushed counts as it is in memory.
     pub stored_bytes: u64,
 }
 

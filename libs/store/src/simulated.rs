@@ -6,7 +6,8 @@
 //! A store works as the real one does: calls queue their batches, one group at a time is written
 //! (and synced, if any of it asked), the next one collects meanwhile. What has been written but not
 //! synced is lost from some batch on when power fails; what was still queued or under way may or may
-//! not be there after a crash. A batch is never half there.
+//! not be there after a crash. A batch is never half there, but one that is lost may leave
+//! torn appends in the data files.
 //!
 //! Time is only read inside calls and futures of an open store, so a simulation may crash a machine
 //! from outside of any runtime. Two hosts of a simulation have clocks that can't be compared; a

@@ -185,8 +185,8 @@ mod tests {
         let group = group_of(vec![set("a"), attach.clone(), remove.clone(), set("a")], 3);
         let mut batch = [(Ticket(0), group.unwrap())];
         let shards = ShardMap(vec![(Key::default(), Tag(1))]);
-        let numbering = Numbering::from_first(Some(Version(298)), Version(300));
-        let written = ByTag::committed(&mut batch, &[Verdict::Commit], numbering, &shards, true);
+        let numbering = Numbering::new(Version(300), 3);
+        let written = ByTag::committed(&mut batch, &[Verdict::Commit], numbering, &shards);
 
         let message = written.for_log(&[Tag(1)]).remove(0);
         let leased = Mutation::SetLeased { key: "a".into(), value: "v".into(), lease };

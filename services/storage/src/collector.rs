@@ -1,4 +1,4 @@
-//! Deletes the [large values](crate::large_values) that have been replaced, once nothing can read them.
+//! Deletes the [large values](crate::large_values) in the table of values that have been replaced, once nothing can read them.
 //!
 //! A value that was replaced at version V is needed while a history has a change up to V, and while a transaction may
 //! read below V. The collector therefore notes how far the history has expired, waits until every such transaction is
@@ -20,12 +20,12 @@ use crate::large_values::garbage::Garbage;
 use crate::shards::Shards;
 use crate::stream::Stream;
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The collector waits this long beyond the lifetime of a transaction. Watchers get the replaced values meanwhile, even
 /// if there is no history.
 const MARGIN: Duration = Duration::from_secs(3);
 /// The pause after a queue could not be read.
-const DAMAGE_PAUSE: Duration = Duration::from_secs(60);
+pub(crate) const DAMAGE_PAUSE: Duration = Duration::from_secs(60);
 /// The values that one step deletes, about.
 const STEP_VALUES: usize = 2_048;
 /// The position of a queue without rows.
@@ -121,8 +121,7 @@ impl Collector {
         shards: &mut Shards,
         now: Instant,
     ) -> Option<(Version, Tag, Version)> {
-        let window_ms = shards.orders().window_versions() / (VERSIONS_PER_SECOND / 1_000);
-        let delay = Duration::from_millis(window_ms).min(Duration::from_secs(3_600)) + MARGIN;
+        let delay = reader_delay(shards);
         let ready = self.queues.iter_mut().filter_map(|(&tag, queue)| {
             let horizon = horizon(shards, tag);
             queue.expired.take_if(|(version, _)| *version < queue.first);
@@ -163,6 +162,12 @@ impl Collector {
         }
         Ok(())
     }
+}
+
+/// Returns the time for which transactions and watchers may read a value after its replacement.
+pub(crate) fn reader_delay(shards: &Shards) -> Duration {
+    let window_ms = shards.orders().window_versions() / (VERSIONS_PER_SECOND / 1_000);
+    Duration::from_millis(window_ms).min(Duration::from_secs(3_600)) + MARGIN
 }
 
 /// Returns the version up to which no history refers to the values that a tag has replaced.

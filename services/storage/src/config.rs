@@ -42,6 +42,10 @@ pub struct Limits {
     /// Longer values are stored apart from their keys. If this is raised, replacing a value of a length in between leaves
     /// the old one on disk.
     pub inline_bytes: usize,
+    /// From format level 24 on, values that exceed this or `inline_bytes` are appended to files.
+    pub filed_bytes: usize,
+    /// The size of such a file, about.
+    pub value_file_bytes: u32,
     /// The history indexes one of this many overwrites of a key. An old read of the key needs up to as many chunks.
     pub index_interval: u64,
     /// Bytes of versions in memory, about. Above them durable ones are dropped before their time, and
@@ -88,6 +92,8 @@ impl Default for Limits {
             flush_delay: Duration::from_millis(250),
             flush_bytes: 16 << 20,
             inline_bytes: 2 << 10,
+            filed_bytes: 256,
+            value_file_bytes: 32 << 20,
             index_interval: 8,
             window_bytes: 512 << 20,
             clear_keys: 128_000,

@@ -20,6 +20,7 @@ use crate::command::{Command, refuse, respond};
 use crate::conversion::Converter;
 use crate::env::Env;
 use crate::feed::Feed;
+use crate::file_collector::FileCollector;
 use crate::flush::Flusher;
 use crate::ingest::{Advance, Demand, Ingest};
 use crate::kept_config::KeptConfig;
@@ -49,6 +50,7 @@ pub(crate) struct Driver {
     feed: Feed,
     expiry: HistoryExpiry,
     collector: Collector,
+    file_collector: FileCollector,
     copy_source: CopySource,
     summary_source: SummarySource,
     copy_receiver: CopyReceiver,
@@ -72,6 +74,7 @@ impl Driver {
             feed: Feed::new(env.clone()),
             expiry: HistoryExpiry::new(env.clone(), found.ancestors),
             collector: Collector::new(env.clone(), &found.replaced),
+            file_collector: FileCollector::new(env.clone()),
             copy_source: CopySource::new(env.clone()),
             summary_source: SummarySource::new(env.clone()),
             copy_receiver: CopyReceiver::new(env.clone()),
@@ -139,6 +142,7 @@ impl Driver {
                 self.start_writes()?;
             }
             step = self.collector.collected() => self.collector.finish(shards, step)?,
+            round = self.file_collector.finished() => self.file_collector.finish(shards, *round)?,
             page = self.copy_source.read() => {
                 self.copy_source.finish(shards, page);
                 self.start_writes()?;
@@ -324,6 +328,7 @@ impl Driver {
         shards.set_format_level(self.kept_config.format_level());
         self.flusher.start(shards, statistics, converter, self.copy_source.has_waiters())?;
         self.expiry.schedule(shards);
+        self.file_collector.schedule();
         Ok(())
     }
 
@@ -347,6 +352,7 @@ impl Driver {
             self.copy_source.deadline(),
             self.expiry.deadline(),
             self.collector.deadline(),
+            self.file_collector.deadline(),
             self.converter.deadline(),
             self.reshaper.deadline(),
         ];
@@ -360,6 +366,7 @@ impl Driver {
         self.copy_source.retry(&mut self.shards);
         self.expiry.on_timer(&mut self.shards, now);
         self.collector.on_timer(&mut self.shards, now);
+        self.file_collector.on_timer(&mut self.shards, now);
         self.converter.on_timer(now);
         self.reshaper.on_timer(now);
     }

@@ -4,16 +4,22 @@
 //! small pages or a slow disk, are where that behaviour is. A stream's small sizes are chosen here, because one bug needs them.
 
 use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
 
 use plinth_api::log::{Entry, Generation};
 use plinth_api::storage::{RowChanges, TagAssignment};
 use plinth_runtime::Runtime;
-use plinth_store::Durability;
+use plinth_store::data_files::FILES;
+use plinth_store::{Batch, Durability, Store as _, StoreError};
 use plinth_types::{Key, KeyRange, Tag, Version};
+use tokio::time::sleep;
 
 use crate::copy::Copying;
+use crate::history::ReferredFiles;
 use crate::history::resumption::Resumption;
 use crate::history::summary::Summary;
+use crate::large_values::ValueStore;
 use crate::query::{Found, Query, Streams};
 use crate::refusal::Refusal;
 use crate::stream::{Accepted, Stream};
@@ -167,6 +173,31 @@ pub(crate) fn after_applying(runtime: &Runtime, stream: &Stream, pop: impl FnOnc
 /// A flush counts as durable without a sync.
 pub(crate) fn on_durability(runtime: &Runtime, durability: Durability) -> Durability {
     if runtime.fault("storage.durable_before_sync") { Durability::Buffered } else { durability }
+}
+
+/// The rows of a flush are written before its values. Returns the later write of those.
+pub(crate) fn on_flush_batch(
+    runtime: &Runtime,
+    store: &Arc<ValueStore>,
+    batch: &mut Batch,
+) -> impl Future<Output = Result<(), StoreError>> + use<> {
+    let mut late = None;
+    if runtime.fault("storage.rows_before_values") {
+        let values = batch.0.extract_if(.., |change| change.table() == FILES).collect();
+        late = Some((Arc::clone(store), Batch(values))).filter(|(_, values)| !values.is_empty());
+    }
+    async move {
+        let Some((store, values)) = late else { return Ok(()) };
+        sleep(Duration::from_millis(500)).await;
+        store.write(values, Durability::Synced).await
+    }
+}
+
+/// Value files are removed although the history refers to them.
+pub(crate) fn on_referred_files(runtime: &Runtime, referred: &mut ReferredFiles) {
+    if runtime.fault("storage.removes_files_early") {
+        referred.clear();
+    }
 }
 
 /// The disk seems to have no space for history.

@@ -145,7 +145,8 @@ impl Flusher {
                 flush.map_err(|error| Exit::failure(error.to_string()))?
             {
                 shard.faults.on_flush(&mut shard.stream);
-                shard.stream.history_mut().charge(statistics.large_bytes(&unread, inline_bytes));
+                let unread_bytes = statistics.large_bytes(&unread, values.always_inline_bytes());
+                shard.stream.history_mut().charge(unread_bytes);
                 batch.0.extend(own.0);
                 flushed.push((tag, is_partial));
             }
@@ -156,12 +157,14 @@ impl Flusher {
         statistics.observe(&batch);
         let durability = faults::on_durability(self.env.runtime(), Durability::Synced);
         let began = Instant::now();
+        let late = faults::on_flush_batch(self.env.runtime(), &self.env.store, &mut batch);
         let write = self.env.store.write(batch, durability);
         self.writes.push(async move {
             if is_slow {
                 sleep(SLOW_FLUSH).await;
             }
-            FlushWrite { tags: flushed, began, result: write.await }
+            let result = write.await;
+            FlushWrite { tags: flushed, began, result: result.and(late.await) }
         });
         Ok(())
     }

@@ -38,4 +38,4 @@ pub mod summary;
 mod writer_ranges;
 
 pub(crate) use recent::Recent;
-pub(crate) use segment::SegmentPart;
+pub(crate) use segment::{ReferredFiles, SegmentPart, referred_files};

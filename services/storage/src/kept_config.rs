@@ -11,10 +11,12 @@ use plinth_system_config::{EpochStart, Feature, Recorded, encode_stored};
 
 use crate::background::InFlight;
 use crate::command::{refuse, respond};
+use crate::config::Limits;
 use crate::env::{Env, disk_failed};
 use crate::records::{self, Found};
 use crate::refusal::Refusal;
 use crate::shards::Shards;
+use crate::value_files::FileLimits;
 
 pub(crate) struct KeptConfig {
     env: Arc<Env>,
@@ -61,6 +63,11 @@ impl KeptConfig {
         }
         if Feature::VersionedValues.is_in(level) {
             self.env.store.use_versions();
+        }
+        if Feature::HistoryFiles.is_in(level) {
+            let Limits { inline_bytes, filed_bytes, value_file_bytes, .. } = self.env.limits;
+            let value_bytes = filed_bytes.min(inline_bytes);
+            self.env.store.files().enable(FileLimits { value_bytes, file_bytes: value_file_bytes });
         }
     }
 

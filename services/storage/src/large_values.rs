@@ -9,6 +9,9 @@
 //! | [`VALUES`] | `value/`, the key and the row's version | the whole row | from 17 |
 //! | [`VALUES`] | `written/`, the key and the row's version | a *stamp*, which orders the write and its replacement | from 17 |
 //!
+//! From level 24 on, the value of a row with a version goes into a [file](crate::value_files) instead, and the stub has its
+//! place. Such a value has no row in [`VALUES`], and is not queued when it is replaced.
+//!
 //! The size limit is not part of the format: any row may be stored either way. A stub does not show where its value is,
 //! so readers try both places.
 //!
@@ -23,6 +26,7 @@
 pub mod garbage;
 mod writer;
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -40,6 +44,7 @@ pub(crate) use self::writer::delete_value;
 pub use self::writer::{ValueFormat, ValueWriter};
 use crate::compat::row_store::RowStore;
 use crate::tables::{self, HEADERS, META, USER, VALUES};
+use crate::value_files::{Age, ValueFiles};
 use crate::{row, value_keys};
 
 /// The row with the last sequence number of a stamp. A store that has it uses the form of level 17, even while its
@@ -140,6 +145,9 @@ pub struct ValueStore {
     sequence: AtomicU64,
     /// While garbage is being read, the keys of the stamps that have been written since that began.
     rewritten: Mutex<Option<HashSet<Bytes>>>,
+    files: ValueFiles,
+    /// The keys whose values are being moved to another file. A write of a key takes it out.
+    moving: Mutex<BTreeSet<Bytes>>,
 }
 
 impl ValueStore {
@@ -155,6 +163,8 @@ impl ValueStore {
         })?;
 
         Ok(ValueStore {
+            files: ValueFiles::new(&rows.stored().data_files()),
+            moving: Mutex::default(),
             cache: Joiner { rows: Arc::clone(&rows), is_cache: true },
             disk: Joiner { rows, is_cache: false },
             inline_bytes: AtomicUsize::new(usize::MAX),
@@ -168,6 +178,12 @@ impl ValueStore {
     #[must_use]
     pub fn rows(&self) -> &Arc<RowStore> {
         &self.disk.rows
+    }
+
+    /// Returns the state of the value files.
+    #[must_use]
+    pub fn files(&self) -> &ValueFiles {
+        &self.files
     }
 
     /// Separates the values of later writes that exceed `inline_bytes`. A configuration of format level 14 must be
@@ -190,36 +206,52 @@ impl ValueStore {
 
     /// Returns the format of the next write, in which values of more than `inline_bytes` are large.
     #[must_use]
-    pub fn format(&self, inline_bytes: usize) -> ValueFormat {
+    pub fn format(&self, inline_bytes: usize) -> ValueFormat<'_> {
+        self.format_for(Age::New, inline_bytes)
+    }
+
+    fn format_for(&self, age: Age, inline_bytes: usize) -> ValueFormat<'_> {
         if !self.is_versioned() {
             return ValueFormat::Unversioned { inline_bytes };
         }
         let sequence = self.sequence.fetch_add(1, Ordering::Relaxed) + 1;
-        ValueFormat::Versioned(ValueWriter { inline_bytes, sequence })
+        let files = &self.files;
+        let filed_bytes = files.limits().map_or(usize::MAX, |limits| limits.value_bytes);
+        ValueFormat::Versioned(ValueWriter { inline_bytes, sequence, filed_bytes, files, age })
     }
 
-    /// Replaces the large rows of a batch by stubs, and adds their values.
+    /// Returns the length up to which every value stays in its row.
+    pub(crate) fn always_inline_bytes(&self) -> usize {
+        self.format(self.inline_bytes.load(Ordering::Relaxed)).always_inline_bytes()
+    }
+
+    /// Replaces the large rows of a batch by stubs, and adds their values. A flush has done that itself, so these are
+    /// the rows of a copy.
     fn separate(&self, mut batch: Batch) -> Result<Batch, StoreError> {
         if !self.rows().is_converted() {
             return Ok(batch);
         }
-        let inline_bytes = self.inline_bytes.load(Ordering::Relaxed);
-        let (format, mut values) = (self.format(inline_bytes), Batch::new());
+        let format = self.format_for(Age::Old, self.inline_bytes.load(Ordering::Relaxed));
+        let mut values = Batch::new();
 
         for change in &mut batch.0 {
             let Change::Put(USER, key, stored) = change else { continue };
-            if row::is_stub(stored) || row::value_bytes(stored) <= inline_bytes {
+            if row::is_stub(stored) || row::value_bytes(stored) <= format.always_inline_bytes() {
                 continue;
             }
-            let whole = std::mem::replace(stored, row::stub(row::decode(stored.clone())?));
-            match format {
+            let key = Key(key.clone());
+            let whole = row::decode(stored.clone())?;
+            let place = match format {
                 ValueFormat::Unversioned { .. } => {
-                    values.put(VALUES, value_keys::unversioned(key), whole);
+                    values.put(VALUES, value_keys::unversioned(key.as_bytes()), stored.clone());
+                    None
                 }
-                ValueFormat::Versioned(writer) => writer
-                    .put(&mut values, &Key(key.clone()), &row::decode(whole)?, Version::ZERO)
+                ValueFormat::Versioned(writer) if writer.separates(&key, &whole) => writer
+                    .put(&mut values, &key, &whole, Version::ZERO)
                     .map_err(tables::unsealed)?,
-            }
+                ValueFormat::Versioned(_) => continue,
+            };
+            *stored = row::stub(whole, place);
         }
         batch.0.extend(values.0);
 
@@ -272,6 +304,52 @@ impl ValueStore {
         self.rows().stored().report_garbage(bytes);
         Ok(next)
     }
+
+    fn moving(&self) -> MutexGuard<'_, BTreeSet<Bytes>> {
+        self.moving.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits for the writes that have begun, even on a full disk.
+    pub(crate) async fn await_writes(&self) -> Result<(), StoreError> {
+        match self.rows().write(Batch::new(), Durability::Buffered).await {
+            Err(StoreError::Full { .. }) => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Appends the values of some keys to a file again, and returns the keys whose stubs now point there. `read` returns
+    /// their whole rows, and must not begin before it is polled. One move runs at a time.
+    ///
+    /// # Errors
+    /// The disk fails or is full; nothing was moved.
+    pub async fn move_values(
+        &self,
+        keys: BTreeSet<Bytes>,
+        read: impl Future<Output = Result<Rows, StoreError>>,
+    ) -> Result<Vec<Bytes>, StoreError> {
+        // A row that is written after it was read must not be overwritten by its old stub.
+        *self.moving() = keys;
+        let rows = async {
+            self.await_writes().await?;
+            read.await
+        };
+        let rows = rows.await;
+
+        let mut moved = Vec::new();
+        let write = {
+            let mut moving = self.moving();
+            let unchanged = std::mem::take(&mut *moving);
+            let mut batch = Batch::new();
+            for (key, stored) in rows?.into_iter().filter(|(key, _)| unchanged.contains(key)) {
+                let whole = row::decode(stored)?;
+                let place = self.files.append(&mut batch, Age::Old, &key, &whole);
+                batch.put(USER, key.clone(), row::stub(whole, Some(place)));
+                moved.push(key);
+            }
+            self.rows().write(batch, Durability::Synced)
+        };
+        write.await.map(|()| moved)
+    }
 }
 
 impl Reader for ValueStore {
@@ -306,7 +384,20 @@ impl Store for ValueStore {
             Err(error) => return Box::pin(std::future::ready(Err(error))),
         };
 
-        // The lock is held until the write is queued, so that a collection sees either its stamps or this record.
+        if batch.0.iter().any(|change| change.table() == USER) {
+            self.files.note_write();
+        }
+
+        // The locks are held until the write is queued, so that a move or a collection sees either the write or its record here.
+        let mut moving = self.moving();
+        for change in &batch.0 {
+            match change {
+                _ if moving.is_empty() => break,
+                Change::Put(USER, key, _) | Change::Delete(USER, key) => _ = moving.remove(key),
+                Change::DeleteRange(USER, from, to) => moving.retain(|key| key < from || key >= to),
+                _ => {}
+            }
+        }
         let mut rewritten = self.rewritten();
         if let Some(rewritten) = &mut *rewritten {
             rewritten.extend(batch.0.iter().filter_map(|change| match change {

@@ -28,11 +28,11 @@
 //! | modules | own |
 //! |---|---|
 //! | `driver`; `routes` | the order of events; the endpoints, which reach the driver through `command` |
-//! | `ingest`, `flush`, `read`, `feed`, `retention`, `collector`, `movement`, `conversion`, `statistics`, `scrub`, `kept_config`, `missed_epochs` | their waiting requests, tasks and disk operations |
+//! | `ingest`, `flush`, `read`, `feed`, `retention`, `collector`, `file_collector`, [`reclaimer`], `movement`, `conversion`, `statistics`, `scrub`, `kept_config`, `missed_epochs` | their waiting requests, tasks and disk operations |
 //! | `shards` | the assignment, and one `Shard` with all state of each tag |
 //! | `faults` | the deliberate bugs of the simulation |
 //! | [`stream`], [`window`], [`history`], [`copy`], [`records`], `counts`, `load` | each tag's data and its stored state, without tasks or timers |
-//! | [`large_values`], [`tables`], [`value_keys`], [`row`] | the formats on disk |
+//! | [`large_values`], [`tables`], [`value_files`], [`value_keys`], [`row`] | the formats on disk |
 //!
 //! # Invariants
 //!
@@ -45,7 +45,8 @@
 //!   meanwhile;
 //! - a transaction keeps the rows that it replaces, up to fixed [`Limits`] that do not depend on the load. Beyond them, older
 //!   reads of its keys are refused as too old, and never answered wrongly;
-//! - a large value is deleted only when no row, window or history refers to it;
+//! - a value is durable in its file before any row points to it;
+//! - a large value or a value file is deleted only when no row, window or history refers to it;
 //! - a log is told to drop only what is durable here;
 //! - a tag that was split or merged is applied to its end before any of its children, and nothing on disk changes for
 //!   the children until a commit under their shard map is known;
@@ -72,6 +73,7 @@ mod driver;
 mod env;
 mod faults;
 mod feed;
+mod file_collector;
 mod flush;
 pub mod history;
 mod ingest;
@@ -87,6 +89,7 @@ mod pins;
 mod prefetch;
 mod query;
 mod read;
+pub mod reclaimer;
 pub mod records;
 mod refusal;
 mod response_memory;
@@ -100,6 +103,7 @@ mod statistics;
 pub mod stream;
 pub mod tables;
 mod transfer;
+pub mod value_files;
 pub mod value_keys;
 mod versioned_key;
 mod waiters;

@@ -22,6 +22,7 @@ struct Registered {
     lag_versions: Gauge,
     damaged: Gauge,
     history_bytes: Gauge,
+    file_garbage: Gauge,
     converting: Gauge,
     flush_seconds: Histogram,
 }
@@ -42,6 +43,10 @@ impl Registered {
             )?,
             history_bytes: metrics
                 .gauge("storage_history_bytes", "Bytes of history on disk, before compression")?,
+            file_garbage: metrics.gauge(
+                "storage_file_garbage_bytes",
+                "Bytes of value files that no current row needs, including those that the history keeps",
+            )?,
             converting: metrics.gauge(
                 "storage_converting_rows",
                 "1 while rows are being converted to a newer format, else 0",
@@ -86,6 +91,12 @@ impl Meters {
         }
     }
 
+    pub(crate) fn show_file_garbage(&self, bytes: u64) {
+        if let Some(metrics) = &self.0 {
+            metrics.file_garbage.set(i64::try_from(bytes).unwrap_or(i64::MAX));
+        }
+    }
+
     pub(crate) fn show_conversion(&self, is_converting: bool) {
         if let Some(metrics) = &self.0 {
             metrics.converting.set(i64::from(is_converting));
@@ -123,7 +134,7 @@ impl EngineMeters {
             )?,
             written: metrics.counter_vec(
                 "storage_written_bytes_total",
-                "Bytes that the engine has written, by source: log, flush or compaction",
+                "Bytes that the engine has written, by source: log, flush, compaction or values",
                 &["source"],
             )?,
             pending_compaction: metrics.gauge(
@@ -143,6 +154,7 @@ impl EngineMeters {
         raise(&self.written.with_label_values(&["log"]), engine.log_bytes);
         raise(&self.written.with_label_values(&["flush"]), engine.flush_bytes);
         raise(&self.written.with_label_values(&["compaction"]), engine.compaction_bytes);
+        raise(&self.written.with_label_values(&["values"]), engine.appended_bytes);
 
         let set = |it: &Gauge, bytes: u64| it.set(i64::try_from(bytes).unwrap_or(i64::MAX));
         set(&self.pending_compaction, engine.pending_compaction_bytes);

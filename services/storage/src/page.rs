@@ -5,6 +5,7 @@ use plinth_store::{Direction, Table};
 use plinth_types::{Key, KeyRange, KeyRow, Row, Tag};
 
 use crate::tables::{self, HEADERS, USER, split_after};
+use crate::value_files;
 
 /// The most rows that one request counts or returns, about. Other requests wait meanwhile.
 pub(crate) const COUNTED_ROWS: u32 = 10_000;
@@ -136,6 +137,7 @@ impl RangePage {
         self.count += 1;
         match self.content {
             RangeContent::Rows { value_limit } => {
+                let row = value_files::without_place(row);
                 let read_bytes = row.value.0.len();
                 let row = KeyRow { key, row: row.limited(value_limit) };
                 self.bytes += row.size();

@@ -9,11 +9,15 @@
 //! | 16 | `created` is unknown, although `changed` is known | 0 | | 13 |
 //! | 32 | the length of the value, which is [stored separately](crate::large_values) | 4 | the value follows | 14 |
 //!
+//! From level 24 on, a [place](crate::value_files::Place) may follow that length, which then omits the place's 8 bytes.
+//!
 //! Defaults are omitted, so a row that is written below level 13 has the form that earlier releases read.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use plinth_store::StoreError;
 use plinth_types::{LeaseId, Row, Value, Version};
+
+use crate::value_files::{PLACE_BYTES, Place};
 
 const CHANGED: u8 = 1;
 const CREATED: u8 = 2;
@@ -29,17 +33,31 @@ fn header_bytes(flags: u8) -> usize {
     1 + fields.iter().filter(|(flag, _)| flags & flag != 0).map(|(_, bytes)| bytes).sum::<usize>()
 }
 
-/// Returns the stored form of a row.
-#[must_use]
-pub fn encode(row: &Row) -> Bytes {
-    let Row { value, changed, created, count, lease, omitted_bytes } = row;
+/// Returns the flags of a row with its whole value.
+fn flags(Row { changed, created, count, lease, .. }: &Row) -> u8 {
     let flag = |flag: u8, is_set: bool| if is_set { flag } else { 0 };
-    let flags = flag(CHANGED, changed.is_some())
+    flag(CHANGED, changed.is_some())
         | flag(if created.is_some() { CREATED } else { CREATED_UNKNOWN }, created != changed)
         | flag(COUNT, *count != 1)
         | flag(LEASE, lease.is_some())
-        | flag(OMITTED, *omitted_bytes > 0);
-    let mut bytes = Vec::with_capacity(header_bytes(flags) + value.0.len());
+}
+
+/// Returns the length of a row's stored form with its whole value, even if the row is a stub.
+pub(crate) fn whole_bytes(row: &Row) -> usize {
+    header_bytes(flags(row)) + row.value_bytes()
+}
+
+/// Returns the stored form of a row.
+#[must_use]
+pub fn encode(row: &Row) -> Bytes {
+    encode_with_room(row, 0).into()
+}
+
+/// Returns the stored form of a row in a buffer that can take `room` more bytes.
+pub(crate) fn encode_with_room(row: &Row, room: usize) -> Vec<u8> {
+    let Row { value, changed, created, count, lease, omitted_bytes } = row;
+    let flags = flags(row) | if *omitted_bytes > 0 { OMITTED } else { 0 };
+    let mut bytes = Vec::with_capacity(header_bytes(flags) + value.0.len() + room);
     bytes.put_u8(flags);
     let created = created.filter(|_| flags & CREATED != 0);
     changed.iter().chain(&created).for_each(|version| bytes.put_u64(version.0));
@@ -51,7 +69,7 @@ pub fn encode(row: &Row) -> Bytes {
         bytes.put_u32(*omitted_bytes);
     }
     bytes.put_slice(value.as_bytes());
-    bytes.into()
+    bytes
 }
 
 /// Parses a stored row without copying the value.
@@ -78,18 +96,25 @@ pub fn decode(mut bytes: Bytes) -> Result<Row, StoreError> {
     Ok(Row { value: Value(bytes), changed, created, count, lease, omitted_bytes })
 }
 
-/// Cuts a stored row's value to at most `bytes`, and frees the rest.
+/// Cuts a stored row's value to at most `bytes`, and frees the rest. A stub keeps its place.
 pub(crate) fn truncate(stored: Bytes, bytes: usize) -> Result<Bytes, StoreError> {
-    assert!(bytes > 0, "the row would look like a stub");
+    assert!(bytes > 0 && bytes != PLACE_BYTES, "the row would look like a stub");
+    if is_stub(&stored) {
+        return Ok(Bytes::copy_from_slice(&stored));
+    }
     let mut row = decode(stored)?;
     row.omitted_bytes += row.value.0.len().saturating_sub(bytes) as u32;
     row.value.0.truncate(bytes);
     Ok(encode(&row))
 }
 
-/// Returns the stored stub of a row, which has the length of the value instead of the value.
-pub(crate) fn stub(row: Row) -> Bytes {
-    let mut stub = Vec::from(encode(&row.limited(0)));
+/// Returns the stored stub of a row, which has the length of the value and its place, if any, instead of the value.
+pub(crate) fn stub(row: Row, place: Option<Place>) -> Bytes {
+    let stub = match place {
+        Some(place) => place.stub(&row),
+        None => row.limited(0),
+    };
+    let mut stub = encode_with_room(&stub, 0);
     assert!(stub[0] & OMITTED != 0, "an empty value would be separated");
     stub[0] ^= OMITTED | SEPARATE;
     stub.into()
@@ -101,9 +126,11 @@ pub(crate) fn is_stub(stored: &[u8]) -> bool {
 
 /// Returns the length of the value of a stored row or stub.
 pub(crate) fn value_bytes(stored: &[u8]) -> usize {
-    match stored.last_chunk() {
-        Some(length) if is_stub(stored) => u32::from_be_bytes(*length) as usize,
-        _ => stored.len().saturating_sub(stored.first().map_or(0, |flags| header_bytes(*flags))),
+    let header_bytes = stored.first().map_or(0, |flags| header_bytes(*flags));
+    let Some((header, rest)) = stored.split_at_checked(header_bytes) else { return 0 };
+    match header.last_chunk() {
+        Some(omitted) if is_stub(stored) => u32::from_be_bytes(*omitted) as usize + rest.len(),
+        _ => rest.len(),
     }
 }
 
@@ -126,7 +153,7 @@ mod tests {
             assert_eq!(encode(&row), [header.concat(), b"v".to_vec()].concat());
             assert_eq!(value_bytes(&encode(&row)), 1);
             assert_eq!(decode(encode(&row.clone().limited(0))), Ok(row.clone().limited(0)));
-            let stub = stub(row.clone());
+            let stub = stub(row.clone(), None);
             assert_eq!(stub[0], header[0][0] | 32);
             assert_eq!(stub[1..], [&header.concat()[1..], &[0, 0, 0, 1]].concat());
             assert_eq!((value_bytes(&stub), decode(stub)), (1, Ok(row.clone().limited(0))));

@@ -5,6 +5,7 @@ use plinth_store::record::RecordError;
 use plinth_store::{Batch, Direction, Reader, Rows, ScanLimit, Scanned, StoreError, Table};
 use plinth_types::{KEY_LIMIT, Key, KeyRange, Row, Tag, Value, Version};
 
+use crate::value_files::{self, Place};
 use crate::{row, value_keys};
 
 /// Keys of the system shard, with bare values.
@@ -74,13 +75,26 @@ pub(crate) fn stored_value(
     key: &[u8],
     stub: &Row,
 ) -> Result<Option<Bytes>, StoreError> {
-    let whole =
-        match store.get(VALUES, &value_keys::versioned(key, value_keys::version_of(key, stub)))? {
-            None => store.get(VALUES, &value_keys::unversioned(key))?,
-            found => found,
-        };
+    let whole = match Place::of(stub) {
+        Some(place) => place.read(store, key, stub)?,
+        None => value_in_table(store, key, stub)?,
+    };
     let Some(whole) = whole else { return Ok(None) };
-    Ok((row::decode(whole.clone())?.limited(0) == *stub).then_some(whole))
+    let is_same =
+        row::decode(whole.clone())?.limited(0) == value_files::without_place(stub.clone());
+    Ok(is_same.then_some(whole))
+}
+
+/// Returns the row of [`VALUES`] for a stub without a place. It may be that of a later value of the key.
+pub(crate) fn value_in_table(
+    store: &dyn Reader,
+    key: &[u8],
+    stub: &Row,
+) -> Result<Option<Bytes>, StoreError> {
+    match store.get(VALUES, &value_keys::versioned(key, value_keys::version_of(key, stub)))? {
+        None => store.get(VALUES, &value_keys::unversioned(key)),
+        found => Ok(found),
+    }
 }
 
 /// Returns the whole row that a stub stands for, or `None` if its value is gone.

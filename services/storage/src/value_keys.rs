@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use plinth_types::{Key, Row, Version};
 
+use crate::value_files::Place;
 use crate::versioned_key;
 
 /// The prefix of the values that were written below format level 17.
@@ -24,9 +25,9 @@ pub(crate) fn is_reference(key: &Key, row: &Row) -> bool {
 }
 
 /// Returns true if a row from the table `user` has its value elsewhere. A value that a prefetch has cut short keeps at
-/// least one byte.
+/// least one byte, and never has the length of a place.
 pub(crate) fn is_stub(row: &Row) -> bool {
-    row.is_value_omitted() && row.value.0.is_empty()
+    (row.is_value_omitted() && row.value.0.is_empty()) || Place::of(row).is_some()
 }
 
 pub(crate) fn unversioned(key: &[u8]) -> Bytes {

@@ -32,7 +32,8 @@ use plinth_types::{Epoch, Key, KeyRange, Row, Version};
 pub use self::apply::{Commit, Header};
 pub use self::budget::RowBudget;
 use self::chains::Chains;
-use self::item::{Content, Item};
+use self::item::Content;
+pub(crate) use self::item::Item;
 use self::loads::Load;
 pub(crate) use self::lookups::Lookup;
 use crate::cleared::Cleared;
@@ -173,7 +174,7 @@ impl Window {
 
         let content = Content::Row(row);
         self.bytes += content.bytes();
-        match self.chains.push(key, Item { version, content }) {
+        match self.chains.push(key, Item::new(version, content)) {
             Some(replaced) => self.bytes -= replaced,
             None => {
                 // Most transactions change one key, and a vector's first growth would be to four.
@@ -247,18 +248,27 @@ impl Window {
         changes
     }
 
-    /// Returns a changed key's row at `from`, and its later ones up to `to`, each with the version from which it holds.
-    /// That is 0 for a row that came from the disk. A row that was left there is `None`, as an absent one is.
-    pub(crate) fn rows_between(
+    /// Returns a changed key's item at `from`, and its later ones up to `to`.
+    pub(crate) fn items_between(
         &self,
         key: &Key,
         from: Version,
         to: Version,
-    ) -> impl Iterator<Item = (Version, Option<&Row>)> + use<'_> {
+    ) -> impl Iterator<Item = &Item> + use<'_> {
         let chain = self.chains.get(key).unwrap_or_default();
         let first = chain.partition_point(|item| item.version <= from).saturating_sub(1);
-        let items = chain[first..].iter().take_while(move |item| item.version <= to);
-        items.map(|item| (item.version, item.row()))
+        chain[first..].iter().take_while(move |item| item.version <= to)
+    }
+
+    /// Returns the item that a changed key has at a version.
+    pub(crate) fn item_at(&self, key: &Key, version: Version) -> Option<&Item> {
+        self.items_between(key, version, version).next()
+    }
+
+    /// Returns the value files with the durable rows that later changes replace. A flush may refer to those in the history.
+    pub(crate) fn replaced_files(&self, durable: Version) -> impl Iterator<Item = u32> {
+        let keys = self.between(durable, Version(u64::MAX)).flat_map(|step| &step.keys);
+        keys.filter_map(move |key| Some(self.item_at(key, durable)?.place()?.file()))
     }
 
     /// Whether anything changed after `from`, up to `to`.

@@ -4,7 +4,7 @@
 //! by *other files*, which take all but the wanted space. Stored bytes are not scaled, because the director compares
 //! the free space with the sizes of shards and backlogs.
 //!
-//! A row takes the length of its key and value, from the moment that its write is queued. The few writes that a crash
+//! An append to a data file counts as a row. A row takes the length of its key and value, from the moment that its write is queued. The few writes that a crash
 //! loses are not corrected.
 
 use std::collections::BTreeMap;
@@ -235,6 +235,10 @@ impl Reader for FiniteStore {
 impl Store for FiniteStore {
     fn cache(&self) -> &dyn Reader {
         self.store.cache()
+    }
+
+    fn data_files(&self) -> BTreeMap<u32, u64> {
+        self.store.data_files()
     }
 
     fn write(

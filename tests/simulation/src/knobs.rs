@@ -42,6 +42,7 @@ pub fn turn(random: &dyn Random, shape: &mut Shape) -> Vec<String> {
     let mut draw = Draw { random, turned: Vec::new() };
     parameters(&mut draw, shape);
     limits(&mut draw, shape);
+    value_files(&mut draw, shape);
     draw.turned
 }
 
@@ -119,6 +120,17 @@ fn limits(draw: &mut Draw<'_>, shape: &mut Shape) {
     draw.knob("index_interval", &mut storage.index_interval, &[1, 2, 1_000]);
 }
 
+/// Puts most values into small files. With the usual sizes, no file would ever be sealed, emptied or removed.
+fn value_files(draw: &mut Draw<'_>, shape: &mut Shape) {
+    let storage = &mut shape.tuning.storage;
+    // A set-up that needs its values in their rows has raised this limit.
+    if storage.filed_bytes == plinth_storage::Limits::default().filed_bytes {
+        storage.filed_bytes = 0;
+    }
+    storage.value_file_bytes = 2_000;
+    draw.knob("value_file_bytes", &mut storage.value_file_bytes, &[1, 200, 20_000]);
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
@@ -142,7 +154,7 @@ mod tests {
                 turn(&*Simulation::new(seed, Options::default()).random("knobs"), &mut shape);
             assert_eq!(turned, again);
         }
-        assert_eq!(names.len(), 38, "{names:?}");
+        assert_eq!(names.len(), 39, "{names:?}");
         assert!((100..250).contains(&untouched), "{untouched}");
     }
 }

@@ -1,7 +1,7 @@
 //! The rare paths that a campaign has to take. What it never takes, it has not tested.
 
 /// Every mark that is expected to be passed in some seed of a long campaign.
-pub const ALL: [&str; 157] = [
+pub const ALL: [&str; 159] = [
     "backup.expired",
     "backup.half_restore_undone",
     "backup.interrupted",
@@ -155,6 +155,8 @@ pub const ALL: [&str; 157] = [
     "storage.copy_resumed",
     "storage.dropped_back",
     "storage.history_copied",
+    "storage.moves_values",
+    "storage.removes_value_file",
     "storage.resumes_below_floor",
     "storage.succession",
     "storage.swept",

@@ -231,6 +231,7 @@ impl Setup {
         if pressure == Pressure::Space {
             parameters.history_ms = 2_000;
             tuning.storage.inline_bytes = 2 * VALUE_BYTES;
+            tuning.storage.filed_bytes = 2 * VALUE_BYTES;
             tuning.log.memory_bytes = 128 << 10;
         }
 

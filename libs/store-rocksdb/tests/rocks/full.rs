@@ -51,6 +51,9 @@ async fn child() {
     std::fs::write(&ballast, vec![0; 4 << 20]).expect("there is space");
     let store = open(&disk, &directory.join("store")).await;
     put(&*store, "before", "v").await;
+    let mut append = Batch::new();
+    append.append(1, 0, "value".into());
+    store.write(append, Durability::Synced).await.expect("there is space");
 
     let mut written = 0_u32;
     let refusal = loop {
@@ -65,6 +68,10 @@ async fn child() {
     let file = disk.write_file(&directory.join("file"), &vec![0; 16 << 20]);
     assert!(matches!(file, Err(StoreError::Full { .. })), "{file:?}");
     assert!(store.get("t", b"before").expect("reads go on").is_some());
+    let mut removal = Batch::new();
+    removal.remove_file(1);
+    store.write(removal, Durability::Synced).await.expect("a removal needs no space");
+    assert!(!directory.join("store/000001.data").exists());
 
     std::fs::remove_file(&ballast).expect("it is removable");
     let freed = Instant::now();

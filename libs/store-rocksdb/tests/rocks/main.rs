@@ -5,6 +5,7 @@
 mod blobs;
 mod cache;
 mod damage;
+mod data_files;
 mod flips;
 mod full;
 mod ingestion;

@@ -1,11 +1,16 @@
 //! What a simulated store holds, in memory and beyond the loss of power. Pure.
+//!
+//! Each append to a data file is a row of the table [`FILES`], so images and damage cover the files too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::path::Path;
 
 use bytes::Bytes;
+use plinth_runtime::Random;
 
+use super::at_most;
+use crate::data_files::{Extent, FILES, FileChange};
 use crate::{Batch, Change, Direction, Rows, StoreError, Table, undeclared_table};
 
 type Rowset = BTreeMap<Bytes, Bytes>;
@@ -36,6 +41,7 @@ impl Content {
 
     /// Declares the tables of an open store; the ones that exist must be among them.
     pub(super) fn declare(&mut self, tables: &[Table]) -> Result<(), Table> {
+        let tables = [tables, &[FILES]].concat();
         if let Some(missing) = self.current.keys().find(|table| !tables.contains(table)) {
             return Err(missing);
         }
@@ -61,7 +67,41 @@ impl Content {
             self.heal(change);
         }
         apply(&mut self.current, &batch);
+
+        // Appends are durable before the rows of their batch, even if that is not synced.
+        let is_append = |change: &&Change| matches!(change, Change::Put(FILES, ..));
+        apply(&mut self.synced, &Batch(batch.0.iter().filter(is_append).cloned().collect()));
         self.unsynced.push(batch);
+    }
+
+    /// Leaves what a crash does of a batch whose rows were not written: each append is lost, whole, or ends in zeros.
+    pub(super) fn tear(&mut self, batch: &Batch, random: &dyn Random) {
+        let mut torn = Batch::new();
+        for change in batch.0.iter().filter_map(FileChange::of) {
+            let FileChange::Append(extent, bytes) = change else { continue };
+            let intact = match at_most(random, 2) {
+                0 => continue,
+                1 => bytes.len(),
+                _ => at_most(random, bytes.len()),
+            };
+            let mut bytes = bytes.to_vec();
+            bytes[intact..].fill(0);
+            torn.append(extent.file, extent.offset, bytes.into());
+        }
+        apply(&mut self.current, &torn);
+        apply(&mut self.synced, &torn);
+    }
+
+    /// Returns the length of each data file.
+    pub(super) fn data_files(&self) -> BTreeMap<u32, u64> {
+        let appends = self.current.get(FILES).into_iter().flat_map(BTreeMap::keys);
+        let extents = appends.filter_map(|key| Extent::from_key(key));
+        // The last append to a file determines its length.
+        let mut lengths = BTreeMap::new();
+        for extent in extents {
+            lengths.insert(extent.file, extent.end());
+        }
+        lengths
     }
 
     /// Makes durable what was written. Answers how many batches that were.

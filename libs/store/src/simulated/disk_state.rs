@@ -530,9 +530,14 @@ impl StoreState {
 
     /// The holder is gone. Some first part of what was not yet written may have been.
     fn close(&mut self, random: &dyn Random) {
-        let pending = self.schedule.abandon();
+        let mut pending = self.schedule.abandon();
         let kept = if self.failed.is_none() { at_most(random, pending.len()) } else { 0 };
-        let batches = pending.into_iter().take(kept).map(|write| write.batch).collect();
+        for lost in pending.split_off(kept) {
+            if let Stored::Tables(content) = &mut self.content {
+                content.tear(&lost.batch, random);
+            }
+        }
+        let batches = pending.into_iter().map(|write| write.batch).collect();
         // Nobody waits for it.
         let _ = self.content.write(batches);
         self.content.close();

@@ -1,5 +1,6 @@
 //! The handle of an open simulated store.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use bytes::Bytes;
@@ -8,6 +9,7 @@ use futures::future::BoxFuture;
 use tokio::sync::oneshot::{self, error::TryRecvError};
 use tokio::time::Instant;
 
+use super::stored::Stored;
 use super::{SharedDiskState, handle_is_gone};
 use crate::{Batch, Direction, Durability, Reader, ScanLimit, Scanned, Store, StoreError, Table};
 
@@ -50,6 +52,13 @@ impl Reader for SimulatedStore {
 impl Store for SimulatedStore {
     fn cache(&self) -> &dyn Reader {
         self
+    }
+
+    fn data_files(&self) -> BTreeMap<u32, u64> {
+        match self.state.lock().readable(&self.directory, self.handle, Instant::now()) {
+            Ok(Stored::Tables(content)) => content.data_files(),
+            Ok(Stored::Journal(_)) | Err(_) => BTreeMap::new(),
+        }
     }
 
     fn write(

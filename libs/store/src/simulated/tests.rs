@@ -9,6 +9,7 @@ use plinth_runtime::Random;
 use proptest::prelude::*;
 
 use super::{DiskCounts, DiskDelays, SimulatedDisk};
+use crate::data_files::{Extent, FILES};
 use crate::{Batch, Direction, Disk, Durability, Store, StoreError};
 
 mod conformance {
@@ -81,6 +82,31 @@ fn put(key: &[u8]) -> Batch {
 
 fn has(store: &dyn Store, key: &[u8]) -> bool {
     store.get("t", key).unwrap().is_some()
+}
+
+#[tokio::test(start_paused = true)]
+async fn data_files_conform() {
+    let disk = disk(1, DiskDelays::default());
+    crate::conformance::data_files_are_appended_read_and_removed(&disk, here()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_interrupted_append_is_lost_torn_or_whole_and_only_a_whole_one_has_its_row() {
+    let mut outcomes = std::collections::BTreeSet::new();
+    for seed in 0..60 {
+        let disk = disk(seed, DiskDelays::default());
+        let store = open(&disk).await;
+        let mut batch = put(b"row");
+        batch.append(1, 0, "value".into());
+        drop(store.write(batch, Durability::Synced));
+        disk.power_loss(&*seeded(seed + 100));
+
+        let store = open(&disk).await;
+        let bytes = store.get(FILES, &Extent { file: 1, offset: 0, length: 5 }.key()).unwrap();
+        outcomes.insert((has(&*store, b"row"), bytes.map(|bytes| bytes == "value")));
+    }
+    let expected = [(false, None), (false, Some(false)), (false, Some(true)), (true, Some(true))];
+    assert_eq!(outcomes, expected.into());
 }
 
 #[tokio::test(start_paused = true)]

@@ -11,7 +11,7 @@ use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use plinth_api::common::INFO;
-use plinth_api::{CallError, ErrorCode, Nothing, Target};
+use plinth_api::{Nothing, Target};
 use plinth_types::{Pid, ServiceRef};
 use tokio::time::{sleep, timeout};
 

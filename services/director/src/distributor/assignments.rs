@@ -9,7 +9,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use plinth_api::commit_proxy::Peer;
 use plinth_api::storage::{ASSIGN, TagAssignment};
-use plinth_types::{ConfigVersion, Incarnation, Pid, ServiceRef, StoreId};
+use plinth_types::{ConfigVersion, Pid, ServiceRef, StoreId};
 use tokio::time::sleep;
 
 use crate::config::{ASSIGN_LIMIT, RETRY};

@@ -12,6 +12,7 @@ pub mod backfill;
 pub mod export;
 mod inheritance;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use plinth_api::storage::{HistoryLimits, RowChange};
@@ -154,7 +155,9 @@ impl Extent {
     /// Returns the segment for changes that begin at a version.
     fn open_segment(&mut self, first: Version, retention: &Retention) -> &mut Segment {
         let now_ms = retention.now_ms;
-        if !self.segments.last().is_some_and(|last| last.is_open(retention)) {
+        // A segment that has partly expired takes no more changes, or it might never be deleted.
+        let is_open = |last: &Segment| last.is_open(retention) && last.first > self.floor;
+        if !self.segments.last().is_some_and(is_open) {
             self.segments.push(Segment {
                 first,
                 last: first,
@@ -181,6 +184,8 @@ pub struct Archive {
     has_garbage: bool,
     /// This process has summarized the expired changes up to here. The next flush raises the floor to this version.
     summarized: Version,
+    /// The changes up to here expire although they are within the limits.
+    expires_early: Version,
     chunks: Arc<ChunkCache>,
     writer_ranges: Arc<WriterRanges>,
     backfill: Backfill,
@@ -364,7 +369,17 @@ impl Archive {
 
     /// Returns the version up to which changes have expired and must be summarized.
     pub(crate) fn to_summarize(&self, retention: &Retention) -> Option<Version> {
-        self.durable.expired_through(retention).filter(|_| !self.awaits_flush(retention))
+        let early = Some(self.expires_early).filter(|early| *early > self.durable.floor);
+        self.durable.expired_through(retention).max(early).filter(|_| !self.awaits_flush(retention))
+    }
+
+    /// Lets some segments, named by their writers and first versions, expire with all before them.
+    pub(crate) fn expire_early(&mut self, tag: Tag, segments: &BTreeSet<(Tag, Version)>) {
+        for (writer, segment) in self.durable.with_writers(tag) {
+            if segments.contains(&(writer, segment.first)) {
+                self.expires_early = self.expires_early.max(segment.last);
+            }
+        }
     }
 
     /// Lets the next flush delete the changes up to a version.
@@ -417,7 +432,8 @@ impl Archive {
                 let layout = Layout { chunk_bytes, index_interval, indexes_all: false, after };
                 segment.bytes += keys.write(&mut rows, changes, layout, &mut None)?;
                 let replaced = changes.iter().filter_map(|change| change.previous.as_ref());
-                segment.bytes += replaced.map(|row| u64::from(row.omitted_bytes)).sum::<u64>();
+                let separate = replaced.filter(|row| row.is_value_omitted());
+                segment.bytes += separate.map(|row| row.value_bytes() as u64).sum::<u64>();
                 (segment.last, segment.last_ms) = (last.version, retention.now_ms);
             } else {
                 extent.floor = extent.floor.max(last.version);

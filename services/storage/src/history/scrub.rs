@@ -15,8 +15,8 @@ use super::archive::Archive;
 use super::chunk_cache::ChunkCache;
 use super::segment::{ChunkName, Chunks, SegmentKeys, SegmentPart, damaged};
 use super::writer_ranges::WriterRanges;
-use crate::tables::{self, META, SCAN, VALUES};
-use crate::value_keys;
+use crate::tables::{self, META, SCAN};
+use crate::value_files::Place;
 
 /// One tag's archive as it was when a step began.
 #[derive(Clone)]
@@ -87,10 +87,9 @@ impl ArchiveView {
 
         let mut bytes = 0;
         for row in change.row.iter().chain(&change.previous).filter(|it| it.is_value_omitted()) {
-            let versioned = value_keys::versioned(key, value_keys::version_of(key, row));
-            let value = match store.get(VALUES, &versioned)? {
-                None => store.get(VALUES, &value_keys::unversioned(key))?,
-                found => found,
+            let value = match Place::of(row) {
+                Some(place) => place.read(store, key, row)?,
+                None => tables::value_in_table(store, key, row)?,
             };
             bytes += value.ok_or_else(|| damaged("a large value is missing"))?.len();
         }

@@ -1,11 +1,12 @@
 //! The rows of the archive, in the table `meta`.
 //!
-//! The archive is a sequence of *segments*, each named by its first version. A segment has two kinds of row:
+//! The archive is a sequence of *segments*, each named by its first version. A segment has three kinds of row:
 //!
 //! | row | key after `history/`, tag and segment | value |
 //! |---|---|---|
 //! | chunk | 0, the version of its last change, a number | about 8 kB of changes, in order |
 //! | index entry | 1, a user's key, a version that replaced the key's row | the end of the key of the chunk with that change |
+//! | file entry | 2, the number of a [value file](crate::value_files) that a chunk refers to, and 1 for a new value or 0 for a replaced one | empty |
 //!
 //! Chunks make the change feed cost one write for dozens of changes. Segments make expiry one range deletion, and keep
 //! the index's random writes within the newest segment, so that compaction leaves older ones alone. For the same reason
@@ -14,7 +15,7 @@
 //! An index entry costs as much as the write of the row itself, so most changes have none. A row names the version that
 //! wrote it, and that leads to the chunk with the row before. `is_indexed` lists the changes that need an entry.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use plinth_api::storage::RowChange;
@@ -25,11 +26,13 @@ use serde::{Deserialize, Serialize};
 
 use super::chunk::{self, Chunk};
 use crate::tables::{self, META};
+use crate::value_files::Place;
 use crate::versioned_key;
 
 const PREFIX: &[u8] = b"history/";
 const CHUNK: u8 = 0;
 const INDEX: u8 = 1;
+const FILE: u8 = 2;
 /// The stored size of a change beside its keys and values, about.
 const CHANGE_OVERHEAD: usize = 24;
 
@@ -256,8 +259,57 @@ impl SegmentKeys {
         for (key, version, name) in index {
             batch.put(META, self.entry(key, version).0, name.encode());
         }
+        self.put_file_entries(batch, changes);
         Ok(batch.0[first_row..].iter().map(|row| row.size() as u64).sum())
     }
+
+    fn put_file_entries(&self, batch: &mut Batch, changes: &[&RowChange]) {
+        let mut files = BTreeSet::new();
+        for change in changes {
+            for (row, is_new) in [(&change.row, true), (&change.previous, false)] {
+                if let Some(place) = row.as_ref().and_then(Place::of) {
+                    files.insert((place.file(), is_new));
+                }
+            }
+        }
+        for (file, is_new) in files {
+            let key = [&self.0[..], &[FILE], &file.to_be_bytes(), &[u8::from(is_new)]].concat();
+            batch.put(META, key, Bytes::new());
+        }
+    }
+}
+
+/// For each value file that the history refers to, the writers and names of the segments whose new values it has.
+pub(crate) type ReferredFiles = BTreeMap<u32, Vec<(Tag, Version)>>;
+
+/// Reads the file entries of all segments on disk, whichever archive has them. Blocks.
+pub(crate) fn referred_files(store: &dyn Reader) -> Result<ReferredFiles, StoreError> {
+    let malformed = || damaged("the key of a segment's row is malformed");
+    let end = tables::end_of(&KeyRange::of_prefix(&Key::from_static(PREFIX)));
+    let mut files = ReferredFiles::new();
+    let mut from = PREFIX.to_vec();
+
+    // The first row from a key on names the next segment.
+    while let Some((key, _)) =
+        store.scan(META, &from, Some(end.as_bytes()), Direction::Forward, 1)?.pop()
+    {
+        let (writer, rest) = key[PREFIX.len()..].split_first_chunk().ok_or_else(malformed)?;
+        let writer = Tag(u32::from_be_bytes(*writer));
+        let first = Version(u64::from_be_bytes(*rest.first_chunk().ok_or_else(malformed)?));
+
+        let SegmentKeys(segment) = SegmentKeys::new(writer, first);
+        let entries = [&segment[..], &[FILE]].concat();
+        from = [&segment[..], &[FILE + 1]].concat();
+        for (entry, _) in store.scan(META, &entries, Some(&from), Direction::Forward, usize::MAX)? {
+            let (file, is_new) =
+                entry[entries.len()..].split_first_chunk().ok_or_else(malformed)?;
+            let segments = files.entry(u32::from_be_bytes(*file)).or_default();
+            if is_new == [1] {
+                segments.push((writer, first));
+            }
+        }
+    }
+    Ok(files)
 }
 
 /// Returns true if a change needs an index entry. Of a key's overwrites, one in `interval` gets one.

@@ -52,7 +52,7 @@ impl Replacements {
         mut self,
         batch: &mut Batch,
         tag: Tag,
-        writer: ValueWriter,
+        writer: ValueWriter<'_>,
     ) -> Result<Option<Version>, RecordError> {
         self.0.sort_by_key(|(version, _)| *version);
         let mut first = None;

@@ -6,6 +6,7 @@ use plinth_types::{Key, Row, Version};
 use serde::{Deserialize, Serialize};
 
 use crate::tables::VALUES;
+use crate::value_files::{Age, Place, ValueFiles};
 use crate::{row, value_keys};
 
 pub(super) const FORMAT: u8 = 1;
@@ -20,27 +21,31 @@ pub(super) struct Stamp {
     pub(super) version: Version,
 }
 
-/// Writes the values of one batch in the form of format level 17.
+/// Writes the values of one batch in the forms of format level 17 and later.
 #[derive(Clone, Copy, Debug)]
-pub struct ValueWriter {
+pub struct ValueWriter<'a> {
     pub(super) inline_bytes: usize,
     pub(super) sequence: u64,
+    /// Longer values go into files, if their rows have versions. Below format level 24, no value is longer.
+    pub(super) filed_bytes: usize,
+    pub(super) files: &'a ValueFiles,
+    pub(super) age: Age,
 }
 
 /// The way in which a flush stores large values.
 #[derive(Clone, Copy, Debug)]
-pub enum ValueFormat {
+pub enum ValueFormat<'a> {
     /// Below format level 17, the flush writes whole rows, and the store separates them.
     Unversioned {
         /// Stored values up to this length are known not to be separate.
         inline_bytes: usize,
     },
     /// The flush writes stubs and values itself.
-    Versioned(ValueWriter),
+    Versioned(ValueWriter<'a>),
 }
 
-impl ValueFormat {
-    pub(crate) fn writer(self) -> Option<ValueWriter> {
+impl<'a> ValueFormat<'a> {
+    pub(crate) fn writer(self) -> Option<ValueWriter<'a>> {
         match self {
             ValueFormat::Unversioned { .. } => None,
             ValueFormat::Versioned(writer) => Some(writer),
@@ -52,45 +57,68 @@ impl ValueFormat {
         | ValueFormat::Versioned(ValueWriter { inline_bytes, .. })) = self;
         inline_bytes
     }
+
+    /// Returns the length up to which every new value stays in its row.
+    pub(crate) fn always_inline_bytes(self) -> usize {
+        match self {
+            ValueFormat::Unversioned { inline_bytes } => inline_bytes,
+            ValueFormat::Versioned(writer) => writer.inline_bytes.min(writer.filed_bytes),
+        }
+    }
 }
 
-impl ValueWriter {
-    /// Returns true if a row's value is stored separately, or would be.
-    pub(crate) fn is_large(self, row: &Row) -> bool {
-        row.is_value_omitted() || self.separates(row.value.0.len())
+impl ValueWriter<'_> {
+    /// Returns true if a new row's value is stored separately.
+    pub(crate) fn separates(self, key: &Key, row: &Row) -> bool {
+        self.is_large(row) || self.is_filed(key, row)
     }
 
-    /// Returns true if a new value of this length is stored separately.
-    pub(crate) fn separates(self, value_bytes: usize) -> bool {
-        value_bytes > self.inline_bytes
+    /// Returns true if a row's value belongs in the table of values, unless it is in a file.
+    pub(crate) fn is_large(self, row: &Row) -> bool {
+        row.is_value_omitted() || row.value.0.len() > self.inline_bytes
+    }
+
+    fn is_filed(self, key: &Key, row: &Row) -> bool {
+        row.value.0.len() > self.filed_bytes
+            && value_keys::version_of(key.as_bytes(), row) > Version::ZERO
+    }
+
+    /// Returns false if the history must not refer to a place, because its file is about to be removed.
+    pub(crate) fn may_refer_to(self, place: Place) -> bool {
+        self.files.accepts_references(place.file())
     }
 
     pub(super) fn stamp(self, version: Version) -> Stamp {
         Stamp { sequence: self.sequence, version }
     }
 
-    /// Adds the value of a row that the transaction at `written` has stored, and its stamp.
+    /// Adds the value of a row that the transaction at `written` has stored: to a file, whose place is returned, or
+    /// with a stamp to the table of values.
     pub(crate) fn put(
         self,
         batch: &mut Batch,
         key: &Key,
         row: &Row,
         written: Version,
-    ) -> Result<(), RecordError> {
+    ) -> Result<Option<Place>, RecordError> {
         assert!(!row.is_value_omitted(), "a stub would be stored as a value");
+        if self.is_filed(key, row) {
+            return Ok(Some(self.files.append(batch, self.age, key.as_bytes(), row)));
+        }
+
         let (key, version) = (key.as_bytes(), value_keys::version_of(key.as_bytes(), row));
         let stamp = record::seal(FORMAT, &(self.stamp(written), row.value.0.len() as u64))?;
         batch.0.extend([
             Change::Put(VALUES, value_keys::versioned(key, version), row::encode(row)),
             Change::Put(VALUES, value_keys::stamp(key, version), stamp),
         ]);
-        Ok(())
+        Ok(None)
     }
 }
 
 /// Adds the removal of a key's separate value, in a format in which nothing refers to a replaced one. It must precede the
 /// write of the key's new row.
-pub(crate) fn delete_value(batch: &mut Batch, key: &Key, format: ValueFormat) {
+pub(crate) fn delete_value(batch: &mut Batch, key: &Key, format: ValueFormat<'_>) {
     batch.delete(VALUES, value_keys::unversioned(key.as_bytes()));
     if matches!(format, ValueFormat::Versioned(_)) {
         debug_assert!(key.is_system(), "the history may refer to the value");

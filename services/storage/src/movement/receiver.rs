@@ -156,7 +156,7 @@ impl CopyReceiver {
         statistics.observe(&batch);
 
         // Small rows, and pages in the old format, are written as they are.
-        let rest = is_split.then(|| keep_small_rows(&mut batch, env.limits.inline_bytes));
+        let rest = is_split.then(|| keep_small_rows(&mut batch, env.store.always_inline_bytes()));
         let store =
             if want.with_versions && !is_split { &*env.store } else { env.store.rows().stored() };
         let write = store.write(batch, Durability::Synced);

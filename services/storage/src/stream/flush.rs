@@ -11,7 +11,7 @@ use crate::large_values::{self, ValueFormat, ValueWriter};
 use crate::records::{self, Position};
 use crate::row;
 use crate::tables::{self, USER};
-use crate::window::{ChangedRow, Changes};
+use crate::window::{ChangedRow, Changes, Item, Window};
 
 /// A step of the durable state.
 #[derive(Clone, Debug)]
@@ -89,7 +89,7 @@ impl Stream {
     pub fn flush(
         &mut self,
         limit: usize,
-        values: ValueFormat,
+        values: ValueFormat<'_>,
         retention: &Retention,
     ) -> Result<Option<Flush>, RecordError> {
         if self.urgency() == Urgency::None {
@@ -120,7 +120,7 @@ impl Stream {
         self.history.raise_range_floors(&changes.floors);
         let unread =
             changes.floors.iter().filter(|_| writer.is_some()).map(|it| it.0.clone()).collect();
-        put_rows(&mut batch, self.tag, changes, values)?;
+        put_rows(&mut batch, self.tag, &self.window, changes, values)?;
         self.archive_changes(&mut batch, version, writer, retention)?;
 
         match &mut self.copy {
@@ -138,7 +138,7 @@ impl Stream {
         &mut self,
         batch: &mut Batch,
         through: Version,
-        writer: Option<ValueWriter>,
+        writer: Option<ValueWriter<'_>>,
         retention: &Retention,
     ) -> Result<(), RecordError> {
         if self.copy.as_ref().is_some_and(|copy| !copy.is_whole_at(through)) {
@@ -190,8 +190,9 @@ impl Stream {
 fn put_rows(
     batch: &mut Batch,
     tag: Tag,
+    window: &Window,
     changes: Changes,
-    values: ValueFormat,
+    values: ValueFormat<'_>,
 ) -> Result<(), RecordError> {
     let (table, writer) = (tables::table(tag), values.writer());
     let unreferenced = match writer {
@@ -216,11 +217,14 @@ fn put_rows(
             large_values::delete_value(batch, &key, values);
         }
         match (row, writer) {
-            (Some(row), Some(writer)) if table == USER && writer.is_large(&row) => {
-                if is_unreferenced {
-                    writer.put(batch, &key, &row, changes.version)?;
-                }
-                batch.put(USER, key.0, row::stub(row));
+            (Some(row), Some(writer)) if table == USER && writer.separates(&key, &row) => {
+                let place = if is_unreferenced {
+                    writer.put(batch, &key, &row, changes.version)?
+                } else {
+                    window.item_at(&key, changes.version).and_then(Item::place)
+                };
+                assert!(place.is_some() || writer.is_large(&row), "a value was not stored");
+                batch.put(USER, key.0, row::stub(row, place));
             }
             (Some(row), _) => tables::put_row(batch, tag, key, row),
             (None, _) => drop(batch.delete(table, key.0)),

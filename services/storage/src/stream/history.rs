@@ -3,6 +3,8 @@
 //! A change enters memory once it is known to be committed. The next flush copies it to the archive, and only then may
 //! memory evict it. [`crate::history`] has the formats and the invariants.
 
+use std::collections::BTreeSet;
+
 use plinth_api::storage::{RowChange, RowChanges};
 use plinth_store::Batch;
 use plinth_store::record::RecordError;
@@ -177,6 +179,11 @@ impl History {
     pub(super) fn check_retention(&mut self, retention: &Retention) -> Option<Version> {
         self.needs_flush |= self.archive.awaits_flush(retention);
         self.archive.to_summarize(retention)
+    }
+
+    /// Lets some segments expire although they are within the limits.
+    pub(crate) fn expire_early(&mut self, tag: Tag, segments: &BTreeSet<(Tag, Version)>) {
+        self.archive.expire_early(tag, segments);
     }
 
     /// Makes a flush due that deletes the changes up to a version. Their summary must have been written.

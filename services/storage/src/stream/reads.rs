@@ -11,7 +11,7 @@ use super::Stream;
 use super::counts::CountedState;
 use crate::mutations::applied;
 use crate::page::RangePage;
-use crate::pins::WindowPin;
+use crate::pins::{PinFence, WindowPin};
 use crate::refusal::Refusal;
 use crate::tables::{self, OnDisk};
 use crate::window::Lookup;
@@ -20,6 +20,16 @@ impl Stream {
     /// Keeps every change that is not durable yet in the window for as long as the pin lives.
     pub(crate) fn pin(&mut self) -> WindowPin {
         self.pins.pin(self.durable().version)
+    }
+
+    /// Returns a fence behind the requests that have fetched rows so far.
+    pub(crate) fn fence_pins(&mut self) -> PinFence {
+        self.pins.fence()
+    }
+
+    /// Forgets the pins that have been dropped, so that fences notice it.
+    pub(crate) fn prune_pins(&mut self) {
+        self.pins.lowest();
     }
 
     /// Whether a pin still holds. A copy invalidates all pins.

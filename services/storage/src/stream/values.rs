@@ -5,8 +5,8 @@ use plinth_store::Batch;
 use plinth_store::record::RecordError;
 use plinth_types::{Key, KeyRange, Row, Tag, Version};
 
-use crate::large_values::ValueWriter;
 use crate::large_values::garbage::Replacements;
+use crate::large_values::{ValueFormat, ValueWriter};
 use crate::value_keys;
 use crate::window::{Changes, Window};
 
@@ -43,7 +43,7 @@ impl ValueRefs {
     }
 
     /// Adds to a flush the large values that its transactions have written to users' keys, even those that were replaced
-    /// again, and queues the replaced ones. `changes` are those of the window after `durable`.
+    /// again, and queues the replaced ones that are not in files. `changes` are those of the window after `durable`.
     pub(super) fn put(
         &mut self,
         batch: &mut Batch,
@@ -51,7 +51,7 @@ impl ValueRefs {
         window: &Window,
         durable: Version,
         changes: &Changes,
-        writer: ValueWriter,
+        writer: ValueWriter<'_>,
     ) -> Result<(), RecordError> {
         self.stored_since.get_or_insert(durable);
 
@@ -63,18 +63,22 @@ impl ValueRefs {
         }
 
         // Unless a large value was written, only the keys that had a value need a lookup of their chains.
-        let has_large = writer.separates(changes.longest_value);
+        let has_large =
+            changes.longest_value > ValueFormat::Versioned(writer).always_inline_bytes();
         let rows = changes.rows.iter().filter(|row| has_large || row.replaced_bytes != Some(0));
         for key in rows.map(|row| &row.key).filter(|key| !key.is_system()) {
             let mut previous = None;
-            for (version, row) in window.rows_between(key, durable, changes.version) {
-                let row = row.filter(|row| writer.is_large(row));
-                if let Some(previous) = std::mem::replace(&mut previous, row) {
-                    replaced.add_row(key, previous, version);
+            for item in window.items_between(key, durable, changes.version) {
+                if let Some(previous) = previous {
+                    replaced.add_row(key, previous, item.version);
                 }
-                if let Some(row) = row.filter(|_| version > durable) {
-                    writer.put(batch, key, row, version)?;
+                if let Some(row) = item.row()
+                    && item.version > durable
+                    && writer.separates(key, row)
+                {
+                    item.set_place(writer.put(batch, key, row, item.version)?);
                 }
+                previous = item.row().filter(|row| writer.is_large(row) && item.place().is_none());
             }
         }
 
@@ -88,15 +92,10 @@ impl ValueRefs {
         &self,
         window: &Window,
         change: &RowChange,
-        writer: ValueWriter,
+        writer: ValueWriter<'_>,
     ) -> Option<RowChange> {
-        let reference = |row: &Option<Row>, version: Version| match row {
-            Some(row)
-                if writer.is_large(row) && self.is_stored(window, &change.key, row, version) =>
-            {
-                Some(row.clone().limited(0))
-            }
-            _ => None,
+        let reference = |row: &Option<Row>, version: Version| {
+            self.reference(window, &change.key, row.as_ref()?, version, writer)
         };
         let row = reference(&change.row, change.version);
         let previous = reference(&change.previous, change.version.minus(1));
@@ -111,13 +110,32 @@ impl ValueRefs {
         })
     }
 
-    /// Returns true if a large row is the key's at a version, and [`ValueRefs::put`] has stored it. That excludes a row
-    /// that its own transaction has replaced, and one that was read whole from the disk, where it may not be separate.
-    fn is_stored(&self, window: &Window, key: &Key, row: &Row, version: Version) -> bool {
-        let Some(since) = self.stored_since else { return false };
-        value_keys::version_of(key.as_bytes(), row) > Version::ZERO
-            && window
-                .rows_between(key, version, version)
-                .any(|(written, stored)| written > since && stored == Some(row))
+    /// Returns the reference to a whole row, if that is the key's at a version, and [`ValueRefs::put`] has stored it. That
+    /// excludes a row that its own transaction has replaced, and one that was read whole from the disk, where it may not
+    /// be separate.
+    fn reference(
+        &self,
+        window: &Window,
+        key: &Key,
+        row: &Row,
+        version: Version,
+        writer: ValueWriter<'_>,
+    ) -> Option<Row> {
+        if row.is_value_omitted()
+            || !writer.separates(key, row)
+            || value_keys::version_of(key.as_bytes(), row) == Version::ZERO
+        {
+            return None;
+        }
+        let item = window.item_at(key, version)?;
+        if item.version <= self.stored_since? || item.row() != Some(row) {
+            return None;
+        }
+
+        match item.place() {
+            Some(place) if writer.may_refer_to(place) => Some(place.stub(row)),
+            None if writer.is_large(row) => Some(row.clone().limited(0)),
+            _ => None,
+        }
     }
 }

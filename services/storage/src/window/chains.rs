@@ -91,7 +91,7 @@ impl Chains {
     pub(super) fn begin(&mut self, key: &Key, first: Content) {
         // The first change follows at once.
         let mut items = Vec::with_capacity(2);
-        items.push(Item { version: Version::ZERO, content: first });
+        items.push(Item::new(Version::ZERO, first));
         self.by_key.insert(key.clone(), Chain { items, evicted: 0, slot: None });
     }
 
@@ -206,7 +206,7 @@ mod tests {
         let content = || Content::Row(Some(Row::new("value".into(), None)));
         chains.begin(&key, content());
         for version in (1..=1_000).map(Version) {
-            chains.push(&key, Item { version, content: content() });
+            chains.push(&key, Item::new(version, content()));
         }
 
         let mut compactions = 0;

@@ -1,6 +1,10 @@
 //! The items of a key's chain.
 
+use std::cell::Cell;
+
 use plinth_types::{Row, Version};
+
+use crate::value_files::Place;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Content {
@@ -26,13 +30,29 @@ impl Content {
 
 /// A key's content from a version on.
 #[derive(Clone, Debug)]
-pub(super) struct Item {
-    pub(super) version: Version,
+pub(crate) struct Item {
+    pub(crate) version: Version,
     pub(super) content: Content,
+    /// The place at which a flush has put the row's value.
+    written_at: Cell<Option<Place>>,
 }
 
 impl Item {
-    pub(super) fn row(&self) -> Option<&Row> {
+    pub(super) fn new(version: Version, content: Content) -> Item {
+        Item { version, content, written_at: Cell::new(None) }
+    }
+
+    /// Returns the place of the row's value, if that is known to have been put into a file.
+    pub(crate) fn place(&self) -> Option<Place> {
+        self.written_at.get().or_else(|| Place::of(self.row()?))
+    }
+
+    /// Records where a flush puts the row's value. If the flush fails, the next one that has the row replaces this.
+    pub(crate) fn set_place(&self, place: Option<Place>) {
+        self.written_at.set(place);
+    }
+
+    pub(crate) fn row(&self) -> Option<&Row> {
         self.content.row()
     }
 }

@@ -23,7 +23,7 @@ impl Load {
     pub(super) fn new(version: Version, rows: Vec<(Key, Row)>) -> Load {
         assert!(!rows.is_empty(), "a load has no rows");
         let data_bytes = rows.iter().map(|(key, row)| key.0.len() + row.value.0.len()).sum();
-        let item = |version, row| Item { version, content: Content::Row(row) };
+        let item = |version, row| Item::new(version, Content::Row(row));
         let chain = |(key, row)| (key, [item(Version::ZERO, None), item(version, Some(row))]);
         Load { chains: rows.into_iter().map(chain).collect(), data_bytes }
     }

@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use plinth_store::data_files::FILES;
 use plinth_store::{Direction, Table};
 use plinth_types::{Key, KeyRange, Mutation, Version};
 
 use super::Window;
 use super::chains::at;
 use crate::tables::{SCAN, VALUES};
+use crate::value_files::Place;
 use crate::value_keys;
 
 /// The rows and bytes that the first fetch for a range clear reads.
@@ -63,6 +65,9 @@ impl Window {
             return lookups.push((table, Lookup::Row(key.clone())));
         };
         if let Some(stub) = at(chain, version).flatten().filter(|row| row.is_value_omitted()) {
+            if let Some(place) = Place::of(stub) {
+                return lookups.push((FILES, Lookup::Row(Key(place.extent(stub).key()))));
+            }
             let (key, stored) = (key.as_bytes(), value_keys::version_of(key.as_bytes(), stub));
             let places = [value_keys::versioned(key, stored), value_keys::unversioned(key)];
             lookups.extend(places.map(|place| (VALUES, Lookup::Row(Key(place)))));

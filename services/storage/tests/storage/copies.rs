@@ -6,6 +6,7 @@ use std::sync::atomic::AtomicU64;
 
 use futures::future::BoxFuture;
 use plinth_api::storage::{HistoryLimits, PageRequest};
+use plinth_runtime::Random as _;
 use plinth_storage::copy::{Copying, PageFault, PageHeader, StoredPage};
 use plinth_storage::history::archive::backfill::PeriodWriter;
 use plinth_storage::history::archive::{Archive, Retention};
@@ -16,7 +17,7 @@ use plinth_store::{Batch, Direction, DiskDelays, Durability, SimulatedDisk, Stor
 use plinth_types::{Epoch, Key, KeyRange, KeyRow, Mutation, StoreId, Version};
 use proptest::prelude::*;
 
-use crate::model::{Replica, Seeded, mutation, rows};
+use crate::model::{NO_SPACE, Replica, Seeded, mutation, rows};
 use crate::truth::{TAG, Truth, keys};
 
 const SOURCES: [StoreId; 2] = [StoreId(1), StoreId(2)];
@@ -49,6 +50,8 @@ enum Op {
     Convert(usize),
     /// A source gives a page of history of about so many bytes.
     History(usize, usize),
+    /// A source or the newcomer runs a round of the reclaimer.
+    Reclaim(usize),
 }
 
 fn op() -> impl Strategy<Value = Op> {
@@ -65,6 +68,7 @@ fn op() -> impl Strategy<Value = Op> {
         1 => Just(Op::Again),
         4 => (0..3_usize).prop_map(Op::Convert),
         8 => (0..2_usize, 0..900_usize).prop_map(|(source, bytes)| Op::History(source, bytes)),
+        4 => (0..3_usize).prop_map(Op::Reclaim),
     ]
 }
 
@@ -92,7 +96,10 @@ impl Newcomer {
         truth: &Truth,
         with_versions: bool,
     ) -> Newcomer {
-        let replica = Replica::open(disk).await;
+        let mut replica = Replica::open(disk).await;
+        if with_versions && random.next_u64().is_multiple_of(2) {
+            replica.use_files();
+        }
         let mut newcomer = Newcomer { replica, page: None, random, with_versions, period: None };
         newcomer.check_disk(truth);
         if newcomer.replica.stream.copy().is_none()
@@ -271,11 +278,14 @@ fn give(index: usize, source: &Replica, request: &PageRequest) -> Result<StoredP
     Ok(page)
 }
 
-/// Makes an empty source's history refer to large values, as at format level 17.
-async fn use_references(source: &mut Replica) {
+/// Makes an empty source's history refer to large values, as at format level 17 or 24.
+async fn use_references(source: &mut Replica, uses_files: bool) {
     source.convert().await;
     source.flushed().await;
     source.store.use_versions();
+    if uses_files {
+        source.use_files();
+    }
 }
 
 /// Returns two members that have one key on their disks, and the log that they follow.
@@ -288,7 +298,7 @@ async fn team(disks: [SimulatedDisk; 2], seed: u64, with_versions: bool) -> ([Re
     for source in &mut sources {
         source.assign(truth.generation);
         if with_versions && seed % 4 < 2 {
-            use_references(source).await;
+            use_references(source, seed % 16 >= 4).await;
         }
     }
 
@@ -350,6 +360,9 @@ async fn run(ops: Vec<Op>, seed: u64, with_versions: bool) {
                 replica.flushed().await;
             }
             Op::Convert(_) => {}
+            Op::Reclaim(index) => {
+                sources.get_mut(index).unwrap_or(&mut newcomer.replica).reclaim(NO_SPACE).await;
+            }
             Op::Again => {
                 newcomer.paged().await;
                 newcomer.replica.stream.begin_copy(ranges(), with_versions);

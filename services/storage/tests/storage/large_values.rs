@@ -13,16 +13,16 @@ use crate::service::{new_disk, set};
 use crate::truth::{TAG, Truth};
 
 const VALUE_BYTES: usize = 100_000;
-const BUDGET: RowBudget = RowBudget::of(usize::MAX);
+pub(crate) const BUDGET: RowBudget = RowBudget::of(usize::MAX);
 
-struct Cluster {
+pub(crate) struct Cluster {
     truth: Truth,
-    replica: Replica,
-    history: HistoryLimits,
+    pub(crate) replica: Replica,
+    pub(crate) history: HistoryLimits,
 }
 
 impl Cluster {
-    async fn new(history_ms: u64) -> Cluster {
+    pub(crate) async fn new(history_ms: u64) -> Cluster {
         let truth = Truth { row_fields_from: 0, ..Truth::new() };
         let mut replica = Replica::open(new_disk()).await;
         replica.assign(truth.generation);
@@ -33,7 +33,7 @@ impl Cluster {
     }
 
     /// Applies a transaction, and returns its flush. The rows then leave the window.
-    fn apply(&mut self, mutations: Vec<Mutation>, mut budget: RowBudget) -> Batch {
+    pub(crate) fn apply(&mut self, mutations: Vec<Mutation>, mut budget: RowBudget) -> Batch {
         // The model of the data knows no restores, so the mutations go straight into the entry.
         self.truth.append(set("other", ""));
         let mut entry = self.truth.log.pop().unwrap();
@@ -50,14 +50,14 @@ impl Cluster {
     }
 
     /// Returns the bytes that the transaction's flush has written.
-    async fn commit(&mut self, mutations: Vec<Mutation>) -> usize {
+    pub(crate) async fn commit(&mut self, mutations: Vec<Mutation>) -> usize {
         let batch = self.apply(mutations, BUDGET);
         let bytes = batch.0.iter().map(Change::size).sum();
         self.replica.store.write(batch, Durability::Synced).await.unwrap();
         bytes
     }
 
-    async fn stored_values(&mut self) -> usize {
+    pub(crate) async fn stored_values(&mut self) -> usize {
         while self.replica.collect(3).await {}
         self.replica.check_values();
         let rows = self.replica.store.scan(VALUES, b"", None, Direction::Forward, usize::MAX);

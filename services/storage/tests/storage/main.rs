@@ -22,4 +22,5 @@ mod service;
 mod statistics;
 mod succession;
 mod truth;
+mod value_files;
 mod watches;

@@ -1,16 +1,17 @@
 //! A stream on a disk that loses power, against a full copy of the data at every version.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use plinth_api::log::Generation;
 use plinth_api::storage::{HistoryLimits, RangeContent, RangeRead, RangeRows};
-use plinth_runtime::Random;
+use plinth_runtime::{Random, Runtime};
 use plinth_storage::Refusal;
 use plinth_storage::compat::row_store::RowStore;
 use plinth_storage::copy::Copying;
@@ -19,10 +20,12 @@ use plinth_storage::history::summarizer::Summarizer;
 use plinth_storage::large_values::ValueStore;
 use plinth_storage::large_values::garbage::{self, Garbage};
 use plinth_storage::page::RangePage;
+use plinth_storage::reclaimer::{Reclaimer, Round, Space};
 use plinth_storage::records::{self, Position, TABLES};
 use plinth_storage::row;
 use plinth_storage::stream::{Stream, Unusable, Urgency};
 use plinth_storage::tables::{HEADERS, VALUES};
+use plinth_storage::value_files::{FileLimits, PLACE_BYTES, Place};
 use plinth_storage::value_keys::{STAMPS, UNVERSIONED, VERSIONED};
 use plinth_storage::window::RowBudget;
 use plinth_store::{
@@ -30,15 +33,20 @@ use plinth_store::{
     SimulatedDisk, Store, StoreError, Table,
 };
 use plinth_types::{
-    AtomicOp, Epoch, Key, KeyRange, KeyRow, LeaseId, Mutation, Row, VERSIONS_SINCE, Value, Version,
+    AtomicOp, Epoch, Key, KeyRange, KeyRow, LeaseId, Mutation, VERSIONS_SINCE, Value, Version,
 };
 use proptest::prelude::*;
 
 use crate::truth::{Data, KEYS, TAG, Truth, generation, keys};
 
 const WINDOW: u64 = 40;
-/// Values have up to a few bytes, so rows often change between the two ways of storing them.
+/// Values have up to a few bytes, so rows often change between the three ways of storing them.
 const INLINE_BYTES: usize = 1;
+const VALUE_LENGTHS: [usize; 4] = [1, 2, PLACE_BYTES + 1, PLACE_BYTES + 4];
+/// A file has two or three values.
+const FILE_LIMITS: FileLimits = FileLimits { value_bytes: 0, file_bytes: 60 };
+/// Makes the reclaimer move values as readily as it can.
+pub(crate) const NO_SPACE: Space = Space { spare_bytes: 0, history_bytes: u64::MAX };
 /// What is kept of what a version replaces, from one to the next: nothing, two keys, everything.
 const ROOMS: [usize; 3] = [0, 2, usize::MAX];
 /// A pull of this many entries stops after the first transaction of a batch.
@@ -127,10 +135,12 @@ enum Op {
     Convert,
     /// So many milliseconds pass.
     Wait(u64),
-    /// The cluster reaches format level 17.
+    /// The cluster reaches format level 17, or else 24.
     Raise,
     /// Up to so many replaced values are deleted.
     Collect(usize),
+    /// A round of the reclaimer. If it takes longer than so many milliseconds, the machine loses power.
+    Reclaim(u64),
 }
 
 fn key() -> impl Strategy<Value = Key> {
@@ -139,7 +149,7 @@ fn key() -> impl Strategy<Value = Key> {
 
 pub(crate) fn mutation() -> impl Strategy<Value = Mutation> {
     prop_oneof![
-        4 => (key(), any::<u8>(), 1..3_usize).prop_map(|(key, byte, length)| Mutation::Set { key, value: vec![byte; length].into() }),
+        4 => (key(), any::<u8>(), prop::sample::select(&VALUE_LENGTHS[..])).prop_map(|(key, byte, length)| Mutation::Set { key, value: vec![byte; length].into() }),
         1 => (key(), 1..3_u128).prop_map(|(key, id)| Mutation::SetLeased { key, value: "l".into(), lease: LeaseId(id) }),
         1 => (key(), 1..3_u128).prop_map(|(key, id)| Mutation::Set { key: key.lease_row(), value: LeaseId(id).to_value() }),
         1 => (key(), 1..3_u128).prop_map(|(key, id)| Mutation::ClearLeased { key, lease: LeaseId(id) }),
@@ -165,6 +175,7 @@ fn op() -> impl Strategy<Value = Op> {
         1 => (0..700_u64).prop_map(Op::Wait),
         1 => Just(Op::Raise),
         2 => (1..4_usize).prop_map(Op::Collect),
+        4 => (0..40_u64).prop_map(Op::Reclaim),
     ]
 }
 
@@ -185,6 +196,8 @@ impl Random for Seeded {
 pub(crate) struct Replica {
     pub(crate) disk: SimulatedDisk,
     pub(crate) store: Arc<ValueStore>,
+    reclaimer: Reclaimer,
+    uses_files: bool,
     now_ms: u64,
     /// The end of the last range of history that has expired.
     expired_to: Bytes,
@@ -212,6 +225,8 @@ impl Replica {
         stream.key_counter_mut().set_small_blocks(true);
         Replica {
             disk,
+            reclaimer: Reclaimer::new(Arc::clone(&store), Runtime::real()),
+            uses_files: false,
             store,
             stream,
             writing: None,
@@ -219,6 +234,43 @@ impl Replica {
             expired_to: Bytes::new(),
             is_converting: false,
         }
+    }
+
+    /// Stores values as format level 24 does, once the rows are converted.
+    pub(crate) fn use_files(&mut self) {
+        self.store.use_versions();
+        self.store.files().enable(FILE_LIMITS);
+        self.uses_files = true;
+    }
+
+    /// Runs a round of the reclaimer, which waits for no transaction.
+    pub(crate) async fn reclaim(&mut self, space: Space) -> Round {
+        let released = self.reclaimer.release(&mut [&mut self.stream], Duration::ZERO);
+        self.reclaimer.run(released, space).await.unwrap()
+    }
+
+    /// Returns the value files into which stubs point.
+    pub(crate) fn live_files(&self) -> BTreeSet<u32> {
+        let rows = self.store.scan(HEADERS, b"", None, Direction::Forward, usize::MAX).unwrap();
+        let place = |(_, stored)| Place::of(&row::decode(stored).unwrap());
+        rows.into_iter().filter_map(place).map(Place::file).collect()
+    }
+
+    async fn lose_power(self, truth: &Truth, random: &Seeded) -> Replica {
+        let promised = self.stream.durable();
+        let floor = self.stream.archive().floor();
+        self.disk.power_loss(random);
+        let mut replica = Replica { now_ms: self.now_ms, ..Replica::open(self.disk.clone()).await };
+        if self.uses_files {
+            replica.use_files();
+        }
+
+        assert!(replica.stream.archive().floor() <= floor, "history survives");
+        let Position { version, .. } = replica.stream.durable();
+        assert!(version >= promised.version, "what was durable stays");
+        replica.assign(truth.generation);
+        replica.check_reads(truth.at(version), version);
+        replica
     }
 
     pub(crate) fn assign(&mut self, generation: Generation) {
@@ -351,7 +403,7 @@ impl Replica {
         if garbage::queues(&*self.store).unwrap().is_empty() {
             assert_eq!(
                 values(VERSIONED) + values(UNVERSIONED),
-                stubs.filter(Row::is_value_omitted).count()
+                stubs.filter(|row| row.is_value_omitted() && Place::of(row).is_none()).count()
             );
         }
     }
@@ -421,8 +473,10 @@ async fn run(ops: Vec<Op>, seed: u64, row_fields_from: u64) {
         replica.convert().await;
         replica.flushed().await;
     }
-    if seed.is_multiple_of(4) {
-        replica.store.use_versions();
+    match seed % 8 {
+        0 => replica.store.use_versions(),
+        2 | 4 => replica.use_files(),
+        _ => {}
     }
     for op in ops {
         match op {
@@ -438,20 +492,17 @@ async fn run(ops: Vec<Op>, seed: u64, row_fields_from: u64) {
                 }
             }
             Op::Convert => replica.convert().await,
+            Op::Raise if replica.store.is_versioned() => replica.use_files(),
             Op::Raise => replica.store.use_versions(),
             Op::Collect(limit) => drop(replica.collect(limit).await),
             Op::Wait(ms) => replica.now_ms += ms,
-            Op::PowerLoss => {
-                let (promised, now_ms) = (replica.stream.durable(), replica.now_ms);
-                let floor = replica.stream.archive().floor();
-                replica.disk.power_loss(&*random);
-                replica = Replica { now_ms, ..Replica::open(replica.disk.clone()).await };
-                assert!(replica.stream.archive().floor() <= floor, "history survives");
-                let Position { version, .. } = replica.stream.durable();
-                assert!(version >= promised.version, "what was durable stays");
-                replica.assign(truth.generation);
-                replica.check_reads(truth.at(version), version);
+            Op::Reclaim(ms) => {
+                let round = replica.reclaim(NO_SPACE);
+                if tokio::time::timeout(Duration::from_millis(ms), round).await.is_err() {
+                    replica = replica.lose_power(&truth, &random).await;
+                }
             }
+            Op::PowerLoss => replica = replica.lose_power(&truth, &random).await,
         }
         replica.check(&truth);
     }
@@ -478,6 +529,15 @@ async fn run(ops: Vec<Op>, seed: u64, row_fields_from: u64) {
     replica.flushed().await;
     while replica.collect(2).await {}
     assert_eq!(garbage::queues(&*replica.store).unwrap(), BTreeMap::new());
+    let ample = Space { spare_bytes: u64::MAX, ..NO_SPACE };
+    for round in 0.. {
+        assert!(round < 10, "the reclaimer does not come to rest");
+        if replica.reclaim(ample).await.is_finished {
+            break;
+        }
+    }
+    let files = replica.store.rows().stored().data_files();
+    assert!(files.len() <= replica.live_files().len() + 2, "only the unsealed files may be unused");
     replica.check(&truth);
 
     let disk = replica.disk.clone();

@@ -129,7 +129,9 @@ async fn damaged_history_comes_from_another_member_or_is_left_out() {
     let (first, disk) = (generation(1, Version::ZERO), new_disk());
     let log = start_log(first).await;
     let member = assignment(first, &[&log]);
-    let damaged = start_assigned(&disk, limits(), &member).await;
+    // With the values in the chunks, there are enough chunks to damage one in the middle.
+    let inline = Limits { filed_bytes: usize::MAX, ..limits() };
+    let damaged = start_assigned(&disk, inline, &member).await;
     let intact = start_assigned(&new_disk(), limits(), &member).await;
     let versions = ["1", "2"].map(|value| log.push(USER, set_all("key ", &value.repeat(500))));
     settle(&log, &damaged, &[0, 1]).await;

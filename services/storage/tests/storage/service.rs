@@ -95,9 +95,18 @@ pub(crate) async fn start_assigned(
     limits: Limits,
     assignment: &Assignment,
 ) -> Running {
+    start_at_level(disk, limits, assignment, plinth_system_config::FORMAT_LEVEL).await
+}
+
+pub(crate) async fn start_at_level(
+    disk: &SimulatedDisk,
+    limits: Limits,
+    assignment: &Assignment,
+    format_level: u32,
+) -> Running {
     let storage = start_with(disk, limits).await;
     let mut recorded = recorded(assignment.epoch.0, 1);
-    recorded.config.format_level = plinth_system_config::FORMAT_LEVEL;
+    recorded.config.format_level = format_level;
     storage
         .ask(
             KEEP,

@@ -8,6 +8,7 @@ use plinth_runtime::Random;
 use plinth_storage::tables::{USER, VALUES};
 use plinth_storage::value_keys::STAMPS;
 use plinth_store::DiskDelays;
+use plinth_store::data_files::FILES;
 use plinth_types::{NodeId, ServiceKind, ServiceRef};
 use turmoil::Sim;
 
@@ -170,7 +171,7 @@ impl Nemesis {
             cluster.put_back(storage, &intact);
             let random = InValues { random: &*self.random, draws: AtomicU32::new(0) };
             let (table, first, _) = node.disk.corrupt_block(&store, &random, noticed)?;
-            if table == USER || (table == VALUES && !first.starts_with(STAMPS)) {
+            if table == USER || table == FILES || (table == VALUES && !first.starts_with(STAMPS)) {
                 return Some(());
             }
         }

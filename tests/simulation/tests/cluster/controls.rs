@@ -153,6 +153,12 @@ controls! {
         a_storage_that_deletes_values_which_its_history_needs:
             "storage.collects_early" by ["replicas_are_identical"];
     }
+    value_files {
+        a_storage_that_writes_rows_before_their_values:
+            "storage.rows_before_values" by ["replicas_are_identical"];
+        a_storage_that_removes_files_which_its_history_needs:
+            "storage.removes_files_early" by ["replicas_are_identical"];
+    }
     counts {
         a_storage_whose_known_counts_ignore_deletions: "storage.counts_deleted_keys" by ["model: "];
     }

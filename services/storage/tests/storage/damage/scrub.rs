@@ -5,21 +5,25 @@ use std::path::Path;
 use bytes::Bytes;
 use plinth_api::ErrorCode;
 use plinth_api::check::{SCRUB, ScrubRequest};
-use plinth_api::storage::{ASSIGN, Assignment, HistoryLimits};
+use plinth_api::storage::{ASSIGN, Assignment, HistoryLimits, READ};
 use plinth_storage::Limits;
 use plinth_storage::tables::{META, TABLES, VALUES};
 use plinth_storage::value_keys::{STAMPS, VERSIONED};
 use plinth_store::{Batch, Direction, Disk as _, Durability, SimulatedDisk, Table};
+use plinth_system_config::{FORMAT_LEVEL, Feature};
 use plinth_types::{Epoch, Mutation, Version};
 
 use crate::fixture::{Log, generation};
-use crate::service::{Running, USER, assignment, new_disk, set, start_assigned, start_with};
+use crate::service::{Running, USER, assignment, new_disk, read, set, start_at_level, start_with};
 
 const STORE: &str = "/data/storage-1/store";
+const LONG: HistoryLimits = HistoryLimits { ms: 300_000, bytes: 1 << 30 };
+/// The last format level at which values are in chunks and in the table of values.
+const WITHOUT_FILES: u32 = Feature::HistoryFiles.level() - 1;
 
 /// Makes each step end after one chunk or value.
 fn limits() -> Limits {
-    Limits { scrub_bytes: 1, ..Limits::default() }
+    Limits { scrub_bytes: 1, value_file_bytes: 10_000, ..Limits::default() }
 }
 
 async fn commit(log: &Log, storage: &Running, mutations: Vec<Mutation>) -> Version {
@@ -40,12 +44,12 @@ fn transaction(number: u8) -> Vec<Mutation> {
         .collect()
 }
 
-async fn start(history: HistoryLimits) -> (SimulatedDisk, Log, Assignment, Running) {
+async fn start(history: HistoryLimits, level: u32) -> (SimulatedDisk, Log, Assignment, Running) {
     let (disk, first) = (new_disk(), generation(1, Version::ZERO));
     let log = Log::start("log-1@node-1", first).await;
     log.held.send_modify(|held| held.row_fields = true);
     let assigned = Assignment { history, ..assignment(first, &[&log]) };
-    let storage = start_assigned(&disk, limits(), &assigned).await;
+    let storage = start_at_level(&disk, limits(), &assigned, level).await;
     commit(&log, &storage, set("a", "the rows are converted meanwhile")).await;
     (disk, log, assigned, storage)
 }
@@ -70,7 +74,7 @@ enum Harm {
 
 /// Harms one of the rows with a prefix, and expects the next pass to find that.
 async fn expect_damage(table: Table, prefix: &[u8], position: usize, harm: Harm) {
-    let (disk, log, assigned, storage) = start(HistoryLimits { ms: 300_000, bytes: 1 << 30 }).await;
+    let (disk, log, assigned, storage) = start(LONG, WITHOUT_FILES).await;
     for number in 0..3 {
         commit(&log, &storage, transaction(number)).await;
     }
@@ -122,6 +126,30 @@ async fn a_missing_or_damaged_value_that_only_the_history_refers_to_is_found() {
 }
 
 #[tokio::test]
+async fn a_missing_file_that_only_the_history_refers_to_is_found_and_harms_no_row() {
+    let (disk, log, assigned, storage) = start(LONG, FORMAT_LEVEL).await;
+    for number in 0..3 {
+        commit(&log, &storage, transaction(number)).await;
+    }
+    scrub(&storage, 1).await.unwrap();
+    drop(storage);
+    disk.process_crash();
+
+    let mut batch = Batch::new();
+    batch.remove_file(1);
+    let store = disk.open(Path::new(STORE), &TABLES).await.unwrap();
+    store.write(batch, Durability::Synced).await.unwrap();
+    drop(store);
+
+    let storage = start_with(&disk, limits()).await;
+    storage.ask(ASSIGN, &assigned).await.unwrap();
+    assert_eq!(scrub(&storage, 2).await, Err(ErrorCode::Damaged));
+    let version = commit(&log, &storage, set("b", "1")).await;
+    let response = storage.ask(READ, &read(1, version, &["large"])).await.unwrap();
+    assert_eq!(response.values, [Some(vec![2; 5_000].into())]);
+}
+
+#[tokio::test]
 async fn damage_in_stamps_and_queues_is_found() {
     tokio::join!(
         expect_damage(VALUES, STAMPS, 0, Harm::Garble),
@@ -131,7 +159,8 @@ async fn damage_in_stamps_and_queues_is_found() {
 
 #[tokio::test]
 async fn history_that_expires_during_a_pass_is_no_damage() {
-    let (_disk, log, _, storage) = start(HistoryLimits { ms: 300_000, bytes: 60_000 }).await;
+    let (_disk, log, _, storage) =
+        start(HistoryLimits { ms: 300_000, bytes: 60_000 }, FORMAT_LEVEL).await;
     let writes = async {
         let first = commit(&log, &storage, transaction(0)).await;
         for number in 1..12 {

@@ -1,0 +1,179 @@
+//! A store's [data files](plinth_store::data_files), named like `000007.data`. Only the kernel's page cache holds their bytes.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use foldhash::HashMap;
+use plinth_store::StoreError;
+use plinth_store::data_files::Extent;
+
+use crate::files;
+
+const SUFFIX: &str = ".data";
+/// Neighbouring appends are written together, up to about this size.
+const WRITE_BYTES: usize = 256 << 10;
+
+pub(crate) struct DataFiles {
+    directory: PathBuf,
+    /// The maximum number of files that stay open for reading.
+    open_limit: usize,
+    /// Never held during a call to the file system.
+    catalog: Mutex<Catalog>,
+}
+
+#[derive(Default)]
+struct Catalog {
+    lengths: BTreeMap<u32, u64>,
+    open: HashMap<u32, Arc<File>>,
+    /// The keys of `open`, oldest first.
+    opened: VecDeque<u32>,
+    appended_bytes: u64,
+}
+
+/// Appends that are written, and not yet durable.
+pub(crate) struct Unsynced(Vec<File>);
+
+impl DataFiles {
+    pub(crate) fn open(directory: &Path, open_limit: usize) -> Result<DataFiles, StoreError> {
+        let mut catalog = Catalog::default();
+        for name in files::list(directory)? {
+            let Some(Ok(number)) = name.strip_suffix(SUFFIX).map(str::parse) else { continue };
+            let path = directory.join(name);
+            let metadata = fs::metadata(&path).map_err(|error| files::failed(&path, &error))?;
+            catalog.lengths.insert(number, metadata.len());
+        }
+        Ok(DataFiles { directory: directory.to_owned(), open_limit, catalog: Mutex::new(catalog) })
+    }
+
+    fn catalog(&self) -> MutexGuard<'_, Catalog> {
+        self.catalog.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn path(&self, number: u32) -> PathBuf {
+        self.directory.join(format!("{number:06}{SUFFIX}"))
+    }
+
+    pub(crate) fn lengths(&self) -> BTreeMap<u32, u64> {
+        self.catalog().lengths.clone()
+    }
+
+    pub(crate) fn appended_bytes(&self) -> u64 {
+        self.catalog().appended_bytes
+    }
+
+    /// Reads without waiting for the disk.
+    pub(crate) fn read_cached(&self, extent: Extent) -> Result<Bytes, StoreError> {
+        let file = self.catalog().open.get(&extent.file).cloned().ok_or(StoreError::NotCached)?;
+        let mut bytes = vec![0; extent.length as usize];
+        if plinth_os::read_cached(&file, &mut bytes, extent.offset.into()) {
+            Ok(bytes.into())
+        } else {
+            Err(StoreError::NotCached)
+        }
+    }
+
+    /// Returns `None` if the file does not exist. Blocks.
+    pub(crate) fn read(&self, extent: Extent) -> Result<Option<Bytes>, StoreError> {
+        let read = self.for_reading(extent.file).and_then(|file| {
+            let mut bytes = vec![0; extent.length as usize];
+            file.read_exact_at(&mut bytes, extent.offset.into())?;
+            Ok(bytes)
+        });
+        match read {
+            Ok(bytes) => Ok(Some(bytes.into())),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => Err(StoreError::Corrupt {
+                path: self.path(extent.file).display().to_string(),
+                detail: format!("it ends before byte {}", extent.end()),
+            }),
+            Err(error) => Err(files::failed(&self.path(extent.file), &error)),
+        }
+    }
+
+    fn for_reading(&self, number: u32) -> io::Result<Arc<File>> {
+        if let Some(file) = self.catalog().open.get(&number) {
+            return Ok(Arc::clone(file));
+        }
+        let file = Arc::new(File::open(self.path(number))?);
+
+        // If the file was removed meanwhile, a descriptor would keep its space.
+        let mut catalog = self.catalog();
+        if catalog.lengths.contains_key(&number) && !catalog.open.contains_key(&number) {
+            catalog.open.insert(number, Arc::clone(&file));
+            catalog.opened.push_back(number);
+        }
+        let mut evicted = None;
+        if catalog.opened.len() > self.open_limit {
+            evicted = catalog.opened.pop_front().and_then(|oldest| catalog.open.remove(&oldest));
+        }
+        drop(catalog);
+        drop(evicted);
+        Ok(file)
+    }
+
+    /// Writes appends, which must be in the order of files and offsets. A failure spoils no earlier bytes.
+    pub(crate) fn write(&self, appends: &[(Extent, &Bytes)]) -> Result<Unsynced, StoreError> {
+        let mut written = Vec::new();
+        for of_file in appends.chunk_by(|(a, _), (b, _)| a.file == b.file) {
+            let number = of_file[0].0.file;
+            let file = self.write_file(number, of_file);
+            written.push(file.map_err(|error| files::failed(&self.path(number), &error))?);
+        }
+        Ok(Unsynced(written))
+    }
+
+    fn write_file(&self, number: u32, appends: &[(Extent, &Bytes)]) -> io::Result<File> {
+        let is_new = !self.catalog().lengths.contains_key(&number);
+        let file =
+            File::options().write(true).create(is_new).truncate(false).open(self.path(number))?;
+        if is_new {
+            files::sync_directory(&self.directory)?;
+        }
+
+        // The length is recorded first, so that the file is listed even if the write fails.
+        let mut catalog = self.catalog();
+        for (extent, _) in appends {
+            let length = catalog.lengths.entry(number).or_default();
+            *length = extent.end().max(*length);
+            catalog.appended_bytes += u64::from(extent.length);
+        }
+        drop(catalog);
+
+        let mut buffer = Vec::new();
+        for (index, (extent, bytes)) in appends.iter().enumerate() {
+            buffer.extend_from_slice(bytes);
+            let next_offset = appends.get(index + 1).map(|(next, _)| u64::from(next.offset));
+            if next_offset != Some(extent.end()) || buffer.len() >= WRITE_BYTES {
+                file.write_all_at(&buffer, extent.end() - buffer.len() as u64)?;
+                buffer.clear();
+            }
+        }
+        Ok(file)
+    }
+
+    pub(crate) fn remove(&self, number: u32) -> Result<(), StoreError> {
+        let mut catalog = self.catalog();
+        catalog.lengths.remove(&number);
+        catalog.opened.retain(|opened| *opened != number);
+        let descriptor = catalog.open.remove(&number);
+        drop(catalog);
+        drop(descriptor);
+
+        let path = self.path(number);
+        match fs::remove_file(&path) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(files::failed(&path, &error)),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Unsynced {
+    pub(crate) fn sync(self) -> io::Result<()> {
+        self.0.iter().try_for_each(File::sync_data)
+    }
+}

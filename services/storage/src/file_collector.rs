@@ -1,0 +1,108 @@
+//! Runs the rounds of the [reclaimer](crate::reclaimer), one at a time, while it has work.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use plinth_service::Exit;
+use plinth_store::StoreError;
+use tokio::time::Instant;
+
+use crate::background::InFlight;
+use crate::collector::{CHECK_INTERVAL, DAMAGE_PAUSE, reader_delay};
+use crate::env::{Env, disk_failed};
+use crate::reclaimer::{Reclaimer, Round, Space};
+use crate::retention;
+use crate::shards::Shards;
+
+/// The pause after a round is at least this many times as long as its search of the history, which grows with the shards.
+const PAUSE_FACTOR: u32 = 50;
+/// Bounds that pause after a search that was slow for another reason.
+const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+
+pub(crate) struct FileCollector {
+    env: Arc<Env>,
+    /// `None` while a round has it.
+    reclaimer: Option<Reclaimer>,
+    /// The time of the next round. `None` while there is no work, so that an idle storage sleeps.
+    due: Option<Instant>,
+    round: InFlight<Box<FinishedRound>>,
+}
+
+/// A round that has finished.
+pub(crate) struct FinishedRound(Reclaimer, Result<Round, StoreError>);
+
+impl FileCollector {
+    pub(crate) fn new(env: Arc<Env>) -> FileCollector {
+        let reclaimer = Reclaimer::new(Arc::clone(&env.store), env.runtime().clone());
+        FileCollector { env, reclaimer: Some(reclaimer), due: None, round: InFlight::new() }
+    }
+
+    /// Makes a round due if rows have been written since the last census.
+    pub(crate) fn schedule(&mut self) {
+        let files = self.env.store.files();
+        if self.due.is_none()
+            && self.reclaimer.is_some()
+            && files.written_bytes().is_some()
+            && files.limits().is_some()
+        {
+            self.due = Some(Instant::now() + CHECK_INTERVAL);
+        }
+    }
+
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        self.due
+    }
+
+    pub(crate) fn on_timer(&mut self, shards: &mut Shards, now: Instant) {
+        if self.due.take_if(|due| *due <= now).is_none() {
+            return;
+        }
+        let Some(mut reclaimer) = self.reclaimer.take() else { return };
+
+        // One large transaction can exceed the limit of the history for a while. Without an assignment, no limit is known.
+        let spare_bytes = retention::spare_bytes(&self.env);
+        let kept_bytes: u64 = shards.streams().map(|stream| stream.archive().bytes()).sum();
+        let history_bytes = match shards.orders().tags() {
+            [] => u64::MAX,
+            _ => shards.orders().history().bytes.min(spare_bytes).max(kept_bytes),
+        };
+
+        let delay = reader_delay(shards);
+        let released = reclaimer.release(&mut shards.streams_mut().collect::<Vec<_>>(), delay);
+        self.round.push(async move {
+            let result = reclaimer.run(released, Space { spare_bytes, history_bytes }).await;
+            Box::new(FinishedRound(reclaimer, result))
+        });
+    }
+
+    pub(crate) async fn finished(&mut self) -> Box<FinishedRound> {
+        self.round.next().await
+    }
+
+    pub(crate) fn finish(&mut self, shards: &mut Shards, round: FinishedRound) -> Result<(), Exit> {
+        let FinishedRound(reclaimer, result) = round;
+        self.reclaimer = Some(reclaimer);
+
+        let pause = match result {
+            Ok(Round { expiring, garbage_bytes, search_time, is_finished }) => {
+                self.env.meters.show_file_garbage(garbage_bytes);
+                for stream in shards.streams_mut() {
+                    let tag = stream.tag();
+                    stream.history_mut().expire_early(tag, &expiring);
+                }
+                let pause = (search_time * PAUSE_FACTOR).clamp(CHECK_INTERVAL, LONGEST_PAUSE);
+                (!is_finished).then_some(pause)
+            }
+            Err(StoreError::Full { .. }) => Some(CHECK_INTERVAL),
+            // The replica check deals with the damage.
+            Err(error @ StoreError::Corrupt { .. }) => {
+                tracing::warn!(%error, "cannot find the unused value files; retrying");
+                Some(DAMAGE_PAUSE)
+            }
+            Err(error) => return Err(disk_failed(&error)),
+        };
+        self.due = pause.map(|pause| Instant::now() + pause);
+        self.schedule();
+        Ok(())
+    }
+}

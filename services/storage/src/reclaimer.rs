@@ -1,0 +1,234 @@
+//! Frees the space of [value files](crate::value_files). It keeps no count on disk: a file is removed only once a search
+//! has found no reference to it, so neither a crash nor a range deletion can leak a file or lose a value.
+//!
+//! | references to a sealed file | end when | found by |
+//! |---|---|---|
+//! | stubs | their rows are replaced, or their values are moved to another file | a *census*, which scans all stubs |
+//! | rows that requests have fetched | their pins are dropped | a fence in each stream |
+//! | the window's replaced rows | they are flushed, and no transaction can read them | [`Reclaimer::release`] |
+//! | chunks | their segments expire | the segments' file entries |
+//!
+//! A reference passes only from one line to a later one, and they are searched in that order.
+
+mod census;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use plinth_runtime::Runtime;
+use plinth_store::{Batch, Durability, Store as _, StoreError};
+use plinth_types::{Tag, Version};
+use tokio::time::Instant;
+
+use self::census::Census;
+use crate::faults;
+use crate::history::{ReferredFiles, referred_files};
+use crate::large_values::ValueStore;
+use crate::pins::PinFence;
+use crate::stream::Stream;
+use crate::value_files::FileLimits;
+
+/// The time between two censuses is this many times that of a scan, unless much has been written.
+const CENSUS_PAUSE_FACTOR: u32 = 200;
+/// The same factor while space is short.
+const URGENT_PAUSE_FACTOR: u32 = 3;
+
+/// The space that a round may count on.
+#[derive(Clone, Copy, Debug)]
+pub struct Space {
+    /// The free bytes above the disk's reserve.
+    pub spare_bytes: u64,
+    /// The bytes that the history may take.
+    pub history_bytes: u64,
+}
+
+/// The result of a round.
+#[derive(Debug, Default)]
+pub struct Round {
+    /// The writers and names of the segments that must expire early, because they keep too much garbage on disk.
+    pub expiring: BTreeSet<(Tag, Version)>,
+    /// The bytes of the files that no current row needs, as of the last census.
+    pub garbage_bytes: u64,
+    /// The time that it took to search the history.
+    pub search_time: Duration,
+    /// True if another round would do nothing until a row is written.
+    pub is_finished: bool,
+}
+
+/// Files that one census has found without stubs.
+struct Emptied {
+    files: BTreeSet<u32>,
+    stage: Stage,
+}
+
+enum Stage {
+    Found,
+    /// Requests may hold stubs that they fetched before the census.
+    Fenced(Vec<PinFence>),
+    /// Only changes up to each tag's version refer to the files. Transactions may read below it until this time.
+    Waiting(BTreeMap<Tag, Version>, Instant),
+}
+
+/// The state of the search. A restart begins it again.
+pub struct Reclaimer {
+    store: Arc<ValueStore>,
+    runtime: Runtime,
+    census: Census,
+    counted_at: Instant,
+    emptied: Vec<Emptied>,
+}
+
+impl Reclaimer {
+    /// Creates a reclaimer that knows nothing of the files yet.
+    #[must_use]
+    pub fn new(store: Arc<ValueStore>, runtime: Runtime) -> Reclaimer {
+        let census = Census::default();
+        Reclaimer { store, runtime, census, counted_at: Instant::now(), emptied: Vec::new() }
+    }
+
+    /// Returns the emptied files that nothing in memory needs any more. Reads that would need them are refused from now on.
+    /// `streams` must be all of the store's, and `delay` must exceed the lifetime of a transaction.
+    pub fn release(&mut self, streams: &mut [&mut Stream], delay: Duration) -> BTreeSet<u32> {
+        let now = Instant::now();
+        let mut released = BTreeSet::new();
+        for Emptied { files, stage } in &mut self.emptied {
+            if matches!(stage, Stage::Found) {
+                *stage = Stage::Fenced(streams.iter_mut().map(|it| it.fence_pins()).collect());
+            }
+            if let Stage::Fenced(fences) = stage {
+                streams.iter_mut().for_each(|stream| stream.prune_pins());
+                if fences.iter().all(PinFence::is_passed) {
+                    let applied = streams.iter().map(|stream| (stream.tag(), stream.version()));
+                    *stage = Stage::Waiting(applied.collect(), now + delay);
+                }
+            }
+            if let Stage::Waiting(applied, until) = stage
+                && *until <= now
+            {
+                // On a quiet cluster, the window keeps its versions indefinitely.
+                for stream in streams.iter_mut() {
+                    let applied = applied.get(&stream.tag()).copied().unwrap_or_default();
+                    stream.refuse_reads_below(applied.min(stream.durable().version));
+                }
+                released.extend(files.iter().copied());
+            }
+        }
+
+        // The changes that await a flush have no file entries yet.
+        if !released.is_empty() {
+            for stream in streams {
+                for file in stream.window().replaced_files(stream.durable().version) {
+                    released.remove(&file);
+                }
+            }
+        }
+        released
+    }
+
+    /// Removes the files from the latest [`Reclaimer::release`] that no history refers to. Then takes a census if one is
+    /// due, which also moves the values out of the files that have the most garbage.
+    ///
+    /// # Errors
+    /// The disk fails or is full, or a stub or a file entry cannot be read.
+    pub async fn run(
+        &mut self,
+        released: BTreeSet<u32>,
+        space: Space,
+    ) -> Result<Round, StoreError> {
+        let Some(limits) = self.store.files().limits() else {
+            return Ok(Round { is_finished: true, ..Round::default() });
+        };
+
+        let began = Instant::now();
+        let store = Arc::clone(&self.store);
+        let mut referred = self.runtime.unblock(move || referred_files(&*store)).await?;
+        let search_time = began.elapsed();
+        faults::on_referred_files(&self.runtime, &mut referred);
+        self.remove(released, &referred).await?;
+
+        let sources =
+            self.census.sources(&referred, limits, self.move_budget(space, limits), space);
+        if self.is_census_due(&sources, limits, space) {
+            self.take_census(&sources, limits).await?;
+        }
+
+        Ok(Round {
+            expiring: self.census.expiring(&referred, limits, space),
+            garbage_bytes: self.census.garbage_bytes(),
+            search_time,
+            is_finished: self.emptied.is_empty()
+                && referred.is_empty()
+                && self.census.sources(&referred, limits, u64::MAX, space).is_empty(),
+        })
+    }
+
+    async fn remove(
+        &mut self,
+        mut files: BTreeSet<u32>,
+        referred: &ReferredFiles,
+    ) -> Result<(), StoreError> {
+        files.retain(|file| !referred.contains_key(file));
+        if files.is_empty() {
+            return Ok(());
+        }
+
+        // The store first syncs the writes that have ended the references.
+        let mut batch = Batch::new();
+        for &file in &files {
+            batch.remove_file(file);
+        }
+        self.store.rows().write(batch, Durability::Synced).await?;
+        self.runtime.mark("storage.removes_value_file");
+
+        self.census.forget(&files);
+        for emptied in &mut self.emptied {
+            emptied.files.retain(|file| !files.contains(file));
+        }
+        self.emptied.retain(|emptied| !emptied.files.is_empty());
+        Ok(())
+    }
+
+    /// Returns the bytes that may be moved now. A disk without spare space lends its reserve to one file at a time.
+    fn move_budget(&self, space: Space, limits: FileLimits) -> u64 {
+        let loan = if self.emptied.is_empty() { u64::from(limits.file_bytes) * 3 / 4 } else { 0 };
+        loan.max(space.spare_bytes / 2)
+    }
+
+    fn is_census_due(&self, sources: &BTreeSet<u32>, limits: FileLimits, space: Space) -> bool {
+        let written = self.store.files().written_bytes();
+        if written.is_none() && sources.is_empty() {
+            return false;
+        }
+
+        // A census costs little if it can free a good part of what it scans.
+        let gain = written.unwrap_or(0) + self.census.garbage_in(sources);
+        if gain >= (self.census.covered_bytes() / 4).max(limits.file_bytes.into()) {
+            return true;
+        }
+
+        // Deletions write next to nothing, so only time makes their garbage known.
+        let is_urgent = space.spare_bytes < self.census.covered_bytes() / 4;
+        let factor = if is_urgent { URGENT_PAUSE_FACTOR } else { CENSUS_PAUSE_FACTOR };
+        self.counted_at.elapsed() >= self.census.scan_time() * factor
+    }
+
+    async fn take_census(
+        &mut self,
+        sources: &BTreeSet<u32>,
+        limits: FileLimits,
+    ) -> Result<(), StoreError> {
+        let census = Census::take(&self.store, &self.runtime, sources, limits).await;
+        self.counted_at = Instant::now();
+        let files = self.store.files();
+        self.census = census.inspect_err(|_| files.note_write())?;
+
+        let mut emptied = self.census.files_without_stubs();
+        emptied.retain(|file| self.emptied.iter().all(|known| !known.files.contains(file)));
+        files.set_emptied(&emptied);
+        if !emptied.is_empty() {
+            self.emptied.push(Emptied { files: emptied, stage: Stage::Found });
+        }
+        Ok(())
+    }
+}

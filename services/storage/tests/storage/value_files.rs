@@ -1,0 +1,164 @@
+//! Value files from format level 24 on: each value is written once, and files go once nothing refers to them.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use plinth_storage::reclaimer::Space;
+use plinth_storage::tables::{Base as _, HEADERS, OnDisk, USER};
+use plinth_storage::value_files::FileLimits;
+use plinth_storage::window::RowBudget;
+use plinth_store::data_files::{FILES, FileChange};
+use plinth_store::{Batch, Durability, Reader as _, Store as _, StoreError};
+use plinth_types::{KeyRange, Mutation};
+
+use crate::large_values::{BUDGET, Cluster};
+use crate::service::set;
+
+const FILE_BYTES: u32 = 20_000;
+const AMPLE: Space = Space { spare_bytes: u64::MAX, history_bytes: u64::MAX };
+
+fn set_sized(key: &str, letter: &str, bytes: usize) -> Vec<Mutation> {
+    set(key, &letter.repeat(bytes))
+}
+
+impl Cluster {
+    async fn with_files(history_ms: u64) -> Cluster {
+        let cluster = Cluster::new(history_ms).await;
+        cluster.enable_files();
+        cluster
+    }
+
+    fn enable_files(&self) {
+        self.replica.store.files().enable(FileLimits { value_bytes: 256, file_bytes: FILE_BYTES });
+    }
+
+    fn file_bytes(&self) -> u64 {
+        self.replica.store.rows().stored().data_files().values().sum()
+    }
+
+    /// Runs enough rounds to seal a file, move its values, and remove it.
+    async fn reclaim(&mut self) {
+        for _ in 0..5 {
+            self.replica.reclaim(AMPLE).await;
+        }
+    }
+
+    fn value(&self, key: &str) -> Result<Vec<u8>, StoreError> {
+        let row = OnDisk { store: &*self.replica.store, table: USER }.get(key.as_bytes())?;
+        Ok(row.unwrap().value.as_bytes().to_vec())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_overwrite_writes_its_value_once_and_the_history_keeps_the_files() {
+    for bytes in [550, 2_000, 10_000] {
+        let mut cluster = Cluster::with_files(1_000).await;
+        for _ in 0..100 {
+            assert!(cluster.commit(set_sized("key", "a", bytes)).await < bytes + 450);
+        }
+        cluster.reclaim().await;
+        assert!(cluster.file_bytes() > 100 * bytes as u64);
+
+        cluster.history.ms = 0;
+        cluster.commit(set("small", "")).await;
+        cluster.reclaim().await;
+        assert!(cluster.file_bytes() <= u64::from(FILE_BYTES) + bytes as u64);
+        assert_eq!(cluster.value("key"), Ok(vec![b'a'; bytes]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn disk_use_levels_off_and_cold_values_are_moved_once() {
+    let mut cluster = Cluster::with_files(0).await;
+    let mut places = BTreeSet::new();
+    for round in 0..60 {
+        // Each file gets one value that is never replaced.
+        cluster.commit(set_sized(&format!("cold {round}"), "c", 1_000)).await;
+        for _ in 0..19 {
+            cluster.commit(set_sized("hot", "h", 1_000)).await;
+        }
+        cluster.replica.reclaim(AMPLE).await;
+
+        assert!(cluster.file_bytes() < round * 1_100 + 5 * u64::from(FILE_BYTES), "{round}");
+        places.insert(cluster.replica.store.get(HEADERS, b"cold 0").unwrap());
+    }
+    assert_eq!(places.len(), 2);
+    assert_eq!(cluster.value("cold 0"), Ok(vec![b'c'; 1_000]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_range_that_is_removed_unread_frees_its_files_and_the_values_of_level_23() {
+    let mut cluster = Cluster::new(0).await;
+    cluster.commit(set_sized("old", "o", 100_001)).await;
+    cluster.enable_files();
+    cluster.commit((0..99).flat_map(|it| set_sized(&format!("{it}"), "a", 3_000)).collect()).await;
+    assert_eq!(cluster.stored_values().await, 1);
+
+    let clear = vec![Mutation::ClearRange(KeyRange::user_keys())];
+    let batch = cluster.apply(clear, RowBudget { cleared_keys: 0, ..BUDGET });
+    cluster.replica.store.write(batch, Durability::Synced).await.unwrap();
+    cluster.reclaim().await;
+    assert_eq!(cluster.file_bytes(), 0);
+    assert_eq!(cluster.stored_values().await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_during_a_move_is_not_undone() {
+    let clear = Mutation::ClearRange(KeyRange::user_keys());
+    for (mutations, expected) in [(set("key", "new"), Some("new".into())), (vec![clear], None)] {
+        let mut cluster = Cluster::with_files(0).await;
+        cluster.commit(set_sized("key", "a", 1_000)).await;
+        let flush = cluster.apply(mutations, RowBudget { cleared_keys: 0, ..BUDGET });
+
+        let store = &cluster.replica.store;
+        let read = async {
+            let row = store.get(USER, b"key")?.unwrap();
+            store.write(flush, Durability::Synced).await?;
+            Ok(vec![("key".into(), row)])
+        };
+        assert_eq!(store.move_values(["key".into()].into(), read).await, Ok(Vec::new()));
+        let row = OnDisk { store: &**store, table: USER }.get(b"key").unwrap();
+        assert_eq!(row.map(|row| row.value), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_garbled_unreadable_or_missing_record_is_damage() {
+    let mut cluster = Cluster::with_files(0).await;
+    let flush = cluster.apply(set_sized("key", "a", 1_000), BUDGET);
+    let Some(FileChange::Append(extent, record)) = flush.0.iter().find_map(FileChange::of) else {
+        panic!("the value is not in a file");
+    };
+    let store = &cluster.replica.store;
+    store.write(flush.clone(), Durability::Synced).await.unwrap();
+    let is_damaged = || matches!(cluster.value("key"), Err(StoreError::Corrupt { .. }));
+    assert!(!is_damaged());
+
+    assert!(cluster.replica.disk.corrupt_row(Path::new("/data"), FILES, &extent.key()));
+    assert!(is_damaged());
+    for byte in [0, 500, record.len() - 1] {
+        let mut garbled = record.to_vec();
+        garbled[byte] ^= 1;
+        let mut batch = Batch::new();
+        batch.put(FILES, extent.key(), garbled);
+        store.write(batch, Durability::Synced).await.unwrap();
+        assert!(is_damaged(), "{byte}");
+    }
+
+    let mut batch = Batch::new();
+    batch.remove_file(extent.file);
+    store.write(batch, Durability::Synced).await.unwrap();
+    assert!(is_damaged());
+}
+
+#[tokio::test(start_paused = true)]
+async fn history_that_keeps_much_garbage_must_expire() {
+    let mut cluster = Cluster::with_files(1_000).await;
+    for _ in 0..40 {
+        cluster.commit(set_sized("key", "a", 10_000)).await;
+    }
+    for (history_bytes, segments) in [(400_000, 0), (100_000, 1)] {
+        let round = cluster.replica.reclaim(Space { history_bytes, ..AMPLE }).await;
+        assert_eq!(round.expiring.len(), segments);
+    }
+}
