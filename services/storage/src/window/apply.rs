@@ -224,12 +224,7 @@ impl Applier<'_> {
 
     fn clear(&mut self, key: &Key) -> Result<(), StoreError> {
         // The removal of an absent key is no change, and etcd's clients must not get an event for it.
-        let need = if key.is_system() {
-            Need::Existence
-        } else {
-            self.need_for_header(key, Need::Existence)
-        };
-        let previous = self.previous(key, need)?;
+        let previous = self.previous(key, Need::Existence)?;
 
         // Once any key has a lease, every write clears its key's lease row. Nearly all of these are absent.
         if !(key.is_system() && previous.stored == Some(Content::Row(None))) {
