@@ -370,6 +370,10 @@ fn write(
         put(format!("round-{round}/{number:02}"), format!("value {number} of round {round}"))?;
     }
     put("overwritten".to_owned(), format!("in round {round}"))?;
+    // The longest value that stays in its row, and the shortest that goes to a file.
+    for length in [256, 257] {
+        put(format!("length-{length}"), format!("{round}").repeat(length))?;
+    }
     put(format!("large-{round}"), format!("{round}").repeat(20_000))?;
     put("largest".to_owned(), format!("{round}").repeat(LARGE_VALUE_LIMIT))?;
     let removed = format!("removed-{round}");
