@@ -20,8 +20,8 @@ use super::backup::Backup;
 use super::claim::{Job, JobKind, Record};
 use super::env::{Env, Limits, Order, OrderChange, WITHIN};
 use super::flush::flush;
-use super::restore::Restoring;
 use super::restore::standby::StandbyJob;
+use super::restore::{Restoring, sweep};
 use super::rows::Rows;
 use super::supervisor::{hurry_switches, poll, supervise};
 use super::verification::Verify;
@@ -73,6 +73,7 @@ impl Agent {
         });
         let ((sender, rows), wake) = (watch::channel(None), Arc::new(Notify::new()));
         drop(scope.spawn("reading backup jobs", poll(Arc::clone(&env), sender, Arc::clone(&wake))));
+        drop(scope.spawn("removing the rows of restores", sweep(Arc::clone(&env), rows.clone())));
         drop(scope.spawn("hurrying switches", hurry_switches(Arc::clone(&env), Arc::clone(&wake))));
         for kind in [
             JobKind::Continuous,

@@ -10,6 +10,7 @@
 //! | `snapshot`, `merge`, `source` | produce the backup's keys at the restored version, in order |
 //! | `difference`, `replace` | compare them with the target, count, and write |
 //! | `undo` | saves what is replaced, and puts it back after a failure or cancellation |
+//! | `sweep` | removes the rows that an earlier release has orphaned |
 //! | `leases` | finds the leases that have not ended |
 //! | `ttl` | grants leases with the time that the originals had left |
 //! | `direct`, `batches`, `mapping` | replay a whole backup into a new cluster, without staging |
@@ -28,6 +29,7 @@ mod source;
 mod stage;
 pub(super) mod standby;
 mod state;
+mod sweep;
 mod ttl;
 mod undo;
 
@@ -42,6 +44,7 @@ use tracing::Instrument as _;
 use self::snapshot::Snapshot;
 use self::source::Source;
 pub(super) use self::state::{Phase, Restoring};
+pub(super) use self::sweep::sweep;
 use super::claim::{Claim, Job as _, Record};
 use super::destinations::History;
 use super::env::{Env, WITHIN};
@@ -74,7 +77,8 @@ async fn run_phases(
     }
     let restore = &job.restore;
     // A manual recovery can rebuild the configuration without the restore.
-    if job.needs_fence() && configured.is_none_or(|it| it.id != restore.id) {
+    let is_fenced = configured.is_some_and(|it| it.id == restore.id);
+    if job.needs_fence() && !is_fenced {
         fence(env, restore).await?;
     }
     loop {
@@ -88,7 +92,7 @@ async fn run_phases(
                 return abort(env, claim, failure).instrument(step("undo")).await;
             }
             (Phase::Preparing | Phase::Loading, Some(_)) | (Phase::Cancelling, _) => {
-                return abort_unstaged(env, claim).await;
+                return abort_unstaged(env, claim, is_fenced).await;
             }
             (Phase::Preparing | Phase::Staged(_), None) => Phase::Loading,
             (Phase::Loading, None) => {
@@ -175,21 +179,28 @@ async fn abort(
 /// Ends a restore of a prefix that an earlier release began without staging, and removes the keys that it has written.
 ///
 /// Such a job can be in any data directory below format level 12, so this stays for as long as those open.
-async fn abort_unstaged(env: &Env, claim: &Claim<'_, Restoring>) -> Result<(), Error> {
+async fn abort_unstaged(
+    env: &Env,
+    claim: &Claim<'_, Restoring>,
+    is_fenced: bool,
+) -> Result<(), Error> {
     let job = claim.job().await;
     let why = "an earlier release began this restore, and this one cannot continue it; repeat the restore";
     let phase = match job.phase {
         Phase::Preparing => Phase::Failed(format!("{why}{UNCHANGED}")),
+        _ if !is_fenced => {
+            Phase::Failed(format!("{why}; the target may have only part of the keys"))
+        }
         Phase::Loading => Phase::Failed(format!("{why}; the target is empty")),
         _ => Phase::Cancelled,
     };
 
-    // The job listed leased keys in rows of its own. It may also have replaced a staged job, whose saved rows must not
-    // stay in later backups.
+    // The job listed leased keys in rows of its own.
     let leased = KeyRange::of_prefix(&[BACKUP_KEYS, b"leased/"].concat().into());
-    let mut clears = vec![Mutation::ClearRange(leased), stage::clear(&job), undo::clear()];
-    // The job emptied its target when it left this phase, so every key there is its own.
-    if job.phase != Phase::Preparing {
+    let mut clears = vec![Mutation::ClearRange(leased)];
+
+    // The job emptied its target when it left this phase, so every key there is its own unless clients could write too.
+    if job.phase != Phase::Preparing && is_fenced {
         clears.push(Mutation::ClearRange(job.restore.range()));
     }
 

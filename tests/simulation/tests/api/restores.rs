@@ -163,35 +163,41 @@ fn an_unstaged_restore_of_an_earlier_release_ends_cleanly() -> Result<(), String
         let leftovers =
             [&b"\xff/idempotency/undo/target"[..], b"\xff/backup/leased/k"].map(Key::from);
 
-        for (phase, state, problem, keys) in [
-            ("preparing", "failed", "repeat the restore; the target is unchanged", 2),
-            ("loading", "failed", "repeat the restore; the target is empty", 0),
-            ("cancelling", "cancelled", "", 0),
+        for (phase, is_fenced, state, problem, keys) in [
+            ("preparing", true, "failed", "repeat the restore; the target is unchanged", 2),
+            // A manual recovery has lost the fence, so the keys may be those of clients.
+            ("loading", false, "failed", "the target may have only part of the keys", 2),
+            ("loading", true, "failed", "repeat the restore; the target is empty", 0),
+            ("cancelling", true, "cancelled", "", 0),
         ] {
             admin.until(200, "PUT /v1/keys/a/present v").await;
             let request =
                 json!({"prefix": "a/", "version": point, "overwrite": true, "dry_run": true});
             let plan = admin.send(&format!("POST /v1/backup/restore {request}")).await.json();
 
-            // Store the job and its fence as that release did.
+            // Store the fence and the job as that release did.
+            if is_fenced {
+                let order = json!({"change": {"begin_restore": plan["restore"]}});
+                admin.coordinator().send(&format!("PUT /v1/backups {order}")).await.json();
+                sleep(SECOND / 10).await;
+            }
             let job = json!({"restore": plan["restore"], "phase": phase, "position": [0, 0], "percent": 0, "rows": 0, "bytes": 0});
             let value = json!({"update": 0, "job": job}).to_string();
             let mut rows = vec![Mutation::Set { key: row.clone(), value: value.as_str().into() }];
             rows.extend(leftovers.clone().map(|key| Mutation::Set { key, value: "left".into() }));
             let version = database.read_version(SECOND).await?;
             database.commit_raw(version, vec![KeyRange::single(&row)], rows, SECOND).await?;
-            let order = json!({"change": {"begin_restore": plan["restore"]}});
-            admin.coordinator().send(&format!("PUT /v1/backups {order}")).await.json();
 
             let job = ended(admin).await;
             assert_eq!(job["state"], state, "{job}");
             assert!(job["problems"].to_string().contains(problem), "{job}");
             let listing = admin.until(200, "GET /v1/keys?prefix=a/").await.json();
             assert_eq!(listing["items"].as_array().map(Vec::len), Some(keys), "{listing}");
+
+            // This allows for the sweep, and for the holder's last update, which would conflict with the next job.
+            sleep(5 * SECOND).await;
             let version = database.read_version(SECOND).await?;
             assert_eq!(database.get_many_raw(&leftovers, version, SECOND).await?, [None, None]);
-            // The holder's last update of the row would conflict with the next job.
-            sleep(2 * SECOND).await;
         }
 
         let repeated = restore(admin, &json!({"prefix": "a/", "version": point})).await;
