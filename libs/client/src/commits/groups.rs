@@ -4,7 +4,7 @@
 //! while its task runs, which serves the members in rounds.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use plinth_api::commit_proxy::{Committed, GROUP_MEMBERS};
@@ -81,6 +81,8 @@ pub(crate) enum Lane {
 pub(crate) struct Member {
     pub(crate) update: Arc<KeyUpdate>,
     pub(crate) deadline: Deadline,
+    /// Receives the time at which the round begins its commit. `None` for a put, which waits for nothing else.
+    pub(crate) commit_began: Option<Arc<OnceLock<Instant>>>,
     pub(crate) reply: oneshot::Sender<(Outcome, Option<StageTimes>)>,
 }
 
@@ -190,6 +192,14 @@ impl Groups {
             return None;
         }
         Some(has_members)
+    }
+
+    /// Removes the lane with this signal, if it still exists, and thereby fails its members.
+    pub(crate) fn close(&self, lane: &Lane, due: &Arc<Notify>) {
+        let mut queues = self.lock();
+        if queues.lanes.get(lane).is_some_and(|queue| Arc::ptr_eq(&queue.due, due)) {
+            queues.lanes.remove(lane);
+        }
     }
 
     /// Takes the members of a round. Those whose callers have left are dropped.

@@ -1,6 +1,6 @@
 //! The callers' side of groups: chooses a [lane](Lane) for a put or an update, and waits for its round (ADR 44).
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use plinth_api::commit_proxy::Committed;
@@ -166,9 +166,11 @@ impl Database {
             Lane::Key(_) => Stage::Conflicts,
         };
         let _stage = timeline::enter(stage);
+        let commit_began = (stage != Stage::Commit).then(Arc::default);
+        let mut waiting = Waiting { stage, commit_began: commit_began.clone() };
 
         let (reply, outcome) = oneshot::channel();
-        let member = Member { update: Arc::clone(update), deadline, reply };
+        let member = Member { update: Arc::clone(update), deadline, commit_began, reply };
         if let Some(due) = self.groups().push(lane, member) {
             Rounds::start(self, lane, due);
         }
@@ -177,9 +179,48 @@ impl Database {
             let why = "the client is stopping".to_owned();
             return Outcome::Failed(ClientError::CommitUnknownResult(why));
         };
+        waiting.commit_began = None;
         if let Some(times) = times {
             timeline::adopt(stage, &times);
         }
         outcome
+    }
+}
+
+/// Charges the wait of a caller that leaves during its round's commit to that commit. A gateway admits fewer writes when
+/// clients give up on slow commits (ADR 39).
+struct Waiting {
+    stage: Stage,
+    commit_began: Option<Arc<OnceLock<Instant>>>,
+}
+
+impl Drop for Waiting {
+    fn drop(&mut self) {
+        if let Some(cell) = &self.commit_began
+            && let Some(began) = cell.get()
+        {
+            timeline::adopt(self.stage, &[(Stage::Commit, began.elapsed())]);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_caller_that_leaves_has_waited_for_the_commit_since_that_began() {
+        let times = timeline::record(Instant::now(), async {
+            let stage = timeline::enter(Stage::Read);
+            let began = Arc::new(OnceLock::from(Instant::now() + Duration::from_millis(3)));
+            let waiting = Waiting { stage: Stage::Read, commit_began: Some(began) };
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            drop((waiting, stage));
+            timeline::stage_times()
+        });
+
+        let times = times.await;
+        let ms = [Stage::Read, Stage::Commit].map(|stage| times[stage as usize].1.as_millis());
+        assert_eq!(ms, [3, 7]);
     }
 }

@@ -145,14 +145,20 @@ impl Rounds {
             }
             (Version::ZERO, Rows::new())
         } else {
-            match self.read(&transaction, &members, Deadline::at(deadline)).await {
+            let reading = async {
+                let read = self.read(&transaction, &members, Deadline::at(deadline)).await;
+                read.map_err(|error| (error, StageTimes::from(timeline::stage_times())))
+            };
+            match timeline::record(Instant::now(), reading).await {
                 Ok(read) => read,
-                Err(error) => {
+                Err((error, times)) => {
                     // The reason or the deadline may be another member's, so none gets this error.
                     let is_passing =
                         matches!(error, ClientError::TooOld) || Instant::now() >= deadline;
                     let outcome = if is_passing { Outcome::Again } else { unserved(&self.lane) };
-                    members.into_iter().for_each(|member| member.finish(outcome.clone(), None));
+                    members
+                        .into_iter()
+                        .for_each(|member| member.finish(outcome.clone(), Some(&times)));
                     return None;
                 }
             }
@@ -198,6 +204,13 @@ impl Rounds {
         let value_limit = if reads_values { MEMBER_BYTES as u32 } else { 0 };
         let rows = database.rows_at(&keys, version, value_limit, deadline.left()).await?;
         Ok((version, keys.into_iter().zip(rows).collect()))
+    }
+}
+
+impl Drop for Rounds {
+    /// A task that is cancelled must not leave callers waiting in its lane.
+    fn drop(&mut self) {
+        self.database.groups().close(&self.lane, &self.due);
     }
 }
 
@@ -266,6 +279,11 @@ impl Round {
 
     /// Commits the round and responds to its members. Returns true if it has conflicted.
     async fn commit(mut self) -> bool {
+        let now = Instant::now();
+        for began in self.members.iter().filter_map(|(member, _)| member.commit_began.as_ref()) {
+            began.get_or_init(|| now);
+        }
+
         let deadline = self.deadline();
         let result = tokio::select! {
             biased;
