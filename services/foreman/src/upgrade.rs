@@ -17,13 +17,14 @@ use crate::config::REPORT_LIMIT;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum UnsupportedUpgrade {
     #[error(
-        "{0} runs a release before 0.4.0, from which there is no rolling upgrade: upgrade to 0.4.0 first, or stop all nodes \
-         and then start them with this release"
+        "{0} runs a release before 0.4.0, from which there is no rolling upgrade: upgrade to 0.4.0 first, or stop all nodes, \
+         including the workers that outlive a killed foreman, and then start them with this release"
     )]
     OldRelease(NodeId),
     #[error(
-        "the cluster serves at format level {0}, and a rolling upgrade needs level {SERVED_LEVEL}: run `plinth config raise \
-         {SERVED_LEVEL}` with the previous release, or stop all nodes and then start them with this release"
+        "the cluster serves at format level {0}, and a rolling upgrade needs level {SERVED_LEVEL}: start this node with the \
+         previous release and run `plinth config raise {SERVED_LEVEL}`, or stop all nodes, including the workers that outlive \
+         a killed foreman, and then start them with this release. Either raises the level for good"
     )]
     OldLevel(u32),
 }

@@ -10,7 +10,7 @@ use plinth_system_config::{LastRecovery, Recorded, User};
 use plinth_types::Tag;
 
 /// The highest sequence number of the events that accompany a configuration.
-pub(crate) const LAST_SEQUENCE: u32 = 1;
+pub(crate) const LAST_SEQUENCE: u32 = 2;
 
 /// Describes the recovery that begins with this configuration.
 pub(crate) fn recovery(
@@ -23,8 +23,33 @@ pub(crate) fn recovery(
     ClusterEvent { duration_ms: Some(last.duration_ms), planned, author, ..event }
 }
 
+/// Describes the changes that a recovery makes to the `previous` configuration by itself.
+pub(crate) fn of_new_layout(
+    previous: Option<&Recorded>,
+    recorded: &Recorded,
+    unix_ms: u64,
+) -> Vec<ClusterEvent> {
+    let mut events = Vec::from_iter(reshaped(recorded, unix_ms));
+
+    let level = recorded.config.format_level;
+    if let Some(previous) = previous
+        && previous.config.format_level < level
+    {
+        let from = previous.config.format_level;
+        let mut message =
+            format!("format level from {from} to {level}, the lowest that this release serves");
+        if recorded.config.parameters.legacy_versionstamps
+            > previous.config.parameters.legacy_versionstamps
+        {
+            message.push_str("; legacy_versionstamps is set");
+        }
+        events.push(ClusterEvent::new(CONFIG, recorded.stamp(), LAST_SEQUENCE, unix_ms, &message));
+    }
+    events
+}
+
 /// Describes the splits, merges and abandonments that take effect with an epoch's first configuration.
-pub(crate) fn reshaped(recorded: &Recorded, unix_ms: u64) -> Option<ClusterEvent> {
+fn reshaped(recorded: &Recorded, unix_ms: u64) -> Option<ClusterEvent> {
     let origins = recorded.config.sharding.origins.iter();
     let mut children: BTreeMap<&[Tag], Vec<String>> = BTreeMap::new();
     for origin in origins.filter(|origin| origin.epoch == recorded.config.epoch) {
@@ -39,8 +64,7 @@ pub(crate) fn reshaped(recorded: &Recorded, unix_ms: u64) -> Option<ClusterEvent
         _ => format!("shards {} are merged into {}", list(parents), list(children)),
     };
     let message = children.into_iter().map(describe).collect::<Vec<_>>().join("; ");
-    (!message.is_empty())
-        .then(|| ClusterEvent::new(SHARD, recorded.stamp(), LAST_SEQUENCE, unix_ms, &message))
+    (!message.is_empty()).then(|| ClusterEvent::new(SHARD, recorded.stamp(), 1, unix_ms, &message))
 }
 
 /// Describes a change within an epoch. Only administrators read events, so this adds details to the public `summary`.

@@ -88,9 +88,9 @@ pub(crate) async fn recover(ctx: &EpochContext) -> Result<Infallible, Fatal> {
 
     // Record the layout at the coordinators, by compare-and-set. Until now, a successor would have started from the previous
     // layout. From now on it locks this epoch's logs, so those may take commits (invariant 6).
-    let reshaped = events::reshaped(&plan.recorded, ctx.service.runtime().unix_ms());
-    let recording =
-        recording_layout::run(ctx, &plan, &read.coordinated, assigned, reshaped.as_slice());
+    let now = ctx.service.runtime().unix_ms();
+    let changes = events::of_new_layout(locked.recorded.as_ref(), &plan.recorded, now);
+    let recording = recording_layout::run(ctx, &plan, &read.coordinated, assigned, &changes);
     let recording = monitoring::guard(ctx, &plan, recording);
     let (assigned, keeping) = ctx.phase(Phase::RecordingLayout, recording).await?;
 
@@ -106,7 +106,7 @@ pub(crate) async fn recover(ctx: &EpochContext) -> Result<Infallible, Fatal> {
         if faults::skips_system_transaction(ctx) {
             return Ok(None);
         }
-        system_transaction::run(ctx, &plan, &read, reshaped).await.map(Some)
+        system_transaction::run(ctx, &plan, &read, changes).await.map(Some)
     };
     let last_recovery = ctx.phase(Phase::SystemTransaction, proving).await?;
 

@@ -35,6 +35,6 @@ pub(super) async fn await_readers(ctx: &EpochContext, locked: &Locked) {
     }
     ctx.unblocked();
     tracing::warn!(
-        "raising the format level from {level} to {SERVED_LEVEL}, the lowest that this release serves"
+        "this recovery is about to raise the format level from {level} to {SERVED_LEVEL}, the lowest that this release serves"
     );
 }

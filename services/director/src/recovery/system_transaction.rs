@@ -37,7 +37,7 @@ pub(crate) async fn run(
     ctx: &EpochContext,
     plan: &Plan,
     read: &Read,
-    reshaped: Option<ClusterEvent>,
+    changes: Vec<ClusterEvent>,
 ) -> Result<LastRecovery, Fatal> {
     assert!(
         ctx.live.is_recorded() && !ctx.live.accepts_commits(),
@@ -56,7 +56,7 @@ pub(crate) async fn run(
     // The transaction also stores the events of changes that were recorded, but may never have been committed.
     let mut history = read.coordinated.unstored_events.clone();
     history.push(events::recovery(&plan.recorded, &last_recovery, &ctx.accepted.appointment));
-    history.extend(reshaped);
+    history.extend(changes);
 
     // No client can commit yet, so any other version than the epoch's first means that something else has.
     let version = persist(ctx, plan, &last_recovery, read.ready(), &history, deadline).await?;

@@ -74,7 +74,13 @@ fn is_complete(cluster: &Cluster, expected: &Expected) -> Outcome {
         ensure!(found == *version, "lease {id} was renewed at {version}, not at {found}");
     }
 
-    if expected.config.format_level >= 17 {
+    if expected.config.format_level < SERVED_LEVEL {
+        let raised =
+            format!("format level from {} to {SERVED_LEVEL}", expected.config.format_level);
+        let changes = golden::changes(cluster)?;
+        let count = changes.iter().filter(|change| change.message.starts_with(&raised)).count();
+        ensure!(count == 1, "{changes:#?}");
+    } else {
         let (changes, holders) = (golden::changes(cluster)?, golden::holders(cluster)?);
         ensure!(expected.changes.iter().all(|it| changes.contains(it)), "{changes:#?}");
         ensure!(holders == expected.holders, "{holders:?}");
