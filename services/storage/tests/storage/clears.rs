@@ -108,7 +108,8 @@ fn what_single_changes_replace_is_left_on_disk_where_there_is_no_room() {
     let mutations: Vec<Mutation> = sets.chain(clears).collect();
     let mut room = RowBudget::of(42);
     window.apply(&disk, commit(version, &mutations), &mut room).unwrap();
-    let kept = disk.reads.get() as u32 - 1;
+    // Each clear must look up whether its key exists.
+    let kept = disk.reads.get() as u32 - 500 - 1;
     assert!(
         (5..15).contains(&kept),
         "{kept}: only the rows within the budget are read, and the next"
