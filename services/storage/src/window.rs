@@ -154,10 +154,11 @@ impl Window {
         let Some(load) = self.remove_load(first_key) else { unreachable!("a load has no step") };
         self.step_at(version).flush_bytes -= load.data_bytes();
 
-        for (key, row) in load.rows() {
-            let is_cleared = self.begin_chain(key, Content::Row(None));
+        // The items are kept whole, because only they know where a flush has put their values.
+        for (key, item) in load.into_items() {
+            let is_cleared = self.begin_chain(&key, Content::Row(None));
             assert!(!is_cleared, "a range clear has missed a loaded key");
-            self.push(key, version, row.cloned());
+            self.push_item(&key, item);
         }
     }
 
@@ -166,15 +167,19 @@ impl Window {
         if let Some([_, loaded]) = self.chains.loads.chain(key) {
             self.dissolve_load(loaded.version);
         }
+        self.push_item(key, Item::new(version, Content::Row(row)));
+    }
 
-        let (step, value_bytes) =
-            (self.step_at(version), row.as_ref().map_or(0, |row| row.value.0.len()));
+    /// As [`Window::push`], for a key with an ordinary chain.
+    fn push_item(&mut self, key: &Key, item: Item) {
+        let version = item.version;
+        let value_bytes = item.row().map_or(0, |row| row.value.0.len());
+        let step = self.step_at(version);
         step.flush_bytes += key.0.len() + value_bytes;
         step.longest_value = step.longest_value.max(value_bytes);
 
-        let content = Content::Row(row);
-        self.bytes += content.bytes();
-        match self.chains.push(key, Item::new(version, content)) {
+        self.bytes += item.content.bytes();
+        match self.chains.push(key, item) {
             Some(replaced) => self.bytes -= replaced,
             None => {
                 // Most transactions change one key, and a vector's first growth would be to four.

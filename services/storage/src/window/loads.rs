@@ -52,6 +52,10 @@ impl Load {
         self.chains.iter().map(|(key, [_, loaded])| (key, loaded.row()))
     }
 
+    pub(super) fn into_items(self) -> impl Iterator<Item = (Key, Item)> {
+        self.chains.into_iter().map(|(key, [_, loaded])| (key, loaded))
+    }
+
     fn position(&self, key: &Key) -> usize {
         self.chains.partition_point(|(it, _)| it < key)
     }

@@ -19,6 +19,8 @@ pub(crate) struct Cluster {
     truth: Truth,
     pub(crate) replica: Replica,
     pub(crate) history: HistoryLimits,
+    /// The memory for rows that are durable.
+    pub(crate) window_bytes: usize,
 }
 
 impl Cluster {
@@ -29,10 +31,15 @@ impl Cluster {
         replica.convert().await;
         replica.flushed().await;
         replica.store.use_versions();
-        Cluster { truth, replica, history: HistoryLimits { ms: history_ms, bytes: 1 << 30 } }
+        Cluster {
+            truth,
+            replica,
+            history: HistoryLimits { ms: history_ms, bytes: 1 << 30 },
+            window_bytes: 0,
+        }
     }
 
-    /// Applies a transaction, and returns its flush. The rows then leave the window.
+    /// Applies a transaction, and returns its flush. By default, the rows then leave the window.
     pub(crate) fn apply(&mut self, mutations: Vec<Mutation>, mut budget: RowBudget) -> Batch {
         // The model of the data knows no restores, so the mutations go straight into the entry.
         self.truth.append(set("other", ""));
@@ -45,7 +52,7 @@ impl Cluster {
         stream.advance(entry.version, entry.version, 0);
         let retention = Retention::new(self.history, 0);
         let flush = stream.flush(usize::MAX, store.format(2 << 10), &retention).unwrap().unwrap();
-        stream.flushed(0);
+        stream.flushed(self.window_bytes);
         flush.batch
     }
 

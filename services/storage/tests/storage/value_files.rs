@@ -9,7 +9,7 @@ use plinth_storage::value_files::FileLimits;
 use plinth_storage::window::RowBudget;
 use plinth_store::data_files::{FILES, FileChange};
 use plinth_store::{Batch, Durability, Reader as _, Store as _, StoreError};
-use plinth_types::{KeyRange, Mutation};
+use plinth_types::{KeyRange, Mutation, Row, Version};
 
 use crate::large_values::{BUDGET, Cluster};
 use crate::service::set;
@@ -160,5 +160,26 @@ async fn history_that_keeps_much_garbage_must_expire() {
     for (history_bytes, segments) in [(400_000, 0), (100_000, 1)] {
         let round = cluster.replica.reclaim(Space { history_bytes, ..AMPLE }).await;
         assert_eq!(round.expiring.len(), segments);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_history_finds_a_restored_value_that_is_replaced_within_the_window() {
+    let row = Row::new(vec![1; 3_000].into(), Some(Version(1)));
+    let clear = Mutation::ClearRange(KeyRange::user_keys());
+    for mutations in [set("b", "new"), vec![Mutation::Clear { key: "b".into() }], vec![clear]] {
+        let mut cluster = Cluster::with_files(1_000).await;
+        cluster.window_bytes = usize::MAX;
+        cluster
+            .commit(["a", "b", "c"].map(|key| Mutation::restore(key.into(), row.clone())).into())
+            .await;
+        let restored = cluster.replica.stream.version();
+        cluster.commit(mutations).await;
+
+        let stream = &cluster.replica.stream;
+        let plan = stream.archived_changes(restored).unwrap();
+        let feed =
+            plan.changes(&*cluster.replica.store, &[KeyRange::user_keys()], stream.version());
+        assert_eq!(feed.unwrap().changes[0].previous.as_ref(), Some(&row));
     }
 }
