@@ -156,19 +156,22 @@ impl DataFiles {
         Ok(file)
     }
 
-    pub(crate) fn remove(&self, number: u32) -> Result<(), StoreError> {
+    /// Removes a file. If that fails, the file stays listed, so that the store's user finds it and tries again.
+    pub(crate) fn remove(&self, number: u32) {
+        let path = self.path(number);
+        if let Err(error) = fs::remove_file(&path)
+            && error.kind() != ErrorKind::NotFound
+        {
+            tracing::warn!(path = %path.display(), %error, "cannot remove an unused data file");
+            return;
+        }
+
         let mut catalog = self.catalog();
         catalog.lengths.remove(&number);
         catalog.opened.retain(|opened| *opened != number);
         let descriptor = catalog.open.remove(&number);
         drop(catalog);
         drop(descriptor);
-
-        let path = self.path(number);
-        match fs::remove_file(&path) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(files::failed(&path, &error)),
-            _ => Ok(()),
-        }
     }
 }
 

@@ -115,7 +115,12 @@ impl plinth_store::Engine for Writer {
         } else {
             self.write_rows(batches, true)?;
         }
-        removals.into_iter().try_for_each(|file| engine.data_files.remove(file))
+
+        // The rows are durable, so the write can no longer fail.
+        for file in removals {
+            engine.data_files.remove(file);
+        }
+        Ok(())
     }
 
     fn directory(&self) -> &str {

@@ -42,3 +42,24 @@ async fn few_stay_open_and_a_short_one_is_damage() {
     fs::remove_file(directory.join("000001.data")).expect("the file exists");
     assert_eq!(store.get(FILES, &key(1)), Ok(None));
 }
+
+#[tokio::test]
+async fn a_file_that_cannot_be_removed_stays_listed_and_fails_no_write() {
+    let (disk, directory, _guard) = fresh();
+    let store = open(&*disk, &directory).await;
+    let mut batch = Batch::new();
+    batch.append(1, 0, "value".into()).append(2, 0, "value".into());
+    store.write(batch, Durability::Synced).await.expect("the write succeeds");
+
+    // Not even root can unlink a directory.
+    let path = directory.join("000001.data");
+    fs::remove_file(&path).and_then(|()| fs::create_dir(&path)).expect("the file is replaced");
+    let mut batch = Batch::new();
+    batch.remove_file(1).remove_file(2);
+    assert_eq!(store.write(batch.clone(), Durability::Synced).await, Ok(()));
+    assert!(store.data_files().into_keys().eq([1]));
+
+    fs::remove_dir(&path).expect("the directory exists");
+    assert_eq!(store.write(batch, Durability::Synced).await, Ok(()));
+    assert!(store.data_files().is_empty());
+}
