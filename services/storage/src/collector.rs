@@ -19,6 +19,7 @@ use crate::faults;
 use crate::large_values::garbage::Garbage;
 use crate::shards::Shards;
 use crate::stream::Stream;
+use crate::tables;
 
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The collector waits this long beyond the lifetime of a transaction. Watchers get the replaced values meanwhile, even
@@ -107,9 +108,9 @@ impl Collector {
 
         self.queues.entry(tag).and_modify(|queue| queue.first = EMPTY);
         self.env.mark("storage.collects_values");
-        let read = self
-            .env
-            .read_disk(move |store| Garbage::read(store, tag, (from, through), STEP_VALUES));
+        let read = self.env.read_disk(move |store| {
+            Garbage::read(store, tag, (from, through), STEP_VALUES).map_err(tables::unreadable)
+        });
         let store = Arc::clone(&self.env.store);
         self.step.push(async move { Collected { tag, from, result: store.collect(read).await } });
     }

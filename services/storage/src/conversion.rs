@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use crate::background::InFlight;
 use crate::env::{Env, disk_failed};
 use crate::shards::Shards;
+use crate::tables;
 
 /// The pause after a page could not be converted.
 const RETRY: Duration = Duration::from_secs(10);
@@ -62,7 +63,8 @@ impl Converter {
         let bytes = if is_small { SMALL_PAGE } else { self.env.limits.page_bytes };
         let (started, store) = (Instant::now(), Arc::clone(self.env.store.rows()));
         let read = self.env.read_disk(move |store| store.rows().read_page(bytes));
-        let convert = async move { store.write_page(read.await?).await };
+        let convert =
+            async move { store.write_page(read.await.map_err(tables::unreadable)?).await };
         self.page.push(async move { ConvertedPage(started, convert.await) });
     }
 

@@ -206,7 +206,8 @@ impl Driver {
                 respond(reply, Ok(statistics.exchange_checkpoint(*offered)));
             }
             Command::Scrub(request, reply) => {
-                self.scrubber.start(shards, self.ingest.damage(), request, reply);
+                let damage = self.ingest.damage().or_else(|| self.file_collector.damage());
+                self.scrubber.start(shards, damage, request, reply);
             }
             Command::Estimate(ranges, reply) => respond(reply, Ok(statistics.estimate(&ranges))),
             Command::EstimateFolders(request, reply) => {

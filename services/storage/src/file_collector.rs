@@ -26,6 +26,7 @@ pub(crate) struct FileCollector {
     /// The time of the next round. `None` while there is no work, so that an idle storage sleeps.
     due: Option<Instant>,
     round: InFlight<Box<FinishedRound>>,
+    damage: Option<StoreError>,
 }
 
 /// A round that has finished.
@@ -34,7 +35,18 @@ pub(crate) struct FinishedRound(Reclaimer, Result<Round, StoreError>);
 impl FileCollector {
     pub(crate) fn new(env: Arc<Env>) -> FileCollector {
         let reclaimer = Reclaimer::new(Arc::clone(&env.store), env.runtime().clone());
-        FileCollector { env, reclaimer: Some(reclaimer), due: None, round: InFlight::new() }
+        FileCollector {
+            env,
+            reclaimer: Some(reclaimer),
+            due: None,
+            round: InFlight::new(),
+            damage: None,
+        }
+    }
+
+    /// Returns a current value that the last census has found missing or corrupt.
+    pub(crate) fn damage(&self) -> Option<StoreError> {
+        self.damage.clone()
     }
 
     /// Makes a round due if rows have been written since the last census.
@@ -84,7 +96,11 @@ impl FileCollector {
         self.reclaimer = Some(reclaimer);
 
         let pause = match result {
-            Ok(Round { expiring, garbage_bytes, search_time, is_finished }) => {
+            Ok(Round { expiring, garbage_bytes, damage, search_time, is_finished }) => {
+                if let (None, Some(error)) = (&self.damage, &damage) {
+                    tracing::error!(%error, "a value file is damaged");
+                }
+                self.damage = damage;
                 self.env.meters.show_file_garbage(garbage_bytes);
                 for stream in shards.streams_mut() {
                     let tag = stream.tag();

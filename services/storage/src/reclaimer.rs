@@ -23,16 +23,16 @@ use tokio::time::Instant;
 
 use self::census::Census;
 use crate::faults;
+use crate::history::archive::EarlyExpiry;
 use crate::history::{ReferredFiles, referred_files};
 use crate::large_values::ValueStore;
 use crate::pins::PinFence;
 use crate::stream::Stream;
+use crate::tables;
 use crate::value_files::FileLimits;
 
-/// The time between two censuses is this many times that of a scan, unless much has been written.
-const CENSUS_PAUSE_FACTOR: u32 = 200;
-/// The same factor while space is short.
-const URGENT_PAUSE_FACTOR: u32 = 3;
+/// The files that one write removes. Flushes wait behind it.
+const REMOVED_FILES: usize = 8;
 
 /// The space that a round may count on.
 #[derive(Clone, Copy, Debug)]
@@ -46,10 +46,12 @@ pub struct Space {
 /// The result of a round.
 #[derive(Debug, Default)]
 pub struct Round {
-    /// The writers and names of the segments that must expire early, because they keep too much garbage on disk.
-    pub expiring: BTreeSet<(Tag, Version)>,
+    /// The writers and names of the segments that keep too many files on disk.
+    pub expiring: BTreeMap<(Tag, Version), EarlyExpiry>,
     /// The bytes of the files that no current row needs, as of the last census.
     pub garbage_bytes: u64,
+    /// A current value that the last census has found missing or corrupt.
+    pub damage: Option<StoreError>,
     /// The time that it took to search the history.
     pub search_time: Duration,
     /// True if another round would do nothing until a row is written.
@@ -130,7 +132,7 @@ impl Reclaimer {
     /// due, which also moves the values out of the files that have the most garbage.
     ///
     /// # Errors
-    /// The disk fails or is full, or a stub or a file entry cannot be read.
+    /// A write fails, or the disk is full. If a stub or a file entry cannot be read, the error is [`StoreError::Corrupt`].
     pub async fn run(
         &mut self,
         released: BTreeSet<u32>,
@@ -142,7 +144,8 @@ impl Reclaimer {
 
         let began = Instant::now();
         let store = Arc::clone(&self.store);
-        let mut referred = self.runtime.unblock(move || referred_files(&*store)).await?;
+        let referred = self.runtime.unblock(move || referred_files(&*store)).await;
+        let mut referred = referred.map_err(tables::unreadable)?;
         let search_time = began.elapsed();
         faults::on_referred_files(&self.runtime, &mut referred);
         self.remove(released, &referred).await?;
@@ -156,6 +159,7 @@ impl Reclaimer {
         Ok(Round {
             expiring: self.census.expiring(&referred, limits, space),
             garbage_bytes: self.census.garbage_bytes(),
+            damage: self.census.damage(),
             search_time,
             is_finished: self.emptied.is_empty()
                 && referred.is_empty()
@@ -174,13 +178,16 @@ impl Reclaimer {
         }
 
         // The store first syncs the writes that have ended the references.
-        let mut batch = Batch::new();
-        for &file in &files {
-            batch.remove_file(file);
+        for group in Vec::from_iter(&files).chunks(REMOVED_FILES) {
+            let mut batch = Batch::new();
+            for &&file in group {
+                batch.remove_file(file);
+            }
+            self.store.rows().write(batch, Durability::Synced).await?;
         }
-        self.store.rows().write(batch, Durability::Synced).await?;
         self.runtime.mark("storage.removes_value_file");
 
+        // If the store could not unlink a file, the next census finds it again.
         self.census.forget(&files);
         for emptied in &mut self.emptied {
             emptied.files.retain(|file| !files.contains(file));
@@ -208,9 +215,7 @@ impl Reclaimer {
         }
 
         // Deletions write next to nothing, so only time makes their garbage known.
-        let is_urgent = space.spare_bytes < self.census.covered_bytes() / 4;
-        let factor = if is_urgent { URGENT_PAUSE_FACTOR } else { CENSUS_PAUSE_FACTOR };
-        self.counted_at.elapsed() >= self.census.scan_time() * factor
+        self.counted_at.elapsed() >= self.census.pause(sources, limits, space)
     }
 
     async fn take_census(

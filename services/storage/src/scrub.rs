@@ -53,7 +53,7 @@ impl Scrubber {
         Scrubber { env, cursor: None, step: InFlight::new() }
     }
 
-    /// Begins a step, unless damage is already known. `damaged_row` is one that keeps a commit from being applied.
+    /// Begins a step, unless damage is already known. `damaged_row` is one that a commit or a census has come upon.
     pub(crate) fn start(
         &mut self,
         shards: &Shards,

@@ -112,6 +112,14 @@ pub(crate) fn missing_value(key: &[u8]) -> StoreError {
     StoreError::Corrupt { path: DAMAGED_ROWS.to_owned(), detail }
 }
 
+/// Turns the failure of a read into damage. Background work can then tell it from a failed write, which stops the storage.
+pub(crate) fn unreadable(error: StoreError) -> StoreError {
+    match error {
+        StoreError::Io { path, detail } => StoreError::Corrupt { path, detail },
+        error => error,
+    }
+}
+
 /// Returns the error for a record that cannot be encoded, which is a bug.
 #[expect(clippy::needless_pass_by_value, reason = "it is passed to `map_err`")]
 pub(crate) fn unsealed(error: RecordError) -> StoreError {

@@ -12,7 +12,7 @@ pub mod backfill;
 pub mod export;
 mod inheritance;
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use plinth_api::storage::{HistoryLimits, RowChange};
@@ -81,6 +81,15 @@ impl Retention {
     pub(crate) fn keeps_history(&self) -> bool {
         self.limits.ms > 0 && self.limits.bytes > 0
     }
+}
+
+/// The fate of a segment that is within the limits, but keeps too many [value files](crate::value_files) on disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EarlyExpiry {
+    /// It takes no more changes, since they would have to expire with it.
+    Close,
+    /// It expires, with all segments before it.
+    Expire,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -152,11 +161,17 @@ impl Extent {
             .chain(self.segments.iter().map(move |segment| (tag, *segment)))
     }
 
-    /// Returns the segment for changes that begin at a version.
-    fn open_segment(&mut self, first: Version, retention: &Retention) -> &mut Segment {
+    /// Returns the segment for changes that begin at a version. Its name is above `closed`.
+    fn open_segment(
+        &mut self,
+        first: Version,
+        closed: Version,
+        retention: &Retention,
+    ) -> &mut Segment {
         let now_ms = retention.now_ms;
         // A segment that has partly expired takes no more changes, or it might never be deleted.
-        let is_open = |last: &Segment| last.is_open(retention) && last.first > self.floor;
+        let is_open =
+            |last: &Segment| last.is_open(retention) && last.first > self.floor.max(closed);
         if !self.segments.last().is_some_and(is_open) {
             self.segments.push(Segment {
                 first,
@@ -186,6 +201,8 @@ pub struct Archive {
     summarized: Version,
     /// The changes up to here expire although they are within the limits.
     expires_early: Version,
+    /// The segments with names up to this one take no more changes.
+    closed_early: Version,
     chunks: Arc<ChunkCache>,
     writer_ranges: Arc<WriterRanges>,
     backfill: Backfill,
@@ -373,10 +390,16 @@ impl Archive {
         self.durable.expired_through(retention).max(early).filter(|_| !self.awaits_flush(retention))
     }
 
-    /// Lets some segments, named by their writers and first versions, expire with all before them.
-    pub(crate) fn expire_early(&mut self, tag: Tag, segments: &BTreeSet<(Tag, Version)>) {
+    /// Closes or expires some segments, which are named by their writers and first versions.
+    pub(crate) fn expire_early(
+        &mut self,
+        tag: Tag,
+        segments: &BTreeMap<(Tag, Version), EarlyExpiry>,
+    ) {
         for (writer, segment) in self.durable.with_writers(tag) {
-            if segments.contains(&(writer, segment.first)) {
+            let Some(&expiry) = segments.get(&(writer, segment.first)) else { continue };
+            self.closed_early = self.closed_early.max(segment.first);
+            if expiry == EarlyExpiry::Expire {
                 self.expires_early = self.expires_early.max(segment.last);
             }
         }
@@ -425,7 +448,7 @@ impl Archive {
 
         if let Some((first, last)) = changes.first().zip(changes.last()) {
             if is_kept {
-                let segment = extent.open_segment(first.version, retention);
+                let segment = extent.open_segment(first.version, self.closed_early, retention);
                 let keys = SegmentKeys::new(tag, segment.first);
                 let Retention { chunk_bytes, index_interval, .. } = *retention;
                 let after = is_linked.then(|| segment.last.min(first.version.minus(1)));

@@ -13,13 +13,20 @@ use tokio::time::Instant;
 
 use super::Space;
 use crate::history::ReferredFiles;
+use crate::history::archive::EarlyExpiry;
 use crate::large_values::ValueStore;
 use crate::row;
-use crate::tables::{self, HEADERS};
+use crate::tables::{self, HEADERS, USER};
 use crate::value_files::{FileLimits, Place};
 
 /// The bytes of values that one write moves, about. Flushes wait behind it.
 const MOVE_BYTES: u64 = 2 << 20;
+/// One census moves the bytes of about this many full files. No file is removed and no history expires early meanwhile.
+const MOVED_FILES: u64 = 4;
+/// The time between two censuses is this many times that of a scan, unless much has been written.
+const CENSUS_PAUSE_FACTOR: u32 = 200;
+/// The same factor while space is short, or while more values await a move than one census takes.
+const URGENT_PAUSE_FACTOR: u32 = 3;
 
 #[derive(Clone, Copy, Debug)]
 struct FileUsage {
@@ -47,6 +54,8 @@ pub(super) struct Census {
     /// The bytes of the scanned rows.
     row_bytes: u64,
     scan_time: Duration,
+    /// The first value that was found missing or corrupt.
+    damage: Option<StoreError>,
 }
 
 /// The stubs in one step of the scan.
@@ -54,6 +63,8 @@ struct Stubs {
     extents: Vec<(Bytes, Extent)>,
     row_bytes: u64,
     rest: Option<KeyRange>,
+    /// A value whose file is missing or too short.
+    damage: Option<StoreError>,
 }
 
 impl Census {
@@ -75,12 +86,15 @@ impl Census {
         while let Some(range) = rest {
             let began = Instant::now();
             let reader = Arc::clone(store);
-            let stubs = runtime.unblock(move || read_stubs(&reader, &range)).await?;
+            let stubs = runtime.unblock(move || read_stubs(&reader, &range)).await;
+            let stubs = stubs.map_err(tables::unreadable)?;
             census.scan_time += began.elapsed();
             census.row_bytes += stubs.row_bytes;
+            census.damage = census.damage.or(stubs.damage);
             rest = stubs.rest;
 
-            let moved = move_values(store, runtime, &stubs.extents, sources).await?;
+            let moved =
+                move_values(store, runtime, &stubs.extents, sources, &mut census.damage).await?;
             for (key, extent) in stubs.extents {
                 census.live_bytes += u64::from(extent.length);
                 if !moved.contains(&key) {
@@ -101,8 +115,22 @@ impl Census {
         Ok(census)
     }
 
-    pub(super) fn scan_time(&self) -> Duration {
-        self.scan_time
+    /// Returns the longest pause before the next census, which would move the values of `sources`.
+    pub(super) fn pause(
+        &self,
+        sources: &BTreeSet<u32>,
+        limits: FileLimits,
+        space: Space,
+    ) -> Duration {
+        let usages = sources.iter().filter_map(|file| self.sealed.get(file));
+        let moved_bytes = usages.map(|usage| usage.live_bytes).sum();
+        let is_urgent =
+            is_full_round(moved_bytes, limits) || space.spare_bytes < self.covered_bytes() / 4;
+        self.scan_time * if is_urgent { URGENT_PAUSE_FACTOR } else { CENSUS_PAUSE_FACTOR }
+    }
+
+    pub(super) fn damage(&self) -> Option<StoreError> {
+        self.damage.clone()
     }
 
     /// Returns the size of the rows and values that the census has counted.
@@ -130,7 +158,7 @@ impl Census {
         self.sealed.retain(|file, _| !removed.contains(file));
     }
 
-    /// Chooses the files whose values are worth moving, up to `budget` bytes of them.
+    /// Chooses the files whose values are worth moving, up to `budget` bytes of them and about [`MOVED_FILES`].
     ///
     /// | live part of the file | it is chosen |
     /// |---|---|
@@ -141,7 +169,7 @@ impl Census {
         &self,
         referred: &ReferredFiles,
         limits: FileLimits,
-        mut budget: u64,
+        budget: u64,
         space: Space,
     ) -> BTreeSet<u32> {
         // A file stays as long as the changes that wrote it, and more of its values are replaced meanwhile.
@@ -153,14 +181,18 @@ impl Census {
         let mut garbage: u64 = candidates.iter().map(|(_, usage)| usage.garbage_bytes()).sum();
         let tolerated = self.live_bytes / 2 + 2 * u64::from(limits.file_bytes);
         let mut sources = BTreeSet::new();
+        let mut moved_bytes = 0;
         for (&file, usage) in candidates {
             let is_worthwhile = usage.is_live_at_most(1)
                 || (usage.is_live_at_most(4) && garbage > tolerated)
                 || (usage.is_live_at_most(6) && garbage > space.spare_bytes);
-            if !is_worthwhile || usage.live_bytes > budget {
+            if !is_worthwhile
+                || is_full_round(moved_bytes, limits)
+                || moved_bytes + usage.live_bytes > budget
+            {
                 break;
             }
-            budget -= usage.live_bytes;
+            moved_bytes += usage.live_bytes;
             garbage -= usage.garbage_bytes();
             sources.insert(file);
         }
@@ -171,24 +203,37 @@ impl Census {
     ///
     /// Shards share the files. The long history of a quiet shard can thus keep any amount of a busy shard's garbage, which
     /// counts towards no limit. Beyond twice the size of the history, the oldest files are given up.
+    /// A segment expires as a whole, so it is closed after a quarter of that. Newer changes then go into another.
     pub(super) fn expiring(
         &self,
         referred: &ReferredFiles,
         limits: FileLimits,
         space: Space,
-    ) -> BTreeSet<(Tag, Version)> {
-        let mut allowed =
-            space.history_bytes.saturating_mul(2).saturating_add(4 * u64::from(limits.file_bytes));
-        let mut expiring = BTreeSet::new();
+    ) -> BTreeMap<(Tag, Version), EarlyExpiry> {
+        let file_bytes = u64::from(limits.file_bytes);
+        let allowed = space.history_bytes.saturating_mul(2).saturating_add(4 * file_bytes);
+
+        let mut expiring = BTreeMap::new();
+        let mut newer_bytes = 0;
+        let mut garbage = 0;
         for (file, segments) in referred.iter().rev().filter(|(_, it)| !it.is_empty()) {
-            let garbage = self.sealed.get(file).map_or(0, |usage| usage.garbage_bytes());
-            if garbage > allowed {
-                expiring.extend(segments);
+            let own_garbage = self.sealed.get(file).map_or(0, |usage| usage.garbage_bytes());
+            garbage += own_garbage;
+            for &segment in segments {
+                if garbage > allowed && own_garbage > 0 {
+                    expiring.insert(segment, EarlyExpiry::Expire);
+                } else if newer_bytes > allowed / 4 {
+                    expiring.entry(segment).or_insert(EarlyExpiry::Close);
+                }
             }
-            allowed = allowed.saturating_sub(garbage);
+            newer_bytes += file_bytes;
         }
         expiring
     }
+}
+
+fn is_full_round(moved_bytes: u64, limits: FileLimits) -> bool {
+    moved_bytes >= MOVED_FILES * u64::from(limits.file_bytes)
 }
 
 /// Returns the stubs with places among the first rows of a range. Blocks.
@@ -205,15 +250,27 @@ fn read_stubs(store: &ValueStore, range: &KeyRange) -> Result<Stubs, StoreError>
             extents.push((key, place.extent(&stub)));
         }
     }
-    Ok(Stubs { extents, row_bytes, rest })
+
+    // Appends precede their stubs, so lengths from after the scan cover every intact value. A report causes a rebuild, so
+    // a read must confirm it.
+    let lengths = store.rows().stored().data_files();
+    let is_lost =
+        |extent: &Extent| lengths.get(&extent.file).is_none_or(|length| *length < extent.end());
+    let lost = extents.iter().filter(|(_, extent)| is_lost(extent));
+    let damage = lost
+        .filter_map(|(key, _)| read_value(store, key).err())
+        .find(|error| matches!(error, StoreError::Corrupt { .. }));
+    Ok(Stubs { extents, row_bytes, rest, damage })
 }
 
 /// Moves the values that are in the files `sources`, as far as the disk has space. Returns the keys of those that it has moved.
+/// Sets `damage` if one is missing or corrupt.
 async fn move_values(
     store: &Arc<ValueStore>,
     runtime: &Runtime,
     extents: &[(Bytes, Extent)],
     sources: &BTreeSet<u32>,
+    damage: &mut Option<StoreError>,
 ) -> Result<BTreeSet<Bytes>, StoreError> {
     let mut groups = BTreeMap::<u64, BTreeSet<Bytes>>::new();
     let mut bytes = 0;
@@ -226,7 +283,11 @@ async fn move_values(
     for keys in groups.into_values() {
         let reader = Arc::clone(store);
         let wanted = keys.clone();
-        let read = runtime.unblock(move || read_values(&reader, wanted));
+        let read = async {
+            let (rows, found) = runtime.unblock(move || read_values(&reader, wanted)).await;
+            *damage = damage.take().or(found);
+            Ok(rows)
+        };
         match store.move_values(keys, read).await {
             Ok(keys) => moved.extend(keys),
             // The census goes on, since it may find files that can be removed as they are.
@@ -238,23 +299,53 @@ async fn move_values(
     Ok(moved)
 }
 
-/// Returns the whole rows of the keys whose values are in files. Blocks.
-fn read_values(store: &ValueStore, keys: BTreeSet<Bytes>) -> Result<Rows, StoreError> {
+/// Returns the whole rows of the keys whose values are in files, and the first damage. Blocks.
+fn read_values(store: &ValueStore, keys: BTreeSet<Bytes>) -> (Rows, Option<StoreError>) {
     let mut rows = Rows::new();
+    let mut damage = None;
+    let mut failure = None;
     for key in keys {
-        // The row may have been replaced since the scan.
-        let Some(stored) = store.get(HEADERS, &key)? else { continue };
-        let stub = row::decode(stored)?;
-        if Place::of(&stub).is_none() {
-            continue;
-        }
-
-        match tables::stored_value(store, &key, &stub) {
-            Ok(Some(whole)) => rows.push((key, whole)),
-            // A damaged value stays where it is, and the replica check deals with it.
-            Ok(None) | Err(StoreError::Corrupt { .. }) => {}
-            Err(error) => return Err(error),
+        // A value that cannot be read stays where it is.
+        match read_value(store, &key) {
+            Ok(whole) => rows.extend(whole.map(|whole| (key, whole))),
+            Err(error @ StoreError::Corrupt { .. }) => damage = damage.or(Some(error)),
+            // This may pass, so it is no reason for a rebuild. The replica check finds a bad sector.
+            Err(error) => failure = Some(error),
         }
     }
-    Ok(rows)
+    if let Some(error) = failure {
+        tracing::warn!(%error, "cannot read a value to move it; its file stays");
+    }
+    (rows, damage)
+}
+
+/// Returns a key's whole row, unless a write since the scan has left it without a value in a file. Blocks.
+fn read_value(store: &ValueStore, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+    let Some(stored) = store.get(HEADERS, key)? else { return Ok(None) };
+    if Place::of(&row::decode(stored)?).is_none() {
+        return Ok(None);
+    }
+    store.get(USER, key)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_next_census_follows_soon_only_for_a_full_round_of_moves() {
+        let limits = FileLimits { value_bytes: 256, file_bytes: 32 << 20 };
+        let space = Space { spare_bytes: u64::MAX, history_bytes: u64::MAX };
+        for (files, factor) in [(2, CENSUS_PAUSE_FACTOR), (100, URGENT_PAUSE_FACTOR)] {
+            let usage = FileUsage { bytes: 32 << 20, live_bytes: 4 << 20 };
+            let census = Census {
+                sealed: (1..=files).map(|file| (file, usage)).collect(),
+                live_bytes: 12 << 30,
+                scan_time: Duration::from_secs(5),
+                ..Census::default()
+            };
+            let sources = census.sources(&ReferredFiles::new(), limits, u64::MAX, space);
+            assert_eq!(census.pause(&sources, limits, space), census.scan_time * factor);
+        }
+    }
 }

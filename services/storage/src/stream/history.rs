@@ -3,7 +3,7 @@
 //! A change enters memory once it is known to be committed. The next flush copies it to the archive, and only then may
 //! memory evict it. [`crate::history`] has the formats and the invariants.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use plinth_api::storage::{RowChange, RowChanges};
 use plinth_store::Batch;
@@ -12,7 +12,7 @@ use plinth_types::{KeyRange, Tag, Version};
 
 use crate::history::Recent;
 use crate::history::archive::backfill::CopiedPeriod;
-use crate::history::archive::{Archive, Flushed, Retention};
+use crate::history::archive::{Archive, EarlyExpiry, Flushed, Retention};
 use crate::history::reader::ArchiveRead;
 use crate::refusal::Refusal;
 use crate::window::Window;
@@ -181,8 +181,8 @@ impl History {
         self.archive.to_summarize(retention)
     }
 
-    /// Lets some segments expire although they are within the limits.
-    pub(crate) fn expire_early(&mut self, tag: Tag, segments: &BTreeSet<(Tag, Version)>) {
+    /// Closes or expires some segments although they are within the limits.
+    pub fn expire_early(&mut self, tag: Tag, segments: &BTreeMap<(Tag, Version), EarlyExpiry>) {
         self.archive.expire_early(tag, segments);
     }
 

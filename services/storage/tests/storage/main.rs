@@ -15,6 +15,7 @@ mod model;
 mod newcomers;
 mod newcomers_history;
 mod pull_pauses;
+mod reclaimer;
 mod replaced_rows;
 mod resumption;
 mod rows;

@@ -246,7 +246,9 @@ impl Replica {
     /// Runs a round of the reclaimer, which waits for no transaction.
     pub(crate) async fn reclaim(&mut self, space: Space) -> Round {
         let released = self.reclaimer.release(&mut [&mut self.stream], Duration::ZERO);
-        self.reclaimer.run(released, space).await.unwrap()
+        let round = self.reclaimer.run(released, space).await.unwrap();
+        assert_eq!(round.damage, None);
+        round
     }
 
     /// Returns the value files into which stubs point.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use plinth_storage::history::archive::{EarlyExpiry, Retention};
 use plinth_storage::reclaimer::Space;
 use plinth_storage::tables::{Base as _, HEADERS, OnDisk, USER};
 use plinth_storage::value_files::FileLimits;
@@ -13,23 +14,25 @@ use plinth_types::{KeyRange, Mutation, Row, Version};
 
 use crate::large_values::{BUDGET, Cluster};
 use crate::service::set;
+use crate::truth::TAG;
 
 const FILE_BYTES: u32 = 20_000;
-const AMPLE: Space = Space { spare_bytes: u64::MAX, history_bytes: u64::MAX };
+pub(crate) const LIMITS: FileLimits = FileLimits { value_bytes: 256, file_bytes: FILE_BYTES };
+pub(crate) const AMPLE: Space = Space { spare_bytes: u64::MAX, history_bytes: u64::MAX };
 
-fn set_sized(key: &str, letter: &str, bytes: usize) -> Vec<Mutation> {
+pub(crate) fn set_sized(key: &str, letter: &str, bytes: usize) -> Vec<Mutation> {
     set(key, &letter.repeat(bytes))
 }
 
 impl Cluster {
-    async fn with_files(history_ms: u64) -> Cluster {
+    pub(crate) async fn with_files(history_ms: u64) -> Cluster {
         let cluster = Cluster::new(history_ms).await;
         cluster.enable_files();
         cluster
     }
 
     fn enable_files(&self) {
-        self.replica.store.files().enable(FileLimits { value_bytes: 256, file_bytes: FILE_BYTES });
+        self.replica.store.files().enable(LIMITS);
     }
 
     fn file_bytes(&self) -> u64 {
@@ -157,10 +160,34 @@ async fn history_that_keeps_much_garbage_must_expire() {
     for _ in 0..40 {
         cluster.commit(set_sized("key", "a", 10_000)).await;
     }
-    for (history_bytes, segments) in [(400_000, 0), (100_000, 1)] {
+    for (history_bytes, expiry) in
+        [(800_000, None), (400_000, Some(EarlyExpiry::Close)), (100_000, Some(EarlyExpiry::Expire))]
+    {
         let round = cluster.replica.reclaim(Space { history_bytes, ..AMPLE }).await;
-        assert_eq!(round.expiring.len(), segments);
+        assert!(round.expiring.into_values().eq(expiry), "{history_bytes}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn early_expiry_spares_the_latest_changes() {
+    // The shard is far within its own limits, like a quiet one whose values lie among the garbage of a busy one.
+    let mut cluster = Cluster::with_files(1_000).await;
+    let mut versions = Vec::new();
+    for _ in 0..100 {
+        cluster.commit(set_sized("key", "a", 10_000)).await;
+        let round = cluster.replica.reclaim(Space { history_bytes: 100_000, ..AMPLE }).await;
+
+        let stream = &mut cluster.replica.stream;
+        stream.history_mut().expire_early(TAG, &round.expiring);
+        if let Some(plan) = stream.check_retention(&Retention::new(cluster.history, 0)) {
+            stream.expire(&plan);
+        }
+        versions.push(stream.version());
+        if let Some(recent) = versions.iter().nth_back(15) {
+            assert!(stream.archive().floor() < *recent, "after {} changes", versions.len());
+        }
+    }
+    assert!(cluster.file_bytes() < 450_000);
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,6 +1,7 @@
 //! The scrub finds damage outside the rows, and none in a healthy store.
 
 use std::path::Path;
+use std::time::Duration;
 
 use bytes::Bytes;
 use plinth_api::ErrorCode;
@@ -9,6 +10,7 @@ use plinth_api::storage::{ASSIGN, Assignment, HistoryLimits, READ};
 use plinth_storage::Limits;
 use plinth_storage::tables::{META, TABLES, VALUES};
 use plinth_storage::value_keys::{STAMPS, VERSIONED};
+use plinth_store::data_files::FILES;
 use plinth_store::{Batch, Direction, Disk as _, Durability, SimulatedDisk, Table};
 use plinth_system_config::{FORMAT_LEVEL, Feature};
 use plinth_types::{Epoch, Mutation, Version};
@@ -147,6 +149,41 @@ async fn a_missing_file_that_only_the_history_refers_to_is_found_and_harms_no_ro
     let version = commit(&log, &storage, set("b", "1")).await;
     let response = storage.ask(READ, &read(1, version, &["large"])).await.unwrap();
     assert_eq!(response.values, [Some(vec![2; 5_000].into())]);
+}
+
+#[tokio::test]
+async fn a_missing_or_short_file_with_a_current_value_is_reported_without_a_pass() {
+    let expect_report = async |is_missing: bool| {
+        let (disk, log, assigned, storage) = start(LONG, FORMAT_LEVEL).await;
+        for key in ["b", "c", "d"] {
+            commit(&log, &storage, set(key, &"v".repeat(6_000))).await;
+        }
+        drop(storage);
+        disk.process_crash();
+
+        let store = disk.open(Path::new(STORE), &TABLES).await.unwrap();
+        let mut batch = Batch::new();
+        if is_missing {
+            batch.remove_file(1);
+        } else {
+            let records = store.scan(FILES, b"", None, Direction::Forward, 2).unwrap();
+            batch.delete(FILES, records[1].0.clone());
+        }
+        store.write(batch, Durability::Synced).await.unwrap();
+        drop(store);
+
+        let storage = start_with(&disk, limits()).await;
+        storage.ask(ASSIGN, &assigned).await.unwrap();
+        let store = storage.status_when(|_| true).await.store;
+        let request = ScrubRequest { epoch: Epoch(1), store, pass: None };
+        let reported = async {
+            while storage.ask(SCRUB, &request).await != Err(ErrorCode::Damaged) {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(10), reported).await.unwrap();
+    };
+    tokio::join!(expect_report(true), expect_report(false));
 }
 
 #[tokio::test]
