@@ -6,7 +6,10 @@ that was acknowledged and nothing else. A disk may lose any of the 4 KiB blocks 
 flushed, and may hold any of what they held since. So a round costs a start, and no second load. In some
 recordings a storage is wiped first. The power is then cut during its rebuild, and the replicas must agree afterwards.
 
-In the other recordings, one log is frozen for a while, so that commits reach only the other two. The power may be cut
+In others, the history is short, and clients overwrite large values until every storage has filled a value file, moved
+its live values and removed it. That takes about half a minute. Most cuts are close to a file's creation or removal.
+
+In the remaining ones, one log is frozen for a while, so that commits reach only the other two. The power may be cut
 then, or while that log catches up. In half of those rounds one node also loses its whole disk. Every acknowledged
 commit must survive even that.
 
@@ -32,7 +35,7 @@ from .disk import FORMAT
 from .trial import Options, Trial
 
 ISOLATED = "PLINTH_POWER_ISOLATED"
-PHASES = ["load", "lag", "recovery", "rebuild", "first"]
+PHASES = ["load", "lag", "files", "recovery", "rebuild", "first"]
 SIOCSIFFLAGS, IFF_UP = 0x8914, 1
 
 

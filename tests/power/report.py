@@ -13,7 +13,7 @@ class Round:
 
     number: int
     filesystem: str
-    cut_during: str  # load, lag, recovery, rebuild, first: the start of a new cluster
+    cut_during: str  # load, lag, files, recovery, rebuild, first: the start of a new cluster
     loss: str
     blocks_lost: int
     blocks_written: int
@@ -21,6 +21,7 @@ class Round:
     lagging_log: str | None = None
     missed: int = 0  # of those requests, the ones that were acknowledged while that log was frozen
     lost_node: str | None = None  # whose whole disk is lost too
+    removed_files: int | None = None  # value files that were filled, emptied by a move and removed before the cut
     ready_s: float | None = None
     keys: int = 0
     complaints: list[str] = field(default_factory=list)
@@ -33,6 +34,8 @@ class Round:
         what = f"round {self.number}: {self.filesystem}, cut during {self.cut_during}, {disk}"
         if self.lagging_log:
             what += f", {self.lagging_log} missed {self.missed} requests"
+        if self.removed_files is not None:
+            what += f", {self.removed_files} value files removed"
         if self.lost_node:
             what += f", the disk of {self.lost_node} is lost"
 

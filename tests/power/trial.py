@@ -16,6 +16,7 @@ from .disk import Disk
 from .lag import Lag
 from .report import Report, Round
 from .trace import Loss, Trace
+from .value_files import Turnover, turn_over
 from .workload import END, PREFIX, Range, State, load
 
 FLUSH_MICROSECONDS = [0, 500, 2_000, 5_000]
@@ -23,9 +24,13 @@ FLUSH_MICROSECONDS = [0, 500, 2_000, 5_000]
 NEW_DISKS = 0.25
 # The share of the other recordings in which a node has lost its storage, which is rebuilt under the load.
 REBUILDS = 0.4
+# The share of the recordings without a rebuild in which value files are filled, emptied and removed.
+TURNOVERS = 0.25
 # The shares of the rounds that cut the power under load, and of those that do so while a log lags.
 LOAD_CUTS = 0.75
 LAG_CUTS = 0.6
+# The share of the cuts in a turnover of value files that are close to the creation or removal of one.
+AIMED_CUTS = 0.7
 # Of what earlier recordings have written so many ranges stay.
 KEPT_RANGES = 10
 # Of so many failures the disk is kept.
@@ -60,12 +65,15 @@ class Recording:
     ended: float
     rebuild: tuple[float, float] | None  # the start and the end of the copy to a new storage
     lag: Lag | None  # it ends the recording
+    turnover: Turnover | None  # it takes the place of the usual load
 
     def phase(self, kind: str) -> tuple[float, float]:
         if self.rebuild and kind == "rebuild":
             return self.rebuild
         if self.lag and kind == "lag":
             return self.lag.frozen, self.ended
+        if self.turnover and kind == "files":
+            return self.turnover.began, self.ended
         if kind == "load":
             return self.ready, self.lag.frozen if self.lag else self.ended
         return self.began, self.ready
@@ -121,6 +129,7 @@ class Trial:
         rebuilds = not is_new and (only == "rebuild" if only else self.dice.random() < REBUILDS)
         if rebuilds:
             self.cluster.wipe_storage()
+        turns_over = not rebuilds and (only == "files" if only else self.dice.random() < TURNOVERS)
 
         with ThreadPoolExecutor(1) as observer:
             began = time.monotonic()
@@ -133,16 +142,22 @@ class Trial:
             for old in ranges[:-KEPT_RANGES]:
                 old.clear(self.cluster)
             name = f"{len(self.report.rounds):04}"
-            ranges = ranges + load(self.cluster, name, self.options.seconds * self.dice.uniform(0.5, 1.5), self.dice)
+            turnover = None
+            if turns_over:
+                written, turnover = turn_over(self.cluster, name, self.dice)
+            else:
+                written = load(self.cluster, name, self.options.seconds * self.dice.uniform(0.5, 1.5), self.dice)
+            ranges = ranges + written
             rebuild = timing.result() if timing else None
 
-        lag = self.record_lag(name, ranges) if not rebuilds and only in (None, "lag") else None
+        lag = self.record_lag(name, ranges) if not (rebuilds or turnover) and only in (None, "lag") else None
         ended = time.monotonic()
         self.off()
 
         # It is what it was written last until a round goes on from another state.
         self.ranges = None
-        return Recording(Trace(trace), ranges, "first" if is_new else "recovery", began, ready, ended, rebuild, lag)
+        start = "first" if is_new else "recovery"
+        return Recording(Trace(trace), ranges, start, began, ready, ended, rebuild, lag, turnover)
 
     def record_lag(self, name: str, ranges: list[Range]) -> Lag:
         """Has clients write while one log is frozen, and then while it catches up. Adds their ranges."""
@@ -166,6 +181,8 @@ class Trial:
         only = self.options.only
         if recording.rebuild:
             return "rebuild"
+        if recording.turnover:
+            return "files"
         if only:
             return only if only in ("load", "lag") else recording.start
         if self.dice.random() >= LOAD_CUTS:
@@ -177,12 +194,16 @@ class Trial:
         else the disk is put back."""
         trace, kind = recording.trace, self.choose_phase(recording)
         moments = trace.moments(*recording.phase(kind))
+        if recording.turnover and self.dice.random() < AIMED_CUTS:
+            moments = trace.moments(*recording.turnover.choose_period(self.dice)) or moments
         # Much is lost only where much was not flushed, which is rare.
         moment = max(self.dice.choices(moments, k=self.dice.choice([1, 4])), key=trace.since_flush)
         cut, loss = trace.cut_time(moment), Loss.choose(self.dice)
         state, lost, written = trace.cut(moment, loss, self.dice)
         one = Round(len(self.report.rounds) + 1, self.options.filesystem, kind, loss.kind, lost, written)
         one.acknowledged = check.acknowledged(recording.ranges, recording.began, cut)
+        if recording.turnover:
+            one.removed_files = recording.turnover.removed_before(cut)
         if recording.lag and kind == "lag":
             one.lagging_log, one.missed = recording.lag.log, recording.lag.missed(recording.ranges, cut)
             one.lost_node = recording.lag.choose_lost_node(self.cluster.names, self.dice)
@@ -215,7 +236,8 @@ class Trial:
             if one.details:
                 one.failure = f"{len(one.details)} keys are lost or invented"
                 return None
-            if (one.cut_during == "rebuild" or one.lost_node) and (failure := self.cluster.verify_replicas()):
+            compares = one.cut_during in ("rebuild", "files") or one.lost_node
+            if compares and (failure := self.cluster.verify_replicas()):
                 one.failure = failure
                 return None
             return check.split(rows, ranges)[0] if self.serves(one) else None

@@ -5,6 +5,7 @@ new keys, cleared ranges; values of 10 bytes to 50 kB. So after a cut a range is
 was acknowledged before, or after the one that was under way. Nothing else may be there.
 """
 
+import contextlib
 import http.client
 import json
 import math
@@ -74,11 +75,23 @@ class Range:
             self.changes.pop()
 
 
+@dataclass(frozen=True)
+class Mix:
+    """The weight of each kind of request, and their size and pace."""
+
+    smallest: int  # bytes of a value
+    put: float = 4
+    equal: float = 3
+    append: float = 4
+    clear: float = 0.4
+    interval: float = 0  # the least seconds from one request of a client to its next
+
+
 class Client:
     """Writes to ranges of its own until it is told to stop."""
 
-    def __init__(self, name: str, smallest: int, dice: random.Random) -> None:
-        self.name, self.smallest, self.dice = name, smallest, dice
+    def __init__(self, name: str, mix: Mix, dice: random.Random) -> None:
+        self.name, self.mix, self.dice = name, mix, dice
         self.ranges: list[Range] = []
         self.appended = 0
 
@@ -89,8 +102,11 @@ class Client:
             self.ranges.append(Range(f"{PREFIX}{self.name}.{len(self.ranges)}/"))
             connection = cluster.connect()
             try:
-                while not stop.is_set() and self.write(connection, self.ranges[-1]):
-                    pass
+                while not stop.is_set():
+                    due = time.monotonic() + self.mix.interval
+                    if not self.write(connection, self.ranges[-1]):
+                        break
+                    stop.wait(max(0, due - time.monotonic()))
             except (OSError, http.client.HTTPException):
                 stop.wait(0.1)
             finally:
@@ -111,7 +127,8 @@ class Client:
 
     def next(self, own: Range) -> tuple[tuple[str, str, str | None], Change]:
         """A request, and the change that it makes."""
-        kind = self.dice.choices(["put", "equal", "append", "clear"], [4, 3, 4, 0.4])[0]
+        weights = [self.mix.put, self.mix.equal, self.mix.append, self.mix.clear]
+        kind = self.dice.choices(["put", "equal", "append", "clear"], weights)[0]
         if kind == "clear":
             last = max(0, self.appended - self.dice.randrange(5))
             start, end = f"{own.prefix}a", f"{own.prefix}a/{last:06}"
@@ -134,22 +151,32 @@ class Client:
 
     def value(self, head: str) -> str:
         """One that is like no other, as short and as long ones alike."""
-        size = int(math.exp(self.dice.uniform(math.log(self.smallest), math.log(LARGEST))))
+        size = int(math.exp(self.dice.uniform(math.log(self.mix.smallest), math.log(LARGEST))))
         filler = f"{self.dice.getrandbits(64):016x}" * (size // 16 + 1)
         return (head + filler)[: max(size, len(head))]
 
 
-def load(cluster: Cluster, name: str, seconds: float, dice: random.Random) -> list[Range]:
-    """Has clients write for so long. Answers what each has done."""
-    smallest, stop = dice.choice([10, 10, 1_000, 20_000]), threading.Event()
-    clients = [Client(f"{name}.{number}", smallest, random.Random(dice.random())) for number in range(CLIENTS)]
+@contextlib.contextmanager
+def loading(cluster: Cluster, name: str, mix: Mix, dice: random.Random) -> Iterator[list[Range]]:
+    """Has clients write during a block. Afterwards, the list has what each has done."""
+    stop = threading.Event()
+    clients = [Client(f"{name}.{number}", mix, random.Random(dice.random())) for number in range(CLIENTS)]
     threads = [threading.Thread(target=client.run, args=(cluster, stop)) for client in clients]
     for thread in threads:
         thread.start()
+
+    ranges: list[Range] = []
     try:
-        time.sleep(seconds)
+        yield ranges
     finally:
         stop.set()
         for thread in threads:
             thread.join()
-    return [own for client in clients for own in client.ranges]
+    ranges.extend(own for client in clients for own in client.ranges)
+
+
+def load(cluster: Cluster, name: str, seconds: float, dice: random.Random) -> list[Range]:
+    """Has clients write for so long. Answers what each has done."""
+    with loading(cluster, name, Mix(smallest=dice.choice([10, 10, 1_000, 20_000])), dice) as ranges:
+        time.sleep(seconds)
+    return ranges
