@@ -149,8 +149,8 @@ fn a_flipped_bit_that_only_the_history_uses_is_found_and_repaired() -> Outcome {
     let put = |key: &str, value: &str| cluster.put(cluster.gateway()?, key, value);
 
     // The padding keeps the rows that a storage reads at its start out of the damaged block.
-    let (small, large, last) = (noise(1_000), noise(10_000), noise(100));
-    let pad = || (0..20).try_for_each(|_| put("padding", &noise(2_000)));
+    let (small, large, last) = (noise(200), noise(10_000), noise(100));
+    let pad = || (0..160).try_for_each(|_| put("padding", &noise(250)));
     pad()?;
     put("small", &small)?;
     put("large", &large)?;
@@ -163,7 +163,7 @@ fn a_flipped_bit_that_only_the_history_uses_is_found_and_repaired() -> Outcome {
     }
     cluster.stop()?;
 
-    for (node, extension, value) in [("node-2", "sst", &small), ("node-3", "blob", &large)] {
+    for (node, extension, value) in [("node-2", "sst", &small), ("node-3", "data", &large)] {
         let (path, mut content, offset) = find(&store(node), extension, value)?;
         content[offset] ^= 1;
         std::fs::write(path, content)?;
