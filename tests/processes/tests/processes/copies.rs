@@ -9,7 +9,7 @@ use anyhow::{Context as _, ensure};
 use plinth_api::coordinator::{Nodes, ProcessRow, Processes, Status};
 use plinth_test_processes::cluster::{Cluster, gone, has_kind};
 use plinth_test_processes::machines::{Joining, Machines};
-use plinth_test_processes::{client, eventually, processes_of, signal, stores};
+use plinth_test_processes::{Frozen, client, eventually, processes_of, signal, stores};
 use rustix::process::Signal;
 
 use crate::Outcome;
@@ -150,6 +150,8 @@ fn start_and_copy(machines: &mut Machines, base: &Path) -> anyhow::Result<String
         Ok(url)
     })?;
 
+    // The copy must be of one moment, or its log may have dropped a commit that its storage lacks.
+    let _frozen = Frozen::new(&Vec::from_iter(processes_of(&base.join("node-1"))?))?;
     copy_while_running(&base.join("node-1"), &base.join("copy"))?;
     Ok(url)
 }
