@@ -16,7 +16,8 @@ pub(super) async fn run(scene: Scene, model: Model, sets: usize) {
         scene.gateways.iter().map(|(node, gateway)| (node.clone(), gateway.at_port(ETCD_PORT)));
     let at_etcd = Scene { gateways: gateways.collect(), ..scene.clone() };
     let etcd = EtcdModel::new(&model, world(at_etcd.clone()));
-    join(join_all((0..sets).flat_map(|_| etcd.clients())), etcd_updates::run(at_etcd)).await;
+    let clients = join_all((0..sets).flat_map(|_| etcd.clients()));
+    let (_, contradiction) = join(clients, etcd_updates::run(at_etcd)).await;
 
     // The inspector reports a cluster that does not recover.
     if scene.any_gateway().ready(CONVERGENCE).await.is_ok()
@@ -24,4 +25,7 @@ pub(super) async fn run(scene: Scene, model: Model, sets: usize) {
     {
         scene.findings.report(&name, seen);
     }
+
+    // A finding ends the run, so this one comes last. Otherwise it would hide whether the model notices its controls.
+    scene.findings.report_all(etcd_updates::NAME, contradiction);
 }

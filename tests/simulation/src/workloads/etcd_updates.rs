@@ -16,7 +16,7 @@ use plinth_etcd::{
 use crate::scene::Scene;
 use crate::user::Gateway;
 
-const NAME: &str = "etcd: updates";
+pub(super) const NAME: &str = "etcd: updates";
 const KEYS: usize = 8;
 /// The lease of the etcd model, which only some seeds have. It outlasts the run.
 const LEASE: i64 = 7;
@@ -44,8 +44,9 @@ struct Reply {
     found: Option<KeyValue>,
 }
 
-/// Sends bursts of updates, most of them to one gateway. The scene's gateways must be at their etcd ports.
-pub(super) async fn run(scene: Scene) {
+/// Sends bursts of updates, most of them to one gateway. The scene's gateways must be at their etcd ports. Returns the first
+/// contradiction.
+pub(super) async fn run(scene: Scene) -> Option<String> {
     let mut updates: Vec<Update> = Vec::new();
     let mut known = [0; KEYS];
     let mut floor = 0;
@@ -73,7 +74,7 @@ pub(super) async fn run(scene: Scene) {
         }
         scene.pause(PAUSE).await;
     }
-    scene.findings.report_all(NAME, check(&updates));
+    check(&updates)
 }
 
 async fn send(gateway: Gateway, update: Update, lease: i64) -> Update {
