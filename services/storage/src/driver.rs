@@ -173,12 +173,7 @@ impl Driver {
     fn dispatch(&mut self, command: Command) -> Result<(), Exit> {
         let Driver { shards, statistics, converter, .. } = self;
         match command {
-            Command::Assign(assignment, reply) => match shards.missed_since(&assignment) {
-                Some(seen) => {
-                    missed_epochs::check(&self.env, assignment, seen, shards.newest_commit(), reply)
-                }
-                None => self.assign(assignment, None, reply)?,
-            },
+            Command::Assign(assignment, reply) => self.check_and_assign(assignment, reply)?,
             Command::AssignChecked(assignment, discarding, reply) => {
                 self.assign(assignment, discarding, reply)?
             }
@@ -245,6 +240,19 @@ impl Driver {
                 self.ingest.follow_deferred(shards);
             }
         }
+        Ok(())
+    }
+
+    /// Takes an assignment at once, unless the epochs that this storage has missed must be checked first.
+    fn check_and_assign(
+        &mut self,
+        assignment: Assignment,
+        reply: Reply<Nothing>,
+    ) -> Result<(), Exit> {
+        let Some(seen) = self.shards.missed_since(&assignment) else {
+            return self.assign(assignment, None, reply);
+        };
+        missed_epochs::check(&self.env, assignment, seen, self.shards.newest_commit(), reply);
         Ok(())
     }
 

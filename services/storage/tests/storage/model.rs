@@ -508,7 +508,11 @@ async fn run(ops: Vec<Op>, seed: u64, row_fields_from: u64) {
         }
         replica.check(&truth);
     }
-    // Whatever happened, it ends where the cluster is.
+    check_end(replica, truth).await;
+}
+
+/// Whatever has happened, a replica catches up with the cluster, frees all its garbage, and reopens with the same rows.
+async fn check_end(mut replica: Replica, mut truth: Truth) {
     replica.assign(truth.generation);
     truth.append(Vec::new());
     truth.known_committed = truth.end;
