@@ -51,6 +51,7 @@ pub(crate) fn turn_limits(random: &dyn Random, shape: &mut Shape) -> Vec<String>
     let mut draw = Draw { random, turned: Vec::new() };
     if !random.next_u64().is_multiple_of(3) {
         limits(&mut draw, shape);
+        value_files(&mut draw, shape);
     }
     draw.turned
 }
