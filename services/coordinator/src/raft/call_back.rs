@@ -68,7 +68,7 @@ impl<'a> Voters<'a> {
                 }
                 Some((_, Some(CallBackAnswer::ReachedOnlyOthers))) => return true,
                 Some((_, Some(CallBackAnswer::ReachedNoMajority) | None)) => {}
-                None => return false,
+                None => return self.has_better_caller(&callers).await,
             }
         }
 
@@ -79,6 +79,22 @@ impl<'a> Voters<'a> {
             () = hurry => {}
         }
         false
+    }
+
+    /// Returns true if one of the `callers` is connected with a majority, and this member still is not. Such a follower keeps
+    /// hearing from this leader, so it would neither stand nor vote for another.
+    async fn has_better_caller(&self, callers: &BTreeSet<u64>) -> bool {
+        if callers.len() == 1 {
+            return false;
+        }
+        let others = self.others();
+        let needed = others.len().div_ceil(2);
+
+        // Each count waits for the silent voters, so all are taken at once.
+        let asked = others.iter().filter(|(id, _)| callers.contains(id));
+        let surveys = asked.map(|(_, voter)| voter.survey(CALL_BACK_LIMIT + RAFT_CALL_LIMIT));
+        let (own, counts) = join(self.count_connected(), join_all(surveys)).await;
+        own < needed && counts.into_iter().flatten().any(|count| count >= needed)
     }
 
     /// Counts the other voters that this member can call, and that can call it.

@@ -123,6 +123,30 @@ fn leader_that_cannot_be_called_never_leads_again() {
     }
 }
 
+/// Returns true if the leader is gone 4 s after it has lost all followers but one. The only majority needs that follower.
+fn leaves_last_follower(control: Option<&str>) -> bool {
+    let mut trial = start(5, Role::Leader, control);
+    let nodes = (1..=5).map(|number| format!("node-{number}").parse::<NodeId>().expect("a name"));
+    let others: Vec<NodeId> = nodes.filter(|node| *node != trial.victim).collect();
+
+    switch_on_at_coordinator(&trial, &trial.victim, CUT_CALLER);
+    switch_on_at_coordinator(&trial, &others[1], CUT_CALLEE);
+    switch_on_at_coordinator(&trial, &others[2], CUT_CALLEE);
+    switch_on_at_coordinator(&trial, &others[3], UNRESPONSIVE);
+    switch_on_at_coordinator(&trial, &others[3], NO_OUTGOING);
+
+    trial.testbed.pass(ms(4_000));
+    let has_left =
+        trial.testbed.world.faults().marks().contains_key("coordinator.left_unreachable_node");
+    has_left && trial.testbed.leadership(&others[0]).node != trial.victim
+}
+
+#[test]
+fn leader_without_a_majority_gives_way_to_a_follower_with_one() {
+    assert!(leaves_last_follower(None));
+    assert!(!leaves_last_follower(Some(NO_CALL_BACK)));
+}
+
 /// Returns the longest pause if commits wait for the log on the leader's node, and that log does not respond.
 /// The other coordinators cannot call the leader, so its successor does not get its vote.
 fn pause_under_excluded_leader(control: Option<&str>) -> Duration {
