@@ -51,7 +51,7 @@ pub(crate) fn on_commit(runtime: &Runtime, transaction: &mut Transaction) {
     }
 }
 
-/// Every client of a batch is told the version of the first.
+/// Reports the version of a batch's first commit to all of its clients.
 fn share_version(runtime: &Runtime, commands: &mut [Command]) {
     let mut first = None;
     for command in commands {

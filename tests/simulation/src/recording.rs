@@ -49,7 +49,7 @@ pub(crate) struct RecordedKey {
     pub(crate) kind: KeyKind,
 }
 
-/// What must become of a recorded key.
+/// The expected state of a recorded key after the migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum KeyKind {

@@ -113,7 +113,7 @@ struct Queues {
     lanes: BTreeMap<Lane, Queue>,
     /// The number of small puts in flight, alone or as members.
     puts: usize,
-    /// The same for the updates of each key.
+    /// The number of updates in flight for each key.
     updates: BTreeMap<Key, usize>,
 }
 

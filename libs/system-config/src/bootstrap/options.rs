@@ -241,7 +241,7 @@ pub fn recovery_option(inputs: &Inputs, now_ms: u64) -> Result<RecoveryOption, N
         (Some(Arc::new(rebuilt.0)), None, BootstrapSource::Manifests)
     };
 
-    // A cluster that begins anew takes a new era.
+    // Without a configuration to continue from, versions resume in the next era.
     let start = newest_epoch_start(inputs).filter(|_| recorded.is_some());
     let resumption =
         may_lose_commits.then(|| Resumption::after_loss(newest_version(inputs), start, now_ms));

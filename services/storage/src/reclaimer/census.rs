@@ -25,7 +25,7 @@ const MOVE_BYTES: u64 = 2 << 20;
 const MOVED_FILES: u64 = 4;
 /// The time between two censuses is this many times that of a scan, unless much has been written.
 const CENSUS_PAUSE_FACTOR: u32 = 200;
-/// The same factor while space is short, or while more values await a move than one census takes.
+/// Replaces [`CENSUS_PAUSE_FACTOR`] while space is short, or while one census cannot move all the values that need it.
 const URGENT_PAUSE_FACTOR: u32 = 3;
 
 #[derive(Clone, Copy, Debug)]
@@ -290,7 +290,7 @@ async fn move_values(
         };
         match store.move_values(keys, read).await {
             Ok(keys) => moved.extend(keys),
-            // The census goes on, since it may find files that can be removed as they are.
+            // The census continues, because it may find empty files, whose removal needs no space.
             Err(StoreError::Full { .. }) => break,
             Err(error) => return Err(error),
         }

@@ -1,4 +1,4 @@
-//! Value files from format level 24 on: each value is written once, and files go once nothing refers to them.
+//! Value files from format level 24 on: each value is written once, and a file is removed when nothing refers to it.
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -35,7 +35,7 @@ pub(crate) struct Size {
     pub(crate) pods: u64,
 }
 
-/// API servers on a filled cluster. Their watches and periodic calls go on until this is dropped.
+/// API servers on a filled cluster. Their watches and periodic calls continue until this is dropped.
 pub(crate) struct Mix {
     world: Runtime,
     /// A directory on the servers' disk.

@@ -66,7 +66,7 @@ enum Phase {
     Kubernetes,
 }
 
-/// What one cluster is used for.
+/// The use of one cluster in the trial.
 #[derive(Clone, Copy)]
 enum Purpose {
     Import(Order),
