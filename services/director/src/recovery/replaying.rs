@@ -14,7 +14,9 @@ use plinth_telemetry::untraced;
 use plinth_types::Version;
 use tokio::time::{Instant, sleep};
 
-use crate::config::{BUSY_PAUSE, LOCK_LIMIT, PROBE_LIMIT, REPLAY_LIMIT, REPLAY_SPEED, RETRY};
+use crate::config::{
+    ASSIGN_LIMIT, BUSY_PAUSE, LOCK_LIMIT, PROBE_LIMIT, REPLAY_LIMIT, REPLAY_SPEED, RETRY,
+};
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::{Evidence, Fatal};
 use crate::epoch::log_plan::{LockedLog, LogRecruit};
@@ -22,7 +24,9 @@ use crate::epoch::plan::Plan;
 
 /// The first pause between two questions to the logs that are catching up. Most lack only one batch.
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
-/// How long those logs may make no progress.
+/// The time limit of the first attempt to assign a log.
+const FIRST_LIMIT: Duration = Duration::from_secs(1);
+/// How long the logs that are catching up may make no progress.
 const CATCH_UP_SILENCE: Duration = Duration::from_secs(10);
 
 pub(crate) async fn run(
@@ -101,11 +105,19 @@ async fn replay(
     if log.holds.is_empty() {
         lock(ctx, plan, log).await?;
     }
+
+    // A connection can hang although the log is healthy, as its heartbeats on another one show. Each attempt is therefore
+    // short, and the next has a new connection. A log that is asked again continues its copy.
     let deadline = Instant::now() + patience;
+    let mut limit = FIRST_LIMIT;
     loop {
-        match ctx.tell(&log.peer, "replaying", ASSIGN, &assignment, REPLAY_LIMIT).await {
-            // No request lasts as long as a large copy. Asked again, the log goes on with it.
-            Err(fatal) if fatal.is_late && Instant::now() < deadline => sleep(BUSY_PAUSE).await,
+        let assign = || ctx.call(&log.peer, ASSIGN, &assignment, limit);
+        match EpochContext::insist(&log.peer, "replaying", ASSIGN_LIMIT, assign).await {
+            Err(fatal) if fatal.is_late && Instant::now() < deadline => {
+                ctx.mark("director.repeats_assignment");
+                limit = (2 * limit).min(ASSIGN_LIMIT);
+                sleep(BUSY_PAUSE).await;
+            }
             answer => return answer.map(drop),
         }
     }

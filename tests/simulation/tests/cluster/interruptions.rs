@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use plinth_api::Nothing;
 use plinth_api::coordinator::{STATUS, Status};
-use plinth_simulation::{UNRESPONSIVE, When};
+use plinth_simulation::{NO_INCOMING, UNRESPONSIVE, When};
 use plinth_system_config::{Parameters, RecoveryPhase};
 use plinth_test_simulation::Shape;
 use plinth_types::{NodeId, ServiceKind, ServiceRef};
@@ -104,6 +104,25 @@ fn recovery_is_abandoned_if_a_log_freezes() {
     println!("commits wait {pause:?}");
     assert!(pause < CALL_LIMIT, "{pause:?}");
     assert!(testbed.world.faults().marks().contains_key("director.lost_recruit"));
+}
+
+/// A firewall that loses its state leaves a connection hanging. The log's heartbeats use a new one, so it seems healthy.
+#[test]
+fn recovery_replaces_a_hanging_connection_to_a_log() {
+    let mut testbed = Testbed::start(1, ROUND_TRIP);
+    let (leader, director) = recover_until(&mut testbed, RecoveryPhase::Replaying);
+    let log = find_service(&testbed, ServiceKind::Log, &leader);
+
+    // This outlasts the director's lingering, and ends before it begins to watch its recruits.
+    testbed.world.faults().switch_on_at(&log.to_string(), NO_INCOMING, When::Always);
+    testbed.pass(Duration::from_millis(400));
+    testbed.world.faults().switch_off(NO_INCOMING);
+
+    let pause = testbed.time_to_commit(&director);
+    assert!(pause < CALL_LIMIT, "{pause:?}");
+    let marks = testbed.world.faults().marks();
+    assert!(marks.contains_key("director.repeats_assignment"), "{marks:?}");
+    assert!(!marks.contains_key("director.lost_recruit"), "{marks:?}");
 }
 
 #[test]
