@@ -23,6 +23,8 @@ pub(crate) const MEMBER_BYTES: usize = 32 << 10;
 const ROUND_BYTES: usize = 256 << 10;
 /// So many puts, and so many updates, may be in flight alone. Smaller groups would not repay their task.
 const DIRECT_WRITES: usize = 4;
+/// The longest that a commit proxy waits for the clients of its last batch.
+const PROXY_LINGER: Duration = Duration::from_millis(2);
 
 /// A write of one key that depends only on that key's row.
 pub struct KeyUpdate {
@@ -113,8 +115,38 @@ struct Queues {
     lanes: BTreeMap<Lane, Queue>,
     /// The number of small puts in flight, alone or as members.
     puts: usize,
+    returning: ReturningClients,
     /// The number of updates in flight for each key.
     updates: BTreeMap<Key, usize>,
+}
+
+/// Counts the clients whose puts have just ended, and who have not sent their next ones.
+///
+/// After a large batch, the proxy holds further commits until those clients are back. If their puts waited here for an earlier
+/// one to end, the gateway and the proxy would wait for each other.
+#[derive(Default)]
+struct ReturningClients {
+    count: usize,
+    /// The count is void after this time, because some clients never return.
+    until: Option<Instant>,
+}
+
+impl ReturningClients {
+    fn add(&mut self, now: Instant) {
+        if !self.is_current(now) {
+            self.count = 0;
+        }
+        self.count += 1;
+        self.until = Some(now + PROXY_LINGER);
+    }
+
+    fn are_all_back(&self, now: Instant) -> bool {
+        self.count == 0 && self.is_current(now)
+    }
+
+    fn is_current(&self, now: Instant) -> bool {
+        self.until.is_some_and(|until| now <= until)
+    }
 }
 
 #[derive(Default)]
@@ -147,6 +179,8 @@ impl Groups {
     pub(crate) fn begin_put(&self) -> (WriteInFlight, Traffic) {
         let mut queues = self.lock();
         queues.puts += 1;
+        queues.returning.count = queues.returning.count.saturating_sub(1);
+
         let is_busy = queues.puts > DIRECT_WRITES || queues.lanes.contains_key(&Lane::Puts);
         let traffic = if is_busy { Traffic::Busy } else { Traffic::Quiet };
         (WriteInFlight { groups: self.clone(), key: None }, traffic)
@@ -170,17 +204,15 @@ impl Groups {
     /// Queues a member. If that creates the lane, returns its signal, and the caller must start its task.
     pub(crate) fn push(&self, lane: &Lane, member: Member) -> Option<Arc<Notify>> {
         let mut queues = self.lock();
-        let Some(queue) = queues.lanes.get_mut(lane) else {
-            let queue = queues.lanes.entry(lane.clone()).or_default();
-            queue.members.push_back(member);
-            return Some(Arc::clone(&queue.due));
-        };
+        let is_due = *lane != Lane::Puts || queues.returning.are_all_back(Instant::now());
+        let is_new = !queues.lanes.contains_key(lane);
+        let queue = queues.lanes.entry(lane.clone()).or_default();
 
         queue.members.push_back(member);
-        if *lane != Lane::Puts || queue.members.len() >= GROUP_MEMBERS.into() {
+        if is_due || queue.members.len() >= GROUP_MEMBERS.into() {
             queue.due.notify_one();
         }
-        None
+        is_new.then(|| Arc::clone(&queue.due))
     }
 
     /// Returns true if members wait, false if none does, and `None` if the lane was empty at `end` and has been removed.
@@ -236,6 +268,7 @@ impl Drop for WriteInFlight {
         let Some(key) = &self.key else {
             // Puts collect for as long as the proxy is busy with an earlier one.
             queues.puts -= 1;
+            queues.returning.add(Instant::now());
             if let Some(queue) = queues.lanes.get(&Lane::Puts) {
                 queue.due.notify_one();
             }
@@ -246,5 +279,72 @@ impl Drop for WriteInFlight {
             Some(count) if *count > 1 => *count -= 1,
             _ => drop(queues.updates.remove(key)),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use tokio::time::advance;
+
+    use super::*;
+
+    /// Begins so many puts. Returns them, and whether their lane is due afterwards.
+    fn arrive(groups: &Groups, count: usize) -> (Vec<WriteInFlight>, bool) {
+        let update = Arc::new(KeyUpdate {
+            key: Key::from("key"),
+            value_bytes: 0,
+            lease: None,
+            may_clear: false,
+            reads_value: false,
+            compared_version: Version::ZERO,
+            decide: Box::new(|_| None),
+        });
+
+        let mut puts = Vec::new();
+        for _ in 0..count {
+            let (put, traffic) = groups.begin_put();
+            puts.push(put);
+            if traffic == Traffic::Busy {
+                let member = Member {
+                    update: Arc::clone(&update),
+                    deadline: Deadline::after(Duration::from_secs(1)),
+                    commit_began: None,
+                    reply: oneshot::channel().0,
+                };
+                groups.push(&Lane::Puts, member);
+            }
+        }
+
+        let due = Arc::clone(&groups.lock().lanes[&Lane::Puts].due);
+        (puts, due.notified().now_or_never().is_some())
+    }
+
+    /// Commits the lane's members, and ends all puts.
+    fn finish(groups: &Groups, puts: Vec<WriteInFlight>) {
+        groups.take(&Lane::Puts);
+        assert_eq!(groups.has_members(&Lane::Puts, Instant::now()), None);
+        drop(puts);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn puts_stop_collecting_once_the_clients_of_the_last_batch_are_back() {
+        let groups = Groups::default();
+        let (puts, is_due) = arrive(&groups, 20);
+        assert!(!is_due, "the proxy is busy with the first puts");
+        finish(&groups, puts);
+
+        let (mut puts, is_due) = arrive(&groups, 19);
+        assert!(!is_due, "the proxy waits for one more");
+        let (last, is_due) = arrive(&groups, 1);
+        assert!(is_due);
+        puts.extend(last);
+        finish(&groups, puts);
+
+        // Half of the clients leave. The next turn does not wait for them.
+        let (puts, _) = arrive(&groups, 10);
+        advance(2 * PROXY_LINGER).await;
+        finish(&groups, puts);
+        assert!(arrive(&groups, 10).1);
     }
 }

@@ -5,7 +5,7 @@
 //!
 //! | lane | reads at | the next round begins | a member that writes nothing |
 //! |---|---|---|---|
-//! | `Puts` | no version | when an earlier put ends | |
+//! | `Puts` | no version | when an earlier put ends, or the clients of the last ones are back | |
 //! | `Shard` | a cached version, which the commit confirms | after the read | moves to its key's lane |
 //! | `Key` | a version requested after all members arrived (invariant 8) | after the commit | waits for the commit only if it has seen a write |
 //!
