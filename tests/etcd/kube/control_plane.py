@@ -25,7 +25,8 @@ METADATA = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"
 class ControlPlane:
     """One Kubernetes cluster without nodes. Its keys and certificates outlast restarts of its servers."""
 
-    def __init__(self, programs: Path, work: Path) -> None:
+    def __init__(self, programs: Path, work: Path, port: int = PORT) -> None:
+        self.port = port
         self.programs, self.work, self.token = programs, work, secrets.token_hex(16)
         self.key, self.certificate = work / "service-accounts.key", work / "certificates/apiserver.crt"
         subprocess.run(["openssl", "genrsa", "-out", self.key, "2048"], check=True, capture_output=True)
@@ -41,7 +42,7 @@ class ControlPlane:
             f"--etcd-servers={','.join(endpoints)}",
             "--bind-address=127.0.0.1",
             "--advertise-address=127.0.0.1",
-            f"--secure-port={PORT}",
+            f"--secure-port={self.port}",
             "--authorization-mode=RBAC",
             "--endpoint-reconciler-type=none",
             f"--cert-dir={self.certificate.parent}",
@@ -63,7 +64,7 @@ class ControlPlane:
 
     @contextlib.contextmanager
     def controllers(self) -> Iterator[None]:
-        cluster = {"server": f"https://127.0.0.1:{PORT}", "certificate-authority": str(self.certificate)}
+        cluster = {"server": f"https://127.0.0.1:{self.port}", "certificate-authority": str(self.certificate)}
         configuration = {
             "clusters": [{"name": "trial", "cluster": cluster}],
             "users": [{"name": "admin", "user": {"token": self.token}}],
@@ -83,7 +84,7 @@ class ControlPlane:
 
     def connect(self) -> http.client.HTTPSConnection:
         trust = ssl.create_default_context(cafile=self.certificate)
-        return http.client.HTTPSConnection("127.0.0.1", PORT, timeout=120, context=trust)
+        return http.client.HTTPSConnection("127.0.0.1", self.port, timeout=120, context=trust)
 
     def create(self, connection: http.client.HTTPConnection, path: str, protobuf: bytes) -> Response:
         """Creates an object. JSON and a connection for each would cost more than the store does."""

@@ -4,6 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use clap::ValueEnum;
+use clap::builder::PossibleValue;
 use plinth_load::{CpuMeter, Protocol};
 use tokio::time::{Instant, sleep};
 
@@ -16,7 +18,7 @@ use crate::system::System;
 const IDLE_SAMPLE: Duration = Duration::from_secs(3);
 const IDLE_LIMIT: Duration = Duration::from_secs(60);
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Contender {
     Etcd,
     Plinth(Deployment),
@@ -28,10 +30,21 @@ pub(crate) const CONTENDERS: [Contender; 3] = [
     Contender::Plinth(Deployment::ProcessPerService),
 ];
 
+impl ValueEnum for Contender {
+    fn value_variants<'a>() -> &'a [Contender] {
+        &CONTENDERS
+    }
+
+    fn to_possible_value(&self) -> Option<PossibleValue> {
+        Some(PossibleValue::new(self.name()))
+    }
+}
+
 impl Contender {
-    /// Returns all contenders, or only Plinth's if there is no etcd.
+    /// Returns the selected contenders. etcd is among them only if there is an executable.
     pub(crate) fn available(bench: &Bench) -> Vec<Contender> {
-        CONTENDERS.into_iter().filter(|it| *it != Contender::Etcd || bench.etcd.is_some()).collect()
+        let selected = CONTENDERS.into_iter().filter(|contender| bench.systems.contains(contender));
+        selected.filter(|contender| *contender != Contender::Etcd || bench.etcd.is_some()).collect()
     }
 
     /// Returns the key of this contender's figures in the results file.

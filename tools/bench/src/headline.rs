@@ -6,7 +6,8 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
+use clap::Args;
 use plinth_load::{Import, Load, Mix, Operation, Order, Protocol};
 use serde_json::{Value, json};
 
@@ -31,7 +32,46 @@ const CASES: [Case; 4] = [
     ("put", Operation::Put, &[1, 64, 512, 4_096], [1.3, 2.0, 2.0]),
 ];
 
-pub(crate) async fn run(bench: &Bench) -> anyhow::Result<Value> {
+/// Limits the loads that are measured.
+#[derive(Debug, Args)]
+pub(crate) struct Selection {
+    /// The operations of `headline` [default: all]
+    #[arg(long, value_delimiter = ',', env = "BENCH_OPERATIONS", value_parser = CASES.map(|(name, ..)| first_word(name)))]
+    operations: Vec<String>,
+    /// The numbers of clients of `headline`, of 1, 64, 512 and 4096 [default: all]
+    #[arg(long, value_delimiter = ',', env = "BENCH_CLIENTS")]
+    clients: Vec<usize>,
+}
+
+/// An operation with its name, and a number of clients.
+type Selected = (&'static str, Operation, usize);
+
+impl Selection {
+    /// Returns the selected loads, in the order of [`CASES`].
+    fn loads(&self) -> anyhow::Result<Vec<Selected>> {
+        let mut loads: Vec<Selected> = Vec::new();
+        for (name, operation, client_counts, _) in CASES {
+            let word = first_word(name).to_owned();
+            if self.operations.is_empty() || self.operations.contains(&word) {
+                loads.extend(client_counts.iter().map(|&clients| (name, operation, clients)));
+            }
+        }
+
+        for wanted in &self.clients {
+            let exists = loads.iter().any(|(.., clients)| clients == wanted);
+            ensure!(exists, "no selected operation is measured with {wanted} clients");
+        }
+        loads.retain(|(.., clients)| self.clients.is_empty() || self.clients.contains(clients));
+        Ok(loads)
+    }
+}
+
+fn first_word(name: &str) -> &str {
+    name.split(' ').next().unwrap_or(name)
+}
+
+pub(crate) async fn run(bench: &Bench, selection: &Selection) -> anyhow::Result<Value> {
+    let loads = selection.loads()?;
     let mut clusters: Vec<(Contender, PathBuf)> = Vec::new();
     for contender in Contender::available(bench) {
         let directory = bench.fresh(&format!("headline-{}", contender.name()))?;
@@ -46,7 +86,8 @@ pub(crate) async fn run(bench: &Bench) -> anyhow::Result<Value> {
     for _ in 0..runs {
         for (contender, directory) in &clusters {
             copy(&filled(directory), directory)?;
-            figures.extend(measure(bench, *contender, directory).await.context(contender.name())?);
+            let run = measure(bench, *contender, directory, &loads).await;
+            figures.extend(run.context(contender.name())?);
         }
     }
 
@@ -55,7 +96,7 @@ pub(crate) async fn run(bench: &Bench) -> anyhow::Result<Value> {
         std::fs::remove_dir_all(directory)?;
     }
     println!("## Beside etcd, over gRPC\n\nMedians of {runs} runs.\n\n{}", show(&figures));
-    Ok(summarize(&figures))
+    Ok(summarize(&figures, &loads))
 }
 
 /// Returns the runs of one load, in the order of [`CONTENDERS`].
@@ -67,24 +108,22 @@ fn runs_of<'a>(figures: &'a [Figure], operation: &str, clients: usize) -> [Vec<&
 }
 
 /// Returns a row of the results file for each load, with each system's runs.
-fn summarize(figures: &[Figure]) -> Value {
+fn summarize(figures: &[Figure], loads: &[Selected]) -> Value {
     let mut rows = Vec::new();
-    for (name, _, client_counts, _) in CASES {
-        for &clients in client_counts {
-            let mut systems = json!({});
-            for (contender, runs) in CONTENDERS.into_iter().zip(runs_of(figures, name, clients)) {
-                let runs = runs.into_iter().map(|run| {
-                    json!({
-                        "per_second": run.per_second,
-                        "p99_ms": run.p99_ms,
-                        "cpu_us": run.server_cpu_us,
-                        "is_valid": run.is_valid(),
-                    })
-                });
-                systems[contender.name()] = runs.collect();
-            }
-            rows.push(json!({ "operation": name, "clients": clients, "systems": systems }));
+    for &(name, _, clients) in loads {
+        let mut systems = json!({});
+        for (contender, runs) in CONTENDERS.into_iter().zip(runs_of(figures, name, clients)) {
+            let runs = runs.into_iter().map(|run| {
+                json!({
+                    "per_second": run.per_second,
+                    "p99_ms": run.p99_ms,
+                    "cpu_us": run.server_cpu_us,
+                    "is_valid": run.is_valid(),
+                })
+            });
+            systems[contender.name()] = runs.collect();
         }
+        rows.push(json!({ "operation": name, "clients": clients, "systems": systems }));
     }
     Value::Array(rows)
 }
@@ -99,7 +138,7 @@ fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
         std::fs::remove_dir_all(to)?;
     }
     let status = Command::new("cp").arg("--archive").arg(from).arg(to).status()?;
-    anyhow::ensure!(status.success(), "cannot copy {}", from.display());
+    ensure!(status.success(), "cannot copy {}", from.display());
     // The copy would otherwise reach the disk during a measurement.
     rustix::fs::syncfs(std::fs::File::open(to)?)?;
     Ok(())
@@ -116,17 +155,16 @@ async fn measure(
     bench: &Bench,
     contender: Contender,
     directory: &Path,
+    loads: &[Selected],
 ) -> anyhow::Result<Vec<Figure>> {
     let mut system = contender.start(bench, directory).await?;
     let (status, mut figures) = (status(&system)?, Vec::new());
     wait_until_idle(&system).await?;
     eprintln!("bench: measuring {}", contender.name());
-    for (name, operation, client_counts, _) in CASES {
-        for &connections in client_counts {
-            let load = Load { connections, ..load(bench, &system, operation).await? };
-            let figure = Figure::measure_with_lag(bench, name, load, status.as_ref()).await?;
-            figures.push(Figure { system: contender.name().to_owned(), ..figure });
-        }
+    for &(name, operation, connections) in loads {
+        let load = Load { connections, ..load(bench, &system, operation).await? };
+        let figure = Figure::measure_with_lag(bench, name, load, status.as_ref()).await?;
+        figures.push(Figure { system: contender.name().to_owned(), ..figure });
     }
     system.stop().await?;
     Ok(figures)
@@ -167,6 +205,10 @@ fn show(figures: &[Figure]) -> String {
     for (name, _, client_counts, goals) in CASES {
         for (index, &clients) in client_counts.iter().enumerate() {
             let runs = runs_of(figures, name, clients);
+            if runs.iter().all(Vec::is_empty) {
+                continue;
+            }
+
             let medians = runs.each_ref().map(|runs| figure::median(runs.iter().copied()));
             let [etcd, per_node, per_service] = medians;
             let ratio = |plinth: Option<&Figure>| Some(plinth?.per_second / etcd?.per_second);
@@ -193,6 +235,22 @@ fn show(figures: &[Figure]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_selection_keeps_reads_before_writes_and_refuses_unknown_clients() {
+        let select = |operations: &[&str], clients: &[usize]| {
+            let operations = operations.iter().map(ToString::to_string).collect();
+            let loads = Selection { operations, clients: clients.to_vec() }.loads().ok()?;
+            Some(loads.into_iter().map(|(name, _, clients)| (name, clients)).collect::<Vec<_>>())
+        };
+        assert_eq!(select(&[], &[]).map(|loads| loads.len()), Some(14));
+        assert_eq!(select(&[], &[4_096]), Some(vec![("get", 4_096), ("put", 4_096)]));
+        assert_eq!(
+            select(&["put", "range"], &[64]),
+            Some(vec![("range of 100 keys", 64), ("put", 64)])
+        );
+        assert_eq!(select(&["range"], &[64, 4_096]), None);
+    }
 
     #[test]
     fn a_goal_needs_the_rate_the_p99_and_only_valid_runs() {

@@ -37,6 +37,8 @@ use clap::{Parser, ValueEnum};
 use plinth_runtime::Runtime;
 use serde_json::json;
 
+use crate::contender::{CONTENDERS, Contender};
+
 /// Compares Plinth with etcd on this machine.
 #[derive(Debug, Parser)]
 struct Cli {
@@ -64,6 +66,11 @@ struct Cli {
     /// What to measure, separated by commas
     #[arg(long, value_enum, value_delimiter = ',', env = "BENCH_PARTS", required = true)]
     parts: Vec<Part>,
+    /// The systems for `headline`, `kubernetes`, `idle` and the large trial's phase `kubernetes`
+    #[arg(long, value_enum, value_delimiter = ',', env = "BENCH_SYSTEMS", default_values_t = CONTENDERS)]
+    systems: Vec<Contender>,
+    #[command(flatten)]
+    headline: headline::Selection,
     /// The number of keys for `headline` [default: 2000000]
     #[arg(long, env = "BENCH_KEYS", value_parser = positive())]
     keys: Option<u64>,
@@ -173,6 +180,7 @@ struct Bench {
     world: Runtime,
     plinth: PathBuf,
     etcd: Option<PathBuf>,
+    systems: Vec<Contender>,
     data_dir: PathBuf,
     extent: Extent,
 }
@@ -217,6 +225,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         world: Runtime::real(),
         plinth: cli.plinth,
         etcd: cli.etcd,
+        systems: cli.systems,
         data_dir: cli.data_dir,
         extent: Extent {
             headline_keys: cli.keys.unwrap_or(preset.headline_keys),
@@ -254,14 +263,14 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     let mut failed: Vec<&str> = Vec::new();
     for part in &cli.parts {
         let (name, figures) = match part {
-            Part::Headline => ("headline", headline::run(&bench).await),
+            Part::Headline => ("headline", headline::run(&bench, &cli.headline).await),
             Part::Kubernetes => ("kubernetes", kubernetes::run(&bench).await),
             Part::Idle => ("idle", idle::run(&bench).await),
             Part::Capacity => ("capacity", capacity::run(&bench).await),
             Part::Large => {
-                let (rows, count) = large::run(&bench, &cli.large).await?;
+                let (figures, count) = large::run(&bench, &cli.large).await?;
                 missed += count;
-                ("large", Ok(rows))
+                ("large", Ok(figures))
             }
             Part::Costs => ("costs", costs::run(&bench).await),
             Part::History => ("history", history::run(&bench).await),

@@ -20,7 +20,7 @@ const SETTLED: Duration = Duration::from_secs(120);
 const LOOK: Duration = Duration::from_millis(20);
 
 /// How a node's services are divided among processes.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Deployment {
     ProcessPerNode,
     ProcessPerService,

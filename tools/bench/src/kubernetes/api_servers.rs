@@ -6,7 +6,10 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use plinth_etcd::{CompactionRequest, CompactionResponse, LeaseGrantRequest, LeaseGrantResponse};
+use plinth_etcd::{
+    CompactionRequest, CompactionResponse, LeaseGrantRequest, LeaseGrantResponse, Status,
+};
+use plinth_grpc::CallError;
 use plinth_runtime::Runtime;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
@@ -148,7 +151,12 @@ impl ApiServers {
 
             let request = CompactionRequest { revision, physical: false };
             let response = self.events.links[0].call("/etcdserverpb.KV/Compact", &request).await;
-            if self.check::<CompactionResponse>(response).is_some() {
+            // A real API server on the same cluster may just have compacted a later revision.
+            let is_overtaken = matches!(
+                &response,
+                Err(Failure::Call(CallError::Status { message, .. })) if *message == Status::COMPACTED.message
+            );
+            if is_overtaken || self.check::<CompactionResponse>(response).is_some() {
                 self.tally.borrow_mut().compactions += 1;
             }
         }

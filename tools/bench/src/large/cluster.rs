@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use plinth_test_launcher::{Process, adjacent_ports, coordinator_ports, init, node_command};
+use serde::Serialize;
 use tokio::time::sleep;
 
 use super::cgroup::{Cgroup, Parent};
@@ -23,7 +24,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 const ETCD_FLAGS: [&str; 3] =
     ["--quota-backend-bytes=68719476736", "--snapshot-count=10000", "--log-level=error"];
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
 pub(super) enum Server {
     Plinth,
     Etcd,

@@ -1,12 +1,16 @@
 //! The large trial's phase `kubernetes`: the API servers' mix at a fixed rate, on a small cluster and then on a large one.
 
+use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use plinth_load::Pace;
+use serde::Serialize;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::LargeArgs;
+use super::api_server::ApiServer;
 use super::cluster::{Cluster, Server, disk_mib};
 use super::repairs::{self, START_TIMEOUT};
 use super::results::Results;
@@ -23,48 +27,150 @@ const DISK_SAMPLES: u32 = 20;
 /// The mix continues for this long after a repair, so that its window includes the node's return.
 const AFTER_REPAIR: Duration = Duration::from_secs(5);
 
+/// One system's figures for the manual. Those of a step that was not reached are absent.
+#[derive(Default, Serialize)]
+pub(super) struct Figures {
+    small_pods: u64,
+    pods: u64,
+    pod_bytes: usize,
+    fixed_rate: u64,
+    memory_mib: u64,
+    /// The undisturbed mix on each cluster.
+    small: Option<Window>,
+    large: Option<Window>,
+    fill_seconds: Option<f64>,
+    /// An average node's disk in each third of the undisturbed mix on the large cluster.
+    disk_mib: Option<[f64; 3]>,
+    /// Plinth's recoveries in that time.
+    recoveries: Option<usize>,
+    steps: BTreeMap<Step, Outcome>,
+    /// The highest anonymous memory of any node.
+    peak_memory_mib: Option<u64>,
+    oom_kills: u64,
+}
+
+impl Figures {
+    pub(super) fn record_memory(&mut self, cluster: &Cluster, limit_mib: u64) {
+        let peaks = cluster.nodes.iter().filter_map(|node| node.peak_anonymous_bytes.get());
+        self.memory_mib = limit_mib;
+        self.peak_memory_mib = peaks.max().map(|bytes| bytes >> 20);
+        self.oom_kills = cluster.nodes.iter().filter_map(|node| node.cgroup.oom_kills()).sum();
+    }
+}
+
+/// Something that happens to the large cluster while the mix continues.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Step {
+    ApiServerStart,
+    Defragmentation,
+    Restart,
+    Replacement,
+}
+
+impl Step {
+    fn name(self) -> &'static str {
+        match self {
+            Step::ApiServerStart => "start of kube-apiserver",
+            Step::Defragmentation => "defragmentation",
+            Step::Restart => "restart of a node",
+            Step::Replacement => "replacement of a node",
+        }
+    }
+}
+
+#[derive(Default, Serialize)]
+struct Outcome {
+    /// `None` if the step did not complete.
+    seconds: Option<f64>,
+    /// The mix during the step.
+    window: Option<Window>,
+    /// `None` if there is no real API server.
+    api_server_serves: Option<bool>,
+}
+
 pub(super) struct Trial<'a> {
     pub(super) bench: &'a Bench,
     pub(super) args: &'a LargeArgs,
     pub(super) cluster: &'a Cluster,
     pub(super) results: &'a mut Results,
+    pub(super) figures: &'a mut Figures,
 }
 
 impl Trial<'_> {
-    /// Returns the figures with which the large cluster is compared.
-    pub(super) async fn run_small(mut self) -> anyhow::Result<Window> {
-        let mix = self.start(self.bench.extent.mix_size).await?;
+    /// Measures the cluster with which the large one is compared.
+    pub(super) async fn run_small(mut self) -> anyhow::Result<()> {
+        let extent = self.bench.extent;
+        *self.figures = Figures {
+            small_pods: extent.mix_size.pods,
+            pods: self.args.large_pods,
+            pod_bytes: POD_BYTES,
+            fixed_rate: extent.mix_rate,
+            ..Figures::default()
+        };
+
+        let (mix, _) = self.start(extent.mix_size).await?;
         let time = Duration::from_secs(self.args.large_seconds) / SMALL_TIME_DIVISOR;
-        Ok(self.undisturbed(&mix, sleep(time)).await?.0)
+        self.figures.small = Some(self.undisturbed(&mix, sleep(time)).await?.0);
+        // The manual's count is that of the large cluster.
+        self.figures.recoveries = None;
+        Ok(())
     }
 
-    pub(super) async fn run_large(mut self, small: Option<Window>) -> anyhow::Result<()> {
+    pub(super) async fn run_large(mut self) -> anyhow::Result<()> {
         let cluster = self.cluster;
-        let mix =
-            self.start(Size { pods: self.args.large_pods, ..self.bench.extent.mix_size }).await?;
+        let size = Size { pods: self.args.large_pods, ..self.bench.extent.mix_size };
+        let (mix, fill_seconds) = self.start(size).await?;
+        self.figures.fill_seconds = Some(fill_seconds);
 
         let time = Duration::from_secs(self.args.large_seconds);
         let (window, disks) = self.undisturbed(&mix, sample_disks(cluster, time)).await?;
-        self.check_disks(&disks?, &window);
-        if let Some(small) = small {
+        self.figures.large = Some(window.clone());
+        let disks = disks?;
+        self.figures.disk_mib = Some(disks);
+        self.check_disks(&disks, &window);
+        if let Some(small) = self.figures.small.clone() {
             self.compare("updates", window.update_p99_ms, small.update_p99_ms);
             self.compare("events", window.event_p99_ms, small.event_p99_ms);
         }
 
-        // An API server does not return to a node that it has left, so each step takes a node that still has one.
-        self.repair(&mix, "restart of a node", repairs::restart(cluster, &cluster.nodes[2]))
-            .await?;
-        self.repair(&mix, "replacement of a node", repairs::replace(cluster, &cluster.nodes[1]))
-            .await?;
-        if cluster.server == Server::Etcd {
-            self.repair(&mix, "defragmentation", repairs::defragment(cluster)).await?;
+        // The real API server starts only now, because the small cluster did not share its processors with one.
+        let mut api_server = None;
+        if let Some(programs) = &self.args.kube_bin {
+            api_server = self.start_api_server(&mix, programs).await;
         }
+        let repaired = self.repair_all(&mix, &mut api_server).await;
+        if let Some(api_server) = api_server {
+            api_server.stop().await?;
+        }
+        repaired?;
+
         self.results
             .note("a node's disk at the end", format!("{} MiB", mean_disk_mib(cluster).await?));
         Ok(())
     }
 
-    async fn start(&mut self, size: Size) -> anyhow::Result<Mix> {
+    async fn repair_all(
+        &mut self,
+        mix: &Mix,
+        api_server: &mut Option<ApiServer>,
+    ) -> anyhow::Result<()> {
+        let cluster = self.cluster;
+        // A repair that fails ends the trial. A member of etcd that has been away may never catch up, so this one comes first.
+        if cluster.server == Server::Etcd {
+            self.repair(mix, api_server, Step::Defragmentation, repairs::defragment(cluster))
+                .await?;
+        }
+
+        // An imitated API server does not return to a node that it has left, so each step takes another node.
+        let restart = repairs::restart(cluster, &cluster.nodes[2]);
+        self.repair(mix, api_server, Step::Restart, restart).await?;
+        let replacement = repairs::replace(cluster, &cluster.nodes[1]);
+        self.repair(mix, api_server, Step::Replacement, replacement).await
+    }
+
+    /// Starts and fills the cluster. Returns its mix, and the seconds that the filling took.
+    async fn start(&mut self, size: Size) -> anyhow::Result<(Mix, f64)> {
         let cluster = self.cluster;
         let wait_until_healthy = || {
             wait_for("the cluster", START_TIMEOUT, async || repairs::ensure_healthy(cluster).await)
@@ -89,9 +195,10 @@ impl Trial<'_> {
         }
 
         let gigabytes = size.pods as f64 * POD_BYTES as f64 / 1e9;
-        let result = format!("{:.0} s", started.elapsed().as_secs_f64());
+        let seconds = started.elapsed().as_secs_f64();
+        let result = format!("{seconds:.0} s");
         self.results.note(&format!("creating {} pods, {gigabytes:.2} GB", size.pods), result);
-        Ok(mix)
+        Ok((mix, seconds))
     }
 
     /// Runs the mix on a cluster without faults, until `step` ends.
@@ -106,36 +213,81 @@ impl Trial<'_> {
         self.results.check("the mix", window.to_string(), "none failed or wrong", met);
 
         if self.cluster.server == Server::Plinth {
-            repairs::check_stability(self.cluster, self.results, "the mix", since_unix_ms).await?;
+            let check =
+                repairs::check_stability(self.cluster, self.results, "the mix", since_unix_ms);
+            self.figures.recoveries = Some(check.await?);
         }
         Ok((window, result))
+    }
+
+    /// Starts a real API server under the mix. Its failure is a missed target, and the trial continues without it.
+    async fn start_api_server(&mut self, mix: &Mix, programs: &Path) -> Option<ApiServer> {
+        let step = Step::ApiServerStart;
+        let start = async {
+            let (mut api_server, seconds) = ApiServer::start(programs, self.cluster).await?;
+            let probe = api_server.probe().await;
+            anyhow::Ok((api_server, seconds, probe))
+        };
+        let (window, started) = mix.during(self.pace(), &self.cluster.processes(), start).await;
+        self.record_mix(step, window);
+
+        let (api_server, seconds, probe) = self.results.completed(step.name(), started)?;
+        self.record_completion(step, seconds, Some(probe));
+        Some(api_server)
     }
 
     async fn repair(
         &mut self,
         mix: &Mix,
-        name: &str,
-        step: impl Future<Output = anyhow::Result<()>>,
+        api_server: &mut Option<ApiServer>,
+        step: Step,
+        work: impl Future<Output = anyhow::Result<()>>,
     ) -> anyhow::Result<()> {
+        // An interruption must leave the step in the figures, as one that did not complete.
+        self.figures.steps.insert(step, Outcome::default());
+
         let started = Instant::now();
         let timed = async {
             tokio::select! {
-                outcome = step => outcome?,
+                outcome = work => outcome?,
                 // Nothing restarts such a node, so the step would wait until its timeout.
                 node = self.cluster.until_out_of_memory() => bail!("{node} has run out of memory"),
             }
-            let time = started.elapsed();
-            sleep(AFTER_REPAIR).await;
-            anyhow::Ok(time)
-        };
-        let (window, time) = mix.during(self.pace(), &self.cluster.processes(), timed).await;
+            let seconds = started.elapsed().as_secs_f64();
 
-        let met = window.wrong.is_empty() && window.per_second > 0.0;
-        let row = format!("the mix during the {name}");
-        self.results.check(&row, window.to_string(), "no wrong result", met);
-        let seconds = time.with_context(|| name.to_owned())?.as_secs_f64();
-        self.results.check(name, format!("{seconds:.0} s"), "completes", true);
+            sleep(AFTER_REPAIR).await;
+            match api_server {
+                Some(api_server) => Ok((seconds, Some(api_server.probe().await))),
+                None => Ok((seconds, None)),
+            }
+        };
+        let (window, repaired) = mix.during(self.pace(), &self.cluster.processes(), timed).await;
+        self.record_mix(step, window);
+
+        let (seconds, probe) = repaired.context(step.name())?;
+        self.record_completion(step, seconds, probe);
         Ok(())
+    }
+
+    fn record_mix(&mut self, step: Step, window: Window) {
+        let met = window.wrong.is_empty() && window.per_second > 0.0;
+        let row = format!("the mix during the {}", step.name());
+        self.results.check(&row, window.to_string(), "no wrong result", met);
+        self.figures.steps.entry(step).or_default().window = Some(window);
+    }
+
+    /// Records the time of a step, and the probe of the real API server after it.
+    fn record_completion(&mut self, step: Step, seconds: f64, probe: Option<anyhow::Result<f64>>) {
+        let outcome = self.figures.steps.entry(step).or_default();
+        outcome.seconds = Some(seconds);
+        self.results.check(step.name(), format!("{seconds:.0} s"), "completes", true);
+
+        let Some(probe) = probe else { return };
+        outcome.api_server_serves = Some(probe.is_ok());
+        let row = format!("objects through kube-apiserver after the {}", step.name());
+        if let Some(seconds) = self.results.completed(&row, probe) {
+            self.results.check(&row, format!("{seconds:.1} s"), "completes", true);
+        }
     }
 
     /// Compares the last third of the mix with the second, because history grows during the first.

@@ -2,6 +2,7 @@
 //!
 //! The phase `kubernetes` has its own clusters, and is the only one that also runs on etcd.
 
+mod api_server;
 mod cgroup;
 mod cluster;
 mod kubernetes;
@@ -9,16 +10,21 @@ mod repairs;
 mod results;
 mod trial;
 
-use anyhow::{Context as _, bail};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use anyhow::{Context as _, anyhow, ensure};
 use clap::{Args, ValueEnum};
 use plinth_load::Order;
 use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::cluster::{Cluster, NEEDS_CGROUPS, Server};
+use self::kubernetes::Figures;
 use self::results::Results;
 use self::trial::Trial;
 use crate::Bench;
+use crate::contender::Contender;
 
 #[derive(Debug, Args)]
 pub(crate) struct LargeArgs {
@@ -42,6 +48,9 @@ pub(crate) struct LargeArgs {
     /// How long that phase runs the mix on those pods before its repairs
     #[arg(long, env = "BENCH_LARGE_SECONDS", default_value_t = 1_800, value_parser = clap::value_parser!(u64).range(12..=86_400))]
     large_seconds: u64,
+    /// A directory with kube-apiserver, which that phase then starts on the large cluster
+    #[arg(long, env = "KUBE_BIN", value_name = "DIR")]
+    kube_bin: Option<PathBuf>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -75,7 +84,7 @@ enum Purpose {
 }
 
 /// Returns the name, the server and the purpose of each cluster that the phases need, in order.
-fn plan(phases: &[Phase], has_etcd: bool) -> Vec<(&'static str, Server, Purpose)> {
+fn plan(phases: &[Phase], systems: &[Contender]) -> Vec<(&'static str, Server, Purpose)> {
     let import = |phase: &Phase| match phase {
         Phase::Sorted => Some(("sorted", Server::Plinth, Purpose::Import(Order::Sorted))),
         Phase::Random => Some(("random", Server::Plinth, Purpose::Import(Order::Random))),
@@ -88,25 +97,34 @@ fn plan(phases: &[Phase], has_etcd: bool) -> Vec<(&'static str, Server, Purpose)
 
     if phases.contains(&Phase::Kubernetes) {
         // etcd comes first, because it needs the most disk space, and Plinth's data is kept after a miss.
-        if has_etcd {
+        if systems.contains(&Contender::Etcd) {
             clusters.push(("small-etcd", Server::Etcd, Purpose::SmallKubernetes));
             clusters.push(("large-etcd", Server::Etcd, Purpose::LargeKubernetes));
         }
-        clusters.push(("small-plinth", Server::Plinth, Purpose::SmallKubernetes));
-        clusters.push(("large-plinth", Server::Plinth, Purpose::LargeKubernetes));
+        if systems.iter().any(|system| *system != Contender::Etcd) {
+            clusters.push(("small-plinth", Server::Plinth, Purpose::SmallKubernetes));
+            clusters.push(("large-plinth", Server::Plinth, Purpose::LargeKubernetes));
+        }
     }
     clusters
 }
 
 /// Returns the results and the number of missed targets.
 pub(crate) async fn run(bench: &Bench, args: &LargeArgs) -> anyhow::Result<(Value, usize)> {
+    if let Some(programs) = &args.kube_bin {
+        let executable = programs.join("kube-apiserver");
+        ensure!(executable.is_file(), "{} does not exist; correct KUBE_BIN", executable.display());
+    }
+    let clusters = plan(&args.phases, &Contender::available(bench));
+    ensure!(!clusters.is_empty(), "only etcd is selected, and there is no executable of it");
+
     let parent = cgroup::Parent::prepare().context(NEEDS_CGROUPS)?;
     // Catch these signals, or the cgroups would be left behind.
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let (mut results, mut phases) = (Results::default(), args.phases.as_slice());
-    let mut small_window = None;
-    for (name, server, purpose) in plan(&args.phases, bench.etcd.is_some()) {
+    let mut kubernetes = BTreeMap::<Server, Figures>::new();
+    for (name, server, purpose) in clusters {
         let directory = bench.fresh(&format!("large-{name}"))?;
         let cluster = match server {
             Server::Plinth => Cluster::create(bench, directory, &parent, args.memory_mib)?,
@@ -117,20 +135,20 @@ pub(crate) async fn run(bench: &Bench, args: &LargeArgs) -> anyhow::Result<(Valu
         results.is_reference = server == Server::Etcd;
 
         let trial = async {
+            let cluster = &cluster;
             let results = &mut results;
             match purpose {
                 Purpose::Import(order) => {
-                    let trial = Trial::new(bench, args, &cluster, order, results)?;
+                    let trial = Trial::new(bench, args, cluster, order, results)?;
                     trial.run(std::mem::take(&mut phases)).await
                 }
                 Purpose::SmallKubernetes => {
-                    let trial = kubernetes::Trial { bench, args, cluster: &cluster, results };
-                    small_window = Some(trial.run_small().await?);
-                    Ok(())
+                    let figures = kubernetes.entry(server).or_default();
+                    kubernetes::Trial { bench, args, cluster, results, figures }.run_small().await
                 }
                 Purpose::LargeKubernetes => {
-                    let trial = kubernetes::Trial { bench, args, cluster: &cluster, results };
-                    trial.run_large(small_window.take()).await
+                    let figures = kubernetes.entry(server).or_default();
+                    kubernetes::Trial { bench, args, cluster, results, figures }.run_large().await
                 }
             }
         };
@@ -142,7 +160,17 @@ pub(crate) async fn run(bench: &Bench, args: &LargeArgs) -> anyhow::Result<(Valu
         };
         cluster.kill().await?;
         record_memory(&cluster, &mut results);
-        let Some(outcome) = outcome else { bail!("interrupted") };
+        if let Purpose::LargeKubernetes = purpose {
+            kubernetes.entry(server).or_default().record_memory(&cluster, args.memory_mib);
+        }
+
+        // The figures so far have taken long, so an interruption keeps them.
+        let Some(outcome) = outcome else {
+            results.is_reference = false;
+            results.completed::<()>("the trial", Err(anyhow!("interrupted")));
+            eprintln!("bench: data and logs are kept in {}", cluster.directory.display());
+            break;
+        };
         results.completed("the trial", outcome);
         if results.missed() == missed_before {
             std::fs::remove_dir_all(&cluster.directory)?;
@@ -154,7 +182,7 @@ pub(crate) async fn run(bench: &Bench, args: &LargeArgs) -> anyhow::Result<(Valu
     let has_import = args.phases.iter().any(|phase| *phase != Phase::Kubernetes);
     let keys = if has_import { format!("{} keys, ", args.large_keys) } else { String::new() };
     println!("## {keys}{} MiB per node\n\n{}", args.memory_mib, results.table());
-    Ok((json!(results.rows), results.missed()))
+    Ok((json!({ "rows": results.rows, "kubernetes": kubernetes }), results.missed()))
 }
 
 fn record_memory(cluster: &Cluster, results: &mut Results) {

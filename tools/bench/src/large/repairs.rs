@@ -32,26 +32,27 @@ pub(super) async fn ensure_healthy(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that Plinth has had no recovery and has replaced no storage since a time.
+/// Checks that Plinth has had no recovery and has replaced no storage since a time. Returns the number of recoveries.
 pub(super) async fn check_stability(
     cluster: &Cluster,
     results: &mut Results,
     name: &str,
     since_unix_ms: u64,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<usize> {
     let status = StatusClient::new(&cluster.nodes[0].url)?;
     let Recoveries { recoveries } = status.get("/v1/recoveries").await?;
     let new = recoveries.iter().filter(|recovery| recovery.started_unix_ms >= since_unix_ms);
     let causes: Vec<_> = new.map(|recovery| &recovery.cause).collect();
     let changes = recoveries.iter().flat_map(|recovery| &recovery.changes);
     let changes = changes.filter(|it| it.unix_ms >= since_unix_ms).map(|it| &it.what).collect();
+    let count = causes.len();
     for (kind, events) in [("recoveries", causes), ("storage replacements", changes)] {
         let result = events
             .first()
             .map_or("0".to_owned(), |event| format!("{}, such as: {event}", events.len()));
         results.check(&format!("{name}, {kind}"), result, "none", events.is_empty());
     }
-    Ok(())
+    Ok(count)
 }
 
 /// Kills a node, starts it again, and waits until it takes part.

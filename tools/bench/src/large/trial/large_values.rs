@@ -51,6 +51,6 @@ impl Trial<'_> {
         self.results.check(&name, result, "correct or refused", met);
         let met = calm.succeeded == KEYS;
         self.results.check("one reader afterwards", summary(&calm), "all correct", met);
-        check_stability(self.cluster, self.results, &name, since_unix_ms).await
+        check_stability(self.cluster, self.results, &name, since_unix_ms).await.map(drop)
     }
 }
