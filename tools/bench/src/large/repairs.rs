@@ -14,6 +14,8 @@ use crate::status::{StatusClient, wait_for};
 pub(super) const START_TIMEOUT: Duration = Duration::from_secs(120);
 pub(super) const REBUILD_TIMEOUT: Duration = Duration::from_secs(3_600);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// etcd never responds to a change of members that it has forwarded to a dead leader, so such a call must be repeated.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) async fn ensure_healthy(cluster: &Cluster) -> anyhow::Result<()> {
     for node in &cluster.nodes {
@@ -79,7 +81,7 @@ pub(super) async fn replace(cluster: &Cluster, node: &Node) -> anyhow::Result<()
 /// Defragments etcd's members in turn.
 pub(super) async fn defragment(cluster: &Cluster) -> anyhow::Result<()> {
     for node in &cluster.nodes {
-        call_etcd(node, "/v3/maintenance/defragment", &json!({})).await?;
+        call_etcd(node, "/v3/maintenance/defragment", &json!({}), REBUILD_TIMEOUT).await?;
         wait_for("the member to catch up", REBUILD_TIMEOUT, async || ensure_healthy(cluster).await)
             .await?;
     }
@@ -114,7 +116,7 @@ async fn stores_on(cluster: &Cluster, node: &Node) -> anyhow::Result<Vec<Value>>
 
 async fn replace_etcd_member(cluster: &Cluster, node: &Node) -> anyhow::Result<()> {
     let first = &cluster.nodes[0];
-    let listing = call_etcd(first, "/v3/cluster/member/list", &json!({})).await?;
+    let listing = call_etcd(first, "/v3/cluster/member/list", &json!({}), MEMBER_TIMEOUT).await?;
     let members = listing["members"].as_array().context("etcd lists no members")?;
     let member = members.iter().find(|member| member["name"] == node.name);
     let member = member.with_context(|| format!("{} is not a member", node.name))?;
@@ -125,16 +127,23 @@ async fn replace_etcd_member(cluster: &Cluster, node: &Node) -> anyhow::Result<(
         ("/v3/cluster/member/remove", json!({ "ID": member["ID"] })),
         ("/v3/cluster/member/add", json!({ "peerURLs": member["peerURLs"] })),
     ] {
-        wait_for(path, START_TIMEOUT, async || call_etcd(first, path, &request).await.map(drop))
-            .await?;
+        wait_for(path, START_TIMEOUT, async || {
+            call_etcd(first, path, &request, MEMBER_TIMEOUT).await.map(drop)
+        })
+        .await?;
     }
 
     node.join_etcd()?;
     wait_for("the rebuild", REBUILD_TIMEOUT, async || ensure_healthy(cluster).await).await
 }
 
-async fn call_etcd(node: &Node, path: &str, request: &Value) -> anyhow::Result<Value> {
-    let call = client(REBUILD_TIMEOUT)?.post(format!("{}{path}", node.url)).json(request);
+async fn call_etcd(
+    node: &Node,
+    path: &str,
+    request: &Value,
+    timeout: Duration,
+) -> anyhow::Result<Value> {
+    let call = client(timeout)?.post(format!("{}{path}", node.url)).json(request);
     Ok(call.send().await?.error_for_status()?.json().await?)
 }
 
