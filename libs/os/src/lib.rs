@@ -43,6 +43,7 @@
 //! | [`reserve_space`] | The file has the size and reads as zeros. If the file system can reserve space, a full disk fails this call instead of a later write. |
 //! | [`drop_cached_pages`] | Later reads return what is on the disk, and not pages whose sync has failed. Durability depends on this. |
 //! | [`read_cached`] | Never waits for the disk. May always return false, which only makes reads slower. |
+//! | [`read_ahead`] | May do nothing, which only makes reads slower. |
 
 #[cfg(target_os = "linux")]
 mod linux;
@@ -52,8 +53,8 @@ pub use linux::{
     CpuQuota, MachineLock, ProcessHandle, SecretFile, adopt_orphans, anonymous_memory_kib,
     cpu_quota, die_with_parent, drop_cached_pages, is_signal_ignored, machine_memory_bytes,
     memory_limit_bytes, process_command_line, process_cpu_time, process_memory_kib,
-    process_parents, process_start_ticks, process_working_directory, read_cached, reserve_space,
-    running_executable, thread_cpu_waits,
+    process_parents, process_start_ticks, process_working_directory, read_ahead, read_cached,
+    reserve_space, running_executable, thread_cpu_waits,
 };
 
 #[cfg(not(target_os = "linux"))]

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, IoSliceMut};
+use std::num::NonZeroU64;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::fs::FileExt as _;
@@ -352,12 +353,18 @@ pub fn drop_cached_pages(file: &File) -> io::Result<()> {
     Ok(fadvise(file, 0, None, Advice::DontNeed)?)
 }
 
-/// Fills a buffer from a file's pages in the page cache. Returns false if some are not there, or on any error, which an
-/// ordinary read then reports.
+/// Fills buffers, in order, from a file's pages in the page cache. Returns false if some are not there, or on any error,
+/// which an ordinary read then reports.
 #[must_use]
-pub fn read_cached(file: &File, buffer: &mut [u8], offset: u64) -> bool {
-    let length = buffer.len();
-    preadv2(file, &mut [IoSliceMut::new(buffer)], offset, ReadWriteFlags::NOWAIT) == Ok(length)
+pub fn read_cached(file: &File, buffers: &mut [IoSliceMut<'_>], offset: u64) -> bool {
+    let length = buffers.iter().map(|buffer| buffer.len()).sum();
+    preadv2(file, buffers, offset, ReadWriteFlags::NOWAIT) == Ok(length)
+}
+
+/// Begins to read a part of a file into the page cache, so that the disk can work on several parts at once. Errors are
+/// left to the read that follows.
+pub fn read_ahead(file: &File, offset: u64, length: NonZeroU64) {
+    let _ = fadvise(file, offset, Some(length), Advice::WillNeed);
 }
 
 #[cfg(test)]

@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, IoSliceMut};
+use std::num::NonZeroU64;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,6 +18,10 @@ use crate::files;
 const SUFFIX: &str = ".data";
 /// Neighbouring appends are written together, up to about this size.
 const WRITE_BYTES: usize = 256 << 10;
+/// Extents with a gap of up to this size are read together, because copying the gap costs less than a system call.
+const GAP_BYTES: u64 = 2 << 10;
+/// The maximum number of extents in one read. With their gaps, they stay within the kernel's limit of 1,024 buffers.
+const RUN_EXTENTS: usize = 256;
 
 pub(crate) struct DataFiles {
     directory: PathBuf,
@@ -68,13 +73,52 @@ impl DataFiles {
 
     /// Reads without waiting for the disk.
     pub(crate) fn read_cached(&self, extent: Extent) -> Result<Bytes, StoreError> {
-        let file = self.catalog().open.get(&extent.file).cloned().ok_or(StoreError::NotCached)?;
+        let file = self.if_open(extent.file).ok_or(StoreError::NotCached)?;
         let mut bytes = vec![0; extent.length as usize];
-        if plinth_os::read_cached(&file, &mut bytes, extent.offset.into()) {
+        if plinth_os::read_cached(&file, &mut [IoSliceMut::new(&mut bytes)], extent.offset.into()) {
             Ok(bytes.into())
         } else {
             Err(StoreError::NotCached)
         }
+    }
+
+    /// Reads several extents without waiting for the disk.
+    pub(crate) fn read_all_cached(
+        &self,
+        extents: &[Extent],
+    ) -> Result<Vec<Option<Bytes>>, StoreError> {
+        let mut found = vec![None; extents.len()];
+        for of_file in in_file_order(extents).chunk_by(|a, b| a.extent.file == b.extent.file) {
+            let file = self.if_open(of_file[0].extent.file).ok_or(StoreError::NotCached)?;
+            if !runs(of_file).all(|run| read_cached_run(&file, run, &mut found)) {
+                return Err(StoreError::NotCached);
+            }
+        }
+        Ok(found)
+    }
+
+    /// Reads several extents. Blocks, but only after it has requested all that the page cache lacks.
+    pub(crate) fn read_all(&self, extents: &[Extent]) -> Result<Vec<Option<Bytes>>, StoreError> {
+        let mut found = vec![None; extents.len()];
+        for of_file in in_file_order(extents).chunk_by(|a, b| a.extent.file == b.extent.file) {
+            let Ok(file) = self.for_reading(of_file[0].extent.file) else { continue };
+            for run in runs(of_file) {
+                let offset = u64::from(run[0].extent.offset);
+                if !read_cached_run(&file, run, &mut found)
+                    && let Some(length) = NonZeroU64::new(run[run.len() - 1].extent.end() - offset)
+                {
+                    plinth_os::read_ahead(&file, offset, length);
+                }
+            }
+        }
+
+        // These reads also find out why an extent is missing, if that is not the page cache's fault.
+        for (bytes, extent) in found.iter_mut().zip(extents) {
+            if bytes.is_none() {
+                *bytes = self.read(*extent)?;
+            }
+        }
+        Ok(found)
     }
 
     /// Returns `None` if the file does not exist. Blocks.
@@ -95,9 +139,13 @@ impl DataFiles {
         }
     }
 
+    fn if_open(&self, number: u32) -> Option<Arc<File>> {
+        self.catalog().open.get(&number).cloned()
+    }
+
     fn for_reading(&self, number: u32) -> io::Result<Arc<File>> {
-        if let Some(file) = self.catalog().open.get(&number) {
-            return Ok(Arc::clone(file));
+        if let Some(file) = self.if_open(number) {
+            return Ok(file);
         }
         let file = Arc::new(File::open(self.path(number))?);
 
@@ -173,6 +221,55 @@ impl DataFiles {
         drop(catalog);
         drop(descriptor);
     }
+}
+
+/// An extent, and its index among those that a caller wants.
+struct Wanted {
+    extent: Extent,
+    index: usize,
+}
+
+fn in_file_order(extents: &[Extent]) -> Vec<Wanted> {
+    let wanted = extents.iter().enumerate().map(|(index, &extent)| Wanted { extent, index });
+    let mut wanted: Vec<Wanted> = wanted.collect();
+    wanted.sort_unstable_by_key(|wanted| (wanted.extent.file, wanted.extent.offset));
+    wanted
+}
+
+/// Divides one file's ascending extents into *runs*, each of which is worth one read. Those of a run do not overlap.
+fn runs(of_file: &[Wanted]) -> impl Iterator<Item = &[Wanted]> {
+    let is_near = |a: &Wanted, b: &Wanted| {
+        (a.extent.end()..=a.extent.end() + GAP_BYTES).contains(&b.extent.offset.into())
+    };
+    of_file.chunk_by(is_near).flat_map(|run| run.chunks(RUN_EXTENTS))
+}
+
+/// Reads a run from the page cache into `found`, or returns false.
+///
+/// Each extent gets its own buffer, so that a caller who keeps one does not keep the memory of the others.
+fn read_cached_run(file: &File, run: &[Wanted], found: &mut [Option<Bytes>]) -> bool {
+    let start = u64::from(run[0].extent.offset);
+    let mut buffers: Vec<(Option<usize>, Vec<u8>)> = Vec::with_capacity(run.len());
+    let mut position = start;
+    for Wanted { extent, index } in run {
+        let gap = u64::from(extent.offset) - position;
+        if gap > 0 {
+            buffers.push((None, vec![0; gap as usize]));
+        }
+        buffers.push((Some(*index), vec![0; extent.length as usize]));
+        position = extent.end();
+    }
+
+    let mut slices: Vec<_> = buffers.iter_mut().map(|(_, bytes)| IoSliceMut::new(bytes)).collect();
+    if !plinth_os::read_cached(file, &mut slices, start) {
+        return false;
+    }
+    for (index, bytes) in buffers {
+        if let Some(index) = index {
+            found[index] = Some(bytes.into());
+        }
+    }
+    true
 }
 
 impl Unsynced {

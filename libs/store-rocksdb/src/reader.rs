@@ -85,6 +85,14 @@ impl Reader for RocksReader {
         }
     }
 
+    fn read_extents(&self, extents: &[Extent]) -> Result<Vec<Option<Bytes>>, StoreError> {
+        self.engine.check()?;
+        match self.tier {
+            Tier::Cache => self.engine.data_files.read_all_cached(extents),
+            Tier::Disk => self.engine.data_files.read_all(extents),
+        }
+    }
+
     fn scan_part(
         &self,
         table: Table,

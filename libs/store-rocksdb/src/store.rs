@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use plinth_store::data_files::FILES;
+use plinth_store::data_files::{Extent, FILES};
 use plinth_store::{
     Batch, Direction, DirectoryLock, Durability, EngineCounters, GroupCommit, Reader, ScanLimit,
     Scanned, Store, StoreError, Table,
@@ -119,6 +119,10 @@ impl RocksStore {
 impl Reader for RocksStore {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.disk.get(table, key)
+    }
+
+    fn read_extents(&self, extents: &[Extent]) -> Result<Vec<Option<Bytes>>, StoreError> {
+        self.disk.read_extents(extents)
     }
 
     fn scan_part(

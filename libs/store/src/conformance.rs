@@ -108,6 +108,11 @@ pub async fn data_files_are_appended_read_and_removed(disk: &dyn Disk, directory
     assert_eq!(read(&*store, 1, 0, 3), Some("one".into()));
     assert_eq!(read(&*store, 1, 100, 4), Some("four".into()));
     assert_eq!(store.get("left", b"row"), Ok(Some("1".into())));
+
+    let extents = [(1, 100, 4), (2, 0, 3), (1, 0, 3), (1, 100, 4), (1, 3, 5)];
+    let extents = extents.map(|(file, offset, length)| Extent { file, offset, length });
+    let expected = [Some("four"), None, Some("one"), Some("four"), Some("three")];
+    assert_eq!(store.read_extents(&extents), Ok(expected.map(|text| text.map(Bytes::from)).into()));
 }
 
 /// A disk whose stores are all journals, so that the suite tests these.

@@ -22,6 +22,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
+use crate::data_files::{Extent, FILES};
+
 pub use group_commit::{Engine, GroupCommit};
 pub use journal::{JournalEngine, JournalStore};
 pub use simulated::{DiskCounts, DiskDelays, DiskEvent, DiskHook, Image, SimulatedDisk};
@@ -217,6 +219,15 @@ pub trait Reader {
     /// # Errors
     /// [`StoreError::Corrupt`] or [`StoreError::Io`].
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
+
+    /// Returns the bytes of several appends to [data files](data_files), as a lookup of each would. A store may read
+    /// neighbours together, and wait for the disk only once.
+    ///
+    /// # Errors
+    /// Any of the lookups fails.
+    fn read_extents(&self, extents: &[Extent]) -> Result<Vec<Option<Bytes>>, StoreError> {
+        extents.iter().map(|extent| self.get(FILES, &extent.key())).collect()
+    }
 
     /// Returns the first rows from `from` (inclusive) to `to` (exclusive; `None`: the end).
     ///

@@ -12,11 +12,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_api::storage::{ChangeFilter, ChangesRequest, RowChanges};
+use plinth_api::storage::{ChangeFilter, ChangesRequest, RowChange, RowChanges};
 use plinth_service::Reply;
 use plinth_store::{Reader, Store as _, StoreError};
 use plinth_system_config::Feature;
-use plinth_types::{Key, KeyRange, Tag, Version};
+use plinth_types::{Key, KeyRange, Row, Tag, Version};
 use tokio::time::Instant;
 
 use crate::background::InFlight;
@@ -25,6 +25,7 @@ use crate::env::Env;
 use crate::faults;
 use crate::history::resumption::Resumption;
 use crate::refusal::Refusal;
+use crate::row;
 use crate::shards::Shards;
 use crate::stream::Stream;
 use crate::tables;
@@ -349,7 +350,8 @@ impl Feed {
         let previous = answer.changes.iter().filter_map(|change| change.previous.as_ref());
         let bytes: usize = previous.map(|row| row.omitted_bytes as usize).sum();
         if bytes == 0
-            || (bytes <= CACHED_BYTES && resolve_previous(self.env.store.cache(), &mut answer))
+            || (bytes <= CACHED_BYTES
+                && resolve_previous(self.env.store.cache(), &mut answer.changes).is_ok())
         {
             return respond(reply, Ok(answer));
         }
@@ -360,28 +362,43 @@ impl Feed {
         }
         self.value_reads.push(self.env.read_archive(move |store| {
             if !reply.is_closed() {
-                resolve_previous(store, &mut answer);
+                resolve_undamaged(store, &mut answer.changes);
                 respond(reply, Ok(answer));
             }
         }));
     }
 }
 
-/// Replaces references by their rows. Returns false if it has stopped at one that is not cached.
-fn resolve_previous(store: &dyn Reader, answer: &mut RowChanges) -> bool {
-    for change in &mut answer.changes {
-        let Some(stub) = change.previous.as_ref().filter(|it| it.is_value_omitted()) else {
-            continue;
-        };
-        change.previous = match tables::whole_row(store, &change.key, stub) {
-            Err(StoreError::NotCached) => return false,
-            // Memory can keep a change for longer than the history keeps its value. A watcher that needs a missing or
-            // damaged value asks the other replicas.
-            row => row.ok().flatten(),
-        };
+/// Replaces the references to previous values by their rows. Memory can keep a change for longer than the history keeps
+/// its value, which is then marked as lost.
+fn resolve_previous(store: &dyn Reader, changes: &mut [RowChange]) -> Result<(), StoreError> {
+    let stubs: Vec<_> = changes.iter().filter_map(previous_reference).collect();
+    let values = tables::stored_values(store, &stubs)?;
+
+    let referring = changes.iter_mut().filter(|change| previous_reference(change).is_some());
+    for (change, value) in referring.zip(values) {
+        change.previous = value.map(row::decode).transpose()?;
         change.is_previous_lost = change.previous.is_none();
     }
-    true
+    Ok(())
+}
+
+/// Like [`resolve_previous`], but also marks a damaged value as lost. A watcher that needs it asks the other replicas.
+fn resolve_undamaged(store: &dyn Reader, changes: &mut [RowChange]) {
+    if resolve_previous(store, changes).is_ok() {
+        return;
+    }
+    for change in changes {
+        if resolve_previous(store, std::slice::from_mut(change)).is_err() {
+            change.previous = None;
+            change.is_previous_lost = true;
+        }
+    }
+}
+
+fn previous_reference(change: &RowChange) -> Option<(&[u8], &Row)> {
+    let stub = change.previous.as_ref().filter(|row| row.is_value_omitted())?;
+    Some((change.key.as_bytes(), stub))
 }
 
 fn wake(watches: Vec<Reply<()>>) {

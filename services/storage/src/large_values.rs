@@ -33,11 +33,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use foldhash::HashSet;
 use futures::future::BoxFuture;
+use plinth_store::data_files::Extent;
 use plinth_store::{
     Batch, Change, Direction, Durability, Reader, Rows, ScanLimit, Scanned, Store, StoreError,
     Table, record,
 };
-use plinth_types::{Key, Version};
+use plinth_types::{Key, Row, Version};
 
 use self::garbage::Garbage;
 pub(crate) use self::writer::delete_value;
@@ -86,16 +87,38 @@ impl Joiner {
         scanned: Scanned,
         limit: ScanLimit,
     ) -> Result<Option<Scanned>, StoreError> {
-        let (mut rows, mut bytes) = (Rows::new(), 0);
-        for (key, stored) in scanned.rows {
-            let Some(row) = self.resolve(&key, stored)? else { return Ok(None) };
-            bytes += key.len() + row.len();
-            rows.push((key, row));
-            if limit.is_reached(rows.len(), bytes) {
-                return Ok(Some(Scanned { rows, is_cut: true }));
+        let Scanned { mut rows, mut is_cut } = scanned;
+
+        // A stub has the length of its value, so the rows are cut before any value is read.
+        let mut stubs: Vec<(usize, Row)> = Vec::with_capacity(rows.len());
+        let mut bytes = 0;
+        for (index, (key, stored)) in rows.iter().enumerate() {
+            if row::is_stub(stored) {
+                let stub = row::decode(stored.clone())?;
+                bytes += key.len() + row::whole_bytes(&stub);
+                stubs.push((index, stub));
+            } else {
+                bytes += key.len() + stored.len();
+            }
+            if limit.is_reached(index + 1, bytes) {
+                rows.truncate(index + 1);
+                is_cut = true;
+                break;
             }
         }
-        Ok(Some(Scanned { rows, is_cut: scanned.is_cut }))
+
+        let keyed: Vec<_> = stubs.iter().map(|(index, stub)| (&rows[*index].0[..], stub)).collect();
+        let values = tables::stored_values(self.stored(), &keyed)?;
+        for ((index, _), value) in stubs.into_iter().zip(values) {
+            let (key, stored) = &mut rows[index];
+            let value = match value {
+                None => self.resolve(key, stored.clone())?,
+                found => found,
+            };
+            let Some(value) = value else { return Ok(None) };
+            *stored = value;
+        }
+        Ok(Some(Scanned { rows, is_cut }))
     }
 }
 
@@ -108,6 +131,10 @@ impl Reader for Joiner {
             Some(stored) if table == USER => self.resolve(key, stored),
             found => Ok(found),
         }
+    }
+
+    fn read_extents(&self, extents: &[Extent]) -> Result<Vec<Option<Bytes>>, StoreError> {
+        self.stored().read_extents(extents)
     }
 
     fn scan_part(
@@ -357,6 +384,10 @@ impl Reader for ValueStore {
         self.disk.get(table, key)
     }
 
+    fn read_extents(&self, extents: &[Extent]) -> Result<Vec<Option<Bytes>>, StoreError> {
+        self.disk.read_extents(extents)
+    }
+
     fn scan_part(
         &self,
         table: Table,
@@ -417,7 +448,6 @@ mod tests {
 
     use plinth_runtime::Runtime;
     use plinth_store::{Disk as _, DiskDelays, SimulatedDisk};
-    use plinth_types::Row;
 
     use super::*;
     use crate::tables::TABLES;

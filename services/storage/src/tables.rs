@@ -79,6 +79,33 @@ pub(crate) fn stored_value(
         Some(place) => place.read(store, key, stub)?,
         None => value_in_table(store, key, stub)?,
     };
+    if_same_row(whole, stub)
+}
+
+/// Returns what [`stored_value`] returns for each key and stub. The values in files are read together.
+pub(crate) fn stored_values(
+    store: &dyn Reader,
+    stubs: &[(&[u8], &Row)],
+) -> Result<Vec<Option<Bytes>>, StoreError> {
+    let mut extents = Vec::with_capacity(stubs.len());
+    extents.extend(stubs.iter().filter_map(|(_, stub)| Some(Place::of(stub)?.extent(stub))));
+    let mut records = store.read_extents(&extents)?.into_iter();
+
+    let mut values = Vec::with_capacity(stubs.len());
+    for &(key, stub) in stubs {
+        let whole = match Place::of(stub) {
+            Some(place) => {
+                records.next().flatten().map(|record| place.verify(key, record)).transpose()?
+            }
+            None => value_in_table(store, key, stub)?,
+        };
+        values.push(if_same_row(whole, stub)?);
+    }
+    Ok(values)
+}
+
+/// Returns a stored row only if it is the one that a stub stands for.
+fn if_same_row(whole: Option<Bytes>, stub: &Row) -> Result<Option<Bytes>, StoreError> {
     let Some(whole) = whole else { return Ok(None) };
     let is_same =
         row::decode(whole.clone())?.limited(0) == value_files::without_place(stub.clone());

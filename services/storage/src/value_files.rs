@@ -53,6 +53,10 @@ impl Place {
         (self.0.get() >> 32) as u32
     }
 
+    fn offset(self) -> u32 {
+        self.0.get() as u32
+    }
+
     /// Returns the stub of a whole row whose record is here.
     pub(crate) fn stub(self, row: &Row) -> Row {
         let value = Value::from(&self.0.get().to_be_bytes()[..]);
@@ -62,7 +66,7 @@ impl Place {
     /// Returns the extent of the record that a stub with this place stands for.
     pub(crate) fn extent(self, stub: &Row) -> Extent {
         let length = row::whole_bytes(stub) + CHECKSUM_BYTES;
-        Extent { file: self.file(), offset: self.0.get() as u32, length: length as u32 }
+        Extent { file: self.file(), offset: self.offset(), length: length as u32 }
     }
 
     /// Returns the stored form of the whole row that a stub stands for, or `None` if the file is gone.
@@ -72,16 +76,20 @@ impl Place {
         key: &[u8],
         stub: &Row,
     ) -> Result<Option<Bytes>, StoreError> {
-        let extent = self.extent(stub);
-        let Some(mut record) = store.get(FILES, &extent.key())? else { return Ok(None) };
+        let record = store.get(FILES, &self.extent(stub).key())?;
+        record.map(|record| self.verify(key, record)).transpose()
+    }
+
+    /// Checks the record that was read from this place, and returns the stored form of its row.
+    pub(crate) fn verify(self, key: &[u8], mut record: Bytes) -> Result<Bytes, StoreError> {
         match record.split_last_chunk() {
             Some((whole, found)) if checksum(key, whole) == u32::from_be_bytes(*found) => {
                 record.truncate(record.len() - CHECKSUM_BYTES);
-                Ok(Some(record))
+                Ok(record)
             }
             _ => Err(StoreError::Corrupt {
-                path: format!("value file {}", extent.file),
-                detail: format!("the record at byte {} does not match its checksum", extent.offset),
+                path: format!("value file {}", self.file()),
+                detail: format!("the record at byte {} does not match its checksum", self.offset()),
             }),
         }
     }

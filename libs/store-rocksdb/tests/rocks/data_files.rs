@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 
+use bytes::Bytes;
 use plinth_store::data_files::{Extent, FILES};
 use plinth_store::{Batch, Durability, StoreError};
 use plinth_store_rocksdb::{RocksDisk, RocksOptions};
@@ -41,6 +42,51 @@ async fn few_stay_open_and_a_short_one_is_damage() {
 
     fs::remove_file(directory.join("000001.data")).expect("the file exists");
     assert_eq!(store.get(FILES, &key(1)), Ok(None));
+}
+
+/// Returns the number of this thread's system calls that have read something.
+fn read_calls() -> usize {
+    let counters = fs::read_to_string("/proc/thread-self/io").expect("the kernel counts them");
+    let count = counters.lines().find_map(|line| line.strip_prefix("syscr: "));
+    count.and_then(|count| count.parse().ok()).expect("a number")
+}
+
+#[tokio::test]
+async fn neighbours_are_read_together_in_any_order_and_from_the_disk() {
+    let (disk, directory, _guard) = fresh();
+    let store = open(&*disk, &directory).await;
+    let mut batch = Batch::new();
+    let mut records: Vec<(Extent, Option<Bytes>)> = Vec::new();
+    for number in 0..4_000_u32 {
+        let extent = Extent { file: 1 + number % 2, offset: number / 2 * 100, length: 100 };
+        let bytes = Bytes::from(number.to_be_bytes().repeat(25));
+        batch.append(extent.file, extent.offset, bytes.clone());
+        records.push((extent, Some(bytes)));
+    }
+    store.write(batch, Durability::Synced).await.expect("the write succeeds");
+
+    // Records with small gaps, more neighbours than one call takes, a large gap, and a repetition.
+    let numbers = (0..3_000).rev().filter(|number| number % 3 > 0).chain([3_900, 7, 3_999]);
+    let (extents, expected): (Vec<_>, Vec<_>) =
+        numbers.map(|number| records[number].clone()).unzip();
+    assert_eq!(store.cache().read_extents(&extents), Err(StoreError::NotCached));
+    assert_eq!(store.read_extents(&extents), Ok(expected.clone()));
+
+    // Some file systems have no reads that refuse to wait.
+    if store.cache().get(FILES, &extents[0].key()).is_ok() {
+        let before = read_calls();
+        assert_eq!(store.cache().read_extents(&extents), Ok(expected.clone()));
+        assert!(read_calls() - before < 30);
+    }
+
+    let file = File::options().write(true).open(directory.join("000002.data")).expect("it exists");
+    plinth_os::drop_cached_pages(&file).expect("the file is synced");
+    assert_eq!(store.read_extents(&extents), Ok(expected));
+
+    // The file now ends within a run.
+    file.set_len(50_050).expect("the file is writable");
+    assert_eq!(store.cache().read_extents(&extents), Err(StoreError::NotCached));
+    assert!(matches!(store.read_extents(&extents), Err(StoreError::Corrupt { .. })));
 }
 
 #[tokio::test]

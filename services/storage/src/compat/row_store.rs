@@ -18,6 +18,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use plinth_store::data_files::Extent;
 use plinth_store::{
     Batch, Direction, Durability, Reader, Rows, ScanLimit, Scanned, Store, StoreError, Table,
     record,
@@ -178,6 +179,10 @@ impl Reader for Translator {
         })
     }
 
+    fn read_extents(&self, extents: &[Extent]) -> Result<Vec<Option<Bytes>>, StoreError> {
+        self.stored().read_extents(extents)
+    }
+
     fn scan_part(
         &self,
         table: Table,
@@ -290,6 +295,10 @@ fn cursor_error(error: record::RecordError) -> StoreError {
 impl Reader for RowStore {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.disk.get(table, key)
+    }
+
+    fn read_extents(&self, extents: &[Extent]) -> Result<Vec<Option<Bytes>>, StoreError> {
+        self.disk.read_extents(extents)
     }
 
     fn scan_part(

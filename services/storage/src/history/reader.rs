@@ -21,7 +21,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use plinth_api::storage::{RangeRows, RowChanges};
+use plinth_api::storage::{RangeRows, RowChange, RowChanges};
 use plinth_store::{Direction, Reader, Scanned, StoreError, Table};
 use plinth_types::{Key, KeyRange, Row, Tag, Version};
 
@@ -31,6 +31,7 @@ use super::replaced_rows::{ReplacedRows, SCAN_COST};
 use super::segment::{ChunkName, Chunks, SegmentKeys, SegmentPart, damaged};
 use super::writer_ranges::WriterRanges;
 use crate::page::RangePage;
+use crate::row;
 use crate::tables::{self, Base as _, META, OnDisk, SCAN};
 
 /// Bytes of changes in one response, about.
@@ -41,6 +42,7 @@ pub(super) const WORK_BYTES: usize = 8 << 20;
 const ROW_COST: usize = 128;
 /// Chunks that the feed reads at a time.
 pub(super) const CHUNKS: usize = 16;
+const MISSING_VALUE: &str = "a large value is missing";
 
 /// The segments that a read of one tag needs.
 #[derive(Clone, Debug)]
@@ -72,13 +74,29 @@ impl Eq for ArchiveRead {}
 type Replaced = BTreeMap<Key, (SegmentPart, ChunkName)>;
 
 /// Replaces a reference by its row. Returns the bytes that this has read.
-pub(super) fn resolve(store: &dyn Reader, key: &Key, row: &mut Row) -> Result<usize, StoreError> {
-    if !row.is_value_omitted() {
-        return Ok(0);
-    }
-    *row =
-        tables::whole_row(store, key, row)?.ok_or_else(|| damaged("a large value is missing"))?;
+fn resolve(store: &dyn Reader, key: &Key, row: &mut Row) -> Result<usize, StoreError> {
+    *row = tables::whole_row(store, key, row)?.ok_or_else(|| damaged(MISSING_VALUE))?;
     Ok(row.value_bytes())
+}
+
+/// Replaces all references of some changes by their rows.
+pub(super) fn resolve_changes(
+    store: &dyn Reader,
+    changes: &mut [RowChange],
+) -> Result<(), StoreError> {
+    let mut references: Vec<(&[u8], &mut Row)> = Vec::new();
+    for RowChange { key, row, previous, .. } in changes {
+        let key: &Key = key;
+        let stubs = row.iter_mut().chain(previous).filter(|row| row.is_value_omitted());
+        references.extend(stubs.map(|stub| (key.as_bytes(), stub)));
+    }
+
+    let stubs: Vec<_> = references.iter().map(|(key, stub)| (*key, &**stub)).collect();
+    let values = tables::stored_values(store, &stubs)?;
+    for ((_, stub), value) in references.into_iter().zip(values) {
+        *stub = row::decode(value.ok_or_else(|| damaged(MISSING_VALUE))?)?;
+    }
+    Ok(())
 }
 
 impl ArchiveRead {
@@ -102,11 +120,7 @@ impl ArchiveRead {
             let own: Vec<_> = segments.extract_if(.., |it| it.writer == writer).collect();
             let ranges = self.writer_ranges.restrict(writer, ranges);
             let mut page = self.changes_of_writer(store, &own, &ranges, through)?;
-            for change in &mut page.changes {
-                for row in change.row.iter_mut().chain(&mut change.previous) {
-                    resolve(store, &change.key, row)?;
-                }
-            }
+            resolve_changes(store, &mut page.changes)?;
             answer = answer.merge(page);
             answer.limit(2 * RESPONSE_BYTES);
         }

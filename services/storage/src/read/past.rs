@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use plinth_api::storage::{RangeContent, RangeRead, RangeRows, RangeRowsRequest};
 use plinth_service::Reply;
+use plinth_store::data_files::Extent;
 use plinth_store::{Direction, Reader, ScanLimit, Scanned, Store, StoreError, Table};
 use plinth_types::{KeyRange, KeyRow, Version};
 
@@ -125,6 +126,10 @@ struct CacheFirst<'a>(&'a dyn Store);
 impl Reader for CacheFirst<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.0.get(table, key)
+    }
+
+    fn read_extents(&self, extents: &[Extent]) -> Result<Vec<Option<Bytes>>, StoreError> {
+        self.0.read_extents(extents)
     }
 
     fn scan_part(

@@ -9,7 +9,9 @@ use plinth_storage::tables::{Base as _, HEADERS, OnDisk, USER};
 use plinth_storage::value_files::FileLimits;
 use plinth_storage::window::RowBudget;
 use plinth_store::data_files::{FILES, FileChange};
-use plinth_store::{Batch, Durability, Reader as _, Store as _, StoreError};
+use plinth_store::{
+    Batch, Change, Direction, Durability, Reader as _, ScanLimit, Store as _, StoreError,
+};
 use plinth_types::{KeyRange, Mutation, Row, Version};
 
 use crate::large_values::{BUDGET, Cluster};
@@ -152,6 +154,34 @@ async fn a_garbled_unreadable_or_missing_record_is_damage() {
     batch.remove_file(extent.file);
     store.write(batch, Durability::Synced).await.unwrap();
     assert!(is_damaged());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_scan_verifies_each_of_its_values_and_reads_none_beyond_its_limit() {
+    let mut cluster = Cluster::with_files(0).await;
+    let sizes = [("a", 1_000), ("b", 1), ("c", 2_000), ("d", 1_000)];
+    let mutations = sizes.into_iter().flat_map(|(key, bytes)| set_sized(key, key, bytes));
+    let mut flush = cluster.apply(mutations.collect(), BUDGET);
+    for change in &mut flush.0 {
+        if let Change::Put(FILES, _, record) = change
+            && record[500] == b'd'
+        {
+            *record = [&record[..500], b"x", &record[501..]].concat().into();
+        }
+    }
+    let store = &cluster.replica.store;
+    store.write(flush, Durability::Synced).await.unwrap();
+
+    let scan = |rows, bytes| {
+        store.scan_part(USER, b"a", None, Direction::Forward, ScanLimit { rows, bytes })
+    };
+    assert!(matches!(scan(9, 9_000), Err(StoreError::Corrupt { .. })));
+    for scanned in [scan(3, 9_000).unwrap(), scan(9, 1_100).unwrap()] {
+        assert_eq!((scanned.rows.len(), scanned.is_cut), (3, true));
+        for (key, row) in scanned.rows {
+            assert_eq!(store.get(USER, &key), Ok(Some(row)));
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]

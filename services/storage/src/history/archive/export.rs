@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use super::Archive;
 use crate::history::feed_page::{memory, within};
 use crate::history::range_versions::RangeVersions;
-use crate::history::reader::{CHUNKS, WORK_BYTES, resolve};
+use crate::history::reader::{CHUNKS, WORK_BYTES, resolve_changes};
 use crate::history::segment::{ChunkName, Chunks, SegmentKeys, SegmentPart, damaged};
 use crate::history::summary::Summary;
 use crate::history::writer_ranges::WriterRanges;
@@ -176,13 +176,12 @@ impl HistoryRead {
             };
 
             page.has_old_chunks |= reader.is_old_chunk;
-            let Some(mut change) = reader.pop() else { break };
-            for row in change.row.iter_mut().chain(&mut change.previous) {
-                resolve(store, &change.key, row)?;
-            }
-            bytes += memory(&change);
+            let Some(change) = reader.pop() else { break };
+            let rows = change.row.iter().chain(&change.previous);
+            bytes += memory(&change) + rows.map(|row| row.omitted_bytes as usize).sum::<usize>();
             page.changes.push(change);
         }
+        resolve_changes(store, &mut page.changes)?;
 
         if !readers.is_empty() {
             let rest = readers.iter().map(|it| (it.part, it.position)).collect();
