@@ -170,7 +170,7 @@ groups:
           description: Spread the clients over more gateways, or raise the limit as docs/reference/limits.md describes.
 
       - alert: PlinthBackupBehind
-        # Commits that are not uploaded within history_ms, ten minutes by default, leave a gap in the backup.
+        # Commits that are not uploaded leave a gap in the backup once they exceed history_hold_bytes.
         expr: min(plinth_backup_behind_seconds >= 0) > 60
         for: 90s
         labels: {severity: page}

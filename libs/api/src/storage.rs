@@ -20,8 +20,8 @@ use crate::{Endpoint, Nothing, Problem};
 
 pub use copies::{HISTORY_PAGE, HistoryRequest, PACKED_PAGE, PackedResponse};
 pub use history::{
-    ChangeFilter, FILTERED_CHANGES, FilteredChangesRequest, OLDEST_VERSION, PARTIAL_HISTORY,
-    SUMMARY, SummaryRequest, SummaryResponse,
+    ChangeFilter, FILTERED_CHANGES, FilteredChangesRequest, HOLD, HoldRequest, HoldUsage,
+    OLDEST_VERSION, PARTIAL_HISTORY, SUMMARY, SummaryRequest, SummaryResponse,
 };
 pub use row_watch::{RowWatchAnswer, RowWatchRequest, WATCH_ROW};
 pub use rows::{

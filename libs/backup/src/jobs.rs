@@ -8,6 +8,7 @@
 //! | `claim` | a job's row, and exclusive updates of it |
 //! | `rows` | reads the rows of all jobs |
 //! | `timeline`, `backup` | the stored state of a backup |
+//! | `long_reads`, `holds` | the versions that exports and backups need, and the reports that make storages keep them |
 //! | `flush` | asks the writer to upload at once, and waits for it |
 //! | `destinations`, `notices` | remember where the cluster has backed up, and send changes of users there |
 //! | `verification`, `restore` | the jobs that read a backup, including that of a standby |
@@ -25,6 +26,8 @@ mod clock;
 mod destinations;
 mod env;
 mod flush;
+mod holds;
+mod long_reads;
 mod notices;
 mod primary;
 mod restore;
@@ -39,4 +42,6 @@ mod writer;
 pub use agent::{Agent, LAST_SEGMENT};
 pub use claim::JobKind;
 pub use env::{Limits, Order, OrderChange};
+pub use holds::FullHold;
+pub use long_reads::{HeldVersion, LongReads};
 pub use restore::standby::{StandbyView, standby_view};

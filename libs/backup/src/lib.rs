@@ -18,7 +18,7 @@
 //! | `users` | decides which users a restored cluster gets |
 //! | `succession` | the objects through which a standby takes over from its primary |
 //! | `verify` | reads everything |
-//! | `jobs` | the work that gateways share: writing, expiring, verifying, restoring and following |
+//! | `jobs` | the work that gateways share: writing, expiring, verifying, restoring, following, and holding history |
 //!
 //! Each module uses only those above it. Invariants:
 //!
@@ -51,7 +51,8 @@ pub use catalog::list;
 pub use envelope::EncryptionKey;
 pub use error::Error;
 pub use jobs::{
-    Agent, JobKind, LAST_SEGMENT, Limits, Order, OrderChange, StandbyView, standby_view,
+    Agent, FullHold, HeldVersion, JobKind, LAST_SEGMENT, Limits, LongReads, Order, OrderChange,
+    StandbyView, standby_view,
 };
 pub use plan::{At, original_config, plan, plan_standby};
 pub use replay::{Replay, Step};

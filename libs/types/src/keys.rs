@@ -34,6 +34,10 @@ pub const SYSTEM_SHARD_END: &[u8] = b"\xff/system0";
 pub const BACKUP_KEYS: &[u8] = b"\xff/backup/";
 /// The first key after them.
 const BACKUP_KEYS_END: &[u8] = b"\xff/backup0";
+/// The prefix of the rows in which gateways record the oldest version that their long reads need. Backups omit them.
+pub const HOLD_KEYS: &[u8] = b"\xff/hold/";
+/// The first key after them.
+const HOLD_KEYS_END: &[u8] = b"\xff/hold0";
 /// The prefix of the rows that services keep for the etcd API. Backups omit them.
 pub const ETCD_KEYS: &[u8] = b"\xff/etcd/";
 /// The first key after them.
@@ -307,6 +311,12 @@ impl KeyRange {
         KeyRange::new(Key::from_static(BACKUP_KEYS), Key::from_static(BACKUP_KEYS_END))
     }
 
+    /// Returns the range in which gateways record their holds on the history.
+    #[must_use]
+    pub fn hold_keys() -> KeyRange {
+        KeyRange::new(Key::from_static(HOLD_KEYS), Key::from_static(HOLD_KEYS_END))
+    }
+
     /// Returns the system keys that a backup contains beside users' keys: idempotency records and leases.
     #[must_use]
     pub const fn backed_up_system_keys() -> KeyRange {
@@ -315,12 +325,13 @@ impl KeyRange {
     }
 
     /// Returns true if services keep all of these keys beside users' data: idempotency records, leases, the progress
-    /// of backups, or the state of the etcd API.
+    /// of backups, holds on the history, or the state of the etcd API.
     #[must_use]
     pub fn is_kept_by_services(&self) -> bool {
         KeyRange::idempotency_keys().covers(self)
             || KeyRange::lease_keys().covers(self)
             || KeyRange::backup_keys().covers(self)
+            || KeyRange::hold_keys().covers(self)
             || KeyRange::new(Key::from_static(ETCD_KEYS), Key::from_static(ETCD_KEYS_END))
                 .covers(self)
     }

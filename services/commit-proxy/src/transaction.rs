@@ -8,7 +8,7 @@ use plinth_api::commit_proxy::{
 use plinth_api::resolver::Footprint;
 use plinth_api::{ErrorCode, Problem};
 use plinth_types::{
-    BACKUP_KEYS, CommitAttempt, ETCD_KEYS, IDEMPOTENCY_KEYS, KEY_LIMIT, Key, KeyRange,
+    BACKUP_KEYS, CommitAttempt, ETCD_KEYS, HOLD_KEYS, IDEMPOTENCY_KEYS, KEY_LIMIT, Key, KeyRange,
     LARGE_VALUE_LIMIT, LEASE_KEYS, Mutation, TRANSACTION_APPENDS, TRANSACTION_LIMIT,
     TRANSACTION_PARTS, VALUE_LIMIT, Value, Version, Versionstamp,
 };
@@ -344,7 +344,7 @@ pub(crate) fn begins_member(mutation: &Mutation) -> bool {
 
 /// Whether a key, or what is fixed of it, is among those that services keep for users.
 fn is_kept_by_services(key: &[u8]) -> bool {
-    [IDEMPOTENCY_KEYS, LEASE_KEYS, BACKUP_KEYS, ETCD_KEYS]
+    [IDEMPOTENCY_KEYS, LEASE_KEYS, BACKUP_KEYS, ETCD_KEYS, HOLD_KEYS]
         .iter()
         .any(|prefix| key.starts_with(prefix))
 }

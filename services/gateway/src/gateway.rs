@@ -67,11 +67,12 @@ impl Gateway {
             Arc::clone(&recorder),
             &config,
         );
+        let long_reads = engine.long_reads().clone();
         let tokens = Arc::clone(&gatekeeper);
         let observer = Arc::new(Observer {
             context: context.clone(),
             coordinators: Coordinators::new(context.peers().clone(), config.coordinators.clone()),
-            backups: start_backups(&context, &restorer, &config, role_check.clone())?,
+            backups: start_backups(&context, &restorer, &config, role_check.clone(), long_reads)?,
             readiness: Readiness::start(context.clone(), database, restorer, role_check),
             issuers: Box::new(move || tokens.signed_tokens().problems()),
             releases: ReleaseCache::default(),

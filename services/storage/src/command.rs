@@ -7,9 +7,9 @@ use plinth_api::loss::LossReport;
 use plinth_api::shards::{MeasureRequest, Measurement, SweepRequest};
 use plinth_api::space::{FolderEstimateRequest, RangeUsage};
 use plinth_api::storage::{
-    Assignment, ChangesRequest, FilteredChangesRequest, HistoryRequest, PackedResponse,
-    PageRequest, RangeRowsRequest, RowChanges, RowWatchAnswer, RowWatchRequest, ShardConfig,
-    ShardConfigQuery, Status, SummaryRequest, SummaryResponse,
+    Assignment, ChangesRequest, FilteredChangesRequest, HistoryRequest, HoldRequest, HoldUsage,
+    PackedResponse, PageRequest, RangeRowsRequest, RowChanges, RowWatchAnswer, RowWatchRequest,
+    ShardConfig, ShardConfigQuery, Status, SummaryRequest, SummaryResponse,
 };
 use plinth_service::{Mailbox, Reply};
 use plinth_types::{Epoch, Key, KeyRange, Tag, Version};
@@ -54,6 +54,7 @@ pub(crate) enum Command {
     Page(PageRequest, Reply<PackedResponse>),
     History(HistoryRequest, Reply<PackedResponse>),
     Backfill(BackfillStep),
+    Hold(HoldRequest, Reply<HoldUsage>),
     Summary(SummaryRequest, Reply<SummaryResponse>),
     /// A log has responded to a pull. The puller exits if the sender is dropped.
     Pulled(TaskId, PullAnswer, oneshot::Sender<NextPull>),
@@ -90,6 +91,7 @@ impl Command {
             Command::EstimateFolders(_, reply) => refuse(reply, refusal),
             Command::Measure(_, reply) => refuse(reply, refusal),
             Command::Page(_, reply) | Command::History(_, reply) => refuse(reply, refusal),
+            Command::Hold(_, reply) => refuse(reply, refusal),
             Command::Summary(_, reply) => refuse(reply, refusal),
             Command::Pulled(..)
             | Command::Fetched(..)

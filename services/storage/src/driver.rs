@@ -28,7 +28,7 @@ use crate::missed_epochs;
 use crate::movement::{CopyReceiver, CopySource, Reshaped, Reshaper, SummarySource, serve_history};
 use crate::read::{PastReader, Reader, ShardConfigReader};
 use crate::records::Found;
-use crate::retention::HistoryExpiry;
+use crate::retention::{HistoryExpiry, hold_usage};
 use crate::scrub::Scrubber;
 use crate::shards::Shards;
 use crate::statistics::Statistics;
@@ -220,6 +220,12 @@ impl Driver {
                 step.run(&self.env, shards);
                 self.start_writes()?;
             }
+            Command::Hold(request, reply) => {
+                shards.holds_mut().report(request);
+                let usage = hold_usage(&self.env, shards);
+                self.env.meters.show_hold(usage);
+                respond(reply, Ok(usage));
+            }
             Command::Summary(request, reply) => self.summary_source.serve(shards, request, reply),
             Command::Fetched(task, page, next) => {
                 self.copy_receiver.on_fetched(shards, statistics, converter, task, *page, next)?;
@@ -335,6 +341,9 @@ impl Driver {
             self.reshaper.start_handover(shards, statistics, self.kept_config.durable())?;
         }
         shards.set_format_level(self.kept_config.format_level());
+        if let Some(kept) = self.kept_config.durable() {
+            shards.holds_mut().configure(&kept.config);
+        }
         self.flusher.start(shards, statistics, converter, self.copy_source.has_waiters())?;
         self.expiry.schedule(shards);
         self.file_collector.schedule();

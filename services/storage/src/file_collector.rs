@@ -79,10 +79,13 @@ impl FileCollector {
             _ => shards.orders().history().bytes.min(spare_bytes).max(kept_bytes),
         };
 
+        let hold_bytes = retention::hold(shards, spare_bytes).map_or(0, |hold| hold.bytes);
+        let space = Space { spare_bytes, history_bytes, hold_bytes };
+
         let delay = reader_delay(shards);
         let released = reclaimer.release(&mut shards.streams_mut().collect::<Vec<_>>(), delay);
         self.round.push(async move {
-            let result = reclaimer.run(released, Space { spare_bytes, history_bytes }).await;
+            let result = reclaimer.run(released, space).await;
             Box::new(FinishedRound(reclaimer, result))
         });
     }
@@ -102,9 +105,10 @@ impl FileCollector {
                 }
                 self.damage = damage;
                 self.env.meters.show_file_garbage(garbage_bytes);
+                let hold = shards.holds().current(Instant::now());
                 for stream in shards.streams_mut() {
                     let tag = stream.tag();
-                    stream.history_mut().expire_early(tag, &expiring);
+                    stream.history_mut().expire_early(tag, &expiring, hold);
                 }
                 let pause = (search_time * PAUSE_FACTOR).clamp(CHECK_INTERVAL, LONGEST_PAUSE);
                 (!is_finished).then_some(pause)

@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use plinth_api::storage::HoldUsage;
 use plinth_service::Context;
 use plinth_store::EngineCounters;
 use plinth_telemetry::{
@@ -22,6 +23,8 @@ struct Registered {
     lag_versions: Gauge,
     damaged: Gauge,
     history_bytes: Gauge,
+    held_bytes: Gauge,
+    hold_limit: Gauge,
     file_garbage: Gauge,
     converting: Gauge,
     flush_seconds: Histogram,
@@ -43,6 +46,14 @@ impl Registered {
             )?,
             history_bytes: metrics
                 .gauge("storage_history_bytes", "Bytes of history on disk, before compression")?,
+            held_bytes: metrics.gauge(
+                "storage_history_held_bytes",
+                "Bytes of history that a backup, an export or a snapshot still needs",
+            )?,
+            hold_limit: metrics.gauge(
+                "storage_history_hold_limit_bytes",
+                "Bytes above which held history expires, or 0 while none is held",
+            )?,
             file_garbage: metrics.gauge(
                 "storage_file_garbage_bytes",
                 "Bytes of value files that no current row needs, including those that the history keeps",
@@ -94,6 +105,13 @@ impl Meters {
     pub(crate) fn show_file_garbage(&self, bytes: u64) {
         if let Some(metrics) = &self.0 {
             metrics.file_garbage.set(i64::try_from(bytes).unwrap_or(i64::MAX));
+        }
+    }
+
+    pub(crate) fn show_hold(&self, usage: HoldUsage) {
+        if let Some(metrics) = &self.0 {
+            metrics.held_bytes.set(i64::try_from(usage.held_bytes).unwrap_or(i64::MAX));
+            metrics.hold_limit.set(i64::try_from(usage.limit_bytes).unwrap_or(i64::MAX));
         }
     }
 

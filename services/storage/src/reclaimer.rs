@@ -41,6 +41,8 @@ pub struct Space {
     pub spare_bytes: u64,
     /// The bytes that the history may take.
     pub history_bytes: u64,
+    /// The garbage that held history may keep, or 0 without a hold.
+    pub hold_bytes: u64,
 }
 
 /// The result of a round.

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_api::storage::HistoryLimits;
+use plinth_api::storage::{HistoryLimits, HoldUsage};
 use plinth_service::Exit;
 use plinth_store::{Batch, Durability, Store as _, StoreError};
 use plinth_types::Tag;
@@ -18,7 +18,7 @@ use crate::background::InFlight;
 use crate::env::{Env, disk_failed};
 use crate::faults;
 use crate::history::SegmentPart;
-use crate::history::archive::{Archive, Retention};
+use crate::history::archive::{Archive, Hold, Retention};
 use crate::history::summarizer::{MERGE_READ_BYTES, SummaryPlan};
 use crate::history::summary::Summary;
 use crate::records;
@@ -36,12 +36,32 @@ pub(crate) fn spare_bytes(env: &Env) -> u64 {
     faults::on_spare_bytes(env.runtime(), spare.unwrap_or(u64::MAX))
 }
 
+/// Returns the size up to which a hold lets the history grow. Beyond the usual limit it takes only half of the spare space,
+/// because expired history leaves the disk late, and a large one must not use up the space for commits meanwhile.
+fn hold_limit(budget_bytes: u64, history_bytes: u64, spare_bytes: u64) -> u64 {
+    budget_bytes.min(spare_bytes / 2).max(history_bytes.min(spare_bytes))
+}
+
+/// Returns the hold in force, with the limit for all shards together.
+pub(crate) fn hold(shards: &Shards, spare_bytes: u64) -> Option<Hold> {
+    let history = shards.orders().history();
+    let hold = shards.holds().current(Instant::now()).filter(|_| history.ms > 0)?;
+    Some(Hold { bytes: hold_limit(hold.bytes, history.bytes, spare_bytes), ..hold })
+}
+
+pub(crate) fn hold_usage(env: &Env, shards: &Shards) -> HoldUsage {
+    let Some(hold) = hold(shards, spare_bytes(env)) else { return HoldUsage::default() };
+    let held_bytes = shards.sharing().map(|it| it.archive().bytes_after(hold.oldest)).sum();
+    HoldUsage { held_bytes, limit_bytes: hold.bytes }
+}
+
 /// Returns the limits of one tag's archive.
 pub(crate) fn limits(env: &Env, shards: &Shards, tag: Tag, spare_bytes: u64) -> Retention {
-    let history_bytes = shards.orders().history().bytes.min(spare_bytes);
-    let bytes = shards.share(tag, history_bytes, |stream| stream.archive().bytes());
-    let limits = HistoryLimits { bytes, ..shards.orders().history() };
-    Retention { spare_bytes, ..Retention::new(limits, env.context.runtime().unix_ms()) }
+    let share = |bytes| shards.share(tag, bytes, |stream| stream.archive().bytes());
+    let history = shards.orders().history();
+    let limits = HistoryLimits { bytes: share(history.bytes.min(spare_bytes)), ..history };
+    let hold = hold(shards, spare_bytes).map(|hold| Hold { bytes: share(hold.bytes), ..hold });
+    Retention { hold, spare_bytes, ..Retention::new(limits, env.context.runtime().unix_ms()) }
 }
 
 pub(crate) struct HistoryExpiry {
@@ -207,5 +227,18 @@ impl HistoryExpiry {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_hold_yields_to_the_disk_and_never_shortens_the_history() {
+        for (spare_bytes, limit) in [(100, 16), (20, 10), (3, 2), (1, 1), (0, 0)] {
+            assert_eq!(hold_limit(16, 2, spare_bytes), limit, "{spare_bytes}");
+        }
+        assert_eq!(hold_limit(1, 2, 100), 2);
     }
 }

@@ -15,10 +15,11 @@ use plinth_api::loss::{LOSS_REPORT, LossReport};
 use plinth_api::shards::{MEASURE, MeasureRequest, Measurement, SWEEP, SweepRequest};
 use plinth_api::space::{ESTIMATE_FOLDERS, FolderEstimateRequest, RangeUsage};
 use plinth_api::storage::{
-    self, Assignment, ChangesAnswer, ChangesRequest, KeyRowsAnswer, KeyRowsRequest, PastRead,
-    PastRows, RangeRows, RangeRowsRequest, ReadAnswer, ReadBatch, ReadBatchAnswer, ReadRequest,
-    RowChanges, RowWatchAnswer, RowWatchRequest, ShardConfig, ShardConfigQuery, Size, SizeRequest,
-    Status, SummaryRequest, SummaryResponse, WatchAnswer, WatchRequest,
+    self, Assignment, ChangesAnswer, ChangesRequest, HoldRequest, HoldUsage, KeyRowsAnswer,
+    KeyRowsRequest, PastRead, PastRows, RangeRows, RangeRowsRequest, ReadAnswer, ReadBatch,
+    ReadBatchAnswer, ReadRequest, RowChanges, RowWatchAnswer, RowWatchRequest, ShardConfig,
+    ShardConfigQuery, Size, SizeRequest, Status, SummaryRequest, SummaryResponse, WatchAnswer,
+    WatchRequest,
 };
 use plinth_api::{ErrorCode, Nothing};
 use plinth_service::{Answer, FENCED, Json, Routes, STORED, SharedRoutes, operations};
@@ -106,6 +107,8 @@ fn routes() -> Routes<Handle> {
             .fails(&[ErrorCode::HistoryGone]);
         /// Summarizes which keys of a tag have changed, so that quiet watches can resume at a new copy.
         service: json(storage::SUMMARY, summary).fails(FENCED).fails(READ);
+        /// Sets the oldest version whose history outlasts the usual limits, and returns the space that this takes.
+        service: json(storage::HOLD, hold).fails(&[ErrorCode::NotReady]);
         /// Returns the configuration that the system shard has on disk, even before an assignment. Can wait until a version is
         /// durable.
         service: query(storage::SHARD_CONFIG, shard_config)
@@ -195,6 +198,10 @@ async fn range_rows(handle: Handle, request: RangeRowsRequest) -> Answer<RangeRo
 
 async fn summary(handle: Handle, request: SummaryRequest) -> Answer<SummaryResponse> {
     handle.answer(|reply| Command::Summary(request, reply)).await
+}
+
+async fn hold(handle: Handle, request: HoldRequest) -> Answer<HoldUsage> {
+    handle.answer(|reply| Command::Hold(request, reply)).await
 }
 
 async fn shard_config(handle: Handle, query: ShardConfigQuery) -> Answer<ShardConfig> {

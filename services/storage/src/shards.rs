@@ -4,6 +4,7 @@
 //! and a sweep removes shards that have moved away. A shard that an assignment leaves out is *released*: it keeps its
 //! data, but serves and flushes nothing.
 
+mod holds;
 mod orders;
 mod plan;
 mod pull;
@@ -19,7 +20,9 @@ use plinth_api::storage::{Assignment, CopyStatus, Status, TagAssignment, TagStat
 use plinth_service::Exit;
 use plinth_system_config::{EpochStart, Feature};
 use plinth_types::{Epoch, Key, KeyRange, Tag, Version};
+use tokio::time::Instant;
 
+use self::holds::Holds;
 use self::orders::Orders;
 use self::plan::{Plan, needs_new_copy};
 pub(crate) use self::pull::{Pull, Puller};
@@ -39,6 +42,7 @@ const STREAMS_CHECK: &str = "streams";
 pub(crate) struct Shards {
     env: Arc<Env>,
     orders: Orders,
+    holds: Holds,
     shards: BTreeMap<Tag, Shard>,
     /// Assigned tags whose parents have not ended here yet. They have no shard.
     waiting_children: Vec<TagAssignment>,
@@ -73,6 +77,7 @@ impl Shards {
         Shards {
             env,
             orders: Orders::new(epochs.fold(Epoch::ZERO, Epoch::max)),
+            holds: Holds::new(Instant::now()),
             shards: shards.collect(),
             waiting_children: Vec::new(),
             missing: BTreeSet::new(),
@@ -83,6 +88,14 @@ impl Shards {
 
     pub(crate) fn orders(&self) -> &Orders {
         &self.orders
+    }
+
+    pub(crate) fn holds(&self) -> &Holds {
+        &self.holds
+    }
+
+    pub(crate) fn holds_mut(&mut self) -> &mut Holds {
+        &mut self.holds
     }
 
     /// Refuses the orders of earlier epochs from now on.
@@ -193,7 +206,7 @@ impl Shards {
     }
 
     /// Returns the assigned streams of users' keys, which divide the limits of memory and history among them.
-    fn sharing(&self) -> impl Iterator<Item = &Stream> {
+    pub(crate) fn sharing(&self) -> impl Iterator<Item = &Stream> {
         self.streams().filter(|it| it.tag() != Tag::SYSTEM && it.generation().is_some())
     }
 

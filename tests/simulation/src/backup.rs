@@ -45,6 +45,7 @@ pub(crate) const LIMITS: Limits = Limits {
     scan_rows: 40,
     least_log_bytes: 64 << 10,
     commit_bytes: 3 << 10,
+    hold_timeout: Duration::from_secs(10),
 };
 
 /// The backup of one run, and what it must restore.

@@ -1,7 +1,7 @@
 //! `plinth export`: writes the keys with a prefix, all at one version.
 //!
-//! Keys are read from the storages' history, so an export may take minutes. Leases have no history. They are listed
-//! first, while the version is still current, and merged with the keys afterwards.
+//! Keys are read from the storages' history, which the cluster holds while pages are requested with `at`. Leases have no
+//! history. They are listed first, while the version is still current, and merged with the keys afterwards.
 
 mod destination;
 mod leases;
@@ -125,13 +125,15 @@ fn explain(mut error: Refused, args: &ExportArgs, exported: Totals) -> Refused {
     if error.is(ErrorCode::HistoryGone) {
         let advice = match args.at {
             Some(_) => {
-                "choose a later version with --at; a restored cluster has none of the original's history. To keep more from now on, run"
+                "choose a later version with --at; a restored cluster has none of the original's history"
             }
-            None => "history must last as long as the export. Raise it and export again:",
+            None => {
+                "history is held only for an administrator's export, up to history_hold_bytes and for a pause of five minutes"
+            }
         };
         error.message = format!(
             "the export's version is no longer in the history, after {exported}: {}\n\
-             hint: {advice} `plinth config set history_ms=3600000`; with many writes, raise history_bytes too\n\
+             hint: {advice}\n\
              hint: no setting keeps the versions before the deletion of a large range",
             error.message
         );

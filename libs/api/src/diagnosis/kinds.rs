@@ -84,6 +84,7 @@ kinds! {
         BackupFailing = "backup_failing", Warning;
         BackupBehind = "backup_behind", Warning;
         BackupInterrupted = "backup_interrupted", Warning;
+        HistoryHeld = "history_held", Warning;
         BackupStarting = "backup_starting", Info;
         Restoring = "restoring", Info;
         RestoreFailing = "restore_failing", Warning;

@@ -1,5 +1,5 @@
-//! The limits of a replica's history: the facts in its refusals, the watches that can resume below it, and the summary that
-//! it gives to a new copy.
+//! The limits of a replica's history: the facts in its refusals, the watches that can resume below it, the summary that
+//! it gives to a new copy, and the hold that extends it.
 
 use plinth_types::{Epoch, Tag, Value, ValueBytes, Version};
 use serde::{Deserialize, Serialize};
@@ -67,3 +67,26 @@ pub struct SummaryResponse {
 
 /// `POST /v1/summaries`.
 pub const SUMMARY: Endpoint<SummaryRequest, SummaryResponse> = Endpoint::post("/v1/summaries");
+
+/// Tells a storage which history the cluster's backups, exports and snapshots still need. Needs format level 25.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct HoldRequest {
+    /// The version at which the caller read the holds. The storage obeys the request with the highest.
+    pub as_of: Version,
+    /// The oldest version that must stay readable, with all changes after it; null if no history is held.
+    pub oldest: Option<Version>,
+    /// The size up to which the history may grow for that.
+    pub budget_bytes: u64,
+}
+
+/// The space that a storage spends on the hold.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct HoldUsage {
+    /// The size of the history after the held version.
+    pub held_bytes: u64,
+    /// The size above which that history expires all the same. It depends on the disk's free space.
+    pub limit_bytes: u64,
+}
+
+/// `POST /v1/hold`.
+pub const HOLD: Endpoint<HoldRequest, HoldUsage> = Endpoint::post("/v1/hold");

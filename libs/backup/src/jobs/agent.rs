@@ -20,6 +20,8 @@ use super::backup::Backup;
 use super::claim::{Job, JobKind, Record};
 use super::env::{Env, Limits, Order, OrderChange, WITHIN};
 use super::flush::flush;
+use super::holds::{FullHold, HoldReporter};
+use super::long_reads::LongReads;
 use super::restore::standby::StandbyJob;
 use super::restore::{Restoring, sweep};
 use super::rows::Rows;
@@ -36,6 +38,7 @@ pub struct Agent {
     env: Arc<Env>,
     rows: watch::Receiver<Option<Rows>>,
     wake: Arc<Notify>,
+    full_hold: watch::Receiver<Option<FullHold>>,
 }
 
 impl Agent {
@@ -50,6 +53,7 @@ impl Agent {
         destinations: Arc<dyn Destinations>,
         limits: Limits,
         order: OrderChange,
+        long_reads: LongReads,
     ) -> Result<Agent, MetricError> {
         let (scope, metrics) = (context.scope(), context.metrics());
         let failures = metrics.counter_vec(
@@ -88,7 +92,17 @@ impl Agent {
             drop(scope.spawn("running backup jobs", jobs));
         }
         drop(scope.spawn("sending users to backups", notices::run(Arc::clone(&env), rows.clone())));
-        Ok(Agent { env, rows, wake })
+
+        let (sender, full_hold) = watch::channel(None);
+        let reporter = HoldReporter::new(Arc::clone(&env), context.peers().clone(), sender);
+        drop(scope.spawn("holding history", reporter.run(long_reads, rows.clone())));
+        Ok(Agent { env, rows, wake, full_hold })
+    }
+
+    /// Returns the storage that is closest to giving up held history, as of the last report. Never waits.
+    #[must_use]
+    pub fn full_hold(&self) -> Option<FullHold> {
+        self.full_hold.borrow().clone()
     }
 
     /// Returns the status as it was read last, usually within a second. Never waits.

@@ -2,7 +2,7 @@
 
 use plinth_api::backup::JobError;
 use plinth_system_config::backup::{Backups, Location};
-use plinth_types::ConfigVersion;
+use plinth_types::{ConfigVersion, Version};
 use serde::{Deserialize, Serialize};
 
 use super::claim::{Config, Job, JobKind};
@@ -41,6 +41,19 @@ impl Backup {
             expiry_error: None,
             uptime: Uptime::default(),
         }
+    }
+
+    /// Returns the version after which the job has yet to upload the changes, unless it has ended.
+    pub(super) fn needed_version(&self, config: &Config) -> Option<Version> {
+        let is_wanted = match self.mode {
+            // Other settings continue the timeline, and this gateway's configuration may be out of date.
+            Mode::Continuous { since, .. } => {
+                since > config.config_version
+                    || config.backups.continuous.as_ref().is_some_and(|it| it.since == since)
+            }
+            Mode::Once { .. } => self.is_running(),
+        };
+        self.timeline.as_ref().filter(|_| is_wanted).map(|timeline| timeline.to)
     }
 
     pub(super) fn is_configured(&self, backups: &Backups) -> bool {

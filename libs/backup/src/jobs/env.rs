@@ -46,6 +46,8 @@ pub struct Limits {
     pub least_log_bytes: u64,
     /// The size of a restore's commits.
     pub commit_bytes: usize,
+    /// How long history stays held for a listing that requests no page, or for a gateway that has died.
+    pub hold_timeout: Duration,
 }
 
 impl Default for Limits {
@@ -56,6 +58,7 @@ impl Default for Limits {
             scan_rows: 1_000,
             least_log_bytes: 16 << 20,
             commit_bytes: 512 << 10,
+            hold_timeout: Duration::from_secs(300),
         }
     }
 }

@@ -126,6 +126,8 @@ features! {
     MixedGroups = 24, "deletes and leases in group commits";
     /// Storages append their history and all but small values to files beside their rows.
     HistoryFiles = 24, "values and history that are written once";
+    /// Gateways record the versions that long readers need, and storages keep the history after them.
+    HistoryHolds = 25, "history that is held for backups, exports and snapshots";
 }
 
 /// The cluster's format level is too low for a feature.

@@ -7,7 +7,7 @@
 use serde_json::{Map, Value};
 
 /// The newest level of the written form that this release reads and writes.
-pub const FORMAT_LEVEL: u32 = 24;
+pub const FORMAT_LEVEL: u32 = 25;
 
 /// The lowest level at which a cluster serves. The first recovery on older data raises the level to this one.
 ///
@@ -40,6 +40,7 @@ const ADDED_FIELDS: &[(u32, &str)] = &[
     (22, "backups/origin/promoted"),
     (22, "backups/has_standby"),
     (23, "client_trust"),
+    (25, "parameters/history_hold_bytes"),
 ];
 
 /// Why a body can't be brought from one level to the next.
@@ -161,6 +162,7 @@ mod tests {
             (20, json!({"layout": {"majority": true}})),
             (22, json!({"backups": {"restore": {"standby": {}}}})),
             (23, json!({"client_trust": {}})),
+            (25, json!({"parameters": {"history_hold_bytes": 0}})),
         ] {
             assert_eq!(check_fields(&config, level - 1).unwrap_err().from, level, "{config}");
             assert_eq!(check_fields(&config, level), Ok(()), "{config}");

@@ -190,6 +190,10 @@ pub struct Parameters {
     /// The most history that a storage keeps on disk. 1 MiB to 1 TiB. Left out if 1 GiB. A change begins an epoch.
     #[serde(skip_serializing_if = "is_default::<HISTORY_BYTES>")]
     pub history_bytes: u64,
+    /// The size up to which a storage's history grows while a backup, an export or a snapshot needs it. 0 to 1 TiB; 0 holds
+    /// none. Left out if 16 GiB. Applied live.
+    #[serde(skip_serializing_if = "is_default::<HISTORY_HOLD_BYTES>")]
+    pub history_hold_bytes: u64,
     /// The smallest size that automatic splits aim at; shards grow beyond it with the data. 1 KiB to 1 TiB. Left out if
     /// 32 MiB. Applied live.
     #[serde(skip_serializing_if = "is_default::<SHARD_BYTES>")]
@@ -222,6 +226,7 @@ pub struct Parameters {
 
 const HISTORY_MS: u64 = 300_000;
 const HISTORY_BYTES: u64 = 1 << 30;
+const HISTORY_HOLD_BYTES: u64 = 16 << 30;
 const SHARD_BYTES: u64 = 32 << 20;
 const MOVE_BYTES_PER_SECOND: u64 = 32 << 20;
 
@@ -252,6 +257,7 @@ impl Default for Parameters {
             legacy_versionstamps: 0,
             history_ms: HISTORY_MS,
             history_bytes: HISTORY_BYTES,
+            history_hold_bytes: HISTORY_HOLD_BYTES,
             shard_bytes: SHARD_BYTES,
             move_bytes_per_second: MOVE_BYTES_PER_SECOND,
             automatic_logs: 0,

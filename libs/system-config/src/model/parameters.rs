@@ -124,6 +124,7 @@ impl Parameters {
             "legacy_versionstamps" => self.legacy_versionstamps = count,
             "history_ms" => self.history_ms = value,
             "history_bytes" => self.history_bytes = value,
+            "history_hold_bytes" => self.history_hold_bytes = value,
             "shard_bytes" => self.shard_bytes = value,
             "move_bytes_per_second" => self.move_bytes_per_second = value,
             "automatic_logs" => self.automatic_logs = count,
@@ -139,7 +140,7 @@ impl Parameters {
 
     /// Every parameter by name, in the order of the fields.
     #[must_use]
-    pub fn all(&self) -> [Parameter; 24] {
+    pub fn all(&self) -> [Parameter; 25] {
         // Taken apart by name, so that a new field can't be forgotten here.
         let Parameters {
             replication,
@@ -158,6 +159,7 @@ impl Parameters {
             legacy_versionstamps,
             history_ms,
             history_bytes,
+            history_hold_bytes,
             shard_bytes,
             move_bytes_per_second,
             automatic_logs,
@@ -189,6 +191,7 @@ impl Parameters {
             live("legacy_versionstamps", legacy_versionstamps.into(), 0, 1),
             new_epoch("history_ms", history_ms, 0, WEEK_MS),
             new_epoch("history_bytes", history_bytes, MIB, TIB),
+            live("history_hold_bytes", history_hold_bytes, 0, TIB),
             live("shard_bytes", shard_bytes, KIB, TIB),
             live("move_bytes_per_second", move_bytes_per_second, KIB, TIB),
             live("automatic_logs", automatic_logs.into(), 0, 1),
@@ -228,6 +231,7 @@ mod tests {
             legacy_versionstamps: 1,
             history_ms: 1,
             history_bytes: MIB,
+            history_hold_bytes: MIB,
             shard_bytes: MIB,
             move_bytes_per_second: MIB,
             require_credentials: 1,

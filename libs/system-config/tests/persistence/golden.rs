@@ -88,6 +88,9 @@ fn golden(level: u32) -> Recorded {
     if level >= 23 {
         recorded.config.client_trust = Some(client_trust());
     }
+    if level >= 25 {
+        recorded.config.parameters.history_hold_bytes = 4 << 20;
+    }
     recorded
 }
 
@@ -166,7 +169,7 @@ fn users() -> BTreeMap<UserName, User> {
     [(name("anonymous"), everybody), (name("worker"), worker)].into()
 }
 
-const CONFIGS: [&[u8]; 25] = [
+const CONFIGS: [&[u8]; 26] = [
     include_bytes!("../golden/config-level-0.json"),
     include_bytes!("../golden/config-level-1.json"),
     include_bytes!("../golden/config-level-2.json"),
@@ -192,8 +195,9 @@ const CONFIGS: [&[u8]; 25] = [
     include_bytes!("../golden/config-level-22.json"),
     include_bytes!("../golden/config-level-23.json"),
     include_bytes!("../golden/config-level-24.json"),
+    include_bytes!("../golden/config-level-25.json"),
 ];
-const RECORDED: [&[u8]; 25] = [
+const RECORDED: [&[u8]; 26] = [
     include_bytes!("../golden/recorded-level-0.json"),
     include_bytes!("../golden/recorded-level-1.json"),
     include_bytes!("../golden/recorded-level-2.json"),
@@ -219,6 +223,7 @@ const RECORDED: [&[u8]; 25] = [
     include_bytes!("../golden/recorded-level-22.json"),
     include_bytes!("../golden/recorded-level-23.json"),
     include_bytes!("../golden/recorded-level-24.json"),
+    include_bytes!("../golden/recorded-level-25.json"),
 ];
 
 #[test]

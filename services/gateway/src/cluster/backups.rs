@@ -6,7 +6,7 @@ use futures::FutureExt as _;
 use plinth_api::backup::{BackupStatus, CHANGE_BACKUP, ChangeBackup, ContinuousStatus, JobStatus};
 use plinth_api::config::{ConfigPatch, PATCH_CONFIG, ParameterChanges, PatchQuery};
 use plinth_api::diagnosis::{Finding, FindingKind};
-use plinth_backup::{Agent, Order, OrderChange, format_time};
+use plinth_backup::{Agent, FullHold, LongReads, Order, OrderChange, format_time};
 use plinth_client::{Database, Topology};
 use plinth_service::{Condition, Context};
 use plinth_telemetry::MetricError;
@@ -26,6 +26,7 @@ pub(crate) fn start_backups(
     database: &Database,
     config: &Config,
     role_check: RoleCheck,
+    long_reads: LongReads,
 ) -> Result<Arc<Agent>, MetricError> {
     let coordinators =
         Arc::new(Coordinators::new(context.peers().clone(), config.coordinators.clone()));
@@ -53,6 +54,7 @@ pub(crate) fn start_backups(
         Arc::clone(&config.destinations),
         config.backup,
         order,
+        long_reads,
     )?);
     let checking = Arc::clone(&agent);
     drop(context.scope().spawn("looking for a successor", async move {
@@ -81,6 +83,23 @@ pub(super) fn findings(status: &BackupStatus, now_ms: u64) -> Vec<Finding> {
     let restore = status.restore.as_ref().filter(|job| job.state == "running").map(restoring);
     let backup = status.continuous.iter().flat_map(|backup| [behind(backup), gap(backup, now_ms)]);
     restore.into_iter().chain(backup.flatten()).collect()
+}
+
+/// Returns the warning that a storage will have to give up held history.
+pub(super) fn hold_finding(FullHold { storage, usage, is_for_backup }: FullHold) -> Finding {
+    let (holder, effect, remedy) = if is_for_backup {
+        ("the backup", "the backup gets a gap", "let the backup catch up")
+    } else {
+        ("an export or a snapshot", "that read fails", "write less until the read ends")
+    };
+    let cause = format!(
+        "{storage} holds {} MiB of history for {holder}, and its limit is {} MiB",
+        usage.held_bytes >> 20,
+        usage.limit_bytes >> 20
+    );
+    Finding::new(FindingKind::HistoryHeld, cause)
+        .effect(format!("at the limit the oldest changes expire, and {effect}"))
+        .action(format!("{remedy}, or raise `history_hold_bytes` if the disk has free space"))
 }
 
 /// Returns a finding while an import is running or interrupted. Only the user can tell which.

@@ -109,6 +109,7 @@ impl Observer {
             join(self.statuses(), self.coordinators.ask(&coordinator::HEALTH)).await;
         let backups = self.backups.last_status().unwrap_or_default();
         let mut backups = backups::findings(&backups, self.context.runtime().unix_ms());
+        backups.extend(self.backups.full_hold().map(backups::hold_finding));
         backups.extend(self.readiness.topology().and_then(|it| backups::import_finding(&it)));
         let standby = self.backups.last_standby_status();
         backups.extend(standby.iter().flat_map(standby::findings));

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_backup::{StandbyView, standby_view};
+use plinth_backup::{LongReads, StandbyView, standby_view};
 use plinth_client::{
     Database, LatestChange, LeaseExpiry, Topology, Transaction, expire_leases, forget_outcomes,
 };
@@ -37,6 +37,7 @@ pub(crate) struct Engine {
     large_keys: LargeKeys,
     watches: Watches,
     counts: Counts,
+    long_reads: LongReads,
     gatekeeper: Arc<Gatekeeper>,
     recorder: Arc<Recorder>,
     responses: ResponseBudget,
@@ -70,6 +71,7 @@ impl Engine {
                 config,
             ),
             counts: Counts::default(),
+            long_reads: LongReads::new(config.backup.hold_timeout),
             gatekeeper,
             recorder,
             responses: ResponseBudget::new(config.answer_bytes),
@@ -83,6 +85,11 @@ impl Engine {
     /// Returns the numbers of open watches of the HTTP API and of etcd's.
     pub(crate) fn open_watches(&self) -> (usize, usize) {
         self.watches.count()
+    }
+
+    /// Returns the reads for which history is held. Only a caller who may copy everything may add one.
+    pub(crate) fn long_reads(&self) -> &LongReads {
+        &self.long_reads
     }
 
     pub(crate) fn scoped(&self, principal: Principal) -> Scoped<'_> {
@@ -146,6 +153,11 @@ impl<'a> Scoped<'a> {
 
     pub(crate) fn watches(&self) -> &'a Watches {
         &self.engine.watches
+    }
+
+    /// Returns the reads for which history is held, unless the caller may not spend the cluster's disks on that.
+    pub(crate) fn long_reads(&self) -> Option<&'a LongReads> {
+        self.principal.require_root().is_ok().then_some(&self.engine.long_reads)
     }
 
     pub(super) fn counts(&self) -> &'a Counts {

@@ -1,13 +1,14 @@
 //! Snapshot, which sends the keys and leases of one version, and the users, as a file that etcd restores.
 //!
-//! The gateway first reads everything into a sorted temporary file, and only then sends. The version must therefore stay
-//! in the history for one scan, however slow the client is. Dropping the call removes the file.
+//! The gateway first reads everything into a sorted temporary file, and only then sends. The version's history is therefore
+//! held for one scan, however slow the client is. Dropping the call removes the file.
 
 mod accounts;
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use plinth_api::ErrorCode;
 use plinth_api::common::DiskSpace;
@@ -17,6 +18,7 @@ use plinth_etcd_snapshot::{Accounts, Builder, Encoder, Scratch};
 use plinth_runtime::Runtime;
 use plinth_system_config::{ROOT_USER, user_of_etcd_name};
 use plinth_types::{KeyRange, KeyRow, Version};
+use tokio::time::sleep;
 
 use self::accounts::Saver;
 use super::call::{Call, Effect, Responses};
@@ -32,9 +34,11 @@ use crate::errors::IMPORT_REMEDY;
 
 /// The memory for sorting. A gateway makes one snapshot at a time, so no budget counts it.
 const SORT_BYTES: usize = 16 << 20;
+/// The time that a page takes with the fault `gateway.slow_snapshot`.
+const SLOW_PAGE: Duration = Duration::from_secs(15);
 
-const EXPIRED: &str = "plinth: the snapshot's revision left the history before all keys were read; retry, or raise \
-    history_ms and history_bytes with `plinth config set`";
+const EXPIRED: &str = "plinth: the snapshot's revision left the history before all keys were read; the writes since \
+    then exceeded history_hold_bytes or the free disk space, or a large range was deleted; retry";
 
 pub(super) async fn snapshot(
     call: Call,
@@ -47,6 +51,7 @@ pub(super) async fn snapshot(
     let turn = Arc::clone(&call.server().snapshot_turn).lock_owned().await;
 
     let version = patiently(|| choose_version(&call)).await?;
+    let held = call.server().gateway.engine().long_reads().hold(version);
     // etcd lets a watch start at its compacted revision, and the file lacks the deletions of `version`.
     let revision = etcd_revision(version) + 1;
 
@@ -54,6 +59,7 @@ pub(super) async fn snapshot(
     let spool = Spool::new(&call, revision);
     let spool = Box::pin(copy_leases(&call, version, spool)).await?;
     let spool = Box::pin(copy_keys(&call, version, spool)).await?;
+    drop(held);
 
     // Users come last, so that the file has any protection that was added during the scan.
     let accounts = Box::pin(patiently(|| read_accounts(&call))).await?;
@@ -146,6 +152,10 @@ async fn copy_keys(call: &Call, version: Version, mut spool: Spool) -> Result<Sp
 
 /// Reads a page. Compact only hides revisions from clients, so it has no effect here.
 async fn read_keys(call: &Call, range: &KeyRange, version: Version) -> Result<RowPage, Error> {
+    if call.context().runtime().fault("gateway.slow_snapshot") {
+        sleep(SLOW_PAGE).await;
+    }
+
     let scoped = authorize(call).await?;
     let mut reader = Reader::new(&scoped).await?;
 

@@ -5,6 +5,8 @@
 //!
 //! Segments expire in two steps: their changes are added to the tag's summary, and then the next flush deletes them.
 //!
+//! A [`Hold`] exempts the segments after a version from the usual limits, and gives them a larger one of its own.
+//!
 //! After a split or merge, the archive also refers to the segments of the tag's ancestors until they expire. A new copy
 //! gets the segments from before it by [`export`] and [`backfill`].
 
@@ -38,12 +40,23 @@ const FORMAT: u8 = 1;
 const SEGMENTS: u64 = 8;
 /// Bounds the work of a read if the clock keeps stepping or the limits keep changing.
 const MOST_SEGMENTS: usize = 256;
+/// Replaces [`MOST_SEGMENTS`] for held segments. A merge adds up those of its parents.
+const MOST_HELD_SEGMENTS: usize = 4 * MOST_SEGMENTS;
 /// The maximum number of range floors. Beyond it neighbours are merged, which also refuses the keys between them.
 const MAX_RANGE_FLOORS: usize = 100_000;
 /// One transaction can fill the archive by itself. A segment of at least this size then outlasts the limit on bytes by up to
 /// [`OVERSIZED_MS`], so that connected watchers can still read it.
 const OVERSIZED_BYTES: u64 = 8 << 20;
 const OVERSIZED_MS: u64 = 30_000;
+
+/// History that a backup, an export or a snapshot still needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Hold {
+    /// The changes after this version do not expire by age.
+    pub oldest: Version,
+    /// The size above which they expire.
+    pub bytes: u64,
+}
 
 /// The limits of the archive at one moment.
 #[derive(Clone, Copy, Debug)]
@@ -52,6 +65,8 @@ pub struct Retention {
     pub now_ms: u64,
     /// Age and size.
     pub limits: HistoryLimits,
+    /// The exception to those limits.
+    pub hold: Option<Hold>,
     /// The free bytes above the disk's reserve.
     pub spare_bytes: u64,
     /// The size at which a new segment begins.
@@ -70,6 +85,7 @@ impl Retention {
         Retention {
             now_ms,
             limits,
+            hold: None,
             spare_bytes: u64::MAX,
             segment_bytes,
             chunk_bytes: 8 << 10,
@@ -81,6 +97,11 @@ impl Retention {
     pub(crate) fn keeps_history(&self) -> bool {
         self.limits.ms > 0 && self.limits.bytes > 0
     }
+
+    /// Returns the hold on the changes at a version, if there is one.
+    pub(crate) fn hold_on(&self, version: Version) -> Option<Hold> {
+        self.hold.filter(|hold| version > hold.oldest)
+    }
 }
 
 /// The fate of a segment that is within the limits, but keeps too many [value files](crate::value_files) on disk.
@@ -88,6 +109,8 @@ impl Retention {
 pub enum EarlyExpiry {
     /// It takes no more changes, since they would have to expire with it.
     Close,
+    /// As [`EarlyExpiry::Expire`], but a held segment is only closed. Its files fit into the budget of the hold.
+    ExpireUnlessHeld,
     /// It expires, with all segments before it.
     Expire,
 }
@@ -145,12 +168,34 @@ impl Extent {
             let is_spared = oldest.bytes > OVERSIZED_BYTES.max(limits.bytes / 2)
                 && age < OVERSIZED_MS
                 && bytes <= retention.spare_bytes;
-            let has_expired =
-                age >= limits.ms || (bytes > limits.bytes && !is_spared) || count > MOST_SEGMENTS;
+            let exceeds = |limit: u64| bytes > limit && !is_spared;
+            let has_expired = match retention.hold_on(oldest.last) {
+                Some(hold) => exceeds(hold.bytes) || count > MOST_HELD_SEGMENTS,
+                None => age >= limits.ms || exceeds(limits.bytes) || count > MOST_SEGMENTS,
+            };
             (bytes, count) = (bytes - oldest.bytes, count - 1);
             has_expired
         });
         expired.map(|segment| segment.last).max()
+    }
+
+    fn bytes_after(&self, version: Version) -> u64 {
+        self.all_segments().filter(|it| it.last > version).map(|it| it.bytes).sum()
+    }
+
+    /// Returns the limits by which segments are closed. A segment spans a fraction of the held history if that is more, so
+    /// the number of segments grows only with the logarithm of a hold's age and size.
+    fn segment_limits(&self, retention: &Retention) -> Retention {
+        let mut widened = *retention;
+        if let Some(hold) = retention.hold
+            && let Some(oldest) = self.all_segments().find(|it| it.last > hold.oldest)
+        {
+            let held_ms = retention.now_ms.saturating_sub(oldest.last_ms);
+            let held_bytes = self.bytes_after(hold.oldest);
+            widened.limits.ms = retention.limits.ms.max(held_ms);
+            widened.segment_bytes = retention.segment_bytes.max(held_bytes / (2 * SEGMENTS));
+        }
+        widened
     }
 
     /// Returns each segment with the tag that wrote it. Those of each key come oldest first.
@@ -169,9 +214,9 @@ impl Extent {
         retention: &Retention,
     ) -> &mut Segment {
         let now_ms = retention.now_ms;
+        let limits = self.segment_limits(retention);
         // A segment that has partly expired takes no more changes, or it might never be deleted.
-        let is_open =
-            |last: &Segment| last.is_open(retention) && last.first > self.floor.max(closed);
+        let is_open = |last: &Segment| last.is_open(&limits) && last.first > self.floor.max(closed);
         if !self.segments.last().is_some_and(is_open) {
             self.segments.push(Segment {
                 first,
@@ -300,6 +345,11 @@ impl Archive {
         self.extent().bytes()
     }
 
+    /// Returns the bytes of the segments that have changes after a version.
+    pub(crate) fn bytes_after(&self, version: Version) -> u64 {
+        self.extent().bytes_after(version)
+    }
+
     /// Returns a version up to which no change can be read, even after a power cut.
     pub(crate) fn durable_start(&self) -> Version {
         let first = self.durable.all_segments().map(|segment| segment.first).min();
@@ -348,8 +398,9 @@ impl Archive {
         min_bytes: u64,
         retention: &Retention,
     ) -> impl Iterator<Item = SegmentPart> {
+        let limits = self.durable.segment_limits(retention);
         let all = self.durable.with_writers(tag);
-        all.filter(move |(_, it)| it.bytes >= min_bytes && !it.is_open(retention))
+        all.filter(move |(_, it)| it.bytes >= min_bytes && !it.is_open(&limits))
             .map(|(writer, it)| SegmentPart { writer, first: it.first, last: it.last })
     }
 
@@ -395,11 +446,17 @@ impl Archive {
         &mut self,
         tag: Tag,
         segments: &BTreeMap<(Tag, Version), EarlyExpiry>,
+        hold: Option<Hold>,
     ) {
         for (writer, segment) in self.durable.with_writers(tag) {
             let Some(&expiry) = segments.get(&(writer, segment.first)) else { continue };
             self.closed_early = self.closed_early.max(segment.first);
-            if expiry == EarlyExpiry::Expire {
+            let expires = match expiry {
+                EarlyExpiry::Close => false,
+                EarlyExpiry::ExpireUnlessHeld => hold.is_none_or(|it| segment.last <= it.oldest),
+                EarlyExpiry::Expire => true,
+            };
+            if expires {
                 self.expires_early = self.expires_early.max(segment.last);
             }
         }
@@ -536,4 +593,74 @@ pub(crate) struct Flushed<'a> {
     pub(crate) is_linked: bool,
     /// The oldest version that the window serves. Its reads obey the range floors too.
     pub(crate) window_floor: Version,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LIMITS: HistoryLimits = HistoryLimits { ms: 600_000, bytes: 1_000 };
+
+    /// Returns segments of 100 bytes that end at the versions 10, 20 and so on, all written at time 0.
+    fn extent(count: u64) -> Extent {
+        let segment = |number: u64| Segment {
+            first: Version(10 * number - 9),
+            last: Version(10 * number),
+            bytes: 100,
+            first_ms: 0,
+            last_ms: 0,
+        };
+        Extent { segments: (1..=count).map(segment).collect(), ..Extent::default() }
+    }
+
+    fn holding(oldest: u64, bytes: u64, now_ms: u64) -> Retention {
+        let hold = Some(Hold { oldest: Version(oldest), bytes });
+        Retention { hold, ..Retention::new(LIMITS, now_ms) }
+    }
+
+    #[test]
+    fn a_hold_keeps_the_changes_after_its_version_at_any_age() {
+        let expired = |retention| extent(5).expired_through(&retention).map(|it| it.0);
+        assert_eq!(expired(Retention::new(LIMITS, LIMITS.ms)), Some(50));
+        for (oldest, through) in [(9, None), (19, Some(10)), (20, Some(20)), (50, Some(50))] {
+            assert_eq!(expired(holding(oldest, 1_000, u64::MAX)), through, "{oldest}");
+        }
+        assert_eq!(expired(holding(50, 1_000, 0)), None, "a hold shortened the history");
+    }
+
+    #[test]
+    fn held_changes_expire_above_the_budget_only() {
+        let expired = |retention| extent(30).expired_through(&retention).map(|it| it.0);
+        assert_eq!(expired(Retention::new(LIMITS, 0)), Some(200));
+        assert_eq!(expired(holding(50, 2_500, 0)), Some(50));
+        assert_eq!(expired(holding(50, 2_499, 0)), Some(60));
+    }
+
+    #[test]
+    fn a_long_or_large_hold_takes_few_segments() {
+        const WEEK_MS: u64 = 7 * 86_400_000;
+        for (step_ms, step_bytes) in [(WEEK_MS / 20_000, 0), (0, 100)] {
+            let mut extent = Extent::default();
+            for step in 1..=20_000 {
+                let retention = holding(0, u64::MAX, step * step_ms);
+                let segment = extent.open_segment(Version(step), Version::ZERO, &retention);
+                segment.last = Version(step);
+                segment.last_ms = retention.now_ms;
+                segment.bytes += step_bytes;
+            }
+            assert!((40..150).contains(&extent.segments.len()), "{}", extent.segments.len());
+        }
+    }
+
+    #[test]
+    fn garbage_in_value_files_ends_a_hold_only_above_its_budget() {
+        let tag = Tag(1);
+        for (expiry, through) in [(EarlyExpiry::ExpireUnlessHeld, 20), (EarlyExpiry::Expire, 30)] {
+            let mut archive = Archive { durable: extent(5), ..Archive::default() };
+            let segments = [1, 11, 21].map(|first| ((tag, Version(first)), expiry)).into();
+            let retention = holding(25, 1_000, 0);
+            archive.expire_early(tag, &segments, retention.hold);
+            assert_eq!(archive.to_summarize(&retention), Some(Version(through)));
+        }
+    }
 }

@@ -90,14 +90,13 @@ impl BackfillStep {
         let write = env.store.write(batch, Durability::Buffered);
 
         retention.index_interval = env.limits.index_interval;
+        let through = stream.archive().backfill_through(task).unwrap_or(through);
+        let limit = retention.hold_on(through).map_or(retention.limits.bytes, |hold| hold.bytes);
         let progress = Progress {
             epoch,
-            through: stream.archive().backfill_through(task).unwrap_or(through),
+            through,
             retention: stream.history().adapted(&retention),
-            free_bytes: retention
-                .limits
-                .bytes
-                .saturating_sub(stream.archive().bytes_with_periods()),
+            free_bytes: limit.saturating_sub(stream.archive().bytes_with_periods()),
         };
         let _ = reply.send(Some((progress, write)));
     }

@@ -221,7 +221,12 @@ impl Census {
             garbage += own_garbage;
             for &segment in segments {
                 if garbage > allowed && own_garbage > 0 {
-                    expiring.insert(segment, EarlyExpiry::Expire);
+                    let expiry = if garbage > space.hold_bytes {
+                        EarlyExpiry::Expire
+                    } else {
+                        EarlyExpiry::ExpireUnlessHeld
+                    };
+                    expiring.insert(segment, expiry);
                 } else if newer_bytes > allowed / 4 {
                     expiring.entry(segment).or_insert(EarlyExpiry::Close);
                 }
@@ -335,7 +340,7 @@ mod tests {
     #[test]
     fn the_next_census_follows_soon_only_for_a_full_round_of_moves() {
         let limits = FileLimits { value_bytes: 256, file_bytes: 32 << 20 };
-        let space = Space { spare_bytes: u64::MAX, history_bytes: u64::MAX };
+        let space = Space { spare_bytes: u64::MAX, history_bytes: u64::MAX, hold_bytes: 0 };
         for (files, factor) in [(2, CENSUS_PAUSE_FACTOR), (100, URGENT_PAUSE_FACTOR)] {
             let usage = FileUsage { bytes: 32 << 20, live_bytes: 4 << 20 };
             let census = Census {

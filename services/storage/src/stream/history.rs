@@ -12,7 +12,7 @@ use plinth_types::{KeyRange, Tag, Version};
 
 use crate::history::Recent;
 use crate::history::archive::backfill::CopiedPeriod;
-use crate::history::archive::{Archive, EarlyExpiry, Flushed, Retention};
+use crate::history::archive::{Archive, EarlyExpiry, Flushed, Hold, Retention};
 use crate::history::reader::ArchiveRead;
 use crate::refusal::Refusal;
 use crate::window::Window;
@@ -182,8 +182,13 @@ impl History {
     }
 
     /// Closes or expires some segments although they are within the limits.
-    pub fn expire_early(&mut self, tag: Tag, segments: &BTreeMap<(Tag, Version), EarlyExpiry>) {
-        self.archive.expire_early(tag, segments);
+    pub fn expire_early(
+        &mut self,
+        tag: Tag,
+        segments: &BTreeMap<(Tag, Version), EarlyExpiry>,
+        hold: Option<Hold>,
+    ) {
+        self.archive.expire_early(tag, segments, hold);
     }
 
     /// Makes a flush due that deletes the changes up to a version. Their summary must have been written.

@@ -46,7 +46,7 @@ const VALUE_LENGTHS: [usize; 4] = [1, 2, PLACE_BYTES + 1, PLACE_BYTES + 4];
 /// A file has two or three values.
 const FILE_LIMITS: FileLimits = FileLimits { value_bytes: 0, file_bytes: 60 };
 /// Makes the reclaimer move values as readily as it can.
-pub(crate) const NO_SPACE: Space = Space { spare_bytes: 0, history_bytes: u64::MAX };
+pub(crate) const NO_SPACE: Space = Space { spare_bytes: 0, history_bytes: u64::MAX, hold_bytes: 0 };
 /// What is kept of what a version replaces, from one to the next: nothing, two keys, everything.
 const ROOMS: [usize; 3] = [0, 2, usize::MAX];
 /// A pull of this many entries stops after the first transaction of a batch.
@@ -323,6 +323,7 @@ impl Replica {
         let retention = Retention {
             now_ms: self.now_ms,
             limits,
+            hold: None,
             spare_bytes: u64::MAX,
             segment_bytes: 300,
             chunk_bytes: [60, 1, 200][turn % 3],

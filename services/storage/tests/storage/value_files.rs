@@ -20,7 +20,8 @@ use crate::truth::TAG;
 
 const FILE_BYTES: u32 = 20_000;
 pub(crate) const LIMITS: FileLimits = FileLimits { value_bytes: 256, file_bytes: FILE_BYTES };
-pub(crate) const AMPLE: Space = Space { spare_bytes: u64::MAX, history_bytes: u64::MAX };
+pub(crate) const AMPLE: Space =
+    Space { spare_bytes: u64::MAX, history_bytes: u64::MAX, hold_bytes: 0 };
 
 pub(crate) fn set_sized(key: &str, letter: &str, bytes: usize) -> Vec<Mutation> {
     set(key, &letter.repeat(bytes))
@@ -196,6 +197,10 @@ async fn history_that_keeps_much_garbage_must_expire() {
         let round = cluster.replica.reclaim(Space { history_bytes, ..AMPLE }).await;
         assert!(round.expiring.into_values().eq(expiry), "{history_bytes}");
     }
+
+    let held = Space { history_bytes: 100_000, hold_bytes: 800_000, ..AMPLE };
+    let round = cluster.replica.reclaim(held).await;
+    assert!(round.expiring.into_values().eq([EarlyExpiry::ExpireUnlessHeld]));
 }
 
 #[tokio::test(start_paused = true)]
@@ -208,7 +213,7 @@ async fn early_expiry_spares_the_latest_changes() {
         let round = cluster.replica.reclaim(Space { history_bytes: 100_000, ..AMPLE }).await;
 
         let stream = &mut cluster.replica.stream;
-        stream.history_mut().expire_early(TAG, &round.expiring);
+        stream.history_mut().expire_early(TAG, &round.expiring, None);
         if let Some(plan) = stream.check_retention(&Retention::new(cluster.history, 0)) {
             stream.expire(&plan);
         }

@@ -16,6 +16,7 @@ mod etcd_maintenance;
 mod events;
 mod groups;
 mod harness;
+mod holds;
 mod idle;
 mod imports;
 mod inspection;

@@ -122,7 +122,7 @@ impl Writer<'_> {
     fn intervals(&self, config: &Config, buffer: &Buffer) -> (Duration, Duration) {
         let default = self.env.limits.segment_interval;
         let setting = config.backups.continuous.as_ref().and_then(|it| it.interval_ms);
-        // A successor must still find the buffered changes in the history.
+        // A successor must still find the buffered changes in the history, even if holds are off.
         let longest = Duration::from_millis(config.parameters.history_ms / 2).max(default);
         let busy = setting.map_or(default, Duration::from_millis).min(longest);
 
@@ -202,7 +202,7 @@ impl Writer<'_> {
                 .await
             {
                 Err(ClientError::Refused(problem)) if problem.code == ErrorCode::HistoryGone => {
-                    let why = "the cluster no longer had the changes that were not uploaded yet; see history_ms and history_bytes, unless a shard was abandoned or `plinth recover` gave up data";
+                    let why = "the cluster no longer had the changes that were not uploaded yet; they exceeded history_hold_bytes or the free disk space, unless a shard was abandoned or `plinth recover` gave up data";
                     return Err(Error::Interrupted(why.to_owned()));
                 }
                 result => result?,

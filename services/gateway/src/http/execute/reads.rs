@@ -85,7 +85,13 @@ async fn list_rows(
             // The ordinary read below works with storages that keep no history, and reports an expired cursor with
             // the code that clients expect.
             Err(Failure(problem)) if at.is_none() && problem.code == ErrorCode::HistoryGone => {}
-            page => return Ok((pages::with_cursor(listing, page?, version), reservation)),
+            page => {
+                let rows = pages::with_cursor(listing, page?, version);
+                if at.is_some() {
+                    hold_history(scoped, listing, &rows);
+                }
+                return Ok((rows, reservation));
+            }
         }
     }
     let transaction = scoped.new_transaction(reservation.time_left());
@@ -95,6 +101,17 @@ async fn list_rows(
     let isolation = Isolation::Snapshot;
     let rows = pages::in_transaction(&transaction, listing, content, isolation, &mut reservation);
     Ok((rows.await?, reservation))
+}
+
+/// Keeps the version of a listing readable until its last page.
+fn hold_history(scoped: &Scoped<'_>, listing: &Listing, page: &ListedRows) {
+    let Some(reads) = scoped.long_reads() else { return };
+    let is_first_page = listing.version.is_none();
+    if page.cursor.is_some() {
+        reads.continue_listing(page.version, is_first_page);
+    } else if !is_first_page {
+        reads.end_listing(page.version);
+    }
 }
 
 /// Counts the keys of a range at `at`, or else at the latest version.

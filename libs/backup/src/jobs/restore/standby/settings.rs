@@ -54,8 +54,10 @@ async fn adopt_parameters(
             Err(error) => return Err(error),
         },
     };
+    // A parameter that is new in this release needs no change while it has its default. An older director would refuse it.
+    let own = chosen_parameters(&holder.env.topology()?.live.recorded.config.parameters);
     let mut changes = wanted.clone();
-    changes.retain(|name, value| known.get(name) != Some(value));
+    changes.retain(|name, value| known.get(name).or(own.get(name)) != Some(value));
 
     // Some changes are valid only together. If one is impossible here, the others must still be made.
     let is_refused = !changes.is_empty() && set(holder, changes.clone()).await?.is_some();
