@@ -76,6 +76,9 @@ pub struct Assignment {
     /// Whether each batch that changes users' keys stores the version of its last change.
     #[serde(default)]
     pub records_last_change: bool,
+    /// Whether a key's lease is stored only in the key's header, without a lease row.
+    #[serde(default)]
+    pub omits_lease_rows: bool,
 }
 
 /// Opens the proxy to clients.

@@ -26,6 +26,7 @@ use crate::connection::{self, ConnectError};
 use crate::env::Env;
 use crate::error::ClientError;
 use crate::faults;
+use crate::leases::leased_keys::{self, LeasedKeys};
 use crate::leases::{Leases, revocation};
 use crate::reads::Reads;
 use crate::reads::freshness::{Freshness, Read, VersionedRead};
@@ -888,6 +889,23 @@ impl Database {
         within: Duration,
     ) -> Result<Vec<(Vec<Key>, bool)>, ClientError> {
         inspection::first_keys(self, ids, lost, version, Deadline::after(within).at).boxed().await
+    }
+
+    /// Returns the first keys of a range that have a lease at `version`. In a cluster with many leased keys this reads the
+    /// headers of all keys in the range, and returns what it has found after about a second.
+    ///
+    /// # Errors
+    /// [`ClientError::TooOld`] if the history no longer has the version. Otherwise as
+    /// [`Transaction::get`](crate::Transaction::get).
+    pub async fn leased_keys(
+        &self,
+        range: &KeyRange,
+        version: Version,
+        options: RangeOptions,
+        within: Duration,
+    ) -> Result<LeasedKeys, ClientError> {
+        let deadline = Deadline::after(within);
+        leased_keys::find(self.reads(), range, version, options, deadline).boxed().await
     }
 
     /// Ends a lease before its time, and returns once its keys are removed. Returns false if the lease and its keys

@@ -108,6 +108,7 @@ pub use database::Database;
 pub use error::{ClientError, TransactionError};
 pub use expiry::{Forgetting, LeaseExpiry, expire_leases, forget_outcomes};
 pub use imported_keys::check_imported_key;
+pub use leases::leased_keys::LeasedKeys;
 pub use reads::freshness::{Freshness, Read, VersionedRead};
 pub use reads::last_change::LatestChange;
 pub use reads::options::{Isolation, RangeOptions, RowOptions, RowPage, RowRead};

@@ -224,7 +224,8 @@ impl Key {
         Key::from(bytes)
     }
 
-    /// The row that says which lease this user's key has.
+    /// The row that says which lease this user's key has. From format level 25 on it is not stored: a read of this key
+    /// returns the lease in the header of the user's key, and a read of a range omits it.
     #[must_use]
     pub fn lease_row(&self) -> Key {
         Key::from([LEASED_KEYS, self.as_bytes()].concat())

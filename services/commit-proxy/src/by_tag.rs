@@ -9,7 +9,6 @@ use plinth_system_config::ShardMap;
 use plinth_types::{CommittedAttempts, Mutation, Tag, Version};
 
 use crate::command::Ticket;
-use crate::leases::name_leases;
 use crate::numbering::Numbering;
 use crate::transaction::{Transaction, begins_member};
 
@@ -32,7 +31,6 @@ impl ByTag {
                 if let Some(attempt) = transaction.take_attempt() {
                     attempts.add(attempt, stamp, numbering.batch);
                 }
-                name_leases(&mut transaction.mutations);
 
                 // The members of a group lead up to its version.
                 let mut mutations =
@@ -184,6 +182,7 @@ mod tests {
         let remove = Mutation::Clear { key: "a".into() };
         let group = group_of(vec![set("a"), attach.clone(), remove.clone(), set("a")], 3);
         let mut batch = [(Ticket(0), group.unwrap())];
+        crate::leases::name_leases(&mut batch[0].1.mutations);
         let shards = ShardMap(vec![(Key::default(), Tag(1))]);
         let numbering = Numbering::new(Version(300), 3);
         let written = ByTag::committed(&mut batch, &[Verdict::Commit], numbering, &shards);

@@ -3,8 +3,11 @@
 //! A client attaches a key to a lease by setting the key and then its lease row, `\xff/leases/of/KEY`. The lease in the
 //! key's own row must agree with that, whichever release the client runs and whichever format level it believes the
 //! cluster to have. So the proxy derives the one from the other.
+//!
+//! From format level 25 on, the lease row goes no further than the proxy. The transaction keeps the row's write conflict
+//! range, by which the removal of a lease notices that a key has moved to another.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use plinth_types::{Key, LeaseId, Mutation};
 
@@ -21,6 +24,23 @@ pub(crate) fn name_leases(mutations: &mut [Mutation]) {
             *mutation = Mutation::SetLeased { key, value: std::mem::take(value), lease };
         }
     }
+}
+
+/// Removes the lease rows whose leases are in their keys' headers. Call this after [`name_leases`].
+pub(crate) fn omit_lease_rows(mutations: &mut Vec<Mutation>) {
+    let mut named = BTreeSet::new();
+    mutations.retain(|mutation| match mutation {
+        Mutation::SetLeased { key, .. } => {
+            named.insert(key.clone());
+            true
+        }
+        Mutation::RestoreRow { key, row } if row.lease.is_some() => {
+            named.insert(key.clone());
+            true
+        }
+        Mutation::Set { key, .. } => !key.of_lease_row().is_some_and(|key| named.contains(&key)),
+        _ => true,
+    });
 }
 
 #[cfg(test)]
@@ -56,5 +76,19 @@ mod tests {
         let expected =
             [leased("a", 1), attach("a", 1), leased("a", 3), attach("a", 2), attach("a", 3)];
         assert_eq!(mutations, expected);
+    }
+
+    #[test]
+    fn a_lease_row_is_omitted_only_if_a_header_has_its_lease() {
+        let row = plinth_types::Row::new("v".into(), None);
+        let bare = Mutation::restore("d".into(), row.clone());
+        let whole =
+            Mutation::restore("c".into(), plinth_types::Row { lease: Some(LeaseId(4)), ..row });
+        let mut mutations = vec![set("a"), attach("a", 1), attach("a", 2), attach("b", 3)];
+        mutations.extend([whole.clone(), attach("c", 4), bare.clone(), attach("d", 5)]);
+
+        name_leases(&mut mutations);
+        omit_lease_rows(&mut mutations);
+        assert_eq!(mutations, [leased("a", 2), attach("b", 3), whole, bare, attach("d", 5)]);
     }
 }

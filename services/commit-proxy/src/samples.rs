@@ -52,6 +52,7 @@ pub(crate) fn assignment(epoch: Epoch) -> Assignment {
         large_values: true,
         majority: false,
         records_last_change: false,
+        omits_lease_rows: false,
     }
 }
 

@@ -253,6 +253,7 @@ impl World {
             large_values: true,
             majority,
             records_last_change: false,
+            omits_lease_rows: false,
         };
         let world = World { scope, _end: end, all, second_log, third_log, proxy, peers, exit };
         assert_eq!(world.ask(&ASSIGN, &assignment).await, Ok(Nothing {}));

@@ -24,14 +24,23 @@ impl Scope<'_> {
     pub(crate) fn unsettled(&self) -> KeyRange {
         KeyRange { from: Key::default(), to: self.settled.cloned() }
     }
+
+    /// Returns true if a clear of this range leaves the tag without lease rows.
+    fn loses_all_lease_rows(&self, cleared: &KeyRange) -> bool {
+        let Some(rows) = KeyRange::user_keys().rows(Key::lease_row) else { return false };
+        let mut own = self.ranges.iter().filter_map(|range| range.intersection(&rows));
+        self.settled.is_none() && own.all(|range| cleared.covers(&range))
+    }
 }
 
 /// The rows that a storage keeps beside users' keys, all by itself: every replica finds the same in the same commits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct KeptRows {
-    /// Whether keys may have leases. A key that is written or removed has none any more, and nobody who writes it
-    /// looks.
+    /// True if lease rows may be stored, so that a write or removal of a key must clear the key's row. From format level
+    /// 25 on, only rows of earlier levels and of restored backups are.
     pub(crate) leases: bool,
+    /// The version that last cleared all lease rows.
+    leases_cleared: Option<Version>,
     /// True once a backup has written its progress row. From that commit on, the history also records leases and
     /// idempotency records, on every replica alike.
     pub(crate) backups: bool,
@@ -46,11 +55,13 @@ impl KeptRows {
         let leases = !base.scan(&leases, Direction::Forward, 1)?.rows.is_empty();
         if is_partial {
             // Only the last shard has the rows below. Keys had versions before the first split, and a backup may be running.
-            return Ok(KeptRows { leases, backups: true, versions_since: Some(Version::ZERO) });
+            let versions_since = Some(Version::ZERO);
+            return Ok(KeptRows { leases, leases_cleared: None, backups: true, versions_since });
         }
         let since = base.get(VERSIONS_SINCE)?;
         Ok(KeptRows {
             leases,
+            leases_cleared: None,
             backups: !base.scan(&KeyRange::backup_keys(), Direction::Forward, 1)?.rows.is_empty(),
             versions_since: since.and_then(|since| Version::from_value(&since.value)),
         })
@@ -59,6 +70,7 @@ impl KeptRows {
     /// Everything after this version is forgotten.
     pub(crate) fn drop_above(&mut self, version: Version) {
         self.versions_since.take_if(|since| *since > version);
+        self.leases |= self.leases_cleared.take_if(|cleared| *cleared > version).is_some();
     }
 }
 
@@ -71,12 +83,18 @@ pub(crate) fn applied<'a>(
 ) -> Cow<'a, [Mutation]> {
     // These mutations imply no others, and leave `rows` as it is.
     let is_plain = |mutation: &Mutation| match mutation {
-        Mutation::Set { key, .. } if key.is_system() => {
-            rows.backups && key.0.starts_with(BACKUP_KEYS)
+        Mutation::Set { key, .. } | Mutation::Restore { key, .. } if key.is_system() => {
+            (rows.leases || !key.0.starts_with(LEASED_KEYS))
+                && (rows.backups || !key.0.starts_with(BACKUP_KEYS))
+                && key.as_bytes() != VERSIONS_SINCE
         }
-        Mutation::Set { .. } => !rows.leases,
+        Mutation::Set { key, .. }
+        | Mutation::SetLeased { key, .. }
+        | Mutation::Clear { key }
+        | Mutation::ClearLeased { key, .. } => !rows.leases || key.is_system(),
         Mutation::Restore { key, .. } | Mutation::RestoreRow { key, .. } => !key.is_system(),
-        _ => false,
+        Mutation::Atomic { .. } => true,
+        Mutation::ClearRange(_) => false,
     };
     if scope.settled.is_none() && mutations.iter().all(is_plain) {
         return Cow::Borrowed(mutations);
@@ -89,6 +107,13 @@ pub(crate) fn applied<'a>(
         {
             rows.leases |= key.as_bytes().starts_with(LEASED_KEYS);
             rows.backups |= key.as_bytes().starts_with(BACKUP_KEYS);
+        }
+        if let Mutation::ClearRange(cleared) = &mutation
+            && rows.leases
+            && scope.loses_all_lease_rows(cleared)
+        {
+            rows.leases = false;
+            rows.leases_cleared = Some(version);
         }
         if let Mutation::Set { key, value } = &mut mutation
             && key.as_bytes() == VERSIONS_SINCE
@@ -184,6 +209,22 @@ mod tests {
         let dropped = apply(vec![all.clone()], &mut rows);
         let leases = KeyRange::user_keys().rows(Key::lease_row).unwrap();
         assert_eq!(dropped, [all, Mutation::ClearRange(leases)]);
+    }
+
+    #[test]
+    fn writes_look_for_lease_rows_only_until_all_of_them_are_cleared() {
+        let (key, mut rows) = (Key::from("m"), KeptRows::default());
+        let clear = |keys: KeyRange| vec![Mutation::ClearRange(keys.rows(Key::lease_row).unwrap())];
+        apply(vec![set(key.lease_row())], &mut rows);
+        apply(clear(KeyRange::of_prefix(&"a".into())), &mut rows);
+        assert_eq!(apply(vec![set(key.clone())], &mut rows).len(), 2);
+
+        apply(clear(KeyRange::user_keys()), &mut rows);
+        rows.drop_above(Version(7));
+        assert_eq!(apply(vec![set(key.clone())], &mut rows).len(), 1);
+
+        rows.drop_above(Version(6));
+        assert_eq!(apply(vec![set(key)], &mut rows).len(), 2, "a recovery has voided the clear");
     }
 
     #[test]

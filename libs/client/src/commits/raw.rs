@@ -51,9 +51,10 @@ impl RawCommit {
         let lease = row.lease;
         self.mutations.push(Mutation::restore(key.clone(), row));
 
-        // The longest keys cannot have a lease row, and a commit that names one is refused.
+        // A restored row leaves a stored lease row alone, and the commit proxy may omit the new one. The longest keys
+        // cannot have a lease row, and a commit that names one is refused.
         let lease_row = key.lease_row();
-        if lease.is_none() && lease_row.0.len() <= KEY_LIMIT {
+        if lease_row.0.len() <= KEY_LIMIT {
             self.mutations.push(Mutation::Clear { key: lease_row });
         }
         self.attach(&key, lease);

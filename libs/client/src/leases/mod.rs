@@ -1,5 +1,6 @@
 //! Leases outside a transaction. `plinth_expiry::leases` defines their rows and describes how they expire.
 
+pub(crate) mod leased_keys;
 pub(crate) mod revocation;
 
 use std::ops::RangeInclusive;

@@ -1,6 +1,6 @@
 //! The entries of leases' key lists.
 //!
-//! A write that sets or clears a key does not know the key's lease, so the entry stays behind. Only the key's `of/` row
+//! A write that sets or clears a key does not know the key's lease, so the entry stays behind. Only the key's lease row
 //! shows whether the key is still *attached* to the lease that lists it.
 
 use plinth_api::leases::LeaseId;
@@ -46,7 +46,7 @@ pub(super) async fn exact_range<C: Cluster>(
         return Ok(None);
     }
 
-    // A row that names a lease agrees with its `of/` row, so one scan replaces a lookup for each key.
+    // A row that names a lease agrees with its lease row, so one scan replaces a lookup for each key.
     for count in [SAMPLE.min(entries.len()), entries.len()] {
         let rows = cluster.headers(version, &range, count, deadline).await?;
         let is_same = rows.len() == count

@@ -1,18 +1,22 @@
-//! Puts each key's lease into the key's own row, where a write below format level 13 has left it out.
+//! Moves the leases of keys from stored lease rows into the keys' own headers.
 //!
-//! The `of/` rows decide when a key is removed. From level 13 on, a write names the same lease in the key's row. Keys that
-//! were leased earlier lack it, and so do those that were restored from an older backup. The leader of the lease clock
-//! therefore compares the two, and rewrites each row that differs with the same value and versions, which no watcher sees.
+//! A stored lease row decides when its key is removed. From format level 13 on, a write names the same lease in the key's
+//! header. Keys that were leased earlier lack it, and so do those that were restored from an older backup. The leader of
+//! the lease clock therefore compares the two, and rewrites each row that differs with the same value and versions, which no
+//! watcher sees. From level 25 on it then clears the lease rows, so that writes need no longer look for them.
+//!
+//! A backup's log records that clear, but not the rewrites. A snapshot from before a rewrite would therefore restore the key
+//! without any lease. So while a backup may have such a snapshot, the lease rows go only with their keys.
 //!
 //! Nothing records the progress. Each process makes one pass when it first leads, and one after a whole restore.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use plinth_system_config::Recorded;
+use plinth_system_config::{Feature, Recorded};
 use plinth_types::{Key, KeyRange, LeaseId, Mutation, Row};
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::timeline::Timeline;
 use crate::cluster::deadline;
@@ -20,6 +24,8 @@ use crate::{Cluster, Commit};
 
 /// The interval between looks at the configuration, and the pause after a failure.
 const POLL: Duration = Duration::from_secs(1);
+/// The interval between attempts to clear the lease rows that remain.
+const CLEAR_INTERVAL: Duration = Duration::from_secs(30);
 /// The pause between two steps. It limits a pass to 10,000 keys a second.
 const PAUSE: Duration = Duration::from_millis(25);
 /// Keys compared by one step.
@@ -29,22 +35,92 @@ const BYTES: usize = 1 << 20;
 
 pub(super) async fn run<C: Cluster>(cluster: C, timelines: watch::Receiver<Option<Timeline>>) {
     let mut compared_origin = None;
+    let mut has_rewritten = false;
+    // The keys whose lease rows are yet to be cleared.
+    let mut uncleared = Vec::new();
+    let mut next_clear = Instant::now();
     loop {
         sleep(POLL).await;
-        let origin = cluster.with_config(|Recorded { config, .. }| {
-            config.backups.origin.as_ref().map(|origin| origin.completed)
+        let backups = cluster.with_config(|Recorded { config, .. }| {
+            let origin = config.backups.origin.as_ref().map(|origin| origin.completed);
+            (origin, config.backups.continuous.is_some())
         });
-        let Some(origin) = origin else { continue };
-        let is_leader = timelines.borrow().is_some();
-        if is_leader && compared_origin != Some(origin) {
-            pass(&cluster).await;
+        let Some((origin, has_continuous_backup)) = backups else { continue };
+        if timelines.borrow().is_none() {
+            continue;
+        }
+
+        if compared_origin != Some(origin) {
+            has_rewritten |= pass(&cluster).await;
             compared_origin = Some(origin);
+            uncleared = vec![KeyRange::user_keys()];
+        } else if cluster.supports(Feature::HeaderLeases) && next_clear <= Instant::now() {
+            // A one-off backup is not in the configuration, and may have begun before this process's rewrites.
+            let keeps_rows = has_continuous_backup || has_rewritten;
+            uncleared = clear_shards(&cluster, &uncleared, keeps_rows).await;
+            next_clear = Instant::now() + CLEAR_INTERVAL;
         }
     }
 }
 
-/// Compares all leased keys. The shards take turns, so that a lost one does not hold up the others.
-async fn pass<C: Cluster>(cluster: &C) {
+/// Clears the lease rows of each shard that overlaps `ranges`. Returns the shards whose rows remain.
+async fn clear_shards<C: Cluster>(
+    cluster: &C,
+    ranges: &[KeyRange],
+    keeps_rows: bool,
+) -> Vec<KeyRange> {
+    let overlaps =
+        |shard: &KeyRange| ranges.iter().any(|range| range.intersection(shard).is_some());
+    let shards: Option<Vec<KeyRange>> = cluster.with_config(|Recorded { shards, .. }| {
+        shards.user_shards().map(|(keys, _)| keys).filter(overlaps).collect()
+    });
+    let Some(shards) = shards else { return ranges.to_vec() };
+
+    let mut remaining = Vec::new();
+    for shard in shards {
+        // The logs would have to keep the clear of a lost shard.
+        if !cluster.is_served(&shard) {
+            remaining.push(shard);
+            continue;
+        }
+        match clear_shard(cluster, &shard, keeps_rows).await {
+            Ok(true) => {}
+            Ok(false) => remaining.push(shard),
+            Err(error) => {
+                tracing::debug!(%error, "cannot clear the lease rows of a shard");
+                remaining.push(shard);
+            }
+        }
+    }
+    remaining
+}
+
+/// Clears a shard's lease rows, unless it has some and must keep them. Returns true if it has done so.
+async fn clear_shard<C: Cluster>(
+    cluster: &C,
+    shard: &KeyRange,
+    keeps_rows: bool,
+) -> Result<bool, C::Error> {
+    let Some(lease_rows) = shard.rows(Key::lease_row) else { return Ok(true) };
+    let deadline = deadline();
+    if keeps_rows {
+        let version = cluster.read_version(deadline).await?;
+        let first = cluster.chunk(version, &lease_rows, 1, deadline).await?;
+        if !first.items.is_empty() || first.rest.is_some() {
+            return Ok(false);
+        }
+    }
+
+    // Even an empty range is cleared, because that tells the storages that no row is left. No commit stores another.
+    let mutations = vec![Mutation::ClearRange(lease_rows)];
+    let commit = Commit { mutations, is_repeatable: true, ..Commit::default() };
+    cluster.commit(commit, deadline).await.map(|_| true)
+}
+
+/// Compares all keys that have a stored lease row, and returns true if any header may have been rewritten. The shards take
+/// turns, so that a lost one does not hold up the others.
+async fn pass<C: Cluster>(cluster: &C) -> bool {
+    let mut has_rewritten = false;
     let shards =
         cluster.with_config(|it| it.shards.user_shards().map(|(keys, _)| (keys, KEYS)).collect());
     let mut pending: VecDeque<(KeyRange, usize)> = shards.unwrap_or_default();
@@ -54,7 +130,7 @@ async fn pass<C: Cluster>(cluster: &C) {
             sleep(POLL).await;
             continue;
         }
-        match step(cluster, &keys, limit).await {
+        match step(cluster, &keys, limit, &mut has_rewritten).await {
             Ok(None) => {}
             Ok(Some(rest)) => pending.push_front((rest, (limit * 2).min(KEYS))),
             // Smaller steps isolate a key that is being written, such as a counter.
@@ -67,6 +143,7 @@ async fn pass<C: Cluster>(cluster: &C) {
         }
         sleep(PAUSE).await;
     }
+    has_rewritten
 }
 
 /// Corrects the rows of up to `limit` leased keys at the start of `keys`. Returns the range that remains.
@@ -74,6 +151,7 @@ async fn step<C: Cluster>(
     cluster: &C,
     keys: &KeyRange,
     limit: usize,
+    has_rewritten: &mut bool,
 ) -> Result<Option<KeyRange>, C::Error> {
     let Some(lease_rows) = keys.rows(Key::lease_row) else { return Ok(None) };
     let deadline = deadline();
@@ -99,8 +177,9 @@ async fn step<C: Cluster>(
         wanted.push(lease);
     }
     if !wrong.is_empty() {
+        *has_rewritten = true;
         let rows = cluster.rows(version, &wrong, u32::MAX, deadline).await?;
-        // Whatever changes a key's lease also writes the key, so this conflict covers the `of/` row too.
+        // Whatever changes a key's lease also writes the key, so this conflict covers the lease row too.
         let reads = wrong.iter().map(KeyRange::single).collect();
         let rewrites = wrong.into_iter().zip(wanted).zip(rows).filter_map(|((key, lease), row)| {
             Some(Mutation::restore(key, Row { lease: Some(lease), ..row? }))

@@ -31,7 +31,7 @@
 //! | `stored_clock` | computes the time that a lease has left |
 //! | `origin` | the row that says where and when a lease was requested |
 //! | `inspection` | reads many leases at once, for listings |
-//! | `headers` | puts the leases of keys from below format level 13 into the keys' own rows |
+//! | `headers` | puts the leases of keys from earlier format levels into the keys' own rows, and removes their lease rows |
 
 mod batches;
 mod closing;

@@ -6,7 +6,7 @@
 //! | `due/` TTL, that versionstamp, id | empty; leases with one TTL are sorted in the order in which they expire |
 //! | `batch/` TTL, versionstamp | the ids of the leases that one commit has renewed together, from format level 21 on. The batch has a `due/` row with the id 0 |
 //! | `keys/` id, key | empty; the lease's *key list*: its keys, and keys that had it and are not swept yet |
-//! | `of/` key | the id of the key's current lease; storages drop the row when the key is set or cleared. From format level 13 on, the key's own row repeats it |
+//! | `of/` key | the key's *lease row*: the id of its current lease. Storages derive it from the key's header. Below format level 25 it is stored, and storages drop it when the key is set or cleared |
 //! | `from/` id | a `LeaseOrigin`, from format level 17 on |
 //! | `least_ttl` | a lower bound on all TTLs, little-endian; absent if there are no leases |
 //! | `clock` | a `ClockRecord` |
@@ -362,7 +362,7 @@ mod tests {
         assert!(!conflict.contains(record_key(LeaseId(9)).successor().as_bytes()));
     }
 
-    /// A storage that finds a row from `of/` on assumes that keys have leases, and does extra work for each write.
+    /// A storage that finds a row from `of/` on assumes that lease rows are stored, and does extra work for each write.
     #[test]
     fn the_rows_of_the_clock_precede_the_leases_of_keys() {
         let mark = Mark { version: Version(u64::MAX), time_ms: 5 };

@@ -128,6 +128,8 @@ features! {
     HistoryFiles = 24, "values and history that are written once";
     /// Gateways record the versions that long readers need, and storages keep the history after them.
     HistoryHolds = 25, "history that is held for backups, exports and snapshots";
+    /// Only a key's header stores its lease, and storages derive the key's lease row from that.
+    HeaderLeases = 25, "cheaper writes beside leases";
 }
 
 /// The cluster's format level is too low for a feature.
@@ -168,7 +170,7 @@ impl Feature {
     /// Returns true if the feature is fixed for an epoch, so that enabling it needs a recovery.
     #[must_use]
     pub const fn begins_epoch(self) -> bool {
-        matches!(self, Feature::LastChange)
+        matches!(self, Feature::LastChange | Feature::HeaderLeases)
     }
 }
 

@@ -10,6 +10,7 @@ use super::progress::LoggedBatch;
 use crate::by_tag::ByTag;
 use crate::command::{Command, Ticket};
 use crate::last_change;
+use crate::leases;
 use crate::numbering::Numbering;
 use crate::refusal::Refusal;
 use crate::transaction::Transaction;
@@ -136,6 +137,12 @@ impl Batch {
         let numbering = Numbering::new(place.version, self.len());
         if members.records_last_change {
             self.last_change = last_change::record(&mut self.transactions, &least, numbering);
+        }
+        for (_, transaction) in &mut self.transactions {
+            leases::name_leases(&mut transaction.mutations);
+            if members.omits_lease_rows {
+                leases::omit_lease_rows(&mut transaction.mutations);
+            }
         }
         let by_tag = ByTag::committed(&mut self.transactions, &least, numbering, &members.shards);
         self.stage = Stage::Pushing(place, least);

@@ -400,6 +400,7 @@ impl Plan {
             large_values: true,
             majority: layout.majority,
             records_last_change: self.recorded.config.supports(Feature::LastChange),
+            omits_lease_rows: self.recorded.config.supports(Feature::HeaderLeases),
         }
     }
 

@@ -45,6 +45,9 @@ impl Stream {
         lookups: &mut Vec<(Table, Lookup)>,
     ) {
         self.window.lookups_to_read((tables::table(self.tag), key), version, lookups);
+        if let Some(owner) = owner_of_lease_row(key) {
+            lookups.push((tables::HEADERS, Lookup::Row(owner)));
+        }
     }
 
     /// Returns the lookups that applying the next entries, up to a version, is likely to need.
@@ -106,7 +109,7 @@ impl Stream {
         }
     }
 
-    /// Returns a key's row at a readable version.
+    /// Returns a key's row at a readable version. A lease row that is not stored is derived from its key's header.
     ///
     /// # Errors
     /// The store can't be read, or the key's row of that version was not kept.
@@ -120,7 +123,15 @@ impl Stream {
             return Err(Refusal::RangeGone(version));
         }
         let base = OnDisk { store, table: tables::table(self.tag) };
-        Ok(self.window.get(&base, key, version)?)
+        let row = self.window.get(&base, key, version)?;
+        let Some(owner) = owner_of_lease_row(key).filter(|_| row.is_none()) else { return Ok(row) };
+
+        if self.archive().refuses_key(&owner, version) {
+            return Err(Refusal::RangeGone(version));
+        }
+        let headers = OnDisk { store, table: tables::HEADERS };
+        let lease = self.window.lease(&headers, &owner, version)?;
+        Ok(lease.map(|lease| Row::new(lease.to_value(), None)))
     }
 
     /// Adds the first rows of a range at a readable version to a page.
@@ -160,4 +171,9 @@ impl Stream {
         );
         self.positions.advance_oldest(version);
     }
+}
+
+/// Returns the user's key whose lease row this is. The two are always in one shard.
+fn owner_of_lease_row(row: &Key) -> Option<Key> {
+    row.of_lease_row().filter(|key| !key.is_system())
 }

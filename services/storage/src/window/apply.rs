@@ -226,7 +226,7 @@ impl Applier<'_> {
         // The removal of an absent key is no change, and etcd's clients must not get an event for it.
         let previous = self.previous(key, Need::Existence)?;
 
-        // Once any key has a lease, every write clears its key's lease row. Nearly all of these are absent.
+        // While any lease row is stored, every write clears its key's lease row. Nearly all of these are absent.
         if !(key.is_system() && previous.stored == Some(Content::Row(None))) {
             self.write(key, previous, None);
         }

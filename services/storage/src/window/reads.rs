@@ -1,7 +1,7 @@
 //! Reads at a version of the window: the chains laid over the disk.
 
 use plinth_store::{Direction, StoreError};
-use plinth_types::{Key, KeyRange, Row, Version};
+use plinth_types::{Key, KeyRange, LeaseId, Row, Version};
 
 use super::Window;
 use super::chains::{at, merge};
@@ -27,6 +27,19 @@ impl Window {
             Some(row) => Ok(row.cloned()),
             None => self.cleared.over(base, version).get(key.as_bytes()),
         }
+    }
+
+    /// Returns a key's lease at a version of the window. `headers` may lack the values.
+    pub(crate) fn lease(
+        &self,
+        headers: &dyn Base,
+        key: &Key,
+        version: Version,
+    ) -> Result<Option<LeaseId>, StoreError> {
+        if let Some(row) = self.chains.get(key).and_then(|chain| at(chain, version)) {
+            return Ok(row.and_then(|row| row.lease));
+        }
+        Ok(self.cleared.over(headers, version).get(key.as_bytes())?.and_then(|row| row.lease))
     }
 
     /// Adds the rows of a range at a version of the window to a page, until that ends. `base` must have every change

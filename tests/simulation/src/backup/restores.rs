@@ -215,7 +215,8 @@ type Keys = BTreeMap<Key, (Value, bool)>;
 
 fn keys(rows: &Rows, range: &KeyRange) -> Keys {
     let key = |(key, row): (&Key, &plinth_types::Row)| {
-        (key.clone(), (row.value.clone(), rows.contains_key(&key.lease_row())))
+        let has_lease = row.lease.is_some() || rows.contains_key(&key.lease_row());
+        (key.clone(), (row.value.clone(), has_lease))
     };
     rows.range::<Key, _>(range.bounds()).map(key).collect()
 }

@@ -97,10 +97,11 @@ pub(super) async fn check_listing(trial: &Trial, site: &Site) -> anyhow::Result<
 fn check_lease_rows(state: &State) -> anyhow::Result<()> {
     let long = state.rows.iter().filter(|(key, _)| key.0.starts_with(LONG_LEASES.as_bytes()));
     for (key, row) in long {
-        for needed in row.lease.map(Lease::record_key).into_iter().chain([key.lease_row()]) {
-            let version = state.version;
-            ensure!(state.rows.contains_key(&needed), "at version {version}, {key} lacks {needed}");
-        }
+        let version = state.version;
+        let lease =
+            row.lease.with_context(|| format!("at version {version}, {key} has no lease"))?;
+        let needed = Lease::record_key(lease);
+        ensure!(state.rows.contains_key(&needed), "at version {version}, {key} lacks {needed}");
     }
     Ok(())
 }

@@ -21,6 +21,7 @@ mod idle;
 mod imports;
 mod inspection;
 mod isolation;
+mod lease_rows;
 mod leases;
 mod liveness;
 mod lost_shard;

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 
 use futures::TryStreamExt as _;
 use futures::stream::BoxStream;
-use plinth_types::{Key, KeyRange, Value};
+use plinth_types::{Key, KeyRange, LeaseId, Value};
 
 use crate::Error;
 use crate::format::{Action, Entry};
@@ -26,7 +26,8 @@ pub(super) type Entries<'a> = BoxStream<'a, Result<Entry, Error>>;
 /// The net effect of consecutive changes on one range.
 pub(super) struct Layer {
     range: KeyRange,
-    values: BTreeMap<Key, Option<Value>>,
+    /// The last action on each key, which is never a [`Action::ClearUntil`].
+    values: BTreeMap<Key, Action>,
     /// The start and end of cleared ranges, which may overlap.
     cleared: BTreeMap<Key, Key>,
 }
@@ -49,11 +50,9 @@ impl Layer {
                 *end = to.max(end.clone());
             }
             _ if !self.range.contains(key.as_bytes()) => return false,
-            // A restored key is written like any other, so its fields are not needed.
-            Action::Set(value) | Action::SetRow(value, _) => {
-                drop(self.values.insert(key.clone(), Some(value.clone())))
+            Action::Set(_) | Action::SetRow(..) | Action::Clear => {
+                drop(self.values.insert(key.clone(), action.clone()))
             }
-            Action::Clear => drop(self.values.insert(key.clone(), None)),
         }
         true
     }
@@ -66,9 +65,7 @@ impl Layer {
             let is_next = |(from, _): &(Key, Key)| values.peek().is_none_or(|(key, _)| from <= key);
             let (key, action) = match cleared.next_if(is_next) {
                 Some((from, to)) => (from, Action::ClearUntil(to)),
-                None => {
-                    values.next().map(|(key, it)| (key, it.map_or(Action::Clear, Action::Set)))?
-                }
+                None => values.next()?,
             };
             Some(Entry { key, version: None, action })
         })
@@ -110,6 +107,13 @@ impl<'a> Merged<'a> {
     }
 
     pub(super) async fn next(&mut self) -> Result<Option<(Key, Value)>, Error> {
+        Ok(self.next_with_lease().await?.map(|(key, value, _)| (key, value)))
+    }
+
+    /// As [`Merged::next`], with the lease in the key's header.
+    pub(super) async fn next_with_lease(
+        &mut self,
+    ) -> Result<Option<(Key, Value, Option<LeaseId>)>, Error> {
         while let Some((Reverse(key), layer)) = self.heads.pop() {
             let value = match self.advance(layer).await? {
                 Action::ClearUntil(to) => {
@@ -117,7 +121,8 @@ impl<'a> Merged<'a> {
                     *end = to.max(end.clone());
                     continue;
                 }
-                Action::Set(value) | Action::SetRow(value, _) => Some(value),
+                Action::Set(value) => Some((value, None)),
+                Action::SetRow(value, fields) => Some((value, fields.lease.map(LeaseId))),
                 Action::Clear => None,
             };
             debug_assert!(self.decided.as_ref() <= Some(&key), "a layer is out of order at {key}");
@@ -129,8 +134,8 @@ impl<'a> Merged<'a> {
             }
             let is_hidden =
                 self.cleared.last_key_value().is_some_and(|(newest, _)| *newest > layer);
-            if let Some(value) = value.filter(|_| !is_hidden && key >= self.from) {
-                return Ok(Some((key, value)));
+            if let Some((value, lease)) = value.filter(|_| !is_hidden && key >= self.from) {
+                return Ok(Some((key, value, lease)));
             }
         }
         Ok(None)

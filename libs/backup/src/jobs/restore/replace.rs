@@ -78,8 +78,9 @@ impl<'a> Walk<'a> {
         let mut present: Vec<Row> = page
             .rows
             .into_iter()
-            .map(|it| Row { key: it.key, value: it.row.value, lease: None })
+            .map(|it| Row { key: it.key, value: it.row.value, lease: it.row.lease })
             .collect();
+        // A key that was leased below format level 13 may have its lease only in its lease row.
         let mut leases = range.rows(Key::lease_row).filter(|_| !present.is_empty());
         while let Some(rows) = leases {
             let page = database.scan(&rows, version, limit, WITHIN).await?;

@@ -57,15 +57,21 @@ pub(super) struct Rows<'a> {
 
 impl Rows<'_> {
     pub(super) async fn next(&mut self) -> Result<Option<Row>, Error> {
-        let Some((key, value)) = self.keys.next().await? else { return Ok(None) };
-        let mut lease = None;
+        let Some((key, value, mut lease)) = self.keys.next_with_lease().await? else {
+            return Ok(None);
+        };
+
+        // A key that was leased below format level 13 may have its lease only in its lease row.
         if self.lease.is_some() {
             let row = key.lease_row();
             while let Some((other, id)) = self.lease.take_if(|(other, _)| *other <= row) {
-                lease = Lease::id_in(id.as_bytes()).filter(|_| other == row);
+                if other == row {
+                    lease = Lease::id_in(id.as_bytes());
+                }
                 self.lease = self.leases.next().await?;
             }
         }
+
         let key = moved(&key, &self.target.prefix, &self.target.into);
         let limit = if lease.is_some() { LEASED_KEY_LIMIT } else { KEY_LIMIT };
         if key.0.len() > limit || key.is_system() {

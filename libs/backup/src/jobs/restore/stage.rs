@@ -29,7 +29,7 @@ const READ_AHEAD: usize = 32;
 pub(super) enum Section {
     /// The selected keys.
     Keys,
-    /// The rows that name their leases.
+    /// Their lease rows, which are stored below format level 25.
     KeyLeases,
     /// The records of all leases.
     Leases,

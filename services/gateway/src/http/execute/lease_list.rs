@@ -164,26 +164,19 @@ impl PageReader<'_> {
         range: &KeyRange,
         limit: usize,
     ) -> Result<Selection, ClientError> {
-        let Some(lease_rows) = range.rows(Key::lease_row) else { return Ok(Selection::default()) };
-        let transaction = self.scoped.database().begin(self.time_left());
-        // Only the lease rows of the authorized range are read.
-        transaction.read_system_keys();
-        transaction.set_read_version(self.version);
+        let database = self.scoped.database();
         let options = RangeOptions { limit, limit_bytes: PAGE_BYTES, ..RangeOptions::default() };
-        let page = transaction.get_range(&lease_rows, options).await?;
+        let page = database.leased_keys(range, self.version, options, self.time_left()).await?;
 
         let mut keys: BTreeMap<LeaseId, Vec<Key>> = BTreeMap::new();
-        for row in &page.items {
-            if let Some((key, id)) = row.key.of_lease_row().zip(LeaseId::from_value(&row.value)) {
-                keys.entry(id).or_default().push(key);
-            }
+        for (key, id) in page.keys {
+            keys.entry(id).or_default().push(key);
         }
         let leases = keys.into_iter().map(|(id, keys)| Selected::new(id, keys, false));
         let mut leases: Vec<Selected> = leases.collect();
         leases.sort_by(|a, b| a.keys.cmp(&b.keys));
 
-        let last = page.items.last().filter(|_| page.more).and_then(|row| row.key.of_lease_row());
-        let cursor = last.map(|key| URL_SAFE.encode(key.successor().as_bytes()));
+        let cursor = page.rest.map(|rest| URL_SAFE.encode(rest.from.as_bytes()));
         Ok(Selection { leases, cursor, prefix_has_data: false })
     }
 

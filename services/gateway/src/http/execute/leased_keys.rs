@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use plinth_api::leases::{LeaseId, Ttl};
 use plinth_api::{ErrorCode, Retry};
-use plinth_client::{ClientError, Database, RangeOptions, Transaction};
+use plinth_client::{ClientError, Database, RangeOptions};
 use plinth_service::Failure;
-use plinth_types::{Key, LEASED_KEYS, Version};
+use plinth_types::{Key, Version};
 use serde::Serialize;
 
 use crate::core::engine::Scoped;
@@ -21,10 +21,11 @@ use crate::http::request::{ANSWER_BYTES, Cursor, Listing, max_bytes};
 pub(crate) struct LeasePage {
     /// The keys, in the requested order.
     leases: Vec<LeasedKey>,
-    /// Pass this as `cursor`, with `leases=true`, to read the next page at the same version. Absent on the last page.
+    /// Pass this as `cursor`, with `leases=true`, to read the next page at the same version. Absent on the last page. An
+    /// earlier page may be short or empty.
     #[serde(skip_serializing_if = "Option::is_none")]
     cursor: Option<String>,
-    /// The read version of all pages. It remains readable for 5 s.
+    /// The read version of all pages. It remains readable for as long as the history has it, and at least for 5 s.
     pub(crate) version: Version,
 }
 
@@ -47,56 +48,44 @@ pub(crate) async fn list_leases(
 ) -> Result<(LeasePage, Reservation), Failure> {
     scoped.admit_read(&listing.range)?;
     let reservation = scoped.begin_read(max_bytes(listing.rows)).await?;
-    let transaction = scoped.database().begin(reservation.time_left());
-    // Only the lease rows of the authorized range are read.
-    transaction.read_system_keys();
-    if let Some(version) = listing.version {
-        transaction.set_read_version(version);
-    }
-    let page = read_page(scoped.database(), &transaction, &listing, &reservation).await.map_err(
-        |error| match failed(error) {
-            Failure(problem)
-                if listing.version.is_some() && problem.code == ErrorCode::TransactionTooOld =>
-            {
-                Failure::from(problem.but_retry(Retry::BeginAgain))
-            }
-            failure => failure,
-        },
-    )?;
+    let page =
+        read_page(scoped.database(), &listing, &reservation).await.map_err(
+            |error| match failed(error) {
+                Failure(problem)
+                    if listing.version.is_some()
+                        && problem.code == ErrorCode::TransactionTooOld =>
+                {
+                    Failure::from(problem.but_retry(Retry::BeginAgain))
+                }
+                failure => failure,
+            },
+        )?;
     Ok((page, reservation))
 }
 
 async fn read_page(
     database: &Database,
-    transaction: &Transaction,
     listing: &Listing,
     reservation: &Reservation,
 ) -> Result<LeasePage, ClientError> {
-    let version = transaction.read_version().await?;
-    let Some(rows) = listing.range.rows(Key::lease_row) else {
-        return Ok(LeasePage { leases: Vec::new(), cursor: None, version });
+    let version = match listing.version {
+        Some(version) => version,
+        None => database.read_version(reservation.time_left()).await?,
     };
     let Listing { rows: limit, reverse, .. } = *listing;
     let options =
         RangeOptions { limit, limit_bytes: ANSWER_BYTES, reverse, ..RangeOptions::default() };
-    let rows = transaction.get_range(&rows, options).await?;
-    let user_key = |row: &Key| Key(row.0.slice(LEASED_KEYS.len()..));
-    let attached = rows.items.iter().filter_map(|row| {
-        let id = u128::from_be_bytes(row.value.as_bytes().try_into().ok()?);
-        Some((user_key(&row.key), LeaseId(id)))
-    });
-    let attached: Vec<(Key, LeaseId)> = attached.collect();
+    let page =
+        database.leased_keys(&listing.range, version, options, reservation.time_left()).await?;
 
-    let ids = attached.iter().map(|(_, id)| *id).collect();
+    let ids = page.keys.iter().map(|(_, id)| *id).collect();
     let ttls = read_ttls(database, ids, version, reservation.time_left()).await?;
-    let leases = attached.into_iter().map(|(key, id)| LeasedKey {
+    let leases = page.keys.into_iter().map(|(key, id)| LeasedKey {
         key,
         ttl: ttls.get(&id).copied().unwrap_or(Ttl::SHORTEST),
         lease_hash: format!("{:016x}", lease_hash(id)),
     });
-    let last = rows.items.last().filter(|_| rows.more);
-    let rest = last.map(|row| listing.after(&user_key(&row.key)));
-    let cursor = rest.map(|rest| Cursor { version, rest, reverse }.to_text());
+    let cursor = page.rest.map(|rest| Cursor { version, rest, reverse }.to_text());
     Ok(LeasePage { leases: leases.collect(), cursor, version })
 }
 
@@ -108,6 +97,12 @@ async fn read_ttls(
     within: Duration,
 ) -> Result<BTreeMap<LeaseId, Ttl>, ClientError> {
     let ids = Vec::from_iter(ids);
-    let leases = database.leases_at(&ids, version, within).await?;
+    let leases = match database.leases_at(&ids, version, within).await {
+        // Leases have no history. A lease keeps its TTL, so its present record will do.
+        Err(ClientError::TooOld) => {
+            database.leases_at(&ids, database.read_version(within).await?, within).await?
+        }
+        result => result?,
+    };
     Ok(ids.into_iter().zip(leases).filter_map(|(id, lease)| Some((id, lease?.ttl))).collect())
 }
