@@ -114,11 +114,11 @@ async fn migrate(bed: &Testbed) -> anyhow::Result<()> {
     change(client, "a/", &other).await;
     assert!(stored_rows(&database).await?.contains(&"a/expired".to_owned()));
 
-    // The power fails at any point of the comparison or the clear.
-    sleep(bed.below(3_000) as u32 * SECOND / 1_000).await;
-    restart(bed).await;
-    sleep(bed.below(3_000) as u32 * SECOND / 1_000).await;
-    restart(bed).await;
+    // The power fails during the comparison or the clear. A process that has rewritten a header leaves the clear to the next.
+    for pause in [bed.below(3_000) as u32 * SECOND / 1_000, 6 * SECOND] {
+        sleep(pause).await;
+        restart(bed).await;
+    }
     let deadline = Instant::now() + 40 * SECOND;
     while !stored_rows(&database).await?.is_empty() {
         anyhow::ensure!(Instant::now() < deadline, "lease rows remain");
