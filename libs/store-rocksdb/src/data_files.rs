@@ -74,12 +74,7 @@ impl DataFiles {
     /// Reads without waiting for the disk.
     pub(crate) fn read_cached(&self, extent: Extent) -> Result<Bytes, StoreError> {
         let file = self.if_open(extent.file).ok_or(StoreError::NotCached)?;
-        let mut bytes = vec![0; extent.length as usize];
-        if plinth_os::read_cached(&file, &mut [IoSliceMut::new(&mut bytes)], extent.offset.into()) {
-            Ok(bytes.into())
-        } else {
-            Err(StoreError::NotCached)
-        }
+        read_cached_extent(&file, extent).ok_or(StoreError::NotCached)
     }
 
     /// Reads several extents without waiting for the disk.
@@ -244,10 +239,22 @@ fn runs(of_file: &[Wanted]) -> impl Iterator<Item = &[Wanted]> {
     of_file.chunk_by(is_near).flat_map(|run| run.chunks(RUN_EXTENTS))
 }
 
+fn read_cached_extent(file: &File, extent: Extent) -> Option<Bytes> {
+    let mut bytes = vec![0; extent.length as usize];
+    let buffers = &mut [IoSliceMut::new(&mut bytes)];
+    plinth_os::read_cached(file, buffers, extent.offset.into()).then(|| bytes.into())
+}
+
 /// Reads a run from the page cache into `found`, or returns false.
 ///
 /// Each extent gets its own buffer, so that a caller who keeps one does not keep the memory of the others.
 fn read_cached_run(file: &File, run: &[Wanted], found: &mut [Option<Bytes>]) -> bool {
+    // After random overwrites most runs have one extent, which is not worth the lists below.
+    if let [Wanted { extent, index }] = *run {
+        found[index] = read_cached_extent(file, extent);
+        return found[index].is_some();
+    }
+
     let start = u64::from(run[0].extent.offset);
     let mut buffers: Vec<(Option<usize>, Vec<u8>)> = Vec::with_capacity(run.len());
     let mut position = start;

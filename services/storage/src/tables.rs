@@ -5,7 +5,7 @@ use plinth_store::record::RecordError;
 use plinth_store::{Batch, Direction, Reader, Rows, ScanLimit, Scanned, StoreError, Table};
 use plinth_types::{KEY_LIMIT, Key, KeyRange, Row, Tag, Value, Version};
 
-use crate::value_files::{self, Place};
+use crate::value_files::Place;
 use crate::{row, value_keys};
 
 /// Keys of the system shard, with bare values.
@@ -107,8 +107,10 @@ pub(crate) fn stored_values(
 /// Returns a stored row only if it is the one that a stub stands for.
 fn if_same_row(whole: Option<Bytes>, stub: &Row) -> Result<Option<Bytes>, StoreError> {
     let Some(whole) = whole else { return Ok(None) };
-    let is_same =
-        row::decode(whole.clone())?.limited(0) == value_files::without_place(stub.clone());
+    let Row { value, changed, created, count, lease, omitted_bytes } = row::decode(whole.clone())?;
+    let is_same = (changed, created, count, lease)
+        == (stub.changed, stub.created, stub.count, stub.lease)
+        && (value.0.len(), omitted_bytes) == (stub.value_bytes(), 0);
     Ok(is_same.then_some(whole))
 }
 

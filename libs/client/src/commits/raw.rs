@@ -51,10 +51,9 @@ impl RawCommit {
         let lease = row.lease;
         self.mutations.push(Mutation::restore(key.clone(), row));
 
-        // A restored row leaves a stored lease row alone, and the commit proxy may omit the new one. The longest keys
-        // cannot have a lease row, and a commit that names one is refused.
+        // The longest keys cannot have a lease row, and a commit that names one is refused.
         let lease_row = key.lease_row();
-        if lease_row.0.len() <= KEY_LIMIT {
+        if lease.is_none() && lease_row.0.len() <= KEY_LIMIT {
             self.mutations.push(Mutation::Clear { key: lease_row });
         }
         self.attach(&key, lease);
