@@ -159,7 +159,7 @@ impl Extent {
         gigabytes: 10,
         retention: Duration::from_secs(60),
         mix_rate: 1_000,
-        mix_size: kubernetes::Size { nodes: 5_000, pods: 10_000 },
+        mix_size: kubernetes::Size { nodes: 5_000, pods: 10_000, aging_percent: 0 },
     };
     const QUICK: Extent = Extent {
         headline_keys: 200_000,
@@ -171,7 +171,7 @@ impl Extent {
         gigabytes: 1,
         retention: Duration::from_secs(6),
         mix_rate: 200,
-        mix_size: kubernetes::Size { nodes: 600, pods: 1_000 },
+        mix_size: kubernetes::Size { nodes: 600, pods: 1_000, aging_percent: 0 },
     };
 }
 

@@ -33,6 +33,8 @@ pub(crate) struct Size {
     /// The number of Nodes, and of their Leases.
     pub(crate) nodes: u64,
     pub(crate) pods: u64,
+    /// The updates of random pods for every hundred that are created. They leave the garbage of an old cluster.
+    pub(crate) aging_percent: u64,
 }
 
 /// API servers on a filled cluster. Their watches and periodic calls continue until this is dropped.
@@ -55,9 +57,9 @@ impl Mix {
         retention: Duration,
     ) -> anyhow::Result<Mix> {
         let servers = Rc::new(ApiServers::new(&bench.world, urls, retention));
-        fill(&servers, &servers.pods, size.pods).await?;
-        fill(&servers, &servers.nodes, size.nodes).await?;
-        fill(&servers, &servers.leases, size.nodes).await?;
+        fill(&servers, &servers.pods, size.pods, size.aging_percent).await?;
+        fill(&servers, &servers.nodes, size.nodes, 0).await?;
+        fill(&servers, &servers.leases, size.nodes, 0).await?;
         let filled_revision = servers.pods.current_revision(0).await;
         let filled_revision =
             filled_revision.map_err(|failure| anyhow!("cannot read the revision: {failure}"))?;
@@ -155,11 +157,22 @@ impl Mix {
     }
 }
 
-async fn fill(servers: &ApiServers, resource: &Resource, count: u64) -> anyhow::Result<()> {
+async fn fill(
+    servers: &ApiServers,
+    resource: &Resource,
+    count: u64,
+    aging_percent: u64,
+) -> anyhow::Result<()> {
     let create = async |number: u64| {
         if number.is_multiple_of(FILL_PROGRESS_OBJECTS) {
             eprintln!("bench: {number} of {count} objects");
         }
+
+        // An update needs an object that no other request is using. One that fails only leaves less garbage.
+        if number > MAX_IN_FLIGHT as u64 && number % 100 < aging_percent {
+            servers.check(resource.update(servers.any_server(), Instant::now()).await);
+        }
+
         for _ in 0..FILL_ATTEMPTS {
             if servers.check(resource.create(servers.any_server(), Instant::now()).await).is_some()
             {

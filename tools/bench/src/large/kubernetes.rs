@@ -22,6 +22,9 @@ use crate::status::{StatusClient, wait_for};
 const DEFAULT_RETENTION: Duration = Duration::from_secs(600);
 /// The small cluster gets the mix for this part of the large one's time.
 const SMALL_TIME_DIVISOR: u32 = 6;
+/// Plinth's disk grows until its garbage is half of the live values, which the mix needs hours for. So the filling leaves a
+/// little more than that. etcd reuses free pages at once, and needs no such start.
+const AGING_PERCENT: u64 = 60;
 /// The number of times that the disks are measured in each third of the mix.
 const DISK_SAMPLES: u32 = 20;
 /// The mix continues for this long after a repair, so that its window includes the node's return.
@@ -119,7 +122,8 @@ impl Trial<'_> {
 
     pub(super) async fn run_large(mut self) -> anyhow::Result<()> {
         let cluster = self.cluster;
-        let size = Size { pods: self.args.large_pods, ..self.bench.extent.mix_size };
+        let aging_percent = if cluster.server == Server::Plinth { AGING_PERCENT } else { 0 };
+        let size = Size { pods: self.args.large_pods, aging_percent, ..self.bench.extent.mix_size };
         let (mix, fill_seconds) = self.start(size).await?;
         self.figures.fill_seconds = Some(fill_seconds);
 
