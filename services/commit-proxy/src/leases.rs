@@ -28,18 +28,25 @@ pub(crate) fn name_leases(mutations: &mut [Mutation]) {
 
 /// Removes the lease rows whose leases are in their keys' headers. Call this after [`name_leases`].
 pub(crate) fn omit_lease_rows(mutations: &mut Vec<Mutation>) {
-    let mut named = BTreeSet::new();
-    mutations.retain(|mutation| match mutation {
-        Mutation::SetLeased { key, .. } => {
-            named.insert(key.clone());
-            true
+    let mut written = BTreeSet::new();
+    let mut restored = BTreeSet::new();
+    mutations.retain_mut(|mutation| {
+        match mutation {
+            Mutation::SetLeased { key, .. } => drop(written.insert(key.clone())),
+            Mutation::RestoreRow { key, row } if row.lease.is_some() => {
+                restored.insert(key.clone());
+            }
+            Mutation::Set { key: lease_row, .. } => match lease_row.of_lease_row() {
+                // A storage clears an earlier lease row when it writes the key, but not when it restores it.
+                Some(key) if restored.contains(&key) => {
+                    *mutation = Mutation::Clear { key: lease_row.clone() };
+                }
+                Some(key) => return !written.contains(&key),
+                None => {}
+            },
+            _ => {}
         }
-        Mutation::RestoreRow { key, row } if row.lease.is_some() => {
-            named.insert(key.clone());
-            true
-        }
-        Mutation::Set { key, .. } => !key.of_lease_row().is_some_and(|key| named.contains(&key)),
-        _ => true,
+        true
     });
 }
 
@@ -89,6 +96,7 @@ mod tests {
 
         name_leases(&mut mutations);
         omit_lease_rows(&mut mutations);
-        assert_eq!(mutations, [leased("a", 2), attach("b", 3), whole, bare, attach("d", 5)]);
+        let clear = Mutation::Clear { key: Key::from("c").lease_row() };
+        assert_eq!(mutations, [leased("a", 2), attach("b", 3), whole, clear, bare, attach("d", 5)]);
     }
 }

@@ -6,7 +6,7 @@
 //! watcher sees. From level 25 on it then clears the lease rows, so that writes need no longer look for them.
 //!
 //! A backup's log records that clear, but not the rewrites. A snapshot from before a rewrite would therefore restore the key
-//! without any lease. So while a backup may have such a snapshot, the lease rows go only with their keys.
+//! without any lease. So in a cluster that has the row of any backup job, the lease rows go only with their keys.
 //!
 //! Nothing records the progress. Each process makes one pass when it first leads, and one after a whole restore.
 
@@ -35,40 +35,32 @@ const BYTES: usize = 1 << 20;
 
 pub(super) async fn run<C: Cluster>(cluster: C, timelines: watch::Receiver<Option<Timeline>>) {
     let mut compared_origin = None;
-    let mut has_rewritten = false;
     // The keys whose lease rows are yet to be cleared.
     let mut uncleared = Vec::new();
     let mut next_clear = Instant::now();
     loop {
         sleep(POLL).await;
-        let backups = cluster.with_config(|Recorded { config, .. }| {
-            let origin = config.backups.origin.as_ref().map(|origin| origin.completed);
-            (origin, config.backups.continuous.is_some())
+        let origin = cluster.with_config(|Recorded { config, .. }| {
+            config.backups.origin.as_ref().map(|origin| origin.completed)
         });
-        let Some((origin, has_continuous_backup)) = backups else { continue };
+        let Some(origin) = origin else { continue };
         if timelines.borrow().is_none() {
             continue;
         }
 
         if compared_origin != Some(origin) {
-            has_rewritten |= pass(&cluster).await;
+            pass(&cluster).await;
             compared_origin = Some(origin);
             uncleared = vec![KeyRange::user_keys()];
         } else if cluster.supports(Feature::HeaderLeases) && next_clear <= Instant::now() {
-            // A one-off backup is not in the configuration, and may have begun before this process's rewrites.
-            let keeps_rows = has_continuous_backup || has_rewritten;
-            uncleared = clear_shards(&cluster, &uncleared, keeps_rows).await;
+            uncleared = clear_shards(&cluster, &uncleared).await;
             next_clear = Instant::now() + CLEAR_INTERVAL;
         }
     }
 }
 
 /// Clears the lease rows of each shard that overlaps `ranges`. Returns the shards whose rows remain.
-async fn clear_shards<C: Cluster>(
-    cluster: &C,
-    ranges: &[KeyRange],
-    keeps_rows: bool,
-) -> Vec<KeyRange> {
+async fn clear_shards<C: Cluster>(cluster: &C, ranges: &[KeyRange]) -> Vec<KeyRange> {
     let overlaps =
         |shard: &KeyRange| ranges.iter().any(|range| range.intersection(shard).is_some());
     let shards: Option<Vec<KeyRange>> = cluster.with_config(|Recorded { shards, .. }| {
@@ -83,7 +75,7 @@ async fn clear_shards<C: Cluster>(
             remaining.push(shard);
             continue;
         }
-        match clear_shard(cluster, &shard, keeps_rows).await {
+        match clear_shard(cluster, &shard).await {
             Ok(true) => {}
             Ok(false) => remaining.push(shard),
             Err(error) => {
@@ -96,15 +88,14 @@ async fn clear_shards<C: Cluster>(
 }
 
 /// Clears a shard's lease rows, unless it has some and must keep them. Returns true if it has done so.
-async fn clear_shard<C: Cluster>(
-    cluster: &C,
-    shard: &KeyRange,
-    keeps_rows: bool,
-) -> Result<bool, C::Error> {
+async fn clear_shard<C: Cluster>(cluster: &C, shard: &KeyRange) -> Result<bool, C::Error> {
     let Some(lease_rows) = shard.rows(Key::lease_row) else { return Ok(true) };
     let deadline = deadline();
-    if keeps_rows {
-        let version = cluster.read_version(deadline).await?;
+    let version = cluster.read_version(deadline).await?;
+
+    // A backup that begins after this read finds the headers already rewritten.
+    let jobs = cluster.chunk(version, &KeyRange::backup_keys(), 1, deadline).await?;
+    if !jobs.items.is_empty() || jobs.rest.is_some() {
         let first = cluster.chunk(version, &lease_rows, 1, deadline).await?;
         if !first.items.is_empty() || first.rest.is_some() {
             return Ok(false);
@@ -117,10 +108,8 @@ async fn clear_shard<C: Cluster>(
     cluster.commit(commit, deadline).await.map(|_| true)
 }
 
-/// Compares all keys that have a stored lease row, and returns true if any header may have been rewritten. The shards take
-/// turns, so that a lost one does not hold up the others.
-async fn pass<C: Cluster>(cluster: &C) -> bool {
-    let mut has_rewritten = false;
+/// Compares all keys that have a stored lease row. The shards take turns, so that a lost one does not hold up the others.
+async fn pass<C: Cluster>(cluster: &C) {
     let shards =
         cluster.with_config(|it| it.shards.user_shards().map(|(keys, _)| (keys, KEYS)).collect());
     let mut pending: VecDeque<(KeyRange, usize)> = shards.unwrap_or_default();
@@ -130,7 +119,7 @@ async fn pass<C: Cluster>(cluster: &C) -> bool {
             sleep(POLL).await;
             continue;
         }
-        match step(cluster, &keys, limit, &mut has_rewritten).await {
+        match step(cluster, &keys, limit).await {
             Ok(None) => {}
             Ok(Some(rest)) => pending.push_front((rest, (limit * 2).min(KEYS))),
             // Smaller steps isolate a key that is being written, such as a counter.
@@ -143,7 +132,6 @@ async fn pass<C: Cluster>(cluster: &C) -> bool {
         }
         sleep(PAUSE).await;
     }
-    has_rewritten
 }
 
 /// Corrects the rows of up to `limit` leased keys at the start of `keys`. Returns the range that remains.
@@ -151,7 +139,6 @@ async fn step<C: Cluster>(
     cluster: &C,
     keys: &KeyRange,
     limit: usize,
-    has_rewritten: &mut bool,
 ) -> Result<Option<KeyRange>, C::Error> {
     let Some(lease_rows) = keys.rows(Key::lease_row) else { return Ok(None) };
     let deadline = deadline();
@@ -177,7 +164,6 @@ async fn step<C: Cluster>(
         wanted.push(lease);
     }
     if !wrong.is_empty() {
-        *has_rewritten = true;
         let rows = cluster.rows(version, &wrong, u32::MAX, deadline).await?;
         // Whatever changes a key's lease also writes the key, so this conflict covers the lease row too.
         let reads = wrong.iter().map(KeyRange::single).collect();

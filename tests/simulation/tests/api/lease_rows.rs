@@ -114,7 +114,7 @@ async fn migrate(bed: &Testbed) -> anyhow::Result<()> {
     change(client, "a/", &other).await;
     assert!(stored_rows(&database).await?.contains(&"a/expired".to_owned()));
 
-    // The power fails during the comparison or the clear. A process that has rewritten a header leaves the clear to the next.
+    // The power fails during the comparison or the clear.
     for pause in [bed.below(3_000) as u32 * SECOND / 1_000, 6 * SECOND] {
         sleep(pause).await;
         restart(bed).await;
