@@ -471,6 +471,9 @@ pub struct Status {
     /// The start of the epoch whose configuration this storage last kept. Omitted below format level 16.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epoch_start: Option<EpochStart>,
+    /// The oldest version whose history is held for a backup, an export or a snapshot. Omitted if there is no hold.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub held_version: Option<Version>,
 }
 
 plinth_types::decode_once!(Status);

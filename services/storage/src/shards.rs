@@ -77,7 +77,7 @@ impl Shards {
         Shards {
             env,
             orders: Orders::new(epochs.fold(Epoch::ZERO, Epoch::max)),
-            holds: Holds::new(Instant::now()),
+            holds: Holds::default(),
             shards: shards.collect(),
             waiting_children: Vec::new(),
             missing: BTreeSet::new(),
@@ -313,6 +313,7 @@ impl Shards {
         let Plan { followed, ends, waiting, missing } =
             Plan::new(&assignment.tags, |tag| self.stream(tag));
         self.orders.accept(assignment, fence);
+        self.holds.note_assignment(Instant::now());
         (self.waiting_children, self.missing) = (waiting, missing);
         self.iter_mut().for_each(Shard::end_assignment);
         self.show_stalls();
@@ -426,6 +427,7 @@ impl Shards {
             is_full: self.env.is_disk_full(),
             format_level,
             epoch_start,
+            held_version: self.holds.current(Instant::now()).map(|hold| hold.oldest),
         }
     }
 

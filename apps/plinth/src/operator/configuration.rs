@@ -74,7 +74,7 @@ fn change(args: &AskArgs, set: &SetArgs) -> Result<Answer, Refused> {
 /// Describes the first assignment that lowers a limit of the history, which storages then delete for good.
 fn loss_of_history(args: &AskArgs, set: &SetArgs) -> Result<Option<String>, Refused> {
     for (name, value) in &set.assignments {
-        if !matches!(name.as_str(), "history_ms" | "history_bytes") {
+        if !matches!(name.as_str(), "history_ms" | "history_bytes" | "history_hold_bytes") {
             continue;
         }
 

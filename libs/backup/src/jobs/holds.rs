@@ -82,7 +82,6 @@ impl SeenRow {
 struct Trigger {
     /// Changes with the configuration, and whenever a storage starts.
     layout: (Epoch, u64),
-    own_hold: Option<Version>,
     has_backup: bool,
 }
 
@@ -104,6 +103,7 @@ impl HoldReporter {
 
     pub(super) async fn run(mut self, reads: LongReads, jobs: watch::Receiver<Option<Rows>>) {
         let mut reported = None;
+        let mut reported_hold = None;
         let mut due = Instant::now();
         loop {
             sleep(self.env.runtime.until_tick(TICK)).await;
@@ -116,19 +116,28 @@ impl HoldReporter {
             let config = &topology.live.recorded.config;
             let backup = jobs.borrow().as_ref().and_then(|jobs| backup_hold(jobs, config));
             let layout = (topology.epoch(), topology.live.index);
-            let trigger = Some(Trigger { layout, own_hold, has_backup: backup.is_some() });
-            if trigger == reported && Instant::now() < due {
+            let trigger = Some(Trigger { layout, has_backup: backup.is_some() });
+
+            // The end of a hold can wait. A stream of short listings would otherwise cause a commit at every tick.
+            let holds_more = own_hold.is_some_and(|own| reported_hold.is_none_or(|old| own < old));
+            if trigger == reported && !holds_more && Instant::now() < due {
                 continue;
             }
 
             // A cluster that cannot commit must still keep the holds that it has.
             let written = self.write_rows(own_hold).await;
             let result = self.report(&topology).await;
-            let pause = written.and(result).unwrap_or_else(|error| {
-                tracing::debug!(%error, "cannot update the holds on the history");
-                RETRY
-            });
+            let pause = match written.and(result) {
+                Ok(pause) => pause,
+                Err(error) => {
+                    // The other gateways may be unable to renew their rows, so this time must not count against them.
+                    tracing::debug!(%error, "cannot update the holds on the history");
+                    self.seen.values_mut().for_each(|row| row.since = Instant::now());
+                    RETRY
+                }
+            };
             reported = trigger;
+            reported_hold = own_hold;
             due = Instant::now() + pause;
         }
     }

@@ -11,6 +11,8 @@ use tokio::time::Instant;
 const SHORT: Duration = Duration::from_secs(1);
 /// A hold outlasts its last page by this fraction of the timeout, since a lost response makes the client ask again.
 const RETRY_FRACTION: u32 = 5;
+/// Bounds the memory for listings that nobody continues. Only the oldest version matters, so the newest are left out.
+const MAX_VERSIONS: usize = 4_096;
 
 /// The versions at which a gateway's exports and snapshots are reading. The cluster holds the history after the oldest.
 /// Clones share their state.
@@ -68,6 +70,10 @@ impl LongReads {
     pub fn continue_listing(&self, version: Version, is_first_page: bool) {
         let now = Instant::now();
         let mut versions = self.versions();
+        let is_newest = versions.last_key_value().is_some_and(|(newest, _)| *newest < version);
+        if versions.len() >= MAX_VERSIONS && is_newest {
+            return;
+        }
         let readers = versions.entry(version).or_insert_with(|| Readers::new(now));
 
         // The listing may have begun at another gateway.

@@ -198,6 +198,7 @@ async fn storage_status(State(keeps): State<Keeps>) -> Json<StorageStatus> {
         is_full: false,
         format_level: None,
         epoch_start: None,
+        held_version: None,
     })
 }
 

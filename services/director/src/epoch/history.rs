@@ -72,7 +72,7 @@ pub(crate) fn premature_merges(
     premature
 }
 
-/// Returns the members whose history is long enough, or is known to be the longest in their team.
+/// Returns the members whose history is long enough and includes all that is held, or is known to be the longest in their team.
 fn members_with_history(
     recorded: &Recorded,
     statuses: &BTreeMap<StoreId, Status>,
@@ -86,9 +86,10 @@ fn members_with_history(
 
     // A member that has not reported may have all history. It would discard that when it returns to a merged shard.
     let oldest = members.iter().map(|store| floor(store).unwrap_or(Version::ZERO)).min();
-    members.retain(|store| {
-        floor(store).is_some_and(|own| Some(own) == oldest || is_long_enough(recorded, own, now))
-    });
+    let held = members.iter().filter_map(|store| statuses.get(store)?.held_version).min();
+    let is_enough =
+        |own: Version| is_long_enough(recorded, own, now) && held.is_none_or(|held| own <= held);
+    members.retain(|store| floor(store).is_some_and(|own| Some(own) == oldest || is_enough(own)));
     members
 }
 

@@ -102,6 +102,7 @@ mod tests {
                 is_full: false,
                 format_level: None,
                 epoch_start: None,
+                held_version: None,
             };
             let held = BTreeSet::from([Tag(0), Tag(1)]);
             assert_eq!(is_past(&status, &held, Epoch(3), Version(500)), past, "{status:?}");

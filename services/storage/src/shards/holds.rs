@@ -12,12 +12,14 @@ use tokio::time::Instant;
 
 use crate::history::archive::Hold;
 
-/// How long a storage waits for the first report. Exports and snapshots do not outlast so long a time without gateways, but
-/// the continuous backup does, so a cluster that has one waits indefinitely.
+/// How long a storage waits for the first report, from its first assignment. Exports and snapshots do not outlast so long a time
+/// without gateways, but the continuous backup does, so a cluster that has one waits indefinitely.
 const FIRST_REPORT: Duration = Duration::from_secs(60);
 
+#[derive(Default)]
 pub(crate) struct Holds {
-    started: Instant,
+    /// No gateway can report before the cluster has an epoch, however long this process has run.
+    first_assigned: Option<Instant>,
     newest: Option<HoldRequest>,
     /// The budget until the first report.
     configured_bytes: u64,
@@ -25,8 +27,8 @@ pub(crate) struct Holds {
 }
 
 impl Holds {
-    pub(super) fn new(started: Instant) -> Holds {
-        Holds { started, newest: None, configured_bytes: 0, has_backup: false }
+    pub(super) fn note_assignment(&mut self, now: Instant) {
+        self.first_assigned.get_or_insert(now);
     }
 
     /// Takes the assumptions for the time before the first report from the kept configuration.
@@ -46,9 +48,10 @@ impl Holds {
 
     /// Returns the hold in force, with its configured budget.
     pub(crate) fn current(&self, now: Instant) -> Option<Hold> {
+        let awaits_report = self.first_assigned.is_none_or(|first| now < first + FIRST_REPORT);
         let hold = match self.newest {
             Some(request) => Hold { oldest: request.oldest?, bytes: request.budget_bytes },
-            None if self.has_backup || now < self.started + FIRST_REPORT => {
+            None if self.has_backup || awaits_report => {
                 Hold { oldest: Version::ZERO, bytes: self.configured_bytes }
             }
             None => return None,
@@ -69,9 +72,11 @@ mod tests {
     fn everything_is_held_until_the_first_report() {
         let start = Instant::now();
         let everything = Some(Hold { oldest: Version::ZERO, bytes: 7 });
-        assert_eq!(Holds::new(start).current(start), None, "below the format level");
+        assert_eq!(Holds::default().current(start), None, "below the format level");
 
-        let mut holds = Holds { configured_bytes: 7, ..Holds::new(start) };
+        let mut holds = Holds { configured_bytes: 7, ..Holds::default() };
+        assert_eq!(holds.current(start + FIRST_REPORT), everything, "the cluster is still down");
+        holds.note_assignment(start);
         assert_eq!(holds.current(start), everything);
         assert_eq!(holds.current(start + FIRST_REPORT), None);
 
@@ -84,7 +89,7 @@ mod tests {
     #[test]
     fn a_late_report_releases_nothing() {
         let start = Instant::now();
-        let mut holds = Holds::new(start);
+        let mut holds = Holds::default();
         holds.report(request(20, Some(10)));
         holds.report(request(19, None));
         assert_eq!(holds.current(start), Some(Hold { oldest: Version(10), bytes: 9 }));

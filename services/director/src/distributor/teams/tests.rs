@@ -83,6 +83,7 @@ fn whole(store: u128) -> Status {
         is_full: false,
         format_level: None,
         epoch_start: None,
+        held_version: None,
     }
 }
 

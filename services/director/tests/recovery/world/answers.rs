@@ -265,6 +265,7 @@ impl World {
                     is_full: false,
                     format_level: None,
                     epoch_start: None,
+                    held_version: None,
                 }))
             }
             _ => problem(ErrorCode::NotFound, path),

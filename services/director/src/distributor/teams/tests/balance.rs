@@ -6,6 +6,7 @@ use plinth_types::{Key, NodeId};
 
 use super::*;
 use crate::distributor::teams::{ShardSize, balance, listing};
+use crate::epoch::history::premature_merges;
 
 const GIB: u64 = 1 << 30;
 const OLD_EPOCH: Duration = Duration::from_secs(3_600);
@@ -235,6 +236,30 @@ fn small_neighbours_merge_unless_an_operator_split_them() {
     scene.sizes.shards.values_mut().for_each(|size| size.bytes = 1_000);
     scene.recorded.config.sharding.pinned.insert("002".into());
     assert_eq!(scene.next_orders().unwrap().merges, ["001".into()].into());
+}
+
+#[test]
+fn a_merge_waits_until_one_storage_has_the_held_history_of_both_shards() {
+    let mut scene = cluster(3, 2);
+    scene.recorded.config.sharding.merges.insert("001".into());
+    let tags: Vec<Tag> = scene.recorded.shards.user_shards().map(|(_, tag)| tag).collect();
+    let first = scene.recorded.config.layout.first_version;
+    let version = first.plus(3_600 * plinth_types::VERSIONS_PER_SECOND);
+    let recent = version.minus(120 * plinth_types::VERSIONS_PER_SECOND);
+
+    // Storage 11 has an hour of one shard, and storage 12 of the other. All other copies have two minutes.
+    for (held_version, waits) in [(None, false), (Some(first), true), (Some(recent), false)] {
+        for store in 11..=13 {
+            let status = |(tag, oldest): (&Tag, u128)| {
+                let history = if store == oldest { first } else { recent };
+                TagStatus { version, history, ..tag_status(tag.0, None) }
+            };
+            let tags = tags.iter().zip([11, 12]).map(status).collect();
+            scene.statuses.insert(StoreId(store), Status { tags, held_version, ..whole(store) });
+        }
+        let premature = premature_merges(&scene.recorded, &scene.statuses);
+        assert_eq!(!premature.is_empty(), waits, "{held_version:?}");
+    }
 }
 
 #[test]
