@@ -125,18 +125,20 @@ fn a_backup_without_its_bucket_outlasts_restarts_splits_moves_and_merges() {
         let shards = shards_when(bed, |shards| shards.len() == 2).await;
         churn(admin, 4).await;
 
+        // Each member is replaced in turn, so that no replica keeps the history that it has written itself.
         let members = shards[0]["nodes"].as_array().expect("nodes");
         let mut nodes = (1..=4).map(|number| json!(format!("node-{number}")));
-        let to = nodes.find(|node| !members.contains(node)).expect("a spare node");
-        let from = members.iter().max_by_key(ToString::to_string).expect("a member");
-        for (index, shard) in shards.iter().enumerate() {
-            let order = json!({"shard": shard["shard"], "from": from, "to": to});
-            admin.until(200, &format!("POST /v1/shards/move {order}")).await;
-            let has_moved = |nodes: &Vec<Value>| nodes.contains(&to) && !nodes.contains(from);
-            shards_when(bed, |it| {
-                it.get(index).and_then(|it| it["nodes"].as_array()).is_some_and(has_moved)
-            })
-            .await;
+        let spare = nodes.find(|node| !members.contains(node)).expect("a spare node");
+        for (from, to) in members.iter().zip([&spare].into_iter().chain(members)) {
+            for (index, shard) in shards.iter().enumerate() {
+                let order = json!({"shard": shard["shard"], "from": from, "to": to});
+                admin.until(200, &format!("POST /v1/shards/move {order}")).await;
+                let has_moved = |nodes: &Vec<Value>| nodes.contains(to) && !nodes.contains(from);
+                shards_when(bed, |it| {
+                    it.get(index).and_then(|it| it["nodes"].as_array()).is_some_and(has_moved)
+                })
+                .await;
+            }
         }
         admin.until(200, r#"POST /v1/shards/merge {"keys": ["m"]}"#).await;
         shards_when(bed, |shards| shards.len() == 1).await;
