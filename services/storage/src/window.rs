@@ -86,6 +86,8 @@ pub struct ChangedRow {
     pub row: Option<Row>,
     /// The length of the value at the earlier version: 0 if there was none, and `None` if it was left on disk.
     pub replaced_bytes: Option<usize>,
+    /// True if the window has only a reference to that value.
+    pub replaces_reference: bool,
 }
 
 impl Changes {
@@ -235,6 +237,7 @@ impl Window {
                 key: key.clone(),
                 row: chains::at(chain, changes.version).flatten().cloned(),
                 replaced_bytes: replaced.map(|row| row.map_or(0, Row::value_bytes)),
+                replaces_reference: replaced.flatten().is_some_and(Row::is_value_omitted),
             }
         };
 
@@ -246,6 +249,7 @@ impl Window {
             key: key.clone(),
             row: row.cloned(),
             replaced_bytes: Some(0),
+            replaces_reference: false,
         };
         let (loaded, others) =
             (loads.into_iter().flat_map(Load::rows).map(created), keys.into_iter().map(changed));

@@ -210,7 +210,7 @@ fn put_rows(
 
     let cleared: RangeSet = changes.cleared.iter().collect();
     let rows = changes.rows.into_iter().filter(|it| it.row.is_some() || !cleared.contains(&it.key));
-    for ChangedRow { key, row, replaced_bytes } in rows {
+    for ChangedRow { key, row, replaced_bytes, .. } in rows {
         // Deleting a value for every small row would double the work.
         let is_unreferenced = unreferenced.as_ref().is_some_and(|it| it.contains(key.as_bytes()));
         if is_unreferenced && replaced_bytes.is_none_or(|bytes| bytes > values.inline_bytes()) {

@@ -62,10 +62,14 @@ impl ValueRefs {
             }
         }
 
-        // Unless a large value was written, only the keys that had a value need a lookup of their chains.
-        let has_large =
-            changes.longest_value > ValueFormat::Versioned(writer).always_inline_bytes();
-        let rows = changes.rows.iter().filter(|row| has_large || row.replaced_bytes != Some(0));
+        // Unless a large value was written, only the keys that may have had one need a lookup of their chains.
+        let inline_bytes = ValueFormat::Versioned(writer).always_inline_bytes();
+        let has_large = changes.longest_value > inline_bytes;
+        let rows = changes.rows.iter().filter(|row| {
+            has_large
+                || row.replaces_reference
+                || row.replaced_bytes.is_none_or(|bytes| bytes > inline_bytes)
+        });
         for key in rows.map(|row| &row.key).filter(|key| !key.is_system()) {
             let mut previous = None;
             for item in window.items_between(key, durable, changes.version) {
