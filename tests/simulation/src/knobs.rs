@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use plinth_node::limits::Tuning;
 use plinth_runtime::Random;
+use plinth_system_config::Feature;
 
 use crate::cluster::Shape;
 
@@ -43,6 +44,11 @@ pub fn turn(random: &dyn Random, shape: &mut Shape) -> Vec<String> {
     parameters(&mut draw, shape);
     limits(&mut draw, shape);
     value_files(&mut draw, shape);
+
+    // Without holds, a backup that falls behind must begin a new timeline.
+    if shape.tuning.first_level >= Feature::HistoryHolds.level() {
+        draw.knob("history_hold_bytes", &mut shape.parameters.history_hold_bytes, &[0]);
+    }
     draw.turned
 }
 
