@@ -28,7 +28,7 @@ use crate::missed_epochs;
 use crate::movement::{CopyReceiver, CopySource, Reshaped, Reshaper, SummarySource, serve_history};
 use crate::read::{PastReader, Reader, ShardConfigReader};
 use crate::records::Found;
-use crate::retention::{HistoryExpiry, hold_usage};
+use crate::retention::{HistoryExpiry, adopt_hold};
 use crate::scrub::Scrubber;
 use crate::shards::Shards;
 use crate::statistics::Statistics;
@@ -221,10 +221,7 @@ impl Driver {
                 self.start_writes()?;
             }
             Command::Hold(request, reply) => {
-                shards.holds_mut().report(request);
-                let usage = hold_usage(&self.env, shards);
-                self.env.meters.show_hold(usage);
-                respond(reply, Ok(usage));
+                respond(reply, Ok(adopt_hold(&self.env, shards, request)))
             }
             Command::Summary(request, reply) => self.summary_source.serve(shards, request, reply),
             Command::Fetched(task, page, next) => {

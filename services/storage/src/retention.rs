@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_api::storage::{HistoryLimits, HoldUsage};
+use plinth_api::storage::{HistoryLimits, HoldRequest, HoldUsage};
 use plinth_service::Exit;
 use plinth_store::{Batch, Durability, Store as _, StoreError};
 use plinth_types::Tag;
@@ -49,7 +49,15 @@ pub(crate) fn hold(shards: &Shards, spare_bytes: u64) -> Option<Hold> {
     Some(Hold { bytes: hold_limit(hold.bytes, history.bytes, spare_bytes), ..hold })
 }
 
-pub(crate) fn hold_usage(env: &Env, shards: &Shards) -> HoldUsage {
+/// Adopts a gateway's report of the holds, and returns the space that they take.
+pub(crate) fn adopt_hold(env: &Env, shards: &mut Shards, request: HoldRequest) -> HoldUsage {
+    shards.holds_mut().report(request);
+    let usage = hold_usage(env, shards);
+    env.meters.show_hold(usage);
+    usage
+}
+
+fn hold_usage(env: &Env, shards: &Shards) -> HoldUsage {
     let Some(hold) = hold(shards, spare_bytes(env)) else { return HoldUsage::default() };
     let held_bytes = shards.sharing().map(|it| it.archive().bytes_after(hold.oldest)).sum();
     HoldUsage { held_bytes, limit_bytes: hold.bytes }

@@ -173,6 +173,23 @@ impl Extent {
         mix_rate: 200,
         mix_size: kubernetes::Size { nodes: 600, pods: 1_000, aging_percent: 0 },
     };
+
+    /// Returns the preset that the command line selects, with its overrides.
+    fn of(cli: &Cli) -> Extent {
+        let preset = if cli.quick { Extent::QUICK } else { Extent::FULL };
+        let measure = cli.seconds.map_or(preset.measure, Duration::from_secs);
+        Extent {
+            headline_keys: cli.keys.unwrap_or(preset.headline_keys),
+            measure,
+            warm_up: preset.warm_up.min(measure / 4),
+            kills: cli.kills.map_or(preset.kills, NonZeroUsize::get),
+            gigabytes: cli.gigabytes.unwrap_or(preset.gigabytes),
+            runs: cli.runs.unwrap_or(preset.runs),
+            retention: cli.retention.map_or(preset.retention, Duration::from_secs),
+            mix_rate: cli.rate.unwrap_or(preset.mix_rate),
+            ..preset
+        }
+    }
 }
 
 /// What every part needs.
@@ -219,25 +236,14 @@ fn main() -> ExitCode {
 }
 
 async fn run(cli: Cli) -> anyhow::Result<()> {
-    let preset = if cli.quick { Extent::QUICK } else { Extent::FULL };
-    let measure = cli.seconds.map_or(preset.measure, Duration::from_secs);
+    let extent = Extent::of(&cli);
     let bench = Bench {
         world: Runtime::real(),
         plinth: cli.plinth,
         etcd: cli.etcd,
         systems: cli.systems,
         data_dir: cli.data_dir,
-        extent: Extent {
-            headline_keys: cli.keys.unwrap_or(preset.headline_keys),
-            measure,
-            warm_up: preset.warm_up.min(measure / 4),
-            kills: cli.kills.map_or(preset.kills, NonZeroUsize::get),
-            gigabytes: cli.gigabytes.unwrap_or(preset.gigabytes),
-            runs: cli.runs.unwrap_or(preset.runs),
-            retention: cli.retention.map_or(preset.retention, Duration::from_secs),
-            mix_rate: cli.rate.unwrap_or(preset.mix_rate),
-            ..preset
-        },
+        extent,
     };
 
     let mut results = json!({
@@ -250,7 +256,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         "machine": machine::describe(&bench)?,
         "settings": {
             "keys": bench.extent.headline_keys,
-            "seconds": measure.as_secs_f64(),
+            "seconds": extent.measure.as_secs_f64(),
             "warm_up_seconds": bench.extent.warm_up.as_secs_f64(),
             "runs": bench.extent.runs,
             "kills": bench.extent.kills,

@@ -59,6 +59,25 @@ fn golden(level: u32) -> Recorded {
         parameters.automatic_config_team = 1;
         recorded.config.backups.continuous.as_mut().unwrap().interval_ms = Some(5_000);
     }
+    add_access(&mut recorded, level);
+    if level >= 20 {
+        recorded.config.parameters.majority_commit = 1;
+        recorded.config.layout.majority = true;
+    }
+    if level >= 22 {
+        add_standby(&mut recorded.config.backups);
+    }
+    if level >= 23 {
+        recorded.config.client_trust = Some(client_trust());
+    }
+    if level >= 25 {
+        recorded.config.parameters.history_hold_bytes = 4 << 20;
+    }
+    recorded
+}
+
+/// Adds the users, issuers and roles that a level has.
+fn add_access(recorded: &mut Recorded, level: u32) {
     if level >= 6 {
         recorded.config.users = users();
         let mut issuer = Issuer::new(vec!["-----BEGIN PUBLIC KEY-----\n…".to_owned()], "plinth");
@@ -78,20 +97,6 @@ fn golden(level: u32) -> Recorded {
     if level >= 19 {
         add_accounts(&mut recorded.config);
     }
-    if level >= 20 {
-        recorded.config.parameters.majority_commit = 1;
-        recorded.config.layout.majority = true;
-    }
-    if level >= 22 {
-        add_standby(&mut recorded.config.backups);
-    }
-    if level >= 23 {
-        recorded.config.client_trust = Some(client_trust());
-    }
-    if level >= 25 {
-        recorded.config.parameters.history_hold_bytes = 4 << 20;
-    }
-    recorded
 }
 
 pub(crate) fn client_trust() -> ClientTrust {

@@ -7,9 +7,9 @@ use std::time::Duration;
 use plinth_api::commit_proxy::{LogPeer, Peer};
 use plinth_api::log::{Generation, KEEP, KEPT, KeepRequest};
 use plinth_api::storage::{
-    ASSIGN, Assignment, CopySource, HistoryLimits, Joining, KeysRead, READ, READ_BATCH,
-    READ_BATCH_KEYS, RangeRead, ReadAnswer, ReadBatch, ReadRequest, SHARD_CONFIG, SIZE, STATUS,
-    ShardConfig, ShardConfigQuery, SizeRequest, Status, TagAssignment,
+    ASSIGN, Assignment, CopySource, HOLD, HistoryLimits, HoldRequest, Joining, KeysRead, READ,
+    READ_BATCH, READ_BATCH_KEYS, RangeRead, ReadAnswer, ReadBatch, ReadRequest, SHARD_CONFIG, SIZE,
+    STATUS, ShardConfig, ShardConfigQuery, SizeRequest, Status, TagAssignment,
 };
 use plinth_api::{Endpoint, ErrorCode, Nothing, Target};
 use plinth_runtime::{Runtime, Scope, ScopeGuard};
@@ -115,6 +115,10 @@ pub(crate) async fn start_at_level(
         .await
         .unwrap();
     storage.ask(ASSIGN, assignment).await.unwrap();
+
+    // Until a gateway reports that nothing is held, no history expires.
+    let no_hold = HoldRequest { as_of: Version::ZERO, oldest: None, budget_bytes: 0 };
+    storage.ask(HOLD, &no_hold).await.unwrap();
     storage
 }
 
