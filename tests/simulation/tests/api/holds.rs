@@ -177,6 +177,10 @@ fn an_exceeded_budget_gives_a_warning_and_then_a_new_timeline() {
 
         let last = churn(admin, 20).await;
         until_expired(admin, first).await;
+
+        // The storage's memory still has the newest 32 MiB of changes, from which the backup could catch up.
+        bed.power(0).await;
+        bed.power(1).await;
         bucket.conflict(0);
         let status = backed_up(bed, last).await;
         assert_ne!(status["timeline"], timeline);

@@ -65,12 +65,8 @@ fn recover_until(testbed: &mut Testbed, phase: RecoveryPhase) -> (NodeId, NodeId
 }
 
 /// Cuts the power of a node with a log just before `phase`. Returns the testbed and a surviving node.
-fn lose_recruit(phase: RecoveryPhase, is_leader: bool, control: Option<&str>) -> (Testbed, NodeId) {
+fn lose_recruit(phase: RecoveryPhase, is_leader: bool) -> (Testbed, NodeId) {
     let mut testbed = Testbed::start(1, ROUND_TRIP);
-    if let Some(control) = control {
-        testbed.world.faults().switch_on(control, When::Always);
-    }
-
     let (leader, director) = recover_until(&mut testbed, phase);
     let mut others = testbed.other_than(&director).into_iter();
     let victim = others.find(|node| (*node == leader) == is_leader).expect("three nodes");
@@ -83,7 +79,7 @@ fn recovery_is_abandoned_if_a_recruit_falls_silent() {
     use RecoveryPhase::{RecordingLayout, Replaying, StartingTransactionSystem};
     for phase in [Replaying, StartingTransactionSystem, RecordingLayout] {
         for is_leader in [false, true] {
-            let (mut testbed, survivor) = lose_recruit(phase, is_leader, None);
+            let (mut testbed, survivor) = lose_recruit(phase, is_leader);
             let pause = testbed.time_to_commit(&survivor);
             println!("{phase}, the leader's node: {is_leader}: commits wait {pause:?}");
             assert!(pause < CALL_LIMIT, "{phase}, the leader's node: {is_leader}: {pause:?}");
@@ -91,14 +87,20 @@ fn recovery_is_abandoned_if_a_recruit_falls_silent() {
     }
 }
 
+/// Freezes a log just before `replaying`, and returns the director's node.
+fn freeze_log(testbed: &mut Testbed) -> NodeId {
+    let (leader, director) = recover_until(testbed, RecoveryPhase::Replaying);
+    let log = find_service(testbed, ServiceKind::Log, &leader);
+    testbed.world.faults().switch_on_at(&log.to_string(), UNRESPONSIVE, When::Always);
+    director
+}
+
 /// The simulation refuses new connections to a lost machine at once. A frozen process accepts them, so only its silence
 /// gives it away.
 #[test]
 fn recovery_is_abandoned_if_a_log_freezes() {
     let mut testbed = Testbed::start(1, ROUND_TRIP);
-    let (leader, director) = recover_until(&mut testbed, RecoveryPhase::Replaying);
-    let log = find_service(&testbed, ServiceKind::Log, &leader);
-    testbed.world.faults().switch_on_at(&log.to_string(), UNRESPONSIVE, When::Always);
+    let director = freeze_log(&mut testbed);
 
     let pause = testbed.time_to_commit(&director);
     println!("commits wait {pause:?}");
@@ -127,8 +129,9 @@ fn recovery_replaces_a_hanging_connection_to_a_log() {
 
 #[test]
 fn recovery_that_does_not_watch_its_recruits_stalls() {
-    let control = Some("director.waits_for_silent_recruits");
-    let (mut testbed, survivor) = lose_recruit(RecoveryPhase::Replaying, false, control);
+    let mut testbed = Testbed::start(1, ROUND_TRIP);
+    testbed.world.faults().switch_on("director.waits_for_silent_recruits", When::Always);
+    let survivor = freeze_log(&mut testbed);
 
     testbed.pass(Duration::from_secs(30));
     let pause = testbed.time_to_commit(&survivor);
