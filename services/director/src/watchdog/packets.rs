@@ -73,21 +73,25 @@ pub(super) async fn find_narrow_node(
     }
 
     let foremen = foremen(ctx, plan);
-    let has_proxy = |node: &NodeId| plan.layout().commit_proxies.iter().any(|it| it.node == *node);
-    let in_turn = foremen.keys().nth(turn % foremen.len().max(1))?;
+    let excluded = ctx.health.excluded();
     let mut due = foremen.clone();
-    due.retain(|node, _| node == in_turn || has_proxy(node));
+    due.retain(|node, _| !excluded.contains(node));
+
+    let has_proxy = |node: &NodeId| plan.layout().commit_proxies.iter().any(|it| it.node == *node);
+    let in_turn = due.keys().nth(turn % due.len().max(1))?.clone();
+    due.retain(|node, _| *node == in_turn || has_proxy(node));
 
     let (suspect, _) = test_all(ctx, due).await.into_iter().find(|it| it.1 == Path::Narrow)?;
 
-    // The second round confirms the result, and shows which end of the path is at fault.
+    // The second round confirms the result, and shows which end of the path is at fault. It includes the excluded nodes,
+    // because a cluster of three may have no other witness.
     let paths = test_all(ctx, foremen).await;
     culprit(&ctx.service.service().node, &suspect, &paths).cloned()
 }
 
 /// Returns the foremen of the other nodes that commits or recoveries depend on.
 fn foremen(ctx: &EpochContext, plan: &Plan) -> BTreeMap<NodeId, Pid> {
-    let (nodes, excluded) = (ctx.nodes(), ctx.health.excluded());
+    let nodes = ctx.nodes();
     let mut foremen = BTreeMap::new();
     for report in nodes.nodes() {
         let node = &report.node;
@@ -95,7 +99,7 @@ fn foremen(ctx: &EpochContext, plan: &Plan) -> BTreeMap<NodeId, Pid> {
         let is_needed =
             has_role(plan.layout(), node) || coordinators.any(|it| it.service.node == *node);
 
-        if is_needed && *node != ctx.service.service().node && !excluded.contains(node) {
+        if is_needed && *node != ctx.service.service().node {
             foremen.insert(node.clone(), report.foreman.clone());
         }
     }

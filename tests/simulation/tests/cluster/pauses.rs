@@ -12,7 +12,7 @@ use plinth_simulation::{DROP_LARGE, When};
 use plinth_store::DiskDelays;
 use plinth_types::{NodeId, ServiceKind};
 
-use crate::trial::{Fault, NEAR, RECOVERY, Role, Trial, bound, ms};
+use crate::trial::{Fault, NEAR, RECOVERY, Role, Trial, bound, live_layout, ms};
 
 const FORGETS: &str = "coordinator.forgets_faults";
 const KEEPS_TIMEOUTS: &str = "director.keeps_timeouts";
@@ -158,6 +158,11 @@ fn cluster_that_forgets_faults_keeps_using_a_flapping_node() {
 /// Lets every process of a node drop large packets for 12 s, which is time enough for a wrong readmission.
 fn drop_large_packets(nodes: u32, role: Role, control: Option<&str>) -> Trial {
     let mut trial = Trial::start(nodes, NEAR, role, control);
+    narrow_victim(&mut trial);
+    trial
+}
+
+fn narrow_victim(trial: &mut Trial) {
     for kind in ServiceKind::ALL {
         for number in 1..10 {
             let service = format!("{kind}-{number}@{}", trial.victim);
@@ -165,7 +170,20 @@ fn drop_large_packets(nodes: u32, role: Role, control: Option<&str>) -> Trial {
         }
     }
     trial.testbed.pass(ms(12_000));
-    trial
+}
+
+/// Only a third node shows which end of a path loses the packets, and here that node is still on probation.
+#[test]
+fn excluded_node_witnesses_the_loss_of_large_packets() {
+    let mut trial = Trial::start(3, NEAR, Role::Log, None);
+    trial.set_frozen(true);
+    trial.testbed.pass(ms(1_500));
+    trial.set_frozen(false);
+
+    trial.victim =
+        live_layout(&mut trial.testbed, &trial.entry).recorded.config.layout.director.node;
+    narrow_victim(&mut trial);
+    assert!(trial.testbed.world.faults().marks().contains_key("director.leaves_narrow_node"));
 }
 
 fn large_packets_pause_commits_once(nodes: u32, role: Role) {
