@@ -128,7 +128,7 @@ fn explain(mut error: Refused, args: &ExportArgs, exported: Totals) -> Refused {
                 "choose a later version with --at; a restored cluster has none of the original's history"
             }
             None => {
-                "history is held only for an administrator's export, up to history_hold_bytes and for a pause of five minutes"
+                "export again as an administrator, without a pause of five minutes; if status showed history_held, first raise history_hold_bytes"
             }
         };
         error.message = format!(

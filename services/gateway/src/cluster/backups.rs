@@ -90,15 +90,23 @@ pub(super) fn hold_finding(FullHold { storage, usage, is_for_backup }: FullHold)
     let (holder, effect, remedy) = if is_for_backup {
         ("the backup", "the backup gets a gap", "let the backup catch up")
     } else {
-        ("an export or a snapshot", "that read fails", "write less until the read ends")
+        let remedy = "wait until the read ends (a killed one holds for five more minutes)";
+        ("an export or a snapshot", "that read fails", remedy)
     };
     let cause = format!(
         "{storage} holds {} MiB of history for {holder}, and its limit is {} MiB",
         usage.held_bytes >> 20,
         usage.limit_bytes >> 20
     );
+
+    // History expires in segments, so a hold that has exceeded its limit stays somewhat below it.
+    let effect = if usage.held_bytes > usage.limit_bytes / 4 * 3 {
+        format!("the oldest changes expire soon or have expired already, and then {effect}")
+    } else {
+        format!("at the limit the oldest changes expire, and {effect}")
+    };
     Finding::new(FindingKind::HistoryHeld, cause)
-        .effect(format!("at the limit the oldest changes expire, and {effect}"))
+        .effect(effect)
         .action(format!("{remedy}, or raise `history_hold_bytes` if the disk has free space"))
 }
 
