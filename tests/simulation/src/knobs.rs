@@ -161,7 +161,7 @@ mod tests {
                 turn(&*Simulation::new(seed, Options::default()).random("knobs"), &mut shape);
             assert_eq!(turned, again);
         }
-        assert_eq!(names.len(), 39, "{names:?}");
+        assert_eq!(names.len(), 40, "{names:?}");
         assert!((100..250).contains(&untouched), "{untouched}");
     }
 }

@@ -27,6 +27,8 @@ const RECEIPTS: &str = "model/receipts/";
 const IDEMPOTENCY_KEY: &str = "idempotency-key";
 /// Storages serve older versions than this from their history. A recovery skips more.
 const WINDOW: u64 = 5_000_000;
+/// The longest that a renewal waits for the keys of a lease that has ended.
+const ENDED_LEASE_WAIT: Duration = Duration::from_secs(2);
 /// No fault causes these errors, so each is wrong unless the request expects it.
 const VERDICTS: [ErrorCode; 9] = [
     ErrorCode::InvalidRequest,
@@ -386,7 +388,11 @@ impl Model {
     ) -> Result<T, Failure> {
         let head = Request::builder().method(method).uri(format!("/v1/leases/{lease}"));
         let result = self.send((head, Bytes::new()), &[ErrorCode::NotFound]).await;
-        if let Err(Failure::Expected(_)) = result {
+
+        // Only a renewal stops waiting for the keys of a closed lease (ADR 13), so its late 404 does not show that they are gone.
+        let waited = self.log().start().time.saturating_sub(start.time);
+        let may_have_keys = method == "PUT" && waited >= ENDED_LEASE_WAIT;
+        if matches!(result, Err(Failure::Expected(_))) && !may_have_keys {
             self.log().record(start, Event::LeaseEnded(lease));
         }
         result.map(|(response, _)| response)
