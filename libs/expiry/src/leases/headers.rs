@@ -6,7 +6,7 @@
 //! watcher sees. From level 25 on it then clears the lease rows, so that writes need no longer look for them.
 //!
 //! A backup's log records that clear, but not the rewrites. A snapshot from before a rewrite would therefore restore the key
-//! without any lease. So in a cluster that has the row of any backup job, the lease rows go only with their keys.
+//! without any lease. If the cluster has a backup job, a lease row therefore stays until its key is written or removed.
 //!
 //! Nothing records the progress. Each process makes one pass when it first leads, and one after a whole restore.
 
