@@ -24,7 +24,7 @@ from plinth.errors import (
     UnavailableError,
 )
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 __all__ = [
     "AbortedError",
