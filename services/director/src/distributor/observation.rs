@@ -138,6 +138,8 @@ impl Observer {
         let nodes = ctx.nodes();
         let storages = find_storages(ctx, &plan, &nodes);
         let mut statuses = probe_storages(ctx, &storages).await;
+        let silent = storages.keys().filter(|store| !statuses.contains_key(store));
+        ctx.silent_storages.send_replace(silent.copied().collect());
         let logs = probe_logs(ctx, &plan).await;
         let (named, now) = (plan.storages(), Instant::now());
         let mut log_troubles = self.logs.note(&plan.recruits.logs, &logs, &nodes, now);

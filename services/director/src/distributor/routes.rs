@@ -1,4 +1,4 @@
-//! Keeps a route to the storages that run but have not joined the epoch (ADR 46).
+//! Keeps a route to the storages that run, but are silent or have not joined the epoch (ADR 46).
 //!
 //! Gateways read only from storages that the director has assigned. One that only the director cannot call would otherwise be
 //! useless to them, although it may have the last copy that they can reach.
@@ -31,9 +31,10 @@ pub(super) async fn keep(ctx: EpochContext, current: CurrentPlan) {
         let plan = Arc::clone(&current.borrow());
         let nodes = ctx.nodes();
         let joined = ctx.live.directory();
+        let silent = ctx.silent_storages.borrow().clone();
         for (store, service) in plan.storages() {
             if let WorkerStatus::Up(pid) = nodes.find(&service, store)
-                && joined.pid_of(&service) != Some(pid)
+                && (silent.contains(&store) || joined.pid_of(&service) != Some(pid))
             {
                 peers.insert(pid.address.clone());
             }

@@ -14,7 +14,7 @@ use plinth_telemetry::{
     begin_system_trace, record_epoch, record_error, set_parent_from_traceparent, step_span,
     tolerate_failures,
 };
-use plinth_types::{Epoch, ServiceKind};
+use plinth_types::{Epoch, ServiceKind, StoreId};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
@@ -59,6 +59,8 @@ pub(crate) struct EpochContext {
     pub(crate) progress: Arc<Progress>,
     pub(crate) findings: FindingsMailbox,
     pub(crate) meters: Arc<Meters>,
+    /// The storages that did not respond to the last request for their status.
+    pub(crate) silent_storages: watch::Sender<Vec<StoreId>>,
     registry: watch::Receiver<Arc<Registry>>,
     failure: FirstFailure,
 }
@@ -106,6 +108,7 @@ impl EpochContext {
             changes: handle.changes.clone(),
             health: handle.health.clone(),
             failed_logs: FailedLogs::default(),
+            silent_storages: watch::Sender::default(),
             check: handle.check.clone(),
             progress: Arc::clone(&handle.progress),
             findings: Arc::clone(&handle.findings),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use plinth_simulation::When;
 use plinth_system_config::Parameters;
 use plinth_test_simulation::Shape;
-use plinth_types::{Epoch, NodeId, ServiceRef};
+use plinth_types::{Epoch, NodeId, ServiceKind, ServiceRef};
 
 use crate::testbed::Testbed;
 use crate::trial::{NEAR, Request, Successes, ends_epoch, gaps, live_layout, ms, start_client};
@@ -230,4 +230,40 @@ fn cut_off_storage_joins(control: Option<&str>) -> bool {
 fn storage_that_the_director_cannot_call_joins_through_a_relay() {
     assert!(cut_off_storage_joins(None));
     assert!(!cut_off_storage_joins(Some("director.uses_no_relays")));
+}
+
+/// Returns the director's complaints after it has lost the route to a storage's node, which has no role that ends the epoch.
+fn complaints_about_a_cut_off_storage(control: Option<&str>) -> Vec<String> {
+    // The config team puts a storage on more nodes than have a log.
+    let parameters = Parameters { majority_commit: 1, config_team: 5, ..Parameters::default() };
+    let mut testbed =
+        Testbed::of_shape(1, NEAR, &Shape { nodes: 6, parameters, ..Shape::default() });
+    if let Some(control) = control {
+        testbed.world.faults().switch_on(control, When::Always);
+    }
+
+    let first = testbed.nodes().remove(0);
+    let leader = testbed.leadership(&first).node;
+    let layout = live_layout(&mut testbed, &first).recorded.config.layout;
+    let has_only_a_storage = |node: &NodeId| {
+        let mut kinds = layout.services().filter(|(_, service)| service.node == *node).peekable();
+        kinds.peek().is_some() && kinds.all(|(kind, _)| kind == ServiceKind::Storage)
+    };
+    let mut others = testbed.other_than(&leader).into_iter();
+    let other = others.find(has_only_a_storage).expect("a node with only a storage");
+
+    let entry = layout.director.node.clone();
+    start_client(&mut testbed, &entry, Request::Write);
+    testbed.sim.hold(entry.as_str(), other.as_str());
+    testbed.pass(CUT_TIME);
+
+    assert_eq!(testbed.leadership(&entry).epoch, layout.epoch);
+    let status = testbed.as_user(&entry, async |gateway| gateway.status().await);
+    status.expect("a status").director.expect("the director's status").degraded
+}
+
+#[test]
+fn director_keeps_a_route_to_a_storage_that_has_joined() {
+    assert_eq!(complaints_about_a_cut_off_storage(None), [""; 0]);
+    assert_ne!(complaints_about_a_cut_off_storage(Some("director.uses_no_relays")), [""; 0]);
 }
