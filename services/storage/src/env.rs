@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use plinth_api::common::DiskSpace;
 use plinth_runtime::Runtime;
-use plinth_service::{Context, Exit};
+use plinth_service::{Context, Exit, KnownCoordinators};
 use plinth_store::StoreError;
 use plinth_types::{StoreId, Tag};
 use tokio::sync::{Semaphore, mpsc};
@@ -15,6 +15,7 @@ use crate::command::Command;
 use crate::config::{Config, Limits};
 use crate::history::summarizer::Summarizer;
 use crate::large_values::ValueStore;
+use crate::log_routes::LogRoutes;
 use crate::meters::{self, Meters};
 use crate::prefetch::fetcher::Fetcher;
 
@@ -35,6 +36,7 @@ pub(crate) struct Env {
     /// The driver's mailbox, for background tasks.
     pub(crate) commands: mpsc::Sender<Command>,
     pub(crate) meters: Meters,
+    pub(crate) log_routes: LogRoutes,
     directory: PathBuf,
     archive_threads: Arc<Semaphore>,
 }
@@ -46,11 +48,13 @@ impl Env {
         id: StoreId,
         store: Arc<ValueStore>,
         commands: mpsc::Sender<Command>,
+        coordinators: KnownCoordinators,
     ) -> Arc<Env> {
         let fetcher = Fetcher::new(context.runtime().clone(), store.clone(), limits.response_bytes);
         let meters = Meters::new(context.metrics());
         meters::export_engine(&context, &store);
         let archive_threads = Arc::new(Semaphore::new(ARCHIVE_THREADS));
+        let log_routes = LogRoutes::start(&context, coordinators);
         let env = Env {
             context,
             limits,
@@ -60,6 +64,7 @@ impl Env {
             summarizer: Summarizer::default(),
             commands,
             meters,
+            log_routes,
             directory,
             archive_threads,
         };

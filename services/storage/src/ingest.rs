@@ -199,6 +199,8 @@ impl Ingest {
         if logs_may_lag {
             holders.sort_by_key(is_remote);
         }
+        // Pulls through a tunnel would put this storage's whole load on a coordinator.
+        holders.sort_by_key(|log| env.context.transport().is_relayed(&logs[*log].peer.pid.address));
         let is_remote = holders.first().is_some_and(is_remote);
 
         let routes: Vec<_> =

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use plinth_api::log::Kept;
-use plinth_service::{Context, Exit, StoreAnnouncement, WorkerDirectory};
+use plinth_service::{Context, Exit, KnownCoordinators, StoreAnnouncement, WorkerDirectory};
 use plinth_store::record::RecordError;
 use plinth_store::{Disk, StoreError};
 use tokio::sync::mpsc;
@@ -78,7 +78,12 @@ pub(crate) async fn run(
         context.set_state("standby");
         let copies: Vec<_> = found.copies.keys().collect();
         tracing::info!(store = %id, tags = ?found.tags, ?copies, "open");
-        let env = Env::new(context, config, id, store, sender);
+
+        let mut coordinators = KnownCoordinators::new(Vec::new());
+        if let Some(news) = &announcement.response {
+            coordinators = coordinators.with_news(news.clone());
+        }
+        let env = Env::new(context, config, id, store, sender, coordinators);
         return Driver::new(env, found).run(commands).await;
     }
 }

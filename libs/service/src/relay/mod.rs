@@ -10,8 +10,10 @@
 //! |---|---|
 //! | `table` | the current route to each peer |
 //! | `search` | the probes that choose a route |
+//! | `keeper` | the times of the probes |
 //! | `server` | the relay's side of a tunnel |
 
+mod keeper;
 mod search;
 pub(crate) mod server;
 mod table;

@@ -34,6 +34,12 @@ impl Transport {
         self.routes().relayed_peers()
     }
 
+    /// Returns true if the peer at `host:port` is called through a relay.
+    #[must_use]
+    pub fn is_relayed(&self, peer: &str) -> bool {
+        self.routes().current(peer).relay.is_some()
+    }
+
     async fn choose_route(&self, peer: &str, relays: &[Target]) {
         let current = self.routes().current(peer);
         let direct = PeerRoute::direct(peer);

@@ -1,4 +1,4 @@
-//! Relays a gateway's connections to a service that the gateway cannot reach directly (ADR 46).
+//! Relays a service's connections to another that it cannot reach directly (ADR 46).
 
 use axum::extract::{Request, State};
 use axum::response::Response;

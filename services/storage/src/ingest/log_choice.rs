@@ -163,7 +163,9 @@ impl LogChoice {
         let Some(demand) = &mut self.demand else { return own.await };
 
         // Watches wait for no particular version, so they notice a silent log late. The first choice is normally on this node.
-        let tries_first = current != 0 && self.last_change.elapsed() >= RETURN_PERIOD;
+        let tries_first = current != 0
+            && self.last_change.elapsed() >= RETURN_PERIOD
+            && !context.transport().is_relayed(&routes[0].target.address);
         let first = async {
             if tries_first {
                 let mut time_limit = TransferLimit::default();

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_api::ErrorCode;
 use plinth_api::log::{PopRequest, PullQuery};
+use plinth_api::{CallError, ErrorCode};
 use plinth_types::{Epoch, Tag, Version};
 use tokio::sync::{oneshot, watch};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::log_choice::{LogChoice, LogRoute};
 use crate::background::backoff;
@@ -130,12 +130,13 @@ pub(super) async fn pop(
     let Env { context, limits, id: store, .. } = &*env;
     let mut popped = Version::ZERO;
     let mut round = 0;
+    let mut failing_since = None;
     while durable.wait_for(|version| *version > popped).await.is_ok() {
         let version = *durable.borrow();
         let request = PopRequest { epoch, tag, store: *store, version };
         match log.pop(context, request, limits.peer_timeout).await {
             Ok(()) => {
-                (popped, round) = (version, 0);
+                (popped, round, failing_since) = (version, 0, None);
                 if tag == Tag::SYSTEM {
                     sleep(limits.pop_pause).await;
                 }
@@ -143,6 +144,13 @@ pub(super) async fn pop(
             Err(error) => {
                 tracing::debug!(log = log.target.address, %tag, %error, "the log can't be popped");
                 round += 1;
+                // A log that has died is usually replaced sooner, and its route needs no check.
+                let since = *failing_since.get_or_insert_with(Instant::now);
+                let is_unreachable = matches!(error, CallError::Transport(_))
+                    && since.elapsed() >= limits.peer_timeout;
+                if is_unreachable && !env.fault("storage.uses_no_relays") {
+                    env.log_routes.doubt(&log.target.address);
+                }
                 sleep(backoff(limits.retry_delay, round)).await;
             }
         }

@@ -201,6 +201,9 @@ controls! {
     tight_disks {
         a_backlog_that_fills_the_disks: "director.ignores_free_space" by ["liveness: commits"];
     }
+    cut_on_tight_disks {
+        logs_that_cannot_be_popped: "storage.uses_no_relays" by ["liveness: commits"];
+    }
     node_away {
         a_log_whose_locks_are_not_persisted: "log.lock_not_persisted" by ["locks_never_go_back"];
         a_locked_log_that_confirms_an_earlier_epoch:
