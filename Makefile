@@ -99,8 +99,8 @@ $(DENY):
 RECORD ?= target/full/simulation
 SEEDS ?= 1000
 sim: setup ## simulate clusters under faults
-	$(BUILD) --bin simulate
-	target/full/simulate campaign --seeds $(SEEDS) --record $(RECORD) $(if $(FIRST),--first $(FIRST)) $(if $(VARIANT),--variant $(VARIANT))
+	$(if $(OPTIMISED),cargo build --profile campaign -p plinth-test-simulation,$(BUILD)) --bin simulate
+	target/$(if $(OPTIMISED),campaign,full)/simulate campaign --seeds $(SEEDS) --record $(RECORD) $(if $(FIRST),--first $(FIRST)) $(if $(VARIANT),--variant $(VARIANT))
 
 test-model: ## search every state of a small model of commits and recoveries
 	@tools/setup model
