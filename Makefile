@@ -134,9 +134,10 @@ test-image: ## build the image from a fresh clone, and run the tour
 	@tools/test-image
 
 PREVIOUS ?= a0978dae
-test-upgrade: setup ## upgrade the previous release under load, and roll it back
+test-upgrade: setup-full ## upgrade the previous release under load, roll it back, and run its programs on this one
 	$(BUILD)
-	@previous=$$(tools/previous-release $(PREVIOUS)) && tools/isolate $(PYTHON) -m upgrade "$$previous" $(PLINTH)
+	@previous=$$(tools/previous-release $(PREVIOUS)) && tools/isolate $(PYTHON) -m upgrade "$$previous" $(PLINTH) && \
+	  tools/isolate env PYTHONPATH=tests PYTHONDONTWRITEBYTECODE=1 .venv/bin/python -u -m upgrade.programs "$$previous" $(PLINTH)
 
 test-kubernetes: GIGABYTES ?= 3
 test-kubernetes: TRIALS ?= controllers move kubeadm
