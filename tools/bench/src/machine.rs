@@ -6,12 +6,14 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::Context as _;
-use rustix::fs::{major, minor};
+use rustix::fs::{FsWord, major, minor};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::Bench;
 
+/// The type of a tmpfs, as `statfs` reports it.
+const TMPFS_MAGIC: FsWord = 0x0102_1994;
 /// Writes that are timed to know the disk.
 const SYNCS: u32 = 200;
 /// The size of each.
@@ -21,6 +23,7 @@ const BLOCK: [u8; 4096] = [0x5a; 4096];
 pub(crate) fn describe(bench: &Bench) -> anyhow::Result<Value> {
     let directory = bench.fresh("disk")?;
     let syncs = syncs_per_second(&directory)?;
+    let is_in_memory = rustix::fs::statfs(&directory)?.f_type == TMPFS_MAGIC;
     std::fs::remove_dir_all(directory)?;
 
     let memory_kib = field("/proc/meminfo", "MemTotal")
@@ -31,6 +34,7 @@ pub(crate) fn describe(bench: &Bench) -> anyhow::Result<Value> {
         "cores": std::thread::available_parallelism()?.get(),
         "processor": field("/proc/cpuinfo", "model name").unwrap_or_else(|| "unknown".to_owned()),
         "memory_mib": memory_kib >> 10,
+        "is_in_memory": is_in_memory,
         "syncs_per_second": syncs,
         "load_average": load_average(),
     }))

@@ -4,6 +4,7 @@
 
 mod blocks;
 mod charts;
+mod commands;
 mod format;
 mod kubernetes;
 mod results;

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use anyhow::{Context as _, bail, ensure};
 
 use super::format::{factor, is_tie, label, mark, measured, origin, ratio, spread, table, whole};
-use super::kubernetes;
 use super::results::{Case, Cost, Load, Results, Run, Throughput, Trial};
 use super::samples::Samples;
+use super::{commands, kubernetes};
 
 /// The number of clients that stands for a busy cluster.
 const BUSY_CLIENTS: u32 = 64;
@@ -15,6 +15,7 @@ const BUSY_CLIENTS: u32 = 64;
 pub(super) fn render(name: &str, results: &Results) -> anyhow::Result<String> {
     let (text, run) = match name {
         "conditions" => return Ok(conditions(results)),
+        "commands" => return Ok(commands::render(results)),
         "dataset" => return Ok(dataset(results)),
         "rates-short" => return Ok(short_rates(results)),
         "kubernetes-summary" => return Ok(kubernetes::summary(&results.kubernetes)),

@@ -64,9 +64,20 @@ pub(super) fn executable(run: &Run) -> String {
     }
 }
 
+/// Says where a run kept its data.
+pub(super) fn medium(run: &Run) -> &'static str {
+    if run.machine.is_in_memory { "disks in memory" } else { "data on disk" }
+}
+
 /// Returns the sentence that dates a block's figures.
 pub(super) fn origin(run: &Run) -> String {
-    format!("Measured on {}: {}, beside {}.", run.machine.date, executable(run), run.etcd_version)
+    format!(
+        "Measured on {} with {}: {}, beside {}.",
+        run.machine.date,
+        medium(run),
+        executable(run),
+        run.etcd_version
+    )
 }
 
 /// Explains the notation of [`Samples`](super::samples::Samples).

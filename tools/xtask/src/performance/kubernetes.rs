@@ -2,7 +2,9 @@
 
 use anyhow::{Context as _, ensure};
 
-use super::format::{ABSENT, executable, factor, mark, measured, ratio, spread, table, whole};
+use super::format::{
+    ABSENT, executable, factor, mark, measured, medium, ratio, spread, table, whole,
+};
 use super::results::{self, Kubernetes, Large, Measurement, Paces, Part, Results, Window};
 use super::samples::Samples;
 
@@ -158,14 +160,16 @@ pub(super) fn large(results: &Results) -> anyhow::Result<String> {
     Ok(format!(
         "{}\n\nEach node has {} MiB of memory, including its page cache, and the load is {} requests a second. \
          A dash marks a step that does not apply, or was not reached.\n\
-         Each column is one run: {} on {}, and {} on {}.",
+         Each column is one run: {} on {} with {}, and {} on {} with {}.",
         table(["figure", "etcd", "Plinth"], rows.into_iter().filter(has_figures)),
         whole(plinth.memory_mib),
         whole(plinth.fixed_rate),
         etcd.run.etcd_version,
         etcd.run.machine.date,
+        medium(&etcd.run),
         executable(&plinth.run),
         plinth.run.machine.date,
+        medium(&plinth.run),
     ))
 }
 

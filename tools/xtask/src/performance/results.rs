@@ -37,7 +37,7 @@ impl Results {
     pub(super) fn select(files: &Files) -> anyhow::Result<Results> {
         let runs = |settings: &Settings| settings.runs;
         let kills = |settings: &Settings| settings.kills;
-        let results = Results {
+        let mut results = Results {
             headline: Part::repeated(files, "headline", runs)?,
             kubernetes: Part::repeated(files, "kubernetes", runs)?,
             patterns: Part::repeated(files, "patterns", runs)?,
@@ -49,6 +49,8 @@ impl Results {
             large_etcd: Part::last(files, "large/kubernetes/etcd")?,
             large_plinth: Part::last(files, "large/kubernetes/plinth")?,
         };
+        // This part mounts its own disks.
+        results.imperfect.run.machine.is_in_memory = true;
 
         ensure!(results.patterns.is_complete, "the results lack some patterns; {REMEDY}");
         ensure!(results.imperfect.has_default_lengths, "the faults were cut short; {REMEDY}");
@@ -118,6 +120,9 @@ pub(super) struct Machine {
     pub(super) cores: u32,
     pub(super) processor: String,
     pub(super) memory_mib: f64,
+    /// True if the clusters' directories were on a tmpfs.
+    #[serde(default)]
+    pub(super) is_in_memory: bool,
     pub(super) syncs_per_second: f64,
     pub(super) load_average: String,
 }

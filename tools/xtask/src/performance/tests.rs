@@ -162,6 +162,9 @@ fn blocks_and_charts_show_wins_losses_and_invalid_figures() {
         ("kubernetes-summary", "serves 2.0 times etcd's rate, with 2.0 times its CPU time"),
         ("large-summary", "on 2.0 GB of pods for 1.0 minutes, with 8 failed calls."),
         ("idle", "| etcd | 1.0 | 2.0 |"),
+        ("imperfect", "Measured on 1970-01-01 with disks in memory"),
+        ("commands", "=headline BENCH_RUNS=3 BENCH_KEYS=1234567 BENCH_SECONDS=1 make bench\n"),
+        ("commands", "BENCH_SCENARIOS=kill-director,freeze-director,kill-leader,"),
         ("capacity", "| 1 GB in values of 2 kB | 1 GiB | 4.0 MiB | 3.0 MB/s | 5 | 6 |"),
     ] {
         let block = blocks::render(name, &results).expect("a block");
@@ -189,13 +192,13 @@ fn each_part_comes_from_the_last_file_that_has_it() {
     for (name, expected) in [
         (
             "kubernetes",
-            "\nMeasured on 1980-01-01: a development build of Plinth, beside etcd 0.0.0.",
+            "\nMeasured on 1980-01-01 with data on disk: a development build of Plinth, beside etcd 0.0.0.",
         ),
         ("failures", "\nMeasured on 1970-01-01"),
         ("idle", "|\n\nMeasured on 1980-01-01"),
         (
             "large-kubernetes",
-            "0.0.0 on 1970-01-01, and a development build of Plinth on 1980-01-01.",
+            "on 1970-01-01 with data on disk, and a development build of Plinth on 1980-01-01",
         ),
         ("conditions", "| large Kubernetes on etcd, failures, starts | 1970-01-01 |"),
     ] {
