@@ -154,7 +154,7 @@ impl Flusher {
         if flushed.is_empty() {
             return Ok(());
         }
-        statistics.observe(&batch);
+        let observed = statistics.observe(&batch);
         let durability = faults::on_durability(self.env.runtime(), Durability::Synced);
         let began = Instant::now();
         let late = faults::on_flush_batch(self.env.runtime(), &self.env.store, &mut batch);
@@ -164,6 +164,7 @@ impl Flusher {
                 sleep(SLOW_FLUSH).await;
             }
             let result = write.await;
+            drop(observed);
             FlushWrite { tags: flushed, began, result: result.and(late.await) }
         });
         Ok(())

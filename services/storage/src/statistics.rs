@@ -6,6 +6,7 @@
 mod folders;
 mod sample;
 
+use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use plinth_api::space::{FolderEstimateRequest, RangeUsage};
 use plinth_store::{Batch, Direction, Rows, StoreError};
 use plinth_system_config::MOST_SHARDS;
 use plinth_types::{Key, KeyRange};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use self::sample::Sample;
@@ -34,8 +36,16 @@ pub(crate) struct Statistics {
     env: Arc<Env>,
     sample: Option<Sample>,
     scan: InFlight<SamplePage>,
+    /// Has a receiver for each write in flight that began since the sample did.
+    writes: watch::Sender<()>,
     /// The state of the replica check, held for the next director.
     checkpoint: Checkpoint,
+}
+
+/// A write that the statistics have observed. Keep it until the write has ended.
+#[must_use]
+pub(crate) struct ObservedWrite {
+    _in_flight: watch::Receiver<()>,
 }
 
 /// A page of the scan that has been read.
@@ -47,14 +57,21 @@ pub(crate) struct SamplePage {
 
 impl Statistics {
     pub(crate) fn new(env: Arc<Env>) -> Statistics {
-        Statistics { env, sample: None, scan: InFlight::new(), checkpoint: Checkpoint::default() }
+        Statistics {
+            env,
+            sample: None,
+            scan: InFlight::new(),
+            writes: watch::Sender::default(),
+            checkpoint: Checkpoint::default(),
+        }
     }
 
     /// Keeps the sample current. Must be called for every write of users' keys.
-    pub(crate) fn observe(&mut self, batch: &Batch) {
+    pub(crate) fn observe(&mut self, batch: &Batch) -> ObservedWrite {
         if let Some(sample) = &mut self.sample {
             sample.apply(batch);
         }
+        ObservedWrite { _in_flight: self.writes.subscribe() }
     }
 
     /// Keeps the newer of the offered checkpoint and the saved one, and returns it.
@@ -142,11 +159,14 @@ impl Statistics {
     fn ensure_sample(&mut self) {
         if self.sample.as_ref().is_none_or(Sample::is_too_coarse) {
             self.sample = Some(Sample::new());
-            self.read_page(Key::default(), Duration::ZERO);
+            // The new sample has not observed the writes in flight, so its scan must find them on the disk.
+            let earlier = mem::take(&mut self.writes);
+            self.read_page(Key::default(), async move { earlier.closed().await });
         }
     }
 
-    fn read_page(&mut self, from: Key, pause: Duration) {
+    /// Reads the scan's next page once `ready` has ended.
+    fn read_page(&mut self, from: Key, ready: impl Future<Output = ()> + Send + 'static) {
         debug_assert_eq!(self.scan.len(), 0, "a sample is replaced only after its scan");
         let Some(is_sampled) = self.sample.as_ref().map(Sample::filter) else { return };
         let read = self.env.read_disk(move |store| {
@@ -162,7 +182,7 @@ impl Statistics {
             Ok((rows, rest.map(|rest| rest.from)))
         });
         self.scan.push(async move {
-            sleep(pause).await;
+            ready.await;
             let started = Instant::now();
             SamplePage { result: read.await, duration: started.elapsed() }
         });
@@ -180,7 +200,7 @@ impl Statistics {
                 rows.iter().for_each(|(key, row)| sample.set(key, Some(row)));
                 sample.unscanned.clone_from(&next);
                 if let Some(next) = next {
-                    self.read_page(next, page.duration * PAUSE_FACTOR);
+                    self.read_page(next, sleep(page.duration * PAUSE_FACTOR));
                 }
             }
             // Other members report the remaining shards, and the replica check deals with the damage.

@@ -20,7 +20,7 @@ use crate::env::Env;
 use crate::faults;
 use crate::row;
 use crate::shards::{Shard, Shards};
-use crate::statistics::Statistics;
+use crate::statistics::{ObservedWrite, Statistics};
 use crate::tables::USER;
 
 /// Groups of pages may use as much memory as the window. Two are in flight, and small rows take three times their size.
@@ -40,6 +40,8 @@ pub(crate) struct PageWrite {
     task: TaskId,
     /// The second write of a group, if this is the first.
     rest: Option<Batch>,
+    /// Covers `rest` too.
+    observed: ObservedWrite,
     /// The page that the copy needed when the write began.
     want: Want,
     /// The copy's progress with these pages.
@@ -153,7 +155,7 @@ impl CopyReceiver {
         }
         summary.map_or(Ok(()), |it| it.put(&mut batch, tag)).map_err(unsealed)?;
         stream.begin_page();
-        statistics.observe(&batch);
+        let observed = statistics.observe(&batch);
 
         // Small rows, and pages in the old format, are written as they are.
         let rest = is_split.then(|| keep_small_rows(&mut batch, env.store.always_inline_bytes()));
@@ -162,7 +164,16 @@ impl CopyReceiver {
         let write = store.write(batch, Durability::Synced);
         self.writes.push(async move {
             let result = write.await;
-            Box::new(PageWrite { task, rest, want, progress, unchanged_since, next, result })
+            Box::new(PageWrite {
+                task,
+                rest,
+                observed,
+                want,
+                progress,
+                unchanged_since,
+                next,
+                result,
+            })
         });
         shards.set_stall(tag, None);
         Ok(())
@@ -190,7 +201,9 @@ impl CopyReceiver {
             return Ok(None);
         }
 
-        let PageWrite { task, rest, want, progress, unchanged_since, next, result } = write;
+        let PageWrite { task, rest, observed, want, progress, unchanged_since, next, result } =
+            write;
+        drop(observed);
         let tag = task.tag;
         let Some(Shard { stream, .. }) = shards.get_mut(tag) else { return Ok(None) };
         if stream.copy().and_then(Copying::want).as_ref() != Some(&want) {

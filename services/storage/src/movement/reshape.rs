@@ -31,7 +31,7 @@ use crate::history::summary::Summary;
 use crate::records::{self, Position};
 use crate::refusal::Refusal;
 use crate::shards::{FlushHold, Shard, Shards};
-use crate::statistics::Statistics;
+use crate::statistics::{ObservedWrite, Statistics};
 use crate::stream::Stream;
 use crate::tables::{self, USER};
 
@@ -106,11 +106,11 @@ impl Reshaper {
         if !ready.is_empty() {
             let (batch, summaries, change) = prepare_handover(shards, &ready)
                 .map_err(|error| Exit::failure(format!("cannot encode a record: {error}")))?;
-            statistics.observe(&batch);
+            let observed = statistics.observe(&batch);
             let env = Arc::clone(&self.env);
             let batch = self.env.read_disk(move |_| with_summaries(&env, batch, &summaries));
             let store = Arc::clone(&self.env.store);
-            self.begin(shards, change, async move {
+            self.begin(shards, change, observed, async move {
                 store.write(batch.await, Durability::Synced).await
             });
         }
@@ -159,9 +159,9 @@ impl Reshaper {
             records::delete_tag(&mut batch, *tag);
             Archive::delete_segments(&mut batch, *tag);
         }
-        statistics.observe(&batch);
+        let observed = statistics.observe(&batch);
         let write = self.env.store.write(batch, Durability::Synced);
-        self.begin(shards, Change::Sweep { tags, reply }, write);
+        self.begin(shards, Change::Sweep { tags, reply }, observed, write);
     }
 
     fn sweepable(&self, shards: &Shards, request: &SweepRequest) -> Result<Vec<Tag>, Refusal> {
@@ -186,14 +186,18 @@ impl Reshaper {
         &mut self,
         shards: &Shards,
         change: Change,
+        observed: ObservedWrite,
         write: impl Future<Output = Result<(), StoreError>> + Send + 'static,
     ) {
         debug_assert!(!self.is_writing(), "two writes change the set of shards");
         let retired = shards.iter().filter(|it| it.stream.is_retired());
         let (_holds, session) =
             (retired.map(Shard::hold_flushes).collect(), shards.orders().session());
-        self.write
-            .push(async move { ReshapeWrite { change, session, _holds, result: write.await } });
+        self.write.push(async move {
+            let result = write.await;
+            drop(observed);
+            ReshapeWrite { change, session, _holds, result }
+        });
     }
 
     pub(crate) async fn written(&mut self) -> ReshapeWrite {
