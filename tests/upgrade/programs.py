@@ -40,9 +40,9 @@ def run_all(cluster: Cluster, previous: Path) -> list[str]:
 
     failed = []
     for name, command in commands(previous, url, cluster.directory / "secret").items():
-        result = subprocess.run(
-            command, cwd=source, env=environment, capture_output=True, text=True, timeout=TIMEOUT_SECONDS
-        )
+        # `timeout` ends the program's children too, and a hang is then reported like any other failure.
+        limited = ["timeout", "--verbose", str(TIMEOUT_SECONDS), *command]
+        result = subprocess.run(limited, cwd=source, env=environment, capture_output=True, text=True)
         if result.returncode == 0:
             print(f"ok: {name}:", *result.stdout.splitlines()[-1:])
         else:

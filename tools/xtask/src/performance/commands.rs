@@ -42,6 +42,7 @@ fn part(name: &str, run: &Run, variables: &str) -> String {
 
 fn large(system: &str, half: &Large) -> String {
     let mut variables = format!("BENCH_SYSTEMS={system} BENCH_LARGE_PODS={}", half.pods);
+    variables += &format!(" BENCH_RATE={}", half.fixed_rate);
     if let Some(window) = &half.large {
         variables += &format!(" BENCH_LARGE_SECONDS={:.0}", window.seconds.floor());
     }
