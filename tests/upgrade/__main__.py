@@ -63,13 +63,13 @@ def check_findings(cluster: Cluster, absent: int) -> None:
         wait_for(f"{cluster.names[node]} blames only {cluster.names[absent]}", blames_absent_node)
 
 
-def roll(cluster: Cluster, load: Load, executable: Path, name: str) -> None:
-    """Moves each node to another release. The second is killed, so that the other release replays its logs."""
+def roll(cluster: Cluster, load: Load, executable: Path, name: str, killed: int) -> None:
+    """Moves each node to another release. One is killed, so that the other release replays its logs."""
     old_level = level(cluster)
     cluster.executable = executable
 
     for node in NODES:
-        if node == 1:
+        if node == killed:
             cluster.kill(node)
         else:
             cluster.stop(node)
@@ -135,8 +135,9 @@ def upgrade(cluster: Cluster, new: Path, backup: str) -> list[Backup]:
     load = Load(cluster)
     try:
         contents.change()
-        for executable, name in (new, "new"), (old, "previous"), (new, "new"):
-            roll(cluster, load, executable, name)
+        # Each pass kills another node. One that dies three times within minutes is kept out of commits for 120 s.
+        for executable, name, killed in (new, "new", 1), (old, "previous", 2), (new, "new", 0):
+            roll(cluster, load, executable, name, killed)
             contents.verify()
             user.verify()
             contents.change()
