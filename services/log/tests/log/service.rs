@@ -10,10 +10,12 @@ use plinth_api::log::{
     SharedPop, SharedPull,
 };
 use plinth_api::{Endpoint, ErrorCode, Nothing, Target};
+use plinth_log::records::{self, ENTRIES, META, Row};
 use plinth_log::{Config, Limits};
 use plinth_runtime::{Runtime, Scope, ScopeGuard};
 use plinth_service::{Exit, Host, HostOptions, Manifest, Peers, Secrets, Sender, Transport};
-use plinth_store::{Disk, DiskDelays, SimulatedDisk};
+use plinth_store::{Disk, DiskDelays, Durability, SimulatedDisk};
+use plinth_system_config::{Envelope, FORMAT_LEVEL};
 use plinth_types::{ClusterId, Epoch, Pid, Tag, Version};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -46,6 +48,12 @@ async fn start(disk: &SimulatedDisk) -> Running {
 }
 
 async fn start_with(disk: &SimulatedDisk, limits: Limits) -> Running {
+    let running = spawn(disk, limits).await;
+    running.wait_until_open().await;
+    running
+}
+
+async fn spawn(disk: &SimulatedDisk, limits: Limits) -> Running {
     let (scope, end) = Scope::new();
     let options = HostOptions {
         service: "log-1@node-1".parse().unwrap(),
@@ -61,9 +69,7 @@ async fn start_with(disk: &SimulatedDisk, limits: Limits) -> Running {
     let sender =
         Sender { service: Some("director-1@node-1".parse().unwrap()), secrets: Secrets::default() };
     let peers = Peers::new(Transport::new(Runtime::real(), scope.clone(), &sender));
-    let running = Running { pid, peers, exit, _end: end };
-    running.wait_until_open().await;
-    running
+    Running { pid, peers, exit, _end: end }
 }
 
 impl Running {
@@ -357,7 +363,7 @@ async fn a_damaged_log_takes_part_in_nothing_and_still_shows_its_configuration()
     disk.process_crash();
     drop(log);
     let store: &Path = &directory().join("journal");
-    assert!(disk.corrupt_row(store, plinth_log::records::ENTRIES, &first.0.to_be_bytes()));
+    assert!(disk.corrupt_row(store, ENTRIES, &first.0.to_be_bytes()));
     let log = start(&disk).await;
     assert_eq!(log.ask(LOCK, &lock_request(2)).await.unwrap_err(), ErrorCode::Damaged);
     assert_eq!(log.ask(KEPT, &Nothing {}).await.unwrap().recorded, Some(recorded(1, 1)));
@@ -373,7 +379,7 @@ async fn a_log_that_cannot_read_back_what_it_wrote_ends_and_counts_as_missing_th
     let second = log.append(1, first, &[USER]).await;
     log.append(1, second, &[USER]).await;
     let store: &Path = &directory().join("journal");
-    assert!(disk.corrupt_row(store, plinth_log::records::ENTRIES, &first.0.to_be_bytes()));
+    assert!(disk.corrupt_row(store, ENTRIES, &first.0.to_be_bytes()));
     // It has all of it in its books, and is locked as if it were whole.
     log.ask(LOCK, &lock_request(2)).await.unwrap();
     let pulled = log.ask(PULL, &pull_query(USER, 1, Version::ZERO)).await;
@@ -415,7 +421,7 @@ async fn a_log_whose_configuration_cannot_be_read_is_locked_and_says_so() {
     disk.process_crash();
     drop(log);
     let store: &Path = &directory().join("journal");
-    assert!(disk.corrupt_row(store, plinth_log::records::META, b"config"));
+    assert!(disk.corrupt_row(store, META, b"config"));
     let log = start(&disk).await;
     assert_eq!(log.ask(KEPT, &Nothing {}).await.unwrap_err(), ErrorCode::Damaged);
     let answer = log.ask(LOCK, &lock_request(2)).await.unwrap();
@@ -425,6 +431,26 @@ async fn a_log_whose_configuration_cannot_be_read_is_locked_and_says_so() {
     assert_eq!(log.ask(KEPT, &Nothing {}).await.unwrap().recorded, Some(recorded(2, 2)));
     let answer = log.ask(LOCK, &lock_request(2)).await.unwrap();
     assert!(!answer.config_damaged);
+}
+
+#[tokio::test]
+async fn a_log_that_a_newer_release_has_written_exits_instead_of_counting_as_damaged() {
+    let disk = new_disk();
+    let log = start(&disk).await;
+    disk.process_crash();
+    drop(log);
+
+    let config = Envelope::seal("plinth.recorded", FORMAT_LEVEL + 1, &recorded(1, 1)).unwrap();
+    let journal = disk.open_journal(&directory().join("journal"), &[ENTRIES, META]).await.unwrap();
+    let batch = records::batch(&[Row::Config(config)]).unwrap();
+    journal.store.write(batch, Durability::Synced).await.unwrap();
+    disk.process_crash();
+    drop(journal);
+
+    let log = spawn(&disk, Limits::default()).await;
+    let exit = tokio::time::timeout(PATIENCE, log.exit).await.expect("it exits").unwrap().unwrap();
+    assert!(exit.reason.contains("run a newer release"), "{}", exit.reason);
+    assert!(!exit.reason.contains("damaged"), "{}", exit.reason);
 }
 
 #[tokio::test]
