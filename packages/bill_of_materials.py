@@ -7,18 +7,11 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
+from bundled import Bundled, bundled
 from crates import linked
 
-# The C and C++ libraries that crates bring, with the licence that Plinth uses them under. Such a crate's version ends
-# in that of its library, as in 1.11.1+lz4-1.10.0.
-LIBRARIES = {
-    "librocksdb-sys": ("rocksdb", "Apache-2.0"),
-    "lz4-sys": ("lz4", "BSD-2-Clause"),
-}
 
-
-def component(crate: dict[str, Any], checksum: str) -> dict[str, Any]:
-    """Describes a crate, with any library that it brings."""
+def describe_crate(crate: dict[str, Any], checksum: str) -> dict[str, Any]:
     purl = f"pkg:cargo/{crate['name']}@{quote(crate['version'])}"
     described: dict[str, Any] = {
         "type": "library",
@@ -30,12 +23,15 @@ def component(crate: dict[str, Any], checksum: str) -> dict[str, Any]:
     if crate["license"]:
         # Old manifests separate alternatives with a slash.
         described["licenses"] = [{"expression": crate["license"].replace("/", " OR ")}]
+    return described
 
-    if crate["name"] in LIBRARIES:
-        name, licence = LIBRARIES[crate["name"]]
-        version = crate["version"].split("+")[1].removeprefix(f"{name}-")
-        library = {"type": "library", "name": name, "version": version, "licenses": [{"expression": licence}]}
-        described["components"] = [library]
+
+def describe_bundled(part: Bundled) -> dict[str, Any]:
+    described: dict[str, Any] = {"type": "library", "name": part.name, "licenses": [{"expression": part.licence}]}
+    if part.version:
+        described["version"] = part.version
+    if part.github:
+        described["purl"] = f"pkg:github/{part.github}{part.version}"
     return described
 
 
@@ -43,6 +39,7 @@ def main() -> None:
     """Takes the checksums from Cargo.lock. The output has no time or serial number, so it is reproducible."""
     locked = tomllib.loads(Path("Cargo.lock").read_text(encoding="utf-8"))["package"]
     checksums = {(crate["name"], crate["version"]): crate.get("checksum") for crate in locked}
+    crates = [describe_crate(crate, checksums[crate["name"], crate["version"]]) for crate in linked()]
     executable = {
         "type": "application",
         "name": "plinth",
@@ -54,7 +51,7 @@ def main() -> None:
         "specVersion": "1.5",
         "version": 1,
         "metadata": {"component": executable},
-        "components": [component(crate, checksums[crate["name"], crate["version"]]) for crate in linked()],
+        "components": crates + [describe_bundled(part) for part in bundled()],
     }
     sys.stdout.write(json.dumps(document, indent=2) + "\n")
 

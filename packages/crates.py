@@ -1,20 +1,33 @@
 """Lists the crates that the executable `plinth` contains."""
 
+import functools
 import json
 import subprocess
+from pathlib import Path
 from typing import Any
 
 # The Jaeger UI comes from this crate. Its dependencies are not linked.
 UI_SOURCE = "otlp-embedded"
 
 
-def linked() -> list[dict[str, Any]]:
-    """The packages that `plinth` depends on other than for its build and tests, without the workspace's."""
+@functools.cache
+def cargo_metadata() -> dict[str, Any]:
     host = subprocess.run(["rustc", "--print=host-tuple"], check=True, capture_output=True, text=True).stdout.strip()
     command = ["cargo", "metadata", "--locked", "--format-version=1", f"--filter-platform={host}"]
     command.append(f"--features=plinth-jaeger-ui/{UI_SOURCE}")
-    metadata = json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
+    metadata: dict[str, Any] = json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
+    return metadata
 
+
+def directory_of(name: str) -> Path:
+    """Returns the directory with a crate's sources. The workspace must use only one version of it."""
+    [package] = [package for package in cargo_metadata()["packages"] if package["name"] == name]
+    return Path(package["manifest_path"]).parent
+
+
+def linked() -> list[dict[str, Any]]:
+    """The packages that `plinth` depends on other than for its build and tests, without the workspace's."""
+    metadata = cargo_metadata()
     nodes = {node["id"]: node for node in metadata["resolve"]["nodes"]}
     packages = {package["id"]: package for package in metadata["packages"]}
     todo = [member for member in metadata["workspace_members"] if packages[member]["name"] == "plinth"]
