@@ -28,14 +28,14 @@ mod system;
 mod table;
 
 use std::num::NonZeroUsize;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{Parser, ValueEnum};
 use plinth_runtime::Runtime;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::contender::{CONTENDERS, Contender};
 
@@ -63,8 +63,8 @@ struct Cli {
     /// A short run: less time, fewer keys, fewer repetitions
     #[arg(long, env = "BENCH_QUICK", value_parser = clap::builder::FalseyValueParser::new())]
     quick: bool,
-    /// What to measure, separated by commas
-    #[arg(long, value_enum, value_delimiter = ',', env = "BENCH_PARTS", required = true)]
+    /// What to measure, separated by commas; without it, only the conditions are recorded
+    #[arg(long, value_enum, value_delimiter = ',', env = "BENCH_PARTS")]
     parts: Vec<Part>,
     /// The systems for `headline`, `kubernetes`, `idle` and the large trial's phase `kubernetes`
     #[arg(long, value_enum, value_delimiter = ',', env = "BENCH_SYSTEMS", default_values_t = CONTENDERS)]
@@ -264,6 +264,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         },
     });
     println!("# Benchmark\n\n```json\n{results:#}\n```\n");
+    save(cli.json.as_deref(), &results)?;
 
     let mut missed = 0;
     let mut failed: Vec<&str> = Vec::new();
@@ -295,14 +296,17 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         }
 
         // Save after each part, so that a later failure does not lose its figures.
-        if let Some(file) = &cli.json {
-            std::fs::write(file, serde_json::to_vec_pretty(&results)?)
-                .with_context(|| format!("{} can't be written", file.display()))?;
-        }
+        save(cli.json.as_deref(), &results)?;
     }
     println!("Load average at the end: {}.", machine::load_average());
     anyhow::ensure!(failed.is_empty(), "these parts failed: {}", failed.join(", "));
     anyhow::ensure!(missed == 0, "the large trial missed {missed} of its targets");
     std::fs::remove_dir_all(&bench.data_dir).ok();
     Ok(())
+}
+
+fn save(file: Option<&Path>, results: &Value) -> anyhow::Result<()> {
+    let Some(file) = file else { return Ok(()) };
+    std::fs::write(file, serde_json::to_vec_pretty(results)?)
+        .with_context(|| format!("{} can't be written", file.display()))
 }

@@ -9,6 +9,7 @@ mod format;
 mod kubernetes;
 mod results;
 mod samples;
+mod tenants;
 #[cfg(test)]
 mod tests;
 

@@ -23,7 +23,7 @@ from . import imitated, noisy
 from .access import Authority, prefix_of
 from .phases import NEED_LIMITS, NEED_PLINTH, PHASES
 from .real import ControllerManager, RealTenant
-from .results import Figures, Row, table
+from .results import Figures, Row, Systems, table
 from .stage import LIMITS, Stage
 from .stores import etcd_store, plinth_store
 
@@ -35,17 +35,19 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     options.add_argument("--seconds", type=float, default=20, help="the length of a phase, at least 20")
     options.add_argument("--phases", nargs="+", choices=PHASES, default=PHASES, help="quiet is always included")
     options.add_argument("--systems", nargs="+", choices=SYSTEMS, default=SYSTEMS)
+    options.add_argument("--runs", type=int, default=1, help="how often each system is measured, on a new cluster")
     options.add_argument("--no-limits", action="store_true", help="set no limits for Plinth's users")
-    options.add_argument("--results", type=Path, default=Path("target/tenants.json"), help="a table is put beside it")
+    options.add_argument("--results", type=Path, default=Path("target/tenants.json"), help="its other parts are kept")
 
 
 def tenants(_plinth: Plinth, _kube: ControlPlane, arguments: argparse.Namespace) -> None:
     require(arguments.seconds >= 20, "--seconds must be at least 20, or the tenant cannot reach its limits")
     conditions = describe(arguments)
-    systems: dict[str, dict[str, Figures]] = {}
+    systems: Systems = {system: [] for system in arguments.systems}
     failures: list[str] = []
 
-    for system in arguments.systems:
+    # The systems take turns, so that a slow minute of the machine cannot favour one in all runs.
+    for system in list(systems) * arguments.runs:
         work = Path(tempfile.mkdtemp(prefix=f"tenants-{system}-"))
         print(f"{system}: the data and logs are in {work}")
         rows: dict[str, Row] = {}
@@ -53,7 +55,7 @@ def tenants(_plinth: Plinth, _kube: ControlPlane, arguments: argparse.Namespace)
             found = run_phases(system, work, arguments, rows)
         finally:
             # An interrupted run keeps its figures so far.
-            systems[system] = {name: row.figures(rows.get("quiet", Row())) for name, row in rows.items()}
+            systems[system].append({name: row.figures(rows.get("quiet", Row())) for name, row in rows.items()})
             save(arguments.results, conditions, systems)
 
         if found:
@@ -146,8 +148,10 @@ def describe(arguments: argparse.Namespace) -> Figures:
     }
 
 
-def save(file: Path, conditions: Figures, systems: dict[str, dict[str, Figures]]) -> None:
+def save(file: Path, conditions: Figures, systems: Systems) -> None:
     file.parent.mkdir(parents=True, exist_ok=True)
-    # In docs/performance/, each name at the top level of a file is a part of the benchmark.
-    file.write_text(json.dumps({"tenants": conditions | {"systems": systems}}, indent=2) + "\n")
-    file.with_suffix(".md").write_text(table(systems))
+    # In the results of `make bench`, each name at the top level is a part of the benchmark.
+    results = json.loads(file.read_bytes()) if file.exists() else {}
+    results["tenants"] = conditions | {"systems": systems}
+    file.write_text(json.dumps(results, indent=2) + "\n")
+    file.with_name("report-tenants.md").write_text(table(systems))

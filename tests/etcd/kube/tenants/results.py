@@ -12,6 +12,8 @@ TARGET_FLOOR_MS = 100
 KINDS = ("updates", "events", "api_requests")
 
 Figures = dict[str, Any]
+# The runs of each system. A run has the figures of each phase.
+Systems = dict[str, list[dict[str, Figures]]]
 
 
 @dataclass
@@ -72,11 +74,16 @@ def distribution(seconds: list[float]) -> Figures:
     return {"count": len(ordered)} | {name: round(ordered[rank] * 1000, 1) for name, rank in ranks.items()}
 
 
-def table(systems: dict[str, dict[str, Figures]]) -> str:
-    """Formats the figures of each system's phases in Markdown."""
-    header = ["system", "phase", "errors", "lost watches", "lease", *(kind.replace("_", " ") for kind in KINDS)]
+def table(systems: Systems) -> str:
+    """Formats the figures of each run's phases in Markdown."""
+    header = ["system", "run", "phase", "errors", "lost watches", "lease", *(kind.replace("_", " ") for kind in KINDS)]
     header += ["p99 target", "generator's lateness"]
-    rows = [[system, name, *cells(phase)] for system, phases in systems.items() for name, phase in phases.items()]
+    rows = [
+        [system, str(number), name, *cells(phase)]
+        for system, runs in systems.items()
+        for number, phases in enumerate(runs, 1)
+        for name, phase in phases.items()
+    ]
     lines = [f"| {' | '.join(row)} |" for row in (header, ["---"] * len(header), *rows)]
     return "\n".join([*lines, "", "Times are p50 / p99 / maximum, in ms.", ""])
 

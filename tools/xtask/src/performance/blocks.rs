@@ -7,7 +7,7 @@ use anyhow::{Context as _, bail, ensure};
 use super::format::{factor, is_tie, label, mark, measured, origin, ratio, spread, table, whole};
 use super::results::{Case, Cost, Load, Results, Run, Throughput, Trial};
 use super::samples::Samples;
-use super::{commands, kubernetes};
+use super::{commands, kubernetes, tenants};
 
 /// The number of clients that stands for a busy cluster.
 const BUSY_CLIENTS: u32 = 64;
@@ -19,6 +19,7 @@ pub(super) fn render(name: &str, results: &Results) -> anyhow::Result<String> {
         "dataset" => return Ok(dataset(results)),
         "rates-short" => return Ok(short_rates(results)),
         "kubernetes-summary" => return Ok(kubernetes::summary(&results.kubernetes)),
+        "tenants-summary" => return Ok(tenants::summary(&results.tenants)),
         "large-summary" => return kubernetes::large_summary(&results.large_plinth),
         "large-kubernetes" => return kubernetes::large(results),
 
@@ -27,6 +28,7 @@ pub(super) fn render(name: &str, results: &Results) -> anyhow::Result<String> {
         "latencies" => (latencies(results), &results.headline.run),
         "cpu" => (cpu(results), &results.headline.run),
         "kubernetes" => (kubernetes::comparison(&results.kubernetes), &results.kubernetes.run),
+        "tenants" => (tenants::comparison(&results.tenants), &results.tenants.run),
         "patterns-summary" => (patterns_summary(results)?, &results.patterns.run),
         "patterns" => (patterns(results), &results.patterns.run),
         "failures-summary" => (failures_summary(results)?, &results.imperfect.run),
@@ -50,10 +52,11 @@ pub(super) fn render(name: &str, results: &Results) -> anyhow::Result<String> {
 /// Returns a table of the runs, with the parts that each has contributed.
 fn conditions(results: &Results) -> String {
     let parts = [
-        ("comparison", &results.headline.run),
         ("Kubernetes load", &results.kubernetes.run),
         ("large Kubernetes on etcd", &results.large_etcd.run),
         ("large Kubernetes on Plinth", &results.large_plinth.run),
+        ("tenants", &results.tenants.run),
+        ("comparison", &results.headline.run),
         ("skewed loads", &results.patterns.run),
         ("more data than memory", &results.capacity.run),
         ("failures", &results.failures.run),

@@ -25,6 +25,7 @@ pub(super) fn render(results: &Results) -> String {
         part("kubernetes", &kubernetes.run, &mix),
         large("etcd", &results.large_etcd),
         large("plinth-per-service", &results.large_plinth),
+        format!("BENCH_PARTS=tenants BENCH_RUNS={} make bench", results.tenants.run.settings.runs),
         part("headline", &headline.run, &rates),
         part("patterns", &patterns.run, &format!("BENCH_PATTERN_SECONDS={}", patterns.seconds)),
         part("capacity", &capacity.run, &format!("BENCH_GIGABYTES={}", capacity.gigabytes)),

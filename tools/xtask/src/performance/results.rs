@@ -20,6 +20,7 @@ pub(super) type Files = BTreeMap<String, Value>;
 pub(super) struct Results {
     pub(super) headline: Part<Vec<Load>>,
     pub(super) kubernetes: Part<Kubernetes>,
+    pub(super) tenants: Part<Tenants>,
     pub(super) patterns: Part<Patterns>,
     pub(super) failures: Part<Failures>,
     pub(super) starts: Part<Starts>,
@@ -40,6 +41,7 @@ impl Results {
         let mut results = Results {
             headline: Part::repeated(files, "headline", runs)?,
             kubernetes: Part::repeated(files, "kubernetes", runs)?,
+            tenants: Part::repeated(files, "tenants", runs)?,
             patterns: Part::repeated(files, "patterns", runs)?,
             failures: Part::repeated(files, "failures", kills)?,
             starts: Part::repeated(files, "starts", kills)?,
@@ -54,6 +56,7 @@ impl Results {
 
         ensure!(results.patterns.is_complete, "the results lack some patterns; {REMEDY}");
         ensure!(results.imperfect.has_default_lengths, "the faults were cut short; {REMEDY}");
+        ensure!(results.tenants.is_complete(), "the tenants' trial did not finish; {REMEDY}");
         let has_ratios = results.headline.iter().all(|load| !load.ratio().is_nan());
         ensure!(has_ratios, "the part headline lacks etcd, or a process per service; {REMEDY}");
         Ok(results)
@@ -283,6 +286,58 @@ pub(super) struct LargeStep {
     pub(super) window: Option<Window>,
     /// `None` if there was no real API server.
     pub(super) api_server_serves: Option<bool>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Tenants {
+    pub(super) imitated_tenants: u32,
+    pub(super) seconds: f64,
+    pub(super) systems: TenantSystems,
+}
+
+impl Tenants {
+    /// Returns true if both systems have enough runs, each of which has reached the last phase without a failed one.
+    fn is_complete(&self) -> bool {
+        let is_whole = |run: &TenantRun| {
+            run.contains_key("deletion") && run.values().all(|phase| phase.failure.is_none())
+        };
+        [&self.systems.etcd, &self.systems.plinth]
+            .into_iter()
+            .all(|runs| runs.len() >= MIN_RUNS as usize && runs.iter().all(is_whole))
+    }
+}
+
+#[derive(Deserialize)]
+pub(super) struct TenantSystems {
+    pub(super) etcd: Vec<TenantRun>,
+    pub(super) plinth: Vec<TenantRun>,
+}
+
+/// The phases by their names. etcd skips some.
+pub(super) type TenantRun = BTreeMap<String, TenantPhase>;
+
+/// The experience of the well-behaved tenants during one misbehaviour.
+#[derive(Deserialize)]
+pub(super) struct TenantPhase {
+    pub(super) updates: Latency,
+    pub(super) events: Latency,
+    pub(super) generator: Generator,
+    pub(super) errors: BTreeMap<String, u32>,
+    pub(super) lost_watches: BTreeMap<String, u32>,
+    /// The reason why the phase did not run as planned.
+    failure: Option<String>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Generator {
+    /// How late the imitated tenants' timer fired.
+    pub(super) lateness: Latency,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Latency {
+    /// `None` if there was no sample.
+    pub(super) p99_ms: Option<f64>,
 }
 
 #[derive(Deserialize)]

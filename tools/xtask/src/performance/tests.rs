@@ -60,6 +60,22 @@ fn large() -> Value {
     })
 }
 
+/// Returns made-up runs of the tenants, in which only Plinth has a quota, and only etcd has errors.
+fn tenants() -> Value {
+    let phase = |p99_ms: u32, errors: Value| {
+        json!({
+            "updates": { "p99_ms": p99_ms }, "events": { "p99_ms": 2 * p99_ms }, "errors": errors, "lost_watches": {},
+            "generator": { "lateness": { "p99_ms": 3 } },
+        })
+    };
+    let etcd = [100, 300, 200].map(|p99_ms| {
+        json!({ "flood": phase(p99_ms, json!({})), "deletion": phase(1, json!({ "a": 1, "b": 2 })) })
+    });
+    let calm = phase(5, json!({}));
+    let plinth = json!({ "flood": calm, "quota": calm, "deletion": calm });
+    json!({ "imitated_tenants": 7, "seconds": 20, "systems": { "etcd": etcd, "plinth": vec![plinth; 3] } })
+}
+
 /// Returns made-up results, in which Plinth wins the reads and loses the writes.
 fn synthetic() -> Value {
     let rate =
@@ -96,6 +112,7 @@ fn synthetic() -> Value {
         "headline": [load("get", 2_000), load("range", 3_000), load("put", 500)],
         "kubernetes": kubernetes(),
         "large": { "kubernetes": large() },
+        "tenants": tenants(),
         "patterns": { "seconds": 1, "is_quick": false, "is_complete": true, "groups": [group] },
         "failures": { "commits_per_second": 1, "kinds": kinds },
         "starts": { "starts": [] },
@@ -151,6 +168,10 @@ fn blocks_and_charts_show_wins_losses_and_invalid_figures() {
             "large-kubernetes",
             "| – | 8, and **2 missed events or wrong results** |\n| kube-apiserver serves afterwards | – | yes |\n\n",
         ),
+        ("tenants", "| floods writes | 200 (100–300) | 5.0 | 400 (200–600) | 10 | 3.0 | 3.0 |"),
+        ("tenants", "| writes beyond its quota | – | 5.0 | – | 10 |"),
+        ("tenants", "0 failed requests and 0 lost watches on Plinth, and 9 and 0 on etcd."),
+        ("tenants-summary", "of 7 others is 5.0 ms, against 200 (100–300) ms on etcd."),
         ("patterns-summary", "1 of 2 cases, at worst 8.0 times as much (juggle 1,000 keys)"),
         ("patterns-summary", "mean of the ratios is 2.0."),
         ("patterns", "| juggle 1,000 keys | 4.0 | 32 | **8.0** |"),
@@ -240,6 +261,8 @@ fn an_incomplete_run_is_refused() {
         ("/capacity", Value::Null),
         ("/patterns/is_complete", json!(false)),
         ("/settings/runs", json!(2)),
+        ("/tenants/systems/plinth/2", json!({})),
+        ("/tenants/systems/etcd", json!([])),
         ("/headline/0/systems/etcd", json!([])),
         ("/imperfect/rows/0/pause", Value::Null),
     ] {
