@@ -63,7 +63,7 @@ struct Cli {
     /// A short run: less time, fewer keys, fewer repetitions
     #[arg(long, env = "BENCH_QUICK", value_parser = clap::builder::FalseyValueParser::new())]
     quick: bool,
-    /// What to measure, separated by commas; without it, only the conditions are recorded
+    /// The parts to measure, separated by commas. If none is named, only the build and the machine are recorded
     #[arg(long, value_enum, value_delimiter = ',', env = "BENCH_PARTS")]
     parts: Vec<Part>,
     /// The systems for `headline`, `kubernetes`, `idle` and the large trial's phase `kubernetes`

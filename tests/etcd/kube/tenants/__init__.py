@@ -42,6 +42,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 def tenants(_plinth: Plinth, _kube: ControlPlane, arguments: argparse.Namespace) -> None:
     require(arguments.seconds >= 20, "--seconds must be at least 20, or the tenant cannot reach its limits")
+    require(arguments.runs >= 1, "--runs must be at least 1")
     conditions = describe(arguments)
     systems: Systems = {system: [] for system in arguments.systems}
     failures: list[str] = []
