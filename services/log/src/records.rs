@@ -107,8 +107,8 @@ pub enum ReadError {
     /// The store refuses.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// A record is damaged.
-    #[error("the record {row} is damaged")]
+    /// A record is damaged, or has an unknown format.
+    #[error("the record {row} can't be read")]
     Record {
         /// Which one.
         row: String,
@@ -122,6 +122,17 @@ pub enum ReadError {
     /// An entry stands under another version's key.
     #[error("the entry of version {0} stands under another version")]
     Misplaced(Version),
+}
+
+impl ReadError {
+    /// Returns true if the data has passed its checksum, but is in a format that this release cannot read.
+    pub(crate) fn is_unknown_format(&self) -> bool {
+        match self {
+            ReadError::Record { source, .. } => matches!(source, RecordError::Format { .. }),
+            ReadError::Config(_) => true,
+            ReadError::Store(_) | ReadError::Misplaced(_) => false,
+        }
+    }
 }
 
 fn entry_key(version: Version) -> Bytes {

@@ -9,7 +9,6 @@ use futures::FutureExt as _;
 use plinth_api::log::{DAMAGED, Kept};
 use plinth_service::{Context, DirectoryError, Exit, StoreAnnouncement};
 use plinth_store::{Disk, OpenedJournal, Store, StoreError};
-use plinth_system_config::{DecodeError, EnvelopeError};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -17,7 +16,7 @@ use crate::config::Config;
 use crate::driver::{Command, Driver};
 use crate::faults;
 use crate::machine::Machine;
-use crate::records::{self, ENTRIES, META, ReadError};
+use crate::records::{self, ENTRIES, META};
 use crate::refusal::Refusal;
 
 const CHECK: &str = "store";
@@ -63,7 +62,7 @@ pub(crate) async fn run(
     let mut found = match meanwhile(reading, commands, &starting, None).await {
         Ok(found) => found,
         // A newer release has written this log, and can still use it, so nobody must be told to remove it.
-        Err(error @ ReadError::Config(DecodeError::Envelope(EnvelopeError::NewerLevel { .. }))) => {
+        Err(error) if error.is_unknown_format() => {
             let path = directory.path().display();
             return Exit::failure(format!("can't use {path}: {}", with_causes(&error)));
         }

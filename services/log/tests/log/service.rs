@@ -10,11 +10,11 @@ use plinth_api::log::{
     SharedPop, SharedPull,
 };
 use plinth_api::{Endpoint, ErrorCode, Nothing, Target};
-use plinth_log::records::{self, ENTRIES, META, Row};
+use plinth_log::records::{ENTRIES, META};
 use plinth_log::{Config, Limits};
 use plinth_runtime::{Runtime, Scope, ScopeGuard};
 use plinth_service::{Exit, Host, HostOptions, Manifest, Peers, Secrets, Sender, Transport};
-use plinth_store::{Disk, DiskDelays, Durability, SimulatedDisk};
+use plinth_store::{Batch, Disk, DiskDelays, Durability, SimulatedDisk, record};
 use plinth_system_config::{Envelope, FORMAT_LEVEL};
 use plinth_types::{ClusterId, Epoch, Pid, Tag, Version};
 use serde::Serialize;
@@ -435,22 +435,34 @@ async fn a_log_whose_configuration_cannot_be_read_is_locked_and_says_so() {
 
 #[tokio::test]
 async fn a_log_that_a_newer_release_has_written_exits_instead_of_counting_as_damaged() {
-    let disk = new_disk();
-    let log = start(&disk).await;
-    disk.process_crash();
-    drop(log);
-
     let config = Envelope::seal("plinth.recorded", FORMAT_LEVEL + 1, &recorded(1, 1)).unwrap();
-    let journal = disk.open_journal(&directory().join("journal"), &[ENTRIES, META]).await.unwrap();
-    let batch = records::batch(&[Row::Config(config)]).unwrap();
-    journal.store.write(batch, Durability::Synced).await.unwrap();
-    disk.process_crash();
-    drop(journal);
+    let newer_record = record::seal(200, &0_u8).unwrap();
+    let cases: [(_, &[u8], _, _); 4] = [
+        (META, b"config", config, "run a newer release"),
+        (META, b"state", newer_record.clone(), "its format is 200"),
+        (META, b"lock", newer_record.clone(), "its format is 200"),
+        (ENTRIES, &[0, 0, 0, 0, 0, 0, 0, 1], newer_record, "its format is 200"),
+    ];
+    for (table, key, value, reason) in cases {
+        let disk = new_disk();
+        let log = start(&disk).await;
+        disk.process_crash();
+        drop(log);
 
-    let log = spawn(&disk, Limits::default()).await;
-    let exit = tokio::time::timeout(PATIENCE, log.exit).await.expect("it exits").unwrap().unwrap();
-    assert!(exit.reason.contains("run a newer release"), "{}", exit.reason);
-    assert!(!exit.reason.contains("damaged"), "{}", exit.reason);
+        let path = directory().join("journal");
+        let journal = disk.open_journal(&path, &[ENTRIES, META]).await.unwrap();
+        let mut batch = Batch::new();
+        batch.put(table, key, value);
+        journal.store.write(batch, Durability::Synced).await.unwrap();
+        disk.process_crash();
+        drop(journal);
+
+        let log = spawn(&disk, Limits::default()).await;
+        let exit = tokio::time::timeout(PATIENCE, log.exit).await.expect("it exits");
+        let exit = exit.unwrap().unwrap();
+        assert!(exit.reason.contains(reason), "{}", exit.reason);
+        assert!(!exit.reason.contains("damaged"), "{}", exit.reason);
+    }
 }
 
 #[tokio::test]
