@@ -17,15 +17,18 @@ use super::results::Results;
 use crate::Bench;
 use crate::kubernetes::{Mix, POD_BYTES, Size, Window};
 use crate::status::{StatusClient, wait_for};
+use crate::table::median;
 
 /// Plinth's default history, which is twice the API server's default interval between compactions.
 const DEFAULT_RETENTION: Duration = Duration::from_secs(600);
 /// The small cluster gets the mix for this part of the large one's time.
 const SMALL_TIME_DIVISOR: u32 = 6;
-/// Plinth's disk grows until its garbage is half of the live values, which the mix needs hours for. So the filling leaves a
-/// little more than that. etcd reuses free pages at once, and needs no such start.
+/// Plinth begins to move values when its garbage is half of the live ones, which the mix needs over an hour for. So the
+/// filling leaves a little more than that. etcd reuses free pages at once, and needs no such start.
 const AGING_PERCENT: u64 = 60;
-/// The number of times that the disks are measured in each third of the mix.
+/// The undisturbed mix is measured in thirds, each of which is one sample of the manual's figures.
+const THIRDS: u32 = 3;
+/// The number of times that the disks are measured in each third.
 const DISK_SAMPLES: u32 = 20;
 /// The mix continues for this long after a repair, so that its window includes the node's return.
 const AFTER_REPAIR: Duration = Duration::from_secs(5);
@@ -38,12 +41,14 @@ pub(super) struct Figures {
     pod_bytes: usize,
     fixed_rate: u64,
     memory_mib: u64,
-    /// The undisturbed mix on each cluster.
-    small: Option<Window>,
-    large: Option<Window>,
+    /// The planned time of the undisturbed mix on the large cluster.
+    seconds: u64,
+    /// The thirds of the undisturbed mix on each cluster.
+    small: Vec<Window>,
+    large: Vec<Window>,
     fill_seconds: Option<f64>,
     /// An average node's disk in each third of the undisturbed mix on the large cluster.
-    disk_mib: Option<[f64; 3]>,
+    disk_mib: Vec<f64>,
     /// Plinth's recoveries in that time.
     recoveries: Option<usize>,
     steps: BTreeMap<Step, Outcome>,
@@ -109,12 +114,16 @@ impl Trial<'_> {
             pods: self.args.large_pods,
             pod_bytes: POD_BYTES,
             fixed_rate: extent.mix_rate,
+            seconds: self.args.large_seconds,
             ..Figures::default()
         };
 
         let (mix, _) = self.start(extent.mix_size).await?;
         let time = Duration::from_secs(self.args.large_seconds) / SMALL_TIME_DIVISOR;
-        self.figures.small = Some(self.undisturbed(&mix, sleep(time)).await?.0);
+        for _ in 0..THIRDS {
+            let (window, ()) = self.undisturbed(&mix, sleep(time / THIRDS)).await?;
+            self.figures.small.push(window);
+        }
         // The manual's count is that of the large cluster.
         self.figures.recoveries = None;
         Ok(())
@@ -128,15 +137,15 @@ impl Trial<'_> {
         self.figures.fill_seconds = Some(fill_seconds);
 
         let time = Duration::from_secs(self.args.large_seconds);
-        let (window, disks) = self.undisturbed(&mix, sample_disks(cluster, time)).await?;
-        self.figures.large = Some(window.clone());
-        let disks = disks?;
-        self.figures.disk_mib = Some(disks);
-        self.check_disks(&disks, &window);
-        if let Some(small) = self.figures.small.clone() {
-            self.compare("updates", window.update_p99_ms, small.update_p99_ms);
-            self.compare("events", window.event_p99_ms, small.event_p99_ms);
+        for _ in 0..THIRDS {
+            let disks = sample_disks(cluster, time / THIRDS);
+            let (window, disk_mib) = self.undisturbed(&mix, disks).await?;
+            self.figures.disk_mib.push(disk_mib?);
+            self.figures.large.push(window);
         }
+        self.check_disks();
+        self.compare("updates", |window| window.update_p99_ms);
+        self.compare("events", |window| window.event_p99_ms);
 
         // The real API server starts only now, because the small cluster did not share its processors with one.
         let mut api_server = None;
@@ -222,7 +231,7 @@ impl Trial<'_> {
         if self.cluster.server == Server::Plinth {
             let check =
                 repairs::check_stability(self.cluster, self.results, "the mix", since_unix_ms);
-            self.figures.recoveries = Some(check.await?);
+            *self.figures.recoveries.get_or_insert(0) += check.await?;
         }
         Ok((window, result))
     }
@@ -298,22 +307,29 @@ impl Trial<'_> {
     }
 
     /// Compares the last third of the mix with the second, because history grows during the first.
-    fn check_disks(&mut self, thirds_mib: &[f64; 3], window: &Window) {
-        let [first, second, last] = thirds_mib;
+    fn check_disks(&mut self) {
+        let (&[first, second, last], [.., window]) =
+            (self.figures.disk_mib.as_slice(), self.figures.large.as_slice())
+        else {
+            unreachable!("each third has been measured");
+        };
         // Beside gigabytes of objects, even a disk that reclaims nothing grows by only a few per cent. So the measure is
-        // the values that were written meanwhile, of which such a disk keeps about half after compression.
-        let written_mib = window.value_bytes as f64 / 3.0 / f64::from(1 << 20);
+        // the values that were written meanwhile, all of which such a disk keeps.
+        let written_mib = window.value_bytes as f64 / f64::from(1 << 20);
         self.results.check(
             "a node's disk in each third of the mix",
             format!(
-                "{first:.0}, {second:.0}, {last:.0} MiB; {written_mib:.0} MiB of values in each"
+                "{first:.0}, {second:.0}, {last:.0} MiB; {written_mib:.0} MiB of values in the last"
             ),
             "grows by at most a quarter of the values",
             last - second <= written_mib / 4.0,
         );
     }
 
-    fn compare(&mut self, name: &str, large_ms: Option<f64>, small_ms: Option<f64>) {
+    /// Compares the medians of a figure's samples on the two clusters.
+    fn compare(&mut self, name: &str, figure: fn(&Window) -> Option<f64>) {
+        let [large_ms, small_ms] = [&self.figures.large, &self.figures.small]
+            .map(|thirds| median(&thirds.iter().filter_map(figure).collect::<Vec<_>>()));
         let ratio = large_ms.zip(small_ms).map_or(f64::NAN, |(large, small)| large / small);
         let row = format!("p99 of {name}, large / small");
         self.results.check(&row, format!("{ratio:.2}"), "at most 2", ratio <= 2.0);
@@ -324,18 +340,16 @@ impl Trial<'_> {
     }
 }
 
-/// Returns the space that an average node takes in each third of a time. Compactions make single samples vary widely.
-async fn sample_disks(cluster: &Cluster, time: Duration) -> anyhow::Result<[f64; 3]> {
+/// Returns the mean space in MiB that an average node takes during a time. Compactions make single samples vary widely.
+async fn sample_disks(cluster: &Cluster, time: Duration) -> anyhow::Result<f64> {
     let mut next = Instant::now();
-    let mut thirds_mib = [0.0; 3];
-    for mean in &mut thirds_mib {
-        for _ in 0..DISK_SAMPLES {
-            next += time / 3 / DISK_SAMPLES;
-            sleep_until(next).await;
-            *mean += mean_disk_mib(cluster).await? as f64 / f64::from(DISK_SAMPLES);
-        }
+    let mut total_mib = 0;
+    for _ in 0..DISK_SAMPLES {
+        next += time / DISK_SAMPLES;
+        sleep_until(next).await;
+        total_mib += mean_disk_mib(cluster).await?;
     }
-    Ok(thirds_mib)
+    Ok(total_mib as f64 / f64::from(DISK_SAMPLES))
 }
 
 async fn mean_disk_mib(cluster: &Cluster) -> anyhow::Result<u64> {

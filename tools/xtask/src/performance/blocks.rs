@@ -20,7 +20,7 @@ pub(super) fn render(name: &str, results: &Results) -> anyhow::Result<String> {
         "rates-short" => return Ok(short_rates(results)),
         "kubernetes-summary" => return Ok(kubernetes::summary(&results.kubernetes)),
         "tenants-summary" => return Ok(tenants::summary(&results.tenants)),
-        "large-summary" => return kubernetes::large_summary(&results.large_plinth),
+        "large-summary" => return Ok(kubernetes::large_summary(&results.large_plinth)),
         "large-kubernetes" => return kubernetes::large(results),
 
         "rates-summary" => (rates_summary(results)?, &results.headline.run),

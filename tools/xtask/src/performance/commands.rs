@@ -42,10 +42,9 @@ fn part(name: &str, run: &Run, variables: &str) -> String {
 }
 
 fn large(system: &str, half: &Large) -> String {
-    let mut variables = format!("BENCH_SYSTEMS={system} BENCH_LARGE_PODS={}", half.pods);
-    variables += &format!(" BENCH_RATE={}", half.fixed_rate);
-    if let Some(window) = &half.large {
-        variables += &format!(" BENCH_LARGE_SECONDS={:.0}", window.seconds.floor());
-    }
-    format!("{variables} make test-large PHASES=kubernetes MEMORY_MIB={}", half.memory_mib)
+    let Large { pods, fixed_rate, seconds, memory_mib, .. } = half;
+    format!(
+        "BENCH_SYSTEMS={system} BENCH_LARGE_PODS={pods} BENCH_RATE={fixed_rate} BENCH_LARGE_SECONDS={seconds} \
+         make test-large PHASES=kubernetes MEMORY_MIB={memory_mib}"
+    )
 }

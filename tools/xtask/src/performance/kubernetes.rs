@@ -1,6 +1,6 @@
 //! The tables of Kubernetes' load: the comparison, and the large trial.
 
-use anyhow::{Context as _, ensure};
+use anyhow::ensure;
 
 use super::format::{
     ABSENT, executable, factor, mark, measured, medium, ratio, spread, table, whole,
@@ -52,15 +52,14 @@ pub(super) fn summary(part: &Kubernetes) -> String {
     )
 }
 
-pub(super) fn large_summary(half: &Large) -> anyhow::Result<String> {
-    let window = half.large.as_ref().context("Plinth's large trial did not reach its load")?;
-    Ok(format!(
+pub(super) fn large_summary(half: &Large) -> String {
+    format!(
         "Three nodes with {} MiB of memory each served that load on {} GB of pods for {} minutes, with {} failed calls.",
         whole(half.memory_mib),
         measured(gigabytes(half)),
-        measured(window.seconds / 60.0),
-        failures(window),
-    ))
+        measured(f64::from(half.seconds) / 60.0),
+        failures(&half.large),
+    )
 }
 
 fn gigabytes(half: &Large) -> f64 {
@@ -139,16 +138,17 @@ pub(super) fn large(results: &Results) -> anyhow::Result<String> {
 
     let halves = Halves([etcd, plinth]);
     let mut rows = vec![heading(&format!("{} pods", whole(plinth.small_pods)))];
-    rows.extend(halves.undisturbed(|half| half.small.as_ref()));
+    rows.extend(halves.undisturbed(|half| &half.small));
 
     let size = measured(gigabytes(plinth));
     rows.push(heading(&format!("{} pods, {size} GB", whole(plinth.pods))));
     rows.push(halves.row("creating them, s", |half| Some(duration(half.fill_seconds))));
-    rows.extend(halves.undisturbed(|half| half.large.as_ref()));
+    rows.extend(halves.undisturbed(|half| &half.large));
     rows.extend([
         halves.row("recoveries", |half| half.recoveries.map(whole)),
         halves.row("a node's disk in each third of that time, GiB", |half| {
-            Some(half.disk_mib?.map(|mib| format!("{:.1}", mib / 1024.0)).join(", "))
+            let thirds = half.disk_mib.iter().map(|mib| format!("{:.1}", mib / 1024.0));
+            Some(thirds.collect::<Vec<_>>().join(", "))
         }),
         halves.row("a node's peak memory without page cache, MiB", |half| {
             half.peak_memory_mib.map(measured)
@@ -159,7 +159,8 @@ pub(super) fn large(results: &Results) -> anyhow::Result<String> {
 
     Ok(format!(
         "{}\n\nEach node has {} MiB of memory, including its page cache, and the load is {} requests a second. \
-         A dash marks a step that does not apply, or was not reached.\n\
+         A dash marks a figure that does not apply, or could not be measured.\n\
+         A figure with parentheses is the median, the lowest and the highest of the three thirds of the time under the load.\n\
          Each column is one run: {} on {} with {}, and {} on {} with {}.",
         table(["figure", "etcd", "Plinth"], rows.into_iter().filter(has_figures)),
         whole(plinth.memory_mib),
@@ -182,15 +183,22 @@ impl Halves<'_> {
         [name.to_owned(), etcd, plinth]
     }
 
-    fn undisturbed(&self, window: fn(&Large) -> Option<&Window>) -> Vec<[String; 3]> {
+    fn undisturbed(&self, thirds: fn(&Large) -> &[Window]) -> Vec<[String; 3]> {
+        let sampled = |(name, figure): Cost| {
+            self.row(name, |half| {
+                // A third lacks a figure if a node died or every update failed. The others alone would hide that.
+                let is_complete = thirds(half).iter().all(|window| figure(window).is_some());
+                is_complete.then(|| Samples::of(thirds(half), figure).to_string())
+            })
+        };
         let mut rows = vec![
-            self.row("time under the load, s", |half| Some(measured(window(half)?.seconds))),
-            self.row("requests per second", |half| Some(measured(window(half)?.per_second))),
+            self.row("time under the load, s", |half| {
+                Some(measured(thirds(half).iter().map(|window| window.seconds).sum()))
+            }),
+            sampled(("requests per second", |window| Some(window.per_second))),
         ];
-        for (name, cost) in COSTS {
-            rows.push(self.row(name, |half| cost(window(half)?).map(measured)));
-        }
-        rows.push(self.row("failed calls", |half| window(half).map(failures)));
+        rows.extend(COSTS.map(sampled));
+        rows.push(self.row("failed calls", |half| Some(failures(thirds(half)))));
         rows
     }
 
@@ -208,7 +216,7 @@ impl Halves<'_> {
             self.row("time, s", |half| Some(duration(half.steps.get(key)?.seconds))),
             during("p99 of updates, ms", |window| window.update_p99_ms.map(measured)),
             during("longest pause of writes, ms", |window| Some(measured(window.longest_pause_ms))),
-            during("failed calls", |window| Some(failures(window))),
+            during("failed calls", |window| Some(failures(std::slice::from_ref(window)))),
             self.row("kube-apiserver serves afterwards", |half| {
                 let serves = half.steps.get(key)?.api_server_serves?;
                 Some(if serves { "yes" } else { "**no**" }.to_owned())
@@ -222,9 +230,9 @@ fn duration(seconds: Option<f64>) -> String {
 }
 
 /// Counts the failed requests and interrupted watches, and any missed events and wrong results.
-fn failures(window: &Window) -> String {
-    let failed = whole(window.errors.values().sum::<u32>());
-    match window.wrong.values().sum::<u32>() {
+fn failures(windows: &[Window]) -> String {
+    let failed = whole(windows.iter().flat_map(|window| window.errors.values()).sum::<u32>());
+    match windows.iter().flat_map(|window| window.wrong.values()).sum::<u32>() {
         0 => failed,
         wrong => format!("{failed}, and **{} missed events or wrong results**", whole(wrong)),
     }

@@ -57,6 +57,11 @@ impl Results {
         ensure!(results.patterns.is_complete, "the results lack some patterns; {REMEDY}");
         ensure!(results.imperfect.has_default_lengths, "the faults were cut short; {REMEDY}");
         ensure!(results.tenants.is_complete(), "the tenants' trial did not finish; {REMEDY}");
+        // etcd's published half has one sample, as the manual says.
+        let has_samples = [(&results.large_etcd, 1), (&results.large_plinth, MIN_RUNS as usize)]
+            .iter()
+            .all(|(half, least)| half.small.len().min(half.large.len()) >= *least);
+        ensure!(has_samples, "the large trial ended during its load; run `make test-large` again");
         let has_ratios = results.headline.iter().all(|load| !load.ratio().is_nan());
         ensure!(has_ratios, "the part headline lacks etcd, or a process per service; {REMEDY}");
         Ok(results)
@@ -268,11 +273,14 @@ pub(super) struct Large {
     pub(super) pod_bytes: u32,
     pub(super) fixed_rate: u32,
     pub(super) memory_mib: u32,
-    pub(super) small: Option<Window>,
-    pub(super) large: Option<Window>,
+    /// The planned time of the undisturbed load on the large cluster.
+    pub(super) seconds: u32,
+    /// The thirds of the undisturbed load on each cluster.
+    pub(super) small: Vec<Window>,
+    pub(super) large: Vec<Window>,
     pub(super) fill_seconds: Option<f64>,
-    /// A node's disk in each third of the window `large`.
-    pub(super) disk_mib: Option<[f64; 3]>,
+    /// A node's disk in each window of `large`.
+    pub(super) disk_mib: Vec<f64>,
     pub(super) recoveries: Option<u32>,
     pub(super) steps: BTreeMap<String, LargeStep>,
     pub(super) peak_memory_mib: Option<f64>,

@@ -45,10 +45,11 @@ fn kubernetes() -> Value {
 
 /// Returns a made-up large trial, in which etcd's defragmentation fails.
 fn large() -> Value {
+    let [small, large] = [[1, 1, 1], [4, 2, 3]].map(|it| it.map(|scale| window(scale, false)));
     let half = |steps: Value| {
         json!({
             "small_pods": 10, "pods": 2_000, "pod_bytes": 1_000_000, "fixed_rate": 10, "memory_mib": 64,
-            "small": window(1, false), "large": window(2, false), "fill_seconds": 9, "disk_mib": [1024, 2048, 2150],
+            "seconds": 180, "small": small, "large": large, "fill_seconds": 9, "disk_mib": [1024, 2048, 2150],
             "peak_memory_mib": 33, "oom_kills": 0, "steps": steps,
         })
     };
@@ -162,6 +163,10 @@ fn blocks_and_charts_show_wins_losses_and_invalid_figures() {
             "| a full list, ms | 50 † | 25 † | 0.5 |\n| *The fixed rate* |  |  |  |\n| CPU",
         ),
         ("large-kubernetes", "| *2,000 pods, 2.0 GB* |  |  |\n| creating them, s | 9.0 | 9.0 |"),
+        (
+            "large-kubernetes",
+            "| 180 | 180 |\n| requests per second | 300 (200–400) | 300 (200–400) |",
+        ),
         ("large-kubernetes", "GiB | 1.0, 2.0, 2.1 | 1.0, 2.0, 2.1 |"),
         ("large-kubernetes", "| time, s | **did not complete** | – |\n| *A node is killed"),
         (
@@ -181,7 +186,7 @@ fn blocks_and_charts_show_wins_losses_and_invalid_figures() {
         ("imperfect", "broke the ledger in the row kill-director"),
         ("failures", "| Plinth: log | 22 (21–99) | 3 |"),
         ("kubernetes-summary", "serves 2.0 times etcd's rate, with 2.0 times its CPU time"),
-        ("large-summary", "on 2.0 GB of pods for 1.0 minutes, with 8 failed calls."),
+        ("large-summary", "on 2.0 GB of pods for 3.0 minutes, with 24 failed calls."),
         ("idle", "| etcd | 1.0 | 2.0 |"),
         ("imperfect", "Measured on 1970-01-01 with disks in memory"),
         ("commands", "=headline BENCH_RUNS=3 BENCH_KEYS=1234567 BENCH_SECONDS=1 make bench\n"),
@@ -227,9 +232,19 @@ fn each_part_comes_from_the_last_file_that_has_it() {
         assert!(block.contains(expected), "{name}: {block}");
     }
 
+    files.get_mut("2").expect("the file")["large"]["kubernetes"]["plinth"]["large"][1]["cpu_us"] =
+        Value::Null;
+    let results = Results::select(&files).expect("complete");
+    let block = blocks::render("large-kubernetes", &results).expect("a block");
+    assert!(block.contains("| CPU time per request, µs | 60 (40–80) | – |"), "{block}");
+
     files.get_mut("2").expect("the file")["large"]["kubernetes"]["plinth"]["pods"] = json!(1);
     let results = Results::select(&files).expect("complete");
     assert!(blocks::render("large-kubernetes", &results).is_err());
+
+    files.get_mut("2").expect("the file")["large"]["kubernetes"]["plinth"]["large"] =
+        json!([window(1, false)]);
+    assert!(Results::select(&files).is_err());
 }
 
 #[test]
