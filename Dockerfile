@@ -1,7 +1,7 @@
 # Two images come from this file: `final` compiles the executable, and `prebuilt` takes one that exists.
 # Docker's classic builder and BuildKit both work. See docs/operate/compose.md#the-image.
 ARG BASE=debian:trixie-slim
-ARG RUST_BASE=rust:1.95-slim-trixie
+ARG RUST_BASE=rust:1.100-slim-trixie
 
 FROM ${BASE} AS runtime
 # The certificates are for S3 and for identity providers' keys.

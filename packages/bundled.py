@@ -50,7 +50,7 @@ def lz4() -> Bundled:
 
 
 def mimalloc() -> Bundled:
-    crate, source = "libmimalloc-sys", "c_src/mimalloc/v3"
+    crate, source = "libmimalloc-sys", "mimalloc"
     number = int(find(r"define MI_MALLOC_VERSION (\d+)", read(crate, f"{source}/include/mimalloc.h")))
     version = f"{number // 10_000}.{number // 100 % 100}.{number % 100}"
     return Bundled("mimalloc", version, "MIT", "microsoft/mimalloc@v", (read(crate, f"{source}/LICENSE"),))

@@ -25,5 +25,5 @@ jobs:
       - name: Run .ci/run on Debian
         run: >
           docker run --rm --init --privileged --volume "$PWD:/plinth" --workdir /plinth
-          --env CI_RUN_NUMBER="$GITHUB_RUN_NUMBER" rust:1.95-bookworm
+          --env CI_RUN_NUMBER="$GITHUB_RUN_NUMBER" rust:1.100-bookworm
           sh -c 'git config --global --add safe.directory /plinth && rustup component add clippy rustfmt && .ci/run'

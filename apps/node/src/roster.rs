@@ -67,7 +67,6 @@ pub fn default_statics(
 }
 
 /// Runs a service other than a foreman until it ends.
-#[must_use]
 pub fn run(world: World, launch: Launch) -> BoxFuture<'static, Exit> {
     async move {
         match bind(&world, &launch).await {
@@ -79,7 +78,6 @@ pub fn run(world: World, launch: Launch) -> BoxFuture<'static, Exit> {
 }
 
 /// Runs a foreman until it ends.
-#[must_use]
 pub fn run_foreman(
     world: World,
     launch: Launch,
@@ -213,7 +211,6 @@ fn warn_of_plaintext(bind: &str) {
 }
 
 /// Runs a foreman on a socket that is bound already, until it ends.
-#[must_use]
 pub fn serve_foreman(
     world: World,
     launch: Launch,

@@ -36,7 +36,6 @@ use operator::{
 pub use launch::process::MakeDisk;
 
 /// Reads the command line and does what it says.
-#[must_use]
 pub fn main(disk: MakeDisk) -> ExitCode {
     let command = cli::parse().command;
     // The command that runs under a lock inherits the limit, and should get the one that its user has set.

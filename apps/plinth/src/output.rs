@@ -51,7 +51,7 @@ pub(crate) fn say(text: &dyn std::fmt::Display) {
         && error.kind() != std::io::ErrorKind::BrokenPipe
         && !OUTPUT_FAILED.swap(true, Ordering::Relaxed)
     {
-        fail(FAILURE, &format!("can't write to standard output: {error}"));
+        let _ = fail(FAILURE, &format!("can't write to standard output: {error}"));
     }
 }
 
@@ -116,7 +116,7 @@ pub(crate) fn redraw(line: &str) {
 pub(crate) fn columns<const N: usize>(rows: impl IntoIterator<Item = [String; N]>) -> String {
     let mut table = Table::new();
     let arrangement = arrangement_for(table.width());
-    table.load_preset(presets::NOTHING).set_content_arrangement(arrangement);
+    table.load_style(presets::NOTHING).set_content_arrangement(arrangement);
     table.add_rows(
         rows.into_iter().map(|row| row.map(|cell| escape_controls(&cell, &[]).into_owned())),
     );
@@ -147,7 +147,7 @@ mod tests {
     fn a_terminal_of_width_zero_wraps_nothing() {
         let lines = |width: u16| {
             let mut table = Table::new();
-            table.load_preset(presets::NOTHING).set_width(width);
+            table.load_style(presets::NOTHING).set_width(width);
             table.set_content_arrangement(arrangement_for(Some(width)));
             table.add_row(["node", "coordinator-1, director-1, sequencer-1"]);
             table.trim_fmt().lines().count()

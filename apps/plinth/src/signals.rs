@@ -49,7 +49,7 @@ pub(crate) fn on_interrupt(clean_up: impl FnOnce() -> String + Send + 'static) {
             // Keep the lock, or the main thread could draw over the message.
             let _stderr = io::stderr().lock();
             redraw("");
-            fail(FAILURE, &message);
+            let _ = fail(FAILURE, &message);
             std::process::exit(FAILURE.into());
         }
     });

@@ -57,8 +57,8 @@ struct LinkCodec<Req, Resp> {
 impl<Req: Serialize, Resp: DeserializeOwned> LinkCodec<Req, Resp> {
     const fn new() -> Self {
         LinkCodec {
-            encode: |request| encode_linked(request).map_err(|error| error.to_string()),
-            decode: |answer| postcard::from_bytes(answer).map_err(|error| error.to_string()),
+            encode: encode_linked,
+            decode: |answer| postcard::from_bytes(answer).map_err(|error| format!("{error:?}")),
         }
     }
 }
@@ -67,12 +67,11 @@ impl<Req: Serialize, Resp: DeserializeOwned> LinkCodec<Req, Resp> {
 ///
 /// # Errors
 /// The type has a form that postcard cannot express, which is a bug.
-pub fn encode_linked<T: Serialize>(message: &T) -> Result<Vec<u8>, postcard::Error> {
+pub fn encode_linked<T: Serialize>(message: &T) -> Result<Vec<u8>, String> {
     // Measure first. A buffer that grows would copy large values again each time it doubles.
-    let bytes = postcard::serialize_with_flavor(message, postcard::ser_flavors::Size::default())?;
-
-    // `to_extend` would copy a value one byte at a time.
-    postcard::to_io(message, Vec::with_capacity(bytes))
+    postcard::serialized_size(message)
+        .and_then(|bytes| postcard::serialize_with_flavor(message, Vec::with_capacity(bytes)))
+        .map_err(|error| error.to_string())
 }
 
 impl<Req, Resp> Endpoint<Req, Resp> {

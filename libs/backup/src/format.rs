@@ -283,7 +283,7 @@ mod tests {
             (leased, 2, b"\x01k\x01\x09\x03\x01v\x01\x07\x02\x01\x05"),
         ] {
             let entry = Entry { key: "k".into(), version: row.changed, action: Action::set(row) };
-            assert_eq!(postcard::to_stdvec(&entry).unwrap(), bytes);
+            assert_eq!(postcard::to_vec(&entry).unwrap(), bytes);
             assert_eq!(format_of(&[entry]), format);
         }
     }

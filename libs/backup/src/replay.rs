@@ -115,7 +115,6 @@ impl<'a> Replay<'a> {
     }
 
     /// Returns the objects from a position on. The restore is complete only if the stream ends without an error.
-    #[must_use]
     pub fn steps(&self, from: usize) -> BoxStream<'_, Result<Step, Error>> {
         // One more object is read, so that the first one can be checked against it.
         let first = from.min(self.objects.len()).saturating_sub(1).max(self.first);

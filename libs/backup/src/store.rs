@@ -125,7 +125,7 @@ impl Store {
         let seal = move || {
             envelope::seal(
                 &name,
-                (content.format(), &postcard::to_stdvec(&content).ok()?),
+                (content.format(), &postcard::to_vec(&content).ok()?),
                 key.as_ref(),
                 salt.to_be_bytes(),
             )

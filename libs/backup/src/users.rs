@@ -46,7 +46,7 @@ pub(crate) async fn write_notice(store: &Store, config: &Config) -> Result<(), E
     let name = format!("{folder}{:020}-{:020}", epoch.0, config_version.0);
     let (unix_ms, salt) = (store.runtime.unix_ms(), store.runtime.random_u128().to_be_bytes());
     let sealed = (encode_stored(config).ok())
-        .and_then(|stored| postcard::to_stdvec(&(unix_ms, stored)).ok())
+        .and_then(|stored| postcard::to_vec(&(unix_ms, stored)).ok())
         .and_then(|content| envelope::seal(&name, (1, &content), store.key.as_ref(), salt))
         .ok_or_else(|| Error::Refused(format!("cannot encode {name}")))?;
     store.bucket.create(name.clone(), sealed).await?;

@@ -7,7 +7,7 @@ use std::io::{Read as _, Write as _};
 use plinth_api::leases::Ttl;
 use plinth_dump::{Compressor, Omissions, ReadError, Reader, Record, Writer};
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
 const ETCD: &str = r#"{"header":{"cluster_id":14841639068965178418,"revision":4},"kvs":[{"key":"YQ==","mod_revision":2,"value":"/wA="},{"key":"Yg==","lease":7587848875536301061}],"more":true,"count":9}

@@ -5,7 +5,7 @@ use std::io::{self, Write as _};
 
 use plinth_etcd::{KeyValue, RolePermission, UserAddOptions};
 use prost::Message as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use sha2::{Digest as _, Sha256};
 

@@ -83,9 +83,8 @@ pub(crate) fn from_pem(text: &str) -> Result<DecodingKey, KeyError> {
     let info = match block.tag() {
         "RSA PUBLIC KEY" => return pkcs1(der),
         "PUBLIC KEY" => SubjectPublicKeyInfoOwned::from_der(der),
-        "CERTIFICATE" => {
-            Certificate::from_der(der).map(|it| it.tbs_certificate.subject_public_key_info)
-        }
+        "CERTIFICATE" => Certificate::from_der(der)
+            .map(|it| it.tbs_certificate().subject_public_key_info().clone()),
         other => return Err(KeyError::Unsupported(other.to_owned())),
     };
     let info = info.map_err(malformed)?;

@@ -8,7 +8,7 @@ use std::time::SystemTime;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use rand::RngCore as _;
+use rand::Rng as _;
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::{

@@ -5,7 +5,7 @@ use std::sync::{Mutex, PoisonError};
 
 use plinth_runtime::Random;
 use rand_chacha::ChaCha12Rng;
-use rand_chacha::rand_core::{RngCore as _, SeedableRng as _};
+use rand_chacha::rand_core::{Rng as _, SeedableRng as _};
 
 use crate::trace::Trace;
 

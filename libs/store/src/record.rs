@@ -31,9 +31,8 @@ pub enum RecordError {
 /// # Errors
 /// [`RecordError::Body`] where the value can't be written.
 pub fn seal<T: Serialize>(format: u8, value: &T) -> Result<Bytes, RecordError> {
-    let body = |error: postcard::Error| RecordError::Body(error.to_string());
-    let mut bytes = vec![format, 0, 0, 0, 0];
-    bytes = postcard::to_io(value, bytes).map_err(body)?;
+    let mut bytes = postcard::serialize_with_flavor(value, vec![format, 0, 0, 0, 0])
+        .map_err(|error| RecordError::Body(error.to_string()))?;
     let checksum = checksum(format, &bytes[HEADER..]);
     bytes[1..HEADER].copy_from_slice(&checksum.to_le_bytes());
     Ok(bytes.into())
@@ -51,7 +50,7 @@ pub fn open<T: DeserializeOwned>(format: u8, bytes: &[u8]) -> Result<T, RecordEr
     match postcard::take_from_bytes(body) {
         Ok((value, [])) => Ok(value),
         Ok((_, rest)) => Err(RecordError::Body(format!("{} bytes are left over", rest.len()))),
-        Err(error) => Err(RecordError::Body(error.to_string())),
+        Err(error) => Err(RecordError::Body(format!("{error:?}"))),
     }
 }
 

@@ -45,21 +45,22 @@ impl CertificateInfo {
     }
 
     pub(crate) fn parse(der: &[u8]) -> Option<CertificateInfo> {
-        let fields = Certificate::from_der(der).ok()?.tbs_certificate;
+        let certificate = Certificate::from_der(der).ok()?;
+        let fields = certificate.tbs_certificate();
         let unix_ms = |time: Time| time.to_unix_duration().as_secs() * 1_000;
-        let names = fields.get::<SubjectAltName>().ok()?;
-        let constraints = fields.get::<BasicConstraints>().ok()?;
-        let usages = fields.get::<ExtendedKeyUsage>().ok()?;
+        let names = fields.get_extension::<SubjectAltName>().ok()?;
+        let constraints = fields.get_extension::<BasicConstraints>().ok()?;
+        let usages = fields.get_extension::<ExtendedKeyUsage>().ok()?;
         Some(CertificateInfo {
-            subject: fields.subject.to_string(),
-            issuer: fields.issuer.to_string(),
+            subject: fields.subject().to_string(),
+            issuer: fields.issuer().to_string(),
             names: names.iter().flat_map(|(_, names)| &names.0).filter_map(host).collect(),
-            not_before_unix_ms: unix_ms(fields.validity.not_before),
-            expires_unix_ms: unix_ms(fields.validity.not_after),
+            not_before_unix_ms: unix_ms(fields.validity().not_before),
+            expires_unix_ms: unix_ms(fields.validity().not_after),
             path_length: constraints.as_ref().and_then(|(_, it)| it.path_len_constraint),
             is_authority: constraints.is_some_and(|(_, constraints)| constraints.ca),
             is_for_servers: usages.is_none_or(|(_, usages)| usages.0.contains(&ID_KP_SERVER_AUTH)),
-            public_key: fields.subject_public_key_info.subject_public_key.raw_bytes().to_vec(),
+            public_key: fields.subject_public_key_info().subject_public_key.raw_bytes().to_vec(),
         })
     }
 }
@@ -67,9 +68,9 @@ impl CertificateInfo {
 /// Returns the last common name of a certificate's subject, as Go does. In a directory's `DC=corp, CN=Users, CN=app`, the
 /// earlier ones name containers.
 pub(crate) fn common_name(der: &[u8]) -> Option<String> {
-    let subject = Certificate::from_der(der).ok()?.tbs_certificate.subject;
-    let mut attributes = subject.0.iter().flat_map(|part| part.0.iter());
-    let name = &attributes.rfind(|attribute| attribute.oid == COMMON_NAME)?.value;
+    let certificate = Certificate::from_der(der).ok()?;
+    let attributes = certificate.tbs_certificate().subject().iter();
+    let name = &attributes.filter(|attribute| attribute.oid == COMMON_NAME).last()?.value;
 
     // Bytes that are read in the wrong encoding could be mistaken for another name.
     match name.tag() {

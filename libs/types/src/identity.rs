@@ -398,20 +398,32 @@ macro_rules! hex_id {
 
 hex_id!(
     /// One life of a process: random, so that a reused address or process id can't be mistaken.
-    Incarnation, u64, "16", "an incarnation (16 hexadecimal digits)"
+    Incarnation,
+    u64,
+    "16",
+    "an incarnation (16 hexadecimal digits)"
 );
 hex_id!(
     /// The cluster. Made once, and written into every durable directory of it.
-    ClusterId, u128, "32", "a cluster id (32 hexadecimal digits)"
+    ClusterId,
+    u128,
+    "32",
+    "a cluster id (32 hexadecimal digits)"
 );
 hex_id!(
     /// One founding of the coordinators' Raft group; a re-founded group has another one.
-    GroupId, u128, "32", "a group id (32 hexadecimal digits)"
+    GroupId,
+    u128,
+    "32",
+    "a group id (32 hexadecimal digits)"
 );
 hex_id!(
     /// A durable worker's directory, named at random when it is made. Another `StoreId` under the
     /// same [`ServiceRef`] is another, empty worker.
-    StoreId, u128, "32", "a store id (32 hexadecimal digits)"
+    StoreId,
+    u128,
+    "32",
+    "a store id (32 hexadecimal digits)"
 );
 
 /// A running process of a service. A Pid is valid only while its process lives, and is never stored in a configuration.

@@ -96,7 +96,6 @@ pub fn openapi() -> utoipa::openapi::OpenApi {
 }
 
 /// Serves until a peer of its epoch fails or it is asked to stop.
-#[must_use]
 pub fn serve(host: Host, config: Config) -> Serving {
     Box::pin(run(host, config))
 }

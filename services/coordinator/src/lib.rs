@@ -92,7 +92,6 @@ pub fn openapi() -> utoipa::openapi::OpenApi {
 }
 
 /// Runs a coordinator until it is asked to stop or something ends it.
-#[must_use]
 pub fn serve(host: Host, config: Config, disk: Arc<dyn Disk>) -> Serving {
     Box::pin(start(host, config, disk))
 }

@@ -113,7 +113,6 @@ pub fn openapi() -> utoipa::openapi::OpenApi {
 }
 
 /// Stands by, and then serves one epoch. The exit says why it ended.
-#[must_use]
 pub fn serve(host: Host, config: Config) -> Serving {
     Box::pin(run(host, config))
 }

@@ -74,7 +74,6 @@ pub struct Config {
 }
 
 /// Waits until [`cluster_file_path`] exists, and then runs `node` to its end. `host` has the same port on every node.
-#[must_use]
 pub fn serve(host: Host, config: Config, disk: Arc<dyn Disk>, mut node: Serving) -> Serving {
     Box::pin(async move {
         let name = host.context().service().node.clone();

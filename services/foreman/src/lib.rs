@@ -47,7 +47,6 @@ pub use workers::ProcessId;
 use driver::Driver;
 
 /// Runs the foreman until a stop is asked for; then ends its workers and returns.
-#[must_use]
 pub fn serve(
     host: Host,
     config: Config,

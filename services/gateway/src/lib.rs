@@ -55,13 +55,11 @@ use plinth_client::Database;
 use plinth_service::{Exit, Host, Serving, SharedShell, announce};
 
 /// Serves until it is asked to stop.
-#[must_use]
 pub fn serve(host: Host, config: Config) -> Serving {
     serve_with_etcd(host, config, None)
 }
 
 /// Serves as [`serve`], and also etcd's API if a port is given.
-#[must_use]
 pub fn serve_with_etcd(host: Host, config: Config, etcd: Option<EtcdPort>) -> Serving {
     Box::pin(run(host, config, etcd))
 }

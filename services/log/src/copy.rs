@@ -82,6 +82,7 @@ impl Copier {
     ///
     /// # Errors
     /// A source does not answer, or lacks what it should have.
+    #[expect(clippy::result_large_err, reason = "cheap beside the wait for a peer or a disk")]
     pub(crate) async fn start(
         context: Context,
         limits: Limits,
@@ -131,6 +132,7 @@ impl Copier {
     ///
     /// # Errors
     /// As [`Copier::start`].
+    #[expect(clippy::result_large_err, reason = "cheap beside the wait for a peer or a disk")]
     pub(crate) async fn step(mut self: Box<Self>) -> Result<Progress, Problem> {
         let (epoch, end) = (self.generation.epoch, self.end);
         let mut bytes = 0;
@@ -209,6 +211,7 @@ impl Copier {
 }
 
 /// Asks a source, and again as long as it may only be late.
+#[expect(clippy::result_large_err, reason = "cheap beside the wait for a peer or a disk")]
 async fn ask<Req: Serialize, Resp: DeserializeOwned>(
     context: &Context,
     source: &Pid,

@@ -317,6 +317,7 @@ impl Driver {
     }
 
     /// Returns a future that fails with `result`, or succeeds once everything queued so far is durable.
+    #[expect(clippy::result_large_err, reason = "cheap beside the wait for a peer or a disk")]
     fn when_durable(
         &mut self,
         result: Result<(), Refusal>,

@@ -15,6 +15,7 @@ const PEER_LIMIT: Duration = Duration::from_millis(500);
 const CALLS: usize = 64;
 
 /// Calls the peers, and measures how long `synced` takes.
+#[expect(clippy::result_large_err, reason = "cheap beside the wait for a peer or a disk")]
 pub(crate) async fn probe(
     context: Context,
     request: ProbeRequest,

@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 
 /// A key in the map of points. Most keys fit into the map's nodes, so a search does not miss the processor's cache for
 /// each comparison.
-type Point = SmallVec<[u8; 64]>;
+type Point = SmallVec<u8, 64>;
 
 /// Boundaries that an insertion looks at, to see whether they can go. Two are made at most, so
 /// three keep the sweep ahead of the growth.
@@ -105,7 +105,7 @@ impl ConflictSet {
     /// Notes that `range` was written at `version`, which must not be below an earlier one.
     pub fn insert(&mut self, range: &KeyRange, version: Version) {
         if let Some(key) = range.as_single() {
-            self.points.insert(Point::from_slice(key.as_bytes()), version);
+            self.points.insert(Point::from(key.as_bytes()), version);
         } else if !range.is_empty() {
             self.insert_range(range, version);
         }

@@ -33,7 +33,6 @@ pub fn openapi() -> utoipa::openapi::OpenApi {
 }
 
 /// Serves until it is asked to stop.
-#[must_use]
 pub fn serve(host: Host, config: Config) -> Serving {
     Box::pin(run(host, config))
 }

@@ -126,7 +126,6 @@ pub fn openapi() -> utoipa::openapi::OpenApi {
 }
 
 /// Serves until it is asked to stop, or until its disk fails.
-#[must_use]
 pub fn serve(host: Host, config: Config, disk: Arc<dyn Disk>) -> Serving {
     Box::pin(start(host, config, disk))
 }

@@ -35,7 +35,7 @@ impl Alone {
         let (homes, noted) = (directory.path().to_owned(), Arc::clone(&ends));
         let url = format!("http://{address}");
         drop(scope.spawn("service", async move {
-            for life in 0_u32.. {
+            for life in 0..u32::MAX {
                 let home = homes.join(life.to_string());
                 let made = std::fs::create_dir(&home);
                 made.unwrap_or_else(|error| panic!("{}: {error}", home.display()));

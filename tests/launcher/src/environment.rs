@@ -39,7 +39,8 @@ pub fn rounds() -> anyhow::Result<u32> {
 /// It is not there.
 pub fn executable() -> anyhow::Result<PathBuf> {
     let own = std::env::current_exe()?;
-    let above = own.ancestors().skip(1).take(2).map(|directory| directory.join("plinth"));
+    // Cargo puts a test into `build/PACKAGE/HASH/out` of the profile's directory.
+    let above = own.ancestors().skip(1).take(5).map(|directory| directory.join("plinth"));
     let mut found = above.filter(|path| path.is_file());
     found.next().with_context(|| {
         format!(

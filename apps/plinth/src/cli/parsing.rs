@@ -96,7 +96,7 @@ fn exit(mut error: clap::Error, words: &[OsString]) -> ! {
         let mut lines = vec![error.to_string().trim_start_matches("error: ").trim_end().to_owned()];
         lines.extend(hints);
         set_json_errors(true);
-        fail(USAGE, &lines.join("\n"));
+        let _ = fail(USAGE, &lines.join("\n"));
     } else {
         // There is nowhere to report a failure to print.
         let _ = error.print();

@@ -93,7 +93,7 @@ fn run(args: &LockArgs) -> Result<u8, Stop> {
         Err(reason) => {
             // The message comes second, because writing to a pipe may block.
             tree.stop(grace);
-            fail(LOST, &format!("lost the lock {shown} and stopped the command: {reason}"));
+            let _ = fail(LOST, &format!("lost the lock {shown} and stopped the command: {reason}"));
             lease::discard(ask, holder.lease.lease);
             return Ok(LOST);
         }
@@ -101,7 +101,7 @@ fn run(args: &LockArgs) -> Result<u8, Stop> {
     match holder.release() {
         Ok(()) => {}
         Err(refused) if refused.is(ErrorCode::CheckFailed) => {
-            fail(
+            let _ = fail(
                 LOST,
                 &format!("lost the lock {shown}: {KEY_CHANGED}; the command exited with {status}"),
             );

@@ -14,7 +14,7 @@ use clap::Parser as _;
 use plinth_client::{Database, Key, Transaction, Value};
 use plinth_examples::{Args, Crew, Failed, PATIENCE, Stop, below, list, parse};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 const ACCOUNTS: i64 = 8;
 const DEPOSIT: i64 = 100;

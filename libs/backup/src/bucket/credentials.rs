@@ -34,7 +34,8 @@ pub(super) fn s3(location: &Location) -> Result<AmazonS3Builder, String> {
 
 pub(super) fn google(location: &Location) -> Result<GoogleCloudStorageBuilder, String> {
     // Not `from_env`: it takes `SERVICE_ACCOUNT` for a path, and pods often have their account's name in that.
-    let builder = GoogleCloudStorageBuilder::new();
+    // Bulk deletions need Google's JSON API, which a compatible endpoint may lack. All else uses its XML API.
+    let builder = GoogleCloudStorageBuilder::new().with_disable_bulk_delete(true);
     if location.instance_credentials {
         return Ok(builder);
     }

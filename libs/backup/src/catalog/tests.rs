@@ -72,7 +72,7 @@ impl Aged {
             let runs = vec![Run { id: 7, pages: PAGES }];
             let manifest =
                 Manifest { from: Version(from), point: point(from + 500), runs, rows: 1 };
-            return postcard::to_stdvec(&manifest).ok();
+            return postcard::to_vec(&manifest).ok();
         }
         let snapshot = (number - 1) / self.period * self.period;
         let segment = Segment {
@@ -88,7 +88,7 @@ impl Aged {
             config: None,
             changes: Vec::new(),
         };
-        postcard::to_stdvec(&segment).ok()
+        postcard::to_vec(&segment).ok()
     }
 }
 

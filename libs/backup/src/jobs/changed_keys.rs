@@ -50,7 +50,7 @@ pub(super) struct ChangedKeys {
 impl ChangedKeys {
     pub(super) fn encode(&self) -> Value {
         // Every collection has a known length, so this cannot fail.
-        postcard::to_stdvec(self).unwrap_or_default().into()
+        postcard::to_vec(self).unwrap_or_default().into()
     }
 
     fn decode(value: &Value) -> Option<ChangedKeys> {

@@ -102,7 +102,7 @@ fn decide(
 
 fn encode(value: &impl serde::Serialize) -> Value {
     // Marks consist of numbers, so this cannot fail.
-    postcard::to_stdvec(value).unwrap_or_default().into()
+    postcard::to_vec(value).unwrap_or_default().into()
 }
 
 /// Returns `first` and the marks after it up to a version: the stored ones, and then this gateway's own.

@@ -283,7 +283,7 @@ async fn a_watch_reads_its_key_although_epochs_change_more_often_than_it_checks(
     let (key, seen) = (Key::from("k"), Read { version: Version(7), value: None });
     let watch = world.database.watch(&key, &seen, Duration::from_secs(30));
     let recoveries = async {
-        for epoch in 6.. {
+        for epoch in 6..u64::MAX {
             tokio::time::sleep(Duration::from_millis(500)).await;
             world.appoint(Epoch(epoch), 0);
         }

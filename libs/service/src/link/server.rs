@@ -84,7 +84,7 @@ impl<S: Clone + Send + Sync + 'static> LinkRoutes<S> {
             let handler = handler.clone();
             async move {
                 let request = postcard::from_bytes(&request).map_err(|error| {
-                    let detail = format!("the request is not of this operation: {error}");
+                    let detail = format!("the request is not of this operation: {error:?}");
                     Failure::new(ErrorCode::InvalidRequest, detail)
                 })?;
                 let Json(answer) = handler(state, request).await?;

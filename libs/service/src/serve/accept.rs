@@ -65,7 +65,6 @@ impl PortServer {
     }
 
     /// Returns a function that reports how many connections count against the port's limit.
-    #[must_use]
     pub fn connection_counter(&self) -> Box<dyn Fn() -> usize + Send + Sync> {
         let connections = self.connections.clone();
         Box::new(move || connections.count())

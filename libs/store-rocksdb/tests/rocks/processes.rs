@@ -71,7 +71,7 @@ async fn child() {
     let directory = Path::new(&directory);
     let _lock = disk.lock(directory).expect("the lock is free");
     let store = open(&disk, &directory.join("store")).await;
-    for number in 0_u32.. {
+    for number in 0..u32::MAX {
         let mut batch = Batch::new();
         batch.put("t", number.to_be_bytes().to_vec(), "");
         let durability =

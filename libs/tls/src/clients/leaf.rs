@@ -8,9 +8,13 @@ use rustls::pki_types::{
     AlgorithmIdentifier, CertificateDer, InvalidSignature, SignatureVerificationAlgorithm,
 };
 use x509_cert::der::oid::db::rfc5280::ID_CE_BASIC_CONSTRAINTS;
-use x509_cert::der::{AnyRef, Decode as _, Encode as _};
+use x509_cert::der::{Any, Decode as _, Encode as _, Tag, TagNumber, Tagged as _};
 use x509_cert::ext::pkix::BasicConstraints;
 use x509_cert::{Certificate, Version};
+
+/// The tags of two optional fields of a certificate's body, from RFC 5280, section 4.1.
+const VERSION: Tag = Tag::ContextSpecific { constructed: true, number: TagNumber(0) };
+const EXTENSIONS: Tag = Tag::ContextSpecific { constructed: true, number: TagNumber(3) };
 
 /// The copy of a certificate that webpki gets.
 #[derive(Debug)]
@@ -25,26 +29,31 @@ pub(super) struct LeafCopy {
 impl LeafCopy {
     /// Returns `None` for a certificate that webpki should judge as it is.
     pub(super) fn of(original: &[u8]) -> Option<LeafCopy> {
-        let mut copy = Certificate::from_der(original).ok()?;
-        let body = &mut copy.tbs_certificate;
-        let constraints = body.get::<BasicConstraints>().ok()?;
+        let certificate = Certificate::from_der(original).ok()?;
+        let body = certificate.tbs_certificate();
+        let constraints = body.get_extension::<BasicConstraints>().ok()?;
         let is_authority = constraints.is_some_and(|(_, constraints)| constraints.ca);
-        if body.version == Version::V3 && !is_authority {
+        if body.version() == Version::V3 && !is_authority {
             return None;
         }
 
-        body.version = Version::V3;
-        let mut extensions = body.extensions.take().unwrap_or_default();
+        let mut extensions = body.extensions().cloned().unwrap_or_default();
         extensions.retain(|extension| extension.extn_id != ID_CE_BASIC_CONSTRAINTS);
-        if !extensions.is_empty() {
-            body.extensions = Some(extensions);
-        }
 
-        Some(LeafCopy {
-            copied_body: body.to_der().ok()?,
-            signed_body: Vec::<AnyRef<'_>>::from_der(original).ok()?.first()?.to_der().ok()?,
-            der: copy.to_der().ok()?.into(),
-        })
+        // A parsed certificate cannot be changed, so the copy is assembled from the original's encoded fields.
+        let mut parts = Vec::<Any>::from_der(original).ok()?;
+        let part = parts.first_mut()?;
+        let signed_body = part.to_der().ok()?;
+        let mut fields: Vec<Any> = part.decode_as().ok()?;
+        fields.retain(|field| ![VERSION, EXTENSIONS].contains(&field.tag()));
+        fields.insert(0, Any::new(VERSION, Version::V3.to_der().ok()?).ok()?);
+        if !extensions.is_empty() {
+            fields.push(Any::new(EXTENSIONS, extensions.to_der().ok()?).ok()?);
+        }
+        *part = Any::encode_from(&fields).ok()?;
+
+        let copied_body = part.to_der().ok()?;
+        Some(LeafCopy { der: parts.to_der().ok()?.into(), copied_body, signed_body })
     }
 }
 

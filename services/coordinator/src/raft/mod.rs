@@ -1,5 +1,7 @@
 //! Raft: openraft on our store, our network, our clock, tasks and randomness.
 
+#![expect(clippy::result_large_err, reason = "openraft defines the errors")]
+
 mod call_back;
 mod config;
 mod election;

@@ -37,7 +37,7 @@ pub(crate) fn report_findings(observer: &Arc<Observer>) {
         let mut backlog = Backlog::default();
         let mut outages = Vec::new();
         let mut refresh = RefreshSchedule::default();
-        for round in 0.. {
+        for round in 0..usize::MAX {
             sleep(PERIOD).await;
             let seen = observer.observe_passively().await;
             for report in seen.nodes.iter().flat_map(|it| &it.nodes) {

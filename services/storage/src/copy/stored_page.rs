@@ -101,7 +101,7 @@ impl StoredPage {
             return Err(RecordError::Format { found, known: FORMAT }.into());
         }
         let (header, rows): (PageHeader, BorrowedRows<'_>) =
-            postcard::from_bytes(body).map_err(|error| RecordError::Body(error.to_string()))?;
+            postcard::from_bytes(body).map_err(|error| RecordError::Body(format!("{error:?}")))?;
 
         let share = |(key, row)| (packed.slice_ref(key), packed.slice_ref(row));
         StoredPage::new(header, rows.into_iter().map(share).collect())

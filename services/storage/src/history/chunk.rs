@@ -154,8 +154,8 @@ fn owned(((value, changed, created, count, lease), omitted_bytes): LinkedRow<&[u
 }
 
 fn take<'a, T: Deserialize<'a>>(bytes: &mut &'a [u8]) -> Result<T, RecordError> {
-    let (value, rest) =
-        postcard::take_from_bytes(bytes).map_err(|error| RecordError::Body(error.to_string()))?;
+    let (value, rest) = postcard::take_from_bytes(bytes)
+        .map_err(|error| RecordError::Body(format!("{error:?}")))?;
     *bytes = rest;
     Ok(value)
 }

@@ -33,7 +33,7 @@ impl Table {
 
     fn line<T: Serialize + DeserializeOwned>(&mut self, name: &str, sample: &Value) {
         let message: T = serde_json::from_value(sample.clone()).expect(name);
-        let bytes = postcard::to_allocvec(&message).expect(name);
+        let bytes = postcard::to_vec(&message).expect(name);
         let decoded: T = postcard::from_bytes(&bytes).expect(name);
         assert_eq!(json!(decoded), *sample, "{name}: the sample must give every field");
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();

@@ -12,7 +12,7 @@ use etcd_client::{
 };
 use plinth_test_etcd::{Etcd, Plinth};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};
 
 use crate::Outcome;

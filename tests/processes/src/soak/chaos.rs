@@ -7,7 +7,7 @@ use anyhow::{Context as _, ensure};
 use plinth_api::coordinator::{ClusterHealth, ProcessRow};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rustix::process::Signal;
 
 use super::Shared;

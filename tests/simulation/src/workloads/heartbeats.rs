@@ -100,7 +100,7 @@ impl Heartbeats {
     }
 
     async fn write(&self) {
-        for number in 0_u64.. {
+        for number in 0..u64::MAX {
             let fate = self.scene.any_gateway().put(KEY, number.to_string()).await;
             if let Fate::Committed(version) = fate {
                 self.commits().push(Commit { version, acknowledged: self.scene.now() });

@@ -1,7 +1,5 @@
 //! The public API, tested through the gateways of a simulated cluster.
 
-#![expect(clippy::expect_used, reason = "a failed expectation fails the test")]
-
 mod accounts;
 mod activity;
 mod allocations;

@@ -61,7 +61,7 @@ async fn expect_health(client: &Client) {
 /// Writes with ten callers until it is dropped.
 async fn write(client: &Client) {
     let writer = async |writer| {
-        for number in 0.. {
+        for number in 0..u64::MAX {
             client.send(&format!("PUT /v1/keys/b/{writer}/{number} {}", "v".repeat(200))).await;
             sleep(Duration::from_millis(40)).await;
         }

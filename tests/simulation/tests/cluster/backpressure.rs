@@ -65,7 +65,7 @@ async fn director(gateway: &Gateway) -> Status {
 }
 
 async fn write(gateway: Gateway, committed: Arc<AtomicU64>, writer: usize) {
-    for number in 0.. {
+    for number in 0..u64::MAX {
         if let Fate::Committed(_) = gateway.put(&format!("{writer}/{number}"), vec![b'v'; 60]).await
         {
             committed.fetch_add(1, Ordering::Relaxed);

@@ -1,7 +1,5 @@
 //! Whole simulated clusters: random seeds and their controls, the control plane, moves and limits.
 
-#![expect(clippy::expect_used, reason = "a failed expectation fails the test")]
-
 mod absence;
 mod backpressure;
 mod bad_replicas;

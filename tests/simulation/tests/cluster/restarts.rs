@@ -84,7 +84,7 @@ fn start_writers(testbed: &mut Testbed) -> Latencies {
             let (node, latencies) = (node.clone(), Rc::clone(&latencies));
             async move {
                 let _guard = guard;
-                for count in 0u64.. {
+                for count in 0..u64::MAX {
                     let (began, key, value) = (Instant::now(), node.as_str(), count.to_string());
                     let is_ok = matches!(gateway.put(key, value.clone()).await, Fate::Committed(_))
                         && gateway.get(key).await.is_ok_and(|(_, read)| read == Some(value.into()));

@@ -86,7 +86,6 @@ fn start(args: &UpArgs) -> anyhow::Result<ExitCode> {
 }
 
 /// Stops the cluster of a directory.
-#[must_use]
 pub(crate) fn down(args: &DownArgs) -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,

@@ -6,6 +6,7 @@
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use plinth_types::{Key, KeyRange, Mutation};
+use postcard::{DecodeError, DeserializerError, UnexpectedEnd};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -22,7 +23,7 @@ pub(super) fn pack<T: Serialize>(
 ) -> Result<Vec<Mutation>, Error> {
     let bytes = items
         .into_iter()
-        .try_fold(Vec::new(), |bytes, item| postcard::to_io(&item, bytes))
+        .try_fold(Vec::new(), |bytes, item| postcard::serialize_with_flavor(&item, bytes))
         .map_err(|error| Error::Refused(format!("cannot encode the rows at {prefix}: {error}")))?;
     let row = |(bytes, number): (&[u8], u32)| Mutation::Set {
         key: [prefix.as_bytes(), &number.to_be_bytes()].concat().into(),
@@ -61,7 +62,7 @@ fn take_items<T: DeserializeOwned>(bytes: &mut Vec<u8>) -> Option<Vec<T>> {
                 items.push(item);
                 rest = after;
             }
-            Err(postcard::Error::DeserializeUnexpectedEnd) => break,
+            Err(DeserializerError::Decode(DecodeError::Pop(UnexpectedEnd))) => break,
             Err(_) => return None,
         }
     }

@@ -206,7 +206,7 @@ async fn history_that_expires_during_a_pass_is_no_damage() {
         storage.status_when(|status| status.tags[1].history > first).await;
     };
     let passes = async {
-        for pass in 1.. {
+        for pass in 1..u64::MAX {
             scrub(&storage, pass).await.unwrap();
         }
     };
