@@ -19,6 +19,7 @@ mod activity;
 mod connection;
 mod cork;
 mod port;
+mod preface;
 mod request_body;
 mod response_body;
 #[cfg(test)]

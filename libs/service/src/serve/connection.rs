@@ -149,7 +149,7 @@ impl<H: Handler> Protocols<H> {
     }
 
     /// Waits until a connection has been idle for one to two times [`IDLE_LIMIT`]. This includes the wait for the first
-    /// bytes, which hyper does not limit.
+    /// request of HTTP/2, which hyper does not limit.
     async fn until_idle(&self, activity: &Activity, protocol: &OnceLock<Version>) {
         loop {
             sleep(IDLE_LIMIT).await;

@@ -12,6 +12,7 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use super::preface::Preface;
 use super::write_timeout::WriteTimeout;
 
 /// The largest batch. Two HTTP/2 frames of the largest usual size fit.
@@ -25,6 +26,7 @@ pub(super) struct Cork(Arc<Mutex<Socket>>);
 
 struct Socket {
     stream: WriteTimeout,
+    preface: Preface,
     buffer: Vec<u8>,
     /// The bytes at the start of `buffer` that the stream has taken.
     sent: usize,
@@ -95,6 +97,7 @@ impl Cork {
     pub(super) fn new(stream: WriteTimeout) -> Cork {
         let socket = Socket {
             stream,
+            preface: Preface::Partial(0),
             buffer: Vec::new(),
             sent: 0,
             defers_flushes: false,
@@ -146,7 +149,8 @@ impl AsyncRead for Cork {
         task: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.lock().stream).poll_read(task, buffer)
+        let Socket { stream, preface, .. } = &mut *self.lock();
+        preface.poll_read(stream, task, buffer)
     }
 }
 

@@ -244,6 +244,22 @@ async fn slow_senders_lose_their_calls_and_connections() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_preface_of_http2_may_arrive_in_pieces() {
+    const SETTINGS: u8 = 4;
+    let gateway = Gateway::start("url").await;
+    for bytes in 1..=24 {
+        let mut stream = gateway.connect();
+        for piece in b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".chunks(bytes) {
+            stream.write_all(piece).await.unwrap();
+            sleep(Duration::from_millis(1)).await;
+        }
+        let mut frame_header = [0; 9];
+        stream.read_exact(&mut frame_header).await.unwrap();
+        assert_eq!(frame_header[3], SETTINGS, "pieces of {bytes} bytes");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_client_that_does_not_read_is_disconnected_and_frees_its_memory() {
     // One response takes more than half of the budget.
     let gateway = Gateway::start(&"u".repeat(300 << 10)).await;
