@@ -22,6 +22,7 @@
 //! |---|---|
 //! | [`adopt_orphans`] | A descendant whose parent exits remains a descendant in [`process_parents`]. |
 //! | [`die_with_parent`] | Survives `exec` of an unprivileged program, and works if the parent gets SIGKILL. Otherwise a command could outlive its `plinth lock`. |
+//! | [`allow_huge_pages`] | Survives `exec`. Does nothing on a system where the allocator cannot turn them off for a process. |
 //! | [`running_executable`] | Starts this same program, even if an upgrade has replaced its file. |
 //! | [`is_signal_ignored`] | Does not change how the signal is handled. |
 //! | [`anonymous_memory_kib`] | Excludes mapped files. Cheap enough for 20 calls a second. |
@@ -50,11 +51,11 @@ mod linux;
 
 #[cfg(target_os = "linux")]
 pub use linux::{
-    CpuQuota, MachineLock, ProcessHandle, SecretFile, adopt_orphans, anonymous_memory_kib,
-    cpu_quota, die_with_parent, drop_cached_pages, is_signal_ignored, machine_memory_bytes,
-    memory_limit_bytes, process_command_line, process_cpu_time, process_memory_kib,
-    process_parents, process_start_ticks, process_working_directory, read_ahead, read_cached,
-    reserve_space, running_executable, thread_cpu_waits,
+    CpuQuota, MachineLock, ProcessHandle, SecretFile, adopt_orphans, allow_huge_pages,
+    anonymous_memory_kib, cpu_quota, die_with_parent, drop_cached_pages, is_signal_ignored,
+    machine_memory_bytes, memory_limit_bytes, process_command_line, process_cpu_time,
+    process_memory_kib, process_parents, process_start_ticks, process_working_directory,
+    read_ahead, read_cached, reserve_space, running_executable, thread_cpu_waits,
 };
 
 #[cfg(not(target_os = "linux"))]

@@ -164,6 +164,14 @@ pub fn die_with_parent() -> io::Result<()> {
     Ok(set_parent_process_death_signal(Some(Signal::KILL))?)
 }
 
+/// Lets this process, and the programs that it runs, use transparent huge pages as the system's settings allow.
+///
+/// # Errors
+/// The system refuses the request.
+pub fn allow_huge_pages() -> io::Result<()> {
+    Ok(rustix::thread::disable_transparent_huge_pages(false)?)
+}
+
 /// Returns a path with which this process can start its own program, even if the file has been replaced.
 #[must_use]
 pub fn running_executable() -> PathBuf {

@@ -125,6 +125,8 @@ fn descendants(excluded: &[Pid]) -> Vec<Pid> {
 /// Asking for that signal between `fork` and `exec` would need unsafe code.
 pub(super) fn become_command(parent: i32, command: &[OsString]) -> ExitCode {
     let Some((program, arguments)) = command.split_first() else { return ExitCode::from(FAILURE) };
+    // The allocator has turned huge pages off, which the command would inherit. It can run without them, though.
+    let _ = plinth_os::allow_huge_pages();
     let error = match plinth_os::die_with_parent() {
         Err(error) => error,
         // The parent has died too early for the signal.
