@@ -1,7 +1,7 @@
 //! Returns the allocator's free memory to the system.
 //!
-//! mimalloc does that only while it allocates, and a second after the memory was freed. An idle process would thus keep it,
-//! and a storage under bulk writes would keep a second's worth of buffers: over 100 MiB. But purged pages must be faulted in
+//! mimalloc does that only while it allocates, and seconds after the memory was freed. An idle process would thus keep it,
+//! and a storage under bulk writes would keep over 100 MiB of buffers for each of them. But purged pages must be faulted in
 //! again, which costs a busy process up to a sixth of its time if it purges constantly. So this thread purges once a second,
 //! and in between only if the process is large for its node and has grown. A small process is purged less often.
 
@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-/// The time between regular purges. mimalloc keeps freed memory for as long by default.
+/// The time between regular purges.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// A process below this size has little to return.
 const SMALL_KIB: u64 = 32 << 10;
@@ -50,7 +50,8 @@ fn run() {
                 growing_for = GROWING_INTERVALS;
             }
             if has_grown || check == checks {
-                purge();
+                // Forced, because the timer of an unforced purge can be lost in a race with a free.
+                mimalloc::collect(true);
                 purged_kib = anonymous_kib();
             }
         }
@@ -60,14 +61,4 @@ fn run() {
 /// Returns the resident memory that no file backs, or 0 if the system does not report it.
 fn anonymous_kib() -> u64 {
     plinth_os::anonymous_memory_kib().unwrap_or(0)
-}
-
-fn purge() {
-    // mimalloc ignores a thread that has never allocated.
-    drop(std::hint::black_box(Box::new(0_u8)));
-    #[expect(unsafe_code, reason = "`mi_collect` has no preconditions, and no safe binding")]
-    unsafe {
-        // Forced, because the timer of an unforced purge can be lost in a race with a free.
-        libmimalloc_sys::mi_collect(true);
-    }
 }
