@@ -132,46 +132,47 @@ pub(crate) async fn hold_ballot(
         }
     };
 
+    // Those that did not respond are not asked again, or each round would wait for them. The others have a quorum.
+    let mut recipients = asked.clone();
+    for member in &founding.members {
+        recipients.entry(member.service.clone()).or_insert_with(|| member.address.clone());
+    }
+    recipients.retain(|service, _| promises.contains_key(service) || !asked.contains_key(service));
+
     // Accept: the founding is chosen once a quorum has it on disk.
     let request = AcceptRequest { ballot, founding: *founding };
-    let accepted = send_founding(founder, plan, &request, false).await;
+    let accepted = send_founding(founder, &recipients, &request, false).await;
     if !plan.has_quorum(|service| accepted.contains(service)) {
         return BallotOutcome::Failed { highest: ballot };
     }
 
     // Chosen: a member that misses this message learns the result from its peers.
     tracing::info!(group = %request.founding.group, source = request.founding.source, "founded");
-    send_founding(founder, plan, &request, true).await;
+    send_founding(founder, &recipients, &request, true).await;
     BallotOutcome::Chosen
 }
 
-/// Asks the participants and the founding's members to accept it, or to adopt it if it `is_chosen`. Returns those that
-/// did.
+/// Asks coordinators to accept a founding, or to adopt it if it `is_chosen`. Returns those that did.
 async fn send_founding(
     founder: &Arc<Founder>,
-    plan: &BallotPlan,
+    recipients: &BTreeMap<ServiceRef, String>,
     request: &AcceptRequest,
     is_chosen: bool,
 ) -> BTreeSet<ServiceRef> {
-    let mut asked = plan.participants();
-    for member in &request.founding.members {
-        asked.entry(member.service.clone()).or_insert_with(|| member.address.clone());
-    }
-
-    let responses = join_all(asked.into_iter().map(|(service, address)| async move {
-        if service == *founder.env().context.service() {
+    let responses = join_all(recipients.iter().map(|(service, address)| async move {
+        if service == founder.env().context.service() {
             let own = request.clone();
             let done =
                 if is_chosen { founder.choose(own).await } else { founder.accept(own).await };
             return done.unwrap_or(false).then_some(service);
         }
         let endpoint = if is_chosen { &CHOSEN } else { &ACCEPT };
-        let target = Target::address(&address);
+        let target = Target::address(address);
         let response =
             founder.env().context.peers().call(&target, endpoint, request, None, ASK_LIMIT).await;
         response.is_ok_and(|response| response.accepted).then_some(service)
     }));
-    responses.await.into_iter().flatten().collect()
+    responses.await.into_iter().flatten().cloned().collect()
 }
 
 #[cfg(test)]

@@ -1,3 +1,5 @@
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use plinth_api::coordinator::FoundingMember;
 use plinth_runtime::Runtime;
 use plinth_service::{Host, HostOptions, Json, Routes, Secrets};
@@ -23,9 +25,25 @@ async fn belongs(Json(request): Json<PromiseRequest>) -> Json<Promise> {
     })
 }
 
-async fn peer() -> (FoundingMember, impl Future<Output = ()>) {
+/// A coordinator that promises any ballot.
+#[utoipa::path(post, path = "/v1/ballots/promise", request_body = PromiseRequest, responses((status = 200, body = Promise)))]
+async fn grants(Json(request): Json<PromiseRequest>) -> Json<Promise> {
+    let (promised, void) = (request.ballot, BTreeSet::new());
+    Json(Promise { promised, granted: true, accepted: None, group: None, raft_id: 2, void })
+}
+
+/// The number of foundings that [`refuses`] has received.
+static OFFERED: AtomicUsize = AtomicUsize::new(0);
+
+#[utoipa::path(post, path = "/v1/ballots/accept", request_body = AcceptRequest, responses((status = 200, body = bool)))]
+async fn refuses(Json(_request): Json<AcceptRequest>) -> Json<bool> {
+    OFFERED.fetch_add(1, Ordering::Relaxed);
+    Json(false)
+}
+
+async fn peer(service: &str, routes: Routes) -> (FoundingMember, impl Future<Output = ()>) {
     let options = HostOptions {
-        service: "coordinator-1@node-2".parse().expect("a name"),
+        service: service.parse().expect("a name"),
         bind: "127.0.0.1:0".to_owned(),
         advertise: None,
         cluster: Some(ClusterId(7)),
@@ -34,7 +52,6 @@ async fn peer() -> (FoundingMember, impl Future<Output = ()>) {
     let host = Host::bind(Runtime::real(), options).await.expect("a port");
     let context = host.context();
     let (service, address) = (context.service().clone(), context.pid().address.clone());
-    let routes = Routes::new().service(routes!(belongs));
     let serving = async { drop(host.run(routes, std::future::pending()).await) };
     (FoundingMember { service, raft_id: 2, address }, serving)
 }
@@ -43,7 +60,8 @@ async fn peer() -> (FoundingMember, impl Future<Output = ()>) {
 #[tokio::test]
 async fn a_ballot_that_meets_the_group_of_the_accepted_founding_takes_it_up() {
     let (_host, _disk, node) = node().await;
-    let (peer, serving) = peer().await;
+    let (peer, serving) =
+        peer("coordinator-1@node-2", Routes::new().service(routes!(belongs))).await;
     let me = node.env.as_member(node.founder.report().await.expect("a report").raft_id);
     let founding = Founding {
         group: GROUP,
@@ -73,4 +91,28 @@ async fn a_ballot_that_meets_the_group_of_the_accepted_founding_takes_it_up() {
     assert_eq!(ballot, BallotOutcome::Founded);
     assert_eq!(node.consensus.active().map(|group| group.id), Some(GROUP));
     assert!(node.startup.is_decided());
+}
+
+#[tokio::test]
+async fn a_coordinator_that_misses_the_promise_is_not_asked_again() {
+    let (_host, _disk, node) = node().await;
+    let routes = || Routes::new().service(routes!(refuses));
+    let (granting, first) = peer("coordinator-1@node-2", routes().service(routes!(grants))).await;
+    let (failing, second) = peer("coordinator-1@node-3", routes()).await;
+    let me = node.env.as_member(node.founder.report().await.expect("a report").raft_id);
+    let floor = Floor { epoch: Epoch::ZERO, version: Version::ZERO };
+    let plan = BallotPlan {
+        members: [me, granting, failing].map(|member| (member.service, member.address)).into(),
+        former: BTreeMap::new(),
+        quorum: Quorum::Majority,
+        first_placeholder_id: 9,
+        renounce: vec![],
+        founding: new_founding(&node.env, BootstrapSource::Default, floor),
+    };
+    let ballot = tokio::select! {
+        ballot = hold_ballot(&node.founder, &plan, 1) => ballot,
+        _ = futures::future::join(first, second) => panic!("they serve for ever"),
+    };
+    assert!(matches!(ballot, BallotOutcome::Failed { .. }), "{ballot:?}");
+    assert_eq!(OFFERED.load(Ordering::Relaxed), 1);
 }
