@@ -112,6 +112,11 @@ impl Trial<'_> {
         let tolerated = (scene.coordinators.len() - 1) / 2;
         let damaged = scene.history.record().damaged.clone();
 
+        // A group that is founded from now on lacks the faulty nodes, whose coordinators have lost their directories. Those
+        // can join only through a majority of that group, so they cannot replace a node that fails as they return.
+        let is_wiped = scene.history.record().is_wiped;
+        let lacks_group = is_wiped && self.look().await.is_none();
+
         // A node that has lost data is a failure already.
         self.faulty.extend(damaged.clone());
         while self.faulty.len() < tolerated {
@@ -141,7 +146,7 @@ impl Trial<'_> {
         // Two absent nodes may have had two copies of three. Under pressure, the third can then be the only one.
         let keeps_copies = tolerated == 1 || pressure == Pressure::None;
         let returning = self.faulty.iter().position(|node| Some(node) != damaged.as_ref());
-        if let Some(returning) = returning.filter(|_| keeps_copies) {
+        if let Some(returning) = returning.filter(|_| keeps_copies && !lacks_group) {
             sleep_until(began + ABSENCE).await;
             let victim = self.choose_victim().await;
             self.faulty.remove(returning);
