@@ -1,7 +1,7 @@
 //! Returns the allocator's free memory to the system.
 //!
 //! mimalloc does that only while it allocates, and seconds after the memory was freed. An idle process would thus keep it,
-//! and a storage under bulk writes would keep over 100 MiB of buffers for each of them. But purged pages must be faulted in
+//! and a storage under bulk writes would keep well over 100 MiB of buffers. But purged pages must be faulted in
 //! again, which costs a busy process up to a sixth of its time if it purges constantly. So this thread purges once a second,
 //! and in between only if the process is large for its node and has grown. A small process is purged less often.
 

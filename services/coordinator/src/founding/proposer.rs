@@ -132,7 +132,7 @@ pub(crate) async fn hold_ballot(
         }
     };
 
-    // Those that did not respond are not asked again, or each round would wait for them. The others have a quorum.
+    // Skip the participants that did not respond, because each later round would wait for them. The rest are a quorum.
     let mut recipients = asked.clone();
     for member in &founding.members {
         recipients.entry(member.service.clone()).or_insert_with(|| member.address.clone());

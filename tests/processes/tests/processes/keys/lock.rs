@@ -77,8 +77,10 @@ fn the_status_and_signals_pass_through(cluster: &Cluster) -> Outcome {
     ensure!(done.status.code() == Some(7) && done.stdout == b"input", "{done:?}");
     fails(cluster, &["lock", "job", "--timeout=0", "/nowhere"], 127, "cannot run /nowhere")?;
 
-    let status = run(cluster, &["lock", "job", "cat", "/proc/self/status"], b"")?;
-    ensure!(!String::from_utf8(status.stdout)?.contains("THP_enabled:\t0"), "huge pages are off");
+    let arguments = ["THP_enabled", "/proc/self/status"];
+    let direct = Command::new("grep").args(arguments).output()?;
+    let locked = run(cluster, &[&["lock", "job", "grep"], &arguments[..]].concat(), b"")?;
+    ensure!(direct.status.success() && locked.stdout == direct.stdout, "{direct:?}, {locked:?}");
 
     let script = "trap 'exit 9' TERM; sleep 120 & echo $!; wait";
     let mut holder = Holder::start(url, &["job", "--timeout=0"], script)?;
