@@ -29,7 +29,7 @@ fn is_restarted(flags: &[&str], message: &str) -> anyhow::Result<bool> {
     let output = command.args(flags).stderr(Stdio::piped()).output()?;
     let status = output.status.code().context("killed by a signal")?;
     ensure!(status != 0 && String::from_utf8_lossy(&output.stderr).contains(message), "{output:?}");
-    ensure!(setting("Restart") == Some("on-failure"));
+    ensure!(setting("Restart") == Some("always"));
     ensure!(setting("StartLimitIntervalSec") == Some("0"), "systemd would give up after 5 starts");
     let permanent = setting("RestartPreventExitStatus").unwrap_or_default();
     Ok(permanent.split(' ').all(|it| it != status.to_string()))
