@@ -116,6 +116,9 @@ impl Trial<'_> {
         // can join only through a majority of that group, so they cannot replace a node that fails as they return.
         let is_wiped = scene.history.record().is_wiped;
         let lacks_group = is_wiped && self.look().await.is_none();
+        if lacks_group {
+            scene.runtime.mark("liveness.lacked_group");
+        }
 
         // A node that has lost data is a failure already.
         self.faulty.extend(damaged.clone());

@@ -458,6 +458,20 @@ fn watchers_get_an_error_if_no_replica_advances() {
     assert_every_seed(&campaign, "failed", |report| report.violations.is_empty());
 }
 
+/// The control of the move that seeds with lasting faults leave out. The same faults are survived once the returning
+/// coordinator has its vote, and without it the probes fail only after the second node.
+#[test]
+fn a_node_replaces_another_only_after_its_coordinator_has_rejoined() {
+    let rejoined = campaign().with_scenario("rejoined_coordinator");
+    assert_every_seed(&rejoined, "failed", |report| report.violations.is_empty());
+
+    let voteless = campaign().with_scenario("voteless_coordinator");
+    assert_every_seed(&voteless, "did not stall at the last step", |report| {
+        let is_stall = |violation: &Violation| violation.invariant == "liveness: commits";
+        report.marks.get("liveness.served") == Some(&1) && report.violations.iter().any(is_stall)
+    });
+}
+
 #[test]
 fn a_majority_survives_a_second_failure_and_interrupted_recoveries() {
     for scenario in ["second_log_failure", "interrupted_recoveries"] {
