@@ -458,8 +458,8 @@ fn watchers_get_an_error_if_no_replica_advances() {
     assert_every_seed(&campaign, "failed", |report| report.violations.is_empty());
 }
 
-/// The control of the move that seeds with lasting faults leave out. The same faults are survived once the returning
-/// coordinator has its vote, and without it the probes fail only after the second node.
+/// The control of the move that seeds with lasting faults leave out. The cluster survives that move if the coordinators have
+/// kept their disks, as in `moving_fault`, or if the returning one has had the time to rejoin.
 #[test]
 fn a_node_replaces_another_only_after_its_coordinator_has_rejoined() {
     let rejoined = campaign().with_scenario("rejoined_coordinator");
