@@ -57,10 +57,9 @@ impl Results {
         ensure!(results.patterns.is_complete, "the results lack some patterns; {REMEDY}");
         ensure!(results.imperfect.has_default_lengths, "the faults were cut short; {REMEDY}");
         ensure!(results.tenants.is_complete(), "the tenants' trial did not finish; {REMEDY}");
-        // etcd's published half has one sample, as the manual says.
-        let has_samples = [(&results.large_etcd, 1), (&results.large_plinth, MIN_RUNS as usize)]
+        let has_samples = [&results.large_etcd, &results.large_plinth]
             .iter()
-            .all(|(half, least)| half.small.len().min(half.large.len()) >= *least);
+            .all(|half| half.small.len().min(half.large.len()) >= MIN_RUNS as usize);
         ensure!(has_samples, "the large trial ended during its load; run `make test-large` again");
         let has_ratios = results.headline.iter().all(|load| !load.ratio().is_nan());
         ensure!(has_ratios, "the part headline lacks etcd, or a process per service; {REMEDY}");

@@ -280,6 +280,7 @@ fn an_incomplete_run_is_refused() {
         ("/tenants/systems/etcd", json!([])),
         ("/headline/0/systems/etcd", json!([])),
         ("/imperfect/rows/0/pause", Value::Null),
+        ("/large/kubernetes/etcd/large", json!([window(1, false)])),
     ] {
         let mut file = synthetic();
         *file.pointer_mut(pointer).expect("a field") = value;
