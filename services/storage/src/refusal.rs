@@ -208,8 +208,9 @@ impl From<Refusal> for Failure {
             _ => refusal.to_string(),
         };
         let mut problem = Problem::new(refusal.code(), detail);
-        if let Refusal::HistoryGone { oldest, .. } | Refusal::WatchBeforeLoss { oldest, .. } =
-            refusal
+        if let Refusal::HistoryGone { oldest, .. }
+        | Refusal::PastGone { oldest, .. }
+        | Refusal::WatchBeforeLoss { oldest, .. } = refusal
         {
             problem = problem.with(OLDEST_VERSION, oldest.0);
         }

@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 use super::{ChangesRequest, RowChanges};
 use crate::{Endpoint, Problem};
 
-/// The fact of `history_gone` with the oldest version after which a watch of the same keys can start.
+/// The fact of `history_gone` with the oldest version after which a watch of the same keys can start. The refusal of an old
+/// read has it only if the version precedes the history, and not if a large deletion has left its rows out.
 pub const OLDEST_VERSION: &str = "oldest_version";
 /// A refusal has this fact if the replica's history may begin late because it is a new copy, and not because of expiry.
 /// Another replica may then have the version.

@@ -33,7 +33,7 @@ use std::sync::{Arc, OnceLock};
 use plinth_api::storage::PARTIAL_HISTORY;
 use plinth_api::{CallError, ErrorCode, Problem, Target};
 use plinth_runtime::{Runtime, Scope};
-use plinth_types::{NodeId, Pid, Tag, Version};
+use plinth_types::{NodeId, Pid, Tag};
 use tokio::time::Instant;
 
 use self::key_batches::KeyBatches;
@@ -221,9 +221,9 @@ impl Replicas {
             return ClientError::Unavailable { within_ms: 0, detail };
         }
 
-        // The replica with the longest history decides where a watch can start.
-        let longest =
-            refusals.into_iter().min_by_key(|it| it.oldest_version().unwrap_or(Version(u64::MAX)));
+        // The replica with the longest history decides where a watch can start. One that names no oldest version goes
+        // first: a large deletion has left out the rows of these keys, or it runs release 0.4 and has refused a read.
+        let longest = refusals.into_iter().min_by_key(Problem::oldest_version);
         let (detail, mut facts) = longest.map(|it| (it.detail, it.facts)).unwrap_or_default();
         facts.remove(PARTIAL_HISTORY);
         ClientError::Refused(Box::new(Problem {

@@ -154,6 +154,10 @@ impl Stream {
             _ => asked,
         };
         let read = match self.archived_changes(version) {
+            // Without history, a large deletion expires at once. Its watchers must still learn why its rows are missing.
+            Err(Refusal::HistoryGone { .. }) if self.archive().refuses(range, version) => {
+                Err(Refusal::RangeGone(asked))
+            }
             Err(Refusal::HistoryGone { oldest, has_expired, .. }) => {
                 Err(Refusal::PastGone { asked, oldest, has_expired })
             }

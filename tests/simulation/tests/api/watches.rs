@@ -5,10 +5,10 @@ use std::time::Duration;
 use futures::future::join_all;
 use plinth_simulation::Options;
 use plinth_test_simulation::Shape;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use crate::harness::{simulate, simulate_with};
+use crate::harness::{Client, simulate, simulate_on, simulate_with};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -118,4 +118,92 @@ fn etcd_watches_that_open_together_share_their_requests() {
         Ok(())
     });
     result.expect("few requests");
+}
+
+/// Keeps writing large values. Earlier rows then leave the storages' windows, and unused files are removed.
+async fn write_elsewhere(client: &Client, seconds: u32) {
+    for _ in 0..4 * seconds {
+        client.send(&format!("PUT /v1/keys/other {}", "v".repeat(1_000))).await.json();
+        sleep(SECOND / 4).await;
+    }
+}
+
+#[test]
+fn a_watch_is_refused_if_it_needs_a_previous_value_that_has_expired() {
+    let mut shape = Shape::default();
+    shape.parameters.history_ms = 2_000;
+    shape.tuning.storage.value_file_bytes = 1;
+    let result = simulate_on(&shape, 4, None, async |bed| {
+        let client = &bed.anonymous;
+        let put = client.send(&format!("PUT /v1/keys/job {}", "1".repeat(1_000))).await;
+        let after = put.field("version");
+        write_elsewhere(client, 10).await;
+        client.send("PUT /v1/keys/job 2").await.json();
+
+        let watch = format!("GET /v1/keys?prefix=job&watch&after={after}");
+        let with_previous = format!("{watch}&previous=true");
+        assert_eq!(
+            client.send(&with_previous).await.json()["changes"][0]["previous"],
+            "1".repeat(1_000)
+        );
+
+        // The storages' memory keeps the change after the file of the first value is gone.
+        write_elsewhere(client, 30).await;
+        assert_eq!(client.send(&watch).await.json()["changes"][0]["value"], "2");
+
+        let refusal = client.send(&with_previous).await;
+        assert!(refusal.status == 410 && refusal.body.contains("history_gone"), "{refusal:?}");
+        let stream = client.listening(SECOND).send(&with_previous).await;
+        assert!(stream.body.contains("history_gone"), "{stream:?}");
+        assert!(!stream.body.contains("event: changes"), "{stream:?}");
+
+        // The refusal names a version from which the watch can continue.
+        let problem: Value = serde_json::from_str(&refusal.body)?;
+        let oldest = problem["facts"]["oldest_version"].as_str().expect("a version");
+        client.send("PUT /v1/keys/job 3").await.json();
+        let resumed = format!("GET /v1/keys?prefix=job&watch&previous=true&after={oldest}");
+        assert_eq!(client.send(&resumed).await.json()["changes"][0]["previous"], "2");
+
+        // A watch of etcd's API needs no previous value for an event that its filter drops.
+        let etcd = client.etcd().listening(SECOND);
+        let start = after.parse::<u64>()? + 1;
+        for (filters, is_canceled) in [(json!([]), true), (json!(["NOPUT"]), false)] {
+            let create = json!({"key": "am9i", "start_revision": start, "prev_kv": true, "filters": filters});
+            let reply =
+                etcd.send(&format!("POST /v3/watch {}", json!({"create_request": create}))).await;
+            assert!(reply.body.contains("created"), "{reply:?}");
+            assert_eq!(reply.body.contains("compact_revision"), is_canceled, "{reply:?}");
+        }
+        Ok(())
+    });
+    result.expect("a refusal");
+}
+
+#[test]
+fn a_watch_continues_without_the_previous_values_of_a_transaction_that_is_too_large() {
+    for history_ms in [60_000, 0] {
+        let mut shape = Shape::default();
+        shape.parameters.history_ms = history_ms;
+        shape.tuning.storage.replaced_bytes = 1;
+        let result = simulate_on(&shape, 5, None, async |bed| {
+            let client = &bed.anonymous;
+            let mut after = String::new();
+            for number in 0..20 {
+                let put = format!("PUT /v1/keys/job/{number} {}", "1".repeat(100));
+                after = client.send(&put).await.field("version");
+            }
+            write_elsewhere(client, 10).await;
+            client.send("DELETE /v1/keys?prefix=job").await.json();
+
+            // A replica that has yet to apply the deletion could supply the values.
+            sleep(2 * SECOND).await;
+            let watch = format!("GET /v1/keys?prefix=job&watch&previous=true&after={after}");
+            let response = client.send(&watch).await.json();
+            let changes = response["changes"].as_array().expect("changes");
+            assert_eq!(changes.len(), 20, "{response}");
+            assert!(changes.iter().all(|change| change["previous"].is_null()), "{response}");
+            Ok(())
+        });
+        result.expect("an event");
+    }
 }

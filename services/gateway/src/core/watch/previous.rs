@@ -1,4 +1,4 @@
-//! Reads the previous rows that a storage has left out of a large transaction's changes, for a watcher that needs them.
+//! Reads the previous rows that a storage has left out of its changes, for a watcher that needs them.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -19,62 +19,87 @@ pub(super) fn is_missing(change: &RowChange) -> bool {
     change.is_previous_lost && change.to.is_none()
 }
 
+/// The next changes of a range, with all previous rows that the history has.
+pub(super) struct Completed {
+    pub(super) batch: Arc<Batch>,
+    /// The number of changes in the batch.
+    pub(super) count: usize,
+    /// The refusal of some previous rows that have expired. A storage's memory can keep a change for longer than that.
+    pub(super) expiry: Option<ClientError>,
+}
+
+/// The result of the latest fetch, which is shared for as long as a watcher holds its batch.
+struct LatestFetch {
+    range: KeyRange,
+    after: Version,
+    batch: Weak<Batch>,
+    expiry: Option<ClientError>,
+}
+
 /// Fetches changes with all their previous rows. It serves one watcher at a time, because a batch can have hundreds of
 /// megabytes. Those that wait for the same changes then share the batch.
 #[derive(Default)]
-pub(super) struct Completer(Mutex<Option<(KeyRange, Version, Weak<Batch>)>>);
+pub(super) struct Completer(Mutex<Option<LatestFetch>>);
 
 impl Completer {
-    /// Returns the next changes of a range after a version, and their number.
+    /// Returns the next changes of a range after a version.
     pub(super) async fn fetch(
         &self,
         database: &Database,
         buffers: &Buffers,
         range: &KeyRange,
         after: Version,
-    ) -> Result<(Arc<Batch>, usize), ClientError> {
+    ) -> Result<Completed, ClientError> {
         let mut latest = self.0.lock().await;
-        if let Some((.., batch)) = latest.as_ref().filter(|it| (&it.0, it.1) == (range, after))
-            && let Some(batch) = batch.upgrade()
+        if let Some(fetch) = latest.as_ref()
+            && (&fetch.range, fetch.after) == (range, after)
+            && let Some(batch) = fetch.batch.upgrade()
             && let Some(count) = batch.with(<[_]>::len)
         {
-            return Ok((batch, count));
+            return Ok(Completed { batch, count, expiry: fetch.expiry.clone() });
         }
 
         // A watcher whose batch is evicted comes back here, so two of them could otherwise interrupt each other for ever.
-        if let Some((.., batch)) = latest.as_ref() {
-            wait_for_readers(batch).await;
+        if let Some(fetch) = latest.as_ref() {
+            wait_for_readers(&fetch.batch).await;
         }
 
         let mut answer = database
             .row_changes(std::slice::from_ref(range), after, Duration::ZERO, FETCH_TIMEOUT)
             .await?;
-        complete(database, &mut answer.changes, buffers.previous_bytes()).await?;
+        let expiry = complete(database, &mut answer.changes, buffers.previous_bytes()).await?;
 
         let count = answer.changes.len();
         let batch = buffers.store(answer.changes, answer.version).await;
-        *latest = Some((range.clone(), after, Arc::downgrade(&batch)));
-        Ok((batch, count))
+        *latest = Some(LatestFetch {
+            range: range.clone(),
+            after,
+            batch: Arc::downgrade(&batch),
+            expiry: expiry.clone(),
+        });
+        Ok(Completed { batch, count, expiry })
     }
 }
 
-/// Adds about `bytes` of missing previous rows. Those that the history does not have stay missing.
+/// Adds about `bytes` of missing previous rows. Those that the history does not have stay missing. If that is because they
+/// have expired, and not because a transaction was too large for the history, returns the last such refusal.
 async fn complete(
     database: &Database,
     changes: &mut [RowChange],
     mut bytes: usize,
-) -> Result<(), ClientError> {
-    let mut first = 0;
-    while first < changes.len() {
-        let version = changes[first].version;
-        let transaction = first..changes.partition_point(|it| it.version <= version);
-        first = transaction.end;
-        match complete_transaction(database, &mut changes[transaction], &mut bytes).await {
-            Err(ClientError::Refused(problem)) if problem.code == ErrorCode::HistoryGone => {}
+) -> Result<Option<ClientError>, ClientError> {
+    let mut expiry = None;
+    for transaction in changes.chunk_by_mut(|a, b| a.version == b.version) {
+        match complete_transaction(database, transaction, &mut bytes).await {
+            Err(ClientError::Refused(problem)) if problem.code == ErrorCode::HistoryGone => {
+                if problem.oldest_version().is_some() {
+                    expiry = Some(ClientError::Refused(problem));
+                }
+            }
             result => result?,
         }
     }
-    Ok(())
+    Ok(expiry)
 }
 
 /// `changes` are in key order.

@@ -16,7 +16,7 @@ use super::feed::{Subscription, Update};
 use super::feeds::Feeds;
 use super::group::{GroupPermit, WatchGroup};
 use super::permit::WatchPermit;
-use super::previous;
+use super::previous::{self, Completed};
 use super::round::{Progress, Request, WITHIN, overloaded};
 use crate::errors::failed;
 
@@ -26,7 +26,7 @@ pub(crate) enum PreviousRows {
     None,
     /// The rows that the feed includes. The others are marked as lost, which still shows that the key existed.
     AtHand,
-    /// All that the history has, even if they must be read separately.
+    /// All that the history has, even if they must be read separately. If one has expired, a watch without a filter fails.
     All,
 }
 
@@ -336,10 +336,19 @@ impl RangeWatch {
 
     async fn fetch_with_previous_rows(&mut self) -> Result<(), Failure> {
         let Feeds { database, buffers, completer, .. } = &*self.feeds;
-        let (batch, count) = completer
+        let Completed { batch, count, expiry } = completer
             .fetch(database, buffers, &self.permit.range, self.at)
             .await
             .map_err(failed)?;
+
+        // A change without its previous row would look like the creation of its key. The owner of a filter may drop that
+        // change, and decides for itself.
+        if let Some(refusal) = expiry
+            && self.filter.is_none()
+        {
+            return Err(failed(refusal));
+        }
+
         if count == 0 {
             self.at = batch.version;
         } else {
