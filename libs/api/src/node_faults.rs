@@ -85,6 +85,12 @@ impl Entry {
         self.is_excluded || self.until > now
     }
 
+    fn readmit(&mut self, now: Duration) {
+        self.is_excluded = false;
+        self.is_impaired = false;
+        self.until = now + MEMORY + self.probation();
+    }
+
     fn probation(&self) -> Duration {
         let index = usize::try_from(self.exclusions.saturating_sub(1)).unwrap_or(usize::MAX);
         PROBATIONS[index.min(PROBATIONS.len() - 1)]
@@ -174,6 +180,32 @@ impl NodeFaults {
         self.0.push(entry);
     }
 
+    /// Records that an excluded node has ended another epoch. That counts as a relapse, and as the latest fault.
+    pub fn exclude_again(&mut self, node: &NodeId, now: Duration) {
+        let Some(index) = self.0.iter().position(|entry| entry.node == *node && entry.is_excluded)
+        else {
+            return;
+        };
+        let mut entry = self.0.remove(index);
+        entry.exclusions = entry.exclusions.saturating_add(1);
+        entry.until = now + entry.probation();
+        self.0.push(entry);
+    }
+
+    /// Readmits a node without a probation. Its relapses and timeouts are remembered as usual.
+    pub fn readmit(&mut self, node: &NodeId, now: Duration) {
+        if let Some(entry) = self.0.iter_mut().find(|entry| entry.node == *node) {
+            entry.readmit(now);
+        }
+    }
+
+    /// Returns the time for which a node must pass its tests once it is excluded.
+    #[must_use]
+    pub fn probation(&self, node: &NodeId) -> Duration {
+        let entry = self.0.iter().find(|entry| entry.node == *node);
+        entry.map_or(PROBATIONS[0], Entry::probation)
+    }
+
     /// Records that a node's latest fault was a timeout. The node must have been warned or excluded for it.
     pub fn count_timeout(&mut self, node: &NodeId) {
         if let Some(entry) = self.0.iter_mut().find(|entry| entry.node == *node) {
@@ -213,9 +245,7 @@ impl NodeFaults {
 
         let probation = entry.probation();
         match result {
-            TestResult::Passed if entry.until <= now => {
-                (entry.is_excluded, entry.until) = (false, now + MEMORY + probation);
-            }
+            TestResult::Passed if entry.until <= now => entry.readmit(now),
             TestResult::Passed => {}
             TestResult::Down => (entry.timeouts, entry.until) = (0, now + probation),
             TestResult::Failed(reason) => (entry.reason, entry.until) = (reason, now + probation),

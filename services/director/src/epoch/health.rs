@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use plinth_api::director::FaultyNode;
 use plinth_api::foreman::NodeReport;
@@ -79,6 +80,19 @@ impl NodeHealth {
             self.exclude(node, reason);
         }
         is_new
+    }
+
+    /// Records that an excluded node has ended another epoch, which lengthens its probation.
+    pub(crate) fn exclude_again(&self, node: &NodeId) {
+        self.lock().exclude_again(node, self.origin.elapsed());
+    }
+
+    pub(crate) fn readmit(&self, node: &NodeId) {
+        self.lock().readmit(node, self.origin.elapsed());
+    }
+
+    pub(crate) fn probation(&self, node: &NodeId) -> Duration {
+        self.lock().probation(node)
     }
 
     /// Records that the fault for which a node has just been warned or excluded was a timeout.

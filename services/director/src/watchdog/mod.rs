@@ -5,29 +5,34 @@
 //! The rules are in [`plinth_api::node_faults`].
 
 mod blame;
+mod exchange;
 mod isolation;
 mod packets;
 mod probation;
 mod processors;
 mod syncs;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use plinth_api::handover::has_role;
 use plinth_api::node_faults::{FaultsReport, REPORT_FAULTS, TestResult};
+use plinth_api::resources::NodeResources;
 use plinth_system_config::NodeState;
 use plinth_types::NodeId;
 use tokio::time::{Instant, sleep};
 
-use self::processors::{Exclusions, Throttling, is_confirmed, is_far_behind};
+use self::exchange::{Exchange, Proposal};
+use self::probation::Outcome;
+use self::processors::{Exclusions, REPORT_DELAY, Throttling, is_confirmed, is_far_behind};
 use self::syncs::Syncs;
 use crate::config::PROBE_LIMIT;
 use crate::config_commit::CurrentPlan;
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::Fatal;
-use crate::epoch::health::{slow_sync, starved};
+use crate::epoch::health::{slow_sync, starvation, starved};
 use crate::epoch::plan::Plan;
 
 pub(crate) use self::blame::blame;
@@ -60,6 +65,7 @@ pub(crate) fn start_with_recovery(ctx: &EpochContext) {
 
 async fn patrol(ctx: EpochContext, current: CurrentPlan) {
     let mut exclusions = Exclusions::default();
+    let mut proposal = Proposal::default();
     loop {
         sleep(ctx.service.runtime().until_tick(PERIOD)).await;
         let plan = Arc::clone(&current.borrow());
@@ -70,8 +76,64 @@ async fn patrol(ctx: EpochContext, current: CurrentPlan) {
             ctx.mark("director.leaves_slow_disk");
             return ctx.fail(Fatal::of(log, format_args!("takes {ms} ms or more for each sync")));
         }
-        test_excluded(&ctx, &plan, &syncs, &mut exclusions).await;
+        let outcomes = test_excluded(&ctx, &plan, &syncs, &mut exclusions).await;
+
+        // The tests do not cover every link, so an exchange can fail and lead back here. Each one lengthens the slow node's
+        // probation, and with it the wait for the next. Even the first waits until the foremen would have reported an overload.
+        let exchange = find_exchange(&ctx, &plan, &outcomes);
+        let age = proposal.update(exchange.as_ref(), Instant::now());
+        if let Some(exchange) = exchange
+            && age >= REPORT_DELAY.max(ctx.health.probation(&exchange.slow))
+            && !ctx.service.runtime().fault("director.keeps_avoided_nodes")
+        {
+            return ctx.fail(apply_exchange(&ctx, &exchange));
+        }
     }
+}
+
+/// Returns a way to avoid a slow node on which commits depend although it is excluded.
+fn find_exchange(
+    ctx: &EpochContext,
+    plan: &Plan,
+    outcomes: &BTreeMap<NodeId, Outcome>,
+) -> Option<Exchange> {
+    let nodes = ctx.nodes();
+    let avoided = ctx.health.avoided(&nodes);
+    let delays_commits = |node: &NodeId| {
+        // A majority does not wait for a slow disk. An avoided node has its role because no other could take it.
+        matches!(outcomes[node].result, TestResult::Slow(_))
+            && (!plan.layout().majority || starvation(&nodes, node).is_some())
+            && depends_on(plan, node)
+            && !avoided.contains(node)
+    };
+    let slow = outcomes.keys().find(|node| delays_commits(node))?;
+
+    // A busy node misses the tests' time limits, which looks like a broken link.
+    let others = nodes.nodes().filter(|report| report.node != *slow);
+    let mut figures = others.filter_map(|report| report.resources);
+    if figures.any(|figures| figures.cpu_wait_percent >= NodeResources::STARVED_PERCENT) {
+        return None;
+    }
+    Exchange::find(slow, &avoided, outcomes)
+}
+
+/// Changes the excluded nodes, and returns the reason to end the epoch.
+fn apply_exchange(ctx: &EpochContext, exchange: &Exchange) -> Fatal {
+    let Exchange { slow, far_ends, released } = exchange;
+    let names: Vec<&str> = released.iter().map(NodeId::as_str).collect();
+    let names = names.join(" and ");
+
+    for node in released {
+        ctx.health.readmit(node);
+    }
+    for node in far_ends {
+        ctx.health.exclude(node, format!("it has a broken link to {names}"));
+    }
+    ctx.health.exclude_again(slow);
+
+    ctx.mark("director.exchanges_avoided_nodes");
+    Fatal::new(format!("{slow} is slow, and the next epoch can use {names} instead"))
+        .blaming(far_ends.iter().chain([slow]))
 }
 
 async fn watch_packets(ctx: EpochContext, current: CurrentPlan) {
@@ -146,33 +208,37 @@ fn should_leave(ctx: &EpochContext, plan: &Plan, node: &NodeId, reason: String) 
         && ctx.health.avoided(&ctx.nodes()).contains(node)
 }
 
+/// Tests the excluded nodes, readmits those whose probation is over, and returns the outcomes.
 async fn test_excluded(
     ctx: &EpochContext,
     plan: &Plan,
     syncs: &Syncs,
     exclusions: &mut Exclusions,
-) {
+) -> BTreeMap<NodeId, Outcome> {
     let excluded = ctx.health.excluded();
     exclusions.update(&excluded, &ctx.nodes(), Instant::now());
 
     let exclusions = &*exclusions;
     let tests = excluded.into_iter().map(|node| async move {
         if plan.recorded.config.node_state(&node) == NodeState::Removed {
-            return ctx.health.forget(&node);
+            ctx.health.forget(&node);
+            return None;
         }
 
         // A starved node can pass the tests, and would then hold up the recovery that brings its log back.
-        let result = probation::test(ctx, plan, &node, syncs).await;
-        if result == TestResult::Passed && exclusions.awaits_figures(&node, Instant::now()) {
-            return;
+        let outcome = probation::test(ctx, plan, &node, syncs).await;
+        if outcome.result == TestResult::Passed && exclusions.awaits_figures(&node, Instant::now())
+        {
+            return None;
         }
 
-        if ctx.health.tested(&node, result) {
+        if ctx.health.tested(&node, outcome.result.clone()) {
             tracing::info!(%node, "the node is no longer excluded");
             ctx.mark("director.readmits_node");
         }
+        Some((node, outcome))
     });
-    join_all(tests).await;
+    join_all(tests).await.into_iter().flatten().collect()
 }
 
 /// Sends the faults to every coordinator, so that they outlive a director that cannot report its end, and any leader. The

@@ -25,7 +25,7 @@ const CONFIRMED_SECONDS: u32 = 10;
 /// The quota at or below which a node cannot carry commits at all, so that it is left without waiting for those reports.
 const TINY_MILLICORES: u32 = 100;
 /// The time until a foreman reports a new shortage. It measures periods of 5 s, and the shortage must fill half of one.
-const REPORT_DELAY: Duration = Duration::from_millis(7_500);
+pub(super) const REPORT_DELAY: Duration = Duration::from_millis(7_500);
 
 /// Returns true if the other nodes' reports are recent enough to be compared with these figures. A load or a new limit may
 /// have reached all nodes at once.

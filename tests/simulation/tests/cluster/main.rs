@@ -3,6 +3,7 @@
 mod absence;
 mod backpressure;
 mod bad_replicas;
+mod broken_links;
 mod busy_nodes;
 mod check;
 mod controls;
