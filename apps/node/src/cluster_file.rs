@@ -70,6 +70,7 @@ pub struct ClusterFile {
     /// The parameters of a new cluster, where they are not the default ones. Once it is founded, they
     /// are part of its configuration, and what stands here means nothing. A size that is not named is automatic.
     #[serde(default = "Parameters::of_new_cluster", skip_serializing_if = "is_default")]
+    #[serde(serialize_with = "serialize_parameters")]
     pub parameters: Parameters,
     /// The backup that a new cluster restores. Like the parameters, it is ignored once the cluster is founded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -141,6 +142,17 @@ impl FromBackup {
 
 fn is_default(parameters: &Parameters) -> bool {
     *parameters == Parameters::of_new_cluster()
+}
+
+/// Always names the two parameters whose absence means one value in a stored configuration, and another in this file.
+fn serialize_parameters<S: Serializer>(
+    parameters: &Parameters,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    let mut fields = serde_json::to_value(parameters).map_err(serde::ser::Error::custom)?;
+    fields["history_ms"] = parameters.history_ms.into();
+    fields["majority_commit"] = parameters.majority_commit.into();
+    fields.serialize(serializer)
 }
 
 impl ClusterFile {
@@ -336,6 +348,15 @@ mod tests {
         }
         let five = Parameters { replication: 5, logs: 5, automatic_replication: 0, ..new() };
         assert_eq!(parameters(r#", "parameters": {"replication": 5}"#), five);
+    }
+
+    /// The stored configuration leaves out the values that an older cluster has, and a new one has others.
+    #[test]
+    fn parameters_with_the_values_of_an_older_cluster_are_kept() {
+        let written = file(&[]);
+        assert_eq!(written.parameters, Parameters::default());
+        let (read, _) = ClusterFile::parse(&serde_json::to_string(&written).unwrap()).unwrap();
+        assert_eq!(read.parameters, written.parameters);
     }
 
     fn file(coordinators: &[(&str, &str)]) -> ClusterFile {
