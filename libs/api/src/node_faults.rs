@@ -53,6 +53,12 @@ pub fn is_gone(error: &CallError) -> bool {
         || error.code() == Some(ErrorCode::WrongIncarnation)
 }
 
+/// Returns how many of the running nodes the commit path can avoid.
+#[must_use]
+pub const fn max_avoided(running: usize) -> usize {
+    running.saturating_sub(1) / 2
+}
+
 /// The result of one test of an excluded node. A reason is a clause such as `it cannot connect to node-2`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TestResult {
@@ -272,7 +278,7 @@ impl NodeFaults {
     #[must_use]
     pub fn avoided(&self, running: &BTreeSet<&NodeId>) -> BTreeSet<NodeId> {
         let excluded = self.excluded().rev().filter(|node| running.contains(node));
-        excluded.take(running.len().saturating_sub(1) / 2).cloned().collect()
+        excluded.take(max_avoided(running.len())).cloned().collect()
     }
 
     /// Describes the exclusions that an operator should know of. A node that has merely been restarted once is not among them.

@@ -36,6 +36,13 @@ pub(crate) fn slow_sync(nodes: &Registry, node: &NodeId, ms: u64) -> String {
     starvation(nodes, node).map_or_else(|| format!("its log took {ms} ms to sync"), starved)
 }
 
+/// Returns the nodes that could run a log of the next epoch.
+pub(crate) fn running(nodes: &Registry) -> BTreeSet<&NodeId> {
+    let has_logs =
+        |report: &&NodeReport| !report.stopping && report.kinds.contains(&ServiceKind::Log);
+    nodes.nodes().filter(has_logs).map(|report| &report.node).collect()
+}
+
 /// Owns the faults that this epoch and earlier ones had with nodes. A clone refers to the same faults.
 #[derive(Clone)]
 pub(crate) struct NodeHealth {
@@ -164,11 +171,8 @@ impl NodeHealth {
     /// Returns the nodes that a recovery neither uses nor waits for, unless it needs them: the excluded nodes that do not
     /// report, and as many of the others as the commit path can do without.
     pub(crate) fn avoided(&self, nodes: &Registry) -> BTreeSet<NodeId> {
-        let running =
-            nodes.nodes().filter(|it| !it.stopping && it.kinds.contains(&ServiceKind::Log));
-
         let faults = self.lock();
-        let mut avoided = faults.avoided(&running.map(|report| &report.node).collect());
+        let mut avoided = faults.avoided(&running(nodes));
         avoided.extend(faults.excluded().filter(|node| nodes.node(node).is_none()).cloned());
         avoided
     }

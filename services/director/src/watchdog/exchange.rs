@@ -1,8 +1,8 @@
-//! Frees commits from a slow node that cannot be avoided, because other nodes are avoided for their broken links.
+//! Frees commits from a slow node that stays in use because other nodes are excluded for their broken links.
 //!
-//! Only a minority of the nodes is avoided, and the latest faults come first. A broken link counts against whichever end was
-//! noticed, although avoiding the other end would do as well. That other end may be the slow node itself, or one node that
-//! several avoided ones cannot reach. Excluding it instead leaves a place for the slow node.
+//! Only a minority of the nodes can be avoided. A broken link counts against whichever end was noticed, although avoiding the
+//! other end would do as well. That other end may be the slow node itself, or one node that several excluded ones cannot reach.
+//! Excluding it instead reduces the number of excluded nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,42 +12,47 @@ use tokio::time::Instant;
 
 use super::probation::Outcome;
 
-/// A change of the avoided nodes that does not increase their number.
+/// A change of the excluded nodes after which all of them can be avoided.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Exchange {
     /// The node for which commits wait.
     pub(super) slow: NodeId,
     /// The other nodes to avoid from now on.
     pub(super) far_ends: BTreeSet<NodeId>,
-    /// The avoided nodes whose only fault is that they cannot reach the slow node or the far ends.
+    /// The excluded nodes whose only fault is that they cannot reach the slow node or the far ends.
     pub(super) released: BTreeSet<NodeId>,
 }
 
 impl Exchange {
-    /// Looks for an exchange that avoids `slow`. `outcomes` has the latest test of each excluded node.
+    /// Looks for an exchange that avoids `slow`. `excluded` are the excluded nodes that run, and `outcomes` their latest tests.
     pub(super) fn find(
         slow: &NodeId,
-        avoided: &BTreeSet<NodeId>,
+        excluded: &BTreeSet<NodeId>,
+        max_avoided: usize,
         outcomes: &BTreeMap<NodeId, Outcome>,
     ) -> Option<Exchange> {
         let mut cuts = BTreeMap::new();
         for (node, Outcome { cut_from, .. }) in outcomes {
-            if avoided.contains(node) && !cut_from.is_empty() {
+            if node != slow && excluded.contains(node) && !cut_from.is_empty() {
                 cuts.insert(node, cut_from);
             }
         }
 
-        // Trying one node's peers at a time suffices in a cluster of up to six nodes, which avoids at most two.
+        // Trying one node's peers at a time suffices in a cluster of up to six nodes, which has a place for only one far end.
         for peers in cuts.values() {
             let far_ends: BTreeSet<NodeId> =
                 peers.iter().filter(|peer| *peer != slow).cloned().collect();
             let mut released = BTreeSet::new();
             for (&node, peers) in &cuts {
-                if peers.iter().all(|peer| peer == slow || far_ends.contains(peer)) {
+                let is_cured = peers.iter().all(|peer| peer == slow || far_ends.contains(peer));
+                if is_cured && !far_ends.contains(node) {
                     released.insert(node.clone());
                 }
             }
-            if far_ends.len() < released.len() && far_ends.is_disjoint(avoided) {
+
+            let remaining: BTreeSet<&NodeId> =
+                excluded.difference(&released).chain(&far_ends).chain([slow]).collect();
+            if !released.is_empty() && remaining.len() <= max_avoided {
                 return Some(Exchange { slow: slow.clone(), far_ends, released });
             }
         }
@@ -86,11 +91,11 @@ mod tests {
         }
     }
 
-    /// Returns the far ends and the released nodes, if node 1 is slow, and nodes 2 and 3 are avoided with these outcomes.
+    /// Returns the far ends and the released nodes, if node 1 of five is slow, and nodes 2 and 3 are excluded with these outcomes.
     fn find(outcomes: [Outcome; 2]) -> Option<(BTreeSet<NodeId>, BTreeSet<NodeId>)> {
-        let avoided = nodes(&[2, 3]);
-        let outcomes = avoided.iter().cloned().zip(outcomes).collect();
-        let exchange = Exchange::find(&"node-1".parse().unwrap(), &avoided, &outcomes)?;
+        let excluded = nodes(&[2, 3]);
+        let outcomes = excluded.iter().cloned().zip(outcomes).collect();
+        let exchange = Exchange::find(&"node-1".parse().unwrap(), &excluded, 2, &outcomes)?;
         Some((exchange.far_ends, exchange.released))
     }
 
@@ -99,6 +104,7 @@ mod tests {
         assert_eq!(find([cut_from(&[4]), cut_from(&[1, 4])]), Some((nodes(&[4]), nodes(&[2, 3]))));
         assert_eq!(find([cut_from(&[4]), cut_from(&[5])]), None);
         assert_eq!(find([cut_from(&[4, 5]), cut_from(&[4, 5])]), None);
+        assert_eq!(find([cut_from(&[3]), cut_from(&[2])]), Some((nodes(&[3]), nodes(&[2]))));
 
         // A node with a fault of its own keeps its place.
         let slow = || TestResult::Slow("its disk is slow".to_owned()).into();

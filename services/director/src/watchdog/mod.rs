@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use plinth_api::handover::has_role;
-use plinth_api::node_faults::{FaultsReport, REPORT_FAULTS, TestResult};
+use plinth_api::node_faults::{FaultsReport, REPORT_FAULTS, TestResult, max_avoided};
 use plinth_api::resources::NodeResources;
 use plinth_system_config::NodeState;
 use plinth_types::NodeId;
@@ -32,7 +32,7 @@ use crate::config::PROBE_LIMIT;
 use crate::config_commit::CurrentPlan;
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::Fatal;
-use crate::epoch::health::{slow_sync, starvation, starved};
+use crate::epoch::health::{running, slow_sync, starved};
 use crate::epoch::plan::Plan;
 
 pub(crate) use self::blame::blame;
@@ -80,33 +80,36 @@ async fn patrol(ctx: EpochContext, current: CurrentPlan) {
 
         // The tests do not cover every link, so an exchange can fail and lead back here. Each one lengthens the slow node's
         // probation, and with it the wait for the next. Even the first waits until the foremen would have reported an overload.
-        let exchange = find_exchange(&ctx, &plan, &outcomes);
+        let slow = syncs.persistently_slow();
+        let exchange = slow.and_then(|(log, _)| find_exchange(&ctx, &plan, &log.node, &outcomes));
         let age = proposal.update(exchange.as_ref(), Instant::now());
-        if let Some(exchange) = exchange
+        if let Some((exchange, (_, sync_ms))) = exchange.zip(slow)
             && age >= REPORT_DELAY.max(ctx.health.probation(&exchange.slow))
             && !ctx.service.runtime().fault("director.keeps_avoided_nodes")
         {
-            return ctx.fail(apply_exchange(&ctx, &exchange));
+            return ctx.fail(apply_exchange(&ctx, &exchange, sync_ms));
         }
     }
 }
 
-/// Returns a way to avoid a slow node on which commits depend although it is excluded.
+/// Returns a way to avoid a node with a slow disk, if commits wait for it because other nodes have broken links.
 fn find_exchange(
     ctx: &EpochContext,
     plan: &Plan,
+    slow: &NodeId,
     outcomes: &BTreeMap<NodeId, Outcome>,
 ) -> Option<Exchange> {
     let nodes = ctx.nodes();
     let avoided = ctx.health.avoided(&nodes);
-    let delays_commits = |node: &NodeId| {
-        // A majority does not wait for a slow disk. An avoided node has its role because no other could take it.
-        matches!(outcomes[node].result, TestResult::Slow(_))
-            && (!plan.layout().majority || starvation(&nodes, node).is_some())
-            && depends_on(plan, node)
-            && !avoided.contains(node)
+
+    let layout = plan.layout();
+    let is_fast = |index: usize| {
+        let log = &layout.logs[index].service;
+        log.node != *slow && !(avoided.contains(&log.node) || ctx.failed_logs.contains(log))
     };
-    let slow = outcomes.keys().find(|node| delays_commits(node))?;
+    if layout.log_quorums().cover_every_tag(is_fast) {
+        return None;
+    }
 
     // A busy node misses the tests' time limits, which looks like a broken link.
     let others = nodes.nodes().filter(|report| report.node != *slow);
@@ -114,11 +117,15 @@ fn find_exchange(
     if figures.any(|figures| figures.cpu_wait_percent >= NodeResources::STARVED_PERCENT) {
         return None;
     }
-    Exchange::find(slow, &avoided, outcomes)
+
+    let running = running(&nodes);
+    let mut excluded = ctx.health.excluded();
+    excluded.retain(|node| running.contains(node));
+    Exchange::find(slow, &excluded, max_avoided(running.len()), outcomes)
 }
 
 /// Changes the excluded nodes, and returns the reason to end the epoch.
-fn apply_exchange(ctx: &EpochContext, exchange: &Exchange) -> Fatal {
+fn apply_exchange(ctx: &EpochContext, exchange: &Exchange, sync_ms: u64) -> Fatal {
     let Exchange { slow, far_ends, released } = exchange;
     let names: Vec<&str> = released.iter().map(NodeId::as_str).collect();
     let names = names.join(" and ");
@@ -129,7 +136,9 @@ fn apply_exchange(ctx: &EpochContext, exchange: &Exchange) -> Fatal {
     for node in far_ends {
         ctx.health.exclude(node, format!("it has a broken link to {names}"));
     }
-    ctx.health.exclude_again(slow);
+    if !ctx.health.exclude_once(slow, slow_sync(&ctx.nodes(), slow, sync_ms)) {
+        ctx.health.exclude_again(slow);
+    }
 
     ctx.mark("director.exchanges_avoided_nodes");
     Fatal::new(format!("{slow} is slow, and the next epoch can use {names} instead"))

@@ -15,15 +15,23 @@ const SETTLING: Duration = ms(15_000);
 const EXCHANGE: &str = "director.exchanges_avoided_nodes";
 const CONTROL: Option<&str> = Some("director.keeps_avoided_nodes");
 
+fn slow_down_victim(trial: &mut Trial) {
+    let slow = DiskDelays { sync: SLOW_SYNC..=SLOW_SYNC, ..DiskDelays::default() };
+    trial.testbed.cluster.set_disk(&trial.victim, slow, false);
+}
+
 /// Starts a cluster in which the victim's disk is slow, and commits wait for it because a minority of other nodes is
 /// cut off. Returns those nodes.
-fn depend_on_slow_node(nodes: u32, control: Option<&str>) -> (Trial, Vec<NodeId>) {
-    let parameters = Parameters { majority_commit: 0, ..Parameters::of_new_cluster() };
+fn depend_on_slow_node(
+    nodes: u32,
+    majority_commit: u32,
+    control: Option<&str>,
+) -> (Trial, Vec<NodeId>) {
+    let parameters = Parameters { majority_commit, ..Parameters::of_new_cluster() };
     let shape = Shape { nodes, coordinators: nodes, parameters, ..Shape::default() };
     let mut trial = Trial::of_shape(&shape, NEAR, Role::Log, control);
 
-    let slow = DiskDelays { sync: SLOW_SYNC..=SLOW_SYNC, ..DiskDelays::default() };
-    trial.testbed.cluster.set_disk(&trial.victim, slow, false);
+    slow_down_victim(&mut trial);
     trial.testbed.pass(SETTLING);
     assert!(is_fast(&mut trial), "{}", trial.account());
 
@@ -67,8 +75,8 @@ fn healthy_nodes(trial: &mut Trial, absent: &[NodeId]) -> Vec<NodeId> {
 
 #[test]
 fn a_node_that_cannot_reach_the_slow_one_takes_its_place() {
-    for control in [None, CONTROL] {
-        let (mut trial, absent) = depend_on_slow_node(3, control);
+    for (majority_commit, control) in [(0, None), (1, None), (1, CONTROL)] {
+        let (mut trial, absent) = depend_on_slow_node(3, majority_commit, control);
         let victim = trial.victim.clone();
         reconnect(&mut trial, &absent, &[(&absent[0], &victim)]);
         assert_eq!(is_fast(&mut trial), control.is_none(), "{}", trial.account());
@@ -77,7 +85,7 @@ fn a_node_that_cannot_reach_the_slow_one_takes_its_place() {
 
 /// Returns true if commits are fast although two nodes cannot reach the healthy node with this index.
 fn is_fast_beside_far_end(index: usize, control: Option<&str>) -> bool {
-    let (mut trial, absent) = depend_on_slow_node(5, control);
+    let (mut trial, absent) = depend_on_slow_node(5, 1, control);
     let victim = trial.victim.clone();
     let far_end = healthy_nodes(&mut trial, &absent).remove(index);
     let broken = [(&absent[0], &far_end), (&absent[1], &far_end), (&absent[1], &victim)];
@@ -103,7 +111,7 @@ fn two_nodes_take_the_places_of_the_slow_one_and_of_the_directors() {
 /// The director's tests do not show that the two avoided nodes cannot reach each other either.
 #[test]
 fn an_exchange_that_fails_delays_the_next_one() {
-    let (mut trial, absent) = depend_on_slow_node(5, None);
+    let (mut trial, absent) = depend_on_slow_node(5, 0, None);
     let mut far_ends = healthy_nodes(&mut trial, &absent);
     far_ends.retain(|node| *node != trial.entry);
     let broken = [(&absent[0], &far_ends[0]), (&absent[1], &far_ends[0]), (&absent[0], &absent[1])];
@@ -114,4 +122,24 @@ fn an_exchange_that_fails_delays_the_next_one() {
 
     trial.testbed.pass(2 * SETTLING);
     assert!(exchanges(&trial) == 2 && is_fast(&mut trial), "{}", trial.account());
+}
+
+#[test]
+fn no_epoch_ends_for_a_slow_disk_that_commits_do_not_wait_for() {
+    let parameters = Parameters { majority_commit: 1, ..Parameters::default() };
+    let shape = Shape { nodes: 5, coordinators: 5, parameters, ..Shape::default() };
+    let mut trial = Trial::of_shape(&shape, NEAR, Role::Log, None);
+    let victim = trial.victim.clone();
+
+    // The absent node's log is replaced, so the victim's is again one of three.
+    let layout = live_layout(&mut trial.testbed, &trial.entry).recorded.config.layout;
+    let mut logs = layout.logs.into_iter().map(|log| log.service.node);
+    let absent = logs.find(|node| *node != victim && *node != trial.entry).expect("a node");
+    trial.testbed.set_cut_off(&absent, true);
+    trial.testbed.pass(SETTLING);
+
+    slow_down_victim(&mut trial);
+    let recoveries = trial.recoveries().len();
+    reconnect(&mut trial, std::slice::from_ref(&absent), &[(&absent, &victim)]);
+    assert!(is_fast(&mut trial) && trial.recoveries().len() == recoveries, "{}", trial.account());
 }
