@@ -1,7 +1,7 @@
 //! Supplies the evidence about the nodes' health, and keeps the coordinators informed of it.
 //!
 //! [`blame()`] names the node that has ended an epoch, or whose log has failed. While an epoch lasts, tasks test the excluded
-//! nodes and look for lost packets, for starved nodes, and for slow disks if commits wait for all logs.
+//! nodes and look for lost packets, for starved nodes, and for slow disks that commits wait for.
 //! The rules are in [`plinth_api::node_faults`].
 
 mod blame;
@@ -18,21 +18,20 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use plinth_api::handover::has_role;
-use plinth_api::node_faults::{FaultsReport, REPORT_FAULTS, TestResult, max_avoided};
-use plinth_api::resources::NodeResources;
+use plinth_api::node_faults::{FaultsReport, REPORT_FAULTS, TestResult};
 use plinth_system_config::NodeState;
 use plinth_types::NodeId;
 use tokio::time::{Instant, sleep};
 
-use self::exchange::{Exchange, Proposal};
+use self::exchange::Proposal;
 use self::probation::Outcome;
-use self::processors::{Exclusions, REPORT_DELAY, Throttling, is_confirmed, is_far_behind};
+use self::processors::{Exclusions, Throttling, is_confirmed, is_far_behind};
 use self::syncs::Syncs;
 use crate::config::PROBE_LIMIT;
 use crate::config_commit::CurrentPlan;
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::Fatal;
-use crate::epoch::health::{running, slow_sync, starved};
+use crate::epoch::health::{slow_sync, starved};
 use crate::epoch::plan::Plan;
 
 pub(crate) use self::blame::blame;
@@ -77,72 +76,10 @@ async fn patrol(ctx: EpochContext, current: CurrentPlan) {
             return ctx.fail(Fatal::of(log, format_args!("takes {ms} ms or more for each sync")));
         }
         let outcomes = test_excluded(&ctx, &plan, &syncs, &mut exclusions).await;
-
-        // The tests do not cover every link, so an exchange can fail and lead back here. Each one lengthens the slow node's
-        // probation, and with it the wait for the next. Even the first waits until the foremen would have reported an overload.
-        let slow = syncs.persistently_slow();
-        let exchange = slow.and_then(|(log, _)| find_exchange(&ctx, &plan, &log.node, &outcomes));
-        let age = proposal.update(exchange.as_ref(), Instant::now());
-        if let Some((exchange, (_, sync_ms))) = exchange.zip(slow)
-            && age >= REPORT_DELAY.max(ctx.health.probation(&exchange.slow))
-            && !ctx.service.runtime().fault("director.keeps_avoided_nodes")
-        {
-            return ctx.fail(apply_exchange(&ctx, &exchange, sync_ms));
+        if let Some(end) = exchange::consider(&ctx, &plan, &syncs, &outcomes, &mut proposal).await {
+            return ctx.fail(end);
         }
     }
-}
-
-/// Returns a way to avoid a node with a slow disk, if commits wait for it because other nodes have broken links.
-fn find_exchange(
-    ctx: &EpochContext,
-    plan: &Plan,
-    slow: &NodeId,
-    outcomes: &BTreeMap<NodeId, Outcome>,
-) -> Option<Exchange> {
-    let nodes = ctx.nodes();
-    let avoided = ctx.health.avoided(&nodes);
-
-    let layout = plan.layout();
-    let is_fast = |index: usize| {
-        let log = &layout.logs[index].service;
-        log.node != *slow && !(avoided.contains(&log.node) || ctx.failed_logs.contains(log))
-    };
-    if layout.log_quorums().cover_every_tag(is_fast) {
-        return None;
-    }
-
-    // A busy node misses the tests' time limits, which looks like a broken link.
-    let others = nodes.nodes().filter(|report| report.node != *slow);
-    let mut figures = others.filter_map(|report| report.resources);
-    if figures.any(|figures| figures.cpu_wait_percent >= NodeResources::STARVED_PERCENT) {
-        return None;
-    }
-
-    let running = running(&nodes);
-    let mut excluded = ctx.health.excluded();
-    excluded.retain(|node| running.contains(node));
-    Exchange::find(slow, &excluded, max_avoided(running.len()), outcomes)
-}
-
-/// Changes the excluded nodes, and returns the reason to end the epoch.
-fn apply_exchange(ctx: &EpochContext, exchange: &Exchange, sync_ms: u64) -> Fatal {
-    let Exchange { slow, far_ends, released } = exchange;
-    let names: Vec<&str> = released.iter().map(NodeId::as_str).collect();
-    let names = names.join(" and ");
-
-    for node in released {
-        ctx.health.readmit(node);
-    }
-    for node in far_ends {
-        ctx.health.exclude(node, format!("it has a broken link to {names}"));
-    }
-    if !ctx.health.exclude_once(slow, slow_sync(&ctx.nodes(), slow, sync_ms)) {
-        ctx.health.exclude_again(slow);
-    }
-
-    ctx.mark("director.exchanges_avoided_nodes");
-    Fatal::new(format!("{slow} is slow, and the next epoch can use {names} instead"))
-        .blaming(far_ends.iter().chain([slow]))
 }
 
 async fn watch_packets(ctx: EpochContext, current: CurrentPlan) {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use plinth_simulation::{NO_INCOMING, When};
 use plinth_store::DiskDelays;
 use plinth_system_config::Parameters;
 use plinth_test_simulation::Shape;
@@ -12,7 +13,6 @@ use crate::trial::{NEAR, Role, Trial, gaps, live_layout, ms};
 const SLOW_SYNC: Duration = ms(300);
 /// Long enough for an exclusion and its recoveries.
 const SETTLING: Duration = ms(15_000);
-const EXCHANGE: &str = "director.exchanges_avoided_nodes";
 const CONTROL: Option<&str> = Some("director.keeps_avoided_nodes");
 
 fn slow_down_victim(trial: &mut Trial) {
@@ -62,6 +62,11 @@ fn is_fast(trial: &mut Trial) -> bool {
     let since = trial.testbed.sim.elapsed();
     trial.testbed.pass(ms(3_000));
     gaps(&trial.commits, since, trial.testbed.sim.elapsed())[0] < SLOW_SYNC
+}
+
+fn count_exchanges(trial: &Trial) -> u64 {
+    let marks = trial.testbed.world.faults().marks();
+    marks.get("director.exchanges_avoided_nodes").copied().unwrap_or(0)
 }
 
 /// Returns the two healthy nodes that are not `absent`, beginning with the director's.
@@ -117,29 +122,37 @@ fn an_exchange_that_fails_delays_the_next_one() {
     let broken = [(&absent[0], &far_ends[0]), (&absent[1], &far_ends[0]), (&absent[0], &absent[1])];
     reconnect(&mut trial, &absent, &broken);
 
-    let exchanges = |trial: &Trial| trial.testbed.world.faults().marks()[EXCHANGE];
-    assert!(exchanges(&trial) == 1 && !is_fast(&mut trial), "{}", trial.account());
+    assert!(count_exchanges(&trial) == 1 && !is_fast(&mut trial), "{}", trial.account());
 
     trial.testbed.pass(2 * SETTLING);
-    assert!(exchanges(&trial) == 2 && is_fast(&mut trial), "{}", trial.account());
+    assert!(count_exchanges(&trial) == 2 && is_fast(&mut trial), "{}", trial.account());
 }
 
 #[test]
-fn no_epoch_ends_for_a_slow_disk_that_commits_do_not_wait_for() {
-    let parameters = Parameters { majority_commit: 1, ..Parameters::default() };
-    let shape = Shape { nodes: 5, coordinators: 5, parameters, ..Shape::default() };
+fn no_epoch_ends_while_an_excluded_nodes_log_keeps_up() {
+    let shape = Shape { parameters: Parameters::of_new_cluster(), ..Shape::default() };
     let mut trial = Trial::of_shape(&shape, NEAR, Role::Log, None);
     let victim = trial.victim.clone();
-
-    // The absent node's log is replaced, so the victim's is again one of three.
-    let layout = live_layout(&mut trial.testbed, &trial.entry).recorded.config.layout;
-    let mut logs = layout.logs.into_iter().map(|log| log.service.node);
-    let absent = logs.find(|node| *node != victim && *node != trial.entry).expect("a node");
-    trial.testbed.set_cut_off(&absent, true);
-    trial.testbed.pass(SETTLING);
-
     slow_down_victim(&mut trial);
-    let recoveries = trial.recoveries().len();
-    reconnect(&mut trial, std::slice::from_ref(&absent), &[(&absent, &victim)]);
-    assert!(is_fast(&mut trial) && trial.recoveries().len() == recoveries, "{}", trial.account());
+
+    // This node does not have the director, so its log stays in the epoch.
+    let absent = [trial.entry.clone()];
+    trial.testbed.set_cut_off(&absent[0], true);
+    trial.testbed.pass(ms(3_000));
+    reconnect(&mut trial, &absent, &[(&absent[0], &victim)]);
+
+    assert_eq!(count_exchanges(&trial), 0, "{}", trial.account());
+    assert!(is_fast(&mut trial), "{}", trial.account());
+}
+
+#[test]
+fn a_node_that_nobody_can_call_takes_no_place() {
+    let (mut trial, absent) = depend_on_slow_node(3, 1, None);
+    let layout = live_layout(&mut trial.testbed, &trial.entry).recorded.config.layout;
+    assert_eq!(layout.director.node, trial.victim);
+
+    let foreman = format!("foreman-1@{}", absent[0]);
+    trial.testbed.world.faults().switch_on_at(&foreman, NO_INCOMING, When::Always);
+    reconnect(&mut trial, &absent, &[]);
+    assert_eq!(count_exchanges(&trial), 0, "{}", trial.account());
 }

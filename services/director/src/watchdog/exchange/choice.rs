@@ -1,8 +1,4 @@
-//! Frees commits from a slow node that stays in use because other nodes are excluded for their broken links.
-//!
-//! Only a minority of the nodes can be avoided. A broken link counts against whichever end was noticed, although avoiding the
-//! other end would do as well. That other end may be the slow node itself, or one node that several excluded ones cannot reach.
-//! Excluding it instead reduces the number of excluded nodes.
+//! Chooses the nodes of an exchange from the tests of the excluded ones. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,7 +6,7 @@ use std::time::Duration;
 use plinth_types::NodeId;
 use tokio::time::Instant;
 
-use super::probation::Outcome;
+use crate::watchdog::probation::Outcome;
 
 /// A change of the excluded nodes after which all of them can be avoided.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,7 +58,7 @@ impl Exchange {
 
 /// Times how long the tests have suggested the same exchange.
 #[derive(Default)]
-pub(super) struct Proposal(Option<(Exchange, Instant)>);
+pub(crate) struct Proposal(Option<(Exchange, Instant)>);
 
 impl Proposal {
     /// Records the result of a round of tests, and returns the time for which it has not changed.
