@@ -133,7 +133,7 @@ test-compose: build ## partition the containers of compose.yaml
 test-image: ## build the image from a fresh clone, and run the tour
 	@tools/test-image
 
-PREVIOUS ?= a0978dae
+PREVIOUS ?= a9808060
 test-upgrade: setup-full ## upgrade the previous release under load, roll it back, and run its programs on this one
 	$(BUILD)
 	@previous=$$(tools/previous-release $(PREVIOUS)) && tools/isolate $(PYTHON) -m upgrade "$$previous" $(PLINTH) && \

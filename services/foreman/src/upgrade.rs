@@ -17,7 +17,7 @@ use crate::config::REPORT_LIMIT;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum UnsupportedUpgrade {
     #[error(
-        "{0} runs a release before 0.4.0, from which there is no rolling upgrade: upgrade to 0.4.0 first, or stop all nodes, \
+        "{0} runs a release before 0.5.0, from which there is no rolling upgrade: upgrade to 0.5.0 first, or stop all nodes, \
          including the workers that outlive a killed foreman, and then start them with this release"
     )]
     OldRelease(NodeId),

@@ -137,6 +137,10 @@ features! {
     /// A switch can be cancelled, a restored cluster succeeds its original, and the configuration holds the primaries that are
     /// not known to be fenced.
     Succession = 27, "cancelling a switch, forbidding standbys, and tracking replaced primaries";
+    /// Storages apply the minimum and maximum that compare counters as signed numbers.
+    SignedExtremes = 28, "min and max with negative numbers";
+    /// A gateway that other machines can reach refuses anonymous callers, unless authentication was switched off.
+    ClosedByDefault = 28, "a cluster that is open only on request";
 }
 
 /// The cluster's format level is too low for a feature.

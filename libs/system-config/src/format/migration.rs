@@ -7,7 +7,7 @@
 use serde_json::{Map, Value};
 
 /// The newest level of the written form that this release reads and writes.
-pub const FORMAT_LEVEL: u32 = 27;
+pub const FORMAT_LEVEL: u32 = 28;
 
 /// The lowest level at which a cluster serves. The first recovery on older data raises the level to this one.
 ///
@@ -15,7 +15,7 @@ pub const FORMAT_LEVEL: u32 = 27;
 pub const SERVED_LEVEL: u32 = 17;
 
 /// The newest level of the previous release, which is the oldest that may run beside this one.
-pub const PREVIOUS_RELEASE_LEVEL: u32 = 22;
+pub const PREVIOUS_RELEASE_LEVEL: u32 = 27;
 
 type Step = fn(&mut Map<String, Value>) -> Result<(), String>;
 

@@ -203,7 +203,7 @@ fn users() -> BTreeMap<UserName, User> {
     [(name("anonymous"), everybody), (name("worker"), worker)].into()
 }
 
-const CONFIGS: [&[u8]; 28] = [
+const CONFIGS: [&[u8]; 29] = [
     include_bytes!("../golden/config-level-0.json"),
     include_bytes!("../golden/config-level-1.json"),
     include_bytes!("../golden/config-level-2.json"),
@@ -232,8 +232,9 @@ const CONFIGS: [&[u8]; 28] = [
     include_bytes!("../golden/config-level-25.json"),
     include_bytes!("../golden/config-level-26.json"),
     include_bytes!("../golden/config-level-27.json"),
+    include_bytes!("../golden/config-level-28.json"),
 ];
-const RECORDED: [&[u8]; 28] = [
+const RECORDED: [&[u8]; 29] = [
     include_bytes!("../golden/recorded-level-0.json"),
     include_bytes!("../golden/recorded-level-1.json"),
     include_bytes!("../golden/recorded-level-2.json"),
@@ -262,6 +263,7 @@ const RECORDED: [&[u8]; 28] = [
     include_bytes!("../golden/recorded-level-25.json"),
     include_bytes!("../golden/recorded-level-26.json"),
     include_bytes!("../golden/recorded-level-27.json"),
+    include_bytes!("../golden/recorded-level-28.json"),
 ];
 
 #[test]

@@ -34,17 +34,17 @@ async fn refusal(world: &mut World, level: u32, reports: Vec<NodeReport>) -> Opt
 async fn a_rolling_upgrade_starts_from_the_previous_release_at_a_level_that_serves() {
     // The coordinators have no quorum.
     let mut world = World::start(Runtime::real(), false).await;
-    let previous = || report("node-2", Some(22));
+    let previous = || report("node-2", Some(27));
 
     assert_eq!(refusal(&mut world, 17, vec![previous()]).await, None);
 
     let reason = refusal(&mut world, 16, vec![previous()]).await.unwrap();
     assert!(reason.contains("`plinth config raise 17`"), "{reason}");
 
-    for level in [None, Some(17), Some(21)] {
+    for level in [None, Some(22), Some(26)] {
         let reports = vec![previous(), report("node-3", level)];
         let reason = refusal(&mut world, 17, reports).await.unwrap();
-        assert!(reason.contains("node-3 runs a release before 0.4.0"), "{reason}");
+        assert!(reason.contains("node-3 runs a release before 0.5.0"), "{reason}");
     }
 }
 
