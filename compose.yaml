@@ -58,7 +58,7 @@ x-backup: &backup
   PLINTH_BACKUP_KEY_FILE:
 
 services:
-  # Fills the volume `cluster` with the cluster's file, secrets and certificates, once.
+  # Fills the volume `cluster` with the cluster's file, secrets and certificates, and lets node-1 found the cluster, once.
   secret:
     <<: *plinth
     build:
@@ -86,7 +86,10 @@ services:
       - --coordinators=coordinator-1@node-1=http://coordinator-1:7000,coordinator-1@node-2=http://coordinator-2:7000,coordinator-1@node-3=http://coordinator-3:7000
       - --nodes=node-1,node-2,node-3
       - --tls
-    volumes: ["cluster:/cluster"]
+      # Its gateway's port is published to this machine alone.
+      - --open
+      - --data-dir=/data/foreman
+    volumes: ["cluster:/cluster", "foreman-1:/data"]
 
   coordinator-1:
     <<: *plinth

@@ -74,6 +74,10 @@ class Cluster:
         layout = [f"--nodes={','.join(self.names)}", f"--coordinators={members}"]
         self._call([self.executable, "init", f"--dir={self.directory}", *layout, *flags])
 
+    def prepare(self, data: Path, executable: Path | None = None) -> None:
+        """Permits the node with this data directory to found the cluster."""
+        self._call([executable or self.executable, "init", f"--data-dir={data}"])
+
     def node_command(self, node: int, data: Path) -> Command:
         return [
             self.executable,

@@ -25,6 +25,7 @@ class Nodes:
     @contextlib.contextmanager
     def up(self) -> Iterator[None]:
         self.cluster.init()
+        self.cluster.prepare(self.disk(0) / "data")
 
         with contextlib.ExitStack() as stack:
             for node, lifetime in enumerate(self._lifetimes):

@@ -199,6 +199,8 @@ def main() -> None:
         for copy in upgrade(cluster, new, backup):
             cluster.crash()
             cluster = Cluster(work / f"restored-{copy.directory.name}", copy.reader, f"--from=file://{copy.directory}")
+            # The previous release needs no permission to found a cluster, and ignores this one.
+            cluster.prepare(cluster.directory / cluster.names[0], new)
             restore(cluster, copy)
     except CheckError as error:
         sys.exit(f"FAILED: {error}\nthe data and logs are in {work}")

@@ -9,6 +9,14 @@ pub fn host_of(address: &str) -> &str {
     }
 }
 
+/// Returns true if other machines can reach a port that listens on `bind`.
+#[must_use]
+pub fn is_public(bind: &str) -> bool {
+    let host = host_of(bind);
+    let address = host.trim_matches(['[', ']']).parse::<std::net::IpAddr>();
+    host != "localhost" && !address.is_ok_and(|address| address.is_loopback())
+}
+
 /// Whether a base URL leads to this machine.
 #[must_use]
 pub fn is_loopback(base: &str) -> bool {

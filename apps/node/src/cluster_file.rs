@@ -5,14 +5,13 @@ use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;
 use std::str::FromStr;
-use std::sync::Once;
 
 use anyhow::{Context as _, bail, ensure};
 use plinth_api::Target;
 pub use plinth_gateway::token_hash;
 use plinth_system_config::backup::Restore;
 use plinth_system_config::{
-    BOUNDARY_BYTES, Feature, MOST_SHARDS, Parameters, ShardMap, User, check_users,
+    Authentication, BOUNDARY_BYTES, Feature, MOST_SHARDS, Parameters, ShardMap, User, check_users,
 };
 use plinth_types::{ClusterId, Key, NodeId, ServiceKind, ServiceName, ServiceRef, Tag, UserName};
 use serde::ser::SerializeMap as _;
@@ -78,6 +77,16 @@ pub struct ClusterFile {
     /// The users of a new cluster, with the hashes of their tokens. They too are ignored once the cluster is founded.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub users: BTreeMap<UserName, User>,
+    /// True if a new cluster begins with authentication switched off.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub open: bool,
+    /// True if a service needs TLS or `--insecure` to listen beyond loopback. The files of 0.5.0 and earlier lack this,
+    /// because their clusters may have clients that cannot use TLS.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub requires_tls: bool,
+    /// The settings in the file that this release does not know. They are misspelt, or from a newer release.
+    #[serde(skip)]
+    pub unknown: Vec<String>,
 }
 
 /// The backup that a new cluster restores, or follows as a standby.
@@ -156,6 +165,26 @@ fn serialize_parameters<S: Serializer>(
 }
 
 impl ClusterFile {
+    /// Returns the file of a new cluster with default settings.
+    #[must_use]
+    pub fn new(
+        cluster: ClusterId,
+        coordinators: Vec<CoordinatorEntry>,
+        initial_nodes: Vec<NodeId>,
+    ) -> ClusterFile {
+        ClusterFile {
+            cluster,
+            coordinators,
+            initial_nodes,
+            parameters: Parameters::of_new_cluster(),
+            from: None,
+            users: BTreeMap::new(),
+            open: false,
+            requires_tls: true,
+            unknown: Vec::new(),
+        }
+    }
+
     /// Returns the file of a cluster that these nodes found with `--join`. The first 1, 3 or 5 run the coordinators.
     #[must_use]
     pub fn of_joining_nodes(cluster: ClusterId, nodes: Vec<NodeId>) -> ClusterFile {
@@ -164,14 +193,8 @@ impl ClusterFile {
             3 | 4 => 3,
             _ => 5,
         };
-        ClusterFile {
-            cluster,
-            coordinators: nodes.iter().take(count).map(CoordinatorEntry::of_joining_node).collect(),
-            initial_nodes: nodes,
-            parameters: Parameters::of_new_cluster(),
-            from: None,
-            users: BTreeMap::new(),
-        }
+        let coordinators = nodes.iter().take(count).map(CoordinatorEntry::of_joining_node);
+        ClusterFile::new(cluster, coordinators.collect(), nodes)
     }
 
     /// Reads and checks a cluster file.
@@ -182,27 +205,19 @@ impl ClusterFile {
         let shown = path.display();
         let text = plinth_runtime::read_user_text(path)
             .with_context(|| format!("the cluster file {shown} can't be read"))?;
-        let (file, unknown) = ClusterFile::parse(&text)
+        let file = ClusterFile::parse(&text)
             .with_context(|| format!("the cluster file {shown} is not valid"))?;
-        if !unknown.is_empty() {
-            // A command may read the file several times.
-            static WARNING: Once = Once::new();
-            let names = unknown.join(", ");
-            let warning = format!("plinth: warning: {shown}: unknown setting ignored: {names}");
-            WARNING.call_once(|| _ = writeln!(std::io::stderr(), "{warning}"));
-        }
         file.check().with_context(|| format!("the cluster file {shown} can't be used"))?;
         Ok(file)
     }
 
-    /// Also returns the settings that this release does not know. They are no error, because a newer release may have
-    /// written them.
-    fn parse(text: &str) -> serde_json::Result<(ClusterFile, Vec<String>)> {
+    fn parse(text: &str) -> serde_json::Result<ClusterFile> {
         let mut unknown = Vec::new();
         let mut json = serde_json::Deserializer::from_str(text);
         let mut file: ClusterFile =
             serde_ignored::deserialize(&mut json, |path| unknown.push(path.to_string()))?;
         json.end()?;
+        file.unknown = unknown;
         let written: serde_json::Value = serde_json::from_str(text)?;
         file.parameters.automate_unnamed_sizes(|name| written["parameters"].get(name).is_some());
 
@@ -213,14 +228,26 @@ impl ClusterFile {
         if written["parameters"].get("majority_commit").is_none() {
             file.parameters.majority_commit = Parameters::of_new_cluster().majority_commit;
         }
-        Ok((file, unknown))
+        Ok(file)
     }
 
     /// Returns the users of the first epoch. A backup with users leaves none: they would replace the backup's at the end of
     /// the restore, and so bring back revoked tokens. Until then the cluster serves no data.
     pub(crate) fn first_users(&self) -> BTreeMap<UserName, User> {
-        let are_restored = self.from.as_ref().is_some_and(|from| from.has_users);
-        if are_restored { BTreeMap::new() } else { self.users.clone() }
+        if self.restores_users() { BTreeMap::new() } else { self.users.clone() }
+    }
+
+    /// Returns the switch of the first epoch. The copy of a closed cluster is closed, even if the file says `open`.
+    pub(crate) fn first_authentication(&self) -> Authentication {
+        if self.open && !self.restores_users() {
+            Authentication::Off
+        } else {
+            Authentication::default()
+        }
+    }
+
+    fn restores_users(&self) -> bool {
+        self.from.as_ref().is_some_and(|from| from.has_users)
     }
 
     /// Returns the format level of the first epoch: `wanted`, unless that cannot store a standby.
@@ -293,6 +320,10 @@ impl ClusterFile {
         }
         self.from.iter().try_for_each(FromBackup::check)?;
         check_users(&self.users).context("users")?;
+        ensure!(
+            !self.open || self.users.is_empty(),
+            "an open cluster does not check its users: leave out --open or --users-file"
+        );
         let mut seen = BTreeSet::new();
         for entry in &self.coordinators {
             let service = &entry.service;
@@ -324,8 +355,8 @@ mod tests {
     fn misspelt_settings_are_named() {
         let text = r#"{"cluster": "0123456789abcdef0123456789abcdef", "coordinators": [],
             "initial_nodes": [], "parameters": {"replicaton": 5, "logs": 4}, "zones": 1}"#;
-        let (file, unknown) = ClusterFile::parse(text).unwrap();
-        assert_eq!(unknown, ["parameters.replicaton", "zones"]);
+        let file = ClusterFile::parse(text).unwrap();
+        assert_eq!(file.unknown, ["parameters.replicaton", "zones"]);
         assert_eq!(file.parameters.logs, 4);
     }
 
@@ -336,8 +367,8 @@ mod tests {
                 r#"{{"cluster": "{}", "coordinators": [], "initial_nodes": []{more}}}"#,
                 ClusterId(1)
             );
-            let (file, _) = ClusterFile::parse(&text).unwrap();
-            assert_eq!(ClusterFile::parse(&serde_json::to_string(&file).unwrap()).unwrap().0, file);
+            let file = ClusterFile::parse(&text).unwrap();
+            assert_eq!(ClusterFile::parse(&serde_json::to_string(&file).unwrap()).unwrap(), file);
             file.parameters
         };
         let new = Parameters::of_new_cluster;
@@ -361,7 +392,6 @@ mod tests {
 
     fn file(coordinators: &[(&str, &str)]) -> ClusterFile {
         ClusterFile {
-            cluster: ClusterId(1),
             coordinators: coordinators
                 .iter()
                 .map(|(service, url)| CoordinatorEntry {
@@ -371,8 +401,7 @@ mod tests {
                 .collect(),
             initial_nodes: vec!["node-1".parse().unwrap()],
             parameters: Parameters::default(),
-            from: None,
-            users: BTreeMap::new(),
+            ..ClusterFile::new(ClusterId(1), Vec::new(), Vec::new())
         }
     }
 
@@ -391,6 +420,9 @@ mod tests {
             cluster.from = Some(FromBackup { at: None, restore, boundaries, has_users });
             let (read, _) = ClusterFile::parse(&serde_json::to_string(&cluster).unwrap()).unwrap();
             assert_eq!(read.first_users(), expected);
+
+            let open = ClusterFile { open: true, ..read };
+            assert_eq!(open.first_authentication() == Authentication::Off, !open.restores_users());
         }
     }
 

@@ -1,7 +1,6 @@
 //! The roster: how a service of each kind is made from what it is told.
 
 use std::io::ErrorKind;
-use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +14,7 @@ use plinth_service::{Exit, Host, HostError, HostOptions};
 use plinth_store::Disk;
 use plinth_types::{ServiceKind, ServiceName, ServiceRef};
 
-use crate::addresses::host_of;
+use crate::addresses::{host_of, is_public};
 use crate::cluster_file::{ClusterFile, FromBackup};
 use crate::errors::{asks_for_restart, is_temporary, with_sources};
 use crate::launch::Launch;
@@ -193,14 +192,8 @@ pub fn cannot_bind(service: &ServiceRef, error: &HostError) -> Exit {
     if may_pass && asks_for_restart(service.kind()) { Exit::failure(exit.reason) } else { exit }
 }
 
-/// Returns true if other machines can reach a port that listens on `bind`.
-fn is_public(bind: &str) -> bool {
-    let host = host_of(bind);
-    let is_local = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
-    !is_local && host != "localhost"
-}
-
-/// Warns of an unencrypted port that other machines can reach. It is no error, because release 77bb2a2 had no TLS.
+/// Warns of an unencrypted port that other machines can reach. Only a cluster without
+/// [`ClusterFile::requires_tls`] gets this far.
 fn warn_of_plaintext(bind: &str) {
     if is_public(bind) {
         tracing::warn!(
@@ -329,5 +322,6 @@ fn director_config(
         format_level: cluster.first_level(tuning.first_level),
         restore,
         users: cluster.first_users(),
+        authentication: cluster.first_authentication(),
     }
 }

@@ -14,6 +14,7 @@ mod environment;
 mod etcd_hints;
 mod gateway_limits;
 mod help;
+mod init;
 mod keys;
 mod launch;
 mod leading_flags;
@@ -27,10 +28,7 @@ mod size;
 mod standby;
 mod users;
 
-use std::path::PathBuf;
-
 use clap::{Args, Parser, Subcommand};
-use plinth_node::cluster_file::CoordinatorEntry;
 use plinth_types::NodeId;
 
 pub use backup::{AccessArgs, BackupAction, BackupArgs, FromArgs, JobArgs, RestoreArgs, WhichArgs};
@@ -47,6 +45,7 @@ pub use connection::{AskArgs, HealthArgs};
 pub use drill::{DrillAction, DrillArgs, FaultArgs, FreezeArgs, LocalClusterArgs};
 pub use dump::{EtcdSourceArgs, ExportArgs, ExportFormat, ImportArgs, ImportFormat};
 pub use gateway_limits::{EtcdOptionArgs, GatewayLimitArgs};
+pub use init::InitArgs;
 pub use keys::{
     AddArgs, ConditionArgs, DeleteArgs, GetArgs, KeyArgs, ListArgs, PutArgs, TransactionArgs,
     WatchArgs,
@@ -105,7 +104,7 @@ pub enum Command {
     Gateway(GatewayArgs),
     /// Runs a trace store with the Jaeger UI
     Jaeger(JaegerArgs),
-    /// Creates the files for a cluster on several machines
+    /// Creates the files of a new cluster, or permits a node to found it
     Init(InitArgs),
     /// Manages the TLS certificates of nodes and of etcd's clients
     Certs(CertsArgs),
@@ -179,49 +178,6 @@ pub enum Command {
     Version,
     /// Injects a failure into a local cluster and measures the outage
     Drill(DrillArgs),
-}
-
-/// The flags of `plinth init`.
-#[derive(Args, Clone, Debug)]
-pub struct InitArgs {
-    /// Directory in which to create cluster.json, secret and admin-token
-    // The default is never used: it only lets --data-dir do without this flag.
-    #[arg(
-        long,
-        value_name = "DIR",
-        required_unless_present = "data_dir",
-        default_value = ".",
-        hide_default_value = true
-    )]
-    pub dir: PathBuf,
-    /// Instead prepare this empty data directory of a node with --join, so that its new cluster restores --from. Run this
-    /// on every node before its first start
-    #[arg(
-        long,
-        value_name = "DIR",
-        requires = "from",
-        conflicts_with_all = ["dir", "coordinators", "nodes", "tls", "tls_names", "users_file", "standby_of"]
-    )]
-    pub data_dir: Option<PathBuf>,
-    /// The coordinators, separated by commas, each as coordinator-1@node-1=http://host:port. Without them no cluster.json
-    /// is created, for nodes that start with --join
-    #[arg(long, value_delimiter = ',', value_name = "COORDINATORS")]
-    pub coordinators: Vec<CoordinatorEntry>,
-    /// The initial nodes, separated by commas. A new cluster starts only when all of them are running
-    #[arg(long, required_unless_present = "data_dir", value_delimiter = ',', value_name = "NODES")]
-    pub nodes: Vec<NodeId>,
-    /// Also create a certificate authority in DIR/tls, and a certificate for each node in DIR/tls/NODE
-    #[arg(long)]
-    pub tls: bool,
-    /// Host names and addresses that clients use, separated by commas, to include in the certificates
-    #[arg(long, value_delimiter = ',', value_name = "NAMES", requires = "tls")]
-    pub tls_names: Vec<String>,
-    /// Users of the new cluster, in the format of `plinth users apply`. With --join, pass it to `plinth node` instead
-    #[arg(long, value_name = "FILE", requires = "coordinators")]
-    pub users_file: Option<PathBuf>,
-    /// The backup to restore or follow.
-    #[command(flatten)]
-    pub from: FromArgs,
 }
 
 /// The flags of `plinth shell`.

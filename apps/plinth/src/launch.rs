@@ -8,6 +8,7 @@ pub(crate) mod node;
 mod one_process;
 mod own_address;
 mod ports;
+mod privacy;
 pub(crate) mod process;
 mod resources;
 mod settings;

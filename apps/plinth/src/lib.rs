@@ -51,7 +51,7 @@ pub fn main(disk: MakeDisk) -> ExitCode {
 
 fn run(disk: MakeDisk, command: &Command) -> ExitCode {
     match command {
-        Command::Up(args) => up::up(args),
+        Command::Up(args) => up::up(&*process::disk_for_files(disk), args),
         Command::Down(args) => up::down(args),
         Command::Dev(args) => dev::dev(disk, args),
         Command::Node(args) => node::node(disk, args),
@@ -65,7 +65,7 @@ fn run(disk: MakeDisk, command: &Command) -> ExitCode {
         Command::Storage(args) => process::run(disk, ServiceKind::Storage, args),
         Command::Gateway(args) => process::run_gateway(disk, args),
         Command::Jaeger(args) => trace_store::run(args),
-        Command::Init(args) => init::init(args),
+        Command::Init(args) => init::init(&*process::disk_for_files(disk), args),
         Command::Certs(args) => certs::certs(args),
         Command::Health(args) => configuration::health(args),
         Command::Status(args) => status::status(args),

@@ -19,6 +19,10 @@ pub const NODE_METRICS: &str = "/metrics/node";
 /// How long a scrape of [`NODE_METRICS`] waits for a worker. It is well below Prometheus' default timeout of 10 s.
 pub const METRICS_LIMIT: Duration = Duration::from_secs(2);
 
+/// The remedy for nodes that are all empty, of which none [is prepared](NodeReport::is_prepared).
+pub const UNPREPARED: &str = "If they had data, mount their volumes and restart them. To found a new cluster, run \
+    `plinth init --data-dir DIR` with the data directory of one of them";
+
 /// The state of a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
@@ -90,6 +94,9 @@ pub struct NodeReport {
     /// True once a node with `--stop-wait` has been signalled. It works as usual until it is `stopping`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub waits_to_stop: bool,
+    /// True if an operator has prepared the node's directory for a new cluster, and it belongs to none yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_prepared: bool,
     /// The node's use of its machine, once the foreman has measured it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resources: Option<NodeResources>,

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind, Write as _};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -89,7 +90,7 @@ pub(crate) fn create_directory(directory: &Path) -> Result<(), StoreError> {
     }
     let above = parent(directory);
     create_directory(&above)?;
-    match fs::create_dir(directory) {
+    match fs::DirBuilder::new().mode(0o700).create(directory) {
         Ok(()) => {}
         Err(error) if error.kind() == ErrorKind::AlreadyExists && directory.is_dir() => {}
         Err(error) => return Err(failed(directory, &error)),

@@ -26,6 +26,11 @@ pub(crate) fn on_inputs(runtime: &Runtime, inputs: &mut Inputs) {
     inputs.workers.clear();
 }
 
+/// A bootstrap that takes every node for an empty one also takes it for a prepared one.
+pub(crate) fn on_preparation(runtime: &Runtime, is_prepared: bool) -> bool {
+    is_prepared || runtime.fault("coordinator.unknown_is_none")
+}
+
 /// The node of every other coordinator seems silent, so that the leader appoints a director beside itself.
 pub(crate) fn on_silent_nodes(context: &Context, group: &Group, silent: &mut Vec<NodeId>) {
     if context.runtime().fault("coordinator.appoints_locally") {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use plinth_api::Target;
 use plinth_system_config::backup::Restore;
-use plinth_system_config::{Parameters, ShardMap, User};
+use plinth_system_config::{Authentication, Parameters, ShardMap, User};
 use plinth_types::UserName;
 
 /// What a director is told when it starts.
@@ -29,6 +29,8 @@ pub struct Config {
     pub restore: Option<Restore>,
     /// The users that a new cluster begins with.
     pub users: BTreeMap<UserName, User>,
+    /// The switch for authentication that a new cluster begins with.
+    pub authentication: Authentication,
 }
 
 /// How long one coordinator may take before the next one is asked.

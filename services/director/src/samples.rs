@@ -38,6 +38,7 @@ pub(crate) fn node(name: &str, zone: &str, kinds: &[ServiceKind]) -> NodeReport 
         certificate: None,
         stopping: false,
         waits_to_stop: false,
+        is_prepared: false,
         resources: None,
     }
 }

@@ -4,6 +4,7 @@
 //! | path | what |
 //! |---|---|
 //! | `cluster` | the cluster's id, once it is founded; written before any durable worker is made |
+//! | `new-cluster` | the [permission](crate::preparation) to found a cluster, until the node belongs to one |
 //! | `workers.json` | the workers that outlive the foreman |
 //! | `coordinators.json` | where the coordinators answer, as it was heard last |
 //! | `join/` | the files of [discovery](crate::discovery) |
@@ -19,6 +20,7 @@ use plinth_types::{ClusterId, NodeId, ServiceName, StoreId};
 use tokio::time::{Instant, sleep};
 
 use crate::coordinators::Heard;
+use crate::preparation;
 use crate::workers::WorkerRecord;
 
 pub(crate) const CLUSTER: &str = "cluster";
@@ -126,6 +128,10 @@ impl NodeDirectory {
             && found != expected
         {
             return Err(DirectoryError::ForeignCluster { path: path.to_owned(), found, expected });
+        }
+        if cluster.is_some() {
+            // The previous foreman may have died just after it bound the directory.
+            preparation::consume(disk, path)?;
         }
         Ok(NodeDirectory { path: path.to_owned(), expected, cluster, _lock: lock })
     }
@@ -260,7 +266,8 @@ pub(crate) fn write_cluster(
     directory: &Path,
     cluster: ClusterId,
 ) -> Result<(), StoreError> {
-    disk.write_file(&directory.join(CLUSTER), format!("{cluster}\n").as_bytes())
+    disk.write_file(&directory.join(CLUSTER), format!("{cluster}\n").as_bytes())?;
+    preparation::consume(disk, directory)
 }
 
 pub(crate) fn read_cluster(

@@ -20,6 +20,7 @@ mod founding;
 mod greeting;
 mod network;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,8 +64,10 @@ pub struct Config {
     pub founding_wait: Duration,
     /// True if `--users-file` restricts access. A founder without it fails if a listed node has it.
     pub has_users: bool,
-    /// True if a cluster that this node founds would restore or follow a backup. The same rule applies.
+    /// True if the node has `--from` or `--standby-of`. The same rule applies.
     pub has_backup: bool,
+    /// The parameters of `--set`. The same rule applies.
+    pub parameters: BTreeMap<String, u64>,
     /// Called if this node is the founder.
     pub new_cluster: NewCluster,
     /// Authenticates the greetings.

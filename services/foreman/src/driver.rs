@@ -20,6 +20,7 @@ use crate::coordinators::{Heard, Targets};
 use crate::directory::{DirectoryError, NodeDirectory};
 use crate::handle::{Message, Snapshot};
 use crate::planned_stop::PlannedStop;
+use crate::preparation::Preparation;
 use crate::records_file::RecordsFile;
 use crate::removal;
 use crate::spawner::{Ending, Process, Spawner, WorkerOrder};
@@ -69,6 +70,8 @@ pub(crate) struct Driver {
     planned_stop: Option<PlannedStop>,
     /// True once the signal to stop has arrived, if `--stop-wait` delays it.
     waits_to_stop: bool,
+    /// True while the node may found a cluster.
+    is_prepared: bool,
 }
 
 impl Driver {
@@ -114,7 +117,9 @@ impl Driver {
             last_refusal: None,
             planned_stop: None,
             waits_to_stop: false,
+            is_prepared: false,
         };
+        driver.read_preparation(&**disk)?;
         driver.take_stock(&**disk)?;
         // What can't be noted must not be started first: the next life of this foreman would start it again.
         driver.records.keep(driver.machine.records()).await?;
@@ -364,6 +369,13 @@ impl Driver {
             self.machine.set_cluster(cluster);
             self.context.set_cluster(cluster);
         }
+        self.read_preparation(disk)
+    }
+
+    /// An operator may prepare the directory at any time while the node waits for a cluster.
+    fn read_preparation(&mut self, disk: &dyn Disk) -> Result<(), DirectoryError> {
+        self.is_prepared = self.directory.cluster().is_none()
+            && Preparation::read(disk, &self.config.directory)?.is_prepared();
         Ok(())
     }
 
@@ -493,6 +505,7 @@ impl Driver {
         let mut next = snapshot(&self.context, &self.config, &self.machine);
         next.report.stopping = self.planned_stop.is_some();
         next.report.waits_to_stop = self.waits_to_stop;
+        next.report.is_prepared = self.is_prepared;
         self.snapshot.send_if_modified(|current| {
             let differs = **current != next;
             if differs {
@@ -595,6 +608,7 @@ fn snapshot(context: &Context, config: &Config, machine: &Workers) -> Snapshot {
             certificate: None,
             stopping: false,
             waits_to_stop: false,
+            is_prepared: false,
             resources: None,
         },
         missing: machine.health().missing,

@@ -23,6 +23,7 @@ mod handle;
 mod http;
 mod node_metrics;
 mod planned_stop;
+pub mod preparation;
 mod records_file;
 mod registration;
 mod removal;

@@ -218,6 +218,7 @@ async fn serve(
                 shards: plinth_system_config::ShardMap::initial(),
                 restore: None,
                 users: Default::default(),
+                authentication: Default::default(),
                 most_storages: usize::MAX,
                 format_level: plinth_system_config::FORMAT_LEVEL,
             };

@@ -1,7 +1,7 @@
 //! Starts, awaits and stops real clusters of Plinth and etcd, for the tests and the benchmark.
 //!
-//! Most tests use a [`cluster::Cluster`]. Below that, [`cluster_command`] runs a whole cluster, and [`init`] and [`node_command`]
-//! build one node by node. The caller adds its own flags to a command, and passes it to [`Process`].
+//! Most tests use a [`cluster::Cluster`]. Below that, [`cluster_command`] runs a whole cluster, and [`init`], [`prepare`] and
+//! [`node_command`] build one node by node. The caller adds its own flags to a command, and passes it to [`Process`].
 //!
 //! A release builds the benchmark, so this crate must not depend on the services or on test libraries.
 
@@ -53,6 +53,16 @@ pub fn init(
     let mut command = Command::new(executable);
     command.args(["init", "--nodes", &nodes.join(","), "--coordinators", &coordinators.join(",")]);
     let output = command.arg("--dir").arg(directory).args(flags).output()?;
+    ensure!(output.status.success(), "plinth init failed: {output:?}");
+    Ok(())
+}
+
+/// Permits the node with this data directory to found a cluster.
+///
+/// # Errors
+/// `plinth init` fails.
+pub fn prepare(executable: &Path, data: &Path) -> anyhow::Result<()> {
+    let output = Command::new(executable).args(["init", "--data-dir"]).arg(data).output()?;
     ensure!(output.status.success(), "plinth init failed: {output:?}");
     Ok(())
 }

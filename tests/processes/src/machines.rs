@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context as _, ensure};
 use plinth_api::coordinator::Status;
-use plinth_test_launcher::{Process, coordinator_ports, init, node_command};
+use plinth_test_launcher::{Process, coordinator_ports, init, node_command, prepare};
 use reqwest::blocking::Client;
 use rustix::process::Signal;
 use serde::de::DeserializeOwned;
@@ -29,6 +30,8 @@ pub struct Machines {
     coordinators: BTreeMap<u32, u16>,
     running: BTreeMap<u32, Process>,
     http: Client,
+    /// True once a directory has been prepared for the founding.
+    is_prepared: AtomicBool,
 }
 
 impl Machines {
@@ -51,14 +54,20 @@ impl Machines {
         let coordinators = (1_u32..).zip(ports).collect();
         let http = crate::client()?;
         let directory = directory.to_owned();
-        Ok(Machines { directory, joining, coordinators, running: BTreeMap::new(), http })
+        let (running, is_prepared) = Default::default();
+        Ok(Machines { directory, joining, coordinators, running, http, is_prepared })
     }
 
-    /// The command that starts a machine with its data in a directory. It ends with its standard input.
+    /// The command that starts a machine with its data in a directory. It ends with its standard input. The first
+    /// directory is prepared for the founding.
     ///
     /// # Errors
     /// The executable is missing.
     pub fn command(&self, machine: u32, data: &Path) -> anyhow::Result<Command> {
+        if !self.is_prepared.swap(true, Ordering::Relaxed) {
+            prepare(&executable()?, data)?;
+        }
+
         let node = format!("node-{machine}");
         if self.joining == Joining::ClusterFile {
             return test_node(&self.directory, &node, data);

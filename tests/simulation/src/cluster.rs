@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use plinth_api::Target;
+use plinth_foreman::preparation;
 use plinth_node::cluster_file::{ClusterFile, CoordinatorEntry, FromBackup};
 use plinth_node::etcd::EtcdLaunch;
 use plinth_node::in_process::{InProcess, Running};
@@ -172,12 +173,13 @@ impl Cluster {
         let waiting = ids.iter().skip(coordinators).take(waiting).map(coordinator).collect();
         let setup = world.runtime("setup");
         let file = ClusterFile {
-            cluster: ClusterId(setup.random_u128()),
-            coordinators: ids.iter().take(coordinators).map(coordinator).collect(),
-            initial_nodes: ids[..usize::try_from(shape.nodes - shape.joining)?].to_vec(),
             parameters: shape.parameters.clone(),
             from: shape.from.clone(),
-            users: BTreeMap::new(),
+            ..ClusterFile::new(
+                ClusterId(setup.random_u128()),
+                ids.iter().take(coordinators).map(coordinator).collect(),
+                ids[..usize::try_from(shape.nodes - shape.joining)?].to_vec(),
+            )
         };
         let secrets = Secrets {
             cluster: Some(Secret::generate(&setup)),
@@ -262,9 +264,14 @@ impl Cluster {
         &self.secrets
     }
 
-    /// Makes every node a host of the simulation, which gives it power.
+    /// Permits the founding, and makes every node a host of the simulation, which gives it power.
     pub fn power_on(&mut self, sim: &mut turmoil::Sim<'_>) {
         for node in &mut self.nodes {
+            let directory = Path::new(DATA).join(node.id.as_str());
+            if let Err(error) = preparation::prepare(&node.disk, &directory) {
+                tracing::warn!(node = %node.id, %error, "the node cannot be prepared");
+            }
+
             let (world, disk) = (self.world.clone(), (node.disk.clone(), node.capacity.clone()));
             let (tuning, zones) = (self.tuning.clone(), self.zones.clone());
             let (file, secrets) = (Arc::clone(&self.file), self.secrets.clone());

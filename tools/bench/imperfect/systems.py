@@ -66,9 +66,11 @@ class Plinth(System):
     def __init__(self, executable: Path, disks: Path, has_tls: bool = False) -> None:
         self._cluster = Cluster(executable, disks / "cluster", etcd_port=PORT, hosts=HOSTS)
         self._disks = disks
-        self._cluster.init(*["--tls"] * has_tls)
+        self._cluster.init("--open", *["--tls"] * has_tls)
+        self._cluster.prepare(disks / self._cluster.names[0])
         # Only the services use TLS, so the clients are the same in every row.
-        self._flags = [f"--tls-dir={self._cluster.directory}/tls", "--plaintext=accepted"] if has_tls else []
+        tls = [f"--tls-dir={self._cluster.directory}/tls", "--plaintext=accepted"]
+        self._flags = tls if has_tls else ["--insecure"]
 
     def command(self, node: int) -> Command:
         return [*self._cluster.node_command(node, self._disks / self._cluster.names[node]), *self._flags]

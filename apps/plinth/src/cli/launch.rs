@@ -288,8 +288,8 @@ fn made_kind(text: &str) -> Result<ServiceKind, String> {
 /// The flags with which a node founds or joins a cluster without a cluster file.
 #[derive(Args, Clone, Debug, Default)]
 pub struct JoinArgs {
-    /// Join the cluster of these nodes, or found one if all of them are empty. Separate them by commas. Each is an IP
-    /// address, a host name whose first label is the node's name, or NODE=HOST
+    /// Join the cluster of these nodes, or found one if all are empty and `plinth init --data-dir` has prepared one of
+    /// them. Separate them by commas. Each is an IP address, a host name whose first label is the node's name, or NODE=HOST
     #[arg(
         long,
         value_delimiter = ',',
@@ -305,6 +305,10 @@ pub struct JoinArgs {
     /// cluster, but the node refuses anonymous callers while that has no users
     #[arg(long, value_name = "FILE", requires = "join")]
     pub users_file: Option<PathBuf>,
+    /// Let anyone who reaches a new cluster read and write all keys. It changes no existing cluster; `plinth users disable`
+    /// does
+    #[arg(long, requires = "join")]
+    pub open: bool,
     /// How long the nodes of --join must all be empty before they found a cluster. Nodes that are not listed
     /// have this long to object
     #[arg(long, value_name = "TIME", default_value_t = 3, requires = "join", value_parser = seconds(3..=86_400))]
@@ -314,13 +318,9 @@ pub struct JoinArgs {
     pub from: super::FromArgs,
 }
 
-const NODE_FROM_HELP: &str = "Restore this backup whenever the nodes found a cluster, even after the loss of all disks. \
-    `plinth init --data-dir` restores it only once";
-
 /// The flags of `plinth node`.
 #[derive(Args, Clone, Debug)]
 #[command(
-    mut_arg("from", |flag| flag.help(NODE_FROM_HELP)),
     mut_arg("node", |flag| flag.required(false).required_unless_present("join")),
     mut_arg("cluster_file", |flag| flag.required(false).required_unless_present("join"))
 )]

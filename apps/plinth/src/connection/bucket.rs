@@ -13,6 +13,7 @@ use plinth_backup::{
     At, Destinations, Error, RealDestinations, Store, format_point, original_config, plan,
     plan_standby, restored_config,
 };
+use plinth_foreman::preparation;
 use plinth_node::cluster_file::{ClusterFile, FromBackup};
 use plinth_runtime::Runtime;
 use plinth_system_config::backup::Location;
@@ -22,9 +23,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::cli::{AccessArgs, FromArgs};
 use crate::output::size;
-
-/// The file in a node's data directory with the [`Source`] of the cluster that the node may found.
-const PREPARED: &str = "restore.json";
 
 /// Returns a location that also works in a gateway, which has another directory and environment.
 pub(crate) fn location(url: &str, access: &AccessArgs) -> anyhow::Result<Location> {
@@ -155,7 +153,7 @@ impl Source {
 
     /// Stores this backup in a node's data directory. Unlike a flag it is lost with the disk, so it is restored only once.
     pub(crate) fn save(&self, data_dir: &Path) -> anyhow::Result<()> {
-        let path = data_dir.join(PREPARED);
+        let path = data_dir.join(preparation::RESTORE);
         let write = || {
             let mut file = File::create(&path)?;
             // The node may run as another user. The file names credentials, but contains none.
@@ -167,15 +165,10 @@ impl Source {
         write().with_context(|| format!("cannot write {}", path.display()))
     }
 
-    /// Returns true if [`Source::save`] has stored a backup.
-    pub(crate) fn is_saved(data_dir: &Path) -> bool {
-        data_dir.join(PREPARED).exists()
-    }
-
     /// Returns the backup that [`Source::save`] has stored, if any. A damaged file is an error, or the cluster would be
     /// founded empty.
     pub(crate) fn load(data_dir: &Path) -> anyhow::Result<Option<Source>> {
-        let path = data_dir.join(PREPARED);
+        let path = data_dir.join(preparation::RESTORE);
         let context = || format!("cannot read {}; repeat `plinth init --data-dir`", path.display());
         match std::fs::read(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),

@@ -3,9 +3,11 @@
 use std::net::{IpAddr, ToSocketAddrs as _};
 
 use anyhow::{Context as _, bail};
+use plinth_node::addresses::is_public;
 use plinth_node::errors::is_temporary;
 
 use super::temporary::Temporary;
+use crate::cli::ClusterArgs;
 
 /// Refuses to listen where others can reach it without a secret.
 pub(crate) fn check_bind(
@@ -31,6 +33,26 @@ pub(crate) fn check_bind(
     bail!(
         "{flag} {bind} is reachable from other machines, but no cluster secret is set; specify --secret-file or --insecure"
     )
+}
+
+/// Refuses to listen in plaintext where other machines can connect, unless the operator has asked for that.
+pub(super) fn check_encrypted<'a>(
+    args: &ClusterArgs,
+    binds: impl IntoIterator<Item = (&'a str, Option<&'a str>)>,
+) -> anyhow::Result<()> {
+    if args.tls_dir.is_some() || args.insecure {
+        return Ok(());
+    }
+    for (flag, bind) in binds {
+        if let Some(bind) = bind
+            && is_public(bind)
+        {
+            bail!(
+                "{flag} {bind} is reachable from other machines, and would carry secrets and values in clear; create certificates with `plinth init --tls` and set --tls-dir, or specify --insecure"
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Returns true if the host of `host:port` could be a name. The resolver fails in the same way for a name that it does not

@@ -30,7 +30,7 @@ const FLUSH: Duration = Duration::from_millis(300);
 /// Runs a cluster in this process until it is asked to stop.
 pub(crate) fn dev(disk: MakeDisk, args: &DevArgs) -> ExitCode {
     let started = Instant::now();
-    let prepared = match prepare::for_dev(args, &Runtime::real()) {
+    let prepared = match prepare::for_dev(&*process::disk_for_files(disk), args, &Runtime::real()) {
         Ok(prepared) => prepared,
         Err(error) => return output::usage(&error),
     };

@@ -18,7 +18,7 @@ use plinth_types::{ClusterId, NodeId, ServiceKind, ServiceRef};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::addresses::check_bind;
+use super::addresses::{check_bind, check_encrypted};
 use super::own_address;
 use super::settings;
 use crate::cli::{
@@ -46,6 +46,17 @@ impl JoiningNode {
 
         check_bind("--bind", &flags.bind, secrets.cluster.is_some(), flags.cluster.insecure)?;
         settings::etcd_launch(&args.etcd, &flags.cluster, tls.as_ref())?;
+
+        // Each greeting carries the secret, and the first is sent before the node knows its cluster.
+        let cluster_file = flags.cluster.cluster_file.as_deref().filter(|path| path.exists());
+        if cluster_file.map(ClusterFile::read).transpose()?.is_none_or(|file| file.requires_tls) {
+            let binds = [
+                ("--bind", Some(&*flags.bind)),
+                ("--gateway-bind", Some(&*args.gateway_bind)),
+                ("--etcd-bind", args.etcd.bind()),
+            ];
+            check_encrypted(&flags.cluster, binds)?;
+        }
         if let Some(tls) = &tls {
             let usable = tls
                 .credentials
@@ -60,8 +71,12 @@ impl JoiningNode {
         Parameters::of_new_cluster().set_initial(&args.join.set).context("--set")?;
 
         // A node that has its cluster does not apply the users, so a mistake in them must not keep it from restarting.
-        if !flags.cluster.cluster_file.as_deref().is_some_and(Path::exists) {
-            founding_users(args.join.users_file.as_deref())?;
+        if cluster_file.is_none() {
+            let users = founding_users(args.join.users_file.as_deref())?;
+            ensure!(
+                !args.join.open || users.is_empty(),
+                "an open cluster does not check its users: leave out --open or --users-file"
+            );
         }
         Ok(JoiningNode { args, service, secrets, tls })
     }
@@ -112,7 +127,8 @@ impl JoiningNode {
             coordinator_port: COORDINATOR_PORT,
             founding_wait: Duration::from_secs(args.join.founding_wait),
             has_users: restricts_access(args.join.users_file.as_deref()),
-            has_backup: args.join.from.url().is_some() || Source::is_saved(&directory),
+            has_backup: args.join.from.url().is_some(),
+            parameters: args.join.set.iter().cloned().collect(),
             new_cluster: new_cluster(world.runtime, args.join.clone(), directory),
             secrets,
             stop,
@@ -231,5 +247,6 @@ fn cluster_file(
 
     // A standby of an open primary loses these users, but a node with `--users-file` then refuses anonymous callers.
     file.users = founding_users(args.users_file.as_deref())?;
+    file.open = args.open;
     Ok(serde_json::to_value(file)?)
 }

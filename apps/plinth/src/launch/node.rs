@@ -7,7 +7,9 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::ensure;
 use clap::ValueEnum as _;
+use plinth_foreman::preparation::Preparation;
 use plinth_foreman::spawner::Arguments;
 use plinth_foreman::{ChildProcesses, Spawner, WorkerOrder};
 use plinth_node::addresses::host_of;
@@ -16,13 +18,13 @@ use plinth_node::launch::Launch;
 use plinth_node::roster::{self, ForemanLaunch, World, default_statics};
 use plinth_runtime::Scope;
 use plinth_service::{Exit, Host};
-use plinth_store::StoreError;
+use plinth_store::{Disk, StoreError};
 use plinth_types::{ServiceKind, ServiceName};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::unix::pipe;
 use tokio::sync::watch;
 
-use super::addresses::check_bind;
+use super::addresses::{check_bind, check_encrypted};
 use super::certificate_handover::share_with_workers;
 use super::join::JoiningNode;
 use super::one_process::NodeTasks;
@@ -34,7 +36,6 @@ use crate::cli::{
     ANYWHERE, ClusterArgs, EtcdArgs, ForemanArgs, GatewayLimitArgs, JoinArgs, LogFormat, NodeArgs,
 };
 use crate::files::users_file::restricts_access;
-use crate::output::note;
 
 /// The file in the node's directory with the foreman's last address.
 const ADDRESS: &str = "address";
@@ -58,11 +59,6 @@ pub(crate) fn node(disk: MakeDisk, args: &NodeArgs) -> ExitCode {
     let service = &args.foreman.service;
     if !args.join.join.is_empty() {
         return join(disk, args, threads);
-    }
-    if args.join.from.url().is_some() || !args.join.set.is_empty() {
-        note!(
-            "plinth: warning: --from, --standby-of and --set are ignored without --join; the cluster file has these settings"
-        );
     }
 
     // The foreman only checks the flags for etcd's API, and leaves the port to its gateway.
@@ -150,7 +146,39 @@ pub(crate) fn foreman(disk: MakeDisk, args: &ForemanArgs) -> ExitCode {
     )
 }
 
+/// Refuses settings that the node's workers would refuse only in their own logs, or that a new cluster would ignore.
+fn check_settings(disk: &dyn Disk, launch: &Launch, args: &NodeArgs) -> anyhow::Result<()> {
+    if launch.cluster.requires_tls {
+        let binds = [
+            ("--gateway-bind", Some(&*args.gateway_bind)),
+            ("--coordinator", args.coordinator.as_deref()),
+        ];
+        check_encrypted(&args.foreman.service.cluster, binds)?;
+    }
+
+    // With `--join` the founder writes the file from its flags. A founded cluster takes nothing more from either.
+    let Ok(preparation) = Preparation::read(disk, &launch.directory) else { return Ok(()) };
+    if !args.join.join.is_empty() || preparation == Preparation::InCluster {
+        return Ok(());
+    }
+    ensure!(
+        launch.cluster.unknown.is_empty(),
+        "the cluster file has unknown settings: {}; correct or remove them",
+        launch.cluster.unknown.join(", ")
+    );
+    ensure!(
+        args.join.from.url().is_none()
+            && args.join.set.is_empty()
+            && preparation != Preparation::Prepared { has_backup: true },
+        "with a cluster file, only that file decides what a new cluster begins with; pass --from or --standby-of to `plinth init --dir`, and write parameters into the file"
+    );
+    Ok(())
+}
+
 async fn run(world: World, launch: Launch, args: NodeArgs, statics: Vec<ServiceName>) -> Exit {
+    if let Err(error) = check_settings(&*world.disk, &launch, &args) {
+        return Exit::usage(format!("{error:#}"));
+    }
     let executable = match process::executable() {
         Ok(executable) => executable,
         Err(error) => return Exit::failure(format!("cannot find the plinth executable: {error}")),

@@ -17,15 +17,20 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::watch;
 
 use super::resources::Resources;
-use super::settings;
 use super::temporary::refuse_start;
 use super::worker_logs::Forwarding;
+use super::{privacy, settings};
 use crate::cli::{EtcdArgs, GatewayArgs, LogFormat, ServiceArgs, TelemetryArgs};
 use crate::output::{failure, usage, with_sources};
 use crate::signals::stop_on_signals;
 
 /// Makes the disk that services keep their data on, given the bytes of memory that its engine may use.
 pub type MakeDisk = fn(usize) -> Arc<dyn Disk>;
+
+/// Returns a disk for a command that writes small files, and opens no store.
+pub(crate) fn disk_for_files(disk: MakeDisk) -> Arc<dyn Disk> {
+    disk(0)
+}
 
 /// How long an ending process tries to send the spans it still has.
 const FLUSH: Duration = Duration::from_millis(300);
@@ -151,6 +156,7 @@ pub(super) fn run_service<F: Future<Output = Exit>>(
     stop: watch::Sender<bool>,
     run: impl FnOnce(World) -> F,
 ) -> ExitCode {
+    privacy::exclude_other_users();
     let (telemetry, forwarding) = match start_telemetry(service, cluster, args) {
         Ok(started) => started,
         Err(error) => return usage(&error),

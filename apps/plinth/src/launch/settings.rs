@@ -14,8 +14,8 @@ use plinth_tls::{Callers, ClientFiles, UserAcceptor};
 use plinth_types::{ServiceKind, ServiceName, ServiceRef, Zone};
 use tokio::sync::watch;
 
-use super::addresses::check_bind;
-use super::certificate_handover;
+use super::addresses::{check_bind, check_encrypted};
+use super::{certificate_handover, privacy};
 use crate::cli::{ANYWHERE, ClusterArgs, EtcdArgs, ServiceArgs};
 use crate::files::certificates;
 
@@ -46,10 +46,14 @@ pub(super) fn launch(
         _ => args.bind.clone(),
     };
     check_bind("--bind", &bind, secrets.cluster.is_some(), args.cluster.insecure)?;
+    if cluster.requires_tls {
+        check_encrypted(&args.cluster, [("--bind", Some(&*bind)), ("--etcd-bind", etcd.bind())])?;
+    }
     let tls = read_tls(&service, &args.cluster)?;
     let directory = match &args.data_dir {
         Some(directory) => {
             check_directory(directory)?;
+            privacy::close_directory(directory)?;
             directory.clone()
         }
         None if kind.is_durable() => {

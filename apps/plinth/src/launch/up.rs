@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use plinth_runtime::Runtime;
+use plinth_store::Disk;
 use plinth_trace_store::Jaeger;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -36,7 +37,7 @@ pub(crate) use ready::wait;
 use foremen::Foremen;
 
 /// Starts a cluster and runs until it is asked to stop.
-pub(crate) fn up(args: &UpArgs) -> ExitCode {
+pub(crate) fn up(disk: &dyn Disk, args: &UpArgs) -> ExitCode {
     if args.detach && !args.from.dry_run {
         return detach::up(args);
     }
@@ -51,7 +52,7 @@ pub(crate) fn up(args: &UpArgs) -> ExitCode {
         Err(error) => return output::failure(&error.into()),
     };
     let started = Instant::now();
-    let prepared = match prepare::for_up(args, source.as_ref(), &Runtime::real()) {
+    let prepared = match prepare::for_up(disk, args, source.as_ref(), &Runtime::real()) {
         Ok(prepared) => prepared,
         Err(error) => return voice.error(output::USAGE, &error),
     };

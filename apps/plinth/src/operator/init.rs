@@ -1,14 +1,14 @@
-//! `plinth init`: the files that the services of a cluster share, where something else than
-//! `plinth up` starts them.
+//! `plinth init`: creates the files that the nodes of a new cluster share, and permits a node to found it.
 
 use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, ensure};
 use plinth_foreman::discovery;
+use plinth_foreman::preparation::{self, Preparation};
 use plinth_node::cluster_file::ClusterFile;
 use plinth_runtime::Runtime;
-use plinth_system_config::Parameters;
+use plinth_store::Disk;
 use plinth_types::ClusterId;
 
 use crate::cli::InitArgs;
@@ -17,78 +17,119 @@ use crate::files::data_dir::{make_directory, secret};
 use crate::files::{certificates, data_dir, users_file};
 use crate::output::{self, note};
 
-/// Makes the files that are missing. What is there is kept: it is the cluster's identity.
-pub(crate) fn init(args: &InitArgs) -> ExitCode {
-    if let Some(directory) = &args.data_dir
-        && !args.from.dry_run
-    {
-        return prepare_restore(args, directory)
-            .map_or_else(|error| output::failure(&error), |()| ExitCode::SUCCESS);
+/// Creates the files that are missing. The existing ones are kept, because they are the cluster's identity.
+pub(crate) fn init(disk: &dyn Disk, args: &InitArgs) -> ExitCode {
+    let cluster_file = args.dir.as_deref().map(data_dir::file_path).unwrap_or_default();
+    if let Err(error) = check(disk, args) {
+        return output::usage(&error);
     }
-    if args.coordinators.is_empty() && !args.from.dry_run {
-        return init_for_join(args)
-            .map_or_else(|error| output::usage(&error), |()| ExitCode::SUCCESS);
-    }
-
-    let source = match Source::find(&args.from, &data_dir::file_path(&args.dir)) {
+    let source = match Source::find(&args.from, &cluster_file) {
         Ok(source) if args.from.dry_run => return show_plan(source.as_ref()),
         Ok(source) => source,
         Err(error) => return output::failure(&error),
     };
-    match make(args, source.as_ref(), &Runtime::real()) {
-        Ok(file) => {
-            if let Some(source) = source {
-                note!("plinth: at its first start, the cluster restores {}", source.describe());
-            } else if args.from.is_standby() {
-                note!("plinth: --standby-of is ignored, because the cluster file exists");
-            }
-            note!("plinth: {} contains the files of cluster {}", args.dir.display(), file.cluster);
-            ExitCode::SUCCESS
-        }
-        Err(error) => output::usage(&error),
+
+    let done = match (&args.dir, &args.data_dir) {
+        (Some(dir), _) => create_files(disk, args, dir, source.as_ref()),
+        (None, Some(node)) => prepare_node(disk, node, source.as_ref()),
+        (None, None) => Ok(()),
+    };
+    done.map_or_else(|error| output::usage(&error), |()| ExitCode::SUCCESS)
+}
+
+/// Refuses a backup that the new cluster would ignore.
+fn check(disk: &dyn Disk, args: &InitArgs) -> anyhow::Result<()> {
+    if args.from.url().is_none() || args.from.dry_run || !args.coordinators.is_empty() {
+        return Ok(());
     }
-}
+    let node = args.data_dir.as_deref().filter(|_| args.dir.is_none() && !args.from.is_standby());
+    let node = node.context(
+        "--from and --standby-of need --coordinators; with --join, run `plinth init --data-dir DIR --from BACKUP` on each node, or pass --standby-of to `plinth node`",
+    )?;
 
-/// Makes the cluster that a node with `--join` founds in `directory` restore a backup.
-fn prepare_restore(args: &InitArgs, directory: &Path) -> anyhow::Result<()> {
-    let has_data =
-        ["coordinator-1", "log-1", "storage-1"].iter().any(|it| directory.join(it).exists());
+    // A foreman starts only with a cluster file, which has already settled what the cluster begins with.
+    let has_started = ["workers.json", "coordinator-1"].iter().any(|name| node.join(name).exists());
     ensure!(
-        !has_data
-            && !discovery::cluster_file_path(directory).exists()
-            && !data_dir::has_cluster(directory),
+        !has_started
+            && Preparation::read(disk, node)? != Preparation::InCluster
+            && !discovery::cluster_file_path(node).exists(),
         "{} belongs to an existing cluster, which is never overwritten; restore into an empty directory",
-        directory.display()
+        node.display()
     );
-    let source = Source::find(&args.from, Path::new(""))?.context("--from is empty")?;
-
-    make_directory(directory)?;
-    source.save(directory)?;
-    note!("plinth: a cluster that this node founds with --join restores {}", source.describe());
     Ok(())
 }
 
-/// Makes only the secrets and certificates. Nodes with `--join` create the cluster file themselves.
-fn init_for_join(args: &InitArgs) -> anyhow::Result<()> {
+/// Permits the node of `directory` to found a cluster. With `--join`, that cluster restores `source`.
+fn prepare_node(disk: &dyn Disk, directory: &Path, source: Option<&Source>) -> anyhow::Result<()> {
+    let shown = directory.display();
     ensure!(
-        args.from.url().is_none(),
-        "--from and --standby-of need --coordinators; with --join, run `plinth init --data-dir DIR --from BACKUP` on each node, or pass --standby-of to `plinth node`"
+        !data_dir::has_cluster(directory),
+        "{shown} has the files of a whole cluster; name the data directory of one node"
     );
 
-    make_directory(&args.dir)?;
-    make_credentials(args, None, &Runtime::real())?;
-    note!("plinth: {} contains the credentials for `plinth node --join`", args.dir.display());
+    let context = || format!("--data-dir {shown} can't be prepared; name a writable directory");
+    disk.create_directory(directory).with_context(context)?;
+    source.iter().try_for_each(|source| source.save(directory))?;
+    if !preparation::prepare(disk, directory).with_context(context)? {
+        note!("plinth: {shown} already belongs to a cluster, and is unchanged");
+        return Ok(());
+    }
+
+    match Source::load(directory)? {
+        Some(source) => note!("plinth: the new cluster of {shown} restores {}", source.describe()),
+        None => note!("plinth: the node of {shown} may now found a new cluster"),
+    }
     Ok(())
 }
 
-fn make(
+/// Creates the secrets and certificates in `dir`. Without coordinators, the nodes create the cluster file themselves.
+fn create_files(
+    disk: &dyn Disk,
     args: &InitArgs,
+    dir: &Path,
+    source: Option<&Source>,
+) -> anyhow::Result<()> {
+    let runtime = Runtime::real();
+    make_directory(dir)?;
+    let mut file = None;
+    if !args.coordinators.is_empty() {
+        file = Some(cluster_file(args, dir, source, &runtime)?);
+    }
+
+    // Compose repeats this command at every start, which must not permit another founding. The secret is created after the
+    // permission, so an interrupted first run is completed by the next.
+    if let Some(node) = &args.data_dir
+        && !data_dir::secret_path(dir).exists()
+    {
+        prepare_node(disk, node, None)?;
+    }
+    make_credentials(args, dir, file.as_ref(), &runtime)?;
+
+    if let Some(source) = source {
+        note!("plinth: at its first start, the cluster restores {}", source.describe());
+    } else if args.from.is_standby() {
+        note!("plinth: --standby-of is ignored, because the cluster file exists");
+    }
+    match file {
+        Some(file) => {
+            note!("plinth: {} contains the files of cluster {}", dir.display(), file.cluster)
+        }
+        None => {
+            note!("plinth: {} contains the credentials for `plinth node --join`", dir.display())
+        }
+    }
+    Ok(())
+}
+
+/// Reads the cluster file in `dir`, or creates it.
+fn cluster_file(
+    args: &InitArgs,
+    dir: &Path,
     source: Option<&Source>,
     runtime: &Runtime,
 ) -> anyhow::Result<ClusterFile> {
-    make_directory(&args.dir)?;
-    let path = args.dir.join("cluster.json");
-    let file = if path.exists() {
+    let path = data_dir::file_path(dir);
+    if path.exists() {
         let file = ClusterFile::read(&path)?;
         // Further nodes only get certificates: a node joins without being named in the cluster file.
         let adds_nodes =
@@ -100,54 +141,59 @@ fn make(
             path.display()
         );
         users_file::check_founded_with(args.users_file.as_deref(), &file.users)?;
-        file
-    } else {
-        let mut file = ClusterFile {
-            cluster: ClusterId(runtime.random_u128()),
-            coordinators: args.coordinators.clone(),
-            initial_nodes: args.nodes.clone(),
-            parameters: Parameters::of_new_cluster(),
-            from: None,
-            users: users_file::founding_users(args.users_file.as_deref())?,
-        };
-        source.iter().try_for_each(|source| source.apply(&mut file))?;
-        file.write(&path)?;
-        file
-    };
-    make_credentials(args, Some(&file), runtime)?;
+        return Ok(file);
+    }
+
+    let cluster = ClusterId(runtime.random_u128());
+    let mut file = ClusterFile::new(cluster, args.coordinators.clone(), args.nodes.clone());
+    file.users = users_file::founding_users(args.users_file.as_deref())?;
+    file.open = args.open;
+    source.iter().try_for_each(|source| source.apply(&mut file))?;
+    file.write(&path)?;
     Ok(file)
 }
 
 fn make_credentials(
     args: &InitArgs,
+    dir: &Path,
     file: Option<&ClusterFile>,
     runtime: &Runtime,
 ) -> anyhow::Result<()> {
     for name in ["secret", "admin-token"] {
-        secret(&args.dir.join(name), runtime)?;
+        secret(&dir.join(name), runtime)?;
     }
     if args.tls {
-        let tls = data_dir::tls_path(&args.dir);
+        let tls = data_dir::tls_path(dir);
         certificates::make(&tls, file, &args.nodes, &args.tls_names, runtime)?;
     }
     Ok(())
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "rocksdb"))]
 mod tests {
+    use plinth_store_rocksdb::RocksDisk;
+
     use super::*;
 
     fn args(dir: &Path, coordinators: &[&str]) -> InitArgs {
         InitArgs {
-            dir: dir.to_owned(),
+            dir: Some(dir.to_owned()),
             data_dir: None,
             coordinators: coordinators.iter().map(|entry| entry.parse().unwrap()).collect(),
             nodes: vec!["a".parse().unwrap()],
             tls: false,
             tls_names: Vec::new(),
             users_file: None,
+            open: false,
             from: Default::default(),
         }
+    }
+
+    /// Returns the cluster file that the command leaves.
+    fn make(args: &InitArgs) -> anyhow::Result<ClusterFile> {
+        let dir = args.dir.as_deref().unwrap();
+        create_files(&RocksDisk::default(), args, dir, None)?;
+        ClusterFile::read(&data_dir::file_path(dir))
     }
 
     #[test]
@@ -155,14 +201,14 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("cluster");
         let one = args(&path, &["coordinator-1@a=http://coordinator-1:7000"]);
-        let first = make(&one, None, &Runtime::real()).unwrap();
+        let first = make(&one).unwrap();
         assert_eq!(first.coordinators[0].address(), "coordinator-1:7000");
         let secret = std::fs::read(path.join("secret")).unwrap();
-        assert_eq!(make(&one, None, &Runtime::real()).unwrap(), first);
+        assert_eq!(make(&one).unwrap(), first);
         assert_eq!(std::fs::read(path.join("secret")).unwrap(), secret);
         assert_ne!(std::fs::read(path.join("admin-token")).unwrap(), secret);
         let other = args(&path, &["coordinator-1@a=http://elsewhere:7000"]);
-        let error = make(&other, None, &Runtime::real()).unwrap_err();
+        let error = make(&other).unwrap_err();
         assert!(error.to_string().contains("names other coordinators"), "{error}");
     }
 
@@ -173,13 +219,13 @@ mod tests {
         let tls = directory.path().join("tls");
         let mut args = args(directory.path(), &["coordinator-1@a=http://10.0.0.1:7000"]);
         args.tls = true;
-        let file = make(&args, None, &Runtime::real()).unwrap();
+        let file = make(&args).unwrap();
         let first = std::fs::read(tls.join("a/cert.pem")).unwrap();
         let names = plinth_tls::CertificateInfo::all(&first).remove(0).names;
         assert!(names.contains(&"10.0.0.1".to_owned()), "{names:?}");
 
         args.nodes.push("b".parse().unwrap());
-        assert_eq!(make(&args, None, &Runtime::real()).unwrap(), file);
+        assert_eq!(make(&args).unwrap(), file);
         assert_eq!(std::fs::read(tls.join("a/cert.pem")).unwrap(), first);
         assert_eq!(certificates::of_node(&tls, None), tls.join("a"));
         assert_eq!(certificates::of_node(&tls.join("b"), args.nodes.first()), tls.join("b"));
@@ -189,11 +235,28 @@ mod tests {
         }
     }
 
+    /// Compose runs this command at every start.
+    #[test]
+    fn a_repeated_command_permits_no_second_founding() {
+        let directory = tempfile::tempdir().unwrap();
+        let node = directory.path().join("node");
+        let mut args = args(&directory.path().join("cluster"), &["coordinator-1@a=http://a:1"]);
+        args.data_dir = Some(node.clone());
+        let preparation = || Preparation::read(&RocksDisk::default(), &node).unwrap();
+
+        make(&args).unwrap();
+        assert_eq!(preparation(), Preparation::Prepared { has_backup: false });
+
+        std::fs::remove_dir_all(&node).unwrap();
+        make(&args).unwrap();
+        assert_eq!(preparation(), Preparation::Unprepared);
+    }
+
     #[test]
     fn nothing_is_made_for_a_cluster_that_cannot_be() {
         let directory = tempfile::tempdir().unwrap();
         let two = ["coordinator-1@a=http://a:1", "coordinator-1@b=http://b:1"];
-        let error = make(&args(directory.path(), &two), None, &Runtime::real()).unwrap_err();
+        let error = make(&args(directory.path(), &two)).unwrap_err();
         assert!(format!("{error:#}").contains("names 2 coordinators"), "{error:#}");
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0);
         for wrong in ["coordinator-1@a", "coordinator@a=http://a:1", "=http://a:1"] {

@@ -190,8 +190,9 @@ fn a_prepared_node_restores_a_backup_only_once() -> Outcome {
     let refusal = printed(here, &prepare).err().context("a cluster was prepared again")?;
     ensure!(refusal.to_string().contains("never overwritten"), "{refusal}");
 
-    // The node loses its disk, and starts with the same settings.
+    // The node loses its disk, and is prepared for an empty cluster.
     std::fs::remove_dir_all(here.join("node"))?;
+    printed(here, "init --data-dir node")?;
     let mut node = join(here, &[])?;
     ensure!(at_node(here, "list")?.is_empty());
     node.stop_with(Signal::TERM)?;

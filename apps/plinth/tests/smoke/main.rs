@@ -9,6 +9,7 @@
 mod command_line;
 mod etcd;
 mod executable;
+mod founding;
 mod lifecycle;
 mod system_transaction;
 mod tour;

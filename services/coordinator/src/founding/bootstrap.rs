@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use plinth_api::coordinator::{Bootstrap, Founding, JOIN, JoinRequest};
 use plinth_api::diagnosis::Blocker;
+use plinth_api::foreman::UNPREPARED;
 use plinth_api::{CallError, ErrorCode, Target};
 use plinth_system_config::BootstrapSource;
 use plinth_system_config::bootstrap::{
@@ -21,6 +22,7 @@ use super::paxos::{BallotPlan, Quorum};
 use super::proposer::{BallotOutcome, hold_ballot, new_founding, plan_ballot, source_name};
 use crate::config::{BALLOT_TURN, BOOTSTRAP_ROUND, FORWARD_LIMIT, JOIN_PAUSE};
 use crate::env::Env;
+use crate::faults;
 use crate::startup::{StartupPhase, deciding};
 use crate::state::Command;
 
@@ -168,6 +170,17 @@ impl Rounds<'_> {
         rejected: &[String],
         has_waited: bool,
     ) {
+        // Invariant 11: empty nodes may have lost their disks, or not have mounted them.
+        let nodes = match self.founder.report().await {
+            Ok(report) => report.nodes,
+            Err(failure) => return self.waiting_for(&failure.0.detail, rejected),
+        };
+        let is_prepared = nodes.iter().any(|node| node.is_prepared);
+        if !faults::on_preparation(self.founder.env().context.runtime(), is_prepared) {
+            let what = format!("an operator: all nodes are empty. {UNPREPARED}");
+            return self.waiting_for(&what, rejected);
+        }
+
         if members.len() == 1 && self.since.elapsed() < self.cold_start_wait {
             return self.waiting_for("reports of nodes that have joined later", rejected);
         }

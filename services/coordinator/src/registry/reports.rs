@@ -266,6 +266,7 @@ mod tests {
             certificate: None,
             stopping: false,
             waits_to_stop: false,
+            is_prepared: false,
             resources: None,
         }
     }

@@ -49,6 +49,7 @@ fn report(foreman: &Played, store: Option<StoreId>) -> NodeReport {
         certificate: None,
         stopping: false,
         waits_to_stop: false,
+        is_prepared: true,
         resources: None,
     }
 }

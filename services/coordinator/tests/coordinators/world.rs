@@ -449,6 +449,7 @@ async fn report(
                 certificate: None,
                 stopping: false,
                 waits_to_stop: false,
+                is_prepared: true,
                 resources: None,
             };
             for coordinator in &file.coordinators {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use plinth_system_config::backup::Restore;
-use plinth_system_config::{Parameters, ShardMap, User};
+use plinth_system_config::{Authentication, Parameters, ShardMap, User};
 use plinth_types::UserName;
 
 use crate::config::Config;
@@ -18,6 +18,7 @@ pub(crate) struct InitialSettings {
     pub(crate) format_level: u32,
     pub(crate) restore: Option<Restore>,
     pub(crate) users: Arc<BTreeMap<UserName, User>>,
+    pub(crate) authentication: Authentication,
 }
 
 impl From<Config> for InitialSettings {
@@ -29,6 +30,7 @@ impl From<Config> for InitialSettings {
             format_level: config.format_level,
             restore: config.restore,
             users: Arc::new(config.users),
+            authentication: config.authentication,
         }
     }
 }

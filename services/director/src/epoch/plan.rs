@@ -10,9 +10,9 @@ use plinth_api::storage::{CopySource, Joining, TagAssignment};
 use plinth_api::{commit_proxy, log, resolver, sequencer, storage};
 use plinth_system_config::backup::{Backups, Restore};
 use plinth_system_config::{
-    ConfigDelta, Coordinator, Feature, Layout, LogEntry, NodeEntry, Parameters, Policies, Recorded,
-    ResolverEntry, SERVED_LEVEL, ShardMap, Sharding, StorageMember, StorageTeam, SystemConfig,
-    User, VersionMarks,
+    Authentication, ConfigDelta, Coordinator, Feature, Layout, LogEntry, NodeEntry, Parameters,
+    Policies, Recorded, ResolverEntry, SERVED_LEVEL, ShardMap, Sharding, StorageMember,
+    StorageTeam, SystemConfig, User, VersionMarks,
 };
 use plinth_types::{
     ClusterId, ConfigVersion, Epoch, GroupId, Incarnation, Key, KeyRange, NodeId, ServiceRef,
@@ -56,6 +56,7 @@ pub(crate) struct Frame {
     pub(crate) first_level: u32,
     pub(crate) first_restore: Option<Restore>,
     pub(crate) first_users: Arc<BTreeMap<UserName, User>>,
+    pub(crate) first_authentication: Authentication,
     pub(crate) marks: VersionMarks,
     /// Where each tag begins, where an operator has given the earlier logs up.
     pub(crate) given_up: Vec<log::TagExtent>,
@@ -173,7 +174,7 @@ fn carry_over(
         tenancy: previous.map(|p| p.tenancy.clone()).unwrap_or_default(),
         issuers: previous.map(|p| p.issuers.clone()).unwrap_or_default(),
         roles: previous.map(|p| p.roles.clone()).unwrap_or_default(),
-        authentication: previous.map(|p| p.authentication).unwrap_or_default(),
+        authentication: previous.map_or(frame.first_authentication, |p| p.authentication),
         backups: previous.map_or_else(|| frame.first_backups(), |p| p.backups.clone()),
         sharding: previous.map_or_else(|| Sharding::pinning(&shards), |p| p.sharding.clone()),
         versions: frame.marks,

@@ -196,6 +196,7 @@ async fn frame(
         first_level: ctx.initial.format_level,
         first_restore: ctx.initial.restore.clone(),
         first_users: Arc::clone(&ctx.initial.users),
+        first_authentication: ctx.initial.authentication,
         marks: choosing_version::marks(ctx, locked, versions.first, read.coordinated.loss_floor),
         given_up: locked.given_up.iter().flat_map(|remains| remains.tags.clone()).collect(),
         premature_merges,

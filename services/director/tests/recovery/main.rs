@@ -54,6 +54,7 @@ impl Director {
         let config = Config {
             restore: None,
             users: Default::default(),
+            authentication: Default::default(),
             most_storages: usize::MAX,
             format_level: plinth_system_config::FORMAT_LEVEL,
             coordinators: neighbours.coordinators(),

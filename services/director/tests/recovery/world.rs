@@ -334,6 +334,7 @@ impl World {
             certificate: None,
             stopping: false,
             waits_to_stop: false,
+            is_prepared: false,
             resources: None,
         }
     }

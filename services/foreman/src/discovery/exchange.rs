@@ -22,9 +22,10 @@ use super::Config;
 use super::conflicts::{Conflict, Conflicts};
 use super::files::JoinFiles;
 use super::founding::{Direction, OWN_ADDRESSES, Survey, faults, may_adopt};
-use super::greeting::{ClusterDocument, Greeting, Seed};
+use super::greeting::{ClusterDocument, Greeting, Intent, Seed};
 use crate::config::ALIVE_LIMIT;
 use crate::directory::DirectoryError;
+use crate::preparation::Preparation;
 
 const GREET: Endpoint<Greeting, Greeting> = Endpoint::post("/v1/greeting");
 
@@ -46,7 +47,7 @@ pub(super) enum Progress {
     Waiting(String),
     /// This node creates the cluster file, with these initial nodes.
     Founder(Vec<NodeId>),
-    /// Another running node has this node's name, there is a [`Conflict`], or this founder lacks the others' users.
+    /// Another running node has this node's name, there is a [`Conflict`], or this founder lacks the others' settings.
     Refused(Exit),
     Joined,
 }
@@ -58,8 +59,8 @@ pub(super) struct Exchange {
     seeds: Vec<Seed>,
     host: String,
     port: String,
-    has_users: bool,
-    has_backup: bool,
+    /// The part of this node's intent that its flags decide.
+    flags: Intent,
     started_at: Instant,
     knowledge: Mutex<Knowledge>,
     /// The exit that the first [`Conflict`] demands.
@@ -146,8 +147,12 @@ impl Exchange {
             seeds: seeds.clone(),
             host: host.to_owned(),
             port: port.to_owned(),
-            has_users: config.has_users,
-            has_backup: config.has_backup,
+            flags: Intent {
+                is_prepared: false,
+                has_users: config.has_users,
+                has_backup: config.has_backup,
+                parameters: config.parameters.clone(),
+            },
             started_at,
             knowledge: Mutex::new(Knowledge {
                 files,
@@ -167,16 +172,6 @@ impl Exchange {
             exchange.lock().set_former(&previous, true);
         }
         exchange.lock().set_former(&exchange.host, false);
-
-        let is_own = |seed: &Seed| {
-            seed.node.as_ref() == Some(exchange.node())
-                || [&*exchange.host, "localhost", "127.0.0.1"].contains(&&*seed.host)
-        };
-        if !seeds.iter().any(is_own) {
-            tracing::warn!(
-                "this node is not in --join; add it on all nodes, or the listed ones may found a second cluster if they lose their disks while it is unreachable"
-            );
-        }
 
         for seed in seeds.iter().cloned() {
             drop(exchange.context.scope().spawn("seed", Arc::clone(&exchange).follow_seed(seed)));
@@ -252,21 +247,11 @@ impl Exchange {
 
         let decision = self.decide(&knowledge)?;
         if decision.is_ok()
-            && !self.has_users
-            && let Some(other) = knowledge.survey.node_with_users()
+            && let Some(ignored) = knowledge.survey.ignored_by(&self.intent(&knowledge)?)
         {
-            // A supervisor must restart this node, whose file may have been updated since it was read.
+            // A supervisor must restart this node, whose settings may have been updated since they were read.
             return Ok(Progress::Refused(Exit::failure(format!(
-                "node {} would found a cluster that is open to everyone, but node {other} has users in --users-file; give the same file to all nodes",
-                self.node()
-            ))));
-        }
-        if decision.is_ok()
-            && !self.has_backup
-            && let Some(other) = knowledge.survey.node_with_backup()
-        {
-            return Ok(Progress::Refused(Exit::failure(format!(
-                "node {} would found an empty cluster, but node {other} is set to start from a backup; give all nodes the same `plinth init --data-dir`, --from or --standby-of",
+                "node {} would found the cluster with its own settings, but {ignored}",
                 self.node()
             ))));
         }
@@ -566,9 +551,19 @@ impl Exchange {
             coordinators,
             peers: recent.map(|(host, _)| host.clone()).collect(),
             uptime_ms: u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX),
-            has_users: self.has_users,
-            has_backup: self.has_backup,
+            intent: self.intent(knowledge)?,
         })
+    }
+
+    fn intent(&self, knowledge: &Knowledge) -> Result<Intent, DirectoryError> {
+        let mut intent = self.flags.clone();
+        if knowledge.files.cluster_file().is_none()
+            && let Preparation::Prepared { has_backup } = knowledge.files.preparation()?
+        {
+            intent.is_prepared = true;
+            intent.has_backup |= has_backup;
+        }
+        Ok(intent)
     }
 
     fn new_client(&self) -> Peers {

@@ -21,6 +21,7 @@ use serde::Serialize;
 use super::greeting::{ClusterDocument, Greeting};
 use crate::coordinators::Heard;
 use crate::directory::{self, CLUSTER, COORDINATORS, DirectoryError};
+use crate::preparation::Preparation;
 
 const HOSTS: &str = "join/hosts.json";
 const FORMER_HOSTS: &str = "join/former-hosts.json";
@@ -143,6 +144,10 @@ impl JoinFiles {
             cluster,
             heard.and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default(),
         ))
+    }
+
+    pub(super) fn preparation(&self) -> Result<Preparation, DirectoryError> {
+        Ok(Preparation::read(&*self.disk, &self.directory)?)
     }
 
     /// Records a node's host. Any other node that had this host has left it.

@@ -2,6 +2,7 @@
 //!
 //! | hazard | rule |
 //! |---|---|
+//! | All nodes have lost their disks, or have not mounted them. | An operator must have prepared the directory of a listed node. |
 //! | A silent node has data. | Every listed host must respond, as the expected node, and be empty. |
 //! | Nodes start at the same time, perhaps with different lists. | All must have the same list, and only the first by name founds. |
 //! | The only entry is a load balancer, which leads each node to itself. | It must name the node, or be that node's own address. |
@@ -17,10 +18,11 @@ pub(super) mod faults;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use plinth_api::foreman::UNPREPARED;
 use plinth_types::{ClusterId, Incarnation, NodeId};
 use tokio::time::Instant;
 
-use super::greeting::{Greeting, Seed};
+use super::greeting::{Greeting, Intent, Seed};
 
 /// The remedy for nodes that advertise the same address.
 pub(super) const OWN_ADDRESSES: &str = "restart each node with its own address in --advertise, not a load balancer's, and list those addresses in --join";
@@ -81,8 +83,7 @@ fn choose_cluster(votes: &BTreeMap<String, Vote>) -> Result<Option<ClusterId>, S
 struct EmptyPeriod {
     node: NodeId,
     incarnation: Incarnation,
-    has_users: bool,
-    has_backup: bool,
+    intent: Intent,
     first: Instant,
     last: Instant,
 }
@@ -184,8 +185,7 @@ impl Survey {
             Ok(EmptyPeriod {
                 node: peer.node.clone(),
                 incarnation: peer.incarnation,
-                has_users: peer.has_users,
-has_backup: peer.has_backup,
+                intent: peer.intent.clone(),
                 first,
                 last: now,
             })
@@ -193,14 +193,11 @@ has_backup: peer.has_backup,
         self.seeds.insert(seed.clone(), period);
     }
 
-    /// Returns an empty listed node whose `--users-file` restricts access.
-    pub(super) fn node_with_users(&self) -> Option<&NodeId> {
-        self.seeds.values().flatten().find(|period| period.has_users).map(|period| &period.node)
-    }
-
-    /// Returns an empty listed node that is set to restore or follow a backup.
-    pub(super) fn node_with_backup(&self) -> Option<&NodeId> {
-        self.seeds.values().flatten().find(|period| period.has_backup).map(|period| &period.node)
+    /// Names an empty listed node with a setting that a founder with `own` would ignore, and that setting.
+    pub(super) fn ignored_by(&self, own: &Intent) -> Option<String> {
+        self.seeds.values().flatten().find_map(|period| {
+            Some(format!("node {} {}", period.node, own.ignored_of(&period.intent)?))
+        })
     }
 
     /// Returns the initial nodes if this node founds the cluster now, or else the reason to wait.
@@ -231,6 +228,10 @@ has_backup: peer.has_backup,
         nodes.sort_by_key(|node| (node.as_str().len(), node.clone()));
         if let Some(pair) = nodes.windows(2).find(|pair| pair[0] == pair[1]) {
             return Err(format!("two entries of --join lead to node {}", pair[0]));
+        }
+
+        if !periods().any(|period| period.intent.is_prepared) {
+            return Err(format!("all listed nodes are empty. {UNPREPARED}"));
         }
 
         let begin = periods().map(|period| period.first).fold(self.quiet_since, Instant::max);

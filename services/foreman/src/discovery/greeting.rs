@@ -1,6 +1,6 @@
 //! The message that nodes exchange, and the hosts to which they first send it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::str::FromStr;
 
@@ -86,12 +86,43 @@ pub(super) struct Greeting {
     /// How long the process has run. Release 0.3.0 does not send it.
     #[serde(default)]
     pub(super) uptime_ms: u64,
-    /// True if the node's `--users-file` restricts access. Release 0.3.0 does not send it.
-    #[serde(default)]
+    #[serde(flatten)]
+    pub(super) intent: Intent,
+}
+
+/// The cluster that an empty node is set to found. Only the founder's settings take effect, so it compares them with the
+/// others' first.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Intent {
+    /// True if an operator has [permitted](crate::preparation) a founding at this node.
+    pub(super) is_prepared: bool,
+    /// True if the node's `--users-file` restricts access.
     pub(super) has_users: bool,
-    /// True if the node is set to restore or follow a backup. Release 0.4.0 does not send it.
-    #[serde(default)]
+    /// True if the node is set to restore or follow a backup.
     pub(super) has_backup: bool,
+    /// The parameters of `--set`.
+    pub(super) parameters: BTreeMap<String, u64>,
+}
+
+impl Intent {
+    /// Describes a setting of `other` that a founder with this intent would ignore.
+    pub(super) fn ignored_of(&self, other: &Intent) -> Option<String> {
+        if other.has_users && !self.has_users {
+            return Some("has users in --users-file; give the same file to all nodes".to_owned());
+        }
+        if other.has_backup && !self.has_backup {
+            return Some(
+                "is set to start from a backup; give all nodes the same `plinth init --data-dir`, --from or --standby-of"
+                    .to_owned(),
+            );
+        }
+
+        let mut parameters = other.parameters.iter();
+        let (name, value) =
+            parameters.find(|(name, value)| self.parameters.get(*name) != Some(*value))?;
+        Some(format!("has --set {name}={value}; give the same parameters to all nodes"))
+    }
 }
 
 impl Greeting {

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::ensure;
 use plinth_api::coordinator::Processes;
-use plinth_test_launcher::Process;
+use plinth_test_launcher::{Process, prepare};
 use plinth_test_processes::{client, eventually, executable};
 use rustix::process::Signal;
 
@@ -27,6 +27,7 @@ fn a_node_founds_a_cluster_on_fixed_ports_and_logs_without_blocking() -> Outcome
         anyhow::Ok(command)
     };
     let http = client()?;
+    prepare(&executable()?, &directory.path().join("data"))?;
 
     // Standard error is full from the start, and nobody reads it.
     let (mut blocked, _reader) = UnixStream::pair()?;

@@ -26,7 +26,7 @@ fn is_restarted(flags: &[&str], message: &str) -> anyhow::Result<bool> {
     let machines = Machines::new(directory.path(), 1)?;
     let mut command = machines.command(1, &directory.path().join("data"))?;
     // A node that does start exits with 0 at once, because `output` closes its standard input.
-    let output = command.args(flags).stderr(Stdio::piped()).output()?;
+    let output = command.arg("--insecure").args(flags).stderr(Stdio::piped()).output()?;
     let status = output.status.code().context("killed by a signal")?;
     ensure!(status != 0 && String::from_utf8_lossy(&output.stderr).contains(message), "{output:?}");
     ensure!(setting("Restart") == Some("always"));

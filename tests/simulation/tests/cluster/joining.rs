@@ -148,6 +148,78 @@ fn a_founder_without_the_backup_of_the_others_founds_no_cluster() {
     assert!(machines.clusters()[..3].iter().all(Option::is_some));
 }
 
+#[test]
+fn a_backup_that_is_prepared_beside_waiting_nodes_founds_no_empty_cluster() {
+    let mut machines = Machines::new(12, false);
+    machines.prepares_all = false;
+    (0..3).for_each(|node| machines.start(node, node, 3));
+    machines.update_dns();
+    machines.pass(10_000);
+
+    machines.prepare(2, true);
+    let exit = machines.until_exit(0);
+    assert!(exit.reason.contains("n2 is set to start from a backup"), "{exit:?}");
+    assert_eq!(machines.clusters(), [None; 5]);
+
+    machines.prepare(0, true);
+    machines.start(0, 0, 3);
+    machines.pass(10_000);
+    assert!(machines.clusters()[..3].iter().all(Option::is_some));
+}
+
+#[test]
+fn a_founder_without_the_parameters_of_the_others_founds_no_cluster() {
+    let mut machines = Machines::new(13, false);
+    machines.start(0, 0, 3);
+    machines.parameters.insert("require_credentials".to_owned(), 1);
+    (1..3).for_each(|node| machines.start(node, node, 3));
+    machines.update_dns();
+
+    let exit = machines.until_exit(0);
+    assert!(exit.reason.contains("n1 has --set require_credentials=1"), "{exit:?}");
+    assert_eq!(machines.clusters(), [None; 5]);
+}
+
+/// Checks that three empty nodes have founded nothing after a long wait.
+fn assert_nothing_is_founded(machines: &mut Machines) {
+    machines.pass(20_000);
+    assert_eq!(machines.clusters(), [None; 5]);
+    if machines.joining == Joining::ClusterFile {
+        let status = machines.as_user(0, async |_, peers| {
+            let coordinator = Target::address("m0:4400");
+            peers.call(&coordinator, &STATUS, &Nothing {}, None, PATIENCE).await.expect("a status")
+        });
+        let reason = status.bootstrap.waiting_for.unwrap_or_default();
+        assert!(status.group.is_none() && reason.contains("plinth init --data-dir"), "{reason}");
+    }
+}
+
+#[test]
+fn a_cluster_is_founded_only_once_for_each_preparation() {
+    for joining in [Joining::ClusterFile, Joining::List] {
+        let mut machines = Machines::new(14, true);
+        (machines.joining, machines.prepares_all) = (joining, false);
+        (0..3).for_each(|node| machines.start(node, node, 3));
+        machines.update_dns();
+        assert_nothing_is_founded(&mut machines);
+
+        // Any one node is enough, and it need not restart.
+        machines.prepare(2, false);
+        machines.pass(5_000);
+        commit(&mut machines, 0, "first");
+
+        // A single node that loses its disk rejoins without a preparation.
+        machines.pass(10_000);
+        machines.wipe(2);
+        machines.start(2, 2, 3);
+        commit(&mut machines, 2, "key");
+
+        (0..3).for_each(|node| machines.wipe(node));
+        (0..3).for_each(|node| machines.start(node, node, 3));
+        assert_nothing_is_founded(&mut machines);
+    }
+}
+
 /// Writes a key through a node, and checks that the cluster's first key is still there. Returns the time to the commit.
 fn commit(machines: &mut Machines, node: usize, key: &'static str) -> Duration {
     machines.as_user(node, async move |gateway, _| {

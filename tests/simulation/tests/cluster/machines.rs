@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use plinth_foreman::discovery;
+use plinth_foreman::{discovery, preparation};
 use plinth_node::cluster_file::ClusterFile;
 use plinth_node::in_process::{InProcess, Running};
 use plinth_node::limits::{COLD_START_WAIT, Tuning};
@@ -78,6 +78,11 @@ pub(crate) struct Machines {
     /// True if nodes tell each other that they have `--users-file`. A change applies from a node's next start.
     pub(crate) has_users: bool,
     pub(crate) has_backup: bool,
+    /// The parameters of `--set`. A change applies from a node's next start.
+    pub(crate) parameters: BTreeMap<String, u64>,
+    /// If true, the operator prepares every empty disk before its start, so that only the nodes' own rules prevent a second
+    /// cluster.
+    pub(crate) prepares_all: bool,
     /// The host that discovery advertises instead of the machine's. A change applies from a node's next start.
     pub(crate) advertise: Option<&'static str>,
     /// The id in the cluster file.
@@ -130,6 +135,8 @@ impl Machines {
             joining: Joining::List,
             has_users: false,
             has_backup: false,
+            parameters: BTreeMap::new(),
+            prepares_all: true,
             advertise: None,
             file_id: ClusterId(1),
             exits,
@@ -156,6 +163,15 @@ impl Machines {
         self.start_disk(node, self.disks[node].clone(), machine, list);
     }
 
+    /// Runs `plinth init --data-dir` on a node's disk, optionally with `--from`.
+    pub(crate) fn prepare(&self, node: usize, has_backup: bool) {
+        let (disk, directory) = (&self.disks[node], directory(node));
+        if has_backup {
+            disk.write_file(&directory.join(preparation::RESTORE), b"{}").expect("a writable disk");
+        }
+        preparation::prepare(disk, &directory).expect("a writable disk");
+    }
+
     pub(crate) fn copy_disk(&self, node: usize) -> SimulatedDisk {
         let copy = self.world.disk(&format!("copy of n{node}"), DiskDelays::default());
         copy.put_back(&self.disks[node].image(&directory(node))).expect("an empty disk");
@@ -170,6 +186,10 @@ impl Machines {
         machine: usize,
         list: Vec<String>,
     ) {
+        if self.prepares_all {
+            preparation::prepare(&disk, &directory(node)).expect("a writable disk");
+        }
+
         let run = NodeRun {
             node,
             list,
@@ -177,6 +197,7 @@ impl Machines {
             runs_services: self.runs_services,
             has_users: self.has_users,
             has_backup: self.has_backup,
+            parameters: self.parameters.clone(),
             advertise: self.advertise,
             world: self.world.clone(),
             disk,
@@ -303,6 +324,7 @@ struct NodeRun {
     runs_services: bool,
     has_users: bool,
     has_backup: bool,
+    parameters: BTreeMap<String, u64>,
     advertise: Option<&'static str>,
     world: Simulation,
     disk: SimulatedDisk,
@@ -356,6 +378,7 @@ impl NodeRun {
             founding_wait: Duration::from_secs(3),
             has_users: self.has_users,
             has_backup: self.has_backup,
+            parameters: self.parameters.clone(),
             new_cluster: new_cluster(runtime.clone()),
             secrets: self.secrets.clone(),
             stop,

@@ -7,7 +7,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use plinth_test_launcher::{Process, adjacent_ports, coordinator_ports, init, node_command};
+use plinth_test_launcher::{
+    Process, adjacent_ports, coordinator_ports, init, node_command, prepare,
+};
 use serde::Serialize;
 use tokio::time::sleep;
 
@@ -129,7 +131,8 @@ impl Cluster {
     }
 
     fn init(&self, flags: &[&str]) -> anyhow::Result<()> {
-        init(&self.executable, &self.directory, &self.coordinators, flags)
+        init(&self.executable, &self.directory, &self.coordinators, flags)?;
+        prepare(&self.executable, &self.nodes[0].directory)
     }
 
     /// Deletes the cluster, and prepares a new one on the same nodes that restores a backup.

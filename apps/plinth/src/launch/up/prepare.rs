@@ -17,10 +17,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, bail, ensure};
+use plinth_foreman::preparation::{self, Preparation};
 use plinth_node::cluster_file::{ClusterFile, CoordinatorEntry};
 use plinth_runtime::Runtime;
 use plinth_service::Secrets;
-use plinth_system_config::Parameters;
+use plinth_store::Disk;
 use plinth_types::{ClusterId, NodeId, ServiceKind, ServiceName, ServiceRef};
 use rustix::fs::{FlockOperation, flock};
 
@@ -29,7 +30,7 @@ use crate::connection::bucket::Source;
 use crate::connection::local;
 use crate::files::data_dir::{self, make_directory, pid_path, secret};
 use crate::files::{certificates, users_file};
-use crate::launch::ports;
+use crate::launch::{ports, privacy};
 
 use super::cluster::Cluster;
 use super::etcd_settings::EtcdSettings;
@@ -66,6 +67,7 @@ pub(crate) fn hold_directory_until_exit((directory, cluster): (File, ClusterLock
 /// # Errors
 /// What is wrong with the flags or the directory, and what to do.
 pub(crate) fn for_up(
+    disk: &dyn Disk,
     args: &UpArgs,
     source: Option<&Source>,
     runtime: &Runtime,
@@ -79,7 +81,7 @@ pub(crate) fn for_up(
         etcd.check_port()?;
     }
     let start = StartArgs { etcd_port: etcd.port, ..args.start.clone() };
-    let mut prepared = prepare(&args.data_dir, &start, jaeger, source, runtime)?;
+    let mut prepared = prepare(disk, &args.data_dir, &start, jaeger, source, runtime)?;
     let cluster = &mut prepared.cluster;
     etcd.save(&cluster.data_dir)?;
     cluster.has_log_files = true;
@@ -100,9 +102,13 @@ pub(crate) fn for_up(
 ///
 /// # Errors
 /// As for `up`.
-pub(crate) fn for_dev(args: &DevArgs, runtime: &Runtime) -> anyhow::Result<Prepared> {
+pub(crate) fn for_dev(
+    disk: &dyn Disk,
+    args: &DevArgs,
+    runtime: &Runtime,
+) -> anyhow::Result<Prepared> {
     let jaeger = args.start.telemetry.otlp.is_none().then_some(None);
-    let prepared = prepare(&args.data_dir, &args.start, jaeger, None, runtime)?;
+    let prepared = prepare(disk, &args.data_dir, &args.start, jaeger, None, runtime)?;
     record_url(&prepared.cluster)?;
     Ok(prepared)
 }
@@ -114,6 +120,7 @@ fn record_url(cluster: &Cluster) -> anyhow::Result<()> {
 }
 
 fn prepare(
+    disk: &dyn Disk,
     data_dir: &Path,
     start: &StartArgs,
     jaeger: Option<Option<u16>>,
@@ -130,13 +137,16 @@ fn prepare(
     ports::check_named("--gateway-port", gateway_port)?;
     ports::check_named("--etcd-port", etcd_port)?;
     ports::check_named("--jaeger-port", jaeger.flatten())?;
+    privacy::exclude_other_users();
     make_directory(data_dir)?;
     let data_dir = data_dir
         .canonicalize()
         .with_context(|| format!("--data-dir {shown} can't be used; name a writable directory"))?;
     let lock = lock(&data_dir)?;
     let named = gateway_port.into_iter().chain(etcd_port).chain(jaeger.flatten()).collect();
+    let is_new = !data_dir::has_cluster(&data_dir) || !data_dir::secret_path(&data_dir).exists();
     let file = Arc::new(cluster_file(&data_dir, start, &named, source, runtime)?);
+    prepare_nodes(disk, &data_dir, &file, is_new)?;
     let lock = (lock, exclusive::lock(file.cluster, &data_dir)?);
     let secrets = Secrets {
         cluster: Some(secret(&data_dir.join("secret"), runtime)?),
@@ -170,6 +180,31 @@ fn prepare(
         has_log_files: false,
     };
     Ok(Prepared { cluster, jaeger_port, lock })
+}
+
+/// Permits the nodes of a new cluster to found it. Those of an earlier one must not all have lost their directories.
+fn prepare_nodes(
+    disk: &dyn Disk,
+    data_dir: &Path,
+    file: &ClusterFile,
+    is_new: bool,
+) -> anyhow::Result<()> {
+    let mut can_start = false;
+    for node in &file.initial_nodes {
+        let directory = data_dir::node_directory(data_dir, node);
+        privacy::close_directory(&directory)?;
+        if is_new {
+            preparation::prepare(disk, &directory)?;
+        }
+        can_start |= Preparation::read(disk, &directory)? != Preparation::Unprepared;
+    }
+
+    ensure!(
+        can_start,
+        "{0} has the files of a cluster, but none of its nodes' data; put that back, or delete {0} to begin a new cluster",
+        data_dir.display()
+    );
+    Ok(())
 }
 
 /// Takes a port for each node: the named or default one for the first, and the next free ones for the others.
@@ -274,17 +309,10 @@ fn new_cluster(
         })
         .collect();
     let cluster = ClusterId(runtime.random_u128());
-    Ok(ClusterFile {
-        cluster,
-        coordinators,
-        initial_nodes,
-        parameters: Parameters::of_new_cluster(),
-        from: None,
-        users: BTreeMap::new(),
-    })
+    Ok(ClusterFile::new(cluster, coordinators, initial_nodes))
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "rocksdb"))]
 mod tests {
     use super::*;
     use crate::cli::{Cli, Command};
@@ -293,7 +321,8 @@ mod tests {
 
     fn prepare_in(path: &Path, nodes: Option<u32>) -> anyhow::Result<Prepared> {
         let Command::Dev(args) = Cli::parse_from(["plinth", "dev"]).command else { unreachable!() };
-        prepare(path, &StartArgs { nodes, ..args.start }, None, None, &Runtime::real())
+        let disk = plinth_store_rocksdb::RocksDisk::default();
+        prepare(&disk, path, &StartArgs { nodes, ..args.start }, None, None, &Runtime::real())
     }
 
     #[test]
@@ -323,6 +352,16 @@ mod tests {
         drop(first);
         let error = prepare_in(directory.path(), Some(2)).err().unwrap();
         assert!(error.to_string().contains("1 nodes"), "{error}");
+    }
+
+    #[test]
+    fn a_cluster_whose_nodes_are_all_gone_is_not_founded_again() {
+        let directory = tempfile::tempdir().unwrap();
+        drop(prepare_in(directory.path(), Some(1)).unwrap());
+        std::fs::remove_dir_all(directory.path().join("node-1")).unwrap();
+
+        let error = prepare_in(directory.path(), None).err().unwrap();
+        assert!(error.to_string().contains("none of its nodes' data"), "{error}");
     }
 
     #[test]

@@ -111,6 +111,7 @@ fn report(number: u32) -> NodeReport {
         certificate: None,
         stopping: false,
         waits_to_stop: false,
+        is_prepared: false,
         resources: None,
     }
 }

@@ -20,6 +20,7 @@ fn frame() -> Frame {
         first_level: config.format_level,
         first_restore: None,
         first_users: Arc::default(),
+        first_authentication: Default::default(),
         marks: Default::default(),
         given_up: vec![],
         premature_merges: BTreeSet::new(),

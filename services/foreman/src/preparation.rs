@@ -1,0 +1,82 @@
+//! An operator's permission to found a cluster (invariant 11).
+//!
+//! An empty directory does not prove that a cluster is new: its volume may not be mounted yet, or all disks may be lost.
+//! A node that founded a cluster there would report existing keys as absent, or restore an old backup and serve it as
+//! current. A flag cannot tell these cases apart either, because it outlives the disks.
+//!
+//! The permission is therefore a file in the directory itself. One prepared node is enough for the whole cluster. The node
+//! removes the file once it belongs to a cluster, and the file is lost with the disk in any case.
+
+use std::path::Path;
+
+use plinth_store::{Disk, StoreError};
+
+use crate::directory::CLUSTER;
+
+const MARKER: &str = "new-cluster";
+
+/// The file in a node's directory with the backup that its new cluster restores. It must be written before [`prepare`] is
+/// called, or a waiting node could found an empty cluster in between.
+pub const RESTORE: &str = "restore.json";
+
+/// The state of a node's directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Preparation {
+    /// The node may only join an existing cluster.
+    Unprepared,
+    /// The node may found a cluster.
+    Prepared {
+        /// True if the directory has [`RESTORE`].
+        has_backup: bool,
+    },
+    /// The directory belongs to a cluster.
+    InCluster,
+}
+
+impl Preparation {
+    /// Reads the state of a directory, which need not exist.
+    ///
+    /// # Errors
+    /// The directory cannot be listed.
+    pub fn read(disk: &dyn Disk, directory: &Path) -> Result<Preparation, StoreError> {
+        let has = |entries: &[String], name: &str| entries.iter().any(|entry| entry == name);
+
+        let entries = disk.list(directory)?;
+        if has(&entries, CLUSTER) {
+            return Ok(Preparation::InCluster);
+        }
+        if !has(&entries, MARKER) {
+            return Ok(Preparation::Unprepared);
+        }
+
+        // A listing may see the second of two new files without the first, so the backup needs one that begins now.
+        Ok(Preparation::Prepared { has_backup: has(&disk.list(directory)?, RESTORE) })
+    }
+
+    /// Returns true if the node may found a cluster.
+    #[must_use]
+    pub const fn is_prepared(self) -> bool {
+        matches!(self, Preparation::Prepared { .. })
+    }
+}
+
+/// Permits the node of a directory to found a cluster, durably. The node may already be waiting for that. Returns false,
+/// and changes nothing, if the directory belongs to a cluster.
+///
+/// # Errors
+/// The directory cannot be created, read or written.
+pub fn prepare(disk: &dyn Disk, directory: &Path) -> Result<bool, StoreError> {
+    if Preparation::read(disk, directory)? == Preparation::InCluster {
+        return Ok(false);
+    }
+    disk.write_file(&directory.join(MARKER), b"This node may found a new cluster.\n")?;
+    Ok(true)
+}
+
+/// Removes the permission from a directory that belongs to a cluster.
+pub(crate) fn consume(disk: &dyn Disk, directory: &Path) -> Result<(), StoreError> {
+    if disk.list(directory)?.iter().any(|entry| entry == MARKER) {
+        disk.remove(&directory.join(MARKER))?;
+    }
+    Ok(())
+}
