@@ -2,6 +2,7 @@
 
 mod copies;
 mod history;
+mod net;
 mod row_watch;
 mod rows;
 
@@ -325,7 +326,7 @@ pub struct KeyChange {
     /// The new value; null for a removal.
     #[schema(value_type = Option<ValueBytes>)]
     pub value: Option<Value>,
-    /// The replaced value. Absent if there was none, if it was not requested, and in the rare case that it was not kept.
+    /// The replaced value. Absent if the key did not exist. A storage also leaves out values that it has not kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<ValueBytes>)]
     pub previous: Option<Value>,

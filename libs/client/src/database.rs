@@ -8,7 +8,7 @@ use futures::FutureExt as _;
 use plinth_api::Target;
 use plinth_api::leases::LeaseId;
 use plinth_api::space::{FolderQuery, SpaceUsage};
-use plinth_api::storage::{ChangeFilter, ChangesAnswer, PastRows, RowChanges};
+use plinth_api::storage::{ChangeFilter, ChangesAnswer, PastRows, RowChange, RowChanges};
 use plinth_expiry::leases::StoredClock;
 use plinth_expiry::leases::inspection::{self, LeaseDetails};
 use plinth_expiry::leases::rows::Lease;
@@ -36,8 +36,8 @@ use crate::reads::space::SizedPart;
 use crate::replicas::Replicas;
 use crate::topology::{Followed, Topology, follow};
 use crate::versions::ReadVersions;
-use crate::watches::Watches;
 use crate::watches::feed::Witness;
+use crate::watches::{Watches, previous};
 
 /// A cluster, as a client sees it. Cheap to clone.
 #[derive(Clone)]
@@ -694,7 +694,8 @@ impl Database {
     ///
     /// It goes on across epochs, and may be asked of any storage: each keeps the changes of the last `history_ms` on disk.
     /// `after` may be older than that if the ranges have had no change that has expired. The changes of one version are in
-    /// the order of their keys.
+    /// the order of their keys. A key has at most one, from its value before the transaction to its value after it. If the next
+    /// transaction has left the ranges as they were, the answer may be empty before `wait` is over.
     ///
     /// ```no_run
     /// # use std::time::Duration;
@@ -715,7 +716,8 @@ impl Database {
     ///
     /// # Errors
     /// [`ClientError::Refused`] with `history_gone` if no storage keeps all of the changes any more, or if `after` is
-    /// newer than the cluster's latest version;
+    /// newer than the cluster's latest version; also if the history lacks the keys or the previous values of the next
+    /// transaction, as after a very large deletion; with `limit_exceeded` if that has replaced more than 256 MiB;
     /// [`ClientError::Unavailable`] where none that is current has answered within `within`, or if the one that may
     /// have the changes is down.
     pub async fn changes(
@@ -725,14 +727,31 @@ impl Database {
         wait: Duration,
         within: Duration,
     ) -> Result<ChangesAnswer, ClientError> {
-        self.row_changes(ranges, after, wait, within).await.map(ChangesAnswer::from)
+        let answer = self.row_changes(ranges, after, wait, within).await?;
+        previous::complete(self, answer, within).boxed().await.map(ChangesAnswer::from)
     }
 
-    /// As [`Database::changes`], with the whole new and replaced rows.
+    /// As [`Database::changes`], with whole rows, for a caller that handles very large transactions itself. A change with
+    /// `to` removes a whole range. A change with `is_previous_lost` lacks the row that [`Database::read_previous`] may supply.
     ///
     /// # Errors
-    /// As [`Database::changes`].
+    /// As [`Database::changes`], but none because of the size of a transaction.
     pub async fn row_changes(
+        &self,
+        ranges: &[KeyRange],
+        after: Version,
+        wait: Duration,
+        within: Duration,
+    ) -> Result<RowChanges, ClientError> {
+        self.recorded_changes(ranges, after, wait, within).await.map(RowChanges::net)
+    }
+
+    /// As [`Database::row_changes`], with each write that the storages have recorded. That suits a copy of the data, which
+    /// applies whole versions. Only a key's last change in a version was ever readable.
+    ///
+    /// # Errors
+    /// As [`Database::row_changes`].
+    pub async fn recorded_changes(
         &self,
         ranges: &[KeyRange],
         after: Version,
@@ -742,12 +761,26 @@ impl Database {
         self.owners.watches.feed.changes(ranges, after, wait, within, Witness::Storage, None).await
     }
 
+    /// Adds the previous rows and values that some results of [`Database::row_changes`] lack. Values of more than `value_limit`
+    /// bytes are left out, and a later call can add them. `within` limits each of the reads.
+    ///
+    /// # Errors
+    /// As [`Database::rows_as_of`]. The changes before the one that failed are complete.
+    pub async fn read_previous(
+        &self,
+        changes: &mut [RowChange],
+        value_limit: u32,
+        within: Duration,
+    ) -> Result<(), ClientError> {
+        previous::read(self, changes, value_limit, within).boxed().await
+    }
+
     /// As [`Database::row_changes`], but returns a change about when its writer gets the response, instead of a batch later.
     /// That can cost a request to each commit proxy. While a large deletion in the ranges is being applied, it returns early,
     /// without changes and with `more` set.
     ///
     /// # Errors
-    /// As [`Database::changes`].
+    /// As [`Database::row_changes`].
     pub async fn prompt_row_changes(
         &self,
         ranges: &[KeyRange],
@@ -755,14 +788,15 @@ impl Database {
         wait: Duration,
         within: Duration,
     ) -> Result<RowChanges, ClientError> {
-        self.owners.watches.feed.changes(ranges, after, wait, within, Witness::Proxy, None).await
+        let feed = &self.owners.watches.feed;
+        feed.changes(ranges, after, wait, within, Witness::Proxy, None).await.map(RowChanges::net)
     }
 
     /// As [`Database::prompt_row_changes`] without a wait. With a filter, the result may lack the changes that it omits, so
     /// their expiry is no error. Changes at the version after `after` may then also have lost their previous rows.
     ///
     /// # Errors
-    /// As [`Database::changes`].
+    /// As [`Database::row_changes`].
     pub async fn filtered_row_changes(
         &self,
         ranges: &[KeyRange],
@@ -771,7 +805,8 @@ impl Database {
         within: Duration,
     ) -> Result<RowChanges, ClientError> {
         let feed = &self.owners.watches.feed;
-        feed.changes(ranges, after, Duration::ZERO, within, Witness::Proxy, filter).await
+        let recorded = feed.changes(ranges, after, Duration::ZERO, within, Witness::Proxy, filter);
+        recorded.await.map(RowChanges::net)
     }
 }
 

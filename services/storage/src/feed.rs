@@ -364,7 +364,10 @@ impl Feed {
                     reply,
                 );
             }
-            Ok(Some(it)) => self.send(reply, Ok(RowChanges { more: true, ..it })),
+            Ok(Some(mut it)) => {
+                stream.history().mark_lost_rows(&mut it.changes);
+                self.send(reply, Ok(RowChanges { more: true, ..it }));
+            }
             Ok(None) => refuse(reply, stream.history().gone(request.after)),
             Err(error) => {
                 let refusal = Refusal::from(error);

@@ -158,7 +158,7 @@ pub struct WatchEvent {
     pub fields: KeyFields,
 }
 
-/// A committed change of a key, or the removal of a range.
+/// The change of a key from before a transaction to after it. With `watch=ranges`, it may be the removal of a range.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[schema(as = KeyChange)]
 pub struct WatchedChange {
@@ -169,11 +169,11 @@ pub struct WatchedChange {
     /// The new value; null for a removal.
     #[schema(value_type = Option<ValueBytes>)]
     pub value: Option<Value>,
-    /// The replaced value. Absent if there was none, if it was not requested, and in the rare case that it was not kept.
+    /// The value before the transaction. With `previous=true`, it is absent only if the key did not exist.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<ValueBytes>)]
     pub previous: Option<Value>,
-    /// The first key after a removed range.
+    /// The first key after a removed range. Only a watch with `watch=ranges` gets such changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<Key>,
     /// The key's fields after the change.

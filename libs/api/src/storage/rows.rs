@@ -163,7 +163,8 @@ impl RowChanges {
         }
     }
 
-    fn end_at(&mut self, version: Version) {
+    /// Ends the response at a version, unless it ends earlier.
+    pub fn end_at(&mut self, version: Version) {
         self.version = self.version.min(version);
         let kept = self.changes.partition_point(|change| change.version <= self.version);
         self.more |= kept < self.changes.len();

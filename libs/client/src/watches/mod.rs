@@ -1,10 +1,12 @@
-//! Waits for changes: `key` for the next value of one key, and `feed` for every change of some ranges.
+//! Waits for changes: `key` for the next value of one key, and `feed` for every change of some ranges. `previous` reads the
+//! replaced rows that the feed has left out.
 //!
 //! Both hold a request open at a storage, and must tell a quiet key from a replica that stands still (invariant 15, watches do
 //! not stall). A watch's position is the caller's, so nothing is kept here between calls.
 
 pub(crate) mod feed;
 mod key;
+pub(crate) mod previous;
 
 use std::sync::Arc;
 

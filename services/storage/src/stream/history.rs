@@ -175,6 +175,16 @@ impl History {
         })
     }
 
+    /// Marks the archived writes whose transaction has left the replaced row unread. The first format of chunks stores such a
+    /// write like a creation.
+    pub(crate) fn mark_lost_rows(&self, changes: &mut [RowChange]) {
+        for change in changes.iter_mut().filter(|change| change.previous.is_none()) {
+            let is_refused = |version| self.archive.refuses_key(&change.key, version);
+            change.is_previous_lost |=
+                is_refused(change.version.minus(1)) && !is_refused(change.version);
+        }
+    }
+
     /// Returns the refusal of a watch that needs changes below the archive's floor.
     pub(crate) fn gone(&self, asked: Version) -> Refusal {
         Refusal::HistoryGone {

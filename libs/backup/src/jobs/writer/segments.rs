@@ -199,7 +199,7 @@ impl Writer<'_> {
             let answer = match self
                 .env
                 .database
-                .row_changes(&ranges, buffer.to, Duration::ZERO, WITHIN)
+                .recorded_changes(&ranges, buffer.to, Duration::ZERO, WITHIN)
                 .await
             {
                 Err(ClientError::Refused(problem)) if problem.code == ErrorCode::HistoryGone => {
