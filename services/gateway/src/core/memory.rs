@@ -226,7 +226,7 @@ impl Outgoing {
     }
 
     /// Records that this response holds memory of the reservation's budget, until the last part of the result is dropped.
-    pub(super) fn hold(self: &Arc<Self>, encoded: Bytes, reservation: Reservation) -> Bytes {
+    pub(crate) fn hold(self: &Arc<Self>, encoded: Bytes, reservation: Reservation) -> Bytes {
         self.budgets().push((reservation.claim.pool().clone(), reservation.is_for_small_messages));
         Bytes::from_owner(Unsent { encoded, reservation, outgoing: Arc::clone(self) })
     }

@@ -25,7 +25,7 @@ const DETAIL: HeaderName = HeaderName::from_static("plinth-detail");
 /// The longest wait for the memory of a message that no read has reserved.
 const MEMORY_WAIT: Duration = Duration::from_secs(30);
 /// The number of the field `events` in a [`WatchResponse`].
-const EVENTS_FIELD: u32 = 11;
+pub(super) const EVENTS_FIELD: u32 = 11;
 
 /// The encoded result of a handler.
 pub(super) enum Output {
@@ -126,6 +126,11 @@ impl Room {
         // Further events may arrive during the wait.
         let bytes = bytes.max(UNCOUNTED_BYTES / expansion(encoding));
         Ok(Room { bytes, encoding, memory: Some(reserve(call, encoding, bytes).await?) })
+    }
+
+    /// Keeps the memory until the result is dropped, for messages that are encoded piece by piece.
+    pub(super) fn hold(self, call: &Call) -> Option<Bytes> {
+        self.memory.map(|memory| call.outgoing().hold(Bytes::new(), memory))
     }
 
     /// Encodes the messages, which hold the memory until the last has been written.

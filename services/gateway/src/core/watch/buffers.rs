@@ -91,12 +91,6 @@ impl Buffers {
         }
     }
 
-    /// Returns the maximum bytes of previous rows that are read for one batch. It is at least what a storage with the same
-    /// `--memory` keeps of a transaction.
-    pub(super) fn previous_bytes(&self) -> usize {
-        3 * self.ordinary.budget.bytes()
-    }
-
     /// Returns the bytes of past changes that one round collects. A client that stops reading keeps four rounds, which
     /// leaves half of the budget to the others.
     pub(super) fn round_bytes(&self) -> usize {

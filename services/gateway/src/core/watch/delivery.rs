@@ -9,9 +9,12 @@ use plinth_types::{KeyRange, Version};
 
 use super::buffers::{Batch, size};
 use super::index::RangeIndex;
+use super::previous::memory_to_send;
 
 /// The most runs that are recorded for one range.
 const RUNS: usize = 16;
+/// So many bytes of omitted values count as one towards the limit of a fragment, because each such fragment costs a read.
+const OMITTED_PER_BYTE: usize = 64;
 
 /// Consecutive changes of one version.
 #[derive(Debug)]
@@ -29,7 +32,7 @@ pub(super) struct Runs(VecDeque<Range<usize>>);
 impl Runs {
     /// Returns every index of a batch of `count` changes.
     pub(super) fn all(count: usize) -> Runs {
-        Runs(std::iter::once(0..count).collect())
+        Runs(std::iter::once(0..count).filter(|run| !run.is_empty()).collect())
     }
 
     /// Adds an index above all earlier ones. Beyond the limit, the last run takes in the changes between.
@@ -104,22 +107,23 @@ impl Delivery {
         self.batch.with(|all| Some(all.get(self.unread.iter().next()?)?.version))?
     }
 
-    /// Returns true if an unread change in `range` satisfies a condition.
-    pub(super) fn any(&self, range: &KeyRange, condition: fn(&RowChange) -> bool) -> bool {
-        let search = |all: &[RowChange]| {
-            self.unread
-                .iter()
-                .filter_map(|index| all.get(index))
-                .any(|change| condition(change) && concerns(change, range))
-        };
-        self.batch.with(search).unwrap_or(false)
+    /// Returns the part within `range` of the first unread change that satisfies a condition.
+    pub(super) fn find(
+        &self,
+        range: &KeyRange,
+        condition: impl Fn(&RowChange) -> bool,
+    ) -> Option<RowChange> {
+        self.batch.with(|all| {
+            let mut changes = self.unread.iter().filter_map(|index| all.get(index));
+            clipped(changes.find(|change| condition(change) && concerns(change, range))?, range)
+        })?
     }
 
-    /// Returns the size of the unread changes in `range`.
+    /// Returns the memory that is needed to send the unread changes in `range`.
     pub(super) fn bytes(&self, range: &KeyRange) -> usize {
         let unread = |all: &[RowChange]| {
             let changes = self.unread.iter().filter_map(|index| all.get(index));
-            changes.filter(|change| concerns(change, range)).map(size).sum()
+            memory_to_send(changes.filter(|change| concerns(change, range)))
         };
         self.batch.with(unread).unwrap_or(0)
     }
@@ -140,7 +144,7 @@ impl Delivery {
                     next = index;
                     break;
                 }
-                bytes += size(change);
+                bytes += size(change) + change.omitted_bytes() / OMITTED_PER_BYTE;
                 fragment.changes.push(clipped(change, range)?);
             }
             self.unread.skip_to(next);

@@ -36,7 +36,8 @@ use feeds::Feeds;
 pub(crate) use group::WatchGroup;
 pub(crate) use permit::WatchPermit;
 use permit::WatchPermits;
-pub(crate) use range::{PreviousRows, RangeWatch};
+pub(crate) use previous::{piece_length, read_values};
+pub(crate) use range::{Detail, PreviousRows, RangeWatch};
 
 use crate::access::{Gatekeeper, Principal};
 use crate::config::Config;
@@ -85,13 +86,13 @@ impl Watches {
         Ok((permit, contact))
     }
 
-    /// Watches the changes to a range after a version, by default the latest. `previous` adds the replaced values.
+    /// Watches the changes to a range after a version, by default the latest.
     pub(crate) async fn range(
         &self,
         principal: &Principal,
         range: KeyRange,
         after: Option<Version>,
-        previous: bool,
+        detail: Detail,
     ) -> Result<RangeWatch, Failure> {
         let permit = self.permits.issue(principal, range)?;
         principal.check_history_start(after.map(|after| after.plus(1)))?;
@@ -100,8 +101,11 @@ impl Watches {
             None => self.database.read_version(self.deadline).await.map_err(failed)?,
         };
         let (feeds, group) = (Arc::clone(&self.feeds), WatchGroup::default());
-        let previous = if previous { PreviousRows::All } else { PreviousRows::None };
-        Ok(RangeWatch::new(permit, feeds, group, after, previous))
+        let previous = match detail {
+            Detail::Previous => PreviousRows::All,
+            Detail::Keys | Detail::Ranges => PreviousRows::None,
+        };
+        Ok(RangeWatch::new(permit, feeds, group, after, previous).requiring(detail))
     }
 
     /// Returns the version after which a client's watch continues. It differs from `after` only if that is a version of the
@@ -116,6 +120,7 @@ impl Watches {
     }
 
     /// Watches the changes to a range after a committed version. `latest` is a read version, if the caller has just taken one.
+    /// The caller must handle removed ranges and lost previous rows.
     pub(crate) fn in_group(
         &self,
         principal: &Principal,

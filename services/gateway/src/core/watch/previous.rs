@@ -1,31 +1,54 @@
 //! Reads the previous rows that a storage has left out of its changes, for a watcher that needs them.
+//!
+//! One transaction can replace more values than a gateway has memory, so this takes two steps. The [`Completer`] reads the
+//! rows' headers, which shows whether the history has them, and how long the values are. The sender of the events then calls
+//! [`read_values`] for one piece at a time.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use plinth_api::ErrorCode;
 use plinth_api::storage::RowChange;
-use plinth_client::{ClientError, Database, RowOptions};
-use plinth_types::{KeyRange, KeyRow, Version};
+use plinth_client::{ClientError, Database};
+use plinth_service::Failure;
+use plinth_types::{KeyRange, Version};
 use tokio::sync::Mutex;
 
-use super::buffers::{Batch, Buffers, wait_for_readers};
+use super::buffers::{Batch, Buffers, size, wait_for_readers};
+use super::delivery::Delivery;
 use super::feed::FETCH_TIMEOUT;
+use crate::errors::failed;
 
-const PAGE_BYTES: usize = 2 << 20;
+/// The bytes of events that are completed and encoded at a time, about.
+const PIECE_BYTES: usize = 1 << 20;
 
-/// Returns true if the change of a single key has come without the row that it replaced.
-pub(super) fn is_missing(change: &RowChange) -> bool {
-    change.is_previous_lost && change.to.is_none()
+/// Returns the number of events in the next piece, given the sizes that they have with all their values.
+pub(crate) fn piece_length(sizes: impl Iterator<Item = usize>) -> usize {
+    let mut bytes = 0;
+    let fitting = sizes.take_while(|size| {
+        let is_full = bytes >= PIECE_BYTES;
+        bytes += size;
+        !is_full
+    });
+    fitting.count()
 }
 
-/// The next changes of a range, with all previous rows that the history has.
-pub(super) struct Completed {
-    pub(super) batch: Arc<Batch>,
-    /// The number of changes in the batch.
-    pub(super) count: usize,
-    /// The refusal of some previous rows that have expired. A storage's memory can keep a change for longer than that.
-    pub(super) expiry: Option<ClientError>,
+/// Returns the memory that is needed to send some changes, including one piece of their omitted values.
+pub(super) fn memory_to_send<'a>(changes: impl Iterator<Item = &'a RowChange>) -> usize {
+    let (mut present, mut omitted) = (0, 0);
+    for change in changes {
+        present += size(change);
+        omitted += change.omitted_bytes();
+    }
+    present + omitted.min(PIECE_BYTES)
+}
+
+/// Adds the previous values that some changes of a watch omit.
+pub(crate) async fn read_values(
+    database: &Database,
+    changes: &mut [RowChange],
+) -> Result<(), Failure> {
+    database.read_previous(changes, u32::MAX, FETCH_TIMEOUT).await.map_err(failed)
 }
 
 /// The result of the latest fetch, which is shared for as long as a watcher holds its batch.
@@ -33,30 +56,29 @@ struct LatestFetch {
     range: KeyRange,
     after: Version,
     batch: Weak<Batch>,
-    expiry: Option<ClientError>,
 }
 
-/// Fetches changes with all their previous rows. It serves one watcher at a time, because a batch can have hundreds of
+/// Fetches changes with the headers of their previous rows. It serves one watcher at a time, because a batch can have tens of
 /// megabytes. Those that wait for the same changes then share the batch.
 #[derive(Default)]
 pub(super) struct Completer(Mutex<Option<LatestFetch>>);
 
 impl Completer {
-    /// Returns the next changes of a range after a version.
+    /// Returns the next changes of a range after a version. Previous rows that the history does not have stay lost.
     pub(super) async fn fetch(
         &self,
         database: &Database,
         buffers: &Buffers,
         range: &KeyRange,
         after: Version,
-    ) -> Result<Completed, ClientError> {
+    ) -> Result<Delivery, ClientError> {
         let mut latest = self.0.lock().await;
         if let Some(fetch) = latest.as_ref()
             && (&fetch.range, fetch.after) == (range, after)
             && let Some(batch) = fetch.batch.upgrade()
             && let Some(count) = batch.with(<[_]>::len)
         {
-            return Ok(Completed { batch, count, expiry: fetch.expiry.clone() });
+            return Ok(Delivery::whole(batch, count));
         }
 
         // A watcher whose batch is evicted comes back here, so two of them could otherwise interrupt each other for ever.
@@ -67,87 +89,17 @@ impl Completer {
         let mut answer = database
             .row_changes(std::slice::from_ref(range), after, Duration::ZERO, FETCH_TIMEOUT)
             .await?;
-        let expiry = complete(database, &mut answer.changes, buffers.previous_bytes()).await?;
+        for transaction in answer.changes.chunk_by_mut(|a, b| a.version == b.version) {
+            match database.read_previous(transaction, 0, FETCH_TIMEOUT).await {
+                Err(ClientError::Refused(problem)) if problem.code == ErrorCode::HistoryGone => {}
+                result => result?,
+            }
+        }
+        answer.changes.retain(RowChange::has_effect);
 
         let count = answer.changes.len();
         let batch = buffers.store(answer.changes, answer.version).await;
-        *latest = Some(LatestFetch {
-            range: range.clone(),
-            after,
-            batch: Arc::downgrade(&batch),
-            expiry: expiry.clone(),
-        });
-        Ok(Completed { batch, count, expiry })
+        *latest = Some(LatestFetch { range: range.clone(), after, batch: Arc::downgrade(&batch) });
+        Ok(Delivery::whole(batch, count))
     }
-}
-
-/// Adds about `bytes` of missing previous rows. Those that the history does not have stay missing. If that is because they
-/// have expired, and not because a transaction was too large for the history, returns the last such refusal.
-async fn complete(
-    database: &Database,
-    changes: &mut [RowChange],
-    mut bytes: usize,
-) -> Result<Option<ClientError>, ClientError> {
-    let mut expiry = None;
-    for transaction in changes.chunk_by_mut(|a, b| a.version == b.version) {
-        match complete_transaction(database, transaction, &mut bytes).await {
-            Err(ClientError::Refused(problem)) if problem.code == ErrorCode::HistoryGone => {
-                if problem.oldest_version().is_some() {
-                    expiry = Some(ClientError::Refused(problem));
-                }
-            }
-            result => result?,
-        }
-    }
-    Ok(expiry)
-}
-
-/// `changes` are in key order.
-async fn complete_transaction(
-    database: &Database,
-    changes: &mut [RowChange],
-    bytes: &mut usize,
-) -> Result<(), ClientError> {
-    // The rows of a removed range are not kept, and key order hides which writes came before its removal.
-    if changes.iter().any(|change| change.to.is_some()) {
-        return Ok(());
-    }
-
-    // A key's later changes replace the row of the change before.
-    for index in 1..changes.len() {
-        if changes[index].is_previous_lost && changes[index].key == changes[index - 1].key {
-            (changes[index].previous, changes[index].is_previous_lost) =
-                (changes[index - 1].row.clone(), false);
-        }
-    }
-
-    let Some(last) = changes.iter().rfind(|it| is_missing(it)) else { return Ok(()) };
-    let (end, before) = (last.key.successor(), last.version.minus(1));
-    let (mut next, mut limit) = (0, 1);
-    while *bytes > 0
-        && let Some(skipped) = changes[next..].iter().position(is_missing)
-    {
-        next += skipped;
-        let range = KeyRange::new(changes[next].key.clone(), end.clone());
-        let options = RowOptions { limit, limit_bytes: PAGE_BYTES, ..RowOptions::default() };
-        let page = database.rows_as_of(&range, before, options, FETCH_TIMEOUT).await?;
-
-        let is_read =
-            |change: &RowChange| page.rest.as_ref().is_none_or(|rest| change.key < rest.from);
-        let (read, mut found) = (changes[next..].partition_point(is_read), 0);
-        for change in changes[next..next + read].iter_mut().filter(|it| it.is_previous_lost) {
-            let row = page
-                .rows
-                .binary_search_by(|it| it.key.cmp(&change.key))
-                .ok()
-                .map(|index| &page.rows[index]);
-            (change.previous, change.is_previous_lost) =
-                (row.map(|KeyRow { row, .. }| row.clone()), false);
-            *bytes = bytes.saturating_sub(row.map_or(0, |it| it.row.value_bytes()));
-            found += 1;
-        }
-        // Pages grow while the keys are adjacent, and stay short if they are scattered.
-        (next, limit) = (next + read, (2 * found).max(1));
-    }
-    Ok(())
 }

@@ -9,14 +9,13 @@ use plinth_service::Failure;
 use plinth_types::Version;
 use tokio::time::timeout;
 
-use super::buffers::size;
 use super::contact::Contact;
 use super::delivery::{Delivery, Fragment};
 use super::feed::{Subscription, Update};
 use super::feeds::Feeds;
 use super::group::{GroupPermit, WatchGroup};
 use super::permit::WatchPermit;
-use super::previous::{self, Completed};
+use super::previous::memory_to_send;
 use super::round::{Progress, Request, WITHIN, overloaded};
 use crate::errors::failed;
 
@@ -26,8 +25,39 @@ pub(crate) enum PreviousRows {
     None,
     /// The rows that the feed includes. The others are marked as lost, which still shows that the key existed.
     AtHand,
-    /// All that the history has, even if they must be read separately. If one has expired, a watch without a filter fails.
+    /// All that the history has. Those that the feed lacks come without their values: see [`read_values`](super::read_values).
     All,
+}
+
+/// How much a watcher must be told of each transaction. Its watch ends before the first one of which the history has less.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Detail {
+    /// A very large deletion may be told as the removal of a range.
+    Ranges,
+    /// Each changed key.
+    Keys,
+    /// Each changed key, with its previous value.
+    Previous,
+}
+
+impl Detail {
+    fn is_lacking_in(self, change: &RowChange) -> bool {
+        match self {
+            Detail::Ranges => false,
+            Detail::Keys => change.to.is_some(),
+            Detail::Previous => change.to.is_some() || change.lacks_previous(),
+        }
+    }
+
+    /// Returns the error of a watcher whose next change lacks this detail.
+    fn refusal(self, change: &RowChange) -> Failure {
+        let alternative = match (self, &change.to) {
+            (Detail::Previous, None) => "watch without `previous=true`",
+            (Detail::Previous, Some(_)) => "watch with `watch=ranges` and without `previous=true`",
+            _ => "watch with `watch=ranges`",
+        };
+        change.history_gone(alternative).into()
+    }
 }
 
 /// Alternate between waiting and reading until nothing is left. Poll a wait until it ends, or drop it: it may hold
@@ -44,9 +74,12 @@ pub(crate) struct RangeWatch {
     /// All changes up to this version have been read.
     at: Version,
     previous: PreviousRows,
+    detail: Detail,
     filter: Option<ChangeFilter>,
     subscription: Option<Subscription>,
     pending: Option<Delivery>,
+    /// The first change that lacks the required detail. The watch fails once the earlier versions have been read.
+    gap: Option<Box<RowChange>>,
     /// Held while `pending` is a batch of past changes.
     group_permit: Option<Arc<GroupPermit>>,
     /// True if only some changes of the next version have been read.
@@ -74,9 +107,11 @@ impl RangeWatch {
             start: at,
             at,
             previous,
+            detail: Detail::Ranges,
             filter: None,
             subscription: None,
             pending: None,
+            gap: None,
             group_permit: None,
             is_mid_version: false,
             needs_completion: false,
@@ -88,6 +123,11 @@ impl RangeWatch {
     pub(super) fn skipping_catch_up(mut self, latest: Option<Version>) -> RangeWatch {
         self.subscription = self.feeds.subscribe_if_near(&self.permit.range, self.at, latest);
         self
+    }
+
+    /// Makes the watch fail before a transaction that lacks some detail.
+    pub(super) fn requiring(self, detail: Detail) -> RangeWatch {
+        RangeWatch { detail, ..self }
     }
 
     /// Lets the watch continue past expired changes that its owner would drop. It still gets those that have not expired.
@@ -116,7 +156,7 @@ impl RangeWatch {
         self.pending.is_some()
     }
 
-    /// Returns the size of the changes that are ready to read.
+    /// Returns the memory that is needed to send the changes that are ready to read.
     pub(crate) fn pending_bytes(&self) -> usize {
         self.pending.as_ref().map_or(0, |delivery| delivery.bytes(&self.permit.range))
     }
@@ -134,7 +174,7 @@ impl RangeWatch {
     /// Waits up to `within` for changes, and returns true if there are some to read.
     ///
     /// # Errors
-    /// `history_gone` if the watch is too far behind, or a refusal if the caller has lost access.
+    /// `history_gone` if the watch is too far behind or the next transaction lacks its [`Detail`], or a refusal if the caller has lost access.
     pub(crate) async fn wait(&mut self, within: Duration) -> Result<bool, Failure> {
         self.wait_until(None, within).await
     }
@@ -147,7 +187,8 @@ impl RangeWatch {
         within: Duration,
     ) -> Result<bool, Failure> {
         self.check_import()?;
-        while self.pending.is_none() && goal.is_none_or(|goal| self.at < goal) {
+        while self.pending.is_none() && self.gap.is_none() && goal.is_none_or(|goal| self.at < goal)
+        {
             let Some(subscription) = &mut self.subscription else {
                 // Boxed, because most watches are waiting for the feed and need not carry this future.
                 Box::pin(self.catch_up()).await?;
@@ -166,17 +207,43 @@ impl RangeWatch {
 
         self.permit.until_fresh().await;
         self.check_valid()?;
-        Ok(self.pending.is_some())
+        match &self.gap {
+            Some(change) if self.pending.is_none() => Err(self.detail.refusal(change)),
+            _ => Ok(self.pending.is_some()),
+        }
     }
 
     /// Takes the next changes, unless they lack previous rows that the watcher needs. It then fetches them again.
     fn accept(&mut self, delivery: Delivery) {
         if self.previous == PreviousRows::All
-            && delivery.any(&self.permit.range, previous::is_missing)
+            && delivery.find(&self.permit.range, RowChange::lacks_previous).is_some()
         {
             // The range had no change before these, however long it has been quiet.
             self.at = self.at.max(delivery.next_version().unwrap_or_default().minus(1));
             (self.subscription, self.needs_completion) = (None, true);
+        } else {
+            self.begin(delivery);
+        }
+    }
+
+    /// Makes changes ready to read, up to the first transaction that lacks the required detail.
+    fn begin(&mut self, delivery: Delivery) {
+        let detail = self.detail;
+        if detail != Detail::Ranges {
+            self.gap =
+                delivery.find(&self.permit.range, |it| detail.is_lacking_in(it)).map(Box::new);
+        }
+        self.keep_unread(delivery);
+    }
+
+    /// Keeps the unread changes of a batch, unless none is left before its end or the gap.
+    fn keep_unread(&mut self, delivery: Delivery) {
+        if delivery.is_finished() {
+            self.at = delivery.batch.version;
+        } else if let Some(gap) = &self.gap
+            && delivery.next_version() == Some(gap.version)
+        {
+            (self.at, self.subscription) = (gap.version.minus(1), None);
         } else {
             self.pending = Some(delivery);
         }
@@ -232,7 +299,7 @@ impl RangeWatch {
         let group_permit = self.group_permit.take();
         let Some(mut fragment) = delivery.read(&self.permit.range, limit) else {
             // The queue continues after the evicted batch, so catch up from a storage instead.
-            self.subscription = None;
+            (self.subscription, self.gap) = (None, None);
             return if self.is_mid_version { Err(overloaded()) } else { Ok(None) };
         };
         debug_assert!(self.at < fragment.version, "a version was delivered twice");
@@ -240,11 +307,8 @@ impl RangeWatch {
         if fragment.is_last {
             self.at = fragment.version;
         }
-        if delivery.is_finished() {
-            self.at = delivery.batch.version;
-        } else {
-            (self.pending, self.group_permit) = (Some(delivery), group_permit);
-        }
+        self.keep_unread(delivery);
+        self.group_permit = group_permit.filter(|_| self.has_pending());
         if self.previous == PreviousRows::None {
             fragment.changes.iter_mut().for_each(|change| change.previous = None);
         }
@@ -281,7 +345,7 @@ impl RangeWatch {
                 break;
             }
             let Some(fragment) = self.read(usize::MAX)? else { break };
-            bytes += fragment.changes.iter().map(size).sum::<usize>();
+            bytes += memory_to_send(fragment.changes.iter());
             if changes.is_empty() {
                 changes = fragment.changes;
             } else {
@@ -328,7 +392,7 @@ impl RangeWatch {
             }
             None => self.at = version,
         }
-        if is_current && !self.needs_completion {
+        if is_current && !self.needs_completion && self.gap.is_none() {
             self.subscription = Some(self.feeds.subscribe(self.permit.range.clone(), version));
         }
         Ok(())
@@ -336,24 +400,8 @@ impl RangeWatch {
 
     async fn fetch_with_previous_rows(&mut self) -> Result<(), Failure> {
         let Feeds { database, buffers, completer, .. } = &*self.feeds;
-        let Completed { batch, count, expiry } = completer
-            .fetch(database, buffers, &self.permit.range, self.at)
-            .await
-            .map_err(failed)?;
-
-        // A change without its previous row would look like the creation of its key. The owner of a filter may drop that
-        // change, and decides for itself.
-        if let Some(refusal) = expiry
-            && self.filter.is_none()
-        {
-            return Err(failed(refusal));
-        }
-
-        if count == 0 {
-            self.at = batch.version;
-        } else {
-            self.pending = Some(Delivery::whole(batch, count));
-        }
+        let delivery = completer.fetch(database, buffers, &self.permit.range, self.at).await;
+        self.begin(delivery.map_err(failed)?);
         self.needs_completion = false;
         Ok(())
     }

@@ -9,8 +9,8 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::{BoxFuture, OptionFuture};
-use futures::stream::FuturesUnordered;
+use futures::future::{BoxFuture, Either, OptionFuture};
+use futures::stream::{self, FuturesUnordered};
 use futures::{FutureExt as _, StreamExt as _};
 use plinth_api::ErrorCode;
 use plinth_etcd::{Code, Encoding, Status, WatchRequest, WatchResponse};
@@ -22,9 +22,10 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::faults::Faults;
 use super::machine::Machine;
 use super::open::{Command, cancel_reason, prepare};
+use super::pieces;
 use super::slot::{Slot, Stop, Woken};
 use crate::core::watch::WatchGroup;
-use crate::etcd::call::{Call, Requests};
+use crate::etcd::call::{Call, Requests, Responses};
 use crate::etcd::error::{Error, cut_off};
 use crate::etcd::output::Room;
 use crate::etcd::patience::PATIENCE;
@@ -42,7 +43,8 @@ const HOLD: Duration = Duration::from_millis(500);
 /// The time within which every gateway obeys a change of users.
 const USERS_SPREAD: Duration = Duration::from_secs(1);
 
-type Batch = Vec<Result<Bytes, Error>>;
+/// Encoded responses, or a stream that encodes them piece by piece.
+type Batch = Either<stream::Iter<std::vec::IntoIter<Result<Bytes, Error>>>, Responses<Bytes>>;
 type Batches = mpsc::Sender<Batch>;
 
 /// Each watch has one [`Slot`], which is in `waiting`, `ready` or `held`.
@@ -88,7 +90,7 @@ impl Driver {
         if *error.status() == log_in_first() {
             sleep(USERS_SPREAD).await;
         }
-        let _ = batches.send(vec![Err(error)]).await;
+        let _ = batches.send(Either::Left(stream::iter(vec![Err(error)]))).await;
     }
 
     async fn serve(
@@ -155,8 +157,12 @@ impl Driver {
 
     fn send(&mut self, permit: mpsc::Permit<'_, Batch>, room: Room) -> Result<(), Error> {
         let responses = self.next_batch(room.bytes)?;
-        if !responses.is_empty() {
-            permit.send(room.fill(&self.call, &responses).into_iter().map(Ok).collect());
+        if pieces::lack_values(&responses) {
+            let pieces = pieces::send(self.call.clone(), self.encoding, responses, room);
+            permit.send(Either::Right(pieces));
+        } else if !responses.is_empty() {
+            let chunks = Vec::from_iter(room.fill(&self.call, &responses).into_iter().map(Ok));
+            permit.send(Either::Left(stream::iter(chunks)));
         }
         Ok(())
     }

@@ -3,7 +3,11 @@
 use plinth_api::storage::RowChange;
 use plinth_etcd::{Event, EventType, FilterType, KeyValue, WatchCreateRequest};
 
+use super::pieces::placeholder;
 use crate::etcd::convert::{etcd_key_value, etcd_revision};
+
+/// The maximum bytes of previous values in a revision that must be sent as one message. gRPC's clients accept at most 2 GiB.
+const MESSAGE_BYTES: usize = 2_000_000_000;
 
 /// Which events a watch wants, and in which form.
 #[derive(Clone, Copy, Debug, Default)]
@@ -28,39 +32,39 @@ impl Options {
     }
 }
 
-/// Returns one event for each key that the changes of one version affect. They must be in key order. Returns `None` if the
-/// feed lacks something that the watch needs: the keys of a removed range, or a previous value.
+/// Returns the events for the net changes of one version. Returns `None` if the watch needs something that cannot be sent: the
+/// keys of a removed range, or a previous value.
 pub(super) fn events(changes: &[RowChange], options: Options) -> Option<Vec<Event>> {
-    if changes.iter().any(|change| change.to.is_some()) {
-        // A put in the same transaction may have been removed again, so only a watch without any is safe.
-        let is_irrelevant = options.omits_deletes && changes.iter().all(|it| it.row.is_none());
-        return is_irrelevant.then(Vec::new);
-    }
-
-    let mut events = Vec::with_capacity(changes.len());
-    for of_key in changes.chunk_by(|a, b| a.key == b.key) {
-        // A native transaction may change a key several times. Its first change has the previous row, its last the new.
-        let (first, RowChange { version, key, row, .. }) = (of_key.first()?, of_key.last()?);
-        let existed = first.previous.is_some() || first.is_previous_lost;
+    let (mut events, mut omitted_bytes) = (Vec::with_capacity(changes.len()), 0);
+    for change in changes {
+        let RowChange { version, key, row, previous, is_previous_lost, to } = change;
         let (kind, kv) = match row {
-            Some(row) if !options.omits_puts => {
-                (EventType::Put, etcd_key_value(key.clone(), row.clone()))
-            }
-            None if existed && !options.omits_deletes => {
-                (EventType::Delete, KeyValue { key: key.0.clone(), ..KeyValue::default() })
-            }
-            _ => continue,
+            Some(_) if options.omits_puts => continue,
+            None if options.omits_deletes => continue,
+            None if to.is_some() => return None,
+            Some(row) => (EventType::Put, etcd_key_value(key.clone(), row.clone())),
+            None => (EventType::Delete, KeyValue { key: key.0.clone(), ..KeyValue::default() }),
         };
-        if options.prev_kv && first.is_previous_lost {
-            return None;
+
+        // In etcd a creation has no previous value. A native transaction that deletes a key and sets it creates it again.
+        let revision = etcd_revision(*version);
+        let mut prev_kv = None;
+        if options.prev_kv && kv.create_revision != revision {
+            if *is_previous_lost {
+                return None;
+            }
+            prev_kv = previous.clone().map(|row| etcd_key_value(key.clone(), row));
         }
-        let previous = first.previous.as_ref().filter(|_| options.prev_kv);
-        events.push(Event {
-            kind: kind.into(),
-            // A restored row keeps its own version, but clients resume after the mod revision of an event.
-            kv: Some(KeyValue { mod_revision: etcd_revision(*version), ..kv }),
-            prev_kv: previous.map(|row| etcd_key_value(key.clone(), row.clone())),
-        });
+        if let Some(prev_kv) = &mut prev_kv
+            && change.omitted_bytes() > 0
+        {
+            prev_kv.value = placeholder(change.omitted_bytes());
+            omitted_bytes += change.omitted_bytes();
+        }
+
+        // A restored row keeps its own version, but clients resume after the mod revision of an event.
+        let kv = Some(KeyValue { mod_revision: revision, ..kv });
+        events.push(Event { kind: kind.into(), kv, prev_kv });
     }
-    Some(events)
+    (options.fragment || omitted_bytes <= MESSAGE_BYTES).then_some(events)
 }

@@ -6,6 +6,7 @@
 //! | `slot` | waits for one watch's changes |
 //! | `events` | turns the changes of a revision into events |
 //! | `machine` | decides which responses the stream sends, and in which order; no I/O |
+//! | `pieces` | sends responses whose previous values must still be read |
 //! | `faults` | spoils the machine's inputs and responses in simulations |
 //! | `driver` | the task of one stream, which connects these |
 
@@ -14,6 +15,7 @@ mod events;
 mod faults;
 mod machine;
 mod open;
+mod pieces;
 mod slot;
 
 use bytes::Bytes;
@@ -48,6 +50,6 @@ impl Streamed for WatchStream {
         let (sender, mut receiver) = mpsc::channel(1);
         let driver = Driver::new(call.clone(), encoding);
         drop(call.context().scope().spawn("serving an etcd watch", driver.run(self.0, sender)));
-        stream::poll_fn(move |context| receiver.poll_recv(context)).flat_map(stream::iter).boxed()
+        stream::poll_fn(move |context| receiver.poll_recv(context)).flatten().boxed()
     }
 }

@@ -14,6 +14,7 @@ use crate::core::engine::Scoped;
 use crate::core::locks::claim::{LockClaim, Standing};
 use crate::core::locks::follow::Follower;
 use crate::core::locks::queue::{LockQueue, PAGE_BYTES, queue_range};
+use crate::core::watch::Detail;
 use crate::errors::failed;
 
 /// How often a waiter without the watch grant reads the lock.
@@ -77,7 +78,11 @@ pub(crate) async fn advance(
 }
 
 async fn follow(scoped: &Scoped<'_>, range: KeyRange, after: Version) -> Result<Follower, Failure> {
-    scoped.watches().range(scoped.principal(), range, Some(after), false).await.map(Follower)
+    scoped
+        .watches()
+        .range(scoped.principal(), range, Some(after), Detail::Ranges)
+        .await
+        .map(Follower)
 }
 
 /// Returns the state of a lock at the latest version.

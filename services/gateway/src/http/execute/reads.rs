@@ -7,7 +7,7 @@ use plinth_api::gateway::{
     DeletePreview, KeyAnswer, KeyCount, KeyPage, Page, RangeChanges, WatchedChange,
 };
 use plinth_api::storage::RowChange;
-use plinth_client::{Freshness, Isolation};
+use plinth_client::{Database, Freshness, Isolation};
 use plinth_service::Failure;
 use plinth_types::{Key, KeyRange, Version};
 use tokio::time::Instant;
@@ -18,7 +18,7 @@ use super::{operations, standby_reads};
 use crate::core::engine::Scoped;
 use crate::core::memory::{Reservation, UNCOUNTED_BYTES};
 use crate::core::point_read;
-use crate::core::watch::RangeWatch;
+use crate::core::watch::{RangeWatch, piece_length, read_values};
 use crate::errors::failed;
 use crate::http::request::Listing;
 
@@ -149,42 +149,90 @@ pub(crate) async fn preview(
     operations::preview(&transaction, range, &mut scoped.begin_read(0).await?).await
 }
 
-/// Waits up to `wait` for the next changes of a watch, and returns them as one response.
+/// The result of a long poll.
+pub(crate) enum Polled {
+    Whole(RangeChanges),
+    /// The changes up to a version, some of whose previous values must still be read.
+    InPieces(Pieces, Version),
+}
+
+/// Changes whose previous values are read as fast as the client takes them.
+pub(crate) struct Pieces {
+    database: Database,
+    rest: std::vec::IntoIter<RowChange>,
+}
+
+impl Pieces {
+    pub(crate) fn is_finished(&self) -> bool {
+        self.rest.len() == 0
+    }
+
+    /// Returns the next changes, with all their values.
+    pub(crate) async fn next(&mut self) -> Result<Vec<WatchedChange>, Failure> {
+        let length = piece_length(self.rest.as_slice().iter().map(whole_size));
+        let mut changes: Vec<RowChange> = self.rest.by_ref().take(length).collect();
+        read_values(&self.database, &mut changes).await?;
+        Ok(changes.into_iter().map(rows::change).collect())
+    }
+}
+
+/// Returns the size of a change once its previous value has been read.
+fn whole_size(change: &RowChange) -> usize {
+    change.size() + change.omitted_bytes()
+}
+
+fn lack_values(changes: &[RowChange]) -> bool {
+    changes.iter().any(|change| change.omitted_bytes() > 0)
+}
+
+/// Waits up to `wait` for the next changes of a watch, and returns them for one response.
 pub(crate) async fn poll(
     scoped: &Scoped<'_>,
     mut watch: RangeWatch,
     wait: Duration,
-) -> Result<(RangeChanges, Reservation), Failure> {
+) -> Result<(Polled, Reservation), Failure> {
     watch.wait(wait).await?;
     // A version cannot be divided, so refusing a large one would end the watch for good.
     let reservation = scoped.reserve_indivisible(watch.pending_bytes()).await?;
     let mut changes = Vec::new();
     while let Some(fragment) = watch.read(usize::MAX)? {
-        changes.extend(fragment.changes.into_iter().map(rows::change));
+        changes.extend(fragment.changes);
     }
-    Ok((RangeChanges { changes, version: watch.version() }, reservation))
+
+    let version = watch.version();
+    if lack_values(&changes) {
+        let pieces = Pieces { database: scoped.database().clone(), rest: changes.into_iter() };
+        return Ok((Polled::InPieces(pieces, version), reservation));
+    }
+    let changes = changes.into_iter().map(rows::change).collect();
+    Ok((Polled::Whole(RangeChanges { changes, version }), reservation))
 }
 
 /// Returns the memory for the events of one stream, which outlives the request.
 pub(crate) async fn event_buffer(scoped: &Scoped<'_>) -> Result<EventBuffer, Failure> {
-    Ok(EventBuffer { reservation: scoped.reserve(0).await? })
+    Ok(EventBuffer { database: scoped.database().clone(), reservation: scoped.reserve(0).await? })
 }
 
 /// The part of the response budget that a stream holds while it sends a large value.
 pub(crate) struct EventBuffer {
+    database: Database,
     reservation: Reservation,
 }
 
 impl EventBuffer {
-    /// Waits for the memory to encode `changes`; see [`EventBuffer::take_reservation`].
+    /// Waits for the memory to encode `changes`, and reads the values that they omit; see [`EventBuffer::take_reservation`].
     pub(crate) async fn admit(
         &mut self,
-        changes: Vec<RowChange>,
+        mut changes: Vec<RowChange>,
     ) -> Result<Vec<WatchedChange>, Failure> {
         // Streams of small values must not wait for the budget, nor block it when their readers stall. Each sends so
         // little at a time that the number of watches bounds them.
-        if changes.iter().any(|change| change.size() > UNCOUNTED_BYTES) {
-            self.reservation.grow_to(changes.iter().map(RowChange::size).sum()).await?;
+        let needs_read = lack_values(&changes);
+        if needs_read || changes.iter().any(|change| change.size() > UNCOUNTED_BYTES) {
+            self.reservation.grow_to(changes.iter().map(whole_size).sum()).await?;
+        }
+        if needs_read {
+            read_values(&self.database, &mut changes).await?;
         }
         Ok(changes.into_iter().map(rows::change).collect())
     }

@@ -132,7 +132,8 @@ pub(crate) struct ListQuery {
     /// Return only the number of keys in the whole range. Takes no `limit`, `reverse` or `cursor`.
     #[serde(default)]
     count: bool,
-    /// Wait for the next changes to the range, or stream all changes with `Accept: text/event-stream`.
+    /// Wait for the next changes to the range, or stream all changes with `Accept: text/event-stream`. With the value
+    /// `ranges`, a very large deletion is a change with `to`. Otherwise it ends the watch with `history_gone`.
     #[serde(default)]
     #[param(nullable)]
     watch: Option<String>,
@@ -144,7 +145,7 @@ pub(crate) struct ListQuery {
     #[serde(default)]
     #[param(nullable)]
     wait: Option<String>,
-    /// For a watch, include the previous values.
+    /// For a watch, include the previous values. The watch ends with `history_gone` if the history lacks one.
     #[serde(default)]
     previous: bool,
 }

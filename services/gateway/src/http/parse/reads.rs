@@ -8,6 +8,7 @@ use plinth_service::Failure;
 use plinth_types::{Key, KeyRange, Value, Version};
 
 use super::input::{Input, Parse};
+use crate::core::watch::Detail;
 use crate::errors::invalid;
 use crate::http::request::{Expected, Listing};
 
@@ -96,7 +97,7 @@ pub(crate) struct KeyWatchRequest {
 pub(crate) struct RangeWatchRequest {
     pub(crate) range: KeyRange,
     pub(crate) after: Option<Version>,
-    pub(crate) previous: bool,
+    pub(crate) detail: Detail,
     /// The wait of a long poll, or `None` for an event stream.
     pub(crate) wait: Option<Duration>,
 }
@@ -171,7 +172,7 @@ impl Parse for GetKeys {
                 format: Format::parse(input)?,
             }));
         }
-        if input.bytes("watch").is_none() {
+        let Some(watch) = input.bytes("watch") else {
             if input.flag("leases")? {
                 return Ok(GetKeys::Leases(Listing::parse(input)?));
             }
@@ -185,7 +186,7 @@ impl Parse for GetKeys {
             }
             let kind = if input.flag("keys_only")? { GetKeys::KeysOnly } else { GetKeys::List };
             return Ok(kind(listing, Moment { at, freshness }));
-        }
+        };
         let range = input.range()?.unwrap_or_else(KeyRange::user_keys);
         if !KeyRange::user_keys().covers(&range) {
             return Err(invalid("watch", "only users' keys can be watched by range"));
@@ -197,12 +198,21 @@ impl Parse for GetKeys {
         let after = after.map(|text| String::from_utf8_lossy(text).parse::<Version>()).transpose();
         let after = after
             .map_err(|_| invalid("after", "after must be a version from an earlier response"))?;
-        Ok(GetKeys::Watch(RangeWatchRequest {
-            range,
-            after,
-            previous: input.flag("previous")?,
-            wait: wait(input)?,
-        }))
+        let detail = detail(&watch, input.flag("previous")?)?;
+        Ok(GetKeys::Watch(RangeWatchRequest { range, after, detail, wait: wait(input)? }))
+    }
+}
+
+/// Interprets the values of `watch` and `previous`.
+fn detail(watch: &[u8], previous: bool) -> Result<Detail, Failure> {
+    match (watch == b"ranges", previous) {
+        (false, false) => Ok(Detail::Keys),
+        (false, true) => Ok(Detail::Previous),
+        (true, false) => Ok(Detail::Ranges),
+        (true, true) => Err(invalid(
+            "previous",
+            "a removed range has no previous values: give either watch=ranges or previous=true",
+        )),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Watches as server-sent events.
+//! Watches as server-sent events, and long polls that are too large to be built in memory.
 
 use std::io;
 use std::pin::pin;
@@ -16,10 +16,10 @@ use plinth_types::{VALUE_LIMIT, Version};
 use serde::Serialize;
 use tokio::time::{sleep, timeout};
 
-use crate::core::memory::Outgoing;
+use crate::core::memory::{Outgoing, Reservation};
 use crate::core::watch::{Fragment, RangeWatch};
 use crate::http::execute::key_watch::KeyWatch;
-use crate::http::execute::reads::EventBuffer;
+use crate::http::execute::reads::{EventBuffer, Pieces};
 
 /// How long each wait for a key's next value lasts.
 const KEY_POLL: Duration = Duration::from_secs(30);
@@ -178,6 +178,27 @@ pub(crate) async fn changes(
     }))
 }
 
+/// Returns the response to a long poll, whose body is a `RangeChanges`. `reservation` covers the changes and one piece.
+pub(crate) fn in_pieces(
+    mut pieces: Pieces,
+    version: Version,
+    reservation: Reservation,
+) -> Response {
+    let outgoing = Outgoing::new();
+    let memory = outgoing.hold(Bytes::new(), reservation);
+    let body = async_stream::stream! {
+        let _memory = memory;
+        let mut is_first = true;
+        while !pieces.is_finished() {
+            // An error breaks the connection, because the status has been sent. The client asks again.
+            let changes = pieces.next().await.map_err(|failure| io::Error::other(failure.0.detail));
+            let is_last = pieces.is_finished();
+            yield changes.map(|changes| encode_part(version, changes, is_last, &mut is_first));
+        }
+    };
+    outgoing.supervise(super::json(version, ()).map(|_| Body::from_stream(body)))
+}
+
 /// Returns a response with the stream that `events` builds. The stream attaches large events to the given [`Outgoing`].
 fn event_stream<S>(events: impl FnOnce(Arc<Outgoing>) -> S) -> Response
 where
@@ -207,10 +228,20 @@ fn encode(
     is_last: bool,
     is_first: &mut bool,
 ) -> String {
-    let mut text = String::new();
-    if *is_first {
-        text = format!("event: changes\nid: {version}\ndata: {{\"changes\":[");
-    }
+    let start =
+        if *is_first { format!("event: changes\nid: {version}\ndata: ") } else { String::new() };
+    let end = if is_last { "\n\n" } else { "" };
+    start + &encode_part(version, changes, is_last, is_first) + end
+}
+
+/// Encodes part of a `RangeChanges`. The first part has at least one change.
+fn encode_part(
+    version: Version,
+    changes: Vec<WatchedChange>,
+    is_last: bool,
+    is_first: &mut bool,
+) -> String {
+    let mut text = String::from(if *is_first { "{\"changes\":[" } else { "" });
     for change in changes {
         if !std::mem::take(is_first) {
             text.push(',');
@@ -218,7 +249,7 @@ fn encode(
         text += &json(&change);
     }
     if is_last {
-        text.extend(["],\"version\":", &json(&version), "}\n\n"]);
+        text.extend(["],\"version\":", &json(&version), "}"]);
     }
     *is_first = is_last;
     text

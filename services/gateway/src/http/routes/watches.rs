@@ -5,7 +5,7 @@ use plinth_service::{Failure, LongPoll};
 
 use super::admission::Admitted;
 use crate::http::execute::key_watch::KeyWatch;
-use crate::http::execute::reads;
+use crate::http::execute::reads::{self, Polled};
 use crate::http::parse::{KeyWatchRequest, RangeWatchRequest};
 use crate::http::respond::{self, events};
 
@@ -27,15 +27,22 @@ pub(super) async fn range(
     admitted: &Admitted,
     request: RangeWatchRequest,
 ) -> Result<Response, Failure> {
-    let RangeWatchRequest { range, after, previous, wait } = request;
+    let RangeWatchRequest { range, after, detail, wait } = request;
     let scoped = admitted.authenticate(&range).await?;
-    let watch = scoped.watches().range(scoped.principal(), range, after, previous).await?;
+    let watch = scoped.watches().range(scoped.principal(), range, after, detail).await?;
     let Some(wait) = wait else {
         let events = events::changes(watch, reads::event_buffer(&scoped).await?).await?;
         return Ok(respond::metered(scoped.principal().tenant(), events));
     };
-    let (changes, reservation) = reads::poll(&scoped, watch, wait).await?;
-    Ok(long_poll(respond::until_sent(reservation, respond::json(changes.version, changes))))
+    Ok(long_poll(match reads::poll(&scoped, watch, wait).await? {
+        (Polled::Whole(changes), reservation) => {
+            respond::until_sent(reservation, respond::json(changes.version, changes))
+        }
+        (Polled::InPieces(pieces, version), reservation) => {
+            let response = events::in_pieces(pieces, version, reservation);
+            respond::metered(scoped.principal().tenant(), response)
+        }
+    }))
 }
 
 fn long_poll(mut response: Response) -> Response {

@@ -6,8 +6,8 @@ use super::*;
 use crate::etcd::watch::faults::Faults;
 
 fn change(version: u64, key: &str, previous: Option<&str>, value: Option<&str>) -> RowChange {
-    let row = |value: &str| Row::new(value.into(), Some(Version(version)));
-    let (row, previous) = (value.map(row), previous.map(row));
+    let previous = previous.map(|value| Row::new(value.into(), Some(Version(1))));
+    let row = value.map(|it| Row::replacing(previous.as_ref(), it.into(), Version(version), None));
     let (version, key) = (Version(version), key.into());
     RowChange { version, key, row, previous, is_previous_lost: false, to: None }
 }
@@ -68,18 +68,29 @@ fn ids_are_assigned_around_chosen_ones_and_duplicates_are_refused() {
 }
 
 #[test]
-fn changes_of_one_key_in_one_revision_become_one_event() {
+fn a_creation_has_no_previous_value() {
     let mut machine = watching(&[Options { prev_kv: true, ..Options::default() }]);
     let changes = [
-        change(11, "passing", None, Some("1")),
-        change(11, "passing", Some("1"), None),
-        change(11, "twice", Some("0"), Some("1")),
-        change(11, "twice", Some("1"), Some("2")),
-        change(12, "twice", Some("2"), None),
-        change(13, "absent", None, None),
+        RowChange { previous: Some(Row::new("0".into(), None)), ..put(11, "again") },
+        RowChange { is_previous_lost: true, ..put(11, "large") },
+        change(11, "updated", Some("0"), Some("1")),
+        change(12, "updated", Some("1"), None),
     ];
     machine.advance(0, &changes, Version(20));
-    assert_eq!(sent(&mut machine), ["#0 r12 twice@11=0>2 twice@12=2>-"]);
+    assert_eq!(sent(&mut machine), ["#0 r12 again@11=v large@11=v updated@11=0>1 updated@12=1>-"]);
+}
+
+#[test]
+fn omitted_values_count_towards_the_size_of_a_message() {
+    let whole = Options { prev_kv: true, ..Options::default() };
+    let mut machine = watching(&[whole, Options { fragment: true, ..whole }]);
+    let previous = Some(Row { omitted_bytes: 1_000_000, ..Row::new(Value::default(), None) });
+    let changes = vec![RowChange { previous, ..change(11, "k", None, None) }; 2_001];
+
+    machine.advance(0, &changes, Version(20));
+    assert_eq!(sent(&mut machine), ["#0 r11 canceled <12"]);
+    machine.advance(1, &changes, Version(20));
+    assert_eq!(machine.take_responses().len(), changes.len());
 }
 
 #[test]
