@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use plinth_api::gateway::{RangeChanges, WatchEvent, WatchedChange};
+use plinth_api::storage::OLDEST_VERSION;
 use plinth_api::{ErrorCode, Problem};
 use plinth_types::{Key, Value, Version};
 use serde::de::DeserializeOwned;
@@ -40,9 +41,10 @@ pub(crate) fn watch(args: &WatchArgs) -> Result<(), Stop> {
     )
 }
 
+/// Asks for removed ranges too. For a single key, one is an ordinary deletion.
 fn range_path(from: &Key, to: &Key) -> String {
     let encode = |key: &Key| percent_encode(key.as_bytes(), NON_ALPHANUMERIC).to_string();
-    format!("/v1/keys?watch&from={}&to={}", encode(from), encode(to))
+    format!("/v1/keys?watch=ranges&from={}&to={}", encode(from), encode(to))
 }
 
 /// Prints the value of a key and each later one. If the history no longer has them, continues at the present value.
@@ -113,11 +115,28 @@ fn parsed<T: DeserializeOwned>(event: &str) -> Result<T, Refused> {
 /// Parses an event of a range's stream, whose last one may be an error.
 fn parsed_changes(event: &str) -> Result<RangeChanges, Refused> {
     match serde_json::from_str::<Problem>(event) {
-        Ok(problem) => {
-            Err(Refused::of_response(problem.code.status(), json!(problem), problem.detail))
-        }
+        Ok(problem) => Err(refused(problem)),
         Err(_) => parsed(event),
     }
+}
+
+fn refused(problem: Problem) -> Refused {
+    Refused::of_response(problem.code.status(), json!(problem), problem.detail)
+}
+
+/// Fails if a transaction has removed a whole range. Any line for it would be taken for the change of one key.
+fn require_keys(changes: &[WatchedChange]) -> Result<(), Refused> {
+    for WatchedChange { version, key, to, .. } in changes {
+        let Some(to) = to else { continue };
+        let (from, to) = (escape(key.as_bytes()), escape(to.as_bytes()));
+        let detail = format!(
+            "version {version} removed the keys from {from} up to {to}, too many to name each: \
+             read the keys again with `plinth list`, and watch with `--after` its version"
+        );
+        let problem = Problem::new(ErrorCode::HistoryGone, detail);
+        return Err(refused(problem.with(OLDEST_VERSION, version.0)));
+    }
+    Ok(())
 }
 
 /// The values of one key. The key's own stream may skip values, so it supplies only the first one. The others come from the
@@ -185,7 +204,7 @@ impl Watched for Values<'_> {
         let RangeChanges { mut changes, version } = parsed_changes(event)?;
         self.after = Some(version);
 
-        // An event is one transaction. If that wrote the key several times, only the last value was ever readable.
+        // An event is one transaction, so it has one change of the key.
         if let Some(WatchedChange { value, version, fields, .. }) = changes.pop() {
             self.print(WatchEvent {
                 key: self.key.clone(),
@@ -223,6 +242,9 @@ impl Watched for Changes<'_> {
 
     fn take(&mut self, event: &str) -> Result<bool, Stop> {
         let told = parsed_changes(event)?;
+        if self.single_key.is_none() {
+            require_keys(&told.changes)?;
+        }
         (self.after, self.has_begun) = (Some(told.version), true);
         for change in told.changes {
             if self.left == 0 {
@@ -281,4 +303,23 @@ fn print_value(common: &KeyArgs, event: &WatchEvent) -> Result<(), Stop> {
         None => note!("plinth: {} has no value", escape(event.key.as_bytes())),
     }
     output.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_removed_range_is_not_printed_like_a_key() {
+        let check = |change| {
+            let event = json!({"changes": [change], "version": "7"}).to_string();
+            parsed_changes(&event).and_then(|told| require_keys(&told.changes))
+        };
+        assert!(check(json!({"version": "7", "key": "big/", "value": null})).is_ok());
+
+        let removal = json!({"version": "7", "key": "big/", "value": null, "to": "big0"});
+        let refused = check(removal).unwrap_err();
+        assert!(refused.is(ErrorCode::HistoryGone));
+        assert!(refused.message.contains("from big/ up to big0"), "{}", refused.message);
+    }
 }

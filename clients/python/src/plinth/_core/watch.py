@@ -214,7 +214,7 @@ class PrefixWatcher(Watcher[Change]):
 
 
 def changes_path(start: bytes, end: bytes, after: int) -> str:
-    return f"/v1/keys?watch&{range_query(start, end)}&after={after}"
+    return f"/v1/keys?watch=ranges&{range_query(start, end)}&after={after}"
 
 
 def parse_changes(event: Json, start: bytes, end: bytes) -> Iterator[Change]:
