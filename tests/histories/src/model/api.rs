@@ -313,27 +313,33 @@ impl Model {
         wait: Duration,
     ) -> Result<Snapshot, Failure> {
         let (range, after, wait) = (range_query(&cache.range), cache.version, wait.as_millis());
-        let path = format!("/v1/keys?{range}&watch&previous=true&after={after}&wait={wait}ms");
+        let poll = async |form: &str| {
+            let path = format!("/v1/keys?{range}&{form}&after={after}&wait={wait}ms");
+            self.send::<RangeChanges>(get(&path), &[ErrorCode::HistoryGone]).await
+        };
         let start = self.log().start();
-        let response = self.send::<RangeChanges>(get(&path), &[ErrorCode::HistoryGone]).await;
+        let mut response = poll("watch&previous=true").await;
+
+        // The history may have the changes, and lack only their previous values or the keys of a range.
+        let has_previous = !matches!(response, Err(Failure::Expected(_)));
+        if !has_previous {
+            response = poll("watch=ranges").await;
+        }
         let (response, _) = response.map_err(|failure| {
             self.note_gone(failure, &cache.range, Some(after), Missing::Changes)
         })?;
         self.answered_at(Some(after), after, "old_watch");
         let (mut next, mut log) =
             (Snapshot { version: response.version, ..cache.clone() }, self.log());
-        for events in response.changes.chunk_by(|a, b| a.version == b.version) {
-            let before = events[0].version.minus(1);
-            for key in next.unreported_values(events) {
-                let follows_clear = log.follows_clear(&KeyRange::single(key), before);
-                log.refuse(before, Missing::PreviousValue, follows_clear);
-            }
-            for change in events {
-                log.count(if change.to.is_some() { "range_event" } else { "event" });
-                next.apply(change);
-            }
+        if !has_previous {
+            let follows_clear = log.follows_clear(&cache.range, after);
+            log.refuse(after, Missing::PreviousValue, follows_clear);
         }
-        log.record(start, Event::Changes(cache.clone(), response));
+        for change in &response.changes {
+            log.count(if change.to.is_some() { "range_event" } else { "event" });
+            next.apply(change);
+        }
+        log.record(start, Event::Changes { cache: cache.clone(), response, has_previous });
         Ok(next)
     }
 

@@ -114,7 +114,9 @@ impl Checker<'_> {
             Event::Counted(range, KeyCount { count, version }) if *version <= self.end.version => {
                 ("count", self.state.check_count(range, *version, *count))
             }
-            Event::Changes(cache, response) => ("watch", self.watch(cache.clone(), response)),
+            Event::Changes { cache, response, has_previous } => {
+                ("watch", self.watch(cache.clone(), response, *has_previous))
+            }
             Event::Renewed(lease, Some(version)) => ("lease", self.state.alive(*lease, *version)),
             Event::LeaseFound(lease, _) => ("lease", self.state.alive(*lease, call.start.floor)),
             Event::LeaseEnded(lease) => ("lease", self.state.ended(*lease, self.ceiling(call))),
@@ -131,33 +133,36 @@ impl Checker<'_> {
     }
 
     /// A cache that applies the events must equal the model at every version, so a skipped event shows even if its key
-    /// is overwritten later in the same response.
-    fn watch(&mut self, mut cache: Snapshot, response: &RangeChanges) -> Result<(), String> {
+    /// is overwritten later in the same response. No two events of a version concern the same key.
+    fn watch(
+        &mut self,
+        mut cache: Snapshot,
+        response: &RangeChanges,
+        has_previous: bool,
+    ) -> Result<(), String> {
         let (after, RangeChanges { changes, version: last }) = (cache.version, response);
+        let end = |it: &WatchedChange| it.to.clone().unwrap_or_else(|| it.key.successor());
         let is_inside = |change: &WatchedChange| {
-            let to = change.to.clone().unwrap_or_else(|| change.key.successor());
-            cache.range.covers(&KeyRange::new(change.key.clone(), to))
+            cache.range.covers(&KeyRange::new(change.key.clone(), end(change)))
                 && (after.plus(1)..=*last).contains(&change.version)
         };
-        let is_ordered = changes.is_sorted_by_key(|change| (change.version, &change.key));
+        let is_ordered = changes.is_sorted_by(|a, b| (a.version, &end(a)) <= (b.version, &b.key));
         if *last < after || !is_ordered || !changes.iter().all(is_inside) {
-            return Err("events are out of order, or outside the watch".to_owned());
+            return Err("events overlap, are out of order, or are outside the watch".to_owned());
         }
         let commits = self.commits.range(after..=*last).map(|(version, _)| *version);
         let events = changes.iter().flat_map(|change| [change.version.minus(1), change.version]);
         let versions: BTreeSet<Version> = commits.chain(events).chain([*last]).collect();
         let mut changes = changes.iter().peekable();
         for &version in versions.range(..=self.end.version) {
-            let before = cache.clone();
             while let Some(change) = changes.next_if(|change| change.version == version) {
                 let (key, cached) = (&change.key, cache.value(&change.key));
                 let is_new = change.value.as_ref() != cached;
                 if change.value.is_some() && !(is_new && self.state.is_written_at(key, version)) {
                     return Err(format!("{change:?} is repeated, or belongs to no commit"));
                 }
-                // A missing previous value is recorded as a refusal, since only the caller knows if a fault explains it.
-                let previous = change.previous.as_ref();
-                if previous.is_some() && previous != cached && previous != before.value(key) {
+                let is_exact = is_new && change.to.is_none() && change.previous.as_ref() == cached;
+                if has_previous && !is_exact {
                     return Err(format!("{change:?} follows {cached:?}"));
                 }
                 cache.apply(change);

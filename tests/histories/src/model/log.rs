@@ -50,21 +50,6 @@ impl Snapshot {
         self.rows.get(key).map(|row| &row.value)
     }
 
-    /// Returns the keys that the events of the next version replace without showing a previous value.
-    pub(super) fn unreported_values<'a>(
-        &'a self,
-        events: &'a [WatchedChange],
-    ) -> impl Iterator<Item = &'a Key> {
-        self.rows.keys().filter(|&key| {
-            let covers = |it: &WatchedChange| match &it.to {
-                Some(to) => (&it.key..to).contains(&key),
-                None => it.key == *key,
-            };
-            events.iter().any(covers)
-                && !events.iter().any(|it| it.key == *key && it.previous.is_some())
-        })
-    }
-
     /// Applies a watch event to the rows, as a cache would.
     pub(super) fn apply(&mut self, change: &WatchedChange) {
         match (&change.value, &change.to) {
@@ -142,8 +127,12 @@ pub(super) enum Event {
     },
     /// The number of keys in a range at a version.
     Counted(KeyRange, KeyCount),
-    /// A watch that continued from a snapshot.
-    Changes(Snapshot, RangeChanges),
+    /// A watch that continued from a snapshot. It asked for previous values, or else for removed ranges.
+    Changes {
+        cache: Snapshot,
+        response: RangeChanges,
+        has_previous: bool,
+    },
     /// Without a version, the outcome is unknown.
     Renewed(LeaseId, Option<Version>),
     /// Recorded for each revocation that may have taken effect.
@@ -174,7 +163,7 @@ impl Call {
         match &self.event {
             Event::Committed(_, commit) => Some(commit.version),
             Event::Read { snapshot, .. } => Some(snapshot.version),
-            Event::Changes(_, changes) => Some(changes.version),
+            Event::Changes { response, .. } => Some(response.version),
             Event::Renewed(_, version) => *version,
             _ => None,
         }
@@ -183,7 +172,7 @@ impl Call {
     /// Returns the version if it must have been the latest at some time during the call.
     pub(super) fn strict_version(&self) -> Option<Version> {
         match self.event {
-            Event::Read { is_strict: false, .. } | Event::Changes(..) => None,
+            Event::Read { is_strict: false, .. } | Event::Changes { .. } => None,
             _ => self.version(),
         }
     }

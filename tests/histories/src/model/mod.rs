@@ -61,7 +61,7 @@ pub enum Missing {
     Changes,
     /// The rows at a version. etcd's watches need these too, for their events of single keys.
     Rows,
-    /// The value that an event replaced. The watch itself was served.
+    /// The values that the next changes replaced, or the keys of a removed range. A watch without them was served.
     PreviousValue,
 }
 

@@ -96,19 +96,39 @@ fn a_write_has_one_version_and_a_version_one_write() {
     assert_eq!(after_two_writes(retry).unwrap(), "idempotency");
 }
 
+fn change(version: u64, previous: Option<&str>, value: Option<&str>) -> WatchedChange {
+    WatchedChange {
+        version: Version(version),
+        key: "k".into(),
+        value: value.map(Value::from),
+        previous: previous.map(Value::from),
+        to: None,
+        fields: KeyFields::default(),
+    }
+}
+
+fn watched(changes: Vec<WatchedChange>, has_previous: bool) -> Option<String> {
+    let response = RangeChanges { changes, version: Version(25) };
+    after_two_writes(Event::Changes { cache: snapshot(5, None), response, has_previous })
+}
+
+#[test]
+fn an_event_runs_from_the_value_before_its_transaction_to_the_one_after_it() {
+    let (a, b) = (Some("a"), Some("b"));
+    assert_eq!(watched(vec![change(10, None, a), change(20, a, b)], true), None);
+    assert_eq!(watched(vec![change(10, None, a), change(20, None, b)], true).unwrap(), "watch");
+
+    let twice = vec![change(10, None, a), change(20, None, None), change(20, None, b)];
+    assert_eq!(watched(twice, false).unwrap(), "watch");
+    let never_existed = vec![change(7, None, None), change(10, None, a), change(20, a, b)];
+    assert_eq!(watched(never_existed, true).unwrap(), "watch");
+}
+
 #[test]
 fn a_watch_reports_each_change_once() {
     let watch = |events: &[(u64, &str)]| {
-        let changes = Vec::from_iter(events.iter().map(|&(version, value)| WatchedChange {
-            version: Version(version),
-            key: "k".into(),
-            value: Some(value.into()),
-            previous: None,
-            to: None,
-            fields: KeyFields::default(),
-        }));
-        let response = RangeChanges { changes, version: Version(25) };
-        after_two_writes(Event::Changes(snapshot(5, None), response))
+        let changes = events.iter().map(|&(version, value)| change(version, None, Some(value)));
+        watched(changes.collect(), false)
     };
     assert_eq!(watch(&[(10, "a"), (20, "b")]), None);
     for wrong in [

@@ -60,7 +60,7 @@ impl Threats {
                 is_gone || is_cleared || (self.has_damaged_rows && self.has_new_copies)
             }
             // The event itself was kept, and came from whichever replica responded first.
-            Missing::PreviousValue => is_cleared || self.has_damaged_rows,
+            Missing::PreviousValue => is_gone || is_cleared || self.has_damaged_rows,
         }
     }
 

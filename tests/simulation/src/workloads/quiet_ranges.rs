@@ -147,7 +147,7 @@ impl QuietRange<'_> {
     }
 
     async fn watch(&self, after: Version) -> anyhow::Result<WatchOutcome> {
-        let path = format!("/v1/keys?prefix={}&watch&after={after}&wait=0ms", self.prefix);
+        let path = format!("/v1/keys?prefix={}&watch=ranges&after={after}&wait=0ms", self.prefix);
         let response = self.scene.any_gateway().request(Method::GET, &path, Bytes::new()).await?;
         if !response.status().is_success() {
             let problem: Problem = serde_json::from_slice(response.body())?;

@@ -138,7 +138,7 @@ impl Store {
         self.0.remove(key);
     }
 
-    /// Returns the events of the revision that made this store from `before`, with their previous rows.
+    /// Returns the events of the revision that made this store from `before`, with their previous rows. A creation has none.
     pub(super) fn events(&self, before: &Store, revision: i64) -> Vec<Event> {
         let puts = self
             .0
@@ -153,7 +153,7 @@ impl Store {
         };
         let event = |(kind, kv): (EventType, KeyValue)| Event {
             kind: kind.into(),
-            prev_kv: before.0.get(&kv.key).cloned(),
+            prev_kv: before.0.get(&kv.key).filter(|_| kv.create_revision != revision).cloned(),
             kv: Some(kv),
         };
         puts.chain(deleted.map(|key| (EventType::Delete, tombstone(key)))).map(event).collect()
