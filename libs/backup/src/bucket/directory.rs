@@ -2,10 +2,11 @@
 //! So are new objects, because it would create a directory that has gone again, on the disk below the mount point.
 
 use std::collections::BTreeSet;
-use std::fs::File;
+use std::fs::{DirBuilder, File, Permissions};
 use std::io::{self, ErrorKind, Write as _};
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use object_store::ObjectStoreExt as _;
@@ -13,15 +14,20 @@ use object_store::local::LocalFileSystem;
 
 use super::{Upload, is_plain};
 use crate::Error;
+use crate::format::is_timeline;
 
 /// No object is below more folders than this. The bound also ends a loop of symbolic links.
 const DEPTH: usize = 6;
 /// A deletion removes the folders that it leaves empty, so an upload may have to create its folder several times.
 const CREATE_ATTEMPTS: usize = 3;
+/// The permissions of other users, which no object or folder has. The umask decides about the owner's group.
+const OTHERS: u32 = 0o007;
 
 pub(super) struct Directory {
     pub(super) store: LocalFileSystem,
     root: PathBuf,
+    /// True once [`restrict`] has been started. Only a writer does that.
+    is_restricted: AtomicBool,
 }
 
 impl Directory {
@@ -30,7 +36,7 @@ impl Directory {
             Error::Settings(format!("cannot use the directory {path}: {why}"))
         };
         if create {
-            std::fs::DirBuilder::new()
+            DirBuilder::new()
                 .recursive(true)
                 .mode(0o700)
                 .create(path)
@@ -39,7 +45,7 @@ impl Directory {
         std::fs::read_dir(path).map_err(|error| unusable(&error))?;
         let store = LocalFileSystem::new_with_prefix(path).map_err(|error| unusable(&error))?;
         let store = store.with_fsync(true).with_automatic_cleanup(true);
-        Ok(Directory { store, root: path.into() })
+        Ok(Directory { store, root: path.into(), is_restricted: AtomicBool::new(false) })
     }
 
     /// Fails if the directory has gone, as after an unmount. `object_store` would report its objects as missing.
@@ -48,7 +54,12 @@ impl Directory {
     }
 
     pub(super) async fn put(&self, name: String, content: Bytes) -> object_store::Result<Upload> {
+        let is_first = !self.is_restricted.swap(true, Ordering::Relaxed);
         self.access(move |root| {
+            if is_first {
+                restrict(root);
+            }
+
             let mut attempts = 1;
             loop {
                 match create(root, &name, &content) {
@@ -132,12 +143,30 @@ fn refresh(root: &Path, name: &str) {
     }
 }
 
+/// Closes the backup's own folders in `root` to other users, because release 0.5.0 left that to the umask. `root` is the
+/// operator's, and may have other files.
+fn restrict(root: &Path) {
+    for name in entries(root, "").unwrap_or_default() {
+        let Some(folder) = name.strip_suffix('/') else { continue };
+        let path = root.join(folder);
+        if (is_timeline(folder) || ["users", "standby"].contains(&folder))
+            && let Ok(metadata) = std::fs::symlink_metadata(&path)
+            && metadata.is_dir()
+            && metadata.permissions().mode() & OTHERS != 0
+        {
+            // Another user may own the folder, and some file systems have no modes. Neither must stop the backup.
+            let mode = metadata.permissions().mode() & !OTHERS;
+            let _ = std::fs::set_permissions(&path, Permissions::from_mode(mode));
+        }
+    }
+}
+
 /// Creates an object atomically and durably, with the folders between it and `root`. Never creates `root`.
 fn create(root: &Path, name: &str, content: &[u8]) -> io::Result<Upload> {
     let (mut folders, path) = (vec![root.to_owned()], root.join(name));
     for part in Path::new(name).parent().into_iter().flatten() {
         let folder = folders[folders.len() - 1].join(part);
-        match std::fs::create_dir(&folder) {
+        match DirBuilder::new().mode(0o777 & !OTHERS).create(&folder) {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
             _ => folders.push(folder),
         }
@@ -164,7 +193,7 @@ fn create_staged(root: &Path, name: &str) -> io::Result<(File, PathBuf)> {
     let mut number = 1_u64;
     loop {
         let path = root.join(format!("{name}#{number}"));
-        match File::create_new(&path) {
+        match File::options().write(true).create_new(true).mode(0o666 & !OTHERS).open(&path) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => number += 1,
             result => return result.map(|file| (file, path)),
         }
@@ -227,6 +256,25 @@ fn walk(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn other_users_can_read_neither_new_objects_nor_earlier_timelines() {
+        let parent = tempfile::tempdir().unwrap();
+        let root = parent.path();
+        for existing in ["00000000000000ab", "users", "notes"] {
+            std::fs::create_dir(root.join(existing)).unwrap();
+            std::fs::set_permissions(root.join(existing), Permissions::from_mode(0o755)).unwrap();
+        }
+
+        let directory = Directory::open(root.to_str().unwrap(), false).unwrap();
+        directory.put("new/log/1".to_owned(), Bytes::new()).await.unwrap();
+
+        let mode = |name| std::fs::metadata(root.join(name)).unwrap().permissions().mode() & 0o777;
+        for name in ["new", "new/log", "new/log/1"] {
+            assert_eq!(mode(name) & OTHERS, 0, "{name}");
+        }
+        assert_eq!(["00000000000000ab", "users", "notes"].map(mode), [0o750, 0o750, 0o755]);
+    }
 
     #[test]
     fn an_upload_creates_its_folders_but_never_the_directory() {
