@@ -39,7 +39,7 @@ crate::config::outcome!(BackupChanged);
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct StartBackup {
     /// The destination. If its URL was used before, omitted settings keep their values. Without a `key_file`, the key of the
-    /// cluster's other backups is used.
+    /// cluster's other backups is used. A URL that has only unrelated clusters' backups is refused.
     pub location: Location,
     /// How far back the backup stays restorable, in milliseconds. Defaults to the last setting, or else to a week.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -48,7 +48,7 @@ pub struct StartBackup {
     /// else to 2 s. Needs format level 12.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interval_ms: Option<u64>,
-    /// Do not encrypt, although the cluster's other backups are encrypted.
+    /// Do not encrypt, although the cluster requires credentials or its other backups are encrypted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_encryption: bool,
 }
@@ -59,7 +59,7 @@ pub struct CreateBackup {
     /// Defaults to the destination of the continuous backup. Omitted settings are filled in as for `PUT /v1/backup`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub location: Option<Location>,
-    /// Do not encrypt, although the cluster's other backups are encrypted.
+    /// Do not encrypt, although the cluster requires credentials or its other backups are encrypted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_encryption: bool,
 }
@@ -72,8 +72,6 @@ pub struct BackupStarted {
     /// The retention period that now applies, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retention_ms: Option<u64>,
-    /// Another cluster that has written a continuous backup to the same place in the last ten minutes.
-    pub other_cluster: Option<ClusterId>,
     /// Why a trial object could not be deleted. The backup runs, but old objects stay until that is corrected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub delete_error: Option<String>,

@@ -43,7 +43,7 @@ mod uptime;
 mod verification;
 mod writer;
 
-pub use agent::{Agent, LAST_SEGMENT};
+pub use agent::{Agent, LAST_SEGMENT, Readers};
 pub use changed_keys::InheritedWatches;
 pub use claim::JobKind;
 pub use env::{Limits, Order, OrderChange};

@@ -13,6 +13,7 @@
 //! | `envelope` | compression, encryption and checksums |
 //! | `store` | reads and writes typed objects |
 //! | `catalog` | finds the timelines in a bucket, and searches them |
+//! | `lineage` | tells a cluster's successors from other clusters at the same destination |
 //! | `plan` | chooses the timeline, snapshot and segments for a point |
 //! | `replay` | reads those objects in order, and checks their chain |
 //! | `users` | decides which users a restored cluster gets |
@@ -37,6 +38,7 @@ mod error;
 mod faults;
 pub mod format;
 mod jobs;
+mod lineage;
 pub mod mistakes;
 mod plan;
 mod replay;
@@ -52,7 +54,8 @@ pub use envelope::EncryptionKey;
 pub use error::Error;
 pub use jobs::{
     Agent, FullHold, HeldVersion, IMPORT_KEY, InheritedWatches, JobKind, LAST_SEGMENT, Limits,
-    LongReads, Order, OrderChange, StandbyView, clear_import_undo, import_undo, standby_view,
+    LongReads, Order, OrderChange, Readers, StandbyView, clear_import_undo, import_undo,
+    standby_view,
 };
 pub use plan::{At, original_config, plan, plan_standby};
 pub use replay::{Replay, Step};

@@ -20,6 +20,15 @@ pub fn bound_with_url(request: &RestoreRequest) -> Option<&'static str> {
     }
 }
 
+/// Returns true if the restore replaces every key of the cluster, as it does when a variable for its target is empty.
+#[must_use]
+pub fn replaces_all_keys(request: &RestoreRequest) -> bool {
+    let target = request.into.as_ref().unwrap_or(&request.prefix);
+    let has_start = request.from.as_ref().is_some_and(|from| !from.as_bytes().is_empty());
+    let is_unbounded = target.as_bytes().is_empty() && !has_start && request.to.is_none();
+    is_unbounded && request.overwrite && !request.dry_run
+}
+
 /// Any scheme counts, since the backup's may be misspelled or unsupported.
 fn is_backup_url(key: &Key) -> bool {
     let key = key.as_bytes();

@@ -10,7 +10,7 @@ use plinth_types::{
 
 use crate::catalog::{self, Kind, PROBLEMS, Survey, Timeline};
 use crate::format::{Manifest, Object, Segment};
-use crate::{Error, Store, format_point, format_time};
+use crate::{Error, Store, format_point, format_time, lineage};
 
 /// A time is refused if the last state before it was recorded longer ago than this. States are recorded every second.
 const LONGEST_GAP_MS: u64 = 3_000;
@@ -51,7 +51,8 @@ impl At {
 /// Plans the restore of a whole cluster, and checks that its objects exist. Of a very long log, only samples are checked.
 ///
 /// # Errors
-/// The point is outside the backup or in several timelines, an object is missing or unreadable, or the bucket fails.
+/// The point is outside the backup or in several timelines, unrelated clusters have written the backup, an object is missing
+/// or unreadable, or the bucket fails.
 pub async fn plan(store: &Store, timeline: Option<&str>, at: At) -> Result<RestorePlan, Error> {
     plan_among(store, timeline.map_or(Among::All, Among::Timeline), at).await
 }
@@ -121,6 +122,15 @@ pub(crate) async fn plan_among(
         };
         return Err(Error::Refused(format!("{} contains no {what}", store.location.url)));
     }
+    if !lineage::is_single(store, &all, &named).await? {
+        return Err(Error::Refused(format!(
+            "several clusters have backed up to {}, and the last is not a successor of all others; choose with --timeline \
+             among {}",
+            store.location.url,
+            spans(named.iter().copied())
+        )));
+    }
+
     // `plinth recover` prints the version below a boundary for the newest state before a loss. No timeline spans a loss,
     // so a version that lies within one is meant literally.
     let at = match at {

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use plinth_api::backup::TtlKeys;
 use plinth_backup::{At, parse_time};
@@ -84,7 +85,7 @@ pub enum BackupAction {
         /// Time between uploads while there are changes, from 1s to 30s; defaults to the current setting, or else to 2s
         #[arg(long, value_name = "DURATION", value_parser = time)]
         interval: Option<Duration>,
-        /// Do not encrypt, although the cluster's other backups are encrypted
+        /// Do not encrypt, although the cluster requires credentials or its other backups are encrypted
         #[arg(long, conflicts_with = "key_file")]
         no_encryption: bool,
         /// Whether to ask.
@@ -100,7 +101,7 @@ pub enum BackupAction {
     Status,
     /// Makes a one-off backup, which never expires
     Create {
-        /// Do not encrypt, although the cluster's other backups are encrypted
+        /// Do not encrypt, although the cluster requires credentials or its other backups are encrypted
         #[arg(long, conflicts_with = "key_file")]
         no_encryption: bool,
         /// The backup, and whether to wait.
@@ -155,7 +156,7 @@ pub struct RestoreArgs {
     /// Version, or time with a zone such as '2026-12-25 09:30Z'; defaults to the newest state
     #[arg(long, value_name = "POINT", value_parser = point)]
     pub at: Option<At>,
-    /// Timeline to restore, if several cover the point
+    /// Timeline to restore, if several cover the point or unrelated clusters share the backup
     #[arg(long, value_name = "ID")]
     pub timeline: Option<String>,
     /// Only count the keys that would be restored, replaced, deleted and left out
@@ -174,13 +175,14 @@ pub struct RestoreArgs {
 #[command(next_help_heading = "Starting from a backup")]
 pub struct FromArgs {
     /// Create the cluster from this backup: s3://bucket/prefix, gs://bucket/prefix, az://container/prefix or file:///directory
-    #[arg(long, value_name = "BACKUP", group = "origin", env = "PLINTH_FROM")]
+    #[arg(long, value_name = "BACKUP", value_parser = NonEmptyStringValueParser::new(), group = "origin", env = "PLINTH_FROM")]
     pub from: Option<String>,
     /// Create a standby of the cluster that writes this continuous backup. Ignored once the cluster exists, whatever its
     /// role is by then
     #[arg(
         long,
         value_name = "BACKUP",
+        value_parser = NonEmptyStringValueParser::new(),
         group = "origin",
         conflicts_with_all = ["at", "min_version"],
         env = "PLINTH_STANDBY_OF"
@@ -189,7 +191,7 @@ pub struct FromArgs {
     /// Version, or time with a zone such as '2026-12-25 09:30Z'; defaults to the newest state
     #[arg(long, value_name = "POINT", value_parser = point, requires = "from", env = "PLINTH_FROM_AT")]
     pub at: Option<At>,
-    /// Timeline to restore or to follow first, if several cover the point
+    /// Timeline to restore or to follow first, if several cover the point or unrelated clusters share the backup
     #[arg(long, value_name = "ID", requires = "origin", env = "PLINTH_FROM_TIMELINE")]
     pub timeline: Option<String>,
     /// Begin above this version, if the original may have gone far beyond its backup
@@ -204,14 +206,14 @@ pub struct FromArgs {
 }
 
 impl FromArgs {
-    /// Returns the URL of `--from` or `--standby-of`. An empty one counts as none.
+    /// Returns the URL of `--from` or `--standby-of`.
     pub(crate) fn url(&self) -> Option<&str> {
-        self.from.as_deref().or(self.standby_of.as_deref()).filter(|url| !url.is_empty())
+        self.from.as_deref().or(self.standby_of.as_deref())
     }
 
     /// Returns true if a new cluster is to be a standby.
-    pub(crate) fn is_standby(&self) -> bool {
-        self.standby_of.as_ref().is_some_and(|url| !url.is_empty())
+    pub(crate) const fn is_standby(&self) -> bool {
+        self.standby_of.is_some()
     }
 }
 

@@ -132,11 +132,6 @@ fn start(
         no_encryption,
     };
     let started: BackupStarted = send(ask, STATUS, &Sent::Put(&json!(request)))?.read()?;
-    if let Some(cluster) = started.other_cluster {
-        note!(
-            "plinth: warning: cluster {cluster} also backs up to {url}; give each cluster its own prefix"
-        );
-    }
     if let Some(error) = &started.delete_error {
         note!("plinth: warning: old objects may never expire: {error}");
     }

@@ -10,7 +10,7 @@ pub struct RestoreRequest {
     /// Defaults to this cluster's timelines at the destination of the continuous backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub location: Option<Location>,
-    /// The timeline. Required only if several cover the point.
+    /// The timeline. Required only if several cover the point, or if unrelated clusters have written to `location`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeline: Option<String>,
     /// Restore the state at this version. Without it and `unix_ms`, the newest state is restored.
@@ -33,6 +33,9 @@ pub struct RestoreRequest {
     /// Replace the existing keys below `into`, and delete those that the backup lacks. Otherwise the restore is refused if there are any.
     #[serde(default)]
     pub overwrite: bool,
+    /// Must be true if `overwrite` replaces every key of the cluster, because the prefix of the target is empty.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub all: bool,
     /// The treatment of keys that had a TTL. By default they are left out, except those that the target has too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_keys: Option<TtlKeys>,

@@ -16,6 +16,7 @@ use plinth_types::{ClusterId, KeyRange, Mutation};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+pub use self::settings::Readers;
 use super::backup::Backup;
 use super::claim::{Job, JobKind, Record};
 use super::env::{Env, Limits, Order, OrderChange, WITHIN};

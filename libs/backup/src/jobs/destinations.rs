@@ -6,7 +6,7 @@
 use plinth_api::backup::JobError;
 use plinth_system_config::Stamp;
 use plinth_system_config::backup::{Continuous, Location};
-use plinth_types::{BACKUP_KEYS, Key, KeyRange, Mutation, Value};
+use plinth_types::{BACKUP_KEYS, ClusterId, Key, KeyRange, Mutation, Value};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -37,6 +37,9 @@ pub(super) struct Destination {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct History {
     pub(super) destinations: Vec<Destination>,
+    /// The cluster from whose backup this one was restored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) original: Option<ClusterId>,
 }
 
 /// Identifies the users, roles, issuers and clients' authorities of a configuration, and whether it is open.
@@ -138,6 +141,7 @@ impl History {
 
     /// Notes the backup that the cluster is restored from. The stamps of `original` mean nothing in this cluster.
     pub(super) fn add_origin(&mut self, location: &Location, original: &Config) {
+        self.original = Some(original.cluster_id);
         if self.find(location).is_some() {
             return;
         }

@@ -192,7 +192,7 @@ def restore(stage: Stage) -> None:
         return int(continuous["latest"]["version"]) if continuous and continuous["earliest"] else 0
 
     tenant = stage.restored
-    stage.administer("backup", "start", (tenant.kube.work / "bucket").as_uri())
+    stage.administer("backup", "start", (tenant.kube.work / "bucket").as_uri(), "--no-encryption")
     try:
         eventually("the backup has a snapshot", restorable_version)
         create_objects(tenant)

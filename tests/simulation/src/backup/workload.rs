@@ -29,7 +29,7 @@ pub(crate) async fn start(scene: &Scene, backup: &Backup) -> anyhow::Result<()> 
         location: backup.location.clone(),
         retention_ms,
         interval_ms: None,
-        no_encryption: false,
+        no_encryption: backup.location.key_file.is_none(),
     };
     let target = Target::address(scene.any_gateway().address());
     Client::new(scene.peers.clone()).call(&target, &START, &request, None, PATIENCE).await?;

@@ -593,7 +593,7 @@ async fn start_backup(trial: &Trial, site: &Site, retention_ms: u64) -> anyhow::
         location: trial.location(),
         retention_ms: Some(retention_ms),
         interval_ms: None,
-        no_encryption: false,
+        no_encryption: !trial.plan.is_encrypted,
     };
     until("the backup to start", async || {
         site.call(&START_BACKUP, &request, ADMIN_REQUEST).await?;

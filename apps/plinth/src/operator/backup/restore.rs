@@ -43,6 +43,7 @@ fn request(args: &RestoreArgs) -> Result<RestoreRequest, Refused> {
         from: args.from.as_deref().map(key).transpose()?,
         to: args.to.as_deref().map(key).transpose()?,
         overwrite: args.overwrite,
+        all: args.all && args.overwrite,
         ttl_keys: args.ttl_keys,
         dry_run: args.dry_run,
     })
@@ -59,13 +60,19 @@ fn check_selection(args: &RestoreArgs, request: &RestoreRequest) -> Result<(), R
         return Err(Refused::new(USAGE, message));
     }
 
-    if replaces_all_keys(request) && !args.all {
+    if mistakes::replaces_all_keys(request) && !args.all {
         let message = "the prefix or bound is empty, so --overwrite would replace every key of the cluster; if you mean that, use --all";
         return Err(Refused::new(USAGE, message.to_owned()));
     }
 
+    if args.prefix.as_ref().is_some_and(|prefix| prefix.is_empty()) && !args.all {
+        let message = "--prefix is empty; to restore every key of the backup, use --all";
+        return Err(Refused::new(USAGE, message.to_owned()));
+    }
+
     let is_into_empty = request.into.as_ref().is_some_and(|into| into.as_bytes().is_empty());
-    if replaces_all_keys(request) && is_into_empty && request.prefix.as_bytes().is_empty() {
+    if mistakes::replaces_all_keys(request) && is_into_empty && request.prefix.as_bytes().is_empty()
+    {
         let message = "--into is empty; to replace every key of the cluster, leave it out";
         return Err(Refused::new(USAGE, message.to_owned()));
     }
@@ -84,14 +91,6 @@ fn path_in_from(request: &RestoreRequest) -> Option<&Path> {
     (is_alone && path.components().count() > 1).then_some(path)
 }
 
-/// Returns true if the restore replaces every key of the cluster, as it does when a variable for its target is empty.
-fn replaces_all_keys(request: &RestoreRequest) -> bool {
-    let target = request.into.as_ref().unwrap_or(&request.prefix);
-    let has_start = request.from.as_ref().is_some_and(|from| !from.as_bytes().is_empty());
-    let is_unbounded = target.as_bytes().is_empty() && !has_start && request.to.is_none();
-    is_unbounded && request.overwrite && !request.dry_run
-}
-
 /// Confirms an overwrite, with the counts of a dry run if the cluster finishes that soon.
 fn confirm_overwrite(args: &RestoreArgs, request: &RestoreRequest) -> Result<(), Refused> {
     let effect = || {
@@ -105,7 +104,7 @@ fn confirm_overwrite(args: &RestoreArgs, request: &RestoreRequest) -> Result<(),
     };
 
     // A backup's directory need not exist on this machine.
-    if replaces_all_keys(request) || path_in_from(request).is_some() {
+    if mistakes::replaces_all_keys(request) || path_in_from(request).is_some() {
         confirm_even_in_scripts(&args.ask, args.confirm, effect)
     } else {
         confirm(&args.ask, args.confirm, || effect().map(Some))

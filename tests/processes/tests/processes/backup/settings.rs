@@ -81,7 +81,7 @@ fn a_revoked_token_stays_revoked_through_one_off_backups_and_restores() -> Outco
     let first = start(&path("first"), 1, &["--one-process"])?;
     let [ada, bob, eve] =
         [add_user(&first, "ada")?, add_user(&first, "bob")?, add_user(&first, "eve")?];
-    plinth(&first, &["backup", "create", &backup])?;
+    plinth(&first, &["backup", "create", &backup, "--no-encryption"])?;
 
     // A backup that is out of reach is reported, and is told later.
     std::fs::rename(path("backup"), path("away"))?;
@@ -111,7 +111,7 @@ fn a_cluster_that_was_never_open_is_not_restored_open() -> Outcome {
     let backup = url(directory.path(), "backup");
     let first = start(&directory.path().join("first"), 1, &["--one-process"])?;
     add_user(&first, "ada")?;
-    plinth(&first, &["backup", "create", &backup])?;
+    plinth(&first, &["backup", "create", &backup, "--no-encryption"])?;
 
     // The backup's parameters stay as they are, but it learns that no user is left.
     plinth(&first, &["config", "set", "require_credentials=1"])?;

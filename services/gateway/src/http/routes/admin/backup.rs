@@ -6,11 +6,14 @@ use plinth_api::backup::{
     PlannedRestore, REFUSALS, RestoreRequest, StartBackup, Timelines, WhichBackup,
 };
 use plinth_api::{ErrorCode, Nothing, Problem};
-use plinth_backup::{Agent, Error, JobKind, LAST_SEGMENT, mistakes};
-use plinth_service::{Answer, Fails as _, Failure, Json, LED, Query, Routes};
+use plinth_backup::{Agent, Error, JobKind, LAST_SEGMENT, Readers, mistakes};
+use plinth_service::{Answer, Caller, Fails as _, Failure, Json, LED, Query, Routes};
+use plinth_system_config::Permission;
+use plinth_types::KeyRange;
 use tokio::time::{Duration, timeout};
 use utoipa_axum::routes;
 
+use crate::access::Credentials;
 use crate::errors::invalid;
 use crate::http::parse::NoBody;
 use crate::http::state::HttpGateway;
@@ -55,6 +58,17 @@ pub(super) async fn within_limit<T>(read: impl Future<Output = Result<T, Error>>
     )
 }
 
+/// Asks the gatekeeper whether a caller without credentials could read every key. In doubt, it could not.
+async fn readers(gateway: &HttpGateway) -> Readers {
+    let nobody = Credentials { caller: Caller::Anonymous, user: None, on_behalf_of: None };
+    match gateway.gatekeeper().authenticate(&nobody, gateway.config().deadline).await {
+        Ok(principal) if principal.may(Permission::Read, &KeyRange::user_keys()).is_ok() => {
+            Readers::Anyone
+        }
+        _ => Readers::Restricted,
+    }
+}
+
 async fn cancel(gateway: &HttpGateway, kind: JobKind) -> Answer<Nothing> {
     answer(agent(gateway).await?.cancel(kind).await.map(|()| Nothing {}))
 }
@@ -72,7 +86,7 @@ async fn start(
     _: Query<Nothing>,
     Json(request): Json<StartBackup>,
 ) -> Answer<BackupStarted> {
-    answer(agent(&gateway).await?.start_backup(request).await)
+    answer(agent(&gateway).await?.start_backup(request, readers(&gateway).await).await)
 }
 
 /// Stops the continuous backup, after waiting up to 10 s for earlier commits to be uploaded. Its objects are kept.
@@ -114,7 +128,8 @@ async fn create(
     _: Query<Nothing>,
     Json(request): Json<CreateBackup>,
 ) -> Answer<JobStarted> {
-    answer(agent(&gateway).await?.create(request).await.map(|id| JobStarted { id }))
+    let created = agent(&gateway).await?.create(request, readers(&gateway).await).await;
+    answer(created.map(|id| JobStarted { id }))
 }
 
 /// Cancels the one-off backup in progress. Its objects are kept, but cannot be restored.
@@ -158,6 +173,10 @@ async fn restore(
     if let Some(bound) = mistakes::bound_with_url(&request) {
         let detail = format!("{bound} is a key, not a backup; name the backup in location");
         return Err(invalid(bound, detail));
+    }
+    if mistakes::replaces_all_keys(&request) && !request.all {
+        let detail = "the target is empty, so overwrite would replace every key of the cluster; if you mean that, add \"all\": true";
+        return Err(invalid("all", detail.to_owned()));
     }
 
     answer(agent(&gateway).await?.restore(request).await)
