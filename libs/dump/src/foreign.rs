@@ -13,6 +13,9 @@ use crate::{Format, Omissions, ReadError, Record, decode_base64, parse_json};
 /// The members of etcd's response.
 pub(crate) const ETCD_MEMBERS: [&str; 4] = ["header", "kvs", "more", "count"];
 
+const AMBIGUOUS_ARRAY: &str = "the entry has no `flags`, so its value may be base64 or text; for base64, as \
+    `consul kv import` takes it, use --format consul; for text, convert the file to JSON Lines with `jq -c '.[]'`";
+
 /// etcd omits empty and zero fields.
 #[derive(Deserialize)]
 struct EtcdEntry {
@@ -51,6 +54,8 @@ struct Page {
 
 pub(crate) struct ForeignParser {
     is_etcd: bool,
+    /// True if the format was detected, and not chosen by the user.
+    is_guessed: bool,
     position: Position,
     /// The current document of etcd.
     page: Page,
@@ -60,10 +65,17 @@ pub(crate) struct ForeignParser {
 }
 
 impl ForeignParser {
-    pub(crate) fn new(format: Format) -> ForeignParser {
+    pub(crate) fn new(format: Format, is_guessed: bool) -> ForeignParser {
         let is_etcd = format == Format::Etcd;
         let (position, omissions) = (Position::Outside, Omissions::default());
-        ForeignParser { is_etcd, position, page: Page::default(), owed: None, omissions }
+        ForeignParser {
+            is_etcd,
+            is_guessed,
+            position,
+            page: Page::default(),
+            owed: None,
+            omissions,
+        }
     }
 
     pub(crate) fn read(
@@ -150,13 +162,13 @@ impl ForeignParser {
 
     fn consul_record(&mut self, text: &[u8]) -> Result<Record, String> {
         let ConsulEntry { key, flags, value } = parse_json(text)?;
-        // Without this check, text in some other array of keys and values could pass as base64.
-        let flags = flags.ok_or(
-            "the entry has no `flags`, so this array is not from `consul kv export`; \
-             convert it to JSON Lines with `jq -c '.[]'`",
-        )?;
+        // Consul's own export has flags. Text such as `true` in some other array of keys and values could pass as base64.
+        if flags.is_none() && self.is_guessed {
+            return Err(AMBIGUOUS_ARRAY.to_owned());
+        }
+
         let value = decode_base64("value", &value.unwrap_or_default())?;
-        self.omissions.consul_flags += u64::from(flags != 0);
+        self.omissions.consul_flags += u64::from(flags.unwrap_or(0) != 0);
         Ok(Record::new(key.into_bytes().into(), value.into()))
     }
 }

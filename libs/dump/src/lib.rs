@@ -44,7 +44,7 @@ pub enum Format {
     Csv,
     /// The output of `etcdctl get --prefix -w json`.
     Etcd,
-    /// The output of `consul kv export`.
+    /// The input of `consul kv import`. It is detected only if it has `flags`, as the output of `consul kv export` does.
     Consul,
 }
 

@@ -31,7 +31,9 @@ impl<'a> Reader<'a> {
             Format::JsonLines => Parser::JsonLines,
             // A blank file has no records in any format.
             Format::Csv => TableParser::open(&mut source)?.map_or(Parser::JsonLines, Parser::Table),
-            format @ (Format::Etcd | Format::Consul) => Parser::Foreign(ForeignParser::new(format)),
+            foreign @ (Format::Etcd | Format::Consul) => {
+                Parser::Foreign(ForeignParser::new(foreign, format.is_none()))
+            }
         };
         Ok(Reader { source, parser, buffer: Vec::new() })
     }

@@ -198,6 +198,16 @@ fn exports_of_etcd_and_consul_are_read() {
 }
 
 #[test]
+fn a_file_for_consul_without_flags_is_read_once_its_format_is_named() {
+    let file = br#"[{"key": "greeting", "value": "aGVsbG8="}]"#.as_slice();
+    let refusal = results(file).remove(0).unwrap_err().to_string();
+    assert!(refusal.contains("--format consul"), "{refusal}");
+
+    let mut reader = Reader::new(file, Some(plinth_dump::Format::Consul)).unwrap();
+    assert_eq!(reader.read(), Ok(Some(record("greeting", b"hello"))));
+}
+
+#[test]
 fn an_export_of_etcd_is_complete_if_its_pages_continue_each_other() {
     let first = r#"{"kvs":[{"key":"YQ=="}],"more":true,"count":2}"#;
     let last = r#"{"kvs":[{"key":"Yg=="}],"count":1}"#;
