@@ -37,7 +37,10 @@ pub(crate) fn imported_keys(prefix: Option<&Key>) -> KeyRange {
 /// Returns the command that deletes the keys of an import with this prefix, or without one.
 pub(crate) fn delete_command(prefix: Option<&Key>) -> String {
     match prefix {
-        Some(prefix) => format!("plinth delete --prefix {prefix}"),
+        // A key displays with the escapes of `-e`. A shell would end the argument at a quote, even after a backslash.
+        Some(prefix) => {
+            format!("plinth delete -e --prefix='{}'", prefix.to_string().replace(r"\'", r"\x27"))
+        }
         None => "plinth delete --all".to_owned(),
     }
 }
@@ -55,5 +58,17 @@ impl ImportRow {
     ) -> Result<Option<ImportRow>, ClientError> {
         let stored = database.get_raw(&ImportRow::key(), version, within).await?;
         Ok(stored.and_then(|value| serde_json::from_slice(value.as_bytes()).ok()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shell_passes_the_whole_prefix_to_the_command() {
+        let command = |prefix: &str| delete_command(Some(&prefix.into()));
+        assert_eq!(command("a b/; $c"), "plinth delete -e --prefix='a b/; $c'");
+        assert_eq!(command("-o'\\'\n"), r"plinth delete -e --prefix='-o\x27\\\x27\n'");
     }
 }
