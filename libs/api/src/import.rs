@@ -3,7 +3,8 @@
 //! An import begins on an empty cluster, sends all keys and then all leases in batches, and finishes. Meanwhile the
 //! cluster refuses requests for data. Every request may be repeated. The way back to etcd is an [`ExportSnapshot`].
 //!
-//! The import of one prefix takes the same steps beside other keys. It refuses only that prefix, and gives new revisions.
+//! The import of one prefix takes the same steps beside other keys. It refuses only that prefix, and counts as one more write
+//! of each key. The revisions that created the keys are kept.
 
 mod tenant;
 
@@ -13,7 +14,9 @@ use plinth_system_config::{Account, Role};
 use plinth_types::{Key, UserName, Value, ValueBytes, Version};
 use serde::{Deserialize, Serialize};
 
-pub use self::tenant::{is_tenant_user, retain_tenant_roles};
+pub use self::tenant::{
+    check_tenant_key, check_tenant_roles, is_tenant_user, neighbours_keys, retain_tenant_roles,
+};
 use crate::Endpoint;
 use crate::coordinator::Begun;
 use crate::leases::Ttl;
@@ -39,7 +42,8 @@ pub struct BeginImport {
     /// etcd's users and roles. They are installed before any key is stored, and remain if the import is abandoned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub accounts: Option<ImportedAccounts>,
-    /// Import only this prefix, which must be empty, while the cluster serves its other keys. The keys get new revisions.
+    /// Import only this prefix, which must be empty, while the cluster serves its other keys. The keys keep `created`,
+    /// and get a new `changed`.
     /// Only the users and roles that can use no other keys are installed, and none is replaced. Needs format level 26.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub prefix: Option<Key>,
@@ -148,10 +152,11 @@ impl ImportStep {
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ExportSnapshot {
-    /// The prefix of the keys. If it is empty, the snapshot has all keys, leases, users and roles.
-    #[serde(default)]
-    pub prefix: Key,
-    /// The password of the new user `root` in the snapshot of a prefix that is not empty. Without it, only a certificate
+    /// The prefix of the keys, which must not be empty or end inside the name of another folder. Without it, the snapshot has
+    /// all keys, leases, users and roles.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub prefix: Option<Key>,
+    /// The password of the new user `root` in the snapshot of a prefix. Without it, only a certificate
     /// identifies that user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub root_password: Option<String>,

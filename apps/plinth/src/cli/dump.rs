@@ -19,16 +19,15 @@ pub struct ExportArgs {
     /// The cluster and credentials
     #[command(flatten)]
     pub common: KeyArgs,
-    /// The prefix; by default all keys are exported
-    #[arg(default_value = "")]
-    pub prefix: OsString,
+    /// The prefix, which must not be empty; without it, all keys are exported
+    pub prefix: Option<OsString>,
     /// Write to this file instead of standard output; a name that ends in .gz is compressed
     #[arg(long, short, value_name = "FILE")]
     pub output: Option<PathBuf>,
     /// The format; by default csv for a name that ends in .csv or .csv.gz, and otherwise jsonl
     #[arg(long)]
     pub format: Option<ExportFormat>,
-    /// Export the keys as they were at this version. TTLs have no history, and are the current ones
+    /// Export the keys as they were at this version. A key whose lease has ended since gets a TTL of 1 s
     #[arg(long, value_name = "VERSION")]
     pub at: Option<Version>,
     /// Export only the keys that were written after this version, without TTLs. Works at a replaced primary too
@@ -57,7 +56,7 @@ pub enum ExportFormat {
 #[derive(Args, Clone, Debug)]
 #[command(
     mut_arg("escaped", |flag| flag.help(ESCAPED_HELP)),
-    after_help = "An export overwrites existing keys, and keeps the others. A snapshot of etcd and --from-etcd keep revisions and leases, and need an empty cluster, which serves no data until the import has finished. With --prefix, they also join a cluster that has other keys or a backup: see --tenant. If an import is interrupted, run it again, or use --abandon."
+    after_help = "An export adds its keys, and stops at a key that has another value unless you give --overwrite. A snapshot of etcd and --from-etcd keep revisions and leases, and need an empty cluster, which serves no data until the import has finished. With --prefix, they also join a cluster that has other keys or a backup: see --tenant. If an import is interrupted, run it again, or use --abandon."
 )]
 pub struct ImportArgs {
     /// The cluster and credentials
@@ -75,10 +74,13 @@ pub struct ImportArgs {
     /// Replace --prefix with this; without --prefix, put it before every key
     #[arg(long, value_name = "PREFIX")]
     pub into: Option<OsString>,
+    /// Replace the values of existing keys. A key's last record in the file then wins
+    #[arg(long)]
+    pub overwrite: bool,
     /// Skip this many records at the start of the file, to continue an import that stopped
     #[arg(long, value_name = "RECORDS", default_value_t = 0)]
     pub skip: u64,
-    /// The TTL for keys that had a lease in etcd, whose export has no TTLs; by default they never expire
+    /// The TTL for keys that had a lease in etcd, whose export has no TTLs; required if it has such keys
     #[arg(long, value_name = "TIME", value_parser = super::durations::ttl)]
     pub etcd_ttl: Option<Ttl>,
     /// Only check and count the keys. For an export, the cluster is not contacted
@@ -90,12 +92,12 @@ pub struct ImportArgs {
     /// For a snapshot or a running etcd: leave out its users and roles, and do not switch authentication on
     #[arg(long)]
     pub no_users: bool,
-    /// For a snapshot or a running etcd: add --prefix to a cluster that keeps serving, with only its own leases, users and roles, and with new revisions. Implied if the cluster has keys or a backup
+    /// For a snapshot or a running etcd: add --prefix to a cluster that keeps serving, with only its own leases, users and roles. Implied if the cluster has keys or a backup
     #[arg(long, requires = "prefix")]
     pub tenant: bool,
     /// Delete the keys of an unfinished import of etcd, and serve the empty cluster or prefix
     #[arg(long, conflicts_with_all = [
-        "file", "from_etcd", "format", "prefix", "into", "skip", "etcd_ttl", "dry_run", "min_version", "no_users", "tenant",
+        "file", "from_etcd", "format", "prefix", "into", "overwrite", "skip", "etcd_ttl", "dry_run", "min_version", "no_users", "tenant",
     ])]
     pub abandon: bool,
     /// With --abandon, keep the partial keys that `plinth status` reports as being served
@@ -114,7 +116,7 @@ pub struct ImportArgs {
 #[command(next_help_heading = "Importing a running etcd")]
 pub struct EtcdSourceArgs {
     /// Import the etcd with this client URL, keeping its revisions, leases and users
-    #[arg(long, value_name = "URL", conflicts_with_all = ["file", "format", "into", "skip", "etcd_ttl"])]
+    #[arg(long, value_name = "URL", conflicts_with_all = ["file", "format", "into", "overwrite", "skip", "etcd_ttl"])]
     pub from_etcd: Option<String>,
     /// PEM file with the authority of etcd's certificate; by default the system's authorities are trusted
     #[arg(long, value_name = "FILE", conflicts_with = "file")]
@@ -142,6 +144,6 @@ pub enum ImportFormat {
     Csv,
     /// The output of `etcdctl get --prefix -w json`
     Etcd,
-    /// The output of `consul kv export`
+    /// The output of `consul kv export`, or another file for `consul kv import`
     Consul,
 }

@@ -20,7 +20,6 @@ use serde_json::json;
 use self::destination::Destination;
 use self::leases::LeaseSpool;
 use super::arguments::bytes_of;
-use super::escapes::escape;
 use super::keys::end_of;
 use super::progress::{Progress, Totals};
 use super::stop::Stop;
@@ -32,7 +31,11 @@ use crate::output::{FAILURE, USAGE, note, say};
 const PAGE_KEYS: u32 = 5_000;
 
 pub(crate) fn export(args: &ExportArgs) -> Result<(), Stop> {
-    let prefix = Key::from(bytes_of(&args.prefix, &args.common)?);
+    if args.prefix.as_ref().is_some_and(|prefix| prefix.is_empty()) {
+        let message = "the prefix is empty; to export all keys, leave it out".to_owned();
+        return Err(Refused::new(USAGE, message).into());
+    }
+    let prefix = Key::from(bytes_of(args.prefix.as_deref().unwrap_or_default(), &args.common)?);
     if prefix.is_system() {
         let message = r"system keys, which begin with \xff, cannot be exported".to_owned();
         return Err(Refused::new(USAGE, message).into());
@@ -58,24 +61,21 @@ pub(crate) fn export(args: &ExportArgs) -> Result<(), Stop> {
 /// Writes the keys as records, and returns their summary.
 fn export_records(args: &ExportArgs, prefix: &Key, path: Option<&Path>) -> Result<String, Refused> {
     let pool = GatewayPool::new(&args.common.ask)?;
-    let (totals, version, warning) = run(args, &pool, prefix, path)?;
+    let (totals, version) = run(args, &pool, prefix, path)?;
 
-    if let Some(warning) = warning {
-        note!("plinth: warning: {warning}");
-    }
     Ok(match args.common.ask.json {
         true => json!({"keys": totals.keys, "bytes": totals.bytes, "version": version}).to_string(),
         false => format!("exported {totals} at version {version}"),
     })
 }
 
-/// Returns what was exported, its version, and a warning if some TTLs are from another version.
+/// Returns what was exported, and its version.
 fn run(
     args: &ExportArgs,
     pool: &GatewayPool<'_>,
     prefix: &Key,
     path: Option<&Path>,
-) -> Result<(Totals, Version, Option<String>), Refused> {
+) -> Result<(Totals, Version), Refused> {
     let name = path.map_or_else(|| "standard output".into(), Path::to_string_lossy);
     // A closed pipe is a failure too, because the reader has not received the whole export.
     let write_failed = |error| Refused::new(FAILURE, format!("cannot write to {name}: {error}"));
@@ -111,7 +111,7 @@ fn run(
         for Item { key, value, fields } in items {
             let mut record = Record::new(key, value);
             if let Some(spool) = &mut spool {
-                spool.attach(&mut record)?;
+                spool.attach(&mut record, fields.lease_hash.is_some(), version)?;
             }
             let fields = if args.with_fields { fields } else { KeyFields::default() };
             writer.write_with_fields(&record, &fields).map_err(write_failed)?;
@@ -121,8 +121,8 @@ fn run(
         position = cursor.map(|cursor| format!("cursor={cursor}"));
     }
     writer.finish().and_then(Compressor::finish).map_err(write_failed)?;
-    destination.commit().map_err(write_failed)?;
-    Ok((totals, version, spool.and_then(|spool| ttl_warning(&spool, version))))
+    destination.commit(totals.keys).map_err(write_failed)?;
+    Ok((totals, version))
 }
 
 /// Chooses the compression, and by default the format, from the file's name.
@@ -172,17 +172,4 @@ fn explain(mut error: Refused, args: &ExportArgs, exported: Totals) -> Refused {
         );
     }
     error
-}
-
-fn ttl_warning(spool: &LeaseSpool, version: Version) -> Option<String> {
-    const CONSEQUENCE: &str =
-        "a key that expired or was overwritten in between has its later TTL or none";
-    if spool.version != version {
-        let current = spool.version;
-        return Some(format!("TTLs are from version {current}, not {version}; {CONSEQUENCE}"));
-    }
-    let key = escape(spool.newer_from.as_ref()?.as_bytes());
-    Some(format!(
-        "the leases could not be listed at one version, so TTLs from key {key} on are from a later one; {CONSEQUENCE}"
-    ))
 }

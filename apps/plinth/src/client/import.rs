@@ -5,6 +5,7 @@
 
 mod batch;
 mod etcd;
+mod existing;
 mod file;
 mod leases;
 mod pipeline;
@@ -23,6 +24,7 @@ use plinth_types::{KEY_LIMIT, Key, LARGE_VALUE_LIMIT};
 use serde_json::json;
 
 use self::file::InputFile;
+pub(super) use self::file::lacks_keys;
 use self::leases::SharedLeases;
 use self::pipeline::{BatchFailure, Pipeline};
 use super::arguments::bytes_of;
@@ -42,16 +44,18 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), Stop> {
     if args.abandon {
         return Ok(etcd::abandon(args)?);
     }
+    check_prefixes(args)?;
     let Some(path) = &args.file else { return etcd::import_live(args) };
     let file = InputFile::open(path)?;
     if file.is_snapshot() {
         return etcd::import_snapshot(args, file);
     }
 
-    // A failed download leaves no bytes, but so does an export of no keys. Only the name tells them apart.
-    if file.is_empty() && file.is_named_as_snapshot() && args.format.is_none() {
+    // A failed download or the failed start of a pipeline leaves no bytes, but so does an export of no keys.
+    if file.is_empty() && (file.is_named_as_snapshot() || !file.is_regular) && args.format.is_none()
+    {
         let message = format!(
-            "{} is empty; check the command that wrote it\nnothing was imported",
+            "{} is empty; check the command that wrote it, or accept an export of no keys with --format jsonl\nnothing was imported",
             file.name
         );
         return Err(Refused::new(FAILURE, message).into());
@@ -69,8 +73,16 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), Stop> {
         let message = format!("--skip is {}, but {name} has only {records}", args.skip);
         return Err(Refused::new(USAGE, message).into());
     }
-    for warning in input.warnings(totals) {
-        note!("plinth: warning: {warning}");
+    if totals.keys == 0 && input.position > 0 && args.skip == 0 {
+        let message =
+            format!("--prefix selects no record of {}; correct it, or leave it out", input.name);
+        return Err(Refused::new(FAILURE, message).into());
+    }
+
+    let flagged = input.reader.omissions().consul_flags;
+    if flagged > 0 {
+        let keys = counted(flagged, "key");
+        note!("plinth: warning: the file has Consul flags for {keys}; flags are not imported");
     }
     let skipped = input.position - totals.keys;
     if args.common.ask.json {
@@ -82,6 +94,20 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), Stop> {
         say(&format!("{verb} {totals}{}", skipped.unwrap_or_default()));
     }
     Ok(())
+}
+
+/// Refuses a prefix that is empty, as it is when a script's variable is unset.
+fn check_prefixes(args: &ImportArgs) -> Result<(), Refused> {
+    let message = match (&args.prefix, &args.into) {
+        (Some(prefix), _) if prefix.is_empty() => {
+            "--prefix is empty; to import all keys, leave it out"
+        }
+        (None, Some(into)) if into.is_empty() => {
+            "--into is empty; to keep the keys' names, leave it out"
+        }
+        _ => return Ok(()),
+    };
+    Err(Refused::new(USAGE, message.to_owned()))
 }
 
 /// Reads the whole file and lists its invalid records.
@@ -130,7 +156,9 @@ fn overwriting(input: &Input<'_>) -> Option<String> {
 }
 
 fn write(input: &mut Input<'_>) -> Result<Totals, Refused> {
-    confirm(&input.args.common.ask, input.args.confirm, || Ok(overwriting(input)))?;
+    if input.args.overwrite {
+        confirm(&input.args.common.ask, input.args.confirm, || Ok(overwriting(input)))?;
+    }
 
     let pool = GatewayPool::new(&input.args.common.ask)?;
     let leases = SharedLeases::new(&pool);
@@ -143,7 +171,7 @@ fn write(input: &mut Input<'_>) -> Result<Totals, Refused> {
 
     let mut progress = Progress::new(true);
     let outcome = std::thread::scope(|scope| {
-        let mut pipeline = Pipeline::new(scope, &pool, &leases, &imported);
+        let mut pipeline = Pipeline::new(scope, &pool, &leases, &imported, input.args.overwrite);
         let end = loop {
             match input.read() {
                 Ok(Some(record)) => {
@@ -201,8 +229,6 @@ struct Input<'a> {
     new_prefix: Option<Vec<u8>>,
     /// The number of records read, valid or not.
     position: u64,
-    /// The number of keys whose etcd lease was dropped.
-    dropped_leases: u64,
     /// The file's size in bytes, or 0 for a pipe.
     size: u64,
     bytes_read: Rc<Cell<u64>>,
@@ -226,18 +252,7 @@ impl<'a> Input<'a> {
             .map_err(|error| {
             Refused::new(FAILURE, format!("{name}, {error}\nnothing was imported"))
         })?;
-        let (position, dropped_leases) = (0, 0);
-        Ok(Input {
-            args,
-            name,
-            reader,
-            prefix,
-            new_prefix,
-            position,
-            dropped_leases,
-            size,
-            bytes_read,
-        })
+        Ok(Input { args, name, reader, prefix, new_prefix, position: 0, size, bytes_read })
     }
 
     /// Returns the next record to import.
@@ -263,7 +278,7 @@ impl<'a> Input<'a> {
             }
             if let Some(record) = self.select(record?) {
                 let line = self.reader.record_line();
-                check_limits(&record).map_err(|reason| ReadError::Record { line, reason })?;
+                check_record(&record).map_err(|reason| ReadError::Record { line, reason })?;
                 return Ok(Some(record));
             }
         }
@@ -277,7 +292,6 @@ impl<'a> Input<'a> {
         }
         if record.lease.is_some() && record.ttl.is_none() {
             record.ttl = self.args.etcd_ttl;
-            self.dropped_leases += u64::from(record.ttl.is_none());
         }
         Some(record)
     }
@@ -315,31 +329,16 @@ impl<'a> Input<'a> {
         let alternative = alternative.unwrap_or_default();
         format!("{state}\nhint: fix the file and continue with --skip {imported}{alternative}")
     }
-
-    fn warnings(&self, totals: Totals) -> Vec<String> {
-        let (omissions, mut warnings) = (self.reader.omissions(), Vec::new());
-        // A failed command at the start of a pipeline leaves an empty input.
-        if self.position == 0 {
-            warnings.push(format!("{} has no records", self.name));
-        } else if totals.keys == 0 && self.position > self.args.skip {
-            warnings.push(format!("--prefix selects no record of {}", self.name));
-        }
-        if self.dropped_leases > 0 {
-            let keys = counted(self.dropped_leases, "key");
-            warnings.push(format!(
-                "{keys} had a lease in etcd and will not expire; set a TTL with --etcd-ttl"
-            ));
-        }
-        if omissions.consul_flags > 0 {
-            let keys = counted(omissions.consul_flags, "key");
-            warnings.push(format!("the file has Consul flags for {keys}; flags are not imported"));
-        }
-        warnings
-    }
 }
 
-/// Finds a record that the cluster would refuse along with its whole batch.
-fn check_limits(record: &Record) -> Result<(), String> {
+/// Finds a record that the cluster would refuse along with its whole batch, or that would lose its expiry.
+fn check_record(record: &Record) -> Result<(), String> {
+    if record.lease.is_some() && record.ttl.is_none() {
+        return Err(format!(
+            "the key '{}' has a lease in etcd, but the file lacks its TTL; choose one with --etcd-ttl, or import a snapshot",
+            escape(record.key.as_bytes())
+        ));
+    }
     if record.key.is_system() {
         return Err(r"the key begins with \xff, which is reserved; move it with --into".to_owned());
     }

@@ -23,7 +23,11 @@ const ASKING: [Case; 21] = [
     ),
     ("config set history_ms=0", "from 600000 to 0", "PATCH /v1/config"),
     ("restore --prefix a/ --overwrite", "5 replaced, 2 deleted", "POST /v1/backup/restore"),
-    ("import keys.jsonl", "overwrite any existing keys that keys.jsonl", "POST /v1/transactions"),
+    (
+        "import keys.jsonl --overwrite",
+        "overwrite any existing keys that keys.jsonl",
+        "POST /v1/transactions",
+    ),
     ("import --abandon", "delete its keys", "DELETE /v1/import"),
     ("backup stop", "stop the backup to s3://b/prod", "DELETE /v1/backup"),
     ("backup start s3://b/new", "stop the backup to s3://b/prod", "PUT /v1/backup"),
@@ -134,6 +138,7 @@ fn a_command_that_loses_nothing_does_not_ask() -> Outcome {
     for (line, change) in [
         ("backup start s3://b/prod --retention 30d", "PUT /v1/backup"),
         ("restore --prefix a/ --into b/", "POST /v1/backup/restore"),
+        ("import keys.jsonl", "POST /v1/transactions"),
         ("config set history_ms=900000", "PATCH /v1/config"),
         ("users token billing --keep-last", "POST /v1/users/billing/token"),
     ] {
@@ -157,7 +162,10 @@ fn an_empty_variable_or_a_misplaced_url_changes_nothing_even_with_yes() -> Outco
         ("delete a --dry-run", "required"),
         ("restore --prefix '' --overwrite", "--all"),
         ("restore --prefix a/ --into '' --overwrite", "--all"),
+        ("restore --prefix '' --into b/", "--all"),
         ("restore --from '' --overwrite", "--all"),
+        ("import keys.jsonl --into ''", "--into is empty"),
+        ("import keys.jsonl --prefix '' --into b/", "--prefix is empty"),
         ("restore --all --prefix a/ --overwrite", "either"),
         ("restore --from s3://b/old --overwrite", "--from is a key"),
         ("restore --from file:///old --prefix users/ --overwrite", "--from is a key"),
@@ -169,6 +177,22 @@ fn an_empty_variable_or_a_misplaced_url_changes_nothing_even_with_yes() -> Outco
         ("backup stop --cluster-id ''", "--cluster-id"),
     ] {
         let run = run(&gateway, Caller::Script, &format!("{line} --yes"), "")?;
+        let is_refused = run.status == Some(2) && run.changes.is_empty();
+        ensure!(is_refused && run.text.contains(advice), "{line}: {run:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn an_empty_argument_selects_neither_all_keys_nor_an_empty_cluster() -> Outcome {
+    let gateway = start()?;
+    for (line, advice) in [
+        ("export ''", "the prefix is empty"),
+        ("export --prefix= --format etcd-snapshot", "the prefix is empty"),
+        ("up --from '' --dry-run", "--from"),
+        ("up --standby-of '' --dry-run", "--standby-of"),
+    ] {
+        let run = run(&gateway, Caller::Script, line, "")?;
         let is_refused = run.status == Some(2) && run.changes.is_empty();
         ensure!(is_refused && run.text.contains(advice), "{line}: {run:?}");
     }
@@ -197,7 +221,7 @@ fn ranges_that_are_meant_are_restored() -> Outcome {
         "--from m/",
         "--from /registry/m s3://b/prod",
         "--from '' --to m",
-        "--prefix '' --into old/",
+        "--all --into old/",
         "--from s3://a --to s3://b",
         "--prefix s3:// --from s3://b",
         "--from s3://a s3://b/prod",

@@ -23,7 +23,8 @@
 //!
 //! The import of one prefix has the same phases, and "the cluster's keys" are then those with the prefix. It differs in these:
 //!
-//! - Its keys are ordinary writes with new revisions, so a backup and a standby may be running.
+//! - Its keys are ordinary writes with new revisions, so a backup and a standby may be running. They keep the revisions that
+//!   created them, by which the queues of locks and elections are ordered.
 //! - Its fence covers only the prefix, and no lease. It takes no recovery unless etcd's revision is too high.
 //! - When it ends, only the prefix's earlier history becomes unreadable.
 //! - Only an import of the same prefix takes it over.
@@ -35,7 +36,9 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use plinth_api::ErrorCode;
-use plinth_api::import::{BATCH_LIMIT, BeginImport, ImportedKey, ImportedLease, REVISION_LIMIT};
+use plinth_api::import::{
+    BATCH_LIMIT, BeginImport, ImportedKey, ImportedLease, REVISION_LIMIT, check_tenant_key,
+};
 use plinth_client::{Lease, LeaseId, RawCommit, check_imported_key};
 use plinth_service::Failure;
 use plinth_system_config::backup::Restore;
@@ -593,7 +596,14 @@ fn add_key(
             commit.restore_row(key, row);
         }
         Some(prefix) if key.as_bytes().starts_with(prefix.as_bytes()) => {
-            commit.set(key, value, lease)
+            check_tenant_key(prefix, &key).map_err(|fault| invalid("keys", fault))?;
+
+            // A write keeps the header of the row that it replaces, and backups record its result. No read sees the row
+            // without a value: it never outlasts the commit, and the prefix's history begins after the import.
+            let header =
+                Row { created: Some(created), count, ..Row::new(Value::default(), Some(changed)) };
+            commit.mutations.push(Mutation::restore(key.clone(), header));
+            commit.set(key, value, lease);
         }
         Some(prefix) => {
             return Err(invalid("keys", format!("every key must have the prefix '{prefix}'")));

@@ -18,6 +18,7 @@ use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
 use plinth_api::ErrorCode;
 use plinth_api::common::DiskSpace;
+use plinth_api::import::{check_tenant_key, check_tenant_roles, neighbours_keys};
 use plinth_client::{Lease, LeaseId, RowPage, StoredClock};
 use plinth_etcd::{Code, KeyValue, SnapshotRequest, SnapshotResponse, Status};
 use plinth_etcd_snapshot::{Accounts, Builder, Encoder, Scratch};
@@ -60,7 +61,7 @@ pub(super) async fn snapshot(
 ) -> Result<Responses<SnapshotResponse>, Error> {
     let principal = call.admit(Effect::Read).await?.principal().clone();
     // `etcdctl` would report the fence only as a missing leader.
-    principal.check_no_import().map_err(|failure| import_error(&failure.0.detail))?;
+    principal.check_no_import().map_err(|failure| refusal(&failure.0.detail))?;
     principal.may_copy_everything()?;
     let turn = Arc::clone(&call.server().snapshot_turn).lock_owned().await;
 
@@ -112,6 +113,7 @@ async fn make(job: Job, turn: OwnedMutexGuard<()>) -> Result<(i64, Responses<Par
 
     let version = patiently(|| choose_version(&job)).await?;
     let held = job.gateway.engine().long_reads().hold(version);
+    Box::pin(check_neighbours(&job, version)).await?;
     // etcd lets a watch start at its compacted revision, and the file lacks the deletions of `version`.
     let revision = etcd_revision(version) + 1;
 
@@ -155,19 +157,34 @@ async fn choose_version(job: &Job) -> Result<Version, Error> {
     if let Some(ImportRow { id, prefix, .. }) = unfinished_import(&scoped, version).await?
         && imported_keys(prefix.as_ref()).intersection(&keys).is_some()
     {
-        return Err(import_error(&format!("the import {id:?} has not finished; {IMPORT_REMEDY}")));
+        return Err(refusal(&format!("the import {id:?} has not finished; {IMPORT_REMEDY}")));
     }
 
     // A restore may have begun while an export waited for its turn.
     if let Some(restore) = &scoped.topology().await?.backups().restore
         && restore.range().intersection(&keys).is_some()
     {
-        return Err(import_error("some of the keys are being restored; see `plinth status`"));
+        return Err(refusal("some of the keys are being restored; see `plinth status`"));
     }
     Ok(version)
 }
 
-fn import_error(detail: &str) -> Error {
+/// Refuses a prefix that covers other tenants' keys. This comes first, because a late failure only cuts the response off.
+async fn check_neighbours(job: &Job, version: Version) -> Result<(), Error> {
+    for keys in neighbours_keys(&job.prefix) {
+        let mut rest = Some(keys);
+        while let Some(range) = rest {
+            let page = patiently(|| read_keys(job, &range, version)).await?;
+            for row in &page.rows {
+                check_tenant_key(&job.prefix, &row.key).map_err(|why| refusal(&why))?;
+            }
+            rest = page.rest;
+        }
+    }
+    Ok(())
+}
+
+fn refusal(detail: &str) -> Error {
     Status::new(Code::FailedPrecondition, format!("plinth: {detail}")).into()
 }
 
@@ -188,6 +205,7 @@ async fn read_accounts(job: &Job) -> Result<Accounts, Error> {
     }
 
     let (users, roles) = accounts::of_tenant(&config.users, &config.roles, &job.prefix);
+    check_tenant_roles(&job.prefix, &roles).map_err(|why| refusal(&why))?;
     let mut tenant = accounts::translate(&users, &roles, is_protected, &saver, now_ms);
 
     // The password of its `root` is no token, so an import may keep it.

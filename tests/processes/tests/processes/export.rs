@@ -59,6 +59,7 @@ fn exports_are_consistent_and_imports_reproduce_them() -> Outcome {
     an_export_of_no_keys_is_imported_but_an_empty_snapshot_is_not(&shell)?;
     bytes_and_leases_survive(&shell)?;
     the_last_record_of_a_key_wins(&shell)?;
+    large_values_are_kept(&shell)?;
     an_export_has_one_version(&shell, &cluster)?;
     an_import_continues_after_a_bad_record(&shell)?;
     fs::copy(data.path().join("admin-token"), files.path().join("admin"))?;
@@ -114,10 +115,24 @@ fn the_last_record_of_a_key_wins(shell: &Shell<'_>) -> Outcome {
     let record =
         |n: u32| json!({"key": format!("dup/{}", n % 700), "value": (n / 700).to_string()});
     shell.save("duplicates", (0..4_200).map(record))?;
-    shell.succeeds("import duplicates")?;
+    shell.fails("import duplicates", &["an earlier record", "--overwrite"])?;
+    shell.succeeds("import duplicates --overwrite")?;
     let exported = shell.export("dup/")?;
     ensure!(exported.len() == 700 && exported.iter().all(|record| record["value"] == "5"));
     Ok(())
+}
+
+/// One request cannot read the present values of the batch's keys.
+fn large_values_are_kept(shell: &Shell<'_>) -> Outcome {
+    for (file, value) in [("large", "v".repeat(1 << 20)), ("small", String::new())] {
+        shell
+            .save(file, (0..24).map(|n| json!({"key": format!("large/{n:02}"), "value": value})))?;
+    }
+    shell.succeeds("import large")?;
+    shell
+        .fails("import small", &["another value for the key 'large/00'", "nothing was imported"])?;
+    shell.succeeds("import large")?;
+    shell.succeeds("delete --prefix large/").map(drop)
 }
 
 /// A writer keeps the first and last key equal, and the export reads them in different pages.

@@ -130,6 +130,12 @@ fn the_import_of_a_prefix_touches_only_its_own_keys_leases_and_history() -> Resu
         assert_eq!(served(admin).await, Some(vec!["acme/new".to_owned(), "other".to_owned()]));
         let foreign = etcd.until(200, r#"POST /v3/lease/timetolive {"ID": 8}"#).await;
         assert_eq!(foreign.field("grantedTTL"), "600");
+
+        // The key keeps its place in a queue, and the import is its third write.
+        let listed = admin.until(200, "GET /v1/keys?prefix=acme/").await.json();
+        let item = &listed["items"][0];
+        assert_eq!((&item["create_version"], &item["change_count"]), (&json!("2"), &json!(3)));
+        assert!(item["value"] == "v" && item["lease_hash"].is_string(), "{item}");
         only_administrators_see_the_prefix(admin, &bed.anonymous).await;
 
         for (prefix, status) in [("acme/", 410), ("other", 200)] {

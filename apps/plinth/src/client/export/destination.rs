@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use tempfile::NamedTempFile;
 
+use crate::client::import::lacks_keys;
 use crate::output;
 use crate::signals::on_interrupt;
 
@@ -43,9 +44,18 @@ impl Destination {
         Ok(Destination::File { temporary, target })
     }
 
-    pub(super) fn commit(self) -> io::Result<()> {
+    /// Ends an export of so many `keys`. A mistyped prefix or an empty cluster must not cost the last good file.
+    pub(super) fn commit(self, keys: u64) -> io::Result<()> {
         match self {
             Destination::Stream(mut stream) => stream.flush(),
+            Destination::File { target, .. }
+                if keys == 0 && target.exists() && !lacks_keys(&target) =>
+            {
+                Err(io::Error::other(
+                    "the export has no keys, so the existing file is kept\n\
+                     hint: check the prefix and --url; to replace the file anyway, remove it first",
+                ))
+            }
             Destination::File { temporary, target } => {
                 temporary.as_file().sync_all()?;
                 temporary.persist(&target)?;

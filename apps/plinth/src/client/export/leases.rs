@@ -35,7 +35,7 @@ pub(super) struct LeaseSpool {
     /// The version of the first page.
     pub(super) version: Version,
     /// The first key that was listed at a later version, because `version` had expired.
-    pub(super) newer_from: Option<Key>,
+    newer_from: Option<Key>,
     reader: Reader<'static>,
     next: Option<Record>,
     sharing: SharingFilter,
@@ -81,14 +81,29 @@ impl LeaseSpool {
         Ok(LeaseSpool { version, newer_from, reader, next, sharing })
     }
 
-    /// Gives a record its TTL, and a label if it shares its lease. Records must be passed in key order.
-    pub(super) fn attach(&mut self, record: &mut Record) -> Result<(), Refused> {
+    /// Gives a record its TTL, and a label if it shares its lease. Records must be passed in key order. `is_leased` is true if
+    /// the key's row names a lease at the export's `version`.
+    pub(super) fn attach(
+        &mut self,
+        record: &mut Record,
+        is_leased: bool,
+        version: Version,
+    ) -> Result<(), Refused> {
+        // Rows from before format level 13 name no lease, so a listing of the same version decides.
+        let is_same_version = self.version == version
+            && self.newer_from.as_ref().is_none_or(|from| record.key < *from);
+
         while let Some(leased) = self.next.take_if(|leased| leased.key <= record.key) {
-            if leased.key == record.key {
+            if leased.key == record.key && (is_leased || is_same_version) {
                 record.ttl = leased.ttl;
                 record.lease = leased.lease.filter(|lease| self.sharing.may_be_shared(lease));
             }
             self.next = self.reader.read().map_err(spool_failed)?;
+        }
+
+        // The key has lost its lease since, and its TTL is unknown. Without one, an imported lock would be held forever.
+        if is_leased && record.ttl.is_none() {
+            record.ttl = Some(Ttl::SHORTEST);
         }
         Ok(())
     }
@@ -163,7 +178,10 @@ mod tests {
         let responses = [
             Some((200, json!({"version": "1", "leases": first, "cursor": "c"}))),
             Some((409, json!({"code": "transaction_too_old"}))),
-            Some((200, json!({"version": "2", "leases": [leased("e", "x")]}))),
+            Some((
+                200,
+                json!({"version": "2", "leases": [leased("e", "x"), leased("g", "later")]}),
+            )),
         ];
         let mut spool = std::thread::scope(|scope| {
             let server = scope.spawn(|| serve(&listener, &responses));
@@ -174,11 +192,17 @@ mod tests {
         });
         assert_eq!((spool.version, &spool.newer_from), (Version(1), &Some("d\0".into())));
         let (ttl, shared) = (Ttl::new(9), Some("x"));
-        for (key, ttl, lease) in
-            [("a", ttl, shared), ("c", None, None), ("d", ttl, None), ("e", ttl, shared)]
-        {
+        // The lease of `f` has ended before the second page, and `g` has got one.
+        for (key, ttl, lease) in [
+            ("a", ttl, shared),
+            ("c", None, None),
+            ("d", ttl, None),
+            ("e", ttl, shared),
+            ("f", Some(Ttl::SHORTEST), None),
+            ("g", None, None),
+        ] {
             let mut record = Record::new(key.into(), Value::default());
-            spool.attach(&mut record).unwrap();
+            spool.attach(&mut record, ttl.is_some(), Version(1)).unwrap();
             assert_eq!((record.ttl, record.lease.as_deref()), (ttl, lease), "{key}");
         }
     }

@@ -21,6 +21,14 @@ use crate::output::{FAILURE, USAGE, note};
 
 const SORT_BYTES: usize = 16 << 20;
 
+/// A snapshot that has been checked.
+struct Received {
+    /// Positioned at its start.
+    file: File,
+    keys: u64,
+    summary: String,
+}
+
 /// Writes the snapshot, and returns its summary.
 pub(super) fn run(args: &ExportArgs, prefix: Key, path: Option<&Path>) -> Result<String, Refused> {
     if args.at.is_some() || args.no_ttl || args.with_fields {
@@ -32,47 +40,41 @@ pub(super) fn run(args: &ExportArgs, prefix: Key, path: Option<&Path>) -> Result
         |error: io::Error| Refused::new(FAILURE, format!("cannot write to {name}: {error}"));
     let mut destination = Destination::open(path).map_err(write_failed)?;
 
-    let is_tenant = !prefix.as_bytes().is_empty();
-    if is_tenant && !prefix.as_bytes().ends_with(b"/") {
-        note!(
-            "plinth: warning: the prefix does not end with /, so the snapshot also has the keys and users of any tenant \
-             whose prefix begins with it"
-        );
-    }
-
-    let password = is_tenant.then(|| format!("{:032x}", Runtime::real().random_u128()));
+    let prefix = Some(prefix).filter(|prefix| !prefix.as_bytes().is_empty());
+    let password = prefix.is_some().then(|| format!("{:032x}", Runtime::real().random_u128()));
     let request = ExportSnapshot { prefix, root_password: password.clone() };
     let mut response = download(&args.common.ask, "/v1/export", &json!(request))?;
-    let (mut file, summary) = receive(args, &mut response, password).map_err(|error| {
-        let message = format!(
-            "cannot download the snapshot into {}: {error}\n\
+    let Received { mut file, keys, summary } =
+        receive(args, &mut response, password).map_err(|error| {
+            let message = format!(
+                "cannot download the snapshot into {}: {error}\n\
              hint: check the free space there, and the gateway's log",
-            std::env::temp_dir().display()
-        );
-        Refused::new(FAILURE, message)
-    })?;
+                std::env::temp_dir().display()
+            );
+            Refused::new(FAILURE, message)
+        })?;
 
     let mut output = compressor(&mut destination, &name);
     io::copy(&mut file, &mut output).map_err(write_failed)?;
     output.finish().map_err(write_failed)?;
-    destination.commit().map_err(write_failed)?;
+    destination.commit(keys).map_err(write_failed)?;
     Ok(summary)
 }
 
-/// Returns the checked file, positioned at its start, with its summary.
 fn receive(
     args: &ExportArgs,
     response: &mut impl io::Read,
     root_password: Option<String>,
-) -> io::Result<(File, String)> {
+) -> io::Result<Received> {
     let mut file = tempfile::tempfile()?;
     io::copy(response, &mut file)?;
     file.rewind()?;
 
     let scratch = Scratch { directory: std::env::temp_dir(), memory_bytes: SORT_BYTES };
-    let summary = summarize(args, &Snapshot::open(file.try_clone()?, &scratch)?, root_password)?;
+    let snapshot = Snapshot::open(file.try_clone()?, &scratch)?;
+    let summary = summarize(args, &snapshot, root_password)?;
     file.rewind()?;
-    Ok((file, summary))
+    Ok(Received { file, keys: snapshot.key_count(), summary })
 }
 
 fn summarize(
@@ -87,9 +89,6 @@ fn summarize(
     let revision = Version(snapshot.revision().unsigned_abs());
     let root_password = root_password.filter(|_| snapshot.accounts().is_enabled);
 
-    if keys == 0 {
-        note!("plinth: warning: the snapshot has no keys");
-    }
     if root_password.is_some() && users == 1 {
         note!(
             "plinth: warning: the snapshot has only the user root, because no user is confined to the prefix"

@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use plinth_api::ErrorCode;
-use plinth_api::gateway::{Change, Setting, TransactionRequest};
+use plinth_api::gateway::{Change, Checking, Setting, TransactionRequest};
 use plinth_api::leases::LeaseId;
 use plinth_dump::Record;
 use serde_json::json;
 
+use super::existing;
 use super::leases::{LeaseName, SharedLeases};
 use crate::client::compat;
 use crate::client::progress::Totals;
@@ -18,8 +19,8 @@ const BATCH_KEYS: u64 = 1_000;
 const BATCH_BYTES: u64 = 512 << 10;
 /// Leases are granted one after another before the commit, and the first must not expire meanwhile.
 const BATCH_GRANTS: usize = 16;
-/// How often a batch is rebuilt because one of its leases has expired.
-const EXPIRY_RETRIES: u32 = 100;
+/// How often a batch is rebuilt because one of its leases has expired, or because one of its keys has appeared.
+const RETRIES: u32 = 100;
 
 #[derive(Default)]
 pub(super) struct Batch {
@@ -54,13 +55,45 @@ impl Batch {
     }
 }
 
-/// Commits records exactly once. The idempotency key also keeps a delayed attempt from overwriting a later batch.
+/// Commits a batch's records. Without `overwrite`, it writes only keys that do not exist, and none if any has another value.
 pub(super) fn commit(
     records: &[Record],
     pool: &GatewayPool<'_>,
     leases: &SharedLeases<'_>,
+    overwrite: bool,
 ) -> Result<(), Refused> {
-    let names: BTreeSet<LeaseName> = records.iter().filter_map(LeaseName::of).collect();
+    if overwrite {
+        return write(&Vec::from_iter(records), &[], pool, leases);
+    }
+
+    let (mut records, mut retries) = (existing::distinct(records)?, 0);
+    while !records.is_empty() {
+        let checks: Vec<Checking> = records.iter().copied().map(existing::absence).collect();
+        match write(&records, &checks, pool, leases) {
+            Err(error) if error.is(ErrorCode::CheckFailed) && retries < RETRIES => {
+                records = existing::missing(&records, pool)?;
+                retries += 1;
+            }
+            Err(error) if error.is(ErrorCode::Forbidden) => {
+                let message = format!(
+                    "{error}\nhint: an import needs to read and write its keys; with --overwrite, it only writes them"
+                );
+                return Err(error.reworded(message));
+            }
+            result => return result,
+        }
+    }
+    Ok(())
+}
+
+/// Commits records exactly once. The idempotency key also keeps a delayed attempt from overwriting a later batch.
+fn write(
+    records: &[&Record],
+    checks: &[Checking],
+    pool: &GatewayPool<'_>,
+    leases: &SharedLeases<'_>,
+) -> Result<(), Refused> {
+    let names: BTreeSet<LeaseName> = records.iter().copied().filter_map(LeaseName::of).collect();
     let mut retries = 0;
     loop {
         let ids = names.iter().map(|name| Ok((name, leases.id(name)?)));
@@ -76,13 +109,14 @@ pub(super) fn commit(
             })
         });
         let body = json!(TransactionRequest {
+            checks: checks.to_vec(),
             mutations: mutations.collect(),
             idempotency_id: Some(new_name()),
             ..TransactionRequest::default()
         });
         match pool.send("/v1/transactions", &Sent::Named(&body)) {
             // A lease has ended, so nothing was committed.
-            Err(error) if error.is(ErrorCode::NotFound) && retries < EXPIRY_RETRIES => {
+            Err(error) if error.is(ErrorCode::NotFound) && retries < RETRIES => {
                 let ended = ended_lease(&error);
                 let Some((name, id)) = ids.iter().find(|(_, id)| Some(**id) == ended) else {
                     return Err(error);

@@ -6,7 +6,7 @@
 //! any point. Users and roles travel with the first request that changes anything, so no key is ever stored without them.
 //!
 //! A *tenant* is one prefix that joins a cluster with other keys. It takes the same steps, but only the prefix is unavailable,
-//! its keys get new revisions, and it brings only its own leases, users and roles.
+//! the import is the last change of each key, and it brings only its own leases, users and roles.
 
 mod channel;
 mod client;
@@ -19,7 +19,7 @@ mod versions;
 use plinth_api::ErrorCode;
 use plinth_api::import::{
     AccountsOutcome, BATCH_LIMIT, BeginImport, FinishImport, ImportBatch, ImportStep,
-    ImportedAccounts, ImportedKey, ImportedLease,
+    ImportedAccounts, ImportedKey, ImportedLease, check_tenant_key, check_tenant_roles,
 };
 use plinth_api::leases::Ttl;
 use plinth_api::users::Users;
@@ -65,9 +65,14 @@ pub(super) fn import_live(args: &ImportArgs) -> Result<(), Stop> {
 }
 
 pub(super) fn import_snapshot(args: &ImportArgs, file: InputFile) -> Result<(), Stop> {
-    if args.format.is_some() || args.into.is_some() || args.skip > 0 || args.etcd_ttl.is_some() {
+    if args.format.is_some()
+        || args.into.is_some()
+        || args.overwrite
+        || args.skip > 0
+        || args.etcd_ttl.is_some()
+    {
         let message = format!(
-            "{} is a snapshot of etcd, so --format, --into, --skip and --etcd-ttl do not apply",
+            "{} is a snapshot of etcd, so --format, --into, --overwrite, --skip and --etcd-ttl do not apply",
             file.name
         );
         return Err(Refused::new(USAGE, message).into());
@@ -121,13 +126,13 @@ fn import(args: &ImportArgs, prefix: &[u8], source: &mut dyn Source) -> Result<(
     target.accounts = read_accounts(args, source, &target).map_err(untouched)?;
     let floor = version_floor(args, source, &target);
     warn_if_age_is_unknown(args, source);
-    warn_if_unprotected(source, &target).map_err(untouched)?;
+    check_protection(args, source, &target).map_err(untouched)?;
     if args.dry_run {
         return dry_run(args, source, &mut target, floor).map_err(untouched);
     }
 
     target.begin(floor, true).map_err(untouched)?;
-    let survey = Survey::take(args, source).map_err(untouched)?;
+    let survey = Survey::take(args, source, &target).map_err(untouched)?;
     target.check_leases(floor, &survey.leases).map_err(untouched)?;
 
     let fenced = if target.tenant.is_some() { "the prefix" } else { "data" };
@@ -149,17 +154,13 @@ fn import(args: &ImportArgs, prefix: &[u8], source: &mut dyn Source) -> Result<(
 /// Returns true if the prefix is imported beside other keys. Without `--tenant`, that is so only if the cluster cannot take
 /// a whole etcd, because that keeps the revisions.
 fn is_tenant(args: &ImportArgs, prefix: &[u8], target: &Target<'_>) -> Result<bool, Refused> {
-    match (prefix.is_empty(), args.tenant) {
-        (true, true) => {
-            Err(Refused::new(USAGE, "--tenant needs a prefix that is not empty".to_owned()))
-        }
-        (true, false) => Ok(false),
-        (false, true) => Ok(true),
-        (false, false) => match target.send("/v1/import", &target.dry_run(Version::ZERO)) {
-            Ok(_) => Ok(false),
-            Err(error) if error.is(ErrorCode::Unsatisfiable) => Ok(true),
-            Err(error) => Err(error),
-        },
+    if prefix.is_empty() || args.tenant {
+        return Ok(args.tenant);
+    }
+    match target.send("/v1/import", &target.dry_run(Version::ZERO)) {
+        Ok(_) => Ok(false),
+        Err(error) if error.is(ErrorCode::Unsatisfiable) => Ok(true),
+        Err(error) => Err(error),
     }
 }
 
@@ -208,6 +209,7 @@ fn read_accounts(
     let (mut accounts, mut warnings) = users::translate(accounts);
     if let Some(prefix) = &target.tenant {
         let shared = accounts.retain_tenant(prefix);
+        check_tenant_roles(prefix, &accounts.roles).map_err(|why| Refused::new(FAILURE, why))?;
         if !shared.is_empty() {
             let names: Vec<&str> =
                 shared.iter().take(LISTED_OBSTACLES).map(UserName::as_str).collect();
@@ -224,17 +226,25 @@ fn read_accounts(
     Ok((accounts != ImportedAccounts::default()).then_some(accounts))
 }
 
-/// Warns if etcd's protection is not imported: it requires only certificates, or `--no-users` is given. Its clients keep
-/// working in an open cluster, so nobody would notice.
-fn warn_if_unprotected(source: &dyn Source, target: &Target<'_>) -> Result<(), Refused> {
+/// Refuses to open the keys of a protected etcd to everybody, as one that requires only certificates would be, unless
+/// `--no-users` asks for that. Its clients keep working in an open cluster, so nobody would notice.
+fn check_protection(
+    args: &ImportArgs,
+    source: &dyn Source,
+    target: &Target<'_>,
+) -> Result<(), Refused> {
     let is_enabled = target.accounts.as_ref().is_some_and(|it| it.enabled);
-    if source.is_protected() && !is_enabled && target.is_open()? {
-        note!(
-            "plinth: warning: etcd requires credentials, but this cluster does not: the keys will be open to anyone \
-             who reaches a gateway\nhint: first run `plinth users add`, or start the nodes with --etcd-client-ca"
-        );
+    if !source.is_protected() || is_enabled || !target.is_open()? {
+        return Ok(());
     }
-    Ok(())
+
+    let danger = "etcd requires credentials, but this cluster does not: the keys would be open to anyone who reaches a gateway";
+    if args.no_users {
+        note!("plinth: warning: {danger}");
+        return Ok(());
+    }
+    let hint = "hint: first run `plinth users add`, or start the nodes with --etcd-client-ca; or accept that with --no-users";
+    Err(Refused::new(FAILURE, format!("{danger}\n{hint}")))
 }
 
 /// Checks etcd's data even if the cluster is not ready for it, and then fails with the obstacles of both.
@@ -252,7 +262,7 @@ fn dry_run(
         }
         Err(error) => return Err(error),
     };
-    let surveyed = Survey::take(args, source).and_then(|survey| {
+    let surveyed = Survey::take(args, source, target).and_then(|survey| {
         if obstacles.is_none() {
             target.check_leases(floor, &survey.leases)?;
         }
@@ -281,8 +291,12 @@ struct Survey {
 }
 
 impl Survey {
-    /// Reads everything, and fails if Plinth cannot hold some of it, or if `--prefix` selects nothing.
-    fn take(args: &ImportArgs, source: &mut dyn Source) -> Result<Survey, Refused> {
+    /// Reads everything, and fails if Plinth cannot hold some of it, or if `--prefix` selects nothing or another tenant.
+    fn take(
+        args: &ImportArgs,
+        source: &mut dyn Source,
+        target: &Target<'_>,
+    ) -> Result<Survey, Refused> {
         let (mut totals, mut leases) = (Totals::default(), Vec::new());
         let (mut listed, mut obstacles) = (Vec::new(), 0);
         let mut note = |obstacle: String| {
@@ -295,13 +309,18 @@ impl Survey {
         let (mut progress, revision) = (Progress::new(true), version(source.revision()));
         source.keys(&mut |(pair, percent)| {
             count(&mut totals, &pair);
-            check_imported_key(&imported_key(pair), revision).unwrap_or_else(&mut note);
+            let imported = imported_key(pair);
+            if let Some(prefix) = &target.tenant {
+                check_tenant_key(prefix, &imported.key)
+                    .map_err(|why| Refused::new(FAILURE, why))?;
+            }
+            check_imported_key(&imported, revision).unwrap_or_else(&mut note);
             progress.show(Some(percent), || format!("checked {totals}"));
             Ok(())
         })?;
 
         // A mistyped prefix must not replace an interrupted import with an empty cluster that is served.
-        if totals.keys == 0 && args.prefix.as_ref().is_some_and(|prefix| !prefix.is_empty()) {
+        if totals.keys == 0 && args.prefix.is_some() {
             let message = "--prefix selects none of etcd's keys; correct it, or leave it out";
             return Err(Refused::new(FAILURE, message.to_owned()));
         }
@@ -402,9 +421,6 @@ fn report(args: &ImportArgs, survey: &Survey, target: &Target<'_>, outcome: Opti
              stop the clients before the final import"
         );
     }
-    if totals.keys == 0 {
-        note!("plinth: warning: etcd has no keys at revision {revision}");
-    }
 
     let (users, roles) =
         accounts.map_or((0, 0), |it| (it.users.len() as u64, it.roles.len() as u64));
@@ -426,8 +442,8 @@ fn report(args: &ImportArgs, survey: &Survey, target: &Target<'_>, outcome: Opti
     }
     let contents = format!("{totals} and {} at revision {revision}", counted(leases, "lease"));
     say(&match outcome {
-        Some(_) if is_tenant => format!("imported {contents} as a tenant, with new revisions"),
-        None if is_tenant => format!("would import {contents} as a tenant, with new revisions"),
+        Some(_) if is_tenant => format!("imported {contents} as a tenant"),
+        None if is_tenant => format!("would import {contents} as a tenant"),
         Some(it) => format!("imported {contents}; new revisions are above {}", it.version),
         None => format!("would import {contents}"),
     });

@@ -6,6 +6,8 @@ use std::os::fd::AsFd as _;
 use std::path::Path;
 
 use flate2::read::MultiGzDecoder;
+use plinth_dump::Reader;
+use plinth_etcd_snapshot::{Scratch, Snapshot};
 use plinth_runtime::Runtime;
 
 use crate::connection::request::Refused;
@@ -13,12 +15,24 @@ use crate::output::{FAILURE, USAGE};
 
 /// Enough for a gzip header with a file name, and the first bytes of its contents.
 const HEAD_BYTES: u64 = 1_024;
+/// The memory in which a snapshot's keys are sorted.
+const SORT_BYTES: usize = 16 << 20;
+
+/// Returns true if a file is an export or a snapshot without keys, and false if it has any or is unreadable.
+pub(in crate::client) fn lacks_keys(path: &Path) -> bool {
+    let Ok(file) = InputFile::open(path) else { return false };
+    if file.is_snapshot() {
+        return file.into_snapshot().is_ok_and(|snapshot| snapshot.key_count() == 0);
+    }
+    matches!(Reader::new(file.into_reader(), None).and_then(|mut reader| reader.read()), Ok(None))
+}
 
 /// A file or standard input, whose first bytes have been read.
 pub(super) struct InputFile {
     pub(super) name: String,
     /// The size in bytes, or 0 for a pipe.
     pub(super) size: u64,
+    pub(super) is_regular: bool,
     head: Vec<u8>,
     file: File,
 }
@@ -32,7 +46,8 @@ impl InputFile {
         };
         let file =
             file.map_err(|error| Refused::new(USAGE, format!("cannot read {name}: {error}")))?;
-        let size = file.metadata().ok().filter(std::fs::Metadata::is_file).map_or(0, |it| it.len());
+        let regular = file.metadata().ok().filter(std::fs::Metadata::is_file);
+        let size = regular.as_ref().map_or(0, std::fs::Metadata::len);
 
         let mut head = Vec::new();
         if let Err(error) = (&file).take(HEAD_BYTES).read_to_end(&mut head) {
@@ -41,7 +56,7 @@ impl InputFile {
                 format!("cannot read {name}: {error}\nnothing was imported"),
             ));
         }
-        Ok(InputFile { name, size, head, file })
+        Ok(InputFile { name, size, is_regular: regular.is_some(), head, file })
     }
 
     pub(super) fn is_snapshot(&self) -> bool {
@@ -78,8 +93,14 @@ impl InputFile {
         Box::new(Cursor::new(self.head).chain(self.file.take(limit)))
     }
 
+    /// Checks the whole file as a snapshot.
+    pub(super) fn into_snapshot(self) -> io::Result<Snapshot> {
+        let scratch = Scratch { directory: std::env::temp_dir(), memory_bytes: SORT_BYTES };
+        Snapshot::open(self.into_seekable()?, &scratch)
+    }
+
     /// Returns an uncompressed snapshot as a regular file, which is a temporary copy if need be.
-    pub(super) fn into_seekable(self) -> io::Result<File> {
+    fn into_seekable(self) -> io::Result<File> {
         let mut contents: Box<dyn Read> = match (self.is_compressed(), self.size) {
             (true, _) => Box::new(MultiGzDecoder::new(self.into_reader())),
             (false, 0) => self.into_reader(),

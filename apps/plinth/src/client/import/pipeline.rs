@@ -1,7 +1,7 @@
 //! Commits batches concurrently, with the same result as committing them in order.
 //!
-//! A batch is sent only when no batch in flight has any of its keys, so the last record of a key wins. Batches are
-//! awaited oldest first, so the acknowledged records are always a prefix of the file.
+//! A batch is sent only when no batch in flight has any of its keys, so a key's records take effect in order.
+//! Batches are awaited oldest first, so the acknowledged records are always a prefix of the file.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -39,6 +39,8 @@ pub(super) struct Pipeline<'scope, 'env> {
     leases: &'env SharedLeases<'env>,
     /// The position up to which all records are committed.
     imported: &'env AtomicU64,
+    /// True if existing values are replaced.
+    overwrite: bool,
     committed: Totals,
     open: Batch,
     in_flight: VecDeque<InFlight<'scope>>,
@@ -50,9 +52,10 @@ impl<'scope, 'env> Pipeline<'scope, 'env> {
         pool: &'env GatewayPool<'env>,
         leases: &'env SharedLeases<'env>,
         imported: &'env AtomicU64,
+        overwrite: bool,
     ) -> Self {
         let (committed, open, in_flight) = Default::default();
-        Pipeline { scope, pool, leases, imported, committed, open, in_flight }
+        Pipeline { scope, pool, leases, imported, overwrite, committed, open, in_flight }
     }
 
     pub(super) fn committed(&self) -> Totals {
@@ -90,8 +93,8 @@ impl<'scope, 'env> Pipeline<'scope, 'env> {
         {
             self.await_oldest()?;
         }
-        let (pool, leases) = (self.pool, self.leases);
-        let thread = self.scope.spawn(move || commit(&records, pool, leases));
+        let (pool, leases, overwrite) = (self.pool, self.leases, self.overwrite);
+        let thread = self.scope.spawn(move || commit(&records, pool, leases, overwrite));
         self.in_flight.push_back(InFlight { thread, keys, totals, lines, end });
         Ok(())
     }

@@ -5,15 +5,13 @@ use std::io;
 
 use plinth_api::leases::Ttl;
 use plinth_etcd::KeyValue;
-use plinth_etcd_snapshot::{Accounts, LeaseRecord, Producer, Scratch, Snapshot};
+use plinth_etcd_snapshot::{Accounts, LeaseRecord, Producer, Snapshot};
 
 use super::source::{Source, SourceLease, Visitor};
 use crate::client::import::file::InputFile;
 use crate::client::progress::counted;
 use crate::connection::request::Refused;
 use crate::output::{FAILURE, note};
-
-const SORT_BYTES: usize = 16 << 20;
 
 pub(super) struct SnapshotFile {
     snapshot: Snapshot,
@@ -28,10 +26,7 @@ impl SnapshotFile {
     /// Checks the whole file.
     pub(super) fn open(file: InputFile, prefix: Vec<u8>) -> Result<SnapshotFile, Refused> {
         let name = file.name.clone();
-        let scratch = Scratch { directory: std::env::temp_dir(), memory_bytes: SORT_BYTES };
-
-        let snapshot = file.into_seekable().and_then(|file| Snapshot::open(file, &scratch));
-        let snapshot = snapshot.map_err(|error| unreadable(&name, &error))?;
+        let snapshot = file.into_snapshot().map_err(|error| unreadable(&name, &error))?;
 
         let mut source = SnapshotFile {
             snapshot,

@@ -18,6 +18,7 @@ use tokio::time::timeout;
 use utoipa_axum::routes;
 
 use crate::core::import::check_prefix;
+use crate::errors::invalid;
 use crate::etcd::{Exporter, export_snapshot};
 use crate::gateway::Gateway;
 use crate::http::routes::admission::Admitted;
@@ -42,9 +43,17 @@ async fn export(
     headers: HeaderMap,
     Json(request): Json<ExportSnapshot>,
 ) -> Result<Response, Failure> {
-    check_prefix(&request.prefix)?;
+    if request.prefix.as_ref().is_some_and(|prefix| prefix.as_bytes().is_empty()) {
+        return Err(invalid(
+            "prefix",
+            "is empty; to export all keys and users, leave it out".to_owned(),
+        ));
+    }
+    let prefix = request.prefix.unwrap_or_default();
+    check_prefix(&prefix)?;
+
     let principal = admitted.authenticate(&()).await?.principal().clone();
-    principal.may(Permission::Read, &KeyRange::of_prefix(&request.prefix))?;
+    principal.may(Permission::Read, &KeyRange::of_prefix(&prefix))?;
 
     let token =
         headers.get(AUTHORIZATION).and_then(|value| value.as_bytes().strip_prefix(b"Bearer "));
@@ -58,7 +67,7 @@ async fn export(
 
     let gateway = Gateway::clone(admitted.gateway());
     let turn = admitted.gateway().export_turn();
-    let mut making = Box::pin(export_snapshot(gateway, exporter, request.prefix, turn));
+    let mut making = Box::pin(export_snapshot(gateway, exporter, prefix, turn));
     let early = timeout(HEAD_TIMEOUT, &mut making).await;
     let chunks = match early {
         Ok(made) => made?,
