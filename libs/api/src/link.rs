@@ -18,7 +18,7 @@ pub const LINK_PATH: &str = "/v1/link";
 pub const LINK_PROTOCOL: &str = "plinth-link";
 /// Which types travel on links. Two processes of different levels call each other by HTTP. It must be raised with
 /// every change of a linked operation's types; a test compares them.
-pub const LINK_LEVEL: u32 = 9;
+pub const LINK_LEVEL: u32 = 10;
 
 /// A call that can travel on a link.
 #[derive(Clone, Copy, Debug)]

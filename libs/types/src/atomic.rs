@@ -4,7 +4,13 @@
 //! endian, unsigned, and as long as the operand: a shorter value is extended with zeros, a longer
 //! one is cut. A key without a value takes the operand, except that [`AtomicOp::CompareAndClear`]
 //! leaves it without one. An empty value counts as no number for `add`, `or`, `xor` and `max`,
-//! which then give the operand, and as zero for `and` and `min`. [`AtomicOp::AddToCounter`] is Plinth's own.
+//! which then give the operand, and as zero for `and` and `min`.
+//!
+//! The operations on [counters](Value::to_counter) are Plinth's own. They are signed, take an empty value for zero, and
+//! leave any other value that is no counter as it is.
+//!
+//! Logs keep operations, and storages of two releases apply them side by side. Neither the order of the variants nor the
+//! result of one may therefore change.
 
 use std::cmp::Ordering;
 
@@ -37,11 +43,23 @@ pub enum AtomicOp {
     CompareAndClear,
     /// As `add`, but a value stays as it is unless it is empty or as long as the operand. Needs format level 23.
     AddToCounter,
+    /// The sum of a counter and the operand; it wraps around. Needs format level 28, as do the following.
+    CounterAdd,
+    /// The smaller of a counter and the operand.
+    CounterMin,
+    /// The larger of a counter and the operand.
+    CounterMax,
+    /// The bitwise AND of a counter and the operand.
+    CounterAnd,
+    /// The bitwise OR of a counter and the operand.
+    CounterOr,
+    /// The bitwise exclusive OR of a counter and the operand.
+    CounterXor,
 }
 
 impl AtomicOp {
     /// Every operation.
-    pub const ALL: [AtomicOp; 9] = [
+    pub const ALL: [AtomicOp; 15] = [
         AtomicOp::Add,
         AtomicOp::Min,
         AtomicOp::Max,
@@ -51,38 +69,63 @@ impl AtomicOp {
         AtomicOp::AppendIfFits,
         AtomicOp::CompareAndClear,
         AtomicOp::AddToCounter,
+        AtomicOp::CounterAdd,
+        AtomicOp::CounterMin,
+        AtomicOp::CounterMax,
+        AtomicOp::CounterAnd,
+        AtomicOp::CounterOr,
+        AtomicOp::CounterXor,
     ];
+
+    /// Returns true for the operations that change only counters, and need format level 28.
+    #[must_use]
+    pub fn needs_counter(self) -> bool {
+        self.before_counters() != self
+    }
+
+    /// Returns the closest operation that storages know below format level 28. Its result is the same if the value is a
+    /// counter and, for a minimum or maximum, no number is negative.
+    #[must_use]
+    pub fn before_counters(self) -> AtomicOp {
+        match self {
+            AtomicOp::CounterAdd => AtomicOp::AddToCounter,
+            AtomicOp::CounterMin => AtomicOp::Min,
+            AtomicOp::CounterMax => AtomicOp::Max,
+            AtomicOp::CounterAnd => AtomicOp::And,
+            AtomicOp::CounterOr => AtomicOp::Or,
+            AtomicOp::CounterXor => AtomicOp::Xor,
+            other => other,
+        }
+    }
 
     /// The value afterwards; `None` is no value, before and after.
     #[must_use]
     pub fn apply(self, before: Option<&Value>, operand: &Value) -> Option<Value> {
-        let taken = || Some(operand.clone());
         let Some(before) = before else {
-            return match self {
-                AtomicOp::CompareAndClear => None,
-                _ => taken(),
-            };
+            return (self != AtomicOp::CompareAndClear).then(|| operand.clone());
         };
-        if self == AtomicOp::CompareAndClear {
-            return (before != operand).then(|| before.clone());
-        }
-        if self == AtomicOp::AddToCounter && ![0, operand.0.len()].contains(&before.0.len()) {
-            return Some(before.clone());
-        }
-        if operand.0.is_empty() {
-            return match self {
-                AtomicOp::AppendIfFits => Some(before.clone()),
-                _ => taken(),
-            };
-        }
-        if before.0.is_empty() && !matches!(self, AtomicOp::And | AtomicOp::Min) {
-            return taken();
-        }
-        match self {
-            AtomicOp::Add | AtomicOp::AddToCounter => Some(add(before, operand)),
-            AtomicOp::And => Some(bitwise(before, operand, |a, b| a & b)),
-            AtomicOp::Or => Some(bitwise(before, operand, |a, b| a | b)),
-            AtomicOp::Xor => Some(bitwise(before, operand, |a, b| a ^ b)),
+        let after = match self {
+            AtomicOp::CounterAdd => on_counter(before, operand, i64::wrapping_add),
+            AtomicOp::CounterMin => on_counter(before, operand, i64::min),
+            AtomicOp::CounterMax => on_counter(before, operand, i64::max),
+            AtomicOp::CounterAnd => on_counter(before, operand, |a, b| a & b),
+            AtomicOp::CounterOr => on_counter(before, operand, |a, b| a | b),
+            AtomicOp::CounterXor => on_counter(before, operand, |a, b| a ^ b),
+
+            AtomicOp::CompareAndClear => return (before != operand).then(|| before.clone()),
+            AtomicOp::AddToCounter if ![0, operand.0.len()].contains(&before.0.len()) => {
+                before.clone()
+            }
+            AtomicOp::AppendIfFits if operand.0.is_empty() => before.clone(),
+            _ if operand.0.is_empty() => operand.clone(),
+            _ if before.0.is_empty() && !matches!(self, AtomicOp::And | AtomicOp::Min) => {
+                operand.clone()
+            }
+
+            AtomicOp::Add | AtomicOp::AddToCounter => add(before, operand),
+            AtomicOp::And => bitwise(before, operand, |a, b| a & b),
+            AtomicOp::Or => bitwise(before, operand, |a, b| a | b),
+            AtomicOp::Xor => bitwise(before, operand, |a, b| a ^ b),
             AtomicOp::Max | AtomicOp::Min => {
                 let resized: Vec<u8> = resized(before, operand.0.len()).collect();
                 let number = |bytes: &[u8]| bytes.iter().rev().copied().collect::<Vec<u8>>();
@@ -91,28 +134,22 @@ impl AtomicOp {
                     Ordering::Greater => self == AtomicOp::Min,
                     Ordering::Equal => true,
                 };
-                if operand_wins { taken() } else { Some(Value::from(resized)) }
+                if operand_wins { operand.clone() } else { Value::from(resized) }
             }
-            AtomicOp::AppendIfFits | AtomicOp::CompareAndClear => {
+            AtomicOp::AppendIfFits => {
                 let fits = before.0.len() + operand.0.len() <= VALUE_LIMIT;
                 let whole = || Value::from([before.as_bytes(), operand.as_bytes()].concat());
-                Some(if fits { whole() } else { before.clone() })
+                if fits { whole() } else { before.clone() }
             }
-        }
+        };
+        Some(after)
     }
 }
 
-impl Value {
-    /// Encodes a counter: eight bytes, little-endian, in two's complement.
-    #[must_use]
-    pub fn from_counter(number: i64) -> Value {
-        Value::from(&number.to_le_bytes()[..])
-    }
-
-    /// Decodes a counter. Returns `None` unless the value has exactly eight bytes.
-    #[must_use]
-    pub fn as_counter(&self) -> Option<i64> {
-        self.as_bytes().try_into().ok().map(i64::from_le_bytes)
+fn on_counter(before: &Value, operand: &Value, op: fn(i64, i64) -> i64) -> Value {
+    match (before.to_counter_or_zero(), operand.as_bytes().try_into()) {
+        (Ok(counter), Ok(number)) => Value::from_counter(op(counter, i64::from_le_bytes(number))),
+        _ => before.clone(),
     }
 }
 
@@ -229,7 +266,44 @@ mod tests {
         check(CompareAndClear, Some(b""), b"", None);
     }
 
+    #[test]
+    fn operations_on_counters_leave_other_values_alone() {
+        for op in AtomicOp::ALL.into_iter().filter(|op| op.needs_counter()) {
+            for text in [&b"50"[..], b"10000000", b"a longer document"] {
+                check(op, Some(text), &1_i64.to_le_bytes(), Some(text));
+            }
+        }
+        let minus_one = (-1_i64).to_le_bytes();
+        check(AtomicOp::CounterMax, Some(b""), &minus_one, Some(&[0; 8]));
+        check(AtomicOp::CounterMin, Some(b""), &minus_one, Some(&minus_one));
+    }
+
+    /// Old logs hold this operation, and storages of 0.5.0 apply it so.
+    #[test]
+    fn the_older_addition_takes_any_eight_bytes_for_a_number() {
+        check(AtomicOp::AddToCounter, Some(b"10000000"), &1_i64.to_le_bytes(), Some(b"20000000"));
+    }
+
     proptest! {
+        #[test]
+        fn counters_are_signed(a in -(1_i64 << 59)..1 << 59, b: i64) {
+            let (before, operand) = (Value::from_counter(a), Value::from_counter(b));
+            for (op, expected) in [
+                (AtomicOp::CounterAdd, a.wrapping_add(b)),
+                (AtomicOp::CounterMin, a.min(b)),
+                (AtomicOp::CounterMax, a.max(b)),
+                (AtomicOp::CounterAnd, a & b),
+                (AtomicOp::CounterOr, a | b),
+                (AtomicOp::CounterXor, a ^ b),
+            ] {
+                let expected = Some(Value::from_counter(expected));
+                prop_assert_eq!(&op.apply(Some(&before), &operand), &expected);
+                if a >= 0 && b >= 0 {
+                    prop_assert_eq!(&op.before_counters().apply(Some(&before), &operand), &expected);
+                }
+            }
+        }
+
         /// With eight bytes on both sides it is the machine's own arithmetic.
         #[test]
         fn eight_bytes_are_the_machines_numbers(a: u64, b: u64) {

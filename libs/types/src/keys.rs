@@ -73,15 +73,21 @@ enum JsonBytes {
     Base64 { b64: String },
 }
 
+/// Returns the bytes as text, unless they are not UTF-8 or have control characters. Counters and the fingerprints of
+/// idempotency keys depend on this rule, so it must not change.
+pub(crate) fn as_text(bytes: &[u8]) -> Option<&str> {
+    let is_control = |byte: &u8| *byte < b' ' && !matches!(byte, b'\t' | b'\n' | b'\r');
+    std::str::from_utf8(bytes).ok().filter(|_| !bytes.iter().any(is_control))
+}
+
 fn serialize_bytes<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
     use serde::ser::SerializeMap as _;
     if !serializer.is_human_readable() {
         return serializer.serialize_bytes(bytes);
     }
-    let control = |byte: &u8| *byte < b' ' && !matches!(byte, b'\t' | b'\n' | b'\r');
-    match std::str::from_utf8(bytes) {
-        Ok(text) if !bytes.iter().any(control) => serializer.serialize_str(text),
-        Ok(_) | Err(_) => {
+    match as_text(bytes) {
+        Some(text) => serializer.serialize_str(text),
+        None => {
             let mut map = serializer.serialize_map(Some(1))?;
             map.serialize_entry("b64", &STANDARD.encode(bytes))?;
             map.end()

@@ -5,6 +5,7 @@
 
 mod atomic;
 mod attempt;
+mod counter;
 mod decoding;
 mod identity;
 mod key_version;
@@ -21,6 +22,7 @@ mod whole_numbers;
 
 pub use atomic::AtomicOp;
 pub use attempt::{CommitAttempt, CommittedAttempts};
+pub use counter::NotACounter;
 pub use identity::{
     ClusterId, GroupId, Incarnation, NodeId, ParseError, Pid, ServiceKind, ServiceName, ServiceRef,
     StoreId, UserName, Zone,

@@ -60,6 +60,12 @@ fn mutations() -> Vec<Value> {
         "append_if_fits",
         "compare_and_clear",
         "add_to_counter",
+        "counter_add",
+        "counter_min",
+        "counter_max",
+        "counter_and",
+        "counter_or",
+        "counter_xor",
     ];
     assert_eq!(ops.len(), plinth_types::AtomicOp::ALL.len());
     let mut all = vec![
