@@ -150,7 +150,9 @@ impl Commits {
                 }
             }
             request.epoch = topology.epoch();
-            adapt_additions(&topology, &mut request.mutations);
+            if let Err(error) = adapt_arithmetic(&topology, &mut request.mutations, is_blind) {
+                return Err(unknown.map_or(error, ClientError::CommitUnknownResult));
+            }
             if marker.is_none() && !is_marked {
                 marker = Some(self.mark(request));
             }
@@ -339,14 +341,26 @@ fn note_conflict(request: &CommitRequest) {
     }
 }
 
-/// Replaces the addition that storages of release 0.4.0 do not know. Delete this once no cluster is served below format level 23.
-fn adapt_additions(topology: &Topology, mutations: &mut [Mutation]) {
-    if topology.supports(Feature::AddToCounter) {
-        return;
-    }
+/// Replaces the operations that storages need not know at the cluster's format level.
+///
+/// Only additions may be replaced unseen. For the others, a transaction's dry run has checked that the result is the same,
+/// and has added a read conflict. Delete this once no cluster is served below format level 28.
+fn adapt_arithmetic(
+    topology: &Topology,
+    mutations: &mut [Mutation],
+    is_blind: bool,
+) -> Result<(), ClientError> {
+    let Err(unsupported) = topology.live.require(Feature::SignedExtremes) else { return Ok(()) };
     for mutation in mutations {
-        if let Mutation::Atomic { op: op @ AtomicOp::AddToCounter, .. } = mutation {
+        let Mutation::Atomic { op, .. } = mutation else { continue };
+        if is_blind && op.needs_counter() && *op != AtomicOp::CounterAdd {
+            return Err(ClientError::Refused(Box::new(unsupported.into())));
+        }
+
+        *op = op.before_counters();
+        if *op == AtomicOp::AddToCounter && !topology.supports(Feature::AddToCounter) {
             *op = AtomicOp::Add;
         }
     }
+    Ok(())
 }

@@ -7,8 +7,11 @@ use super::Transaction;
 use crate::error::ClientError;
 
 impl Transaction {
-    /// Adds to a counter, wrapping around on overflow. The key is not read, so additions never conflict. A value that
-    /// is neither empty nor eight bytes long is no counter, and stays as it is.
+    /// Adds to a [counter](Value::to_counter), wrapping around on overflow. Additions do not conflict with each other,
+    /// unless the numbers exceed 2^53.
+    ///
+    /// Any other value stays as it is, and the commit is refused. A transaction that reads nothing is sent without that
+    /// check, so that it takes one round trip. Call [`Transaction::read_version`] to have it checked too.
     ///
     /// ```no_run
     /// # use std::time::Duration;
@@ -30,17 +33,17 @@ impl Transaction {
     /// # Errors
     /// As [`Transaction::set`].
     pub fn add(&self, key: &Key, number: i64) -> Result<(), ClientError> {
-        self.atomic(key, AtomicOp::AddToCounter, &Value::from_counter(number))
+        self.atomic(key, AtomicOp::CounterAdd, &Value::from_counter(number))
     }
 
     /// Returns a counter's value, or 0 if the key is absent.
     ///
     /// # Errors
-    /// [`ClientError::Refused`] if the value does not have eight bytes. Otherwise as [`Transaction::get`].
+    /// [`ClientError::Refused`] if the value is no counter. Otherwise as [`Transaction::get`].
     pub async fn get_counter(&self, key: &Key) -> Result<i64, ClientError> {
         let Some(value) = self.get(key).await? else { return Ok(0) };
-        value.as_counter().ok_or_else(|| {
-            let detail = format!("{key} has {} bytes, and a counter has 8", value.0.len());
+        value.to_counter().map_err(|error| {
+            let detail = format!("{key}: {error}");
             ClientError::Refused(Box::new(Problem::new(ErrorCode::InvalidRequest, detail)))
         })
     }

@@ -2,6 +2,8 @@
 
 mod contention;
 mod counters;
+mod dry_run;
+mod effects;
 pub(crate) mod idempotency;
 mod leases;
 mod members;
@@ -13,16 +15,19 @@ mod rounds;
 pub(crate) mod run;
 pub(crate) mod selector;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use plinth_api::commit_proxy::{Committed, GROUP_MEMBERS, StampPart, StampPlace};
 use plinth_api::leases::Ttl;
+use plinth_api::{ErrorCode, Problem};
 use plinth_types::{
     AtomicOp, KEY_LIMIT, Key, KeyRange, LARGE_VALUE_LIMIT, Mutation, RangeSet, TRANSACTION_APPENDS,
     TRANSACTION_LIMIT, TRANSACTION_PARTS, VALUE_LIMIT, Value, Version, Versionstamp,
 };
 
+use self::dry_run::{Content, checked_key};
 use self::overlay::Overlay;
 use crate::attempts::Deadline;
 use crate::commits::Commit;
@@ -55,6 +60,10 @@ struct State {
     writes: RangeSet,
     mutations: Vec<Mutation>,
     stamps: Vec<StampPlace>,
+    /// The versionstamped keys, with zeros in place of the versionstamp, and its offset.
+    stamped_keys: BTreeSet<(Key, usize)>,
+    /// The keys that dry runs have read, as they are at the read version.
+    stored: BTreeMap<Key, Content>,
     bytes: usize,
     appends: usize,
     is_marked: bool,
@@ -158,8 +167,12 @@ impl Transaction {
         })
     }
 
-    /// Applies an operation to the value that a key has at the commit. Nothing is read, so nothing conflicts. Below format
-    /// level 23, [`AtomicOp::AddToCounter`] is committed as [`AtomicOp::Add`].
+    /// Applies an operation to the value that a key has at the commit.
+    ///
+    /// The commit is refused if an append does not fit, or if an operation on counters finds another value; see
+    /// [`Transaction::add`] for the exception. An append conflicts like a read of its key. The other operations normally do not.
+    /// [`AtomicOp::Add`], [`AtomicOp::Min`] and the like work on any bytes, and are unsigned: for numbers, use
+    /// [`AtomicOp::CounterAdd`], [`AtomicOp::CounterMin`] and the like with [`Value::from_counter`].
     ///
     /// # Errors
     /// As [`Transaction::set`].
@@ -176,7 +189,8 @@ impl Transaction {
     /// Gives a key a value; ten bytes of the key, from `offset` on, become the versionstamp.
     ///
     /// # Errors
-    /// As [`Transaction::set`]; [`ClientError::StampPlace`].
+    /// As [`Transaction::set`]; [`ClientError::StampPlace`]. [`ClientError::Refused`] if the transaction has set the same
+    /// key before: it has only one versionstamp, so the first value would be lost.
     pub fn set_versionstamped_key(
         &self,
         key: &Key,
@@ -191,6 +205,10 @@ impl Transaction {
                 key.iter_mut().skip(offset).take(Versionstamp::LENGTH).for_each(|b| *b = byte);
                 Key::from(key)
             };
+            if !state.stamped_keys.insert((with(0), offset)) {
+                return Err(same_stamped_key());
+            }
+
             state.overlay.stamped_key(&KeyRange::new(with(0), with(0xff).successor()));
             state.stamps.push(place);
             state.mutate(Mutation::Set { key: key.clone(), value: value.clone() })
@@ -244,7 +262,8 @@ impl Transaction {
     /// # Errors
     /// [`ClientError::Conflict`] where what it read was written since, [`ClientError::TooOld`];
     /// [`ClientError::CommitUnknownResult`] where its fate is not known at the deadline, and
-    /// [`ClientError::CommitInDoubt`] where [`Transaction::outcome`] can tell it by now.
+    /// [`ClientError::CommitInDoubt`] where [`Transaction::outcome`] can tell it by now. [`ClientError::Refused`] if an
+    /// [atomic operation](Transaction::atomic) would not take effect.
     pub async fn commit(&self) -> Result<(), ClientError> {
         self.commit_by(self.deadline, 1).await
     }
@@ -270,10 +289,14 @@ impl Transaction {
     }
 
     async fn commit_by(&self, deadline: Deadline, members: u16) -> Result<(), ClientError> {
-        let commit = self.end(members)?;
+        let mut commit = self.end(members)?;
         if commit.mutations.is_empty() && commit.writes.is_empty() {
             return Ok(());
         }
+        if commit.mutations.iter().any(|mutation| checked_key(mutation).is_some()) {
+            Box::pin(self.ensure_effects(&mut commit, deadline)).await?;
+        }
+
         let committed = self.database.commit_or_join(commit, deadline).await?;
         self.state(|state| state.committed = Some(committed));
         Ok(())
@@ -419,6 +442,12 @@ impl State {
         }
         self.limit()
     }
+}
+
+fn same_stamped_key() -> ClientError {
+    let detail = "the transaction sets the same versionstamped key twice, and has only one versionstamp: follow the ten \
+                  bytes at `offset` with a number that differs in each key";
+    ClientError::Refused(Box::new(Problem::new(ErrorCode::InvalidRequest, detail)))
 }
 
 /// Bytes of the keys that bound a range.

@@ -1,7 +1,7 @@
 //! Transactions against a copy of the data, and what conflicts.
 
 use plinth_client::{ClientError, Isolation, KeySelector, RangeOptions, Transaction};
-use plinth_types::{AtomicOp, Epoch, Key, KeyRange, Mutation, Value, Versionstamp};
+use plinth_types::{AtomicOp, Epoch, Key, KeyRange, Mutation, VALUE_LIMIT, Value, Versionstamp};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::{Config, TestRunner};
@@ -34,8 +34,9 @@ fn range() -> impl Strategy<Value = KeyRange> {
 
 fn mutation() -> impl Strategy<Value = Mutation> {
     let value = || prop::collection::vec(0..4_u8, 0..3).prop_map(Value::from);
-    // This cluster's format level is too low for that operation.
-    let ops = Vec::from_iter(AtomicOp::ALL.into_iter().filter(|op| *op != AtomicOp::AddToCounter));
+    // This cluster's format level is too low for the operations on counters.
+    let is_known = |op: &AtomicOp| *op != AtomicOp::AddToCounter && !op.needs_counter();
+    let ops = Vec::from_iter(AtomicOp::ALL.into_iter().filter(is_known));
     prop_oneof![
         3 => (key(), value()).prop_map(|(key, value)| Mutation::Set { key, value }),
         1 => key().prop_map(|key| Mutation::Clear { key }),
@@ -316,6 +317,78 @@ async fn limits_are_errors_that_name_them() {
     assert!(matches!(inverted, Err(ClientError::InvertedRange)));
     transaction.read_system_keys();
     assert!(transaction.get_range(&all, RangeOptions::default()).await.is_ok());
+}
+
+async fn put(world: &World, key: &Key, value: Value) {
+    world.database.write(vec![Mutation::Set { key: key.clone(), value }], WITHIN).await.unwrap();
+}
+
+#[track_caller]
+fn assert_refused<T: std::fmt::Debug>(result: Result<T, ClientError>, words: &str) {
+    let is_refused =
+        matches!(&result, Err(ClientError::Refused(problem)) if problem.detail.contains(words));
+    assert!(is_refused, "{result:?}");
+}
+
+#[tokio::test]
+async fn of_two_racing_appends_only_the_one_that_fits_commits() {
+    let (world, key) = (remembering().await, Key::from("journal"));
+    put(&world, &key, vec![b'v'; VALUE_LIMIT - 1].into()).await;
+    let append = || {
+        let transaction = world.database.begin(WITHIN);
+        transaction.atomic(&key, AtomicOp::AppendIfFits, &"!".into()).unwrap();
+        transaction
+    };
+
+    let slow = append();
+    slow.read_version().await.unwrap();
+    append().commit().await.unwrap();
+    assert!(matches!(slow.commit().await, Err(ClientError::Conflict)));
+    assert_refused(append().commit().await, "does not fit");
+}
+
+#[tokio::test]
+async fn a_transaction_that_reads_does_not_add_to_text() {
+    let (world, key) = (remembering().await, Key::from("stock"));
+    put(&world, &key, "10000000".into()).await;
+
+    let transaction = world.database.begin(WITHIN);
+    assert_refused(transaction.get_counter(&key).await, "is text");
+    transaction.add(&key, 1).unwrap();
+    assert_refused(transaction.commit().await, "stock is not a counter");
+}
+
+#[tokio::test]
+async fn below_level_28_a_maximum_is_right_or_refused() {
+    let (world, key) = (remembering().await, Key::from("highest"));
+    let max = |number| {
+        let transaction = world.database.begin(WITHIN);
+        transaction.atomic(&key, AtomicOp::CounterMax, &Value::from_counter(number)).unwrap();
+        transaction
+    };
+    max(5).commit().await.unwrap();
+    assert_refused(max(-1).commit().await, "plinth config raise 28");
+    assert_eq!(world.database.begin(WITHIN).get_counter(&key).await.unwrap(), 5);
+
+    // The counter turns negative while a maximum is in flight.
+    let slow = max(10);
+    slow.read_version().await.unwrap();
+    put(&world, &key, Value::from_counter(-3)).await;
+    assert!(matches!(slow.commit().await, Err(ClientError::Conflict)));
+    assert_refused(max(10).commit().await, "plinth config raise 28");
+
+    // A blind write has no dry run, so it cannot fall back on the unsigned operation.
+    let blind = Mutation::Atomic { key, op: AtomicOp::CounterMax, operand: Value::from_counter(1) };
+    assert_refused(world.database.write(vec![blind], WITHIN).await, "plinth config raise 28");
+}
+
+#[tokio::test]
+async fn a_versionstamped_key_is_set_only_once() {
+    let transaction = remembering().await.database.begin(WITHIN);
+    let set = |key: &str| transaction.set_versionstamped_key(&key.into(), 2, &"v".into());
+    set("q/..........0").unwrap();
+    set("q/..........1").unwrap();
+    assert_refused(set("q/01234567891"), "same versionstamped key twice");
 }
 
 #[tokio::test]
