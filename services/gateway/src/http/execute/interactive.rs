@@ -12,7 +12,6 @@ use plinth_service::Failure;
 use plinth_system_config::Permission;
 use plinth_types::KeyRange;
 
-use super::counters::check_arithmetic;
 use super::idempotency::{look_up, may_record_reads};
 use super::leases::check_leases;
 use super::operations;
@@ -167,7 +166,7 @@ impl<'a> Interactive<'a> {
         self.scoped.expiry().admit(plan.grants()).await?;
         let reads = check_and_read(transaction, plan, reservation).await?;
         check_leases(&self.scoped, transaction, &plan.actions).await?;
-        check_arithmetic(transaction, plan).await?;
+        operations::check_effects(transaction, &plan.actions).await?;
         if let Some(quota) = self.scoped.principal().quota() {
             let within = self.scoped.deadline();
             let puts = plan.puts();

@@ -1,6 +1,5 @@
 //! Authorizes and runs the HTTP API's requests for data. Nothing here reads or writes HTTP itself.
 
-mod counters;
 mod idempotency;
 pub(super) mod interactive;
 pub(super) mod key_watch;

@@ -7,7 +7,7 @@ use plinth_api::leases::{KeyLease, LeaseId};
 use plinth_client::timeline::note_contention;
 use plinth_client::{ClientError, Isolation, RowOptions, RowRead, Transaction};
 use plinth_service::Failure;
-use plinth_types::{Key, KeyRange, Row, VALUE_LIMIT, Value};
+use plinth_types::{Key, KeyRange, Mutation, Row, VALUE_LIMIT, Value};
 
 use super::pages::{self, Content};
 use super::rows::{self, check_read_size, read_many};
@@ -17,6 +17,25 @@ use crate::http::request::{ANSWER_BYTES, Expected, Listing, MAX_ROWS, ReadSpec, 
 
 /// Ranges of one transaction that are read concurrently.
 const CONCURRENT: usize = 16;
+
+/// Fails if an atomic operation among the actions would not take effect. Call it before [`change`], so that the error names
+/// the mutation and an interactive transaction stays open.
+pub(super) async fn check_effects(
+    transaction: &Transaction,
+    actions: &[Action],
+) -> Result<(), ClientError> {
+    let effect = |action: &Action| match action.clone() {
+        Action::Set(key, value)
+        | Action::SetLeased(key, value, _)
+        | Action::StampedValue(key, value, _) => Mutation::Set { key, value },
+        Action::Clear(key) => Mutation::Clear { key },
+        Action::ClearRange(range) => Mutation::ClearRange(range),
+        Action::Atomic(key, op, operand) => Mutation::Atomic { key, op, operand },
+        // No other action can name the new key, so an empty range keeps its place in the list.
+        Action::StampedKey(key, ..) => Mutation::ClearRange(KeyRange::new(key.clone(), key)),
+    };
+    transaction.check_effects(&Vec::from_iter(actions.iter().map(effect))).await
+}
 
 /// Buffers mutations in the transaction. `new_lease` supplies the id for each key written with a TTL.
 pub(super) fn change(
@@ -142,10 +161,17 @@ fn check_failed(index: usize, key: &Key, expected: &Expected, row: Option<&Row>)
     }
     let value = row.map(|row| &row.value);
     let actual = serde_json::to_string(&value).unwrap_or_default();
-    let is_numeric = matches!(expected, Expected::Compared(_, Operand::Number(_)));
-    match value.and_then(Value::as_counter).filter(|_| is_numeric) {
-        Some(number) => failure(&number.to_string()),
-        None => failure(&actual),
+    match (expected, value.map(Value::to_counter)) {
+        (Expected::Compared(_, Operand::Number(_)), Some(Ok(number))) => {
+            failure(&number.to_string())
+        }
+        (Expected::Compared(_, Operand::Number(_)), Some(Err(_))) => {
+            failure(&format!("{actual}, which is not a counter"))
+        }
+        (Expected::Compared(_, Operand::Text(_)), Some(Ok(number))) => {
+            failure(&format!("the counter {number}: compare it with a number without quotes"))
+        }
+        _ => failure(&actual),
     }
     .with("actual", actual)
 }

@@ -13,10 +13,9 @@ use plinth_system_config::keys;
 use plinth_types::{LARGE_VALUE_LIMIT, Version};
 use tokio::sync::Mutex;
 
-use super::counters::check_arithmetic;
 use super::idempotency::{Lookup, before_lookup, look_up, may_record_reads};
 use super::leases::check_leases;
-use super::operations::{change, check, read};
+use super::operations::{change, check, check_effects, read};
 use crate::access::RECORD_BYTES;
 use crate::core::engine::Scoped;
 use crate::core::held_slot::HeldSlot;
@@ -139,8 +138,8 @@ async fn commit_plan(
         }
 
         check_leases(scoped, &transaction, &plan.actions).await?;
-        if !plan.arithmetic.is_empty() {
-            Box::pin(check_arithmetic(&transaction, plan)).await?;
+        if plan.has_atomics() {
+            Box::pin(check_effects(&transaction, &plan.actions)).await?;
         }
         change(&transaction, &plan.actions, || lease.unwrap_or_else(|| new_lease(scoped)))?;
         let version =

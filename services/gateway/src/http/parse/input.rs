@@ -148,6 +148,17 @@ impl<'a> Input<'a> {
             };
             return Err(invalid(&name, detail));
         }
+
+        // Ignoring these would replace a value with a part of it, or change a key despite a failed condition.
+        for (name, remedy) in [
+            (header::CONTENT_RANGE, "send the whole value"),
+            (header::IF_UNMODIFIED_SINCE, "send the key's ETag as If-Match"),
+        ] {
+            if !self.parts.method.is_safe() && self.parts.headers.contains_key(&name) {
+                return Err(invalid(name.as_str(), format!("{name} is not supported: {remedy}")));
+            }
+        }
+
         if self.took_conditions {
             return Ok(());
         }

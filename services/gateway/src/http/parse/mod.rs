@@ -12,7 +12,6 @@ mod locks;
 mod no_body;
 mod path;
 mod reads;
-mod returned_items;
 mod sessions;
 #[cfg(test)]
 mod tests;
@@ -25,6 +24,5 @@ pub(crate) use no_body::NoBody;
 pub(crate) use reads::{
     AfterKey, Format, GetKey, GetKeys, KeyRead, KeyWatchRequest, Moment, RangeWatchRequest,
 };
-pub(crate) use returned_items::TransactionBody;
 pub(crate) use sessions::{Envelope, InSession, SessionRead, SessionWrite};
 pub(crate) use writes::{Atomic, Delete, IdempotencyHeader, Put};

@@ -156,3 +156,19 @@ fn fingerprints_are_those_of_earlier_releases() {
         assert_eq!(key.unwrap().fingerprint, expected, "{request}");
     }
 }
+
+#[test]
+fn an_empty_start_deletes_nothing_unless_all_keys_are_named() {
+    assert_eq!(refused::<Delete>("DELETE /v1/keys?from=&to=m", &[]), "from");
+    assert!(parsed::<Delete>("DELETE /v1/keys?from=&to=%FF", &[]).is_ok());
+}
+
+#[test]
+fn a_write_refuses_the_headers_that_it_cannot_honour() {
+    for (name, value) in [
+        ("content-range", "bytes 5-9/10"),
+        ("if-unmodified-since", "Sat, 09 Jan 2027 06:00:00 GMT"),
+    ] {
+        assert_eq!(refused::<Put>("PUT /v1/keys/a", &[(name, value)]), name);
+    }
+}

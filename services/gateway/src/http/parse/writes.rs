@@ -12,7 +12,7 @@ use serde::Serialize;
 use super::input::{Input, Parse, ordered};
 use super::path::user_value;
 use crate::errors::invalid;
-use crate::http::request::{Expected, IdempotencyKey, Plan, range_of};
+use crate::http::request::{Expected, IdempotencyKey, Plan, fingerprinted, range_of};
 
 /// The `Idempotency-Key` header.
 pub(crate) struct IdempotencyHeader(pub(crate) Option<String>);
@@ -83,7 +83,7 @@ impl Parse for Option<Atomic> {
 #[derive(Serialize)]
 struct Operation<'a> {
     op: &'a AtomicName,
-    operand: &'a Operand,
+    operand: Operand,
     offset: u32,
 }
 
@@ -108,9 +108,9 @@ impl Atomic {
         }
         let id = IdempotencyKey::new(
             id.as_deref(),
-            &("atomic", &key, Operation { op, operand, offset }),
+            &("atomic", &key, Operation { op, operand: fingerprinted(operand), offset }),
         )?;
-        Ok((Plan::of_changes(checks, vec![request.into_change(key)]), id))
+        Ok((Plan::of_changes(checks, vec![request.into_change(key)])?, id))
     }
 }
 
@@ -160,6 +160,10 @@ fn deleted_range(input: &mut Input<'_>) -> Result<KeyRange, Failure> {
         }
         [Some(prefix), None, None] => Ok(KeyRange::of_prefix(&prefix)),
         [Some(_), ..] => Err(invalid("prefix", "give either a prefix, or from and to")),
+        [None, Some(from), Some(to)] if from.0.is_empty() && !to.is_system() => Err(invalid(
+            "from",
+            "from is empty, which would delete every key below to; if you mean that, send the mutation clear_range",
+        )),
         [None, from @ Some(_), to @ Some(_)] => ordered(range_of(from, to)),
         [None, ..] => Err(invalid(
             "from",

@@ -64,16 +64,31 @@ impl Expected {
     }
 }
 
-/// Compares a value with an operand. For a number, a missing value counts as 0, as it does for `add`, and a value
-/// that is not a counter satisfies only `!=`.
+/// Compares a value with an operand. For a number, a missing value counts as 0, as it does for `add`.
+///
+/// Numbers and text cannot be compared, so neither `"0" != 0` nor a counter's `0 != "0"` holds.
 fn compares(value: Option<&Value>, comparison: Comparison, operand: &Operand) -> bool {
-    let order = match operand {
-        Operand::Bytes(bytes) => value.map(|value| value.cmp(bytes)),
-        Operand::Number(number) => {
-            value.map_or(Some(0), Value::as_counter).map(|counter| counter.cmp(number))
+    match (value, operand) {
+        (None, Operand::Number(number)) => comparison.holds(0.cmp(number)),
+        (Some(value), Operand::Number(number)) => match value.as_counter() {
+            Some(counter) => comparison.holds(counter.cmp(number)),
+            None => false,
+        },
+        (None, Operand::Text(_) | Operand::Bytes(_)) => comparison == Comparison::Other,
+        (Some(value), Operand::Text(text))
+            if value.as_counter().is_some() && spells_number(text) =>
+        {
+            false
         }
-    };
-    order.map_or(comparison == Comparison::Other, |order| comparison.holds(order))
+        (Some(value), Operand::Text(bytes) | Operand::Bytes(bytes)) => {
+            comparison.holds(value.cmp(bytes))
+        }
+    }
+}
+
+/// Returns true for a number as a script may have quoted it.
+fn spells_number(text: &Value) -> bool {
+    String::from_utf8_lossy(text.as_bytes()).trim().parse::<f64>().is_ok()
 }
 
 #[cfg(test)]
@@ -97,10 +112,19 @@ mod tests {
         };
         assert!(holds(Some(Value::from_counter(-1)), Comparison::Less, 0));
         assert!(holds(None, Comparison::Equal, 0));
-        for text in ["", "50", "123456789"] {
+        for text in ["", "0", "50", "10000000", "123456789"] {
             assert!(!holds(Some(text.into()), Comparison::AtLeast, i64::MIN), "{text}");
-            assert!(holds(Some(text.into()), Comparison::Other, 0), "{text}");
+            assert!(!holds(Some(text.into()), Comparison::Other, 0), "{text}");
         }
+    }
+
+    #[test]
+    fn a_counter_is_not_compared_with_a_number_in_quotes() {
+        // The first byte of this counter is the character `2`.
+        let (counter, quoted) = (Value::from_counter(50), Value::from("100"));
+        assert!(!compares(Some(&counter), Comparison::AtLeast, &Operand::Text(quoted.clone())));
+        assert!(compares(Some(&counter), Comparison::AtLeast, &Operand::Bytes(quoted.clone())));
+        assert!(compares(Some(&"200".into()), Comparison::AtLeast, &Operand::Text(quoted)));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Idempotency keys, and the fingerprints that tell a retry from a different request.
 
 use plinth_api::ErrorCode;
-use plinth_api::gateway::TransactionRequest;
+use plinth_api::gateway::{Change, Operand, TransactionRequest};
 use plinth_api::leases::LeaseId;
 use plinth_client::IdempotencyId;
 use plinth_service::Failure;
@@ -44,14 +44,19 @@ impl IdempotencyKey {
         header: Option<&str>,
     ) -> Result<Option<Self>, Failure> {
         let body = request.idempotency_id.take();
-        let Some(mut key) = Self::new(single_id(body.as_deref(), header)?, request)? else {
-            return Ok(None);
-        };
+        let Some(id) = single_id(body.as_deref(), header)? else { return Ok(None) };
+
+        let mut request = request.clone();
+        let checked = request.checks.iter_mut().filter_map(|check| check.value.as_mut());
+        for operand in checked.chain(request.mutations.iter_mut().filter_map(operand_of)) {
+            *operand = fingerprinted(operand);
+        }
+        let Some(mut key) = Self::new(Some(id), &request)? else { return Ok(None) };
+
         if request.mutations.iter_mut().any(|change| missing_offset(change).is_some()) {
-            let mut legacy = request.clone();
-            let offsets = legacy.mutations.iter_mut().filter_map(missing_offset);
+            let offsets = request.mutations.iter_mut().filter_map(missing_offset);
             offsets.for_each(|offset| *offset = Some(0));
-            key.legacy_fingerprint = Some(fingerprint(&legacy)?);
+            key.legacy_fingerprint = Some(fingerprint(&request)?);
         }
         Ok(Some(key))
     }
@@ -70,6 +75,32 @@ impl IdempotencyKey {
         let digest = Sha256::digest([self.id.as_bytes(), self.fingerprint.as_bytes()].concat());
         let id = digest.first_chunk().map_or(0, |id| u128::from_be_bytes(*id));
         LeaseId(id)
+    }
+}
+
+/// Returns an operand as fingerprints have it: bytes that spell text are text, however they were sent.
+pub(crate) fn fingerprinted(operand: &Operand) -> Operand {
+    match operand {
+        Operand::Bytes(bytes) => Operand::Text(bytes.clone()),
+        other => other.clone(),
+    }
+}
+
+fn operand_of(change: &mut Change) -> Option<&mut Operand> {
+    match change {
+        Change::Add(operating)
+        | Change::Min(operating)
+        | Change::Max(operating)
+        | Change::And(operating)
+        | Change::Or(operating)
+        | Change::Xor(operating)
+        | Change::AppendIfFits(operating)
+        | Change::CompareAndClear(operating) => Some(&mut operating.operand),
+        Change::Set(_)
+        | Change::Clear(_)
+        | Change::ClearRange(_)
+        | Change::SetVersionstampedKey(_)
+        | Change::SetVersionstampedValue(_) => None,
     }
 }
 
@@ -130,6 +161,28 @@ mod tests {
         let key = IdempotencyKey::of_transaction(&mut request, Some("i")).unwrap().unwrap();
         assert!(key.matches(&stored("")) && key.matches(&stored(r#","offset":0"#)));
         assert!(!key.matches(&stored(r#","offset":1"#)));
+    }
+
+    #[test]
+    fn an_operand_in_base64_matches_the_records_of_every_release() {
+        let json = |operand: &str| {
+            let (check, xor) = (
+                format!(r#"{{"key":"k","value":{operand}}}"#),
+                format!(r#"{{"xor":{{"key":"k","operand":{operand}}}}}"#),
+            );
+            format!(r#"{{"checks":[{check}],"reads":[],"mutations":[{xor}]}}"#)
+        };
+        for (sent, stored) in
+            [(r#"{"b64":"MTA="}"#, r#""10""#), (r#""\u0001""#, r#"{"b64":"AQ=="}"#)]
+        {
+            let mut request = serde_json::from_str(&json(sent)).unwrap();
+            let key = IdempotencyKey::of_transaction(&mut request, Some("i")).unwrap().unwrap();
+            let digest = Sha256::digest(json(stored));
+            assert!(
+                key.matches(&String::from_iter(digest.iter().map(|byte| format!("{byte:02x}"))))
+            );
+            assert_eq!(request, serde_json::from_str(&json(sent)).unwrap());
+        }
     }
 
     #[test]

@@ -11,9 +11,9 @@ mod session;
 
 pub(crate) use condition::{Expected, tag};
 pub(crate) use errors::{ended, outcome_unknown, undecided};
-pub(crate) use idempotency::IdempotencyKey;
+pub(crate) use idempotency::{IdempotencyKey, fingerprinted};
 pub(crate) use lease_query::LeaseQuery;
 pub(crate) use listing::{ANSWER_BYTES, Cursor, Listing, MAX_ROWS, max_bytes, range_of};
-pub(crate) use plan::{Arithmetic, Plan, READ_BYTES, ReadSpec, max_range_bytes};
+pub(crate) use plan::{Plan, READ_BYTES, ReadSpec, max_range_bytes};
 pub(crate) use precheck::Precheck;
 pub(crate) use session::{SessionId, Step};

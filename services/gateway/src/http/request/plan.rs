@@ -1,9 +1,9 @@
 //! The checks, reads and mutations of one request.
 
-use std::collections::BTreeMap;
-
 use plinth_api::ErrorCode;
-use plinth_api::gateway::{Action, Change, Checking, Comparison, Operand, Reading, Setting};
+use plinth_api::gateway::{
+    Action, Change, Checking, Comparison, Operand, Operating, Reading, Setting,
+};
 use plinth_api::leases::KeyLease;
 use plinth_client::FirstRead;
 use plinth_service::Failure;
@@ -36,52 +36,12 @@ impl ReadSpec {
     }
 }
 
-/// An atomic operation that would damage a value of the wrong length.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Arithmetic {
-    /// The operand is a JSON number, so the value must be a counter.
-    OnCounter,
-    /// A number in quotes is added. That means its characters as bytes, and is a mistake unless the value is as long.
-    QuotedNumber,
-}
-
-impl Arithmetic {
-    fn of(change: &Change) -> Option<Arithmetic> {
-        let (Change::Add(operating)
-        | Change::Min(operating)
-        | Change::Max(operating)
-        | Change::And(operating)
-        | Change::Or(operating)
-        | Change::Xor(operating)) = change
-        else {
-            return None;
-        };
-        match (change, &operating.operand) {
-            (_, Operand::Number(_)) => Some(Arithmetic::OnCounter),
-            (Change::Add(_), Operand::Bytes(bytes)) if spells_number(bytes) => {
-                Some(Arithmetic::QuotedNumber)
-            }
-            (_, Operand::Bytes(_)) => None,
-        }
-    }
-}
-
-/// Returns true for a number as a script may have quoted it: with a fraction, with white space, or from an empty variable.
-fn spells_number(bytes: &Value) -> bool {
-    let Ok(text) = std::str::from_utf8(bytes.as_bytes()) else { return false };
-
-    // The bound keeps leading zeros from probing the length of a value.
-    text.len() <= 20 && (text.is_empty() || text.trim().parse::<f64>().is_ok())
-}
-
 /// A validated transaction, or one step of an interactive transaction.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     pub(crate) checks: Vec<(Key, Expected)>,
     pub(crate) reads: Vec<ReadSpec>,
     pub(crate) actions: Vec<Action>,
-    /// The arithmetic among the actions, by index.
-    pub(crate) arithmetic: BTreeMap<usize, Arithmetic>,
     /// Indexes of the versionstamped actions that came without an offset. Their versionstamps are appended.
     default_offsets: Vec<usize>,
 }
@@ -123,35 +83,41 @@ impl Plan {
             Ok((check.key, expected))
         });
         let checks = checks.collect::<Result<_, Failure>>()?;
-        for (index, mutation) in mutations.iter().enumerate() {
-            if matches!(mutation, Change::Set(Setting { ttl: Some(_), lease: Some(_), .. })) {
-                let field = format!("mutations[{index}]");
-                return Err(invalid(&field, format!("{field}: give either ttl or lease")));
-            }
-        }
         let reads = reads
             .into_iter()
             .enumerate()
             .map(|(index, read)| read_spec(read, &format!("reads[{index}]")));
         let reads = reads.collect::<Result<_, Failure>>()?;
-        Ok(Plan { reads, ..Plan::of_changes(checks, mutations) })
+        Ok(Plan { reads, ..Plan::of_changes(checks, mutations)? })
     }
 
     /// Returns a plan without reads.
-    pub(crate) fn of_changes(checks: Vec<(Key, Expected)>, mut changes: Vec<Change>) -> Plan {
+    pub(crate) fn of_changes(
+        checks: Vec<(Key, Expected)>,
+        mut changes: Vec<Change>,
+    ) -> Result<Plan, Failure> {
+        for (index, change) in changes.iter().enumerate() {
+            if let Some(fault) = fault_of(change) {
+                let field = format!("mutations[{index}]");
+                return Err(invalid(&field, format!("{field}: {fault}")));
+            }
+        }
+
         let indexed = changes.iter_mut().enumerate();
         let default_offsets =
             indexed.filter_map(|(index, change)| missing_offset(change).map(|_| index)).collect();
-        let indexed = changes.iter().enumerate();
-        let arithmetic =
-            indexed.filter_map(|(index, change)| Some((index, Arithmetic::of(change)?))).collect();
         let actions = changes.into_iter().map(Action::from).collect();
-        Plan { checks, reads: Vec::new(), actions, arithmetic, default_offsets }
+        Ok(Plan { checks, reads: Vec::new(), actions, default_offsets })
     }
 
     /// Returns a plan with one mutation, applied only if `checks` hold.
     pub(crate) fn write(checks: Vec<(Key, Expected)>, action: Action) -> Plan {
-        Plan { actions: vec![action], ..Plan::of_changes(checks, Vec::new()) }
+        Plan { checks, reads: Vec::new(), actions: vec![action], default_offsets: Vec::new() }
+    }
+
+    /// Returns true if any mutation is an atomic operation.
+    pub(crate) fn has_atomics(&self) -> bool {
+        self.actions.iter().any(|action| matches!(action, Action::Atomic(..)))
     }
 
     /// Returns true if the plan's meaning depends on the parameter `legacy_versionstamps`.
@@ -246,7 +212,7 @@ impl Plan {
         let reads_keys = self.checks.len() + self.reads.len() > 0
             && self.reads.iter().all(|read| read.key().is_some());
         let is_checked =
-            reads_keys && !self.actions.is_empty() && !has_lease && self.arithmetic.is_empty();
+            reads_keys && !self.actions.is_empty() && !has_lease && !self.has_atomics();
         if is_checked { FirstRead::Cached } else { FirstRead::Latest }
     }
 }
@@ -260,6 +226,24 @@ pub(crate) fn max_range_bytes(reads: &[ReadSpec]) -> usize {
         ReadSpec::Range { limit, .. } => max_bytes(*limit as usize).min(share + max_bytes(1)),
     });
     sizes.fold(0, usize::saturating_add).min(READ_BYTES)
+}
+
+/// Returns the reason why a mutation is invalid, whatever its key holds.
+fn fault_of(change: &Change) -> Option<&'static str> {
+    match change {
+        Change::Set(Setting { ttl: Some(_), lease: Some(_), .. }) => {
+            Some("give either ttl or lease")
+        }
+        Change::Add(Operating { operand: Operand::Text(_), .. })
+        | Change::Min(Operating { operand: Operand::Text(_), .. })
+        | Change::Max(Operating { operand: Operand::Text(_), .. })
+        | Change::And(Operating { operand: Operand::Text(_), .. })
+        | Change::Or(Operating { operand: Operand::Text(_), .. })
+        | Change::Xor(Operating { operand: Operand::Text(_), .. }) => {
+            Some(r#"the operand is text: give a number without quotes, or bytes as {"b64": "…"}"#)
+        }
+        _ => None,
+    }
 }
 
 /// Returns the offset of a versionstamped change if it was left out.
@@ -398,6 +382,21 @@ mod tests {
         let many = vec![reading(r#"{"key": "a"}"#); PARTS + 1];
         let failure = Plan::new(vec![], many, vec![]).expect_err("too many");
         assert_eq!(failure.0.code, ErrorCode::LimitExceeded);
+    }
+
+    #[test]
+    fn arithmetic_takes_numbers_and_base64_but_no_text() {
+        let plan = |op: &str, operand: &str| {
+            let json = format!(r#"[{{"{op}": {{"key": "k", "operand": {operand}}}}}]"#);
+            Plan::new(vec![], vec![], serde_json::from_str(&json).unwrap())
+        };
+        for op in ["add", "min", "max", "and", "or", "xor"] {
+            assert!(plan(op, "10").is_ok() && plan(op, r#"{"b64": "MTA="}"#).is_ok(), "{op}");
+            for text in [r#""10""#, r#""""#, r#""ten""#] {
+                assert_eq!(plan(op, text).expect_err(op).0.facts["field"], "mutations[0]");
+            }
+        }
+        assert!(plan("append_if_fits", r#""10""#).is_ok());
     }
 
     #[test]

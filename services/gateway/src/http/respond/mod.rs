@@ -73,10 +73,7 @@ pub(crate) fn value(mut answer: KeyAnswer, format: &Format) -> Result<Response, 
 
 /// Spells a counter as a number. An empty value is 0, as for `add`.
 fn decimal(counter: &Value) -> Result<Value, Failure> {
-    let number = if counter.0.is_empty() { Some(0) } else { counter.as_counter() };
-    let number = number.ok_or_else(|| {
-        invalid("as", format!("the value has {} bytes, and a counter has 8", counter.0.len()))
-    })?;
+    let number = counter.to_counter_or_zero().map_err(|error| invalid("as", error.to_string()))?;
     Ok(Value::from(number.to_string().as_str()))
 }
 

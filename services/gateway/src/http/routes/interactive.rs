@@ -1,5 +1,6 @@
 //! Routes for interactive transactions.
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 
 use axum::response::{IntoResponse as _, Response};
@@ -11,16 +12,18 @@ use plinth_api::gateway::{
 use plinth_api::{ErrorCode, Nothing};
 use plinth_service::{Answer, Body, Fails as _, Failure, Json, Routes};
 use serde::Serialize;
+use serde::de::IgnoredAny;
 use utoipa_axum::routes;
 
 use super::admission::{Admitted, Ending};
 use super::codes::{COMMIT, ENDED, ONCE, READ};
 use super::forward::forward;
+use crate::errors::invalid;
 use crate::http::execute::interactive::{Routed, StepResult};
 use crate::http::parse::documented::{DeleteQuery, KeyQuery, ListInQuery};
 use crate::http::parse::{
-    Delete, Envelope, Format, IdempotencyHeader, InSession, Parsed, SessionRead, SessionWrite,
-    TransactionBody,
+    Delete, Envelope, Format, IdempotencyHeader, InSession, NoBody, Parsed, SessionRead,
+    SessionWrite,
 };
 use crate::http::request::{IdempotencyKey, Plan, Step, outcome_unknown, undecided};
 use crate::http::respond;
@@ -47,7 +50,14 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
                 .fails(ENDED)
                 .fails(&[ErrorCode::NotFound, ErrorCode::Unsatisfiable]),
         )
-        .user(routes!(commit).fails(READ).fails(COMMIT).fails(ONCE).fails(ENDED))
+        .user(
+            routes!(commit)
+                .fails(READ)
+                .fails(COMMIT)
+                .fails(ONCE)
+                .fails(ENDED)
+                .fails(&[ErrorCode::Unsatisfiable]),
+        )
         .user(routes!(abort).fails(READ).fails(ENDED))
 }
 
@@ -115,7 +125,14 @@ async fn run_step(
     post, path = "/v1/transactions/begin", operation_id = "begin_transaction", tag = "transactions",
     responses((status = 200, body = Begun))
 )]
-async fn begin(admitted: Admitted, _: Parsed<()>) -> Answer<Begun> {
+async fn begin(admitted: Admitted, _: Parsed<()>, Body(body): Body) -> Answer<Begun> {
+    // Clients send `{}`, `null` and the like. Mutations, however, would be acknowledged and dropped.
+    let fields: BTreeMap<String, IgnoredAny> = serde_json::from_slice(&body).unwrap_or_default();
+    if let Some(field) = fields.keys().next() {
+        let detail = "this request takes no fields: send reads and mutations to /v1/transactions/{id}/operations";
+        return Err(invalid(field, detail));
+    }
+
     admitted.interactive(&()).await?.begin().map(Json)
 }
 
@@ -192,6 +209,7 @@ async fn put_key_b64_in(
 async fn delete_in(
     admitted: Admitted,
     Parsed(request): Parsed<InSession<Delete>>,
+    _: NoBody,
 ) -> Result<Response, Failure> {
     let InSession(envelope, delete) = request;
     let step = match delete {
@@ -211,8 +229,9 @@ async fn delete_in(
 async fn delete_keys_in(
     admitted: Admitted,
     request: Parsed<InSession<Delete>>,
+    body: NoBody,
 ) -> Result<Response, Failure> {
-    delete_in(admitted, request).await
+    delete_in(admitted, request, body).await
 }
 
 /// Executes any number of reads and then mutations in the transaction.
@@ -223,11 +242,18 @@ async fn delete_keys_in(
 )]
 async fn operate(
     admitted: Admitted,
-    Parsed(request): Parsed<InSession<()>>,
-    TransactionBody(steps): TransactionBody<Steps>,
+    Parsed(request): Parsed<InSession<IdempotencyHeader>>,
+    Json(steps): Json<Steps>,
 ) -> Result<Response, Failure> {
-    let step = Step::Apply(Plan::new(Vec::new(), steps.reads.clone(), steps.mutations.clone())?);
-    run_step(admitted, request.0, step, Format::default(), StepBody::Operations(steps)).await
+    let InSession(envelope, IdempotencyHeader(key)) = request;
+    let plan = Plan::new(Vec::new(), steps.reads.clone(), steps.mutations.clone())?;
+    if key.is_some() && plan.has_atomics() {
+        let detail = "a repeated step applies its atomic operations again, so it takes no Idempotency-Key: send the \
+                      key with the commit, and begin again if a step's response is lost";
+        return Err(invalid("Idempotency-Key", detail));
+    }
+    run_step(admitted, envelope, Step::Apply(plan), Format::default(), StepBody::Operations(steps))
+        .await
 }
 
 /// Commits and ends the transaction. After a conflict, begin a new one. With an idempotency key the commit can be

@@ -5,14 +5,14 @@ use std::pin::pin;
 use axum::response::Response;
 use plinth_api::ErrorCode;
 use plinth_api::gateway::{TransactionAnswer, TransactionRequest};
-use plinth_service::{Fails as _, Failure, Routes};
+use plinth_service::{Fails as _, Failure, Json, Routes};
 use utoipa_axum::routes;
 
 use super::admission::Admitted;
 use super::codes::{COMMIT, ONCE, READ};
 use crate::core::held_slot::HeldSlot;
 use crate::http::execute::writes;
-use crate::http::parse::{IdempotencyHeader, Parsed, TransactionBody};
+use crate::http::parse::{IdempotencyHeader, Parsed};
 use crate::http::request::{IdempotencyKey, Plan, outcome_unknown};
 use crate::http::respond;
 use crate::http::state::HttpGateway;
@@ -34,7 +34,7 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
 async fn transact(
     admitted: Admitted,
     Parsed(header): Parsed<IdempotencyHeader>,
-    TransactionBody(mut request): TransactionBody<TransactionRequest>,
+    Json(mut request): Json<TransactionRequest>,
 ) -> Result<Response, Failure> {
     let key = IdempotencyKey::of_transaction(&mut request, header.0.as_deref())?;
     let plan = Plan::new(request.checks, request.reads, request.mutations)?;
