@@ -78,7 +78,13 @@ class Writes(ABC):
         self._mutate("add", key=key_json(key), operand=number)
 
     def atomic(self, operation: Operation, key: Key, operand: Data | int) -> None:
-        """Changes a value without a conflict. A number is sent as eight bytes, little-endian, and needs a counter."""
+        """Changes a value without reading it. Only "append_if_fits" conflicts, and it fails if the value gets too long.
+
+        A number is signed, and needs a counter. Bytes are an unsigned little-endian number, and cut or extend the value
+        to their own length. Arithmetic raises `TypeError` for a `str`.
+        """
+        if isinstance(operand, str) and operation not in ("append_if_fits", "compare_and_clear"):
+            raise TypeError(f"the operand of {operation} is the text {operand!r}; pass an int, or bytes")
         self._mutate(operation, key=key_json(key), operand=_operand(operand))
 
     def append(self, prefix: Key, value: Data) -> None:
@@ -123,7 +129,9 @@ class Batch(Writes):
 
     def compare(self, key: Key, comparison: Comparison, value: Data | int) -> None:
         """Requires the comparison to hold for the key's value. A number is compared with a counter."""
-        self._checks.append({"key": key_json(key), "op": comparison, "value": _operand(value)})
+        # Text is sent as such, so that the gateway can refuse to compare "10" with a counter.
+        operand = value if isinstance(value, str) else _operand(value)
+        self._checks.append({"key": key_json(key), "op": comparison, "value": operand})
 
 
 def _operand(value: Data | int) -> Json | int:
