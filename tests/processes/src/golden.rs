@@ -31,6 +31,17 @@ const CLUSTER: &str = "cluster";
 /// What is to be found, in an archive.
 const EXPECTED: &str = "expected.json";
 
+/// From level 28 on, the key `signed/OP` was [`SIGNED_START`] before it got the operation: its name, operand and result.
+pub const SIGNED: [(&str, i64, i64); 6] = [
+    ("add", -20, -8),
+    ("min", -1, -1),
+    ("max", -1, 12),
+    ("and", -7, 8),
+    ("or", -7, -3),
+    ("xor", -7, -11),
+];
+const SIGNED_START: i64 = 12;
+
 /// What a later release must find.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expected {
@@ -230,9 +241,25 @@ fn kill_with_log_behind(
         values.insert(key, Some(value));
     }
 
+    // These come last, so that the storages have yet to apply them from the logs.
+    operate_on_counters(&cluster)?;
+
     // The end of `plinth up` would resume the log, which has the pushes in its socket.
     log.kill();
     cluster.kill_all()
+}
+
+/// Commits the operations of [`SIGNED`].
+fn operate_on_counters(cluster: &Cluster) -> anyhow::Result<()> {
+    let mut mutations = Vec::new();
+    for (op, operand, _) in SIGNED {
+        let key = format!("signed/{op}");
+        mutations.push(json!({"add": {"key": key, "operand": SIGNED_START}}));
+        mutations.push(json!({op: {"key": key, "operand": operand}}));
+    }
+    let commit = cluster.http().post(format!("{}/v1/transactions", cluster.gateway()?));
+    commit.json(&json!({"mutations": mutations})).send()?.error_for_status()?;
+    Ok(())
 }
 
 /// Deletes the key `expired`, and lets that change pass from the history into its summary.

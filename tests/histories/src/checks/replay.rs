@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use plinth_api::gateway::{Action, ReadResult, Reading};
-use plinth_types::{Key, Value, Version, Versionstamp};
+use plinth_types::{AtomicOp, Key, VALUE_LIMIT, Value, Version, Versionstamp};
 
 use crate::Anomaly;
 use crate::history::{Fate, Transaction};
@@ -57,7 +57,13 @@ pub fn check(transactions: &[Transaction]) -> Vec<Anomaly> {
                 }
             }
             for change in &step.changes {
-                state.apply(change.clone().into(), stamp);
+                let action = Action::from(change.clone());
+                if let Some(key) = state.overflowing_append(&action) {
+                    let seen =
+                        format!("{transaction} has committed an append that {key} has no room for");
+                    wrong.push(Anomaly::new("appends are stored", seen));
+                }
+                state.apply(action, stamp);
             }
         }
         if wrong.len() >= MOST {
@@ -72,6 +78,12 @@ pub fn check(transactions: &[Transaction]) -> Vec<Anomaly> {
 struct State(BTreeMap<Key, Value>);
 
 impl State {
+    /// Returns the key of an append that a storage would skip.
+    fn overflowing_append<'a>(&self, action: &'a Action) -> Option<&'a Key> {
+        let Action::Atomic(key, AtomicOp::AppendIfFits, tail) = action else { return None };
+        (self.0.get(key)?.0.len() + tail.0.len() > VALUE_LIMIT).then_some(key)
+    }
+
     fn apply(&mut self, action: Action, stamp: Versionstamp) {
         match action {
             // No history has a lease that ends.

@@ -2,7 +2,7 @@
 //! read what they make of it. The replay is the check.
 
 use futures::future::{BoxFuture, FutureExt as _};
-use plinth_api::gateway::{Change, Reading};
+use plinth_api::gateway::{Change, Operand, Operating, Reading};
 
 use super::rows::{clear, key, operating, prefix};
 use crate::Anomaly;
@@ -11,7 +11,9 @@ use crate::users::User;
 
 pub(super) const NAME: &str = "atomics";
 const KEYS: &str = "t/atomics/";
-const COUNT: usize = 3;
+const COUNT: usize = 5;
+/// The first keys get only numbers, and the others only bytes.
+const COUNTERS: usize = 2;
 const USERS: usize = 3;
 /// Values that grow longer are cleared at times.
 const CLEARED: usize = 24;
@@ -22,10 +24,15 @@ pub(super) fn start(user: User) -> Vec<BoxFuture<'static, ()>> {
 }
 
 fn change(user: &User) -> Change {
-    let name = format!("{KEYS}{}", user.below(COUNT));
+    let index = user.below(COUNT);
+    let name = format!("{KEYS}{index}");
     if user.one_in(CLEARED) {
         return clear(&name);
     }
+    if index < COUNTERS {
+        return arithmetic(user, &name);
+    }
+
     let bytes: Vec<u8> =
         (0..1 + user.below(3)).map(|_| u8::try_from(user.below(256)).unwrap_or(0)).collect();
     let operating = operating(&name, bytes);
@@ -37,6 +44,20 @@ fn change(user: &User) -> Change {
         4 => Change::Xor(operating),
         5 => Change::AppendIfFits(operating),
         6 => Change::CompareAndClear(operating),
+        _ => Change::Add(operating),
+    }
+}
+
+/// Keeps a counter near zero, so that its sign changes often. The replay compares signed at every format level.
+fn arithmetic(user: &User, name: &str) -> Change {
+    let number = i64::try_from(user.below(41)).unwrap_or(0) - 20;
+    let operating = Operating { key: name.into(), operand: Operand::Number(number) };
+    match user.below(9) {
+        0 | 1 => Change::Min(operating),
+        2 | 3 => Change::Max(operating),
+        4 => Change::And(operating),
+        5 => Change::Or(operating),
+        6 => Change::Xor(operating),
         _ => Change::Add(operating),
     }
 }

@@ -89,6 +89,18 @@ fn what_was_refused_counts_for_nothing_and_places_are_unique() {
 }
 
 #[test]
+fn a_committed_append_must_have_fitted() {
+    let append =
+        Change::AppendIfFits(Operating { key: "k".into(), operand: Operand::Text("!".into()) });
+    let history = |length: usize| {
+        let changes = vec![set("k", &"v".repeat(length)), append.clone()];
+        [transaction(1, committed(20, 0), vec![step(vec![], changes)])]
+    };
+    assert_eq!(replay::check(&history(99_999)), []);
+    assert_eq!(names(&replay::check(&history(100_000))), ["appends are stored"]);
+}
+
+#[test]
 fn ranges_limits_operations_and_stamps_are_replayed() {
     let add =
         |operand| Change::Add(Operating { key: "n".into(), operand: Operand::Number(operand) });

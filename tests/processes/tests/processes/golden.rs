@@ -103,6 +103,12 @@ fn is_complete(cluster: &Cluster, expected: &Expected) -> Outcome {
         ensure!(config.tenancy == expected.config.tenancy, "{config:#?}");
         ensure!(!config.tenancy.history_starts.is_empty(), "{config:#?}");
     }
+    if expected.config.format_level >= 28 {
+        for (op, _, result) in golden::SIGNED {
+            let found = cluster.get(cluster.gateway()?, &format!("signed/{op}?as=counter"))?;
+            ensure!(found == Some(result.to_string()), "{op}: {found:?}");
+        }
+    }
     Ok(())
 }
 
@@ -163,7 +169,7 @@ fn every_golden_directory_starts_with_its_data_and_configuration() -> Outcome {
         "level-1", "level-3", "level-4", "journal", "level-5", "level-6", "level-7", "level-8",
         "level-9", "level-10", "level-11", "level-12", "level-13", "level-14", "level-15",
         "level-16", "level-17", "level-18", "level-20", "level-21", "level-22", "level-23",
-        "level-24", "level-25", "level-26", "level-27",
+        "level-24", "level-25", "level-26", "level-27", "level-28",
     ] {
         ensure!(archives.contains_key(known), "{known} is missing: {archives:?}");
     }

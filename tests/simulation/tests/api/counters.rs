@@ -1,9 +1,9 @@
-//! Arithmetic damages no value that is not a number.
+//! Atomic operations and checks give the right result, or an error.
 
 use std::time::Duration;
 
 use futures::future::{join, join_all};
-use plinth_client::{Key, Transaction, Value as Bytes};
+use plinth_client::{ClientError, Key, Transaction};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
@@ -29,17 +29,18 @@ async fn assert_counter(client: &Client, key: &str, number: i64) {
 fn number_is_refused_unless_the_value_is_a_counter() {
     let result = simulate(1, None, async |bed| {
         let client = &bed.anonymous;
-        for text in [DOCUMENT, "50"] {
+        for text in [DOCUMENT, "50", "10000000"] {
             client.send(&format!("PUT /v1/keys/text {text}")).await.json();
             for op in ["add", "min", "max", "and", "or", "xor"] {
                 let reply = atomic(client, "text", op, json!(1)).await;
                 assert_eq!(reply.status, 400, "{op}: {}", reply.body);
                 assert!(reply.body.contains("text is not a counter"), "{}", reply.body);
+                for quoted in ["10", "", "1.5"] {
+                    let reply = atomic(client, "text", op, json!(quoted)).await;
+                    assert_eq!(reply.status, 400, "{op} {quoted:?}");
+                }
             }
-            for quoted in ["1", "", "1.5", " 15\n"] {
-                let reply = atomic(client, "text", "add", json!(quoted)).await;
-                assert_eq!(reply.status, 400, "{quoted:?}");
-            }
+            assert_eq!(client.send("GET /v1/keys/text?as=counter").await.status, 400);
             assert_eq!(client.send("GET /v1/keys/text").await.body, text);
         }
 
@@ -67,8 +68,15 @@ fn number_is_refused_unless_the_value_is_a_counter() {
 
         // An operand of bytes still extends a shorter value.
         client.send("PUT /v1/keys/bits A").await.json();
-        atomic(client, "bits", "or", json!(" b")).await.json();
+        atomic(client, "bits", "or", json!({"b64": "IGI="})).await.json();
         assert_eq!(client.send("GET /v1/keys/bits").await.body, "ab");
+
+        // Bytes that spell text stay bytes when a step is forwarded to its transaction's gateway.
+        let id = client.send("POST /v1/transactions/begin").await.field("transaction");
+        let xor = json!({"mutations": [{"xor": {"key": "bits", "operand": {"b64": "ICA="}}}]});
+        client.at(1).send(&format!("POST /v1/transactions/{id}/operations {xor}")).await.json();
+        client.send(&format!("POST /v1/transactions/{id}/commit")).await.json();
+        assert_eq!(client.send("GET /v1/keys/bits").await.body, "AB");
         Ok(())
     });
     result.expect("the test's own checks");
@@ -95,38 +103,117 @@ fn additions_need_no_read_grant_and_do_not_conflict() {
 }
 
 #[test]
-fn value_that_arrives_during_additions_stays_whole() {
-    for text in [DOCUMENT, "50"] {
-        race_with_additions(text);
+fn value_that_arrives_during_arithmetic_stays_whole() {
+    for text in [DOCUMENT, "50", "disabled"] {
+        race_with_arithmetic(text);
     }
 }
 
-fn race_with_additions(text: &'static str) {
-    let result =
-        simulate(1, None, async move |bed| {
-            let client = &bed.anonymous;
-            let adders = (0..8).map(async |_| {
-                while atomic(client, "settings", "add", json!(1)).await.status == 200 {}
-            });
-            let writer = async {
-                sleep(Duration::from_millis(200)).await;
-                client.send(&format!("PUT /v1/keys/settings {text}")).await.json();
-            };
-            let race = join(join_all(adders), writer);
-            tokio::time::timeout(Duration::from_secs(2), race).await.expect("all are refused");
-            assert_eq!(client.send("GET /v1/keys/settings").await.body, text);
+fn race_with_arithmetic(text: &'static str) {
+    let result = simulate(1, None, async move |bed| {
+        let client = &bed.anonymous;
+        let operators = ["add", "add", "add", "min", "max", "and", "or", "xor"]
+            .map(async |op| while atomic(client, "settings", op, json!(1)).await.status == 200 {});
+        let writer = async {
+            sleep(Duration::from_millis(200)).await;
+            client.send(&format!("PUT /v1/keys/settings {text}")).await.json();
+        };
+        let race = join(join_all(operators), writer);
+        tokio::time::timeout(Duration::from_secs(2), race).await.expect("all are refused");
+        assert_eq!(client.send("GET /v1/keys/settings").await.body, text);
 
-            // The Rust client reads nothing before it adds.
-            let (database, key) = (bed.database(), Key::from("settings"));
+        // The Rust client checks the key only in a transaction that reads.
+        let (database, key) = (bed.database(), Key::from("settings"));
+        for reads in [false, true] {
             let add = async |transaction: Transaction| {
-                transaction.add(&key, 1)?;
-                transaction.get(&key).await
+                if reads {
+                    transaction.read_version().await?;
+                }
+                transaction.add(&key, 1)
             };
-            let seen = database.run(Duration::from_secs(5), add).await.expect("a commit");
-            assert_eq!(seen, Some(Bytes::from(text)));
+            let result = database.run(Duration::from_secs(5), add).await;
+            assert_eq!(matches!(result, Err(ClientError::Refused(_))), reads, "{result:?}");
             assert_eq!(client.send("GET /v1/keys/settings").await.body, text);
-            Ok(())
-        });
+        }
+        Ok(())
+    });
+    result.expect("the test's own checks");
+}
+
+#[test]
+fn min_and_max_are_signed() {
+    let result = simulate(1, None, async |bed| {
+        let client = &bed.anonymous;
+        for (op, expected) in [("min", -3), ("max", 10)] {
+            for reply in join_all([5, -1, 10, -3].map(|n| atomic(client, op, op, json!(n)))).await {
+                reply.json();
+            }
+            assert_counter(client, op, expected).await;
+        }
+        Ok(())
+    });
+    result.expect("the test's own checks");
+}
+
+#[test]
+fn racing_additions_do_not_turn_a_counter_into_text() {
+    let result = simulate(1, None, async |bed| {
+        let (client, text) = (&bed.anonymous, i64::from_le_bytes(*b"        "));
+        atomic(client, "n", "add", json!(text - 4)).await.json();
+
+        let replies = join_all((0..8).map(|_| atomic(client, "n", "add", json!(1)))).await;
+        assert_eq!(replies.iter().filter(|reply| reply.status == 200).count(), 3, "{replies:?}");
+        assert_counter(client, "n", text - 1).await;
+        Ok(())
+    });
+    result.expect("the test's own checks");
+}
+
+#[test]
+fn every_acknowledged_append_is_stored() {
+    let result = simulate(1, None, async |bed| {
+        let client = &bed.anonymous;
+        client.send(&format!("PUT /v1/keys/journal {}", "-".repeat(99_997))).await.json();
+
+        let append = async |entry: usize| {
+            let operand = json!(entry.to_string());
+            atomic(&client.at(entry % 3), "journal", "append_if_fits", operand).await.status
+        };
+        let statuses = join_all((0..8).map(append)).await;
+        let journal = client.send("GET /v1/keys/journal").await.body;
+        assert_eq!(journal.len(), 100_000);
+        for (entry, status) in statuses.into_iter().enumerate() {
+            assert_eq!(status, if journal.contains(&entry.to_string()) { 200 } else { 413 });
+        }
+
+        // Two events would get the same key.
+        let event = |value| json!({"set_versionstamped_key": {"key": "events/", "value": value}});
+        assert_eq!(commit(client, json!([event("login"), event("logout")])).await.status, 400);
+        assert_eq!(client.send("GET /v1/keys?prefix=events/").await.json()["items"], json!([]));
+        Ok(())
+    });
+    result.expect("the test's own checks");
+}
+
+#[test]
+fn no_part_of_a_transaction_is_ignored() {
+    let result = simulate(1, None, async |bed| {
+        let client = &bed.anonymous;
+        client.send("PUT /v1/keys/owner ada").await.json();
+        let item = client.send("GET /v1/keys?prefix=owner").await.json()["items"][0].take();
+        let checked = json!({"checks": [item]});
+        assert_eq!(client.send(&format!("POST /v1/transactions {checked}")).await.status, 400);
+
+        let add = json!({"mutations": [{"add": {"key": "n", "operand": 1}}]});
+        assert_eq!(client.send(&format!("POST /v1/transactions/begin {add}")).await.status, 400);
+
+        let id = client.send("POST /v1/transactions/begin {}").await.field("transaction");
+        let step = format!("POST /v1/transactions/{id}/operations {add}");
+        assert_eq!(client.with("idempotency-key", "step").send(&step).await.status, 400);
+        let deletion = format!(r#"DELETE /v1/transactions/{id}/keys/owner {{"dry_run":true}}"#);
+        assert_eq!(client.send(&deletion).await.status, 400);
+        Ok(())
+    });
     result.expect("the test's own checks");
 }
 

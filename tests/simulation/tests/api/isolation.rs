@@ -98,7 +98,10 @@ async fn attempt(
     sleep(Duration::from_millis(bed.below(window_ms) as u64)).await;
     let anywhere = || {
         let client = caller.at(bed.below(gateways));
-        if bed.below(2) == 0 {
+        // A step with atomic operations refuses an idempotency key.
+        let is_atomic_step =
+            shape.request.contains("/operations") && shape.request.contains("operand");
+        if bed.below(2) == 0 || is_atomic_step {
             client
         } else {
             client.with("idempotency-key", &bed.below(usize::MAX).to_string())
