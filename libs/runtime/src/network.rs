@@ -2,7 +2,7 @@
 
 use std::future::ready;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -26,6 +26,12 @@ pub trait Accept: Send {
     /// # Errors
     /// When the operating system does not say.
     fn local_addr(&self) -> io::Result<SocketAddr>;
+
+    /// Returns the bound address if other machines can reach it. An unknown address counts as reachable.
+    fn public_addr(&self) -> Option<SocketAddr> {
+        let address = self.local_addr().unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into());
+        (!address.ip().to_canonical().is_loopback()).then_some(address)
+    }
 }
 
 /// A listening socket.

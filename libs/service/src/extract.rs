@@ -37,6 +37,13 @@ const USUAL_HEADERS: usize = 8;
 #[derive(Clone, Debug, Default)]
 pub struct Body(pub Bytes);
 
+/// The body of a change that takes none. Refuses one that asks for a dry run, because some routes take `dry_run` in the
+/// body, and this one would make the change.
+///
+/// Any other body is ignored, because clients send `{}`, `null` and the like.
+#[derive(Clone, Copy, Debug)]
+pub struct NoBody;
+
 /// The query. Parameters that it does not know are refused, unless a service sends them: services
 /// of two releases understand each other.
 #[derive(Clone, Copy, Debug, Default)]
@@ -58,6 +65,20 @@ impl<S: Sync> FromRequest<S> for Body {
     type Rejection = Failure;
     fn from_request(request: Request, _: &S) -> impl Future<Output = Result<Self, Failure>> {
         Body::read(request)
+    }
+}
+
+impl<S: Sync> FromRequest<S> for NoBody {
+    type Rejection = Failure;
+    async fn from_request(request: Request, _: &S) -> Result<NoBody, Failure> {
+        const FIELD: &str = "dry_run";
+
+        let Body(body) = Body::read(request).await?;
+        if body.windows(FIELD.len()).any(|word| word == FIELD.as_bytes()) {
+            let detail = "this request takes no body, so dry_run would be ignored; see /openapi.json for its parameters";
+            return Err(invalid(detail).with("field", FIELD));
+        }
+        Ok(NoBody)
     }
 }
 

@@ -157,6 +157,12 @@ impl Host {
         self
     }
 
+    /// Returns the address of the service's port if other machines can reach it.
+    #[must_use]
+    pub fn public_addr(&self) -> Option<std::net::SocketAddr> {
+        self.listener.public_addr()
+    }
+
     /// The service's surroundings.
     #[must_use]
     pub fn context(&self) -> Context {
@@ -207,8 +213,7 @@ impl Host {
     ) -> Exit {
         let Host { listener, context, guard, state_reads, body_bytes, settings } = self;
         let open = listener.local_addr().is_ok_and(|address| state_reads.open(address.ip()));
-        let is_loopback = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
-        let options = ShellOptions { state: StateIsOpen(open), is_loopback, body_bytes };
+        let options = ShellOptions { state: StateIsOpen(open), body_bytes };
         let exit = match routes.serve(context.clone(), options) {
             Ok((router, links, shell)) => {
                 let incarnation = context.pid().incarnation.0;

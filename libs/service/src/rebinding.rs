@@ -1,8 +1,10 @@
-//! Protects services on loopback from DNS rebinding.
+//! Protects services from DNS rebinding.
 //!
-//! A web page can point its own host name at 127.0.0.1 and then call a local service as its own origin. Such a request
-//! has a foreign `Host`, but so have requests from reverse proxies and from programs that use an alias. A request is
-//! therefore refused only if it also comes directly from a browser, judged by headers that a script cannot control.
+//! A web page can point its own host name at any address that its browser reaches, and then call the service there as its
+//! own origin. That includes a container's port that is published on loopback, so the listening address does not matter.
+//!
+//! Such a request has a foreign `Host`, but so have requests from reverse proxies and from programs that use an alias. A
+//! request is therefore refused only if it also comes directly from a browser, judged by headers that a script cannot control.
 
 use std::net::Ipv4Addr;
 
@@ -12,10 +14,10 @@ use plinth_api::ErrorCode;
 use crate::Failure;
 
 /// Refuses a browser's request for a host name other than `localhost` or the one in `own_address`.
-pub(crate) fn refuse_foreign_page<B>(
-    request: &Request<B>,
-    own_address: &str,
-) -> Result<(), Failure> {
+///
+/// # Errors
+/// `unauthenticated`, with the ways to be served.
+pub fn refuse_foreign_page<B>(request: &Request<B>, own_address: &str) -> Result<(), Failure> {
     let headers = request.headers();
     if !is_from_browser(headers) || is_proxied(request) {
         return Ok(());
@@ -29,7 +31,7 @@ pub(crate) fn refuse_foreign_page<B>(
         return Ok(());
     }
     let detail = format!(
-        "a web page at {host} may not use this loopback service without a token: open it as localhost, \
+        "a web page at {host} may not use this service anonymously: open it as localhost or by its IP address, \
          send a token, or have your reverse proxy add a Via header"
     );
     Err(Failure::new(ErrorCode::Unauthenticated, detail))

@@ -45,8 +45,6 @@ const DETAIL_LIMIT: usize = 1 << 10;
 #[derive(Clone, Copy)]
 pub(crate) struct ShellOptions {
     pub(crate) state: StateIsOpen,
-    /// True if the service listens only on loopback.
-    pub(crate) is_loopback: bool,
     /// Bytes of users' request bodies held at a time.
     pub(crate) body_bytes: usize,
 }
@@ -249,8 +247,7 @@ impl Shell {
         // Without a cluster secret, a page could claim any role by sending a header.
         let is_unproven =
             info.caller == Caller::Anonymous || self.context.secrets().cluster.is_none();
-        if self.options.is_loopback
-            && is_unproven
+        if is_unproven
             && operation.access != Access::Anyone
             && let Err(failure) = refuse_foreign_page(&request, &self.context.pid().address)
         {

@@ -33,6 +33,9 @@ pub const NO_INCOMING: &str = "network.no_incoming";
 
 /// The fault point of a process behind a wrong MTU: a connection with another host hangs at the first large packet that arrives.
 pub const DROP_LARGE: &str = "network.drop_large";
+/// The fault point at which strangers can reach a service that starts. Otherwise the simulated network stands for the
+/// loopback of one machine.
+const PUBLIC: &str = "network.public";
 /// The most bytes that pass [`DROP_LARGE`] at once.
 const SMALL_PACKET: usize = 1_400;
 
@@ -173,6 +176,10 @@ impl Accept for SimulatedListener {
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
         Ok(self.local)
+    }
+
+    fn public_addr(&self) -> Option<SocketAddr> {
+        self.faults.fires(PUBLIC).then_some(self.local)
     }
 }
 

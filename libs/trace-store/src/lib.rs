@@ -4,7 +4,8 @@
 //! One port takes spans (OTLP over HTTP, protobuf, at `/v1/traces`), answers Jaeger's query API
 //! and serves its UI. Everything is in memory and bounded; a restart forgets all traces but those of
 //! recoveries, if it is told where to keep them. It is made for looking at a cluster on one machine,
-//! so it listens where it is told, and asks nobody who they are.
+//! so it listens where it is told, and asks nobody who they are. It only refuses web pages
+//! under foreign host names, as the services do.
 
 mod document;
 mod kept;
@@ -21,8 +22,9 @@ use std::time::Duration;
 use axum::Json;
 use axum::Router;
 use axum::body::Bytes;
-use axum::extract::{DefaultBodyLimit, Path, Query, State};
+use axum::extract::{DefaultBodyLimit, Path, Query, Request, State};
 use axum::http::{HeaderMap, StatusCode, header};
+use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use flate2::read::MultiGzDecoder;
@@ -30,6 +32,7 @@ use opentelemetry_proto::tonic::collector::trace::v1::{
     ExportTracePartialSuccess, ExportTraceServiceRequest, ExportTraceServiceResponse,
 };
 use plinth_runtime::{Listener, Runtime, Scope, ScopeGuard, Stream, TaskFailure};
+use plinth_service::refuse_foreign_page;
 use prost::Message;
 use serde_json::{Value, json};
 
@@ -92,8 +95,9 @@ pub async fn serve(runtime: &Runtime, bind: &str, kept: Option<PathBuf>) -> io::
         kept::read(&store, &file);
         drop(scope.spawn("keeping traces", kept::keep(Arc::clone(&store), file)));
     }
+    let app = app(store).layer(from_fn_with_state(Arc::<str>::from(bind), check_host));
     scope.spawn("jaeger", async move {
-        if let Err(error) = axum::serve(Incoming(listener), app(store)).await {
+        if let Err(error) = axum::serve(Incoming(listener), app).await {
             tracing::error!(%error, "the trace store has stopped");
         }
     });
@@ -133,6 +137,14 @@ fn app(store: Shared) -> Router {
         .route("/api/traces/{id}", get(trace))
         .with_state(store)
         .fallback(ui::file)
+}
+
+async fn check_host(State(bind): State<Arc<str>>, request: Request, next: Next) -> Response {
+    if refuse_foreign_page(&request, &bind).is_err() {
+        let detail = "open the trace store as localhost or by its IP address, or have your reverse proxy add a Via header";
+        return failure(StatusCode::FORBIDDEN, detail);
+    }
+    next.run(request).await
 }
 
 fn lock(store: &Shared) -> MutexGuard<'_, Store> {

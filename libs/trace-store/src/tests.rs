@@ -265,3 +265,19 @@ async fn dropping_it_frees_the_port() {
         tokio::task::yield_now().await;
     }
 }
+
+#[tokio::test]
+async fn a_web_page_under_a_foreign_host_name_is_refused() {
+    let client = Client::start().await;
+    for (host, is_browser, expected) in
+        [("page.example", true, 403), ("localhost", true, 200), ("jaeger", false, 200)]
+    {
+        for path in ["/api/services", "/"] {
+            let mut request = client.http.get(client.url(path)).header("host", host);
+            if is_browser {
+                request = request.header("accept-language", "en");
+            }
+            assert_eq!(request.send().await.unwrap().status(), expected, "{host}{path}");
+        }
+    }
+}

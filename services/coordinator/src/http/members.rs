@@ -8,7 +8,7 @@ use plinth_api::config::PatchQuery;
 use plinth_api::coordinator::{JOIN, JoinRequest, MEMBERS, Members};
 use plinth_api::members::{AddMember, MemberOrdered, ORDER_MEMBER, OrderMember, as_member};
 use plinth_api::{CallError, ErrorCode, Nothing, Outcome, Problem, Target};
-use plinth_service::{Failure, Json, Path, Query};
+use plinth_service::{Failure, Json, NoBody, Path, Query};
 use plinth_types::ServiceRef;
 use tokio::time::{Instant, sleep};
 
@@ -71,6 +71,7 @@ pub(super) async fn remove_member(
     forwarded: Forwarded,
     Path(service): Path<ServiceRef>,
     Query(query): Query<PatchQuery>,
+    _: NoBody,
 ) -> Served<MemberOrdered> {
     let order = OrderMember { service, address: None, dry_run: query.dry_run };
     carry_out(node, forwarded, order).await
@@ -80,6 +81,7 @@ pub(super) async fn remove_member(
 pub(super) async fn order_member(
     State(node): State<Shared>,
     forwarded: Forwarded,
+    _: Query<Nothing>,
     Json(order): Json<OrderMember>,
 ) -> Served<MemberOrdered> {
     carry_out(node, forwarded, order).await

@@ -2,10 +2,10 @@
 
 use axum::extract::State;
 use axum::response::Response;
-use plinth_api::ErrorCode;
 use plinth_api::config::PatchQuery;
 use plinth_api::nodes::OrderNode;
-use plinth_service::{Failure, Json, Path, Query};
+use plinth_api::{ErrorCode, Nothing};
+use plinth_service::{Failure, Json, NoBody, Path, Query};
 use plinth_system_config::NodeState;
 use plinth_types::NodeId;
 
@@ -22,6 +22,7 @@ pub(super) async fn drain_node(
     forwarded: Forwarded,
     Path(meant): Path<NodeId>,
     Query(query): Query<PatchQuery>,
+    _: NoBody,
 ) -> Result<Response, Failure> {
     give(node, forwarded, meant, NodeState::Draining, query).await
 }
@@ -32,6 +33,7 @@ pub(super) async fn use_node_again(
     forwarded: Forwarded,
     Path(meant): Path<NodeId>,
     Query(query): Query<PatchQuery>,
+    _: NoBody,
 ) -> Result<Response, Failure> {
     give(node, forwarded, meant, NodeState::InUse, query).await
 }
@@ -42,6 +44,7 @@ pub(super) async fn remove_node(
     forwarded: Forwarded,
     Path(meant): Path<NodeId>,
     Query(query): Query<PatchQuery>,
+    _: NoBody,
 ) -> Result<Response, Failure> {
     give(node, forwarded, meant, NodeState::Removed, query).await
 }
@@ -50,6 +53,7 @@ pub(super) async fn remove_node(
 pub(super) async fn order_node(
     State(node): State<Shared>,
     forwarded: Forwarded,
+    _: Query<Nothing>,
     Json(order): Json<OrderNode>,
 ) -> Result<Response, Failure> {
     carry_out(node, forwarded, order).await

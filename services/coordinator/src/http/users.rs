@@ -2,10 +2,11 @@
 
 use axum::extract::State;
 use axum::response::Response;
+use plinth_api::Nothing;
 use plinth_api::client_trust::ChangeClientTrust;
 use plinth_api::issuers::ChangeIssuer;
 use plinth_api::users::{ChangeAccounts, ChangeUser};
-use plinth_service::{Failure, Json};
+use plinth_service::{Failure, Json, Query};
 
 use super::config_change::carry_out;
 use super::{Forwarded, Shared};
@@ -14,6 +15,7 @@ use super::{Forwarded, Shared};
 pub(super) async fn change_user(
     State(node): State<Shared>,
     forwarded: Forwarded,
+    _: Query<Nothing>,
     Json(order): Json<ChangeUser>,
 ) -> Result<Response, Failure> {
     carry_out(node, forwarded, order).await
@@ -32,6 +34,7 @@ pub(super) async fn change_accounts(
 pub(super) async fn change_issuer(
     State(node): State<Shared>,
     forwarded: Forwarded,
+    _: Query<Nothing>,
     Json(order): Json<ChangeIssuer>,
 ) -> Result<Response, Failure> {
     carry_out(node, forwarded, order).await
