@@ -166,11 +166,16 @@ impl ListedUser {
 /// The cluster's users and roles.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Users {
-    /// The users. While they are not checked, every client may read and write all keys, unless `require_credentials` is true.
+    /// The users. While they are not checked, every client may read and write all keys, unless `require_credentials` or
+    /// `refuses_anonymous` is true.
     pub users: Vec<ListedUser>,
     /// True if the parameter of this name refuses anonymous callers even without users. Omitted if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub require_credentials: bool,
+    /// True if the responding gateway refuses anonymous callers although users are not checked, for example because other
+    /// machines can reach it and nobody has switched authentication off. Omitted if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub refuses_anonymous: bool,
     /// The roles, by name. Omitted if there are none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub roles: BTreeMap<String, Role>,
@@ -184,13 +189,14 @@ pub struct Users {
 }
 
 impl Users {
-    /// Lists the users and roles of a configuration.
+    /// Lists the users and roles of a configuration, for a gateway that does or does not serve anonymous callers.
     #[must_use]
-    pub fn of(recorded: &Recorded) -> Users {
+    pub fn of(recorded: &Recorded, serves_anonymous: bool) -> Users {
         let config = &recorded.config;
         Users {
             users: ListedUser::all(recorded),
             require_credentials: config.parameters.require_credentials != 0,
+            refuses_anonymous: !serves_anonymous && !config.checks_users(),
             roles: config.roles.clone(),
             authentication: config.authentication,
             default_limits: config.parameters.default_limits(),
@@ -203,10 +209,10 @@ impl Users {
         self.authentication.is_on(|| self.users.iter().any(|user| !user.from_etcd))
     }
 
-    /// Returns true if callers without credentials may read and write all keys.
+    /// Returns true if callers without credentials may read and write all keys at the responding gateway.
     #[must_use]
     pub fn is_open(&self) -> bool {
-        !self.are_checked() && !self.require_credentials
+        !self.are_checked() && !self.require_credentials && !self.refuses_anonymous
     }
 }
 
@@ -297,14 +303,6 @@ impl SetToken {
             "the token of {user} must be {TOKEN_PREFIX} followed by 32 to 128 random letters and digits"
         ))
     }
-}
-
-/// The response to `DELETE /v1/users/{name}`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct UserRemoved {
-    /// Present if this was the last user, and the cluster is now open to everyone.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub warning: Option<String>,
 }
 
 /// `PATCH /v1/users/{name}`.

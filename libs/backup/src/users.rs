@@ -224,7 +224,7 @@ fn successors<'a>(
 }
 
 /// Leaves users only the tokens, passwords, grants and roles that they still have in `later`. No name is removed, because a
-/// cluster without users is open to everybody.
+/// cluster without users may serve anonymous callers.
 fn restrict(users: &mut BTreeMap<UserName, User>, later: &BTreeMap<UserName, User>) {
     for (name, user) in users {
         let later = later.get(name).cloned().unwrap_or_default();

@@ -6,13 +6,12 @@
 use std::collections::BTreeMap;
 
 use plinth_system_config::{Issuer, JwksSource};
-use plinth_types::UserName;
 use quick_cache::sync::Cache;
 use sha2::{Digest as _, Sha256};
 
 use crate::key::PublicKey;
 use crate::key_set::{KeySet, RefusedKey};
-use crate::token::{TokenError, UnverifiedToken, VerifiedToken};
+use crate::token::{TokenError, TokenUser, UnverifiedToken, VerifiedToken};
 
 const CACHED_TOKENS: usize = 10_000;
 
@@ -119,11 +118,11 @@ impl KeyRing {
         }
     }
 
-    /// Returns the name of the user that a token stands for. The user may not exist.
+    /// Returns the user that a token names. The caller decides whether that naming is enough.
     ///
     /// # Errors
     /// The reason for refusing the token.
-    pub fn authenticate(&self, token: &[u8], now_unix_ms: u64) -> Result<UserName, TokenError> {
+    pub fn authenticate(&self, token: &[u8], now_unix_ms: u64) -> Result<TokenUser, TokenError> {
         let hash: [u8; 32] = Sha256::digest(token).into();
         if let Some(cached) = self.verified.get(&hash).filter(|it| now_unix_ms < it.expires_unix_ms)
         {

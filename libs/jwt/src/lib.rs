@@ -12,4 +12,4 @@ mod token;
 pub use key::{KeyError, PublicKey};
 pub use key_ring::{IssuerKeys, KeyRing};
 pub use key_set::{KeySet, RefusedKey};
-pub use token::{TokenError, is_jwt};
+pub use token::{Naming, TokenError, TokenUser, is_jwt};

@@ -66,10 +66,30 @@ pub(crate) struct UnverifiedToken<'a> {
     pub(crate) issuer: String,
 }
 
+/// The user that a token names. The user may not exist.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TokenUser {
+    /// The user's name.
+    pub name: UserName,
+    /// Who chose that name.
+    pub naming: Naming,
+}
+
+/// The way from a token's subject to a user's name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Naming {
+    /// An administrator has mapped the subject to the user.
+    Mapped,
+    /// The issuer has no mappings, and the name is the subject.
+    Subject,
+    /// The issuer has mappings, but none for this subject. The name is the subject.
+    Unmapped,
+}
+
 /// The result of verifying a token.
 #[derive(Clone)]
 pub(crate) struct VerifiedToken {
-    pub(crate) user: UserName,
+    pub(crate) user: TokenUser,
     /// Includes the leeway.
     pub(crate) expires_unix_ms: u64,
 }
@@ -148,7 +168,7 @@ impl UnverifiedToken<'_> {
         Ok(refused_from)
     }
 
-    fn user(&self, issuer: &Issuer) -> Result<UserName, TokenError> {
+    fn user(&self, issuer: &Issuer) -> Result<TokenUser, TokenError> {
         let claim = &issuer.claim;
         let subject = self.claims[claim].as_str();
         let subject =
@@ -158,7 +178,12 @@ impl UnverifiedToken<'_> {
         if claim == "email" && (verified == false || verified == "false") {
             return Err(invalid(format!("the issuer has not verified the address {subject:?}")));
         }
-        issuer.user_of(subject).ok_or_else(|| {
+        if let Some(name) = issuer.mapped_user(subject) {
+            return Ok(TokenUser { name, naming: Naming::Mapped });
+        }
+
+        let naming = if issuer.subjects.is_empty() { Naming::Subject } else { Naming::Unmapped };
+        subject.parse().map(|name| TokenUser { name, naming }).map_err(|_| {
             invalid(format!(
                 "its {claim} {subject:?} is mapped to no user; see `plinth users issuer add --map`"
             ))

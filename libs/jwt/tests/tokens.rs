@@ -50,7 +50,7 @@ fn ring_of(issuer: Issuer) -> KeyRing {
 }
 
 fn user(ring: &KeyRing, token: &str) -> Result<String, TokenError> {
-    ring.authenticate(token.as_bytes(), NOW * 1_000).map(|user| user.to_string())
+    ring.authenticate(token.as_bytes(), NOW * 1_000).map(|user| user.name.to_string())
 }
 
 fn openssl() -> Value {

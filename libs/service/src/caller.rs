@@ -86,7 +86,8 @@ impl std::fmt::Debug for BearerToken {
 /// Given a refused token, returns a future after which the token is worth checking again.
 pub(crate) type RefreshKeys = Box<dyn Fn(&[u8]) -> Option<BoxFuture<'static, ()>> + Send + Sync>;
 
-/// Finds the user of a token: none where nobody has it.
+/// Finds the user of a token: none where nobody has it. A service without any secret takes such a token for the
+/// administrator's, unless this fails.
 pub(crate) type FindUser = Box<dyn Fn(&[u8]) -> Result<Option<KnownUser>, Failure> + Send + Sync>;
 
 /// Who may read the cluster's state: status, configuration, layout, recoveries, nodes, processes.
@@ -208,22 +209,15 @@ pub(crate) fn identify_token(
         (Some(token), Secrets { administrator: Some(secret), .. }) if secret.matches(token) => {
             Ok((Caller::Administrator, None))
         }
-        (Some(_), Secrets { administrator: None, cluster: None }) => {
-            Ok((Caller::Administrator, None))
-        }
-        (token, _) => {
-            let find = find.zip(token);
-            let user = find.map(|(find, token)| find(token)).transpose()?.flatten();
-            let user = user.ok_or_else(|| {
-                    Failure::new(
-                        ErrorCode::Unauthenticated,
-                        "the token is not valid; send a user's or the administrator's token as `Authorization: Bearer …`",
-                    )
-                })?;
-            let administers = user.user.administers();
-            let caller = if administers { Caller::Administrator } else { Caller::User };
-            Ok((caller, Some(user)))
-        }
+        _ => match find.zip(token).map(|(find, token)| find(token)).transpose()?.flatten() {
+            Some(user) if user.user.administers() => Ok((Caller::Administrator, Some(user))),
+            Some(user) => Ok((Caller::User, Some(user))),
+            None if token.is_some() && secrets.is_empty() => Ok((Caller::Administrator, None)),
+            None => Err(Failure::new(
+                ErrorCode::Unauthenticated,
+                "the token is not valid; send a user's or the administrator's token as `Authorization: Bearer …`",
+            )),
+        },
     }
 }
 

@@ -206,6 +206,12 @@ pub struct Secrets {
 }
 
 impl Secrets {
+    /// Returns true if there is neither secret.
+    #[must_use]
+    pub const fn is_empty(&self) -> bool {
+        self.cluster.is_none() && self.administrator.is_none()
+    }
+
     /// Signs a message so that every service of the cluster can verify it. Without a cluster secret the key is empty, since
     /// any caller can then pass for a service anyway.
     #[must_use]

@@ -12,15 +12,9 @@ const mayDo = ({ permission, prefix }) => (permission === 'administer' ? permiss
 
 async function removeUser(name) {
   try {
-    // The table may be old: others may have removed the remaining users since it was drawn.
-    const { users, authentication, require_credentials: staysClosed } = await json('/v1/users');
-    const question = !staysClosed && authentication !== 'on' && users.every((user) => user.name === name)
-      ? `${name} is the last user. Removing it OPENS THE CLUSTER: anyone who reaches a gateway can then read and write all keys.\n\n`
-        + `${name === 'anonymous' ? '' : 'To keep the cluster closed, first add the user anonymous without grants.\n\n'}Remove ${name} and open the cluster?`
-      : `Remove ${name}? Its tokens will no longer be valid.`;
-    if (!confirmed(question)) return;
-    const { warning } = await json(`/v1/users/${encodeURIComponent(name)}`, { method: 'DELETE' });
-    show('new-token', warning ? el('b', { className: 'warn' }, `Warning: ${warning}`) : '');
+    if (!confirmed(`Remove ${name}? Its tokens will no longer be valid.`)) return;
+    await json(`/v1/users/${encodeURIComponent(name)}`, { method: 'DELETE' });
+    show('new-token', '');
     drawUsers();
   } catch (error) {
     show('users-note', ...failure(error));
@@ -29,12 +23,13 @@ async function removeUser(name) {
 
 async function drawUsers() {
   try {
-    const { users, authentication, require_credentials: isClosed } = await latest(json('/v1/users'));
+    const { users, authentication, require_credentials: isClosed, refuses_anonymous: isClosedHere } = await latest(json('/v1/users'));
     const areChecked = authentication ? authentication === 'on' : users.some((user) => !user.from_etcd);
     $('users-note').textContent = areChecked ? (users.length ? '' : 'None. Requests still need credentials, because authentication is on.')
       : users.length ? 'Authentication is off, so these grants are not checked. The command plinth users enable switches it on.'
       : isClosed ? 'None. Requests still need credentials, because require_credentials is set.'
-        : 'None: anyone who reaches a gateway may read and write all keys. Once a user exists, requests need a token.';
+        : isClosedHere ? 'None. This gateway refuses requests without credentials, so add a user.'
+          : 'None: anyone who reaches this gateway may read and write all keys. Once a user exists, requests need a token.';
     show('user-list', ...users.map((user) => el('tr', {},
       el('th', { scope: 'row' }, user.name),
       el('td', {}, [...user.grants.map(mayDo), ...(user.roles ?? []).map((role) => `role ${escaped(fromJson(role))}`)].join(', ') || 'nothing'),

@@ -79,10 +79,8 @@ pub struct Config {
     pub traces: Option<String>,
     /// Downloads the keys of identity providers. The default always fails.
     pub download_jwks: DownloadJwks,
-    /// True if the node has `--users-file`. The gateway then refuses anonymous callers while the cluster has no users.
+    /// True if the node has `--users-file`. The gateway then refuses anonymous callers while the cluster checks no users.
     pub expects_users: bool,
-    /// The address of one of the gateway's ports that other machines can reach, if there is one.
-    pub public_bind: Option<String>,
     /// Opens the destinations of backups. The default keeps them in memory.
     pub destinations: Arc<dyn Destinations>,
     /// The sizes and intervals of backups.
@@ -126,7 +124,6 @@ impl Config {
                 Box::pin(async { Err("this gateway has no HTTP client".to_owned()) })
             },
             expects_users: false,
-            public_bind: None,
             destinations: Arc::new(MemoryBucket::default()),
             backup: plinth_backup::Limits::default(),
             deadline,

@@ -1,6 +1,7 @@
 //! The state that both front ends share. It gives no access to the database except through [`Engine::scoped`].
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use plinth_telemetry::MetricError;
 use plinth_types::UserName;
 use tokio::time::Instant;
 
-use crate::access::{Gatekeeper, Tenant, Tenants};
+use crate::access::{Gatekeeper, Openness, Tenant, Tenants};
 use crate::activity::Recorder;
 use crate::cluster::{
     ClientCertificates, Coordinators, EventCache, ForemanContact, Observer, Readiness, RejoinProbe,
@@ -51,18 +52,24 @@ struct Inner {
 }
 
 impl Gateway {
+    /// `public_address` is that of the HTTP port, if other machines can reach it.
     pub(crate) fn start(
         context: Context,
         database: Database,
         config: Config,
         foreman: Option<ForemanContact>,
+        public_address: Option<SocketAddr>,
         etcd: Option<&EtcdPort>,
     ) -> Result<Gateway, MetricError> {
         let etcd_url = etcd.map(|port| port.url.clone());
         // Both ports serve the same keys, so protecting only one would protect nothing.
-        let is_closed = etcd.is_some_and(|port| port.requires_credentials);
-        let gatekeeper =
-            Arc::new(Gatekeeper::start(&context, database.clone(), &config, is_closed));
+        let openness = Openness {
+            public_address: public_address.or_else(|| etcd?.listener.public_addr()),
+            has_secret: context.secrets().cluster.is_some(),
+            has_client_ca: etcd.is_some_and(|port| port.requires_credentials),
+            expects_users: config.expects_users,
+        };
+        let gatekeeper = Arc::new(Gatekeeper::start(&context, database.clone(), &config, openness));
         let recorder = Arc::new(Recorder::new(context.clone(), &config)?);
         let restorer = database.for_restore(context.scope());
         let role_check = gatekeeper.role_check().clone();
@@ -82,7 +89,7 @@ impl Gateway {
             backups: start_backups(&context, &restorer, &config, role_check.clone(), long_reads)?,
             readiness: Readiness::start(context.clone(), database, restorer, role_check),
             issuers: Box::new(move || tokens.signed_tokens().problems()),
-            exposed_at: config.public_bind.clone().filter(|_| !is_closed && !config.expects_users),
+            openness,
             releases: ReleaseCache::default(),
             stall: StallClock::default(),
             recorder,
@@ -94,7 +101,7 @@ impl Gateway {
         export_diagnosis(&observer);
         report_findings(&observer);
         follow_recorded_users(&observer, gatekeeper.known_config());
-        if is_closed {
+        if openness.has_client_ca {
             keep_requiring_credentials(&observer);
         }
         let client_certificates = etcd

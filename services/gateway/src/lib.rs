@@ -91,6 +91,7 @@ async fn run(host: Host, mut config: Config, etcd: Option<EtcdPort>) -> Exit {
         database.clone(),
         config,
         foreman,
+        host.public_addr(),
         etcd.as_ref(),
     ) {
         Ok(gateway) => gateway,

@@ -119,7 +119,7 @@ impl fmt::Display for Doubt {
             }
             Doubt::UsersLost => f.write_str(
                 "any users and issuers are lost, so only the administrator will have access to keys: set any authorities and \
-                 revoked certificates with `plinth certs clients set` and add the users again, or open the cluster to everyone with `plinth users remove anonymous`",
+                 revoked certificates with `plinth certs clients set` and add the users again, or open the cluster to everyone with `plinth users disable`",
             ),
             Doubt::OlderLog { log, epoch, newest } => write!(
                 f,
@@ -139,7 +139,7 @@ impl fmt::Display for Doubt {
             ),
             Doubt::BeginsAnew => f.write_str(
                 "no responding service has any state, so the cluster starts with defaults \
-                 and without data; it has no users, so it is open to everyone",
+                 and without data, and has only the users with which it was founded",
             ),
         }
     }

@@ -317,12 +317,6 @@ impl Config {
 
     /// Sets the switch after a change of users. Unless `may_switch_off`, a cluster that checked its users still does.
     pub(crate) fn settle_switch(&mut self, before: &Config, may_switch_off: bool) {
-        // If no user would switch it on, the default means the same, and lets the next `plinth users add` close the cluster.
-        if self.authentication == Authentication::Off && self.users.values().all(|it| it.from_etcd)
-        {
-            self.authentication = Authentication::Automatic;
-        }
-
         match (before.checks_users(), self.checks_users()) {
             (true, false) if !may_switch_off => self.authentication = Authentication::On,
             // As in etcd, no session outlasts a time without authentication.

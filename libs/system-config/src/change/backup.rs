@@ -399,10 +399,13 @@ impl Recorded {
         let url = location.url;
         next.backups.origin = Some(Origin { url, timeline, point, completed, promoted: None });
 
+        let was_checked =
+            original.authentication.is_on(|| original.users.values().any(|user| !user.from_etcd));
+
         // Entries from the founding or from during the restore are newer.
         next.users = self.merge_restored_users(original.users)?;
         next.issuers = original.issuers.into_iter().chain(next.issuers.clone()).collect();
-        self.restore_roles(next, original.roles, original.authentication)?;
+        self.restore_roles(next, original.roles, original.authentication, was_checked)?;
 
         // The founding parameters can be older than the users, all of whom may have been removed since.
         if original.require_credentials {
@@ -429,21 +432,22 @@ impl Recorded {
         self.config.require(feature).map_err(|error| BackupError::Invalid(error.to_string()))
     }
 
-    /// Adds the restored roles and switch to `next`, which has the restored users. A cluster that was founded with users
-    /// keeps checking them.
+    /// Adds the restored roles to `next`, which has the restored users. The original's switch can close this cluster, but
+    /// never opens it. `was_checked` is true if the original checked its users.
     fn restore_roles(
         &self,
         next: &mut SystemConfig<ServiceRef>,
         roles: BTreeMap<String, Role>,
         authentication: Authentication,
+        was_checked: bool,
     ) -> Result<(), BackupError> {
         let has_accounts = next.users.values().any(User::needs_roles_level);
-        if has_accounts || !roles.is_empty() || !authentication.is_automatic() {
+        if has_accounts || !roles.is_empty() || authentication == Authentication::On {
             self.require_for_restore(Feature::Roles)?;
         }
 
         next.roles = roles.into_iter().chain(self.config.roles.clone()).collect();
-        if self.config.authentication.is_automatic() {
+        if was_checked && next.authentication != Authentication::On {
             next.authentication = authentication;
         }
         next.settle_switch(&self.config, false);

@@ -83,10 +83,9 @@ impl Recorded {
 }
 
 impl Issuer {
-    /// Returns the user for a value of the claim: its exact mapping, else that of the longest matching pattern, else
-    /// the value itself if it is a valid name.
+    /// Returns the user to which a value of the claim is mapped: exactly, or else by the longest matching pattern.
     #[must_use]
-    pub fn user_of(&self, subject: &str) -> Option<UserName> {
+    pub fn mapped_user(&self, subject: &str) -> Option<UserName> {
         let matches = |pattern: &str| {
             pattern.split_once('*').is_some_and(|(prefix, suffix)| {
                 subject.strip_prefix(prefix).is_some_and(|rest| rest.ends_with(suffix))
@@ -94,7 +93,7 @@ impl Issuer {
         };
         let matching = self.subjects.iter().filter(|(pattern, _)| matches(pattern));
         let longest = || matching.max_by_key(|(pattern, _)| pattern.len()).map(|(_, user)| user);
-        self.subjects.get(subject).or_else(longest).cloned().or_else(|| subject.parse().ok())
+        self.subjects.get(subject).or_else(longest).cloned()
     }
 
     /// Validates the settings, but not whether the keys are usable.

@@ -269,8 +269,13 @@ fn follow(config: &mut Config, standby: &mut Standby, at: Version, settings: Pri
         backup,
         unfenced,
     } = settings;
-    (config.users, config.issuers) = (users, issuers);
-    (config.roles, config.authentication) = (roles, authentication);
+    (config.users, config.issuers, config.roles) = (users, issuers, roles);
+
+    // A standby that was founded open stays so until its primary has decided. A primary below format level 28 need never.
+    let is_undecided = authentication.is_automatic() && !config.has_own_users();
+    if !is_undecided || config.authentication != Authentication::Off {
+        config.authentication = authentication;
+    }
     config.client_trust = client_trust;
     config.backups.unfenced = unfenced;
     config.parameters.require_credentials |= u32::from(require_credentials);

@@ -6,7 +6,8 @@ use plinth_types::UserName;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    ANONYMOUS, Feature, Grant, LimitKind, Permission, Recorded, TokenHash, Unsupported, User,
+    ANONYMOUS, Authentication, Feature, Grant, LimitKind, Permission, Recorded, TokenHash,
+    Unsupported, User,
 };
 
 /// Users of a cluster at most: all of them are written with each change of the configuration.
@@ -193,9 +194,12 @@ impl Recorded {
             return Ok(None);
         }
 
-        // Only the removal of the last user may open the cluster.
-        let is_empty = next.config.users.is_empty();
-        next.config.settle_switch(&self.config, is_empty);
+        // Whoever adds the first user wants it to be checked, even if the cluster was opened on purpose.
+        let is_first = !self.config.has_own_users() && next.config.has_own_users();
+        if is_first && next.config.authentication == Authentication::Off {
+            next.config.authentication = Authentication::Automatic;
+        }
+        next.config.settle_switch(&self.config, false);
         if next.config.users.len() > USERS {
             return Err(UserError::TooMany { what: "too many users".to_owned(), limit: USERS });
         }

@@ -92,7 +92,8 @@ pub struct SystemConfig<S = Service> {
 }
 
 impl<S> SystemConfig<S> {
-    /// Returns true if the configuration lets callers without credentials read and write all keys.
+    /// Returns true if the configuration lets callers without credentials read and write all keys, at least at a gateway
+    /// on loopback. See also [`SystemConfig::is_undecided`].
     #[must_use]
     pub fn is_open(&self) -> bool {
         !self.checks_users() && self.parameters.require_credentials == 0

@@ -20,7 +20,8 @@ pub struct Issuer {
     /// Where gateways fetch the issuer's keys, in addition to `keys`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub jwks: Option<JwksSource>,
-    /// Maps values of the claim to users. One `*` in a value matches any text. An unmapped value is itself the user's name.
+    /// Maps values of the claim to users. One `*` in a value matches any text. Other values are refused. Without
+    /// any mapping, the value is the name of a user, who must not be an administrator or have the role `root`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub subjects: BTreeMap<String, UserName>,
 }

@@ -89,12 +89,13 @@ impl std::fmt::Display for RangeGrant {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Authentication {
-    /// On while there is a user who was not added through etcd's API.
+    /// Never set. Users are checked once there is one who was not added through etcd's API. Until then, only gateways on
+    /// loopback serve anonymous callers.
     #[default]
     Automatic,
     /// On, even without users.
     On,
-    /// Off, although there are users who would switch it on.
+    /// Off, because an operator has opened the cluster.
     Off,
 }
 
@@ -120,6 +121,20 @@ impl<S> SystemConfig<S> {
     /// Returns true if callers are confined to the grants of users.
     #[must_use]
     pub fn checks_users(&self) -> bool {
-        self.authentication.is_on(|| self.users.values().any(|user| !user.from_etcd))
+        self.authentication.is_on(|| self.has_own_users())
+    }
+
+    /// Returns true if any user was not added through etcd's API.
+    pub(crate) fn has_own_users(&self) -> bool {
+        self.users.values().any(|user| !user.from_etcd)
+    }
+
+    /// Returns true if nobody has closed the cluster, and nobody has opened it. From [`Feature::ClosedByDefault`] on, only
+    /// gateways on loopback then serve anonymous callers.
+    ///
+    /// [`Feature::ClosedByDefault`]: crate::Feature::ClosedByDefault
+    #[must_use]
+    pub fn is_undecided(&self) -> bool {
+        self.authentication.is_automatic() && self.is_open()
     }
 }

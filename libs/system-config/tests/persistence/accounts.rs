@@ -1,4 +1,4 @@
-//! Roles, passwords and the switch: only an explicit order opens a cluster that still has users.
+//! Roles, passwords and the switch: only an explicit order opens a cluster.
 
 use std::collections::BTreeMap;
 
@@ -82,10 +82,10 @@ fn etcds_users_are_checked_only_once_root_can_undo_it() {
 }
 
 #[test]
-fn no_removal_opens_a_cluster_except_that_of_its_last_user_by_the_administrator() {
+fn no_removal_opens_a_cluster() {
     let (own, mixed) = (with_own_user(), after(&with_own_user(), &[add("ann")]));
     assert!(mixed.config.checks_users());
-    assert!(after_own(&own, "billing", &UserChange::Remove).config.is_open());
+    assert!(after_own(&own, "billing", &UserChange::Remove).config.checks_users());
 
     assert!(after_own(&mixed, "billing", &UserChange::Remove).config.checks_users());
     assert!(after(&own, &[remove("billing")]).config.checks_users());
@@ -103,6 +103,16 @@ fn a_user_of_plinths_closes_the_cluster_unless_such_users_were_switched_off() {
     assert!(after_own(&switched_off, "other", &add_own).config.is_open());
     let emptied = after_own(&switched_off, "billing", &UserChange::Remove);
     assert!(after_own(&emptied, "other", &add_own).config.checks_users());
+}
+
+#[test]
+fn a_cluster_that_was_opened_without_users_stays_open_until_its_first_own_user() {
+    let new = samples::recorded(2, 5);
+    assert!(new.config.is_undecided());
+
+    let opened = after(&new, &[AccountChange::Disable, add("ann"), remove("ann")]);
+    assert_eq!(opened.config.authentication, Authentication::Off);
+    assert!(after_own(&opened, "billing", &UserChange::Add(User::default())).config.checks_users());
 }
 
 #[test]
@@ -200,7 +210,7 @@ fn the_size_and_the_format_level_are_limits() {
 }
 
 #[test]
-fn a_restore_brings_roles_and_the_switch_but_opens_no_cluster_that_was_founded_with_users() {
+fn a_restore_brings_roles_and_can_close_a_cluster_but_never_opens_one() {
     let restore = |mut new: Recorded, original: &Recorded| {
         let whole = Restore { target: None, ..crate::backup::sample().restore.unwrap() };
         new.config.backups.restore = Some(whole);
@@ -222,8 +232,20 @@ fn a_restore_brings_roles_and_the_switch_but_opens_no_cluster_that_was_founded_w
     assert_eq!(restored.users[&name("root")].password, hash("a"));
 
     let switched_off = after(&with_own_user(), &[AccountChange::Disable]);
-    assert!(restore(samples::recorded(2, 5), &switched_off).unwrap().unwrap().config.is_open());
-    assert!(restore(with_own_user(), &switched_off).unwrap().unwrap().config.checks_users());
+    let new = samples::recorded(2, 5);
+    let open = after(&new, &[AccountChange::Disable]);
+    for (founded, original, expected) in [
+        (&new, &switched_off, (true, Authentication::Automatic)),
+        (&new, &open, (false, Authentication::Automatic)),
+        (&with_own_user(), &switched_off, (true, Authentication::Automatic)),
+        (&open, &with_own_user(), (true, Authentication::Automatic)),
+        (&open, &protected, (true, Authentication::On)),
+        (&open, &switched_off, (false, Authentication::Off)),
+        (&open, &new, (false, Authentication::Off)),
+    ] {
+        let config = restore(founded.clone(), original).unwrap().unwrap().config;
+        assert_eq!((config.checks_users(), config.authentication), expected);
+    }
 
     let mut old = samples::recorded(2, 5);
     old.config.format_level = Feature::Roles.level() - 1;

@@ -239,6 +239,21 @@ fn a_standby_requires_the_certificates_that_its_primary_does() {
 }
 
 #[test]
+fn an_open_standby_stays_open_until_its_primary_has_decided() {
+    use plinth_system_config::Authentication::{Automatic, Off, On};
+
+    let mut standby = demoted();
+    standby.config.authentication = Off;
+    for (at, switch, expected) in [(1, Automatic, Off), (2, On, On), (3, Off, Off)] {
+        let mut settings = Box::new(PrimarySettings::of(&primary().config));
+        (settings.users, settings.authentication) = ([].into(), switch);
+        standby =
+            changed(&standby, &of_standby(StandbyChange::Follow { at: Version(at), settings }));
+        assert_eq!(standby.config.authentication, expected);
+    }
+}
+
+#[test]
 fn a_primary_remembers_the_backup_that_its_standby_follows() {
     let attached = changed(&primary(), &note_standby(&primary()));
     let backup = attached.config.backups.continuous.clone();

@@ -7,14 +7,18 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use plinth_api::ErrorCode;
 use plinth_api::users::TOKEN_PREFIX;
 use plinth_client::Topology;
+use plinth_jwt::{Naming, TokenUser};
 use plinth_runtime::Runtime;
 use plinth_service::{BearerToken, Failure, KnownUser, Proof};
-use plinth_system_config::{Authentication, Grant, Permission, Rights, Stamp, TokenHash, User};
+use plinth_system_config::{
+    Authentication, Feature, Grant, Permission, Rights, Stamp, TokenHash, User,
+};
 use plinth_types::{Key, UserName};
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
 
 use super::known_config::KnownConfig;
+use super::openness::Openness;
 use super::sessions;
 use super::signed_tokens::SignedTokens;
 
@@ -29,19 +33,14 @@ struct Table {
 }
 
 impl Table {
-    fn new(topology: &Topology, is_closed_here: bool) -> Table {
+    fn new(topology: &Topology, openness: &Openness) -> Table {
         let config = &topology.live.recorded.config;
         let (mut by_token, mut by_name) = (BTreeMap::new(), BTreeMap::new());
         for (name, user) in &config.users {
             by_token.extend(user.tokens.iter().map(|hash| (*hash, name.clone())));
             by_name.insert(name.clone(), OnceLock::new());
         }
-        Table {
-            of: config.stamp(),
-            is_open: config.is_open() && !is_closed_here,
-            by_token,
-            by_name,
-        }
+        Table { of: config.stamp(), is_open: openness.serves_anonymous(config), by_token, by_name }
     }
 
     /// Returns a user of `topology`, from which this table was made.
@@ -87,14 +86,13 @@ fn unchecked_rights(user: &User, is_open: bool) -> Rights {
 /// An index of the current configuration's users, and the keys of its issuers.
 pub(crate) struct Users {
     table: Mutex<Option<Arc<Table>>>,
-    /// True if this gateway refuses anonymous callers whatever the configuration says.
-    is_closed_here: bool,
+    openness: Openness,
     pub(super) signed: SignedTokens,
 }
 
 impl Users {
-    pub(super) fn new(signed: SignedTokens, is_closed_here: bool) -> Users {
-        Users { table: Mutex::default(), is_closed_here, signed }
+    pub(super) fn new(signed: SignedTokens, openness: Openness) -> Users {
+        Users { table: Mutex::default(), openness, signed }
     }
 
     fn table(&self, topology: &Topology) -> Arc<Table> {
@@ -102,7 +100,7 @@ impl Users {
         let stamp = topology.live.recorded.config.stamp();
         match &*held {
             Some(table) if table.of == stamp => Arc::clone(table),
-            _ => Arc::clone(held.insert(Arc::new(Table::new(topology, self.is_closed_here)))),
+            _ => Arc::clone(held.insert(Arc::new(Table::new(topology, &self.openness)))),
         }
     }
 
@@ -134,8 +132,22 @@ impl Users {
         token: BearerToken,
         now: u64,
     ) -> Result<KnownUser, Failure> {
-        let name = self.signed.authenticate(&token.0, now)?;
+        let TokenUser { name, naming } = self.signed.authenticate(&token.0, now)?;
+
+        // A login service may let anyone register any name. An upgraded cluster refuses such subjects only once its level is
+        // raised, so that its operator can add the mappings first.
+        let is_strict = topology.live.recorded.config.supports(Feature::ClosedByDefault);
         let cause = match self.table(topology).get(topology, &name, Proof::SignedToken(token)) {
+            _ if is_strict && naming == Naming::Unmapped => {
+                format!(
+                    "its subject {name} is mapped to no user; see `plinth users issuer add --map`"
+                )
+            }
+            Some(known) if is_strict && naming != Naming::Mapped && known.user.is_root() => {
+                format!(
+                    "the user {name} administers or has the role root, and so needs a mapping; add the issuer with `--map {name}={name}`"
+                )
+            }
             Some(known) if is_current(&known, now) => return Ok(known),
             Some(_) => format!("the user {name} has expired"),
             None => format!("there is no user {name}; add the user, or map the subject to another"),

@@ -7,6 +7,7 @@ mod authenticate;
 mod guard;
 mod history_start;
 mod known_config;
+mod openness;
 mod owner;
 mod passwords;
 mod principal;
@@ -36,6 +37,8 @@ pub use authenticate::token_hash;
 use authenticate::{Users, unknown};
 pub(crate) use guard::AccessGuard;
 pub(crate) use known_config::KnownConfig;
+use openness::Closure;
+pub(crate) use openness::Openness;
 pub(crate) use owner::Owner;
 use passwords::Passwords;
 pub(crate) use principal::Principal;
@@ -50,12 +53,11 @@ pub(crate) use viewer::{CallerName, Viewer};
 
 use crate::config::Config;
 
-/// Why a gateway with [`Config::expects_users`] refuses anonymous callers, and the remedies.
-const USERS_MISSING: &str = "this node runs with --users-file, but its cluster has no users, so it refuses anonymous callers: \
-    add the file's users with `plinth users apply`, or restart the node without the flag to serve everyone";
-
 const NO_SECRET: &str = "authentication would protect nothing, because the cluster has no secret and any caller can pass for \
     one of its services; restart the nodes with --secret-file and --admin-token-file";
+
+const NO_ADMINISTRATOR: &str = "the token is not valid; this node has no administrator's token, so restart the nodes with \
+    --secret-file and --admin-token-file to administer the cluster";
 
 /// For this long, the check of a token at its request's arrival still counts.
 pub(crate) const RECENT_CHECK: Duration = Duration::from_millis(10);
@@ -99,10 +101,7 @@ pub(crate) struct Gatekeeper {
     passwords: Passwords,
     /// These sign the tokens of sessions.
     secrets: Secrets,
-    /// True if callers need credentials even while the cluster has no users.
-    requires_credentials: bool,
-    /// See [`Config::expects_users`].
-    expects_users: bool,
+    openness: Openness,
     role_check: RoleCheck,
 }
 
@@ -112,7 +111,7 @@ impl Gatekeeper {
         context: &Context,
         database: Database,
         config: &Config,
-        requires_credentials: bool,
+        openness: Openness,
     ) -> Gatekeeper {
         if config.expects_users {
             warn_while_open(context, &database);
@@ -120,8 +119,7 @@ impl Gatekeeper {
 
         let known = KnownConfig::new(database.layouts());
         let signed = SignedTokens::start(context.scope(), known.clone(), config.download_jwks);
-        let users =
-            Arc::new(Users::new(signed.clone(), requires_credentials || config.expects_users));
+        let users = Arc::new(Users::new(signed.clone(), openness));
         let runtime = context.runtime().clone();
         context.on_refused_token({
             let known = known.clone();
@@ -139,7 +137,22 @@ impl Gatekeeper {
         let quotas = Quotas::start(context, database.clone(), known.clone());
         context.know_users({
             let (users, known, database) = (Arc::clone(&users), known.clone(), database.clone());
-            move |token| users.find(&known, token, database.unix_ms())
+            let has_no_secrets = context.secrets().is_empty();
+            move |token| {
+                let user = || users.find(&known, token, database.unix_ms());
+                if !has_no_secrets {
+                    return user();
+                }
+
+                // Without secrets, a token that is no user's passes for the administrator's. That must end once the
+                // gateway refuses callers without a token.
+                match known.topology() {
+                    Some(now) if !openness.serves_anonymous(&now.live.recorded.config) => {
+                        user()?.ok_or_else(no_administrator).map(Some)
+                    }
+                    _ => Ok(None),
+                }
+            }
         });
         Gatekeeper {
             runtime: context.runtime().clone(),
@@ -149,14 +162,17 @@ impl Gatekeeper {
             quotas,
             passwords: Passwords::new(context.runtime().clone()),
             secrets: context.secrets().clone(),
-            requires_credentials,
-            expects_users: config.expects_users,
+            openness,
             role_check: RoleCheck::default(),
         }
     }
 
     pub(crate) const fn role_check(&self) -> &RoleCheck {
         &self.role_check
+    }
+
+    pub(crate) const fn openness(&self) -> &Openness {
+        &self.openness
     }
 
     pub(crate) fn known_config(&self) -> KnownConfig {
@@ -175,9 +191,14 @@ impl Gatekeeper {
         &self.passwords
     }
 
-    /// Checks that switching authentication on would protect anything, and returns the reason if not.
-    pub(crate) fn check_can_protect(&self) -> Result<(), &'static str> {
-        if self.secrets.cluster.is_some() { Ok(()) } else { Err(NO_SECRET) }
+    /// Checks that users and other credentials would protect anything, and returns the reason if not.
+    pub(crate) const fn check_can_protect(&self) -> Result<(), &'static str> {
+        if self.openness.has_secret { Ok(()) } else { Err(NO_SECRET) }
+    }
+
+    /// As [`Gatekeeper::check_can_protect`], for a route of the HTTP API.
+    pub(crate) fn require_secret(&self) -> Result<(), Failure> {
+        self.check_can_protect().map_err(|why| Failure::new(ErrorCode::Unsatisfiable, why))
     }
 
     /// Checks the password of the user whom etcd's clients call `name`.
@@ -337,6 +358,16 @@ impl Gatekeeper {
             None if !matches!(role, Role::Open) => self.topology(within).await.ok(),
             topology => topology,
         };
+
+        // Any token passes for the administrator's while a gateway without secrets does not know the configuration yet.
+        if matches!(role, Role::Administrator)
+            && self.secrets.is_empty()
+            && let Some(topology) = &topology
+            && !self.openness.serves_anonymous(&topology.live.recorded.config)
+        {
+            return Err(no_administrator());
+        }
+
         let fence = match &topology {
             Some(topology) => fence(topology)?,
             None if matches!(role, Role::Open) => Fence::None,
@@ -397,7 +428,7 @@ impl Gatekeeper {
 
         let role = match user {
             Ok(user) => Role::User(user),
-            // As after the removal of the last user. The caller keeps what it would be allowed without a token.
+            // The caller keeps what it would be allowed without a token.
             Err(failure) if !checks_users => without_token().map_err(|_| failure)?,
             Err(failure) => return Err(failure),
         };
@@ -421,27 +452,19 @@ impl Gatekeeper {
 
         let config = &topology.live.recorded.config;
         if !config.checks_users() {
-            let cause = match (self.requires_credentials, config.is_open()) {
-                (true, _) => "this gateway runs with --etcd-client-ca",
-                (false, false) => {
-                    "this cluster has require_credentials=1, as after any gateway has run with --etcd-client-ca"
-                }
-                (false, true) if self.expects_users => {
-                    return Err(Failure::new(ErrorCode::Unauthenticated, USERS_MISSING.to_owned()));
-                }
-                (false, true) => return Ok(Role::Open),
+            return match self.openness.closure(config) {
+                Some(closure) => Err(closure.refusal()),
+                None => Ok(Role::Open),
             };
-            let detail = format!(
-                "{cause}, so it refuses anonymous callers: send the administrator's token as `Authorization: Bearer …`, or add \
-                 a user with `plinth users add`"
-            );
-            return Err(Failure::new(ErrorCode::Unauthenticated, detail));
         }
         self.users.by_name(topology, ANONYMOUS).map(Role::User).ok_or_else(|| {
-            Failure::new(
-                ErrorCode::Unauthenticated,
-                "this cluster has users: send a token as `Authorization: Bearer …`",
-            )
+            let detail = if config.users.is_empty() {
+                "authentication is on, and there are no users: send the administrator's token as `Authorization: Bearer …`, \
+                 add a user with `plinth users add`, or open the cluster to everyone with `plinth users disable`"
+            } else {
+                "this cluster has users: send a token as `Authorization: Bearer …`"
+            };
+            Failure::new(ErrorCode::Unauthenticated, detail)
         })
     }
 
@@ -467,16 +490,20 @@ impl Gatekeeper {
     }
 }
 
+fn no_administrator() -> Failure {
+    Failure::new(ErrorCode::Unauthenticated, NO_ADMINISTRATOR)
+}
+
 fn session_ended() -> Failure {
     Failure::new(ErrorCode::Unauthenticated, "the session has ended; log in again")
 }
 
-/// Logs a warning each time that the cluster turns out to be open, because nodes without `--users-file` then serve everyone.
+/// Logs a warning each time that the cluster turns out to be open, because nodes without `--users-file` may then serve everyone.
 fn warn_while_open(context: &Context, database: &Database) {
     let mut layouts = database.layouts();
     drop(context.scope().spawn("expecting users", async move {
         while layouts.wait_for(|now| now.as_deref().is_some_and(is_open)).await.is_ok() {
-            tracing::warn!("{USERS_MISSING}");
+            tracing::warn!("{}", Closure::UsersFile.explanation());
             if layouts.wait_for(|now| now.as_deref().is_some_and(|it| !is_open(it))).await.is_err()
             {
                 return;

@@ -12,11 +12,10 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use plinth_api::ErrorCode;
 use plinth_api::issuers::KeyReport;
-use plinth_jwt::{IssuerKeys, KeyError, KeyRing, KeySet, TokenError};
+use plinth_jwt::{IssuerKeys, KeyError, KeyRing, KeySet, TokenError, TokenUser};
 use plinth_runtime::Scope;
 use plinth_service::Failure;
 use plinth_system_config::{JwksSource, Stamp};
-use plinth_types::UserName;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -72,8 +71,12 @@ impl SignedTokens {
         tokens
     }
 
-    /// Returns the name of the token's user, which may not exist.
-    pub(crate) fn authenticate(&self, token: &[u8], now_unix_ms: u64) -> Result<UserName, Failure> {
+    /// Returns the user that the token names.
+    pub(crate) fn authenticate(
+        &self,
+        token: &[u8],
+        now_unix_ms: u64,
+    ) -> Result<TokenUser, Failure> {
         self.current().ring.authenticate(token, now_unix_ms).map_err(|error| {
             let code = match error {
                 TokenError::KeysUnavailable { .. } => ErrorCode::NotReady,

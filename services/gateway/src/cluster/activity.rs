@@ -47,6 +47,9 @@ pub(crate) struct GatewayActivity {
     /// The number of users that the gateway has found at their storage quotas.
     #[serde(default)]
     pub(crate) full_users: u32,
+    /// True if the gateway refuses anonymous callers from format level 28 on, unless the cluster is opened on purpose.
+    #[serde(default)]
+    pub(crate) closes_by_default: bool,
     /// The figures of each user, if they were requested. Release 0.4.0 omits them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) users: Option<BTreeMap<UserName, UserActivity>>,
@@ -70,6 +73,7 @@ impl ActivityRequest {
             },
             slowness: recorder.slowness(),
             full_users: 0,
+            closes_by_default: false,
             users: None,
         }
     }

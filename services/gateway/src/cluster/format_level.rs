@@ -8,13 +8,18 @@ use std::collections::BTreeSet;
 use plinth_api::config_change::ReportedNodes;
 use plinth_api::diagnosis::{Finding, FindingKind};
 use plinth_api::foreman::NodeReport;
-use plinth_system_config::{FORMAT_LEVEL, Feature, LevelError, Recorded};
-use plinth_types::NodeId;
+use plinth_system_config::{FORMAT_LEVEL, Feature, LevelError, Recorded, SystemConfig};
+use plinth_types::{NodeId, ServiceRef};
 
 use super::wording::list;
 
 /// Returns a notice unless the cluster has the newest level. `reports` is none if the coordinators did not respond.
-pub(super) fn notice(recorded: &Recorded, reports: Option<&[NodeReport]>) -> Option<Finding> {
+/// `public` is as in [`lockout`].
+pub(super) fn notice(
+    recorded: &Recorded,
+    reports: Option<&[NodeReport]>,
+    public: &BTreeSet<NodeId>,
+) -> Option<Finding> {
     let level = recorded.config.format_level;
     if level >= FORMAT_LEVEL {
         return None;
@@ -24,18 +29,46 @@ pub(super) fn notice(recorded: &Recorded, reports: Option<&[NodeReport]>) -> Opt
         let readers = ReportedNodes::from_iter(reports).readers;
         recorded.raised(FORMAT_LEVEL, &readers, &BTreeSet::new()).map(drop)
     });
-    Some(describe(level, verdict))
+    Some(describe(level, verdict, lockout(&recorded.config, FORMAT_LEVEL, public)))
 }
 
-/// `verdict` is the result that an order to raise the level would have, if that is known.
-fn describe(level: u32, verdict: Option<Result<(), LevelError>>) -> Finding {
+/// Returns why the level must not be raised to `level`, if gateways would then begin to refuse their anonymous callers.
+/// `public` has the nodes whose gateways do so in a cluster that nobody has opened or closed.
+pub(crate) fn lockout(
+    config: &SystemConfig<ServiceRef>,
+    level: u32,
+    public: &BTreeSet<NodeId>,
+) -> Option<String> {
+    let feature = Feature::ClosedByDefault;
+    let is_enabled_now = feature.is_in(level) && !config.supports(feature);
+    if !is_enabled_now || !config.is_undecided() || public.is_empty() {
+        return None;
+    }
+
+    let place = if config.backups.standby().is_some() { " at the primary" } else { "" };
+    Some(format!(
+        "first run `plinth users enable`{place} to close the cluster, or `plinth users disable` to keep it open: from level {} \
+         on, the gateways of {} would refuse anonymous callers, because other machines can reach them",
+        feature.level(),
+        list(&Vec::from_iter(public)),
+    ))
+}
+
+/// `verdict` is the director's response to an order to raise the level, if that is known.
+fn describe(
+    level: u32,
+    verdict: Option<Result<(), LevelError>>,
+    lockout: Option<String>,
+) -> Finding {
     let missing = Feature::missing_at(level).map(Feature::subject);
     let effect = format!("level {FORMAT_LEVEL} enables {}", list(&Vec::from_iter(missing)));
-    let can_be_raised = matches!(verdict, Some(Ok(())));
+    let can_be_raised = matches!(verdict, Some(Ok(()))) && lockout.is_none();
     let mut nodes: Vec<NodeId> = Vec::new();
     let action = match verdict {
         // The command names the level, because without one it selects the newest that any node supports.
-        Some(Ok(())) => format!("run `plinth config raise {FORMAT_LEVEL}`; this cannot be undone"),
+        Some(Ok(())) => lockout.unwrap_or_else(|| {
+            format!("run `plinth config raise {FORMAT_LEVEL}`; this cannot be undone")
+        }),
         Some(Err(LevelError::Unreadable { nodes: blocking, .. })) => {
             nodes.extend(blocking.into_iter().map(|(node, _)| node));
             format!("first start or upgrade every process on {}", list(&nodes))
@@ -62,7 +95,7 @@ mod tests {
     #[test]
     fn the_notice_names_the_command_and_the_missing_features() {
         for level in 17..FORMAT_LEVEL {
-            let notice = describe(level, Some(Ok(())));
+            let notice = describe(level, Some(Ok(())), None);
             let text = notice.to_string();
             assert_eq!(notice.severity, "info", "{text}");
             assert_eq!(text.contains("standby clusters"), level < 22, "{text}");
@@ -78,7 +111,7 @@ mod tests {
         ];
         let refused = Err(LevelError::Unreadable { level: FORMAT_LEVEL, nodes });
         for (verdict, phrase) in [(Some(refused), "node-2 and node-3"), (None, "coordinators")] {
-            let text = describe(22, verdict).to_string();
+            let text = describe(22, verdict, None).to_string();
             assert!(text.contains(phrase), "{text}");
             assert!(text.contains("cannot be raised yet") && !text.contains("plinth"), "{text}");
         }

@@ -44,6 +44,7 @@ pub(crate) use credentials::keep_requiring_credentials;
 pub(crate) use etcd_members::{Alarm, EtcdEndpoint, EtcdMembers, EtcdSurvey};
 pub(crate) use events::{EventCache, read_events};
 pub(crate) use foreman_contact::ForemanContact;
+pub(crate) use format_level::lockout;
 pub(crate) use import_fence::ImportFence;
 pub(crate) use lookup::Lookup;
 pub(crate) use metrics::export_diagnosis;

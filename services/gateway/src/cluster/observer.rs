@@ -13,8 +13,9 @@ use plinth_api::{ErrorCode, Nothing, Target, coordinator, director};
 use plinth_backup::Agent;
 use plinth_service::Context;
 use plinth_system_config::Stamp;
+use plinth_types::NodeId;
 
-use super::activity::ActivityRequest;
+use super::activity::{ActivityRequest, GatewayActivity};
 use super::coordinators::{ASK, Coordinators};
 use super::copies::CopySurvey;
 use super::diagnosis::Observation;
@@ -27,7 +28,7 @@ use super::resource_history::ResourceRecorder;
 use super::stall::StallClock;
 use super::traffic::TrafficHistory;
 use super::{backups, format_level, node_figures, slow_requests, standby, version_digits};
-use crate::access::Quotas;
+use crate::access::{Openness, Quotas};
 use crate::activity::Recorder;
 
 /// The time limit for asking the gateways. A frozen node must not delay the status.
@@ -40,8 +41,7 @@ pub(crate) struct Observer {
     /// Returns the current problems with identity providers.
     pub(crate) issuers: Box<dyn Fn() -> Vec<String> + Send + Sync>,
     pub(crate) backups: Arc<Agent>,
-    /// The address beyond loopback at which this gateway serves anyone while the cluster is open.
-    pub(crate) exposed_at: Option<String>,
+    pub(crate) openness: Openness,
     pub(crate) releases: ReleaseCache,
     pub(crate) stall: StallClock,
     pub(crate) recorder: Arc<Recorder>,
@@ -63,13 +63,13 @@ impl Observer {
     /// Returns the response of `/v1/status`.
     pub(crate) async fn status(&self) -> ClusterStatus {
         let (mut releases, mut slow_requests, mut figures) = (Vec::new(), None, Vec::new());
-        let mut full_elsewhere = 0;
+        let (mut full_elsewhere, mut public) = (0, BTreeSet::new());
         let nodes = async {
             let nodes = self.nodes().await?;
             let resolved = self.releases.resolve(self.context.peers(), &nodes.nodes);
             let gateways = self.ask_gateways(&nodes.nodes);
             let collected = node_figures::collect(&self.context, &nodes.nodes);
-            (releases, (slow_requests, full_elsewhere), figures) =
+            (releases, (slow_requests, full_elsewhere, public), figures) =
                 join3(resolved, gateways, collected).await;
             Some(nodes)
         };
@@ -78,12 +78,9 @@ impl Observer {
 
         let topology = self.readiness.topology();
         let reports = seen.nodes.as_ref().map(|it| it.nodes.as_slice());
-        let notice =
-            topology.as_ref().and_then(|it| format_level::notice(&it.live.recorded, reports));
-        let open = match (&topology, &self.exposed_at) {
-            (Some(topology), Some(bind)) => open_cluster(&topology.live.recorded.config, bind),
-            _ => None,
-        };
+        let recorded = topology.as_ref().map(|it| &it.live.recorded);
+        let notice = recorded.and_then(|it| format_level::notice(it, reports, &public));
+        let open = recorded.and_then(|it| open_cluster(&it.config, &self.openness));
         let full_users = seen.full_users.max(full_elsewhere);
         let mut status = Observation { topology, slow_requests, full_users, ..seen }.into_status();
         status.notices.extend(open);
@@ -95,8 +92,9 @@ impl Observer {
         status
     }
 
-    /// Returns the finding about slow requests at any gateway, and the most full users that another gateway knows of.
-    async fn ask_gateways(&self, nodes: &[NodeReport]) -> (Option<Finding>, u32) {
+    /// Returns the finding about slow requests at any gateway, the most full users that another gateway knows of, and the
+    /// [public gateways](Observer::public_gateways).
+    async fn ask_gateways(&self, nodes: &[NodeReport]) -> (Option<Finding>, u32, BTreeSet<NodeId>) {
         let context = &self.context;
         let request = ActivityRequest::default();
         let gateways =
@@ -108,7 +106,21 @@ impl Observer {
         let slow =
             slow_requests::diagnose(context, &gateways, nodes, topology.as_deref(), threshold_ms)
                 .await;
-        (slow, full_users)
+        (slow, full_users, self.public_among(&gateways))
+    }
+
+    /// Returns the nodes whose gateways refuse anonymous callers from format level 28 on, unless the cluster is opened on
+    /// purpose. A gateway that does not respond is left out.
+    pub(crate) async fn public_gateways(&self) -> BTreeSet<NodeId> {
+        let request = ActivityRequest::default();
+        let activity = request.ask_cluster(&self.context, &self.recorder, &self.coordinators).await;
+        self.public_among(&activity.gateways)
+    }
+
+    fn public_among(&self, gateways: &[GatewayActivity]) -> BTreeSet<NodeId> {
+        let others = gateways.iter().filter(|it| it.closes_by_default).map(|it| &it.gateway);
+        let own = self.openness.closes_by_default().then(|| self.context.service());
+        others.chain(own).map(|gateway| gateway.node.clone()).collect()
     }
 
     /// Returns an observation with all that the findings depend on.

@@ -6,21 +6,35 @@ use plinth_system_config::{Feature, SystemConfig};
 use plinth_types::{NodeId, ServiceRef};
 
 use super::wording::list;
+use crate::access::Openness;
 
-/// Returns a notice if the cluster is open, for a gateway that listens beyond loopback at `bind`.
-pub(super) fn open_cluster(config: &SystemConfig<ServiceRef>, bind: &str) -> Option<Finding> {
-    if !config.is_open() {
+/// Returns a notice if strangers can use the keys at this gateway, or if it only seems to protect them.
+pub(super) fn open_cluster(
+    config: &SystemConfig<ServiceRef>,
+    gateway: &Openness,
+) -> Option<Finding> {
+    let (cause, action) = if gateway.serves_anonymous(config) {
+        let address = gateway.public_address?;
+        let action = if !gateway.has_secret {
+            "restart the nodes with --secret-file and --admin-token-file, and add a user"
+        } else if config.users.is_empty() {
+            "add a user with `plinth users add`"
+        } else {
+            "run `plinth users enable`"
+        };
+        (
+            format!("the cluster requires no credentials, and this gateway listens on {address}"),
+            action,
+        )
+    } else if gateway.has_secret {
         return None;
-    }
-
-    let cause = format!("the cluster requires no credentials, and this gateway listens on {bind}");
-    let notice = Finding::new(FindingKind::ClusterOpen, cause)
-        .effect("anyone who reaches it can read and write all keys");
-    Some(notice.action(if config.users.is_empty() {
-        "add a user with `plinth users add`"
     } else {
-        "run `plinth users enable`"
-    }))
+        let cause = "this gateway asks for credentials, but has no secret, so any caller can pass for a service";
+        (cause.to_owned(), "restart the nodes with --secret-file and --admin-token-file")
+    };
+
+    let notice = Finding::new(FindingKind::ClusterOpen, cause);
+    Some(notice.effect("anyone who reaches it can read and write all keys").action(action))
 }
 
 /// Returns a finding if some gateways require credentials, while others serve the same keys to anyone.

@@ -28,9 +28,7 @@ const PASSWORD_BYTES: usize = 72;
 type Changed = Result<AuthChangeResponse, Error>;
 
 pub(super) async fn enable(call: &Call, _: AuthEmptyRequest) -> Changed {
-    let protection = call.server().gateway.gatekeeper().check_can_protect();
-    protection.map_err(|why| Status::new(Code::FailedPrecondition, format!("plinth: {why}")))?;
-
+    require_secret(call)?;
     Manager::of(call).await?.apply(AccountChange::Enable { needs_root: true }).await
 }
 
@@ -39,6 +37,7 @@ pub(super) async fn disable(call: &Call, _: AuthEmptyRequest) -> Changed {
 }
 
 pub(super) async fn user_add(call: &Call, request: AuthUserAddRequest) -> Changed {
+    require_secret(call)?;
     let manager = Manager::of(call).await?;
     let AuthUserAddRequest { name, password, options, hashed_password } = request;
     if name.is_empty() {
@@ -99,6 +98,7 @@ pub(super) async fn user_revoke_role(call: &Call, request: AuthUserRevokeRoleReq
 }
 
 pub(super) async fn role_add(call: &Call, request: AuthNameRequest) -> Changed {
+    require_secret(call)?;
     Manager::of(call).await?.apply(AccountChange::AddRole { role: request.name }).await
 }
 
@@ -206,6 +206,12 @@ impl<'a> Manager<'a> {
             gateway.gatekeeper().until_version(newer, within).await?;
         }
     }
+}
+
+/// Refuses a change that would look like protection in a cluster without a secret.
+fn require_secret(call: &Call) -> Result<(), Status> {
+    let protection = call.server().gateway.gatekeeper().check_can_protect();
+    protection.map_err(|why| Status::new(Code::FailedPrecondition, format!("plinth: {why}")))
 }
 
 /// A name that no user can have names a missing user.

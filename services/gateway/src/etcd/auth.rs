@@ -7,7 +7,10 @@ use plinth_etcd::{
     AuthenticateResponse, RoleAccess, RolePermission, Status,
 };
 use plinth_service::Failure;
-use plinth_system_config::{ROOT_USER, RangeAccess, RangeGrant, etcd_name, user_of_etcd_name};
+use plinth_system_config::{
+    ROOT_USER, RangeAccess, RangeGrant, SystemConfig, etcd_name, user_of_etcd_name,
+};
+use plinth_types::ServiceRef;
 
 use super::call::Call;
 use super::error::Error;
@@ -23,7 +26,7 @@ pub(super) async fn authenticate(
     AuthenticateRequest { name, password }: AuthenticateRequest,
 ) -> Result<AuthenticateResponse, Error> {
     // Tokens cannot be checked before the users are known.
-    let is_enabled = status(call, AuthStatusRequest {}).await?.enabled;
+    let is_enabled = needs_login(call, &call.topology().await?.live.recorded.config);
     let respond = |token| Ok(AuthenticateResponse { header: call.header(0), token });
     call.claim_name(&name);
 
@@ -62,17 +65,22 @@ pub(super) async fn authenticate(
 }
 
 pub(super) async fn status(call: &Call, _: AuthStatusRequest) -> Result<AuthStatusResponse, Error> {
-    let (server, topology) = (call.server(), call.topology().await?);
+    let topology = call.topology().await?;
     let config = &topology.live.recorded.config;
 
-    // Until users are checked, a certificate allows everything. Its holder must see that `auth enable` is still to be done.
-    let is_closed_here = server.requires_credentials || server.gateway.config().expects_users;
-    let needs_token = (is_closed_here || !config.is_open()) && call.peer().certificate.is_none();
+    // Until users are checked, only a token or a certificate may set them up. Its holder must see that `auth enable` is still
+    // to be done.
     Ok(AuthStatusResponse {
         header: call.header(0),
-        enabled: config.checks_users() || needs_token,
+        enabled: config.checks_users() || (needs_login(call, config) && !call.has_token()),
         auth_revision: config.stamp().config_version.0,
     })
+}
+
+/// Returns false if the caller's client may continue without a token.
+fn needs_login(call: &Call, config: &SystemConfig<ServiceRef>) -> bool {
+    let is_open = call.server().gateway.gatekeeper().openness().serves_anonymous(config);
+    config.checks_users() || (!is_open && call.peer().certificate.is_none())
 }
 
 /// Authenticates the caller of the Auth service, and applies its rate limit.

@@ -124,7 +124,9 @@ async fn admit(method: &Method, call: &Call, head: &Parts) -> Result<Option<Clai
     }
 
     // A browser sends a page's POST to any address without asking the server first, and this port serves no page.
-    if head.headers.contains_key(header::ORIGIN) && !call.has_token() {
+    // Without a secret any token may pass, and a page that has pointed its host name at this address can send one.
+    let has_secret = server.gateway.gatekeeper().openness().has_secret;
+    if head.headers.contains_key(header::ORIGIN) && !(call.has_token() && has_secret) {
         let message = "plinth: a web page may not use etcd's API without a token";
         return Err(Status::new(Code::PermissionDenied, message).into());
     }

@@ -164,7 +164,7 @@ pub(super) async fn force(holder: &Holder<'_>, promotion: &Promotion) -> Result<
     let mut unread =
         "the bucket could not be read to its end, so commits and changes of users that were uploaded may be missing".to_owned();
     if holder.env.topology()?.live.recorded.config.is_open() {
-        unread += "; this cluster has no users, and is open to everybody";
+        unread += "; this cluster checks no users, and may be open to everybody";
     }
     let report = holder.claim.edit(|job| {
         job.warn(StandbyJob::UNCLAIMED, (!is_claimed).then(|| unclaimed.to_owned()));

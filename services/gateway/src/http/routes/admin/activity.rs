@@ -111,6 +111,7 @@ async fn gateway_activity(
 ) -> Json<GatewayActivity> {
     let mut activity = request.ask_locally(gateway.context(), gateway.recorder());
     activity.full_users = gateway.gatekeeper().quotas().count_full();
+    activity.closes_by_default = gateway.gatekeeper().openness().closes_by_default();
     activity.users = request.users.then(|| own_users(&gateway));
     Json(activity)
 }

@@ -65,9 +65,9 @@ fn checked(gateway: &HttpGateway, texts: &[String]) -> Result<Vec<String>, Failu
     let authorities = ClientPolicy::split_authorities(texts.join("\n").as_bytes())
         .map_err(|error| invalid("authorities", error.to_string()))?;
 
-    let unsatisfiable = |detail: &str| Failure::new(ErrorCode::Unsatisfiable, detail);
-    gateway.gatekeeper().check_can_protect().map_err(unsatisfiable)?;
-    let tls = gateway.client_certificates().ok_or_else(|| unsatisfiable(NO_TLS))?;
+    gateway.gatekeeper().require_secret()?;
+    let tls = gateway.client_certificates();
+    let tls = tls.ok_or_else(|| Failure::new(ErrorCode::Unsatisfiable, NO_TLS))?;
     let related = tls.acceptor.check_authorities(&authorities);
     related.map_err(|error| invalid("authorities", error.to_string()))?;
     Ok(authorities)

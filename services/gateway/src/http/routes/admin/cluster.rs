@@ -20,13 +20,13 @@ use plinth_service::{
     Answer, Caller, Condition, Fails as _, Failure, Json, LED, Query, Routes, changed,
     config_response, fetch_metrics, metrics_response, operations, tagged,
 };
-use plinth_system_config::SystemConfig;
+use plinth_system_config::{Feature, SystemConfig};
 use plinth_types::ServiceRef;
 use serde::Serialize;
 use tokio::time::timeout;
 use utoipa_axum::routes;
 
-use crate::cluster::ASK;
+use crate::cluster::{ASK, lockout};
 use crate::http::respond::served;
 use crate::http::state::HttpGateway;
 
@@ -172,6 +172,10 @@ async fn patch_config(
     headers: HeaderMap,
     Json(patch): Json<ConfigPatch>,
 ) -> Result<Response, Failure> {
+    if patch.parameters.0.get("require_credentials").is_some_and(|value| *value != 0) {
+        gateway.gatekeeper().require_secret()?;
+    }
+
     let answer = gateway
         .coordinators()
         .change(&PATCH_CONFIG, query, &Condition::of(&headers)?, &patch)
@@ -185,10 +189,20 @@ async fn raise_format_level(
     headers: HeaderMap,
     Json(order): Json<RaiseLevel>,
 ) -> Result<Response, Failure> {
-    let answer = gateway
-        .coordinators()
-        .change(&RAISE_LEVEL, query, &Condition::of(&headers)?, &order)
-        .await?;
+    let condition = Condition::of(&headers)?;
+
+    // Only the gateways know where they listen, so the director cannot check this. This gateway's configuration may lag.
+    if Feature::ClosedByDefault.is_in(order.level) {
+        let public = gateway.observer().public_gateways().await;
+        if !public.is_empty() {
+            let config = gateway.coordinators().ask(&coordinator::CONFIG).await?.body;
+            if let Some(detail) = lockout(&config, order.level, &public) {
+                return Err(Failure::new(ErrorCode::Unsatisfiable, detail).with("field", "level"));
+            }
+        }
+    }
+
+    let answer = gateway.coordinators().change(&RAISE_LEVEL, query, &condition, &order).await?;
     if answer.body.state == PatchState::Durable {
         // Some levels cause a recovery, and the caller's next request expects their features. The level is durable
         // in any case, so a recovery that takes longer is no error.

@@ -1,9 +1,9 @@
 //! Issuers of signed tokens, as the administrator sees and changes them.
 
 use axum::extract::State;
-use plinth_api::Nothing;
 use plinth_api::issuers::{CHANGE_ISSUER, ChangeIssuer, Issuers, KeyReport, refused};
 use plinth_api::users::REFUSALS;
+use plinth_api::{ErrorCode, Nothing, coordinator};
 use plinth_jwt::KeySet;
 use plinth_service::{Answer, Fails as _, Failure, Json, LED, Path, Query, Routes};
 use plinth_system_config::Issuer;
@@ -41,6 +41,7 @@ async fn issuers(State(gateway): State<HttpGateway>) -> Answer<Issuers> {
 }
 
 /// Adds an issuer or replaces its settings. Every given key must be usable, and a JWKS URL must yield a usable key.
+/// An issuer that has mappings must keep at least one.
 #[utoipa::path(
     put, path = "/v1/issuers/{issuer}", operation_id = "put_issuer", tag = "users",
     params(("issuer" = String, Path, description = "The issuer's `iss` claim, percent-encoded")),
@@ -53,10 +54,14 @@ async fn put(
     _: Query<Nothing>,
     Json(issuer): Json<Issuer>,
 ) -> Answer<KeyReport> {
+    gateway.gatekeeper().require_secret()?;
+
     let configured = KeySet::parse(&issuer.keys);
     configured.check_all_usable().map_err(|why| invalid("keys", why))?;
     // The director checks this too, but the URL must be valid before it is fetched.
     issuer.check(&name).map_err(|error| Failure::from(refused(&error)))?;
+    keep_mappings(&gateway, &name, &issuer).await?;
+
     let mut fetched = None;
     if let Some(source) = &issuer.jwks {
         let set = gateway
@@ -70,6 +75,23 @@ async fn put(
     }
     change_issuer(&gateway, name, Some(issuer)).await?;
     Ok(Json(key_report(&configured, fetched.as_ref())))
+}
+
+/// Refuses settings without mappings for an issuer that has some, as when a script only meant to replace a key. The issuer
+/// could then name any user.
+async fn keep_mappings(gateway: &HttpGateway, name: &str, new: &Issuer) -> Result<(), Failure> {
+    if !new.subjects.is_empty() {
+        return Ok(());
+    }
+
+    // This gateway's configuration may lag behind the issuer's removal.
+    let config = gateway.coordinators().ask(&coordinator::CONFIG).await?.body;
+    if config.issuers.get(name).is_some_and(|current| !current.subjects.is_empty()) {
+        let detail = "the issuer has mappings, and without them its tokens could name any user; repeat them with --map, \
+                      or first run `plinth users issuer remove`";
+        return Err(Failure::new(ErrorCode::Unsatisfiable, detail).with("field", "subjects"));
+    }
+    Ok(())
 }
 
 /// Stops accepting the tokens of an identity provider.

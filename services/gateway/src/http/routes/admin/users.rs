@@ -3,9 +3,9 @@
 use axum::extract::State;
 use plinth_api::users::{
     AmendUser, AuthenticationSwitch, CHANGE_ACCOUNTS, CHANGE_USER, ChangeAccounts, ChangeUser,
-    ListedUser, NewUser, REFUSALS, SetToken, UserRemoved, UserToken, Users as ListedUsers, refused,
+    ListedUser, NewUser, REFUSALS, SetToken, UserToken, Users as ListedUsers, refused,
 };
-use plinth_api::{ErrorCode, Nothing, coordinator};
+use plinth_api::{ErrorCode, Nothing};
 use plinth_service::{Answer, Fails as _, Failure, Json, LED, Path, Query, Routes};
 use plinth_system_config::{ANONYMOUS, AccountChange, Feature, User, UserChange, UserError};
 use plinth_types::UserName;
@@ -13,12 +13,9 @@ use serde::Deserialize;
 use utoipa_axum::routes;
 
 use crate::access::{new_token, token_hash};
-use crate::cluster::CHANGE;
+use crate::cluster::{ASK, CHANGE};
 use crate::http::parse::NoBody;
 use crate::http::state::HttpGateway;
-
-const NOW_OPEN: &str = "the last user was removed, so anyone who reaches a gateway can now read and write all keys; \
-                        `plinth users add anonymous` closes the cluster again";
 
 pub(crate) fn routes() -> Routes<HttpGateway> {
     Routes::new()
@@ -33,6 +30,10 @@ async fn change_user(
     name: UserName,
     change: UserChange,
 ) -> Result<Option<ListedUser>, Failure> {
+    if matches!(change, UserChange::Add(_)) {
+        gateway.gatekeeper().require_secret()?;
+    }
+
     // A coordinator or a director of an earlier release would drop the limits of a new user that it does not know.
     if change.needs_tenants_level() {
         let supported = gateway.started().await?.live.require(Feature::Tenants);
@@ -52,7 +53,10 @@ fn gone(user: Option<ListedUser>) -> Result<ListedUser, Failure> {
 /// Lists the users, their grants and the roles, without tokens or passwords.
 #[utoipa::path(get, path = "/v1/users", operation_id = "list_users", tag = "users", responses((status = 200, body = ListedUsers)))]
 async fn users(State(gateway): State<HttpGateway>) -> Answer<ListedUsers> {
-    Ok(Json(ListedUsers::of(&gateway.started().await?.live.recorded)))
+    let topology = gateway.started().await?;
+    let recorded = &topology.live.recorded;
+    let serves_anonymous = gateway.gatekeeper().openness().serves_anonymous(&recorded.config);
+    Ok(Json(ListedUsers::of(recorded, serves_anonymous)))
 }
 
 /// Switches authentication on or off, and keeps the users. While it is off, anyone who reaches a gateway may read and write
@@ -68,8 +72,7 @@ async fn switch(
     Json(position): Json<AuthenticationSwitch>,
 ) -> Answer<AuthenticationSwitch> {
     if position.enabled {
-        let protection = gateway.gatekeeper().check_can_protect();
-        protection.map_err(|why| Failure::new(ErrorCode::Unsatisfiable, why))?;
+        gateway.gatekeeper().require_secret()?;
     }
 
     // Below this level, the coordinators and the director may not know the request.
@@ -83,6 +86,9 @@ async fn switch(
     };
     let order = ChangeAccounts { change, access_checksum: None };
     let changed = gateway.coordinators().order(&CHANGE_ACCOUNTS, &order, CHANGE).await?.body;
+
+    // The change is durable, even if this gateway is slow to learn of it.
+    _ = gateway.gatekeeper().until_version(changed.config_version, ASK).await;
     gateway.backups().send_users(changed.config_version).await;
     Ok(Json(position))
 }
@@ -133,33 +139,20 @@ async fn amend(
     gone(change_user(&gateway, name, UserChange::Amend(amendment)).await?).map(Json)
 }
 
-/// Removes a user and revokes its tokens. Removing the last user opens the cluster to everyone, unless the parameter
-/// `require_credentials` is 1 or authentication was switched on explicitly.
+/// Removes a user and revokes its tokens. The cluster stays closed, even if this was its last user.
 #[utoipa::path(
     delete, path = "/v1/users/{name}", operation_id = "remove_user", tag = "users",
     params(("name" = UserName, Path, description = "The user's name, such as billing")),
-    responses((status = 200, description = "The change is durable, and reaches other gateways within a second", body = UserRemoved))
+    responses((status = 200, description = "The change is durable, and reaches other gateways within a second", body = Nothing))
 )]
 async fn remove(
     State(gateway): State<HttpGateway>,
     Path(name): Path<UserName>,
     _: Query<Nothing>,
     _: NoBody,
-) -> Answer<UserRemoved> {
-    change_user(&gateway, name.clone(), UserChange::Remove).await?;
-    // Prefer the coordinators' configuration, because this gateway's may lag.
-    let config = match gateway.coordinators().ask(&coordinator::CONFIG).await {
-        Ok(config) => Some(config.body),
-        Err(_) => gateway.readiness().topology().map(|now| now.live.recorded.config.clone()),
-    };
-    let is_open = config.is_some_and(|mut config| {
-        config.users.remove(&name);
-        config.users.is_empty() && config.is_open()
-    });
-    if is_open {
-        tracing::warn!(target: "plinth_audit", user = %name, "{NOW_OPEN}");
-    }
-    Ok(Json(UserRemoved { warning: is_open.then(|| NOW_OPEN.to_owned()) }))
+) -> Answer<Nothing> {
+    change_user(&gateway, name, UserChange::Remove).await?;
+    Ok(Json(Nothing {}))
 }
 
 /// How a token is replaced.
