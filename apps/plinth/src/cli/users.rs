@@ -77,7 +77,7 @@ pub enum UserAction {
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
-    /// Removes a user and invalidates its tokens
+    /// Removes a user and invalidates its tokens. The cluster stays closed
     Remove {
         /// The user
         name: UserName,
@@ -85,12 +85,12 @@ pub enum UserAction {
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
-    /// Gives users exactly the grants, limits and tokens in a file, and adds those that are missing
+    /// Gives users exactly the grants and tokens in a file, sets the limits that it names, and adds missing users
     Apply {
-        /// JSON object with an entry for each user, whose fields are read, write and watch (lists of prefixes), administer,
-        /// requests_per_second, bytes_per_second, storage_bytes, watches, exempt and token_file
+        /// JSON object with an entry for each user, whose fields are read, write and watch (lists of prefixes, or true for
+        /// all keys), administer, requests_per_second, bytes_per_second, storage_bytes, watches, exempt and token_file
         file: PathBuf,
-        /// Remove the users that the file does not name
+        /// Remove the users that the file does not name, except those added through etcd's API
         #[arg(long)]
         prune: bool,
         /// Whether to ask.
@@ -188,7 +188,8 @@ pub struct AddIssuerArgs {
     /// The claim that identifies the user
     #[arg(long, default_value = "sub")]
     pub claim: String,
-    /// Map a value of the claim to a user, such as 'auth0|123=billing' or '*@example.com=staff'; may be repeated
+    /// Map a value of the claim to a user, such as 'auth0|123=billing' or '*@example.com=staff'; may be repeated.
+    /// Other values are then refused. Without it, a value names the user, who must not be an administrator
     #[arg(long, value_name = "SUBJECT=USER", value_parser = mapping)]
     pub map: Vec<(String, UserName)>,
 }

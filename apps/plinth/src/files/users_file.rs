@@ -13,19 +13,33 @@ use serde::Deserialize;
 
 use crate::connection::token;
 
-/// One user of the file. With a limit of 0, the cluster's default applies.
+/// The keys of one permission: a list of prefixes, or `true` for all keys.
+#[derive(Deserialize)]
+#[serde(untagged, expecting = "expected a list of prefixes, or true for all keys")]
+enum Keys {
+    All(bool),
+    Prefixes(Vec<Key>),
+}
+
+impl Default for Keys {
+    fn default() -> Keys {
+        Keys::All(false)
+    }
+}
+
+/// One user of the file. An existing user keeps the limits that are left out. With a limit of 0, the cluster's default applies.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Declaration {
-    read: Vec<Key>,
-    write: Vec<Key>,
-    watch: Vec<Key>,
+    read: Keys,
+    write: Keys,
+    watch: Keys,
     administer: bool,
-    requests_per_second: u32,
-    storage_bytes: u64,
-    bytes_per_second: u64,
-    watches: u32,
-    exempt: BTreeSet<LimitKind>,
+    requests_per_second: Option<u32>,
+    storage_bytes: Option<u64>,
+    bytes_per_second: Option<u64>,
+    watches: Option<u32>,
+    exempt: Option<BTreeSet<LimitKind>>,
     token_file: Option<PathBuf>,
     /// The contents of `token_file`.
     #[serde(skip)]
@@ -33,29 +47,62 @@ pub(crate) struct Declaration {
 }
 
 impl Declaration {
-    fn grants(&self) -> BTreeSet<Grant> {
-        let administered = Vec::from_iter(self.administer.then(Key::default));
-        let mut grants = BTreeSet::new();
-        for (permission, prefixes) in [
+    const fn keys(&self) -> [(Permission, &Keys); 3] {
+        [
             (Permission::Read, &self.read),
             (Permission::Write, &self.write),
             (Permission::Watch, &self.watch),
-            (Permission::Administer, &administered),
-        ] {
-            grants.extend(prefixes.iter().cloned().map(|prefix| Grant { permission, prefix }));
+        ]
+    }
+
+    fn grants(&self) -> BTreeSet<Grant> {
+        let administered = Keys::All(self.administer);
+        let mut grants = BTreeSet::new();
+        for (permission, keys) in
+            self.keys().into_iter().chain([(Permission::Administer, &administered)])
+        {
+            let prefixes = match keys {
+                Keys::All(true) => vec![Key::default()],
+                Keys::All(false) => Vec::new(),
+                Keys::Prefixes(prefixes) => prefixes.clone(),
+            };
+            grants.extend(prefixes.into_iter().map(|prefix| Grant { permission, prefix }));
         }
         grants
     }
 
+    /// Refuses an empty prefix, which a template yields for an unset variable, and which would grant all keys.
+    fn check_prefixes(&self, name: &UserName) -> Result<(), String> {
+        for (permission, keys) in self.keys() {
+            if matches!(keys, Keys::Prefixes(prefixes) if prefixes.contains(&Key::default())) {
+                let field = permission.as_str();
+                return Err(format!(
+                    "{name} has an empty prefix in {field}; for all keys, write \"{field}\": true"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the user that the declaration adds.
     pub(crate) fn user(&self) -> User {
+        self.applied_to(&User::default())
+    }
+
+    /// Returns the declared user, with the limits of `current` that the declaration leaves out.
+    pub(crate) fn applied_to(&self, current: &User) -> User {
+        fn limit<T: Default + PartialEq>(declared: Option<T>, current: Option<T>) -> Option<T> {
+            declared.or(current).filter(|value| *value != T::default())
+        }
+
         User {
             tokens: self.token.iter().map(|it| token_hash(it.token.as_bytes())).collect(),
             grants: self.grants(),
-            requests_per_second: Some(self.requests_per_second).filter(|rate| *rate > 0),
-            storage_bytes: Some(self.storage_bytes).filter(|bytes| *bytes > 0),
-            bytes_per_second: Some(self.bytes_per_second).filter(|rate| *rate > 0),
-            watches: Some(self.watches).filter(|watches| *watches > 0),
-            exempt: self.exempt.clone(),
+            requests_per_second: limit(self.requests_per_second, current.requests_per_second),
+            storage_bytes: limit(self.storage_bytes, current.storage_bytes),
+            bytes_per_second: limit(self.bytes_per_second, current.bytes_per_second),
+            watches: limit(self.watches, current.watches),
+            exempt: self.exempt.as_ref().unwrap_or(&current.exempt).clone(),
             ..User::default()
         }
     }
@@ -65,6 +112,13 @@ pub(crate) type Declarations = BTreeMap<UserName, Declaration>;
 
 /// Reads the file and its tokens, so that a mistake in them is found before anything changes.
 pub(crate) fn read(file: &Path) -> Result<Declarations, String> {
+    let declarations = parse(file)?;
+    declarations.iter().try_for_each(|(name, declaration)| declaration.check_prefixes(name))?;
+    Ok(declarations)
+}
+
+/// As [`read`], but takes an empty prefix for all keys, as the files of running nodes may have it.
+fn parse(file: &Path) -> Result<Declarations, String> {
     let text = read_user_text(file).map_err(|error| error.to_string())?;
     let UniqueMap::<UserName, Declaration>(mut declarations) =
         serde_json::from_str(&text).map_err(|error| error.to_string())?;
@@ -101,7 +155,8 @@ pub(crate) fn founding_users(file: Option<&Path>) -> anyhow::Result<BTreeMap<Use
 /// Returns true if `--users-file` has users, and does not let anonymous callers read and write all keys. A file with a
 /// mistake counts too, because that mistake must not open a node.
 pub(crate) fn restricts_access(file: Option<&Path>) -> bool {
-    let Ok(users) = founding_users(file) else { return true };
+    let Some(file) = file else { return false };
+    let Ok(Ok(users)) = parse(file).as_ref().map(users) else { return true };
 
     let grants_everyone = |permission: Permission| {
         let grant = Grant { permission, prefix: Key::default() };
@@ -142,13 +197,30 @@ mod tests {
         for (text, expected) in [
             ("{}", false),
             (r#"{"a": {}, "anonymous": {"read": [""], "write": [""]}}"#, false),
-            (r#"{"anonymous": {"read": [""], "write": ["a/"]}}"#, true),
+            (r#"{"anonymous": {"read": true, "write": true}}"#, false),
+            (r#"{"anonymous": {"read": true, "write": ["a/"]}}"#, true),
             (r#"{"a": {"read": [""], "write": [""]}}"#, true),
             ("", true),
         ] {
             std::fs::write(&file, text).unwrap();
             assert_eq!(restricts_access(Some(&file)), expected, "{text}");
         }
+    }
+
+    #[test]
+    fn a_limit_is_removed_only_by_a_zero() {
+        let current = User {
+            requests_per_second: Some(1),
+            storage_bytes: Some(2),
+            watches: Some(3),
+            exempt: [LimitKind::BytesPerSecond].into(),
+            ..User::default()
+        };
+        let declaration: Declaration =
+            serde_json::from_str(r#"{"requests_per_second": 9, "watches": 0}"#).unwrap();
+
+        let expected = User { requests_per_second: Some(9), watches: None, ..current.clone() };
+        assert_eq!(declaration.applied_to(&current), expected);
     }
 
     #[test]
@@ -172,6 +244,8 @@ mod tests {
             (r#"{"anonymous": {"administer": true}}"#, "can't administer"),
             (r#"{"a": {}, "b": {}, "a": {"administer": true}}"#, "a is listed twice"),
             (r#"{"a": {"token_file": "missing"}}"#, "cannot read the token file"),
+            (r#"{"a": {"write": ["a/", ""]}}"#, r#"for all keys, write "write": true"#),
+            (r#"{"a": {"read": ""}}"#, "a list of prefixes, or true"),
             ("", "EOF"),
         ] {
             let error = found(text).unwrap_err();

@@ -75,7 +75,7 @@ fn warn_if_open(args: &AskArgs) {
     let answer = exchange(args, "/v1/users", &Sent::Nothing, ANSWER);
     if answer.and_then(|answer| answer.read::<Users>()).is_ok_and(|users| users.is_open()) {
         note!(
-            "plinth: warning: the cluster has no users, so it stays open to everyone; add one with `plinth users add`"
+            "plinth: warning: the cluster checks no users, so it stays open; close it with `plinth users add` or `plinth users enable`"
         );
     }
 }

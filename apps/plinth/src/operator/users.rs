@@ -7,7 +7,7 @@ mod usage;
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 
-use plinth_api::users::{AuthenticationSwitch, ListedUser, NewUser, UserRemoved, UserToken, Users};
+use plinth_api::users::{AuthenticationSwitch, ListedUser, NewUser, UserToken, Users};
 use plinth_runtime::Runtime;
 use plinth_system_config::{Amendment, Authentication, Grant, Permission, Role, User};
 use plinth_types::{Key, UserName};
@@ -43,13 +43,7 @@ fn show(args: &AskArgs) -> Result<(), Refused> {
         return Ok(());
     }
     let listed: Users = answer.read()?;
-    let access = if listed.is_open() {
-        "anyone who reaches a gateway may read and write all keys"
-    } else if listed.are_checked() {
-        "keys need the administrator's token"
-    } else {
-        "keys need the administrator's token or a client certificate"
-    };
+    let access = access(&listed);
 
     if listed.users.is_empty() {
         say(&format_args!("there are no users: {access}"));
@@ -72,6 +66,19 @@ fn show(args: &AskArgs) -> Result<(), Refused> {
         ));
     }
     Ok(())
+}
+
+/// Says who may use the keys, apart from the users.
+fn access(listed: &Users) -> &'static str {
+    if listed.are_checked() {
+        "keys need the administrator's token"
+    } else if !listed.is_open() {
+        "keys need the administrator's token or a client certificate"
+    } else if listed.authentication == Authentication::Off {
+        "anyone who reaches a gateway may read and write all keys"
+    } else {
+        "anyone who reaches this gateway may read and write all keys"
+    }
 }
 
 fn show_users(users: &[ListedUser]) {
@@ -158,11 +165,9 @@ fn act(args: &AskArgs, action: &UserAction) -> Result<(), Refused> {
         }
         UserAction::Limit(flags) => limits::set(args, flags),
         UserAction::Remove { name, confirm: flags } => {
-            confirm(args, *flags, || removal(args, name).map(Some))?;
-            let answer = exchange(args, &format!("/v1/users/{name}"), &Sent::Delete, CHANGE)?;
-            if let UserRemoved { warning: Some(warning) } = answer.read()? {
-                note!("plinth: warning: {warning}");
-            }
+            let effect = format!("remove the user {name}, and invalidate its tokens");
+            confirm(args, *flags, || Ok(Some(effect)))?;
+            exchange(args, &format!("/v1/users/{name}"), &Sent::Delete, CHANGE)?;
             if !args.json {
                 say(&format_args!("removed {name}; its tokens are no longer valid"));
             }
@@ -179,20 +184,6 @@ fn act(args: &AskArgs, action: &UserAction) -> Result<(), Refused> {
     }
 }
 
-/// Describes the removal of a user.
-fn removal(args: &AskArgs, name: &UserName) -> Result<String, Refused> {
-    let mut listed = list(args)?;
-    let was_open = listed.is_open();
-    listed.users.retain(|user| user.name != *name);
-
-    if listed.is_open() && !was_open {
-        return Ok(format!(
-            "remove the user {name}, after which anyone may read and write all keys"
-        ));
-    }
-    Ok(format!("remove the user {name}, and invalidate its tokens"))
-}
-
 fn switch(args: &AskArgs, enabled: bool) -> Result<(), Refused> {
     let wanted = AuthenticationSwitch { enabled };
     let position: AuthenticationSwitch = send(args, Method::PUT, "/v1/authentication", &wanted)?;
@@ -200,6 +191,18 @@ fn switch(args: &AskArgs, enabled: bool) -> Result<(), Refused> {
         say(&serde_json::to_string(&position).unwrap_or_default());
     } else {
         say(&format_args!("authentication is {}", if position.enabled { "on" } else { "off" }));
+    }
+
+    if !enabled
+        && let Ok(listed) = list(args)
+        && listed.authentication == Authentication::Off
+        && !listed.is_open()
+    {
+        let remedy = match listed.require_credentials {
+            true => "run `plinth config set require_credentials=0`",
+            false => "restart its node without --users-file and --etcd-client-ca",
+        };
+        note!("plinth: this gateway still refuses anonymous callers; to serve them, {remedy}");
     }
     Ok(())
 }
@@ -214,7 +217,8 @@ fn warn_after_adding(args: &AskArgs, added: &UserName) {
 
     // The gateway may not know the new user yet.
     listed.users.retain(|user| user.name != *added);
-    if listed.authentication == Authentication::Off {
+    let was_first = listed.users.iter().all(|user| user.from_etcd);
+    if listed.authentication == Authentication::Off && !was_first {
         note!("{SWITCHED_OFF}");
     } else if !listed.are_checked() {
         let with_roles = listed.users.iter().filter(|user| !user.roles.is_empty());

@@ -17,7 +17,7 @@ use serde::de::IgnoredAny;
 use serde_json::json;
 use tokio::time::Instant;
 
-use self::plan::{Action, Step, Users, closing_step, plan};
+use self::plan::{Action, Step, Users, closing_step, is_omitted, plan};
 use super::{ROLES_TAKE_EFFECT, SWITCHED_OFF, list, warn_about_users};
 use crate::cli::{AskArgs, ConfirmArgs};
 use crate::connection::confirm::confirm;
@@ -47,6 +47,23 @@ struct Configuration {
     redacted: bool,
 }
 
+impl Configuration {
+    /// Returns true if authentication was switched off for existing users, so that adding more does not switch it on.
+    fn stays_off(&self) -> bool {
+        self.authentication == Authentication::Off
+            && self.users.values().any(|user| !user.from_etcd)
+    }
+
+    /// Returns the declared users, each with those of its current limits that the file leaves out.
+    fn with_kept_limits(&self, declarations: &Declarations) -> Users {
+        let users = declarations.iter().map(|(name, declaration)| match self.users.get(name) {
+            Some(current) => (name.clone(), declaration.applied_to(current)),
+            None => (name.clone(), declaration.user()),
+        });
+        users.collect()
+    }
+}
+
 pub(super) fn apply(
     args: &AskArgs,
     file: &Path,
@@ -57,7 +74,9 @@ pub(super) fn apply(
     let declarations = users_file::read(file).map_err(|why| invalid(&why))?;
     let declared = users_file::users(&declarations).map_err(|error| invalid(&error.to_string()))?;
     if prune && declared.is_empty() {
-        return Err(invalid("it has no user, so --prune would open the cluster to everyone"));
+        return Err(invalid(
+            "it has no user, so --prune would remove all; use `plinth users remove` for that",
+        ));
     }
     let caller = token::named(args).map_err(|why| Refused::new(USAGE, why))?;
     let caller = caller.map(|token| token_hash(token.as_bytes()));
@@ -73,10 +92,11 @@ pub(super) fn apply(
     let mut is_switched_off;
     loop {
         let current = configuration(args)?;
-        is_switched_off = current.authentication == Authentication::Off;
+        is_switched_off = current.stays_off();
+        let declared = current.with_kept_limits(&declarations);
         let mut steps = plan(&current.users, &declared, prune, caller)
             .map_err(|why| Refused::new(FAILURE, format!("{}: {why}", file.display())))?;
-        if current.authentication.is_automatic()
+        if current.authentication != Authentication::On
             && let Some(step) = closing_step(&current.users, &declared)
         {
             steps.insert(0, step);
@@ -84,7 +104,7 @@ pub(super) fn apply(
 
         // Warn before the first change, because the repetition of an interrupted run finds the cluster closed.
         if !std::mem::replace(&mut has_warned, true) {
-            warn_about_etcd_users(args, &current, &declared, prune);
+            warn_about_etcd_users(args, &current, &declared);
         }
         let removals = steps.iter().filter(|(_, action)| *action == Action::Remove);
         removed.extend(removals.map(|(name, _)| name.clone()));
@@ -123,7 +143,7 @@ pub(super) fn apply(
 /// Describes the removal of the users that the file leaves out, if there are any.
 fn pruning(args: &AskArgs, declared: &Users) -> Result<Option<String>, Refused> {
     let current = configuration(args)?.users;
-    let omitted = current.keys().filter(|name| !declared.contains_key(*name));
+    let omitted = current.keys().filter(|name| is_omitted(name, &current, declared));
     let names: Vec<&str> = omitted.map(UserName::as_str).collect();
     if names.is_empty() {
         return Ok(None);
@@ -141,12 +161,12 @@ fn configuration(args: &AskArgs) -> Result<Configuration, Refused> {
 }
 
 /// Names the users from etcd's API whose passwords gain access. Anyone may have added them while the cluster was open.
-fn warn_about_etcd_users(args: &AskArgs, current: &Configuration, declared: &Users, prune: bool) {
+fn warn_about_etcd_users(args: &AskArgs, current: &Configuration, declared: &Users) {
     let Configuration { users, authentication, .. } = current;
-    let is_unchecked = authentication.is_automatic() && users.values().all(|user| user.from_etcd);
+    let is_unchecked =
+        *authentication != Authentication::On && users.values().all(|user| user.from_etcd);
     if is_unchecked && !declared.is_empty() {
-        let remaining = users.iter().filter(|(name, _)| !prune || declared.contains_key(*name));
-        let with_roles = remaining.filter(|(_, user)| !user.roles.is_empty());
+        let with_roles = users.iter().filter(|(_, user)| !user.roles.is_empty());
         warn_about_users(ROLES_TAKE_EFFECT, with_roles.map(|(name, _)| name));
     }
 

@@ -43,7 +43,7 @@ pub(super) fn plan(
     prune: bool,
     caller: Option<TokenHash>,
 ) -> Result<Vec<Step>, String> {
-    let is_pruned = |name: &UserName| prune && !declared.contains_key(name);
+    let is_pruned = |name: &UserName| prune && is_omitted(name, current, declared);
 
     // The first user closes the cluster, so callers without a token must have their grants by then.
     let mut added: Vec<_> = declared.keys().filter(|name| !current.contains_key(*name)).collect();
@@ -98,7 +98,12 @@ pub(super) fn plan(
     }
 }
 
-/// Returns the step that must precede the [`plan`] in a cluster whose switch is automatic, if no user would close it.
+/// Returns true if `--prune` removes this user. Users from etcd's API belong to the tool that added them, such as Kamaji.
+pub(super) fn is_omitted(name: &UserName, current: &Users, declared: &Users) -> bool {
+    !declared.contains_key(name) && current.get(name).is_some_and(|user| !user.from_etcd)
+}
+
+/// Returns the step that must precede the [`plan`] in a cluster whose switch is not on, if no user would close it.
 pub(super) fn closing_step(current: &Users, declared: &Users) -> Option<Step> {
     let stays_open = current.values().all(|user| user.from_etcd)
         && declared.keys().all(|name| current.contains_key(name));
@@ -267,6 +272,17 @@ mod tests {
         let (old, new) = (set(&["old"], Some("1")), set(&["new"], Some("1")));
         let error = plan(&old, &new, true, Some(token_hash(b"1"))).unwrap_err();
         assert!(error.contains("runs as old") && error.contains("--admin-token-file"), "{error}");
+    }
+
+    #[test]
+    fn pruning_keeps_the_users_from_etcds_api() {
+        let entry =
+            |name: &str, from_etcd| (name.parse().unwrap(), User { from_etcd, ..User::default() });
+        let current =
+            Users::from([entry("kept", false), entry("old", false), entry("tenant", true)]);
+
+        let steps = plan(&current, &[entry("kept", false)].into(), true, None).unwrap();
+        assert_eq!(steps, [("old".parse().unwrap(), Action::Remove)]);
     }
 
     #[test]
