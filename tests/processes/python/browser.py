@@ -53,6 +53,10 @@ class Api:
         with self.opener.open(request, timeout=PATIENCE_S) as response:
             return json.load(response)
 
+    def switch_authentication_off(self) -> None:
+        url, body = self.url + "/v1/authentication", b'{"enabled": false}'
+        self.opener.open(urllib.request.Request(url, body, self.headers, method="PUT"), timeout=PATIENCE_S).close()
+
     def put(self, items: dict[bytes, bytes], **lease: str) -> str:
         """Returns the version of the commit."""
         mutations = [{"set": {"key": encoded(key), "value": encoded(value), **lease}} for key, value in items.items()]

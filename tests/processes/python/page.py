@@ -316,7 +316,7 @@ def long_texts_wrap(page: Page, api: Api) -> None:
                 page.fits(width)
 
 
-def users(page: Page, token: str) -> None:
+def users(page: Page, api: Api, token: str) -> None:
     name = "Ann+ops@example.com"
     page.open("configuration")
     page.tab_to("token", "access").send_keys(token, Keys.ENTER)
@@ -335,8 +335,9 @@ def users(page: Page, token: str) -> None:
     page.picture("users")
     for accept in [False, True]:
         page.press(f"Remove {name}")
-        assert "OPENS THE CLUSTER" in page.confirm(accept=accept)
+        assert "no longer be valid" in page.confirm(accept=accept)
     page.until("the user is gone", lambda: name not in page.text("user-list"))
+    api.switch_authentication_off()
 
 
 def missing_token_is_asked_for(page: Page, api: Api, token: str) -> None:
@@ -408,7 +409,7 @@ def main() -> None:
         bad_machines_are_found(page)
 
         # This enters the administrator's token.
-        users(page, token)
+        users(page, api, token)
         lock_is_listed_but_needs_no_attention(page, holder)
         watches_are_counted(page, api)
         hot_key_is_found(page, api)

@@ -18,7 +18,7 @@ fn is_isolated() -> bool {
 }
 
 /// Returns a command that runs in `directory`, without variables.
-fn plinth(directory: &Path, line: &str) -> Command {
+pub(crate) fn plinth(directory: &Path, line: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_plinth"));
     command.args(line.split(' ')).current_dir(directory).env_clear();
 
@@ -31,14 +31,14 @@ fn plinth(directory: &Path, line: &str) -> Command {
     command
 }
 
-fn printed(directory: &Path, line: &str) -> anyhow::Result<String> {
+pub(crate) fn printed(directory: &Path, line: &str) -> anyhow::Result<String> {
     let output = plinth(directory, line).output()?;
     ensure!(output.status.success(), "{line}: {output:?}");
     Ok(String::from_utf8(output.stdout)?)
 }
 
 /// Starts one node in a default directory, but not at the default port.
-fn start(directory: &Path, flags: &[&str]) -> anyhow::Result<Cluster> {
+pub(crate) fn start(directory: &Path, flags: &[&str]) -> anyhow::Result<Cluster> {
     let data = directory.join("plinth-data");
     let mut command = up(&data, 1)?;
     command.args(["--no-jaeger", "--gateway-port", &free_port()?.to_string()]).args(flags);
@@ -205,7 +205,7 @@ fn a_prepared_node_restores_a_backup_only_once() -> Outcome {
 }
 
 #[test]
-fn status_warns_of_an_open_cluster_beyond_loopback() -> Outcome {
+fn a_gateway_beyond_loopback_is_open_only_on_request() -> Outcome {
     let directory = tempfile::tempdir()?;
     let here = directory.path();
     std::fs::write(here.join("token"), "the-administrator-of-this-test")?;
@@ -213,13 +213,22 @@ fn status_warns_of_an_open_cluster_beyond_loopback() -> Outcome {
     // Only a network namespace of its own keeps other machines from the port. Elsewhere, test that loopback is not reported.
     let is_isolated = is_isolated();
     let bind = if is_isolated { "0.0.0.0:4000" } else { "127.0.0.81:4000" };
-    let mut node = join(here, &["--gateway-bind", bind, "--admin-token-file", "token"])?;
+    let mut node =
+        join(here, &["--gateway-bind", bind, "--admin-token-file", "token", "--insecure"])?;
 
     let warns = || {
         let status = at_node(here, "status --admin-token-file token")?;
         anyhow::Ok(status.contains(&format!("this gateway listens on {bind}")))
     };
-    at_node(here, "put a 1")?;
+    at_node(here, "put a 1 --admin-token-file token")?;
+    ensure!(!warns()?);
+    if is_isolated {
+        let refusal = printed(here, "get a --url 127.0.0.81:4000").err().context("it is open")?;
+        ensure!(refusal.to_string().contains("plinth users disable"), "{refusal}");
+    }
+
+    at_node(here, "users disable --yes --admin-token-file token")?;
+    ensure!(at_node(here, "get a")? == "1");
     ensure!(warns()? == is_isolated);
 
     at_node(here, "users add app --read --admin-token-file token")?;

@@ -151,7 +151,7 @@ fn open_calls_outlast_the_switch_and_the_same_password() -> Outcome {
 }
 
 #[test]
-fn open_calls_outlast_the_removal_of_the_last_user() -> Outcome {
+fn open_calls_outlast_their_user_in_an_opened_cluster() -> Outcome {
     let plinth = Plinth::dev()?;
     let token = plinth.cli.run(&["users", "add", "app", "--read", "--write", "--watch"])?;
     let administrator = std::fs::read_to_string(plinth.cluster.directory().join("admin-token"))?;
@@ -161,7 +161,9 @@ fn open_calls_outlast_the_removal_of_the_last_user() -> Outcome {
 
     let (url, http) = (plinth.url(), plinth.cluster.http().clone());
     let removal = http.delete(format!("{}/v1/users/app", plinth.cluster.gateway()?));
+    let operator = root.clone();
     calls_continue(&url, ("app", &token), &root, move || {
+        operator.run(&["auth", "disable"])?;
         removal.bearer_auth(administrator.trim()).send()?.error_for_status()?;
         Ok(())
     })

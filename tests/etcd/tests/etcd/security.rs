@@ -181,6 +181,7 @@ fn a_client_certificate_names_a_user() -> Outcome {
 
     // A gateway without the flag keeps the protection, even without users, until the administrator lifts it.
     plinth.cli.run(&["users", "remove", "kube"])?;
+    plinth.cli.run(&["users", "disable"])?;
     let read = ["get", "kube/a"];
     eventually("kube is gone", || plinth.anonymous_cli.fails(&read, "require_credentials=1"))?;
     plinth.cli.run(&["config", "set", "require_credentials=0"])?;

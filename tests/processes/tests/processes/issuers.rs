@@ -107,13 +107,14 @@ fn keys_rotate_at_a_jwks_url_without_ending_valid_watches() -> Outcome {
         ISSUER,
         "--audience=plinth",
         "--map=system:serviceaccount:shop:*=shop",
+        "--map=auth0|Ab1=auth0|Ab1",
     ];
     std::fs::write(&file, jwk(1).to_string())?;
     done(&cluster, &[&add[..], &["--key", &file]].concat(), "")?;
     let [first, second, third] = [1, 2, 3].map(|id| token(id, "system:serviceaccount:shop:cart"));
     eventually("the issuer", || expect(&cluster, &first, 200, ""))?;
     expect(&cluster, &token(1, "auth0|Ab1"), 403, "")?;
-    expect(&cluster, &token(1, "ann@example.com"), 401, "no user ann@example.com")?;
+    expect(&cluster, &token(1, "ann@example.com"), 401, "ann@example.com is mapped to no user")?;
 
     let watch = cluster.http().get(format!("{}/v1/keys?prefix=shop/&watch", cluster.gateway()?));
     let watch = watch.header("accept", "text/event-stream").bearer_auth(&first);

@@ -375,12 +375,13 @@ fn applying_a_file_sets_grants_and_tokens_and_can_be_repeated() -> Outcome {
     everywhere(&cluster, Some(&token), "/v1/keys/a", 403)?;
 
     for (declarations, flags, expected) in [
-        (json!({}), &["--prune"][..], "would open the cluster"),
+        (json!({}), &["--prune"][..], "would remove all"),
         (json!({"app": {"raed": [""]}}), &["--prune"], "unknown field"),
         (json!({"app": {"token_file": "weak"}}), &["--prune"], "random letters"),
-        (json!({"anonymous": reader("")}), &["--prune"], "without a token"),
-        (json!({"x": reader(""), "y": reader("")}), &["--prune"], "the same token"),
-        (json!({"manual": reader("")}), &[], "already belongs to app"),
+        (json!({"app": reader("")}), &["--prune"], "empty prefix"),
+        (json!({"anonymous": reader("a")}), &["--prune"], "without a token"),
+        (json!({"x": reader("a"), "y": reader("a")}), &["--prune"], "the same token"),
+        (json!({"manual": reader("a")}), &[], "already belongs to app"),
     ] {
         let error = apply(declarations, flags).unwrap_err().to_string();
         ensure!(error.contains(expected), "{error}");

@@ -297,6 +297,7 @@ async fn add_user(scene: &Scene, name: &str, mut user: Value) -> anyhow::Result<
     scene.gateways.iter().map(|(_, gateway)| gateway.with_token(token)).collect()
 }
 
+/// Removes the tenants, and opens the cluster for the final checks.
 async fn remove_users(scene: &Scene) -> anyhow::Result<()> {
     let deadline = Instant::now() + TIMEOUT;
     for path in ["/v1/users/greedy", "/v1/users/modest"] {
@@ -311,7 +312,15 @@ async fn remove_users(scene: &Scene) -> anyhow::Result<()> {
             }
         }
     }
-    Ok(())
+
+    loop {
+        let service = scene.any_gateway().through(&scene.peers);
+        let off = Bytes::from_static(br#"{"enabled": false}"#);
+        match body_of(&service.request(Method::PUT, "/v1/authentication", off).await) {
+            Ok(_) => return Ok(()),
+            Err(error) => retry(deadline, error).await?,
+        }
+    }
 }
 
 async fn send(gateway: &Gateway, method: Method, path: &str) -> Reply {

@@ -21,6 +21,8 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout_at};
 
 const PATIENCE: Duration = Duration::from_secs(60);
+/// The fault point that lets strangers reach the gateways. Without it they count as listening on loopback.
+pub(crate) const PUBLIC: &str = "network.public";
 /// How long a response body is read, which ends event streams.
 const BODY_TIME: Duration = Duration::from_secs(1);
 
@@ -146,6 +148,8 @@ pub(crate) struct Testbed {
     pub(crate) anonymous: Client,
     /// Has the cluster secret, like a gateway that forwards a request.
     pub(crate) service: Client,
+    /// Also has the administrator's token, which is the one that counts at etcd's port.
+    pub(crate) administrator: Client,
     pub(crate) world: Simulation,
     random: Arc<dyn Random>,
     /// One bit for each node that has power.
@@ -250,6 +254,13 @@ pub(crate) fn simulate_on(
     simulate_with(Options::default(), shape, seed, fault, test)
 }
 
+fn switch_on(world: &Simulation, fault: &str) {
+    match fault.split_once('@') {
+        Some((point, service)) => world.faults().switch_on_at(service, point, When::Always),
+        None => world.faults().switch_on(fault, When::Always),
+    }
+}
+
 /// Runs `test` in a simulation with other options.
 pub(crate) fn simulate_with(
     options: Options,
@@ -261,10 +272,7 @@ pub(crate) fn simulate_with(
     log_if_asked();
     let world = Simulation::new(seed, Options { duration: Duration::from_secs(600), ..options });
     if let Some(fault) = fault {
-        match fault.split_once('@') {
-            Some((point, service)) => world.faults().switch_on_at(service, point, When::Always),
-            None => world.faults().switch_on(fault, When::Always),
-        }
+        switch_on(&world, fault);
     }
     let mut sim = world.sim();
     let mut cluster = Cluster::new(&world, shape).expect("a cluster");
@@ -274,6 +282,7 @@ pub(crate) fn simulate_with(
     let disks = cluster.nodes().iter().map(|node| (node.id.clone(), node.disk.clone())).collect();
     let service =
         Sender { service: "gateway-99@user".parse().ok(), secrets: cluster.secrets().clone() };
+    let administrator = Sender { service: None, ..service.clone() };
     let (runtime, random) = (world.runtime("user"), world.random("requests"));
     let initial_nodes = (shape.nodes - shape.joining) as usize;
     let powered = Rc::new(Cell::new(!(usize::MAX << initial_nodes)));
@@ -281,10 +290,12 @@ pub(crate) fn simulate_with(
     let switch = Rc::clone(&powered);
     let terminate = Rc::new(Cell::new(false));
     let is_terminated = Rc::clone(&terminate);
-    let is_protected = !shape.protected.is_empty() || shape.tuning.expects_users;
+    let is_protected =
+        !shape.protected.is_empty() || shape.tuning.expects_users || fault == Some(PUBLIC);
     sim.client("user", async move {
         let (scope, _guard) = Scope::new();
-        let [anonymous, service] = [Sender::default(), service].map(|sender| Client {
+        let senders = [Sender::default(), service, administrator];
+        let [anonymous, service, administrator] = senders.map(|sender| Client {
             transport: Transport::new(runtime.clone(), scope.clone(), &sender),
             gateways: gateways.clone(),
             gateway: 0,
@@ -301,6 +312,7 @@ pub(crate) fn simulate_with(
         let testbed = Testbed {
             anonymous,
             service,
+            administrator,
             world,
             random,
             powered: switch,
