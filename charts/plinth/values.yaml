@@ -1,4 +1,7 @@
 # docs/operate/kubernetes.md has examples.
+#
+# While `zones`, `tls.enabled`, `open` or `defaultUser` is null, a release keeps the setting that it has. Rendered manifests
+# cannot see that, and must set the first three.
 
 # Objects are named RELEASE-plinth, or RELEASE if that contains "plinth". These replace "plinth" or the whole name.
 # Set them only at the first install: a cluster under another name has other volumes.
@@ -28,8 +31,9 @@ volume:
   size: 20Gi
   storageClass: ""
 
-# The failure that the copies must survive: that of a `pod`, a `host`, or a `topology` zone.
-zones: pod
+# The failure that the copies must survive: that of a `pod`, a `host`, or a `topology` zone. A new release has `host`,
+# which needs a host for each pod.
+zones: null
 
 etcd:
   enabled: true
@@ -42,22 +46,31 @@ service:
 # A Secret with the keys `secret` and `admin-token`. By default the chart generates one.
 existingSecret: ""
 
-# Either `existingSecret` or `issuerRef` enables TLS.
+# Without `existingSecret` and `issuerRef`, the chart generates an authority and the certificates.
 tls:
+  # True in a new release.
+  enabled: null
   # A Secret with the keys `ca.crt`, `tls.crt` and `tls.key`.
   existingSecret: ""
   # A cert-manager issuer, such as {kind: ClusterIssuer, name: internal}.
   issuerRef: {}
-  # Further names for cert-manager's certificate.
+  # Further names for the certificate of cert-manager or of the chart. The chart also takes addresses.
   dnsNames: []
 
-# Users by name, each with: read, write and watch (lists of prefixes), administer, existingSecret (with the key `token`),
-# the limits requestsPerSecond, bytesPerSecond, storageBytes and watches, and exempt. Default limits are `parameters`, such as
-# default_storage_bytes, and `exempt: [storage_bytes]` frees a user from that one.
-# Without users, anyone who reaches the Service may read and write all keys.
+# True founds a cluster in which anyone who reaches it may read and write all keys. False closes an open one. A new release is closed.
+open: null
+
+# Adds the user `default`, who may use all keys. True in a release that is installed or closed without `users`.
+defaultUser: null
+
+# Users by name, each with: read, write and watch (a list of prefixes, or true for all keys), administer, existingSecret (with
+# the key `token`), the limits requestsPerSecond, bytesPerSecond, storageBytes and watches, and exempt. Default limits are
+# `parameters`, such as default_storage_bytes, and `exempt: [storage_bytes]` frees a user from that one.
+# A user that is removed here is removed from the cluster. Users that the chart has not created stay.
 users: {}
-# Remove all other users, unless `users` is empty.
-pruneUsers: true
+# Only for rendered manifests, which cannot know whom the chart has created, and must set this if they have `users`.
+# True removes all other users, except those from etcd's API. False removes none.
+pruneUsers: null
 
 # The cluster's parameters, such as {history_ms: 3600000}. One that is removed here keeps its value.
 parameters: {}
@@ -79,12 +92,15 @@ backup:
   # s3://bucket/prefix, gs://bucket/prefix or az://container/prefix starts the continuous backup.
   url: ""
   retention: 7d
+  # A new backup needs either this or `bucket.encryptionSecret`.
+  noEncryption: false
 
-# The backup that a new cluster restores. A cluster that has data ignores it.
+# The backup that an install on empty volumes restores.
 restore:
   url: ""
   # A version or a time, as a string; defaults to the newest state.
   at: ""
+  # From `plinth backup list`; needed if several clusters have written to the URL.
   timeline: ""
 
 # The primary's `backup.url`, which a new cluster follows as a standby. A cluster that has data keeps its role.
@@ -116,7 +132,7 @@ podMonitor:
 # The earlier alternative to `podMonitor`: a ServiceMonitor and a ScrapeConfig, which scrape each service separately.
 serviceMonitor: {enabled: false, interval: 15s, labels: {}, tlsSecret: ""}
 
-# Used only for a name in cert-manager's certificate.
+# Used only for a name in the certificate.
 clusterDomain: cluster.local
 serviceAccountName: ""
 priorityClassName: ""

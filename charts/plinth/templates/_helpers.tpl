@@ -54,10 +54,37 @@ labels: {{- merge (dict) (slice . 2 | first | default dict) (include "plinth.obj
 
 {{/* The Secret with the certificate, or nothing without TLS. */}}
 {{- define "plinth.tlsSecret" -}}
-{{- if and .Values.tls.existingSecret .Values.tls.issuerRef -}}
-{{- fail "set either tls.existingSecret or tls.issuerRef" -}}
-{{- end -}}
-{{ if .Values.tls.issuerRef }}{{ include "plinth.name" . }}-tls{{ else }}{{ .Values.tls.existingSecret }}{{ end }}
+{{- if eq (include "plinth.settings" . | fromJson).tls "generated" }}
+{{- include "plinth.name" . }}-certificate
+{{- else if .Values.tls.issuerRef }}
+{{- include "plinth.name" . }}-tls
+{{- else }}
+{{- .Values.tls.existingSecret }}
+{{- end }}
+{{- end }}
+
+{{/* The hosts in the nodes' certificate, as a YAML list. */}}
+{{- define "plinth.certificateHosts" -}}
+- plinth.internal
+- localhost
+- {{ include "plinth.name" . | quote }}
+- {{ include "plinth.name" . }}.{{ .Release.Namespace }}
+- {{ include "plinth.host" . }}
+- {{ include "plinth.host" . }}.{{ .Values.clusterDomain }}
+{{- range .Values.tls.dnsNames }}
+- {{ quote . }}
+{{- end }}
+{{- end }}
+
+{{/* The value that describes the monitor. `--reuse-values` supplies no defaults for values that are newer than the release. */}}
+{{- define "plinth.monitorKey" -}}
+{{ if (.Values.podMonitor).enabled }}podMonitor{{ else }}serviceMonitor{{ end }}
+{{- end }}
+
+{{/* The Secret with Prometheus' client certificate. */}}
+{{- define "plinth.monitorSecret" -}}
+{{- $suffix := ternary "-monitor-certificate" "-monitor-tls" (empty .Values.tls.issuerRef) }}
+{{- (get .Values (include "plinth.monitorKey" .)).tlsSecret | default (print (include "plinth.name" .) $suffix) }}
 {{- end }}
 
 {{- define "plinth.secretNames" -}}
@@ -76,16 +103,19 @@ token-{{ first . }}{{ with (last .).existingSecret }}.{{ . }}{{ end }}
 {{/* `users` in the format of `plinth users apply`. Takes the root context, and true to include tokens from an existingSecret. */}}
 {{- define "plinth.usersFile" -}}
 {{- $users := dict }}
-{{- range $name, $user := (first .).Values.users }}
-{{- $entry := pick $user "read" "write" "watch" "administer" "exempt" }}
+{{- range $name, $user := include "plinth.users" (first .) | fromJson }}
+{{- range $grant, $prefixes := pick $user "read" "write" "watch" }}
+{{- if and (kindIs "slice" $prefixes) (has "" $prefixes) }}
+{{- fail (printf "users.%s.%s has an empty prefix. For all keys, write `%s: true`, or pass --set users.%s.%s=true" $name $grant $grant $name $grant) }}
+{{- end }}
+{{- end }}
+{{- $entry := pick $user "read" "write" "watch" "administer" }}
+{{- /* The file names every limit, because a user keeps those that it leaves out. */}}
 {{- $_ := set $entry "requests_per_second" (int64 $user.requestsPerSecond) }}
 {{- $_ := set $entry "storage_bytes" (int64 $user.storageBytes) }}
-{{- with $user.bytesPerSecond }}
-{{- $_ := set $entry "bytes_per_second" (int64 .) }}
-{{- end }}
-{{- with $user.watches }}
-{{- $_ := set $entry "watches" (int64 .) }}
-{{- end }}
+{{- $_ := set $entry "bytes_per_second" (int64 $user.bytesPerSecond) }}
+{{- $_ := set $entry "watches" (int64 $user.watches) }}
+{{- $_ := set $entry "exempt" ($user.exempt | default list) }}
 {{- if and (ne $name "anonymous") (or (last $) (not $user.existingSecret)) }}
 {{- $_ := set $entry "token_file" (include "plinth.tokenFile" (list $name $user)) }}
 {{- end }}

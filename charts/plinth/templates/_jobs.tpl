@@ -13,7 +13,7 @@ Takes the root context, the suffix of the name, and the Job's spec.
 */}}
 {{- define "plinth.hashedName" -}}
 {{- $root := first . }}
-{{- $hash := print (last .) (toJson $root.Values.users) $root.Release.Revision | sha256sum | trunc 8 }}
+{{- $hash := print (last .) (include "plinth.users" $root) $root.Release.Revision | sha256sum | trunc 8 }}
 {{- include "plinth.name" $root | trunc 44 | trimSuffix "-" }}{{ index . 1 }}-{{ $hash }}
 {{- end }}
 
@@ -49,7 +49,8 @@ spec:
 
 {{/* A key that the ConfigMap has only while the values that the Jobs apply are the present ones. */}}
 {{- define "plinth.valuesKey" -}}
-values-{{ pick .Values "replicas" "users" "pruneUsers" "parameters" "bucket" "backup" | toJson | sha256sum | trunc 16 }}
+{{- $values := pick .Values "replicas" "open" "pruneUsers" "parameters" "bucket" "backup" -}}
+values-{{ print (toJson $values) (include "plinth.users" .) | sha256sum | trunc 16 }}
 {{- end }}
 
 {{/*
@@ -62,25 +63,56 @@ and their retries would undo the change. The kubelet resolves a variable at each
 {{- end }}
 
 {{/*
-The entry point of a container whose command a standby would refuse. The values cannot tell whether the cluster is one,
-because a switch changes the roles of two releases without an upgrade. If the status cannot be read, the command runs.
+The beginning of a script whose commands a standby would refuse. The values cannot tell whether the cluster is one,
+because a switch changes the roles of two releases without an upgrade. If the status cannot be read, the script goes on.
 */}}
+{{- define "plinth.skipOnStandby" -}}
+if plinth status --json | grep -q '"standby":{'; then echo "skipped, because the cluster is a standby"; exit; fi
+{{- end }}
+
+{{/* The entry point of a container whose command a standby would refuse. */}}
 {{- define "plinth.unlessStandby" -}}
 command:
   - sh
   - -c
   - |
-    if plinth status --json | grep -q '"standby":{'; then echo "skipped, because the cluster is a standby"; exit; fi
+    {{ include "plinth.skipOnStandby" . }}
     exec plinth "$@"
   - sh
 {{- end }}
 
-{{/* The container that applies `users`. */}}
+{{/*
+The container that applies `users` and `open: false`. Nothing here opens a cluster, which its clients may have closed.
+
+It first removes the users that the chart has created and no longer declares, so that another can take over a token. Before
+that it switches authentication on, because nodes of 0.5.0 open the cluster when its last user goes. Status 3 is "not found".
+*/}}
 {{- define "plinth.usersContainer" -}}
+{{- $runsHooks := include "plinth.runsHooks" . -}}
 - name: users
-  {{- include "plinth.unlessStandby" . | nindent 2 }}
-  args: [users, apply, /secrets/users.json{{ if .Values.pruneUsers }}, --prune{{ end }}]
+  command:
+    - sh
+    - -ec
+    - |
+      {{ include "plinth.skipOnStandby" . }}
+      for user in $CREATED_USERS; do
+        case " $DECLARED_USERS " in *" $user "*) continue ;; esac
+        {{- if not (include "plinth.settings" . | fromJson).open }}
+        plinth users enable
+        {{- end }}
+        plinth users remove "$user" --yes || [ $? = 3 ]
+      done
+      plinth "$@"
+      {{- if eq (toString .Values.open) "false" }}
+      plinth users enable
+      {{- end }}
+    - sh
+  args: [users, apply, /secrets/users.json{{ if and .Values.pruneUsers .Values.users (not $runsHooks) }}, --prune{{ end }}]
   {{- include "plinth.fencedClient" . | nindent 2 }}
+    {{- if $runsHooks }}
+    - {name: DECLARED_USERS, value: {{ include "plinth.users" . | fromJson | keys | sortAlpha | join " " | quote }}}
+    - {name: CREATED_USERS, valueFrom: {configMapKeyRef: {name: {{ include "plinth.name" . }}-state, key: users, optional: true}}}
+    {{- end }}
 {{- end }}
 
 {{/* The volume of a Job that applies `users`. */}}
@@ -92,7 +124,7 @@ command:
     sources:
       {{- include "plinth.clientSecrets" . | nindent 6 }}
       - configMap: {name: {{ $name }}, items: [{key: users.json, path: users.json}]}
-      {{- range $user, $settings := omit .Values.users "anonymous" }}
+      {{- range $user, $settings := omit (include "plinth.users" . | fromJson) "anonymous" }}
       {{- with $settings.existingSecret }}
       - secret:
           name: {{ quote . }}

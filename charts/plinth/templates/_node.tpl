@@ -1,15 +1,14 @@
 {{/* The template of the nodes' pods. A change of it restarts them. */}}
 {{- define "plinth.nodePod" -}}
 {{- $name := include "plinth.name" . }}
+{{- $zones := (include "plinth.settings" . | fromJson).zones }}
 {{- $scheme := include "plinth.scheme" . | upper }}
 {{- $selector := dict "matchLabels" (include "plinth.nodeLabels" . | fromYaml) | toJson }}
 {{- /* `helm upgrade --reuse-values` supplies no defaults for values that are newer than the release. */}}
 {{- $stopWait := ternary .Values.stopWaitSeconds 3600 (hasKey .Values "stopWaitSeconds") | int -}}
 metadata:
   labels: {{ merge (include "plinth.nodeLabels" . | fromYaml) .Values.podLabels | toJson }}
-  {{- with .Values.podAnnotations }}
-  annotations: {{ toJson . }}
-  {{- end }}
+  annotations: {{ merge (dict) (.Values.podAnnotations | default dict) (dict "kubectl.kubernetes.io/default-container" "plinth") | toJson }}
 spec:
   {{- include "plinth.pod" . | nindent 2 }}
   # Kubernetes stops pods for an update or `kubectl scale` even if others are down. The node waits for those instead.
@@ -20,7 +19,7 @@ spec:
     {{- end }}
     {{- if not (hasKey .Values.affinity "podAntiAffinity") }}
     podAntiAffinity:
-      {{- if eq .Values.zones "pod" }}
+      {{- if eq $zones "pod" }}
       preferredDuringSchedulingIgnoredDuringExecution:
         - weight: 100
           podAffinityTerm: {topologyKey: kubernetes.io/hostname, labelSelector: {{ $selector }}}
@@ -29,7 +28,7 @@ spec:
         - {topologyKey: kubernetes.io/hostname, labelSelector: {{ $selector }}}
       {{- end }}
     {{- end }}
-  {{- if eq .Values.zones "topology" }}
+  {{- if eq $zones "topology" }}
   topologySpreadConstraints:
     - topologyKey: topology.kubernetes.io/zone
       maxSkew: 1
@@ -37,6 +36,16 @@ spec:
       whenUnsatisfiable: DoNotSchedule
       labelSelector: {{ $selector }}
   {{- end }}
+  initContainers:
+    # Nodes found a cluster only in a prepared directory, and only an install permits that: see state.yaml.
+    - name: prepare
+      {{- include "plinth.container" . | nindent 6 }}
+      command: [sh, -c, 'if [ "$FOUND_UNTIL" ] && [ "`date +%s`" -lt "$FOUND_UNTIL" ]; then exec plinth "$@"; fi', sh]
+      args: [init, --data-dir=/data]
+      env:
+        - {name: FOUND_UNTIL, valueFrom: {configMapKeyRef: {name: {{ $name }}-state, key: found-until, optional: true}}}
+      resources: {{ toJson .Values.resources }}
+      volumeMounts: [{name: data, mountPath: /data}]
   containers:
     - name: plinth
       {{- include "plinth.container" . | nindent 6 }}
@@ -44,10 +53,16 @@ spec:
         - node
         - --data-dir=/data
         - --secret-file=/secrets/secret
+        {{- if .Values.open }}
+        - --open
+        {{- else }}
         - --users-file=/secrets/users.json
+        {{- end }}
         - --stop-wait={{ $stopWait }}
         {{- if include "plinth.tlsSecret" . }}
         - --tls-dir=/secrets/tls
+        {{- else }}
+        - --insecure
         {{- end }}
         {{- if .Values.etcd.enabled }}
         - --etcd-bind=:2379
@@ -83,7 +98,7 @@ spec:
         # The list is not part of this template, so that scaling restarts no pod.
         - {name: PLINTH_JOIN, valueFrom: {configMapKeyRef: {name: {{ $name }}, key: join}}}
         - {name: PLINTH_ADVERTISE, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
-        {{- if eq .Values.zones "topology" }}
+        {{- if eq $zones "topology" }}
         - {name: PLINTH_ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
         {{- end }}
         # Imports and exports need temporary files, and only the volume is writable. The files have no names.

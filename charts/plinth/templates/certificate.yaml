@@ -11,14 +11,5 @@ spec:
   duration: 2160h
   renewBefore: 1080h
   commonName: plinth.internal
-  dnsNames:
-    - plinth.internal
-    - localhost
-    - {{ include "plinth.name" . }}
-    - {{ include "plinth.name" . }}.{{ .Release.Namespace }}
-    - {{ include "plinth.host" . }}
-    - {{ include "plinth.host" . }}.{{ .Values.clusterDomain }}
-    {{- range .Values.tls.dnsNames }}
-    - {{ quote . }}
-    {{- end }}
+  dnsNames: {{- include "plinth.certificateHosts" . | nindent 4 }}
 {{- end }}

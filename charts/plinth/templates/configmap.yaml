@@ -13,5 +13,7 @@ data:
   users.json: {{ include "plinth.usersFile" (list . true) | quote }}
   # The nodes mount no existingSecret of a user, so a Job sets those tokens.
   founding-users.json: {{ include "plinth.usersFile" (list . false) | quote }}
+  # The next upgrade keeps those of these that it has no value for.
+  settings: {{ include "plinth.settings" . | quote }}
   # The Jobs of these values cannot start without this key.
   {{ include "plinth.valuesKey" . }}: current

@@ -16,9 +16,7 @@ template:
       {{- end }}
     # These run side by side: a missing pod must not delay a revocation, nor a wrong bucket the new coordinators.
     containers:
-      {{- if .Values.users }}
       {{- include "plinth.usersContainer" . | nindent 6 }}
-      {{- end }}
       {{- if .Values.backup.url }}
       - name: backup
         {{- include "plinth.unlessStandby" . | nindent 8 }}
@@ -27,6 +25,9 @@ template:
           - start
           - {{ quote .Values.backup.url }}
           - --retention={{ .Values.backup.retention }}
+          {{- if .Values.backup.noEncryption }}
+          - --no-encryption
+          {{- end }}
           {{- include "plinth.bucketFlags" . | trim | nindent 10 }}
         {{- include "plinth.fencedClient" . | nindent 8 }}
       {{- end }}
@@ -58,7 +59,7 @@ template:
 {{- if ne ($.Values.backup.url | default .) . }}
 {{- fail "backup.url must be empty or equal standbyOf, because a promoted standby continues its primary's backup" }}
 {{- end }}
-{{- range $user, $settings := omit $.Values.users "anonymous" }}
+{{- range $user, $settings := omit (include "plinth.users" $ | fromJson) "anonymous" }}
 {{- if not $settings.existingSecret }}
 {{- fail (printf "with standbyOf, set users.%s.existingSecret to a Secret with the user's token at the primary; a generated one would replace that after a promotion" $user) }}
 {{- end }}

@@ -11,7 +11,7 @@ template:
     volumes: {{- include "plinth.usersVolume" . | nindent 6 }}
 {{- end }}
 
-{{- if .Values.users }}
+{{- if include "plinth.users" . | fromJson }}
 {{- $spec := include "plinth.usersJob" . -}}
 apiVersion: batch/v1
 kind: Job

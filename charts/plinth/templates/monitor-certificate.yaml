@@ -1,9 +1,7 @@
-{{- /* `helm upgrade --reuse-values` supplies no defaults for values that are newer than the release. */}}
-{{- $hasPodMonitor := (.Values.podMonitor | default dict).enabled }}
-{{- if and $hasPodMonitor .Values.serviceMonitor.enabled }}
+{{- $key := include "plinth.monitorKey" . }}
+{{- if and (eq $key "podMonitor") .Values.serviceMonitor.enabled }}
 {{- fail "enable either podMonitor or serviceMonitor; with both, every metric would be counted twice" }}
 {{- end }}
-{{- $key := ternary "serviceMonitor" "podMonitor" (not $hasPodMonitor) }}
 {{- $monitor := get .Values $key }}
 {{- if and $monitor.enabled (not $monitor.tlsSecret) }}
 {{- if .Values.tls.existingSecret }}
@@ -14,7 +12,7 @@ apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata: {{- include "plinth.metadata" (list . "-monitor") | nindent 2 }}
 spec:
-  secretName: {{ include "plinth.name" . }}-monitor-tls
+  secretName: {{ include "plinth.monitorSecret" . }}
   issuerRef: {{ toJson .Values.tls.issuerRef }}
   privateKey: {algorithm: ECDSA, size: 256}
   usages: [digital signature, client auth]

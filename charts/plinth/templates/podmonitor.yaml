@@ -1,7 +1,7 @@
 {{- $monitor := .Values.podMonitor | default dict }}
 {{- if $monitor.enabled }}
 {{- $name := include "plinth.name" . }}
-{{- $clientSecret := $monitor.tlsSecret | default (print $name "-monitor-tls") -}}
+{{- $clientSecret := include "plinth.monitorSecret" . -}}
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata: {{- include "plinth.metadata" (list . "" $monitor.labels) | nindent 2 }}

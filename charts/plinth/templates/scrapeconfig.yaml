@@ -1,7 +1,7 @@
 {{- /* Completes the ServiceMonitor. Both serve installations from 0.4.0 or earlier, and go with the value `serviceMonitor`. */}}
 {{- if .Values.serviceMonitor.enabled }}
 {{- $tlsSecret := include "plinth.tlsSecret" . }}
-{{- $clientSecret := .Values.serviceMonitor.tlsSecret | default (print (include "plinth.name" .) "-monitor-tls") -}}
+{{- $clientSecret := include "plinth.monitorSecret" . -}}
 apiVersion: monitoring.coreos.com/v1alpha1
 kind: ScrapeConfig
 metadata: {{- include "plinth.metadata" (list . "" .Values.serviceMonitor.labels) | nindent 2 }}

@@ -67,7 +67,7 @@ another Secret, so they found a cluster with these copies of the generated token
 {{- $files := list }}
 {{- $tokens := dict }}
 {{- $ownSecrets := list }}
-{{- range $user, $settings := omit .Values.users "anonymous" }}
+{{- range $user, $settings := omit (include "plinth.users" . | fromJson) "anonymous" }}
 {{- $file := include "plinth.tokenFile" (list $user $settings) }}
 {{- $files = append $files $file }}
 {{- $data := (lookup "v1" "Secret" $namespace ($settings.existingSecret | default (print $name "-user-" $user))).data | default dict }}
@@ -89,8 +89,7 @@ its Jobs do not take from here.
 */}}
 {{- $applied := dig "data" "users.json" "{}" (lookup "v1" "ConfigMap" $namespace $name) | fromJson }}
 {{- range $user, $entry := omit $applied "anonymous" }}
-{{- $isRevoked := or (hasKey $.Values.users $user) (and $.Values.users $.Values.pruneUsers) }}
-{{- if and $isRevoked (hasPrefix "token-" $entry.token_file) (not (has $entry.token_file $files)) }}
+{{- if and (hasPrefix "token-" $entry.token_file) (not (has $entry.token_file $files)) }}
 {{- $token := include "plinth.newToken" $ }}
 {{- $secret := print $name "-user-" $user }}
 {{- $data := (lookup "v1" "Secret" $namespace $secret).data | default dict }}

@@ -7,6 +7,13 @@
 {{- $isDown := and (gt (dig "spec" "replicas" 0 $running | int) 1) (not (dig "status" "readyReplicas" 0 $running)) }}
 {{- if and $isDown (ne (dig "metadata" "annotations" "plinth/pod-template" "" $running) $digest) }}
 {{- fail (printf "no pod of %s is ready, so Kubernetes would update only the last one. Unless they are about to become ready, run `kubectl delete statefulset %s --namespace %s`, which keeps the volumes, and repeat this upgrade" $name $name .Release.Namespace) }}
+{{- end }}
+
+{{- /* A pod with TLS and one without cannot talk, so the update would stop at the first pod. */}}
+{{- $arguments := dig "spec" "template" "spec" "containers" list $running | toJson }}
+{{- $changesTls := ne (contains "--tls-dir" $arguments) (contains "--tls-dir" $pod) }}
+{{- if and $changesTls (gt (dig "status" "readyReplicas" 0 $running | int) 1) (not (print $arguments $pod | lower | contains "plaintext")) }}
+{{- fail "to turn TLS on or off in a running cluster, first upgrade with TLS and extraArgs={--plaintext=both}, and then without that argument" }}
 {{- end -}}
 
 apiVersion: apps/v1
