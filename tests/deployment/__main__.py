@@ -17,10 +17,11 @@ from .release import Release
 from .trials import ChartTrials, Trials
 
 
-def run_trials(deployment: Processes | Release, names: list[str]) -> bool:
+def run_trials(deployment: Processes | Release, names: list[str], previous_chart: Path | None) -> bool:
     with deployment.running():
-        trials = ChartTrials(deployment) if isinstance(deployment, Release) else Trials(deployment, False)
-        return trials.run(names)
+        if isinstance(deployment, Release):
+            return ChartTrials(deployment, previous_chart).run(names)
+        return Trials(deployment, checks_speed=False).run(names)
 
 
 def main() -> int:
@@ -28,6 +29,7 @@ def main() -> int:
     parser.add_argument("plinth", type=Path, help="the executable")
     parser.add_argument("trials", nargs="*", help=f"{', '.join(ChartTrials.NAMES)}; by default all but ipv6")
     parser.add_argument("--image", help="the executable's image, as REPOSITORY:TAG")
+    parser.add_argument("--previous-chart", type=Path, help="the chart of 0.5.0, whose image has the tag `previous`")
     parser.add_argument("--logs", type=Path, help="a directory in which to keep the nodes' logs")
     arguments = parser.parse_args()
 
@@ -46,7 +48,7 @@ def main() -> int:
         plinth, image = arguments.plinth.resolve(), arguments.image
         deployment = Release(plinth, image, directory, logs) if image else Processes(plinth, directory, logs)
         try:
-            status = 0 if run_trials(deployment, names) else 1
+            status = 0 if run_trials(deployment, names, arguments.previous_chart) else 1
             print("FAIL" if status else "PASS")
         except* (CheckError, OSError) as errors:
             print(f"FAIL: {errors.exceptions[0]}")

@@ -10,16 +10,18 @@ zones: topology
 etcd: {port: 12379}
 service: {type: LoadBalancer, annotations: {example.com/internal: "true"}}
 existingSecret: own-secret
-tls: {issuerRef: {kind: ClusterIssuer, name: internal}, dnsNames: ["*.example.com"]}
+tls: {enabled: true, issuerRef: {kind: ClusterIssuer, name: internal}, dnsNames: ["*.example.com"]}
+open: false
+defaultUser: true
 users:
   anonymous: {}
-  billing: {read: [""], write: [invoices/], watch: [invoices/], requestsPerSecond: 500, storageBytes: 10000000000}
+  billing: {read: true, write: [invoices/], watch: [invoices/], requestsPerSecond: 500, storageBytes: 10000000000}
   shop: {write: [carts/], bytesPerSecond: 20000000, watches: 5432, exempt: [storage_bytes]}
   root: {administer: true, existingSecret: own-token}
 pruneUsers: false
 parameters: {history_bytes: 4294967296, default_storage_bytes: 2000000001}
 bucket: {endpoint: "https://{bucket}.s3.example.com", region: north, credentialsSecret: own-s3, encryptionSecret: own-key}
-backup: {url: s3://bucket/new, retention: 30d}
+backup: {url: s3://bucket/new, retention: 30d, noEncryption: false}
 restore: {url: s3://bucket/old, at: 2026-12-25 09:30Z, timeline: "0123"}
 # It excludes `restore`, so standby.py has its values.
 standbyOf: ""

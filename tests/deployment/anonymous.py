@@ -19,10 +19,11 @@ TIMEOUT_SECONDS = 1
 
 
 @contextlib.contextmanager
-def requiring_closed(authority: Path, replicas: int) -> Iterator[None]:
+def requiring_closed(replicas: int) -> Iterator[None]:
     """Requires that no write succeeds during a block, and that all nodes demand a token after it."""
-    tls = ssl.create_default_context(cafile=authority)
-    tls.check_hostname = False
+    # An install may generate its authority during the block.
+    tls = ssl.create_default_context()
+    tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
     has_ended = threading.Event()
 
     def keep_writing() -> None:

@@ -9,7 +9,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 KINDS = {
-    "v1": ["ConfigMap", "Pod", "Secret", "Service"],
+    "v1": ["ConfigMap", "PersistentVolumeClaim", "Pod", "Secret", "Service"],
     "apps/v1": ["StatefulSet"],
     "batch/v1": ["Job"],
     "policy/v1": ["PodDisruptionBudget"],

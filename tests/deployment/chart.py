@@ -22,6 +22,10 @@ PROGRAMS = ROOT / "target/tools/bin"
 HELM = PROGRAMS / "helm"
 # The beginning of the line that a node logs while `--stop-wait` delays its stop.
 WAITS_TO_STOP = "waiting to stop:"
+# The beginning of the command that empty nodes log while none of them may found a cluster.
+PREPARES = "plinth init --data-dir"
+# The choices that rendered manifests must make.
+CHOICES: Values = {"open": False, "tls": {"enabled": True}, "zones": "host", "pruneUsers": False}
 PARSER = YAML(typ="safe")
 
 
@@ -41,18 +45,23 @@ def refusal(action: Callable[[], object]) -> str:
     raise CheckError("a command has succeeded that should have been refused")
 
 
-def render(values: Values, *flags: str, chart: Path = CHART, name: str = "db") -> list[Any]:
+def template(values: Values, *flags: str, chart: Path = CHART, name: str = "db") -> list[Any]:
     """Returns the objects of `helm template`."""
     text = run(HELM, "template", name, chart, "--values=-", *flags, stdin=json.dumps(values))
     return [document for document in PARSER.load_all(text) if document]
 
 
-def render_release(values: Values, existing: list[Any] | None = None) -> list[Any]:
+def render(values: Values, name: str = "db") -> list[Any]:
+    """Returns the rendered manifests, with `CHOICES` where `values` makes none."""
+    return template(CHOICES | values, name=name)
+
+
+def render_release(values: Values, existing: list[Any] | None = None, is_install: bool = False) -> list[Any]:
     """Returns the objects and hooks of an install, or of an upgrade of `existing`."""
     with api_server.serving(existing or []) as url:
         server = f"--kube-apiserver={url}", f"--kubeconfig={os.devnull}", "--namespace=default"
-        upgrade = ["--is-upgrade"] if existing else []
-        return render(values, "--dry-run=server", "--disable-openapi-validation", *server, *upgrade)
+        upgrade = ["--is-upgrade"] if existing and not is_install else []
+        return template(values, "--dry-run=server", "--disable-openapi-validation", *server, *upgrade)
 
 
 def find(objects: list[Any], kind: str, name: str | None = None) -> Any:

@@ -13,8 +13,10 @@ from urllib.parse import urlsplit
 from harness import CheckError, require
 from harness.cluster import FOREMAN_PORT
 
+from .certificates import check_certificates
 from .chart import (
     CHART,
+    CHOICES,
     HELM,
     MANUAL,
     PARSER,
@@ -28,9 +30,11 @@ from .chart import (
     render,
     render_release,
     run,
+    template,
 )
 from .founding import check_founding
 from .openshift import check_openshift
+from .settings import check_settings
 from .standby import SKIPPED, STANDBY, check_standby
 from .upgrades import check_upgrades
 
@@ -42,9 +46,10 @@ ALTERNATIVES: Values = {
     "etcd": {"enabled": False},
     "tls": {"existingSecret": "own-tls"},
     "bucket": {"instanceCredentials": True},
-    "backup": {"url": "gs://bucket/prefix"},
+    "backup": {"url": "gs://bucket/prefix", "noEncryption": True},
     "networkPolicy": {"enabled": True, "clients": []},
 }
+PLAINTEXT: Values = {"tls": {"enabled": False}}
 MONITORED: Values = {
     "serviceMonitor": {"enabled": True},
     "networkPolicy": {"enabled": True, "monitors": [{"namespaceSelector": {}}]},
@@ -61,17 +66,24 @@ REFUSALS: list[tuple[Values, str]] = [
     ({"zones": "rack"}, "/zones"),
     ({"volume": {"size": "20"}}, "/volume/size"),
     ({"volume": {"size": "1.2.3Gi"}}, "/volume/size"),
-    ({"backup": {"url": "s3://a/b/"}, "restore": {"url": "s3://a/b"}}, "must differ"),
+    ({"backup": {"url": "s3://a/b/", "noEncryption": True}, "restore": {"url": "s3://a/b"}}, "must differ"),
     ({"etcd": None}, "missing property 'etcd'"),
     ({"etcd": {"port": 4000}}, "/etcd/port"),
-    ({"tls": {"enabled": True}}, "'enabled' not allowed"),
+    ({"tls": {"enabled": False, "existingSecret": "a"}}, "tls.enabled is false"),
+    ({"open": "true"}, "/open"),
+    ({"open": True, "users": {"ada": {}}}, "Set open=false"),
+    ({"open": True, "defaultUser": True}, "set open=false"),
+    ({"users": {"ada": {"write": ["a/", ""]}}}, "`write: true`, or pass --set users.ada.write=true"),
+    ({"users": {"ada": {"read": [None]}}}, "/users/ada/read"),
+    ({"backup": {"url": "s3://a/b"}}, "or else backup.noEncryption=true"),
+    (ALTERNATIVES | {"bucket": {"encryptionSecret": "a"}}, "either bucket.encryptionSecret or"),
     ({"tls": {"existingSecret": "a", "issuerRef": {"name": "b"}}}, "either tls.existingSecret or"),
     ({"users": {"Ada": {}}}, "Ada"),
     ({"users": {"ada": {"read": "a/"}}}, "/users/ada/read"),
     ({"users": {"ada": {"exempt": ["rate"]}}}, "/users/ada/exempt"),
     ({"parameters": {"logs": "many"}}, "/parameters/logs"),
     ({"backup": {"url": "file:///data"}}, "/backup/url"),
-    ({"backup": {"url": "az://container/prefix"}}, "needs bucket.endpoint"),
+    ({"backup": {"url": "az://container/prefix", "noEncryption": True}}, "needs bucket.endpoint"),
     ({"restore": {"at": "1"}}, "need restore.url"),
     ({"standbyOf": "file:///data"}, "/standbyOf"),
     (STANDBY | {"restore": {"url": "s3://bucket/old"}}, "either restore.url or standbyOf"),
@@ -105,8 +117,8 @@ def check_pod(pod: Any, objects: list[Any], plinth: str) -> None:
     for container in pod.get("initContainers", []) + pod["containers"]:
         name = container["name"]
         require(container["securityContext"]["readOnlyRootFilesystem"], f"{name} has a writable file system")
-        # `check_standby` runs the entry points of the others.
-        require(name in SKIPPED or "command" not in container, f"{name} replaces the image's entry point")
+        # `check_standby` and `check_founding` run the entry points of the others.
+        require(name in {*SKIPPED, "prepare"} or "command" not in container, f"{name} replaces the image's entry point")
         # The executable refuses an unknown flag or a malformed value before it sees --help.
         run(plinth, *container["args"], "--help")
 
@@ -117,7 +129,7 @@ def check_pod(pod: Any, objects: list[Any], plinth: str) -> None:
 
 
 def check_valid(values: Values, plinth: str) -> None:
-    run(HELM, "lint", "--strict", CHART, "--values=-", stdin=json.dumps(values))
+    run(HELM, "lint", "--strict", CHART, "--values=-", stdin=json.dumps(CHOICES | values))
 
     objects = render_release(values)
     for it in objects:
@@ -139,6 +151,8 @@ def check_all_options() -> None:
     shop = json.loads(find(objects, "ConfigMap")["data"]["users.json"])["shop"]
     limits = {"bytes_per_second": 20_000_000, "watches": 5432, "exempt": ["storage_bytes"]}
     require(all(shop.get(name) == limit for name, limit in limits.items()), f"a user lacks its limits: {shop}")
+    billing = json.loads(find(objects, "ConfigMap")["data"]["users.json"])["billing"]
+    require(limits.keys() <= billing.keys(), "a limit that is removed from the values would stay in the cluster")
 
     admitted = admitted_ports(find(objects, "NetworkPolicy")["spec"]["ingress"])
     require(admitted == documented_ports(), "the NetworkPolicy and the manual have different ports")
@@ -209,6 +223,7 @@ def check_hooks() -> None:
 
     # With --reuse-values, an existing release has none of the newer values.
     newer = ["hooks", "nameOverride", "fullnameOverride", "stopWaitSeconds", "traceUi", "standbyOf", "openshift"]
+    newer += ["open", "defaultUser", "podMonitor"]
     reused = render_release(dict.fromkeys(newer))
     fresh = render_release({})
     for kind in ("Job", "StatefulSet"):
@@ -233,9 +248,9 @@ def check_names() -> None:
         description = {"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": dependencies}
         (parent / "Chart.yaml").write_text(json.dumps(description))
 
-        users: Values = {"users": {"billing": {}}}
+        users: Values = CHOICES | {"users": {"billing": {}}}
         values = {"a": users, "b": users | {"nameOverride": "locks"}, "c": users | {"fullnameOverride": "keys"}}
-        objects = render(values, chart=parent)
+        objects = template(values, chart=parent)
 
     found = identities(objects)
     require(found == {"db-plinth": "plinth", "db-locks": "locks", "keys": "c"}, f"the subcharts are {found}")
@@ -267,7 +282,7 @@ def check_monitoring(values: Values) -> None:
     rules = [rule for rule in policy["ingress"] if rule["from"] == values["networkPolicy"]["monitors"]]
     require(admitted_ports(rules) == ports, "the NetworkPolicy and Prometheus have different ports")
 
-    has_tls = "tls" in values
+    has_tls = values.get("tls") != PLAINTEXT["tls"]
     schemes = {url.scheme, *(it["scheme"].lower() for it in (scrape, *monitor["endpoints"]))}
     require(schemes == {"https" if has_tls else "http"}, f"Prometheus uses {schemes}")
     if has_tls:
@@ -279,6 +294,7 @@ def check_monitoring(values: Values) -> None:
 def check_client_certificate(tls: Any, objects: list[Any], monitor: Any) -> None:
     issued = [it["spec"] for it in objects if it["kind"] == "Certificate"]
     clients = [it["secretName"] for it in issued if "server auth" not in it["usages"]]
+    clients += [it["metadata"]["name"] for it in objects if it["metadata"]["name"].endswith("-monitor-certificate")]
     clients.append(monitor.get("tlsSecret"))
     require(tls["keySecret"]["name"] in clients, "Prometheus has no certificate of its own")
 
@@ -302,8 +318,9 @@ def check_pod_monitor(values: Values) -> None:
     cluster = "{namespace}/{name}".format(**find(objects, "StatefulSet")["metadata"])
     require(labels["job"] == "plinth" and labels["plinth_cluster"] == cluster, f"the targets have the labels {labels}")
 
-    require(endpoint["scheme"] == ("https" if "tls" in values else "http"), f"Prometheus uses {endpoint['scheme']}")
-    if "tls" in values:
+    has_tls = values.get("tls") != PLAINTEXT["tls"]
+    require(endpoint["scheme"] == ("https" if has_tls else "http"), f"Prometheus uses {endpoint['scheme']}")
+    if has_tls:
         check_client_certificate(endpoint["tlsConfig"], objects, values["podMonitor"])
 
 
@@ -317,7 +334,7 @@ def main(plinth: str) -> None:
     require(version in run(plinth, "--version").split(), f"the chart's appVersion {version} is not the executable's")
 
     examples = re.findall(r"```yaml\n(.*?)```", MANUAL.read_text(), re.DOTALL)
-    for values in ({}, ALL_OPTIONS, ALTERNATIVES, STANDBY, *map(PARSER.load, examples)):
+    for values in ({}, PLAINTEXT | {"open": True}, ALL_OPTIONS, ALTERNATIVES, STANDBY, *map(PARSER.load, examples)):
         check_valid(values, plinth)
 
     check_all_options()
@@ -327,11 +344,15 @@ def main(plinth: str) -> None:
     check_standby()
     check_openshift(ALL_OPTIONS)
     check_upgrades()
+    check_settings()
+    check_certificates(plinth)
     check_names()
     check_monitoring(MONITORED)
+    check_monitoring(MONITORED | PLAINTEXT)
     check_monitoring(MONITORED | {"tls": ALL_OPTIONS["tls"]})
     check_monitoring(MONITORED | {"tls": ALTERNATIVES["tls"], "serviceMonitor": ALL_OPTIONS["podMonitor"]})
     check_pod_monitor(POD_MONITOR)
+    check_pod_monitor(POD_MONITOR | PLAINTEXT)
     check_pod_monitor(POD_MONITOR | {"tls": ALL_OPTIONS["tls"]})
     check_pod_monitor(ALL_OPTIONS | {"tls": ALTERNATIVES["tls"]})
     for values, expected in REFUSALS:

@@ -87,7 +87,7 @@ class Load:
             order = [*endpoints[first:], *endpoints[:first]]
             self._writers[Client(number, Channel(*order), ttl)] = Channel(*order)
 
-    async def during(self, action: Callable[[], None]) -> None:
+    async def during(self, action: Callable[[], object]) -> None:
         """Runs `action` in a thread. Fails if a client loses its watch, an event or its lease."""
         async with asyncio.TaskGroup() as tasks:
             try:

@@ -49,8 +49,7 @@ spec: {policyName: assign-ids}
 
 def check_openshift(all_options: Values) -> None:
     """With `openshift`, the constraint admits every pod. Without it, the ids are the only obstacle."""
-    defaults: Values = {"users": {"ada": {}}}
-    for values in (defaults, all_options):
+    for values in ({}, all_options):
         for pod in pods_of(values | {"openshift": True}):
             require(not violations(pod), f"restricted-v2 would refuse a pod because of {violations(pod)}")
         for pod in pods_of(values):

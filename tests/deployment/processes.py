@@ -12,7 +12,7 @@ from harness.grpc import Endpoint
 from harness.network import listening_sockets
 from harness.processes import Process, socket_inodes
 
-from .chart import WAITS_TO_STOP
+from .chart import WAITS_TO_STOP, run
 
 # Each node has its own address, and so uses the default ports.
 HOSTS = ["127.0.65.1", "127.0.65.2", "127.0.65.3"]
@@ -106,6 +106,7 @@ class Processes:
         return self._cluster.directory / self._cluster.names[node]
 
     def _start_all(self) -> None:
+        run(self._cluster.executable, "init", f"--data-dir={self._volume(0)}")
         for node in range(self.replicas):
             self._start(node)
         for node in range(self.replicas):
@@ -123,6 +124,7 @@ class Processes:
             f"--data-dir={self._volume(node)}",
             f"--secret-file={cluster.directory}/secret",
             f"--admin-token-file={cluster.directory}/admin-token",
+            "--open",
             "--memory=1GiB",
             "--stop-wait=600",
         ]

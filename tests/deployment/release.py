@@ -18,7 +18,7 @@ from harness.grpc import Endpoint
 from harness.network import listening_sockets
 
 from . import anonymous, bucket
-from .chart import CHART, HELM, PROGRAMS, WAITS_TO_STOP, Values, refusal, render, run
+from .chart import CHART, HELM, PREPARES, PROGRAMS, WAITS_TO_STOP, Values, refusal, render, run
 
 NAME = "plinth"
 # The name of a second release, which shares the Secrets and the bucket.
@@ -39,6 +39,9 @@ class Release:
         self._executable, self._image = executable, image
         self._directory, self._logs = directory, logs
         self._token = new_token()
+        # What clients trust and send. A release without values has its own, or none.
+        self.authority: Path | None = directory / "tls/ca.pem"
+        self.token: str | None = self._token
         self._installed_values: dict[str, Any] = {}
         # The objects that `kubectl apply` was last given, if Helm has not installed the cluster.
         self._manifests = ""
@@ -86,18 +89,20 @@ class Release:
         kubectl("delete", "pods", self._instance, "--grace-period=1", *WAIT)
 
     def endpoints(self) -> list[Endpoint]:
+        if not self.authority:
+            return [Endpoint(2379, self.host, None, self.token)]
         tls = self.tls()
         tls.set_alpn_protocols(["h2"])
-        return [Endpoint(2379, self.host, tls, self._token)]
+        return [Endpoint(2379, self.host, tls, self.token)]
 
     def tls(self) -> ssl.SSLContext:
-        return ssl.create_default_context(cafile=self._directory / "tls/ca.pem")
+        return ssl.create_default_context(cafile=self.authority)
 
     def request(self, method: str, path: str, body: str | None = None) -> Response:
         """Calls the HTTP API through the Service, as the user of the load."""
         connection = HTTPSConnection(self.host, 4000, timeout=STATUS_SECONDS, context=self.tls())
         with contextlib.closing(connection):
-            return exchange(connection, method, path, body, {"Authorization": f"Bearer {self._token}"})
+            return exchange(connection, method, path, body, {"Authorization": f"Bearer {self.token}"})
 
     def issue_client_certificate(self, name: str) -> tuple[Path, Path]:
         """Returns the files of the certificate and of its key."""
@@ -121,6 +126,19 @@ class Release:
             run(HELM, "install", self.name, CHART, "--values=-", *WAIT, stdin=json.dumps(self._values({})))
         self.test()
 
+    def helm(self, command: str, *flags: str, chart: Path = CHART, tag: str | None = None) -> str:
+        """Installs or upgrades with no values but the image and `flags`, and returns the notes."""
+        repository, own_tag = self._image.rsplit(":", 1)
+        image = f"--set=image.repository={repository},image.tag={tag or own_tag}"
+        return run(HELM, command, self.name, chart, image, *flags, *WAIT)
+
+    def use_generated_credentials(self) -> None:
+        """Makes the clients those of the default user. They trust the generated authority, if there is one."""
+        self.token = self.generated_token("default")
+        if "authority" in kubectl("get", "secrets", self._instance):
+            self.authority = self._directory / "generated-ca.crt"
+            self.authority.write_text(read_secret(f"{self.name}-certificate", "ca.crt"))
+
     def test(self) -> None:
         run(HELM, "test", self.name)
 
@@ -132,12 +150,17 @@ class Release:
 
     def apply_manifests(self, users: dict[str, Any]) -> None:
         """Installs or upgrades with `helm template | kubectl apply`, and waits for the Job that applies the values."""
-        if not self._manifests:
+        is_new = not self._manifests
+        if is_new:
             create_secret("own", {"secret": secrets.token_hex(), "admin-token": secrets.token_hex()})
-            self._begin({"existingSecret": "own"})
+            self._begin({"existingSecret": "own", "open": False, "pruneUsers": True})
 
         self._manifests = run(HELM, "template", self.name, CHART, "--values=-", stdin=json.dumps(self._values(users)))
         objects = kubectl("apply", "--filename=-", "--output=name", stdin=self._manifests).split()
+        if is_new:
+            self.require_waiting()
+            self.found()
+
         [job] = (name for name in objects if "-configure-" in name)
         kubectl("wait", "--for=condition=Complete", job, f"--timeout={TIMEOUT_SECONDS}s")
         self._await_pods()
@@ -160,6 +183,14 @@ class Release:
         text = json.dumps(self._values(users or {}))
         run(HELM, "upgrade", self.name, CHART, "--values=-", *WAIT, *self._upgrade_flags, stdin=text)
 
+    def upgrade_without_users(self) -> None:
+        run(HELM, "upgrade", self.name, CHART, "--values=-", *WAIT, stdin=json.dumps(self._values({}) | {"users": {}}))
+
+    def fail_to_upgrade(self, users: dict[str, Any]) -> None:
+        """Runs an upgrade whose hooks find no cluster."""
+        flags = "--values=-", "--timeout=10s"
+        refusal(lambda: run(HELM, "upgrade", self.name, CHART, *flags, stdin=json.dumps(self._values(users))))
+
     def roll_back(self) -> None:
         run(HELM, "rollback", self.name, *WAIT, *self._upgrade_flags)
         self.replicas = get("statefulset", self.name)["spec"]["replicas"]
@@ -174,20 +205,23 @@ class Release:
             run(HELM, "uninstall", self.name, "--ignore-not-found", "--cascade=foreground", *WAIT)
 
         if not keep_volumes:
-            kubectl("delete", "pvc,secret,job", self._instance, *WAIT)
+            kubectl("delete", "pvc,secret,configmap,job", self._instance, *WAIT)
             # The next cluster gets a prefix of its own.
             self.backup_url = ""
 
     def requiring_closed(self) -> contextlib.AbstractContextManager[None]:
         others = get("pods", f"{NODES},app.kubernetes.io/instance!={self.name}")["items"]
-        return anonymous.requiring_closed(self._directory / "tls/ca.pem", self.replicas + len(others))
+        return anonymous.requiring_closed(self.replicas + len(others))
+
+    def etcdctl(self, *arguments: str | Path, user: str | None = None) -> str:
+        """Runs a command as `user`, which is NAME:PASSWORD, or else as the administrator."""
+        user = user or f"root:{read_secret(self.name, 'admin-token').strip()}"
+        flags = f"--endpoints=https://{self.host}:2379", f"--cacert={self.authority}", f"--user={user}"
+        return run(PROGRAMS / "etcdctl", *flags, "--dial-timeout=30s", "--command-timeout=60s", *arguments)
 
     def save_snapshot(self) -> Path:
-        token = base64.b64decode(get("secret", self.name)["data"]["admin-token"]).decode().strip()
-        snapshot, authority = self._directory / "snapshot.db", self._directory / "tls/ca.pem"
-        flags = f"--endpoints=https://{self.host}:2379", f"--cacert={authority}", f"--user=root:{token}"
-        run(PROGRAMS / "etcdctl", *flags, "snapshot", "save", snapshot)
-        return snapshot
+        self.etcdctl("snapshot", "save", self._directory / "snapshot.db")
+        return self._directory / "snapshot.db"
 
     def import_snapshot(self, snapshot: Path) -> None:
         command = str(PROGRAMS / "kubectl"), "exec", "-i", f"{self.name}-0", "--", "plinth", "import", "-"
@@ -233,6 +267,25 @@ class Release:
         kubectl("cordon", "node")
         delete_recreated("persistentvolumeclaims,pods", self._nodes)
         kubectl("uncordon", "node")
+        self.require_waiting()
+
+    def restart_waiting_pods(self) -> None:
+        delete_recreated("pods", self._nodes)
+        self.require_waiting()
+
+    def require_waiting(self) -> None:
+        """Waits until each node has found all others empty and unprepared, and has logged the remedy."""
+
+        def are_waiting() -> bool:
+            require(not any(it["ready"] for it in containers(self._nodes)), "the pods have founded a cluster unasked")
+            pods = (f"{self.name}-{node}" for node in range(self.replicas))
+            return all(PREPARES in logs_of(pod) for pod in pods)
+
+        wait_for("every node waits for `plinth init`", are_waiting, TIMEOUT_SECONDS, interval=1)
+
+    def found(self) -> None:
+        """Runs the manual's command for empty volumes."""
+        self.plinth("init", "--data-dir", "/data")
         self._await_pods()
 
     def replace_volume(self, node: int) -> None:
@@ -252,12 +305,13 @@ class Release:
         return [container["containerID"] for container in containers(self._nodes)[:count]]
 
     def generated_token(self, user: str) -> str:
-        return base64.b64decode(get("secret", f"{self.name}-user-{user}")["data"]["token"]).decode()
+        return read_secret(f"{self.name}-user-{user}", "token")
 
     def _begin(self, values: dict[str, Any]) -> None:
         self.backup_url = self.backup_url or new_backup_url()
         self.replicas = values.pop("replicas", 3)
         self._installed_values, self._upgrade_flags = values, []
+        self.authority, self.token = self._directory / "tls/ca.pem", self._token
 
     def _await_pods(self) -> None:
         def are_ready() -> bool:
@@ -272,8 +326,9 @@ class Release:
         values: dict[str, Any] = {
             "replicas": self.replicas,
             "image": {"repository": repository, "tag": tag, "pullPolicy": "Never"},
+            "zones": "pod",
             "tls": {"existingSecret": "tls"},
-            "users": {"load": {"read": [""], "write": [""], "watch": [""], "existingSecret": "load"}} | users,
+            "users": {"load": {"read": True, "write": True, "watch": True, "existingSecret": "load"}} | users,
             "parameters": {"history_ms": 3_600_000},
             "bucket": {"endpoint": bucket.ENDPOINT, "credentialsSecret": "bucket", "encryptionSecret": "bucket"},
             "backup": {"url": self.backup_url},
@@ -328,13 +383,18 @@ def containers(selector: str) -> list[Any]:
 def await_waiting_pod(*nodes: int) -> None:
     """Waits until one of these pods logs that the cluster cannot spare it."""
     pods = [f"{NAME}-{node}" for node in nodes]
+    wait_for(f"{' or '.join(pods)} waits to stop", lambda: WAITS_TO_STOP in "".join(map(logs_of, pods)), interval=1)
 
-    def is_waiting(pod: str) -> bool:
-        with contextlib.suppress(CheckError):
-            return WAITS_TO_STOP in kubectl("logs", pod)
-        return False
 
-    wait_for(f"{' or '.join(pods)} waits to stop", lambda: any(map(is_waiting, pods)), interval=1)
+def logs_of(pod: str) -> str:
+    """Returns the log of a pod's node, or nothing if it has not started."""
+    with contextlib.suppress(CheckError):
+        return kubectl("logs", pod)
+    return ""
+
+
+def read_secret(name: str, key: str) -> str:
+    return base64.b64decode(get("secret", name)["data"][key]).decode()
 
 
 def new_backup_url() -> str:

@@ -46,6 +46,7 @@ def rebuild_standby(primary: Release, former_primary: Release, ledger: Ledger) -
     former_primary.upgrade(standbyOf=primary.backup_url)
     with former_primary.requiring_closed():
         former_primary.lose_all_volumes()
+        former_primary.found()
     require_following(primary, former_primary, ledger)
 
 
@@ -65,6 +66,7 @@ def rebuild_primary(primary: Release) -> None:
     """With `standbyOf`, a primary that loses all volumes returns as a standby of its own backup."""
     with primary.requiring_closed():
         primary.lose_all_volumes()
+        primary.found()
     require_refusing(primary)
 
     wait_for("the standby has loaded", lambda: primary.status()["standby"]["state"] == "following", interval=1)

@@ -10,13 +10,14 @@ import time
 import traceback
 from collections.abc import Callable
 from dataclasses import replace
+from pathlib import Path
 from typing import Protocol
 
 from harness import CheckError, etcd, require, wait_for
 from harness.etcd_client import Channel
 from harness.grpc import CallError, Endpoint
 
-from . import openshift, switches
+from . import generated, openshift, switches
 from .chart import documented_ports, refusal
 from .load import LEDGER_PREFIX, Ledger, Load
 from .metrics import scrape_pods
@@ -173,7 +174,7 @@ class Trials:
         require({2379, 4000} <= listening, f"the APIs' ports are not among {listening}")
         require(listening <= documented, f"the manual does not list the ports {listening - documented}")
 
-    def _under_load(self, action: Callable[[], None], is_outage: bool = False) -> Load:
+    def _under_load(self, action: Callable[[], object], is_outage: bool = False) -> Load:
         ttl = TTL_SECONDS if self._checks_speed and not is_outage else LONG_TTL_SECONDS
         load = Load(self._ledger, self._deployment.endpoints(), ttl)
         asyncio.run(load.during(action))
@@ -202,17 +203,18 @@ class Trials:
 class ChartTrials(Trials):
     """Adds the trials that need Kubernetes."""
 
-    # After the last two, no trial can upgrade the release.
-    INSTALLING = ("single", "standby", "openshift", "repair", "manifests", "subchart")
+    # None of these leaves a release that the trials before them could use.
+    INSTALLING = ("defaults", "previous", "single", "standby", "openshift", "repair", "manifests", "subchart")
     NAMES = (
         *Trials.NAMES,
-        *("ipv6", "metrics", "users", "tokens", "pods", "scale", "shrink", "reinstall", "lost", "backup", "move"),
+        *("ipv6", "metrics", "users", "tenants", "tokens", "pods", "scale", "shrink", "reinstall", "lost", "backup"),
+        "move",
         *INSTALLING,
     )
 
-    def __init__(self, release: Release) -> None:
+    def __init__(self, release: Release, previous_chart: Path | None) -> None:
         super().__init__(release, checks_speed=True)
-        self._release = release
+        self._release, self._previous_chart = release, previous_chart
 
     def _set_up(self) -> None:
         self._release.install()
@@ -241,6 +243,37 @@ class ChartTrials(Trials):
 
         release.upgrade()
         self._expect(token, UNAUTHENTICATED, b"b")
+
+    def tenants(self) -> None:
+        """Upgrades and rollbacks remove the chart's users, but none that Kamaji or an operator has added."""
+        release = self._release
+        release.etcdctl("user", "add", "acme:password")
+        release.etcdctl("role", "add", "acme")
+        release.etcdctl("role", "grant-permission", "acme", "readwrite", "/acme/", "--prefix")
+        release.etcdctl("user", "grant-role", "acme", "acme")
+        release.plinth("users", "add", "operator", "--read")
+
+        def require_users(*declared: str) -> None:
+            def names() -> set[str]:
+                return {it["name"] for it in json.loads(release.plinth("users", "--json"))["users"]}
+
+            wait_for(f"the chart's users are {declared}", lambda: names() == {"acme", "operator", *declared}, 20, 1)
+            release.etcdctl("put", "/acme/key", "value", user="acme:password")
+
+        release.upgrade(users={"guest": {}})
+        require_users("load", "guest")
+        release.roll_back()
+        require_users("load")
+
+        # The name now belongs to an operator's user.
+        release.plinth("users", "add", "guest")
+        release.upgrade_without_users()
+        require_users("guest")
+        self._expect(None, INVALID_ARGUMENT)
+
+        release.upgrade()
+        for name in ("acme", "operator", "guest"):
+            release.plinth("users", "remove", name, "--yes")
 
     def tokens(self) -> None:
         """A rollback restores grants, but no token that was replaced in any of three ways, or removed."""
@@ -315,16 +348,22 @@ class ChartTrials(Trials):
         self._under_load(install_again, is_outage=True)
 
     def lost(self) -> None:
-        """After the loss of all volumes no hook runs, but the new cluster is closed, and generated tokens work."""
+        """Once all volumes are lost, only `plinth init` founds a cluster. It is closed, and generated tokens work."""
         release = self._release
-        release.upgrade(users={"guest": {"read": ["a"]}})
+        guest = {"guest": {"read": ["a"]}}
+        release.upgrade(users=guest)
         self._ledger = Ledger()
         with release.requiring_closed():
             release.lose_all_volumes()
+            release.fail_to_upgrade(guest)
+            release.restart_waiting_pods()
+            # The upgrade's Jobs would configure the new cluster, which is first checked without them.
+            kubectl("delete", "jobs", f"--selector=app.kubernetes.io/instance={NAME}", "--cascade=foreground", *WAIT)
+            release.found()
         self._expect(release.generated_token("guest"), OK)
         self._expect(release.endpoints()[0].token, UNAUTHENTICATED)
 
-        # Under the old prefix, the lost cluster's timeline would pass for a restorable backup of the new one.
+        # The old prefix belongs to the lost cluster.
         release.backup_url = new_backup_url()
         release.upgrade()
         self._expect(release.endpoints()[0].token, OK)
@@ -348,12 +387,64 @@ class ChartTrials(Trials):
         # The value stays set, but an empty node must now join the cluster instead of restoring again.
         self._under_load(lambda: release.replace_volume(0))
 
+        # Nor does the loss of all volumes bring back that old state. An install restores the newer backup.
+        await_snapshot()
+        release.plinth("backup", "stop")
+        release.lose_all_volumes()
+        release.uninstall(keep_volumes=True)
+        newer, release.backup_url = release.backup_url, ""
+        release.install(restore={"url": newer})
+
     def move(self) -> None:
         """Pipes a snapshot in etcd's format into a pod of a new cluster, as the manual does."""
         snapshot = self._release.save_snapshot()
         self._release.uninstall(keep_volumes=False)
         self._release.install(backup={})
         self._release.import_snapshot(snapshot)
+
+    def defaults(self) -> None:
+        """A release without values is closed and encrypted, and its notes reach it. Its credentials last."""
+        release = self._discard_cluster()
+        with release.requiring_closed():
+            printed = release.helm("install", "--set=zones=pod")
+        release.test()
+        generated.follow_notes(printed)
+        generated.require_encrypted(release)
+
+        release.use_generated_credentials()
+        asyncio.run(self._ledger.fill(release.endpoints()))
+        self._under_load(lambda: generated.renew_certificates(release))
+
+        # The clients keep their token and the authority from before the renewal.
+        release.uninstall(keep_volumes=True)
+        release.helm("install")
+
+    def previous(self) -> None:
+        """An open release of 0.5.0 without TLS keeps its clients through upgrades and a rollback. Then it gets both."""
+        if not self._previous_chart:
+            raise CheckError("this trial needs --previous-chart")
+        release = self._discard_cluster()
+        release.helm("install", chart=self._previous_chart, tag="previous")
+        release.authority, release.token = None, None
+        asyncio.run(self._ledger.fill(release.endpoints()))
+
+        # With `zones: host`, a pod would stay pending on this one host.
+        self._under_load(lambda: release.helm("upgrade", "--reuse-values"))
+        self._under_load(release.roll_back)
+        self._under_load(lambda: release.helm("upgrade"))
+        self._under_load(lambda: release.helm("upgrade"))
+
+        release.helm("upgrade", "--set=open=false")
+        self._expect(None, INVALID_ARGUMENT)
+        release.use_generated_credentials()
+        release.plinth("config", "raise", "--yes")
+
+        error = refusal(lambda: release.helm("upgrade", "--set=tls.enabled=true"))
+        require("--plaintext=both" in error, f"the upgrade names no remedy: {error}")
+        self._under_load(lambda: release.helm("upgrade", "--set=tls.enabled=true,extraArgs={--plaintext=both}"))
+        release.use_generated_credentials()
+        self._under_load(lambda: release.helm("upgrade"))
+        generated.require_encrypted(release)
 
     def single(self) -> None:
         """A new cluster of one node grows to three, which then survive the loss of the first volume."""

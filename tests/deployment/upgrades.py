@@ -10,6 +10,7 @@ from harness import require
 from .chart import Values, find, hooks_of, projected_files, refusal, render, render_release
 
 NAME = "db-plinth"
+VOLUME: Any = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": f"data-{NAME}-0"}}
 USERS: Values = {"edited": {}, "supplied": {}, "removed": {}, "moved": {"existingSecret": "first"}}
 
 
@@ -18,19 +19,33 @@ def check_upgrades() -> None:
     check_unready()
     check_rollback()
     check_earlier_chart()
+    check_created_users()
 
 
-def applied(rendered: list[Any], existing: list[Any] | None = None, ready: int = 3) -> list[Any]:
-    """Returns the objects after Helm has applied a revision and run its hooks. Earlier Secrets stay."""
-    objects = {("Secret", it["metadata"]["name"]): it for it in existing or [] if it["kind"] == "Secret"}
-    for it in copy.deepcopy(rendered):
+def applied(rendered: list[Any], existing: list[Any] | None = None, ready: int = 3, fails: bool = False) -> list[Any]:
+    """Returns the objects after Helm has applied a revision and run its hooks, or only the early ones if it `fails`."""
+    objects = {(it["kind"], it["metadata"]["name"]): it for it in uninstalled(existing or [])}
+    for it in sorted(copy.deepcopy(rendered), key=lambda it: "post-upgrade" in hooks_of(it)):
         if not hooks_of(it):
             it["metadata"].setdefault("annotations", {})["meta.helm.sh/release-name"] = "db"
         if it["kind"] == "StatefulSet":
             it["status"] = {"readyReplicas": ready} if ready else {}
-        if it["kind"] == "Secret" or not hooks_of(it):
+            objects[VOLUME["kind"], VOLUME["metadata"]["name"]] = VOLUME
+        is_kept = it["kind"] in ("Secret", "ConfigMap") and not (fails and "post-upgrade" in hooks_of(it))
+        if is_kept or not hooks_of(it):
             objects[it["kind"], it["metadata"]["name"]] = it
     return list(objects.values())
+
+
+def uninstalled(existing: list[Any]) -> list[Any]:
+    """Returns the objects that outlive a revision."""
+    return [it for it in existing if it["kind"] in ("Secret", "PersistentVolumeClaim") or hooks_of(it)]
+
+
+def state_before(rendered: list[Any]) -> dict[str, str]:
+    """Returns what the pods and Jobs of a revision find in the ConfigMap of its early hook."""
+    data: dict[str, str] = find([it for it in rendered if "pre-upgrade" in hooks_of(it)], "ConfigMap")["data"]
+    return data
 
 
 def check_refused(values: Values, existing: list[Any], expected: str) -> None:
@@ -43,7 +58,7 @@ def check_scaling() -> None:
     existing = applied(render_release({"replicas": 5}))
     pods = find(existing, "StatefulSet")["spec"]
     for pods["replicas"], wanted, prepares in ((5, 5, False), (5, 3, True), (3, 3, True), (7, 5, True), (2, 5, False)):
-        jobs = [it for it in render_release({"replicas": wanted}, existing) if it["kind"] == "Job"]
+        jobs = [it for it in render_release({"replicas": wanted}, existing) if it["kind"] == "Job" and hooks_of(it)]
         expected = {"pre-rollback", "pre-upgrade"} if prepares else {"pre-rollback"}
         require(expected in map(hooks_of, jobs), f"from {pods['replicas']} pods to {wanted}, no hook is {expected}")
         require(len({it["metadata"]["name"] for it in jobs}) == 1, "a hook would not delete an abandoned upgrade's Job")
@@ -121,3 +136,23 @@ def check_earlier_chart() -> None:
         require(kept["metadata"]["annotations"] == {"helm.sh/resource-policy": "keep"}, f"Helm would delete {name}")
 
     check_refused({}, [secret(NAME, "foreign")], "does not belong to this release")
+
+
+def check_created_users() -> None:
+    """The Job learns of each user that the chart has created until one has removed it, and of no other."""
+
+    def created(values: Values, existing: list[Any], is_install: bool = False) -> str:
+        return state_before(render_release(values, existing, is_install))["users"]
+
+    first = applied(render_release({"users": {"ada": {}, "bob": {}}}))
+    require(created({}, first) == "ada bob", "empty `users` would remove nobody")
+    require(created({}, uninstalled(first), is_install=True) == "ada bob", "a reinstall forgets the users")
+
+    second = render_release({"users": {"eve": {}}}, first)
+    require(created({}, applied(second, first, fails=True)) == "ada bob eve", "a failed upgrade forgets the users")
+    require(created({}, applied(second, first)) == "eve", "a user that others create later would be removed")
+
+    # Only rendered manifests prune, and only on request. `--reuse-values` keeps the default of 0.5.0.
+    values: Values = {"users": {"ada": {}}, "pruneUsers": True}
+    require("--prune" not in json.dumps(render_release(values, first)), "an upgrade removes the users of others")
+    require("--prune" in json.dumps(render(values)), "rendered manifests ignore pruneUsers")
