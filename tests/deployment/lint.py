@@ -88,6 +88,7 @@ REFUSALS: list[tuple[Values, str]] = [
     ({"standbyOf": "file:///data"}, "/standbyOf"),
     (STANDBY | {"restore": {"url": "s3://bucket/old"}}, "either restore.url or standbyOf"),
     (STANDBY | {"backup": {"url": "s3://bucket/other"}}, "must be empty or equal standbyOf"),
+    (STANDBY | {"defaultUser": True}, "leave defaultUser unset"),
     (STANDBY | {"users": {"ada": {}}}, "set users.ada.existingSecret"),
     (ALTERNATIVES | {"bucket": {"instanceCredentials": True, "credentialsSecret": "a"}}, "either bucket."),
     ({"otlpEndpoint": "collector:4318"}, "/otlpEndpoint"),

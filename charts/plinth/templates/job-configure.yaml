@@ -59,7 +59,10 @@ template:
 {{- if ne ($.Values.backup.url | default .) . }}
 {{- fail "backup.url must be empty or equal standbyOf, because a promoted standby continues its primary's backup" }}
 {{- end }}
-{{- range $user, $settings := omit (include "plinth.users" $ | fromJson) "anonymous" }}
+{{- if $.Values.defaultUser }}
+{{- fail "with standbyOf, leave defaultUser unset; a generated token would replace that of the primary after a promotion" }}
+{{- end }}
+{{- range $user, $settings := omit $.Values.users "anonymous" }}
 {{- if not $settings.existingSecret }}
 {{- fail (printf "with standbyOf, set users.%s.existingSecret to a Secret with the user's token at the primary; a generated one would replace that after a promotion" $user) }}
 {{- end }}
