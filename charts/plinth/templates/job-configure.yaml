@@ -16,9 +16,7 @@ template:
       {{- end }}
     # These run side by side: a missing pod must not delay a revocation, nor a wrong bucket the new coordinators.
     containers:
-      {{- if .Values.users }}
       {{- include "plinth.usersContainer" . | nindent 6 }}
-      {{- end }}
       {{- if .Values.backup.url }}
       - name: backup
         {{- include "plinth.unlessStandby" . | nindent 8 }}
@@ -27,6 +25,9 @@ template:
           - start
           - {{ quote .Values.backup.url }}
           - --retention={{ .Values.backup.retention }}
+          {{- if .Values.backup.noEncryption }}
+          - --no-encryption
+          {{- end }}
           {{- include "plinth.bucketFlags" . | trim | nindent 10 }}
         {{- include "plinth.fencedClient" . | nindent 8 }}
       {{- end }}
@@ -57,6 +58,9 @@ template:
 {{- /* The first upgrade after a promotion applies `backup` and `users`, and must cut off neither the old primary nor the clients. */}}
 {{- if ne ($.Values.backup.url | default .) . }}
 {{- fail "backup.url must be empty or equal standbyOf, because a promoted standby continues its primary's backup" }}
+{{- end }}
+{{- if $.Values.defaultUser }}
+{{- fail "with standbyOf, leave defaultUser unset; a generated token would replace that of the primary after a promotion" }}
 {{- end }}
 {{- range $user, $settings := omit $.Values.users "anonymous" }}
 {{- if not $settings.existingSecret }}
