@@ -48,6 +48,8 @@ class Plinth:
         self.urls = itertools.cycle(urls)
         self.url = next(self.urls)
         self.session = requests.Session()
+        # Otherwise every key and value would go to the proxy in HTTP_PROXY.
+        self.session.trust_env = False
 
     def ask(self, method: str, path: str, pinned: bool = False, **arguments: Any) -> Json:
         """Asks until there is an answer. What is asked must be safe to ask again.

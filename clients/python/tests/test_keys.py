@@ -334,17 +334,15 @@ def test_a_prefix_or_range_is_deleted_in_one_call(db: Any) -> None:
     assert [key for key, _ in db.list()] == [plinth.tuples.pack(("t\0",)), b"a", b"a0", b"c"]
 
 
-@pytest.mark.filterwarnings("error")
-def test_an_empty_prefix_warns_before_it_deletes(db: Any) -> None:
+def test_an_empty_prefix_deletes_nothing(db: Any) -> None:
     db.put("a", "1")
     for delete_prefix in (db.delete_prefix, plinth.Batch().delete_prefix):
         for prefix in ("", b"", ()):
-            with pytest.raises(RuntimeWarning, match="every key"):
+            with pytest.raises(ValueError, match="delete_range"):
                 delete_prefix(prefix)
     assert db.get("a") == b"1"
 
-    with pytest.warns(RuntimeWarning, match="every key"):
-        db.delete_prefix("")
+    db.delete_range(b"", b"\xff")
     assert db.get("a") is None
 
 

@@ -57,7 +57,7 @@ def test_a_lock_is_exclusive_and_its_tokens_increase(db: Any) -> None:
     tokens = []
 
     def increment(_: int) -> None:
-        with db.lock(("locks", 1)) as lock:
+        with db.lock("locks/1") as lock:
             tokens.append(lock.token)
             db.put("n", str(int(db.get("n") or 0) + 1))
 
@@ -96,22 +96,24 @@ def test_a_lock_lists_its_holder_and_a_waiter_replaces_a_deleted_ticket(
     assert list(db.list()) == []
 
 
-def test_a_lock_ignores_nested_locks_and_adds_no_key_among_data_or_tuples(db: Any) -> None:
-    with db.lock("job/1"), db.lock("job", timeout=0):
-        pass
-    db.put("job/state", "1", ttl=600)
-    with db.lock("job", timeout=0), db.lock(("job", 1)):
-        assert len(list(db.list())) == 3
+def test_a_lock_ignores_nested_locks(db: Any) -> None:
+    with db.lock("job/1"), db.lock("job", timeout=0) as outer:
+        assert outer.held
 
 
-def test_a_lock_without_a_ticket_warns_once(
-    db: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr("plinth._core.lock._logged_warnings", set())
+def test_a_lock_that_cannot_exclude_etcds_clients_is_refused(db: Any) -> None:
     db.put("job/state", "1")
-    for name, warnings in [("free", 0), ("job", 1), ("job", 1), (("job", 1), 1)]:
-        with db.lock(name):
-            assert caplog.text.count("does not exclude etcd's clients") == warnings
+    for name in ("job", ("job", 1), "n" * 2_000):
+        with pytest.raises(plinth.RefusedError, match="PLINTH_LOCK_TICKETS=0"):
+            db.lock(name)
+    assert list(db.list()) == [(b"job/state", b"1")]
+
+
+@pytest.mark.parametrize("setting", ["", "off"])
+def test_an_unknown_setting_of_tickets_is_refused(db: Any, monkeypatch: pytest.MonkeyPatch, setting: str) -> None:
+    monkeypatch.setenv("PLINTH_LOCK_TICKETS", setting)
+    with pytest.raises(ValueError, match="PLINTH_LOCK_TICKETS"):
+        db.lock("job")
 
 
 def test_tickets_can_be_switched_off(db: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -170,7 +172,10 @@ def test_a_waiter_survives_a_missed_release_and_the_end_of_its_lease(
     assert len(leases) == 2
 
 
-def test_any_key_can_name_a_lock(db: Any, database: plinth.Database) -> None:
+def test_any_key_can_name_a_lock_without_tickets(
+    db: Any, database: plinth.Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PLINTH_LOCK_TICKETS", "0")
     for name in ["", ".", "..", "a/../b", "/a//", b"\xfe", b"\x00\xff", "n" * 9_900]:
         with db.lock(name, timeout=0) as lock:
             assert database.get(name) == lock.owner
@@ -179,56 +184,13 @@ def test_any_key_can_name_a_lock(db: Any, database: plinth.Database) -> None:
     assert list(db.list()) == []
 
 
-def test_a_lock_passes_over_old_gateways(connect: Any, cluster: Cluster) -> None:
-    old = ["http://old-1.invalid", "http://old-2.invalid"]
-
-    async def serve_old_gateways(send: Any, request: Any) -> Any:
-        url = request.url
-        for gateway in old:
-            url = url.replace(f"{gateway}/v1/locks", f"{gateway}/v1/unknown").replace(gateway, cluster.url)
-        return await send(replace(request, url=url))
-
-    db = connect(*old, cluster.url)
-    db._gateways.current = 0
-    intercept(db, serve_old_gateways)
-    with db.lock("upgrade", timeout=0):
-        assert len(list(db.list("upgrade/"))) == 1
-
-
-def test_a_lock_finds_an_upgraded_gateway_behind_a_load_balancer(db: Any) -> None:
-    connections: list[Any] = []
-
-    async def balance(send: Any, request: Any) -> Any:
-        """Serves locks only after refusing them on three connections."""
-        if "/v1/locks" not in request.url or len(connections) == 3:
-            return await send(request)
-        response = await send(replace(request, url=request.url.replace("/v1/locks", "/v1/unknown")))
-        if (connection := response.extensions["network_stream"]) not in connections:
-            connections.append(connection)
-        return response
-
-    intercept(db, balance)
-    with db.lock("lock", timeout=0):
-        assert len(list(db.list("lock/"))) == 1
-    assert len(connections) == 3
-
-
-def test_an_old_gateway_grants_a_lock_only_if_tickets_are_off(
-    db: Any, database: plinth.Database, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_server_without_locks_is_an_error(db: Any) -> None:
     async def without_the_route(send: Any, request: Any) -> Any:
         return await send(replace(request, url=request.url.replace("/v1/locks", "/v1/unknown")))
 
     intercept(db, without_the_route)
-    monkeypatch.setattr("plinth._core.lock.SEARCH_SECONDS", 0.1)
-    with pytest.raises(plinth.RefusedError, match=r"release 0\.4\.0"):
+    with pytest.raises(plinth.RefusedError, match="not_found"):
         db.lock("lock")
-    assert list(db.list()) == []
-
-    monkeypatch.setenv("PLINTH_LOCK_TICKETS", "0")
-    for first, second in [(db, database), (database, db)]:
-        with first.lock("lock"), pytest.raises(plinth.LockTimeoutError):
-            second.lock("lock", timeout=0)
 
 
 def test_a_ttl_and_a_list_of_urls_may_be_text(cluster: Cluster) -> None:

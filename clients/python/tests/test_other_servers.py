@@ -102,3 +102,49 @@ def test_a_watch_is_not_silent_during_a_long_outage(
 
     with pytest.raises(plinth.UnavailableError, match="cannot be read"):
         next(db.watch_prefix("k", after=1, timeout=PATIENCE))
+
+
+def test_only_a_proxy_that_is_passed_gets_requests(
+    connect: Any, serve: Serve, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    proxied = []
+
+    def refuse(_method: str, path: str, *_: object) -> httpx.Response:
+        proxied.append(path)
+        return httpx.Response(404)
+
+    proxy = f"http://{serve(refuse)}"
+    for name in ("http_proxy", "all_proxy"):
+        monkeypatch.setenv(name, proxy)
+    for name in ("no_proxy", "NO_PROXY"):
+        monkeypatch.delenv(name, raising=False)
+    assert (connect(cluster.url).get("missing"), proxied) == (None, [])
+
+    with pytest.raises(plinth.RefusedError):
+        connect(cluster.url, proxy=proxy).get("missing")
+    assert proxied[0].startswith(f"{cluster.url}/v1/keys")
+
+
+def test_a_redirect_is_not_followed(connect: Any, serve: Serve) -> None:
+    received = []
+
+    def record(*request: object) -> httpx.Response:
+        received.append(request)
+        return httpx.Response(404)
+
+    target = f"http://{serve(record)}"
+    with pytest.raises(plinth.PlinthError):
+        connect(serve(lambda *_: httpx.Response(307, headers={"Location": target})), timeout=1).put("k", "v")
+    assert received == []
+
+
+def test_a_listing_follows_an_advancing_standby_only_on_request(connect: Any, serve: Serve) -> None:
+    def standby(_method: str, path: str, *_: object) -> httpx.Response:
+        if "cursor=" in path:
+            return httpx.Response(200, json={"version": "2", "items": [{"key": "b", "value": ""}]})
+        return httpx.Response(200, json={"version": "1", "items": [{"key": "a", "value": ""}], "cursor": "c"})
+
+    db = connect(serve(standby))
+    with pytest.raises(plinth.AbortedError, match="one_version=False"):
+        list(db.list(consistency="stale"))
+    assert list(db.list(consistency="stale", one_version=False)) == [(b"a", b""), (b"b", b"")]

@@ -42,9 +42,9 @@ def standby(executable: Path, tmp_path_factory: pytest.TempPathFactory) -> Itera
 def test_a_standby_lists_and_counts_only_with_stale_consistency(connect: Any, standby: ExtraCluster) -> None:
     db = connect(standby.url)
     assert db.count("orders/", consistency="stale") == len(ITEMS)
-    assert list(db.list("orders/", consistency="stale")) == ITEMS
-    assert list(db.list("orders/", reverse=True, consistency="stale")) == ITEMS[::-1]
-    entries = db.list_entries("orders/", keys_only=True, consistency="stale")
+    assert list(db.list("orders/", one_version=False, consistency="stale")) == ITEMS
+    assert list(db.list("orders/", reverse=True, one_version=False, consistency="stale")) == ITEMS[::-1]
+    entries = db.list_entries("orders/", keys_only=True, one_version=False, consistency="stale")
     assert [entry.key for entry in entries] == [key for key, _ in ITEMS]
 
     # The default is strict. The client retries the standby's refusal until its timeout.

@@ -3,7 +3,6 @@
 import base64
 import math
 import re
-import warnings
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from typing import Any, Final, Literal
@@ -56,11 +55,10 @@ def prefix_range(prefix: Key) -> tuple[bytes, bytes]:
 
 
 def deleted_range(prefix: Key) -> tuple[bytes, bytes]:
-    """Returns the range that `delete_prefix` deletes, and warns its caller of an empty prefix."""
+    """Returns the range that `delete_prefix` deletes. Raises `ValueError` for an empty prefix."""
     start, end = prefix_range(prefix)
     if not start:
-        message = r'the prefix is empty, which deletes every key; if you mean that, call delete_range(b"", b"\xff")'
-        warnings.warn(message, RuntimeWarning, stacklevel=3)
+        raise ValueError(r'the prefix is empty; to delete every key, call delete_range(b"", b"\xff")')
     return start, end
 
 

@@ -1,6 +1,8 @@
 """Connection settings, from arguments and the environment."""
 
+import ipaddress
 import os
+import re
 import ssl
 from collections.abc import Sequence
 from contextlib import suppress
@@ -11,9 +13,17 @@ from urllib.parse import urlsplit
 
 import httpx
 
-DEFAULT_URL: Final = "http://localhost:4000"
+DEFAULT_URL: Final = "localhost:4000"
 
 FilePath = str | os.PathLike[str]
+
+
+def variable(name: str) -> str | None:
+    """Reads an environment variable. An empty one, as after a failed substitution, must not select the default."""
+    value = os.environ.get(name)
+    if value is not None and not value.strip():
+        raise ValueError(f"{name} is empty; give it a value, or unset it")
+    return value
 
 
 class TokenFile:
@@ -47,20 +57,39 @@ class Settings:
     urls: tuple[str, ...]
     token: str | None = field(repr=False)
     ca: Path | None
-    token_file: TokenFile | None = None
+    token_file: TokenFile | None
+    cluster_id: str | None
+    # Its URL may contain a password.
+    proxy: str | None = field(repr=False)
 
     @classmethod
-    def resolve(cls, urls: Sequence[str], token: str | None, ca: FilePath | None) -> Self:
+    def resolve(cls, urls: Sequence[str], token: str | None, ca: FilePath | None, proxy: str | None) -> Self:
         urls = [part.strip() for url in urls for part in url.split(",")]
-        urls = urls or os.environ.get("PLINTH_URL", "").replace(",", " ").split() or [DEFAULT_URL]
-        ca = ca or os.environ.get("PLINTH_CA")
-        token_file = None
-        if token is None and (path := os.environ.get("PLINTH_TOKEN_FILE")):
-            token_file = TokenFile(Path(path).absolute())
-        return cls(tuple(map(_complete_url, urls)), token, Path(ca).absolute() if ca else None, token_file)
+        urls = urls or re.split(r"[,\s]+", (variable("PLINTH_URL") or DEFAULT_URL).strip(", \t\r\n"))
+
+        if ca == "":
+            raise ValueError("ca is empty; name the file of certificate authorities, or pass None")
+        ca = ca or variable("PLINTH_CA")
+        token_file = _token_file() if token is None else None
+
+        # No response may choose the scheme, because anybody on the network could forge it.
+        has_token = bool(token) or token_file is not None
+        complete_urls = []
+        for url in urls:
+            is_exposed = has_token and (proxy is not None or not _is_loopback(url))
+            complete_urls.append(_complete_url(url, "https" if ca or is_exposed else "http"))
+
+        ca_path = Path(ca).absolute() if ca else None
+        return cls(tuple(complete_urls), token, ca_path, token_file, variable("PLINTH_CLUSTER_ID"), proxy)
 
     def headers(self) -> dict[str, str]:
-        return {"authorization": f"Bearer {self.token.strip()}"} if self.token else {}
+        headers = {}
+        if self.token:
+            headers["authorization"] = f"Bearer {self.token.strip()}"
+        if self.cluster_id:
+            # The gateways of any other cluster refuse the request.
+            headers["plinth-cluster"] = self.cluster_id.strip()
+        return headers
 
     def tls_context(self) -> ssl.SSLContext:
         if all(urlsplit(url).scheme == "http" for url in self.urls):
@@ -75,8 +104,25 @@ class Settings:
             raise
 
 
-def _complete_url(url: str) -> str:
-    url = (url if "://" in url else f"http://{url}").rstrip("/")
+def _token_file() -> TokenFile | None:
+    if path := variable("PLINTH_TOKEN_FILE"):
+        return TokenFile(Path(path).absolute())
+    if "PLINTH_TOKEN" in os.environ:
+        raise ValueError("the client does not read PLINTH_TOKEN; pass it as token=, or set PLINTH_TOKEN_FILE")
+    return None
+
+
+def _is_loopback(address: str) -> bool:
+    """Returns whether `host:port` is on this machine."""
+    host = urlsplit(f"//{address}").hostname or ""
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+def _complete_url(url: str, default_scheme: str) -> str:
+    url = (url if "://" in url else f"{default_scheme}://{url}").rstrip("/")
     parts = urlsplit(url)
     if parts.scheme not in {"http", "https"} or not parts.hostname:
         raise ValueError(f"not the URL of a gateway: {url}")

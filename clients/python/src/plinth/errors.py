@@ -101,7 +101,8 @@ def _certificate_error(error: BaseException | None) -> CertificateError | None:
             return CertificateError("invalid_certificate", f"{error.verify_message}; {advice}")
         if isinstance(error, ssl.SSLError):
             plaintext = getattr(error, "reason", None) == "WRONG_VERSION_NUMBER"
-            return CertificateError("invalid_certificate", "the gateway does not use TLS") if plaintext else None
+            detail = "the gateway does not use TLS; if that is intended, begin its URL with http://"
+            return CertificateError("invalid_certificate", detail) if plaintext else None
         if isinstance(error, OSError):
             # This is the root cause. Its context is an unrelated exception that the caller is handling.
             return None

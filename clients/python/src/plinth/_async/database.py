@@ -36,8 +36,15 @@ class AsyncDatabase:
     Tasks may share it. Each event loop and process that uses it gets its own connections.
     """
 
-    def __init__(self, *urls: str, timeout: float = 30, token: str | None = None, ca: FilePath | None = None) -> None:
-        self._io = AsyncIO(Settings.resolve(urls, token, ca))
+    def __init__(
+        self,
+        *urls: str,
+        timeout: float = 30,
+        token: str | None = None,
+        ca: FilePath | None = None,
+        proxy: str | None = None,
+    ) -> None:
+        self._io = AsyncIO(Settings.resolve(urls, token, ca, proxy))
         self._gateways = Gateways(self._io, timeout)
 
     async def __aenter__(self) -> Self:
@@ -169,7 +176,7 @@ class AsyncDatabase:
         return await self.commit(single_delete_range(start, end), idempotency_key)
 
     async def delete_prefix(self, prefix: Key, *, idempotency_key: str | None = None) -> Commit:
-        """Deletes the keys that `list(prefix)` would yield. An empty prefix deletes every key, with a warning."""
+        """Deletes the keys that `list(prefix)` would yield. An empty prefix raises `ValueError`."""
         return await self.delete_range(*deleted_range(prefix), idempotency_key=idempotency_key)
 
     async def add(self, key: Key, number: int, *, idempotency_key: str | None = None) -> Commit:

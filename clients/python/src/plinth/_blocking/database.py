@@ -31,14 +31,22 @@ T = TypeVar("T")
 class Database:
     """A client of the cluster with the given gateways. It can be shared by threads, pickled, and used after a fork.
 
-    The URLs default to `PLINTH_URL`, then to `http://localhost:4000`. Each call is retried for up to `timeout`
+    The URLs default to `PLINTH_URL`, then to `localhost:4000`. Each call is retried for up to `timeout`
     seconds, and a write takes effect once however often it is retried. `token`, by default the one in the file
     `PLINTH_TOKEN_FILE`, authenticates a user. `ca`, by default `PLINTH_CA`, is the file of certificate authorities to
-    trust for `https` URLs.
+    trust for `https` URLs. A URL without a scheme means `https` with such a file, or if a token would leave this
+    machine. Requests go through `proxy` if it is given, and never through one that the environment names.
     """
 
-    def __init__(self, *urls: str, timeout: float = 30, token: str | None = None, ca: FilePath | None = None) -> None:
-        self._io = BlockingIO(Settings.resolve(urls, token, ca))
+    def __init__(
+        self,
+        *urls: str,
+        timeout: float = 30,
+        token: str | None = None,
+        ca: FilePath | None = None,
+        proxy: str | None = None,
+    ) -> None:
+        self._io = BlockingIO(Settings.resolve(urls, token, ca, proxy))
         self._gateways = Gateways(self._io, timeout)
 
     def __enter__(self) -> Self:
@@ -111,8 +119,8 @@ class Database:
         version, which is `at` or else the latest. `AbortedError` is raised when the cluster no longer keeps it. With
         `one_version=False` and no `at`, the listing continues at a newer version instead.
 
-        A standby requires `consistency="stale"`. It keeps no history, so it refuses `at`, and each page may be from a
-        newer version, even with `one_version=True`.
+        A standby requires `consistency="stale"`. It keeps no history, so it refuses `at`, and a listing of several
+        pages needs `one_version=False` while it follows its primary.
         """
         return self._items(Listing(prefix, start, end, limit, reverse, one_version, at, consistency=consistency))
 
@@ -176,7 +184,7 @@ class Database:
         return self.commit(single_delete_range(start, end), idempotency_key)
 
     def delete_prefix(self, prefix: Key, *, idempotency_key: str | None = None) -> Commit:
-        """Deletes the keys that `list(prefix)` would yield. An empty prefix deletes every key, with a warning."""
+        """Deletes the keys that `list(prefix)` would yield. An empty prefix raises `ValueError`."""
         return self.delete_range(*deleted_range(prefix), idempotency_key=idempotency_key)
 
     def add(self, key: Key, number: int, *, idempotency_key: str | None = None) -> Commit:

@@ -109,7 +109,6 @@ class Gateways:
         pinned: bool = False,
         queued: bool = True,
         grace: bool = False,
-        keep_alive: bool = True,
     ) -> httpx.Response:
         """Sends a request until it succeeds, fails permanently, or the deadline passes.
 
@@ -131,7 +130,7 @@ class Gateways:
             while True:
                 gateway, now = self.current, time.monotonic()
                 timeout = min(RESPONSE_SECONDS, max(backoff.deadline - now, least_timeout, 0.001))
-                request = Request(method, self.urls[gateway] + path, accept, timeout, json, keep_alive)
+                request = Request(method, self.urls[gateway] + path, accept, timeout, json)
                 reply = await self.io.send(request)
                 if isinstance(reply, httpx.Response) and is_gateway_success(reply):
                     reply.extensions["plinth_sent_at"] = now

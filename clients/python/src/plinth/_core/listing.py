@@ -93,13 +93,19 @@ class Listing:
     async def _next(self, gateways: Gateways) -> list[Json]:
         pinned = self._cursor is not None or bool(self._at)
         try:
-            return self.advance((await gateways.request("GET", "/v1" + self.path(), pinned=pinned)).json())
+            page = (await gateways.request("GET", "/v1" + self.path(), pinned=pinned)).json()
         except AbortedError:
             if self._one_version or not pinned:
                 raise
             # The version has expired. Continue after the last key at a new one.
             self._cursor = None
             return []
+
+        # A standby keeps no history, and continues a cursor at its newest state.
+        if self._one_version and self._cursor is not None and int(page["version"]) != self.version:
+            detail = "the standby has advanced during the listing; list fewer keys, or pass one_version=False"
+            raise AbortedError("transaction_too_old", detail)
+        return self.advance(page)
 
     def advance(self, page: Json) -> list[Json]:
         """Moves past a page and returns its items."""

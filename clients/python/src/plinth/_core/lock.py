@@ -4,13 +4,11 @@ While it is held, the lock is a key that is attached to its holder's lease. The 
 acquisition, so a former holder cannot release or pass for its successor.
 """
 
-import copy
 import logging
 import math
 import os
 import socket
 import time
-import uuid
 from dataclasses import dataclass
 from typing import Final, Self
 
@@ -20,24 +18,13 @@ from plinth._core.gateways import Gateways
 from plinth._core.lease import LeaseHolder, is_lease_gone
 from plinth._core.transaction import Attempt
 from plinth._encoding import Ttl, optional_bytes, quote_base64
-from plinth._writes import single_delete, single_put
+from plinth._settings import variable
+from plinth._writes import single_delete
 from plinth.errors import CheckFailedError, LockLostError, LockTimeoutError, RefusedError
 
 LONG_POLL_SECONDS: Final = 4.0
-# The pause between attempts at a gateway that cannot wait for a lock.
-POLL_SECONDS: Final = 0.5
-# How long only old gateways may respond before that is reported. A load balancer may have upgraded ones too.
-SEARCH_SECONDS: Final = 3.0
-SEARCH_PAUSE_SECONDS: Final = 0.05
 
 _log: Final = logging.getLogger("plinth")
-_logged_warnings: Final[set[str]] = set()
-
-
-def _warn_once(warning: str, key: object) -> None:
-    if warning not in _logged_warnings:
-        _logged_warnings.add(warning)
-        _log.warning(warning, key)
 
 
 @dataclass(frozen=True)
@@ -70,16 +57,15 @@ class LockHolder:
             lease = await LeaseHolder.grant(gateways, ttl, keep_alive=True)
             holder = None
             try:
-                if acquired := await waiter.acquire(lease):
-                    if not lease.remaining():
-                        # The response was delayed, and the lock may have expired meanwhile.
-                        await lease.renew()
-                    if acquired.ticket is None:
-                        waiter.report_missing_ticket()
-                    holder = cls(gateways, key, acquired, lease)
-                    return holder
+                acquired = await waiter.acquire(lease)
+                if not lease.remaining():
+                    # The response was delayed, and the lock may have expired meanwhile.
+                    await lease.renew()
+                holder = cls(gateways, key, acquired, lease)
+                return holder
             except RefusedError as error:
-                if not is_lease_gone(error):
+                # Without the fact, it is the route that was not found.
+                if not is_lease_gone(error) or "lease" not in error.facts:
                     raise
             finally:
                 # A cancelled or timed-out write may still commit. Revoking its lease undoes or prevents that.
@@ -133,8 +119,12 @@ class _Waiter:
         self._gateways = gateways
         self._key = key
         self._until = until
-        setting = os.environ.get("PLINTH_LOCK_TICKETS", "")
-        self._tickets = {"0": "off", "required": "required"}.get(setting, "optional")
+        self._has_warned = False
+
+        setting = variable("PLINTH_LOCK_TICKETS") or "required"
+        if setting not in {"0", "required"}:
+            raise ValueError(f"PLINTH_LOCK_TICKETS is {setting!r}; expected 0 or required")
+        self._tickets = "off" if setting == "0" else "required"
 
     def check_timeout(self) -> None:
         if time.monotonic() >= self._until:
@@ -144,71 +134,27 @@ class _Waiter:
     def _remaining(self) -> float:
         return max(self._until - time.monotonic(), 0)
 
-    async def acquire(self, lease: LeaseHolder) -> _Acquired | None:
-        """Waits for the lock. Returns None if the caller must begin again with a new lease."""
+    async def acquire(self, lease: LeaseHolder) -> _Acquired:
+        """Waits for the lock, for as long as the lease and the timeout last."""
         body = {"lease": lease.id, "value": f"{socket.gethostname()} pid {os.getpid()}", "tickets": self._tickets}
-        # On a copy, other threads' failovers cannot make this waiter skip a gateway.
-        gateways = copy.copy(self._gateways)
-        old_responses = 0
-        search_until = math.inf
         while True:
             seconds = min(self._remaining(), LONG_POLL_SECONDS)
             path = f"/v1/locks?name_b64={quote_base64(self._key)}&wait={math.ceil(seconds * 1000)}ms"
-            deadline = gateways.deadline() + seconds
+            deadline = self._gateways.deadline() + seconds
             try:
-                # A load balancer may send all requests of a connection to the same gateway.
-                response = await gateways.request(
-                    "POST", path, json=body, deadline=deadline, queued=False, keep_alive=not old_responses
-                )
+                response = await self._gateways.request("POST", path, json=body, deadline=deadline, queued=False)
             except CheckFailedError as error:
-                if "occupied_by" in error.facts:
-                    _warn_once("the key %r exists without a lease, so its lock waits until it is deleted", self._key)
-                old_responses = 0
+                if "occupied_by" in error.facts and not self._has_warned:
+                    _log.warning("the key %r exists without a lease, so its lock waits until it is deleted", self._key)
+                    self._has_warned = True
                 self.check_timeout()
             except RefusedError as error:
-                if error.code != "not_found" or "lease" in error.facts:
-                    raise
-                # The route is unknown, rather than the lease.
-                if not old_responses:
-                    search_until = time.monotonic() + SEARCH_SECONDS
-                old_responses += 1
-                gateways.fail_over(gateways.current)
-                if old_responses % len(gateways.urls) == 0:
-                    if self._tickets == "off" or time.monotonic() >= search_until:
-                        return await self._acquire_at_old_gateway(lease)
-                    await gateways.io.sleep(SEARCH_PAUSE_SECONDS)
+                if self._tickets == "required" and error.facts.get("field") == "name":
+                    error.add_note("if no client of etcd uses this lock, set PLINTH_LOCK_TICKETS=0")
+                raise
             else:
                 lock = response.json()
                 return _Acquired(int(lock["token"]), lock["owner"].encode(), optional_bytes(lock, "ticket"))
-
-    async def _acquire_at_old_gateway(self, lease: LeaseHolder) -> _Acquired | None:
-        """Creates the lock's key unless it exists, which excludes Plinth's clients of every release but not etcd's.
-
-        Delete this once no rolling upgrade starts from 0.4.0.
-        """
-        if self._tickets != "off":
-            detail = (
-                f"cannot queue for the lock {self._key!r}, because every gateway that responds has release 0.4.0 or "
-                "older; add the URL of an upgraded one, or set PLINTH_LOCK_TICKETS to 0 if no client of etcd uses it"
-            )
-            raise RefusedError("invalid_request", detail, key=self._key)
-
-        owner = uuid.uuid4().hex.encode()
-        try:
-            commit = await commit_batch(self._gateways, single_put(self._key, owner, expected=None, lease=lease))
-        except CheckFailedError:
-            await self._gateways.io.sleep(min(self._remaining(), POLL_SECONDS))
-            return None
-        return _Acquired(commit.version, owner, None)
-
-    def report_missing_ticket(self) -> None:
-        """Warns once in a process that an acquired lock has no ticket. The gateway refuses it if one is required."""
-        warning = (
-            "the lock %r does not exclude etcd's clients, because its name is binary, too long or also a folder of "
-            "other keys"
-        )
-        if self._tickets == "optional":
-            _warn_once(warning, self._key)
 
 
 class LockView:

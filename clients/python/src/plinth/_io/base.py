@@ -37,18 +37,13 @@ class Request:
     accept: str
     timeout: float
     json: Json | None = None
-    keep_alive: bool = True
-    """If false, the connection is closed after the response."""
 
     def arguments(self) -> dict[str, Any]:
         """Returns the keyword arguments for httpx."""
-        headers = {"Accept": self.accept}
-        if not self.keep_alive:
-            headers["Connection"] = "close"
         return {
             "method": self.method,
             "url": self.url,
-            "headers": headers,
+            "headers": {"Accept": self.accept},
             "json": self.json,
             "timeout": httpx.Timeout(self.timeout, connect=min(CONNECT_SECONDS, self.timeout)),
         }
@@ -84,6 +79,9 @@ class IO(ABC):
             "headers": settings.headers(),
             "auth": settings.token_file,
             "verify": settings.tls_context(),
+            # HTTP_PROXY is meant for other traffic, and its proxy would see every token and value.
+            "trust_env": False,
+            "proxy": settings.proxy,
         }
         self._closed = False
 
