@@ -49,7 +49,7 @@ class Trial:
 
     def bench(self, *flags: str) -> Any:
         shape = f"--keys={self.keys}", f"--value-size={VALUE_BYTES}", "--get=0", "--put=1"
-        return json.loads(self.sites.primary.run("bench", "--json", *shape, *flags))
+        return json.loads(self.sites.primary.run("bench", "--json", "--overwrite", *shape, *flags))
 
     def load(self) -> None:
         print("1. load")

@@ -16,6 +16,7 @@ mod import;
 mod load;
 mod recorder;
 mod report;
+mod search;
 mod session;
 mod workload;
 
@@ -24,4 +25,5 @@ pub use driver::{Driving, drive, start};
 pub use import::{Import, Order};
 pub use load::{Amount, Keys, Load, LoadError, Mix, Operation, Pace, RANGE, UPDATE};
 pub use report::{Distribution, OperationReport, Report};
+pub use search::has_keys;
 pub use session::Protocol;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_client::Secret;
+use plinth_types::ClusterId;
 use serde::Serialize;
 
 use crate::{Import, Protocol};
@@ -156,6 +157,9 @@ pub struct Load {
     /// Whose requests they are; none where nobody asks.
     #[serde(skip)]
     pub token: Option<String>,
+    /// With [`Protocol::Plinth`], the gateways of any other cluster refuse the requests.
+    #[serde(skip)]
+    pub cluster: Option<ClusterId>,
     /// The cluster's secret, which [`Protocol::RustClient`] needs.
     #[serde(skip)]
     pub secret: Option<Secret>,
@@ -182,6 +186,14 @@ pub enum LoadError {
     /// Only plain HTTP is spoken.
     #[error("{0} is not of the form http://host:port")]
     Url(String),
+    /// It is unknown whether the load's keys exist.
+    #[error("the search for existing keys below bench/ failed with `{code}`")]
+    Search {
+        /// The error code.
+        code: String,
+        /// True if the server was unreachable or busy.
+        is_transient: bool,
+    },
     /// A batch of an import kept failing.
     #[error("the fill stopped after {written} keys: a write kept failing with `{code}`")]
     Import {
@@ -219,6 +231,7 @@ impl Load {
             seed: 1,
             draw_seed: 0,
             token: None,
+            cluster: None,
             secret: None,
             server_processes: Vec::new(),
         }

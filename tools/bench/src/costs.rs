@@ -159,7 +159,7 @@ impl Running<'_> {
     ) -> anyhow::Result<Value> {
         let weight = |of: &str| if of == operation { "1" } else { "0" };
         let mut command = Command::new(self.plinth);
-        command.args(["bench", "--json", "--url", &self.url]);
+        command.args(["bench", "--json", "--overwrite", "--url", &self.url]);
         command.args(["--get", weight("get"), "--put", weight("put")]);
         command.args(["--connections", &connections.to_string()]);
         command.args(["--keys", &extent.keys.to_string()]);

@@ -5,5 +5,6 @@ use std::time::Duration;
 /// A client for requests that take no longer than this.
 pub(crate) fn client(limit: Duration) -> anyhow::Result<reqwest::Client> {
     let trusted = plinth_tls::Trust::Nobody.config()?;
-    Ok(reqwest::Client::builder().tls_backend_preconfigured(trusted).timeout(limit).build()?)
+    let client = reqwest::Client::builder().no_proxy().tls_backend_preconfigured(trusted);
+    Ok(client.timeout(limit).build()?)
 }

@@ -8,11 +8,13 @@ use std::io::Write as _;
 use bytes::{Buf as _, BytesMut};
 use http::{HeaderValue, StatusCode};
 use httparse::Status;
+use plinth_api::HEADER_CLUSTER;
 use plinth_runtime::Stream;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::Disconnected;
 use super::http_api::HttpRequest;
+use crate::Load;
 
 pub(super) struct Connection {
     stream: Stream,
@@ -28,10 +30,13 @@ impl Connection {
     pub(super) fn new(
         stream: Stream,
         address: &str,
-        token: Option<&str>,
+        load: &Load,
     ) -> Result<Connection, Disconnected> {
         let mut headers = format!("host: {address}\r\n");
-        if let Some(token) = token {
+        if let Some(cluster) = load.cluster {
+            headers += &format!("{HEADER_CLUSTER}: {cluster}\r\n");
+        }
+        if let Some(token) = &load.token {
             HeaderValue::from_str(token)?;
             headers += &format!("authorization: Bearer {token}\r\n");
         }

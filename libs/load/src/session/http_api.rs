@@ -115,8 +115,9 @@ impl HttpApi {
         if !status.is_success() {
             return Verdict::Failed(self.code(status, body));
         }
-        // etcd answers a missing key and a failed comparison with 200.
+        // An empty range comes with 200, and from etcd also a missing key and a failed comparison.
         let expected: &[u8] = match (self, operation) {
+            (HttpApi::Plinth, Operation::Range) => br#""key":"#,
             (HttpApi::Plinth, _) | (HttpApi::Etcd, Operation::Put) => return Verdict::Done,
             (HttpApi::Etcd, Operation::Get | Operation::Range) => br#""kvs""#,
             (HttpApi::Etcd, Operation::Transaction | Operation::Update) => br#""succeeded":true"#,
@@ -202,7 +203,7 @@ mod tests {
 
     #[test]
     fn what_answers_mean() {
-        use Operation::{Get, Put, Transaction};
+        use Operation::{Get, Put, Range, Transaction};
         let verdict = |protocol: HttpApi, operation, status: u16, body: &str| {
             let status = StatusCode::from_u16(status).expect("a status");
             match protocol.verdict(operation, status, body.as_bytes()) {
@@ -214,6 +215,8 @@ mod tests {
         assert_eq!(verdict(plinth, Get, 200, "x"), "done");
         assert_eq!(verdict(plinth, Get, 404, r#"{"code":"key_not_found"}"#), "key_not_found");
         assert_eq!(verdict(plinth, Put, 503, "no problem document"), "http_503");
+        assert_eq!(verdict(plinth, Range, 200, r#"{"items":[{"key":"a"}]}"#), "done");
+        assert_eq!(verdict(plinth, Range, 200, r#"{"items":[]}"#), "key_not_found");
         let etcd = HttpApi::Etcd;
         assert_eq!(verdict(etcd, Get, 200, r#"{"header":{},"kvs":[{}]}"#), "done");
         assert_eq!(verdict(etcd, Get, 200, r#"{"header":{}}"#), "key_not_found");

@@ -177,7 +177,7 @@ impl Session {
 
 async fn connect(setup: &Setup, server: &Server) -> Result<Connection, Disconnected> {
     let dial = || setup.runtime.network().connect(&server.address);
-    let http = |stream| http::Connection::new(stream, &server.address, setup.load.token.as_deref());
+    let http = |stream| http::Connection::new(stream, &server.address, &setup.load);
     Ok(match setup.load.protocol {
         Protocol::Plinth => Connection::Http(http(dial().await?)?, HttpApi::Plinth),
         Protocol::Etcd => Connection::Http(http(dial().await?)?, HttpApi::Etcd),

@@ -56,8 +56,9 @@ async fn attempt(
         }
         Operation::Range => {
             let options = RangeOptions { limit: RANGE as usize, ..RangeOptions::default() };
-            database.begin(within).get_range(&KeyRange::new(key, END.into()), options).await?;
-            Ok(Verdict::Done)
+            let range = KeyRange::new(key, END.into());
+            let page = database.begin(within).get_range(&range, options).await?;
+            Ok(if page.items.is_empty() { failed(ErrorCode::KeyNotFound) } else { Verdict::Done })
         }
         Operation::Update => {
             let keys: Vec<Key> = (number..number + UPDATE).map(named).collect();
