@@ -14,11 +14,11 @@ use comfy_table::{ContentArrangement, Table, presets};
 pub(crate) use plinth_node::errors::with_sources;
 use plinth_telemetry::escape_controls;
 
-pub(crate) use error::{ErrorKind, print_error, set_detailed_exit_codes, set_json_errors};
+pub(crate) use error::{ErrorKind, print_error, set_json_errors};
 pub(crate) use standby::standby_role;
 pub(crate) use stream::{Stream, stderr, stdout};
 
-/// The exit status of a request that the cluster refuses or of a failure.
+/// The exit status of a failure that no other [`ErrorKind`] describes.
 pub(crate) const FAILURE: u8 = 1;
 /// The exit status of a wrong use.
 pub(crate) const USAGE: u8 = 2;

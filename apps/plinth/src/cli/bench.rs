@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use plinth_types::ClusterId;
 
 use super::connection::{CONNECTION, GATEWAY};
 use super::durations::precise;
@@ -20,6 +21,12 @@ pub struct BenchArgs {
         env = "PLINTH_URL", help_heading = CONNECTION
     )]
     pub url: Vec<String>,
+    /// Id of the intended cluster, for Plinth's targets. Any other cluster refuses the load
+    #[arg(long, value_name = "ID", env = "PLINTH_CLUSTER_ID", help_heading = CONNECTION)]
+    pub cluster_id: Option<ClusterId>,
+    /// PEM file with certificate authorities, which makes host:port mean HTTPS. The load then needs --tls-dir too
+    #[arg(long, value_name = "FILE", env = "PLINTH_CA", help_heading = CONNECTION)]
+    pub ca: Option<PathBuf>,
     /// Directory with a node's certificate, for gateways that use TLS; found automatically for a local cluster
     #[arg(long, value_name = "DIR", env = "PLINTH_TLS_DIR", help_heading = CONNECTION)]
     pub tls_dir: Option<PathBuf>,
@@ -66,6 +73,9 @@ pub struct BenchArgs {
     /// Number of keys
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub keys: u64,
+    /// Write even if there may be keys below bench/, such as those of an earlier run
+    #[arg(long)]
+    pub overwrite: bool,
     /// Write every key once before anything else, so that reads find them
     #[arg(long)]
     pub fill: bool,

@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use clap::builder::BoolishValueParser;
 use plinth_types::ClusterId;
 use tokio::time::Instant;
 
@@ -14,8 +13,8 @@ pub(super) const CONNECTION: &str = "Connection";
 /// The help's heading for the flags that choose the form of results and errors.
 const OUTPUT: &str = "Output";
 
-/// The default of `--url`, unless a local cluster runs at another port.
-pub(crate) const GATEWAY: &str = "http://127.0.0.1:4000";
+/// The default of `--url`, unless a local cluster runs. It has no scheme, so that `--ca` selects HTTPS.
+pub(crate) const GATEWAY: &str = "127.0.0.1:4000";
 
 /// The flags of `plinth health`.
 #[derive(Args, Clone, Debug)]
@@ -23,6 +22,9 @@ pub struct HealthArgs {
     /// Address of the service
     #[arg(long, value_name = "URL", default_value = GATEWAY, env = "PLINTH_URL", help_heading = CONNECTION)]
     pub url: String,
+    /// Id of the intended cluster. A service of any other cluster counts as not ready
+    #[arg(long, value_name = "ID", env = "PLINTH_CLUSTER_ID", help_heading = CONNECTION)]
+    pub cluster_id: Option<ClusterId>,
     /// PEM file with the trusted certificate authorities
     #[arg(long, value_name = "FILE", env = "PLINTH_CA", help_heading = CONNECTION)]
     pub ca: Option<PathBuf>,
@@ -50,7 +52,8 @@ pub struct AskArgs {
     /// Id of the intended cluster, as `plinth status` shows it. Any other cluster refuses the command
     #[arg(long, global = true, value_name = "ID", env = "PLINTH_CLUSTER_ID", help_heading = CONNECTION)]
     pub cluster_id: Option<ClusterId>,
-    /// PEM file with the trusted certificate authorities; found automatically for a local cluster
+    /// PEM file with the trusted certificate authorities, which makes host:port mean HTTPS; found automatically for a
+    /// local cluster
     #[arg(long, global = true, value_name = "FILE", env = "PLINTH_CA", help_heading = CONNECTION)]
     pub ca: Option<PathBuf>,
     /// File with a user's token
@@ -63,16 +66,6 @@ pub struct AskArgs {
     /// Print JSON
     #[arg(long, global = true, help_heading = OUTPUT)]
     pub json: bool,
-    /// Instead of 1, exit with 3 if the key or object does not exist, 4 if a condition does not hold, 5 if the cluster is
-    /// unavailable, 6 if the outcome is unknown, and 7 if the request is refused
-    #[arg(
-        long,
-        global = true,
-        env = "PLINTH_DETAILED_EXIT_CODES",
-        value_parser = BoolishValueParser::new(),
-        help_heading = OUTPUT
-    )]
-    pub detailed_exit_codes: bool,
     /// Not a flag: when requests and their retries are abandoned, for a command with a time limit of its own.
     #[arg(skip)]
     pub cutoff: Option<Instant>,

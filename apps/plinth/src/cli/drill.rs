@@ -53,6 +53,9 @@ pub struct LocalClusterArgs {
     /// Data directory of the cluster; defaults to plinth-data or data, whichever contains one
     #[arg(long, value_name = "DIR", env = "PLINTH_DATA_DIR")]
     pub data_dir: Option<PathBuf>,
+    /// Id of the intended cluster. A directory with any other cluster is refused
+    #[arg(long, value_name = "ID", env = "PLINTH_CLUSTER_ID")]
+    pub cluster_id: Option<plinth_types::ClusterId>,
     /// Print JSON
     #[arg(long)]
     pub json: bool,

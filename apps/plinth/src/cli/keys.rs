@@ -9,6 +9,7 @@ use plinth_types::Version;
 
 use super::confirmation::ConfirmArgs;
 use super::connection::AskArgs;
+use super::prefix::non_empty;
 
 /// The flags that all of them have.
 #[derive(Args, Clone, Debug)]
@@ -94,13 +95,14 @@ impl GetArgs {
     pub(crate) fn as_list(&self) -> ListArgs {
         ListArgs {
             common: self.common.clone(),
-            prefix: self.key.clone(),
+            prefix: Some(self.key.clone()),
             from: None,
             to: None,
             limit: None,
             keys_only: false,
             count: false,
             reverse: false,
+            mixed_versions: false,
             consistent: false,
             at: self.at,
             stale: self.stale,
@@ -141,10 +143,10 @@ pub struct ListArgs {
     #[command(flatten)]
     pub common: KeyArgs,
     /// The prefix; by default all keys are listed
-    #[arg(default_value = "")]
-    pub prefix: OsString,
+    #[arg(value_parser = non_empty())]
+    pub prefix: Option<OsString>,
     /// Only keys from this one on
-    #[arg(long, value_name = "KEY")]
+    #[arg(long, value_name = "KEY", value_parser = non_empty())]
     pub from: Option<OsString>,
     /// Only keys up to, but excluding, this one
     #[arg(long, value_name = "KEY")]
@@ -161,8 +163,11 @@ pub struct ListArgs {
     /// List in descending order
     #[arg(long)]
     pub reverse: bool,
-    /// Fail if the listing cannot be read at one version, instead of continuing at a later one with a warning
-    #[arg(long)]
+    /// If the listing cannot be read at one version, continue at later ones instead of failing
+    #[arg(long, conflicts_with_all = ["at", "count"])]
+    pub mixed_versions: bool,
+    /// Read at one version or fail, which is the default
+    #[arg(long, hide = true, conflicts_with = "mixed_versions")]
     pub consistent: bool,
     /// List the keys as they were at this version
     #[arg(long, value_name = "VERSION")]
@@ -179,10 +184,14 @@ pub struct WatchArgs {
     #[command(flatten)]
     pub common: KeyArgs,
     /// The key, or the prefix with --prefix
+    #[arg(required_unless_present = "all", default_value = "", hide_default_value = true)]
     pub key: OsString,
     /// Print every future change to the keys with this prefix
-    #[arg(long)]
+    #[arg(long, default_value_if("all", "true", "true"))]
     pub prefix: bool,
+    /// Print every future change to any key
+    #[arg(long, conflicts_with_all = ["key", "prefix"])]
+    pub all: bool,
     /// Print every change after this version, including past ones, instead of starting at the present
     #[arg(long, value_name = "VERSION")]
     pub after: Option<Version>,

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use plinth_api::leases::{LeaseId, Ttl};
+use plinth_api::locks::LockTickets;
 
 use super::confirmation::ConfirmArgs;
 use super::connection::AskArgs;
@@ -32,7 +33,7 @@ pub enum LeaseAction {
         #[arg(value_parser = ttl)]
         ttl: Ttl,
     },
-    /// Restarts the TTL of a lease; exits with 1 if it has ended
+    /// Restarts the TTL of a lease; exits with 3 if it has ended
     Renew {
         /// The lease's id
         #[arg(value_parser = lease_id)]
@@ -65,7 +66,7 @@ pub enum LeaseAction {
 #[command(after_help = "\
 The command gets PLINTH_LOCK_KEY, PLINTH_LOCK_OWNER (the key's value) and PLINTH_LOCK_TOKEN (a fencing token).
 
-The lock also excludes `etcdctl lock KEY`, or warns that it cannot.
+The lock also excludes `etcdctl lock KEY`.
 `plinth lease list --lock KEY` shows the holder and the waiters.
 
 The exit status is the command's, or 75 if --timeout has passed, or 76 if the lock was lost.")]
@@ -84,7 +85,18 @@ pub struct LockArgs {
     /// How long to wait for the lock, such as 30s; 0 tries once. By default there is no limit
     #[arg(long, value_name = "TIME", value_parser = time_or_zero)]
     pub timeout: Option<Duration>,
+    /// With 0, do not queue and do not exclude etcd's clients, so that KEY may be binary or a folder of other keys
+    #[arg(long, value_name = "MODE", env = "PLINTH_LOCK_TICKETS", default_value = "required", value_parser = tickets)]
+    pub tickets: LockTickets,
     /// Internal: become the command, and die with the process that has this id and holds the lock
     #[arg(long, hide = true, value_name = "PID")]
     pub child_of: Option<i32>,
+}
+
+fn tickets(text: &str) -> Result<LockTickets, &'static str> {
+    match text {
+        "0" => Ok(LockTickets::Off),
+        "required" => Ok(LockTickets::Required),
+        _ => Err("expected 0 or required"),
+    }
 }

@@ -7,7 +7,7 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Command, CommandFactory as _, FromArgMatches as _};
 
 use super::{Cli, environment, etcd_hints, help, leading_flags, local_url, prefix};
-use crate::output::{USAGE, fail, note, set_detailed_exit_codes, set_json_errors};
+use crate::output::{ErrorKind, USAGE, note, print_error, set_json_errors};
 
 /// Parses the process's arguments, or exits with a usage error.
 pub(crate) fn parse() -> Cli {
@@ -21,35 +21,67 @@ pub(crate) fn parse() -> Cli {
         help::brief(command)
     };
 
-    let variables = || std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
-    let misspelt = environment::misspelt(&command, variables());
-    for warning in [misspelt, etcd_hints::for_variables(&command, &words, variables())].concat() {
+    let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    for warning in etcd_hints::for_variables(&command, &words, names) {
         note!("plinth: warning: {warning}");
     }
+    let mistakes = environment::mistakes(&command, &words, std::env::vars_os());
 
-    let command = environment::without_unset(command, &|name| std::env::var_os(name));
+    let command = environment::without_injected(command, &|name| std::env::var_os(name));
     let command = environment::without_default_cluster_file(command, &words);
-    let matches_of = |command: Command| {
-        command.try_get_matches_from(&words).unwrap_or_else(|error| exit(error, &words))
+    let matches_of = |command: Command| match command.try_get_matches_from(&words) {
+        Err(help) if !help.use_stderr() => help.exit(),
+        _ if !mistakes.is_empty() => refuse(ErrorKind::Usage, &mistakes.join("\n"), &words),
+        result => result.unwrap_or_else(|error| exit(error, &words)),
     };
     let mut matches = matches_of(command.clone());
+    if let Some(message) = empty_argument(&command, &matches) {
+        refuse(ErrorKind::Usage, &message, &words);
+    }
 
-    // Only a command that needs a cluster and names none looks for a local one.
-    if has_default_url(&matches)
-        && let Some(url) = local_url::find()
-    {
-        matches = matches_of(with_default_url(command, url.leak()));
+    // Only a command that takes a cluster and names none looks for a local one.
+    if has_default_url(&matches) {
+        let url = match local_url::find() {
+            Ok(url) => url,
+            // Should it try a request after all, that fails without reaching any cluster.
+            Err(_) if works_without_cluster(&matches) => Some(String::new()),
+            Err(error) => refuse(error.kind(), &error.to_string(), &words),
+        };
+        if let Some(url) = url {
+            matches = matches_of(with_default_url(command, url.leak()));
+        }
     }
 
     set_json_errors(has_switch(&matches, "json"));
-    set_detailed_exit_codes(has_switch(&matches, "detailed_exit_codes"));
-    Cli::from_arg_matches(&matches).unwrap_or_else(|error| exit(error, &words))
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| exit(error, &words));
+    if let Err(message) = prefix::check(&cli.command) {
+        refuse(ErrorKind::Usage, message, &words);
+    }
+    cli
 }
 
 /// Parses the command line of a worker that runs in its foreman's process.
 pub(crate) fn parse_worker(words: impl Iterator<Item = OsString>) -> Result<Cli, clap::Error> {
-    let command = environment::without_unset(Cli::command(), &|name| std::env::var_os(name));
+    let command = environment::without_injected(Cli::command(), &|name| std::env::var_os(name));
     Cli::from_arg_matches(&command.try_get_matches_from(words)?)
+}
+
+/// Describes the first setting that is given as an empty word, as from an unset variable. Keys and values, which are
+/// the arguments of the type `OsString`, may be empty.
+fn empty_argument(command: &Command, matches: &ArgMatches) -> Option<String> {
+    for argument in command.get_arguments() {
+        let id = argument.get_id().as_str();
+        if matches.value_source(id) == Some(ValueSource::CommandLine)
+            && matches.try_get_many::<OsString>(id).is_err()
+            && matches.get_raw(id).into_iter().flatten().any(|value| value.is_empty())
+        {
+            let name = argument.get_long().map_or(id.to_uppercase(), |long| format!("--{long}"));
+            return Some(format!("{name} is empty; give it a value, or omit it"));
+        }
+    }
+
+    let (name, inner) = matches.subcommand()?;
+    empty_argument(command.find_subcommand(name)?, inner)
 }
 
 fn has_switch(matches: &ArgMatches, id: &str) -> bool {
@@ -62,10 +94,24 @@ fn has_default_url(matches: &ArgMatches) -> bool {
     match matches.subcommand() {
         Some((_, inner)) => has_default_url(inner),
         None => {
-            matches!(matches.try_contains_id("url"), Ok(true))
+            has_value(matches, "url")
                 && matches.value_source("url") == Some(ValueSource::DefaultValue)
         }
     }
+}
+
+fn works_without_cluster(matches: &ArgMatches) -> bool {
+    match matches.subcommand() {
+        Some(("list" | "verify", inner)) => has_value(inner, "backup"),
+        Some(("check", inner)) => has_value(inner, "etcd_client_ca"),
+        Some(("lock", inner)) => has_value(inner, "child_of"),
+        Some((_, inner)) => works_without_cluster(inner),
+        None => false,
+    }
+}
+
+fn has_value(matches: &ArgMatches, id: &str) -> bool {
+    matches!(matches.try_contains_id(id), Ok(true))
 }
 
 fn with_default_url(command: Command, url: &'static str) -> Command {
@@ -76,12 +122,15 @@ fn with_default_url(command: Command, url: &'static str) -> Command {
         .mut_subcommands(|subcommand| with_default_url(subcommand, url))
 }
 
-/// Prints the help or a usage error. The command line did not parse, so its words are searched for `--json`.
-fn exit(mut error: clap::Error, words: &[OsString]) -> ! {
-    if !error.use_stderr() {
-        error.exit();
-    }
+/// Prints an error and exits. The command line may not have parsed, so its words are searched for `--json`.
+fn refuse(kind: ErrorKind, message: &str, words: &[OsString]) -> ! {
+    set_json_errors(environment::has_flag(words, "json"));
+    print_error(kind, message, None);
+    std::process::exit(kind.exit_status().into())
+}
 
+/// Prints a usage error of clap with hints, and exits.
+fn exit(mut error: clap::Error, words: &[OsString]) -> ! {
     // Someone who types `plinth logs` does not mean to run a log.
     if let Some(ContextValue::Strings(mut names)) = error.remove(ContextKind::SuggestedSubcommand) {
         names.retain(|name| !help::is_service(name));
@@ -92,17 +141,16 @@ fn exit(mut error: clap::Error, words: &[OsString]) -> ! {
     let root = Cli::command();
     let hints = [etcd_hints::for_flags(&root, words), missing_equals_signs(&root, words)].concat();
 
-    if words.iter().take_while(|word| *word != "--").any(|word| word == "--json") {
+    if environment::has_flag(words, "json") {
         let mut lines = vec![error.to_string().trim_start_matches("error: ").trim_end().to_owned()];
         lines.extend(hints);
-        set_json_errors(true);
-        let _ = fail(USAGE, &lines.join("\n"));
-    } else {
-        // There is nowhere to report a failure to print.
-        let _ = error.print();
-        for hint in hints {
-            note!("plinth: hint: {hint}");
-        }
+        refuse(ErrorKind::Usage, &lines.join("\n"), words);
+    }
+
+    // There is nowhere to report a failure to print.
+    let _ = error.print();
+    for hint in hints {
+        note!("plinth: hint: {hint}");
     }
     std::process::exit(USAGE.into())
 }

@@ -1,11 +1,34 @@
 //! Makes `--prefix P`, `--prefix=P` and `P --prefix` select the same keys.
 //!
 //! Where a command's argument is a key or a prefix, `--prefix` is a switch, as in `etcdctl`. Elsewhere it takes a value.
+//!
+//! An empty prefix is refused. In `plinth list "$TENANT"` with an unset variable, it would select the keys of all tenants.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 
+use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Arg, ArgAction, Command};
+
+/// Parses an optional prefix or lower bound, which must not be empty.
+pub(super) fn non_empty() -> impl TypedValueParser<Value = OsString> {
+    OsStringValueParser::new().try_map(|text| {
+        if text.is_empty() { Err("it is empty; to select all keys, omit it") } else { Ok(text) }
+    })
+}
+
+/// Refuses an empty key that `--prefix` turns into a prefix.
+pub(super) fn check(command: &super::Command) -> Result<(), &'static str> {
+    match command {
+        super::Command::Get(args) if args.prefix && args.key.is_empty() => {
+            Err("the prefix is empty; to print every key, use `plinth list`")
+        }
+        super::Command::Watch(args) if args.prefix && args.key.is_empty() && !args.all => {
+            Err("the prefix is empty; to watch every key, use `plinth watch --all`")
+        }
+        _ => Ok(()),
+    }
+}
 
 /// Adds the switch to a command whose argument is a prefix anyway.
 pub(super) fn add_switch(command: Command) -> Command {

@@ -9,6 +9,7 @@ use plinth_runtime::Runtime;
 use super::connection::AskArgs;
 use super::durations::{seconds, time};
 use super::keys::KeyArgs;
+use super::prefix::non_empty;
 
 /// The flags of `plinth slow`.
 #[derive(Args, Clone, Debug)]
@@ -28,6 +29,7 @@ pub struct TopArgs {
     #[command(flatten)]
     pub common: KeyArgs,
     /// Count only the keys with this prefix
+    #[arg(value_parser = non_empty())]
     pub prefix: Option<OsString>,
     /// The rate to rank by; total is the sum of reads and writes
     #[arg(long, value_name = "RATE", default_value = "total", value_parser = ["total", "reads", "writes", "conflicts"])]
@@ -47,6 +49,7 @@ pub struct DuArgs {
     #[command(flatten)]
     pub common: KeyArgs,
     /// Measure only the keys with this prefix, such as orders/
+    #[arg(value_parser = non_empty())]
     pub prefix: Option<OsString>,
     /// The text that ends a folder's name
     #[arg(long, value_name = "TEXT", default_value = "/")]
@@ -83,7 +86,7 @@ pub struct LeaseListArgs {
     #[arg(long, value_name = "NAME", conflicts_with_all = ["prefix", "limit"])]
     pub lock: Option<OsString>,
     /// Only the leases of keys with this prefix
-    #[arg(long)]
+    #[arg(long, value_parser = non_empty())]
     pub prefix: Option<OsString>,
     /// Use the escapes \xNN, \n, \t and \\ in the name or prefix
     #[arg(long, short)]

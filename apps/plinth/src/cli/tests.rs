@@ -32,26 +32,103 @@ fn the_error_for_a_lease_id_of_etcdctl_says_where_to_find_the_full_one() {
     }
 }
 
-#[test]
-fn a_misspelt_variable_is_named() {
-    let names =
-        ["PLINTH_GATEWAY_BNID", "PLINTH_ZONE", "PLINTH_TEST_ROUNDS", "PLINTH_TOKEN", "HOME"];
-    assert_eq!(
-        environment::misspelt(&Cli::command(), names.map(str::to_owned).into_iter()),
-        ["unknown variable PLINTH_GATEWAY_BNID ignored; did you mean PLINTH_GATEWAY_BIND?"]
-    );
+/// Returns the errors for a command line, and for variables that are given as `NAME=VALUE` without `PLINTH_`.
+fn mistakes(line: &str, variables: &[&str]) -> Vec<String> {
+    let words: Vec<_> = format!("plinth {line}").split(' ').map(Into::into).collect();
+    let variables = variables.iter().map(|variable| {
+        let (name, value) = variable.split_once('=').unwrap();
+        (format!("PLINTH_{name}").into(), value.into())
+    });
+    environment::mistakes(&Cli::command(), &words, variables)
 }
 
 #[test]
-fn empty_and_injected_variables_are_ignored() {
+fn every_variable_of_every_command_is_refused_when_empty() {
+    let mut commands = vec![(String::new(), Cli::command())];
+    let mut checked = 0;
+    while let Some((line, command)) = commands.pop() {
+        for name in command.get_arguments().filter_map(|flag| flag.get_env()?.to_str()) {
+            let variable = format!("{}=", name.strip_prefix("PLINTH_").unwrap());
+            let errors = mistakes(line.trim(), &[&variable]);
+            assert_eq!(errors.len(), usize::from(name != "PLINTH_ZONE"), "{line}: {name}");
+            checked += 1;
+        }
+        let inner = command.get_subcommands();
+        commands.extend(inner.map(|inner| (format!("{line} {}", inner.get_name()), inner.clone())));
+    }
+    assert!(checked > 100, "only {checked} variables were found");
+
+    assert_eq!(mistakes("config set logs=3", &["URL=", "DATA_DIR="]).len(), 2);
+    assert_eq!(mistakes("get a", &["BIND=", "OPTIONS="]), [""; 0]);
+}
+
+#[test]
+fn a_misspelt_variable_is_refused_if_its_setting_is_missing() {
+    assert_eq!(
+        mistakes("node", &["GATEWAY_BNID=a:1"]),
+        [
+            "unknown variable PLINTH_GATEWAY_BNID; set PLINTH_GATEWAY_BIND, or unset PLINTH_GATEWAY_BNID"
+        ]
+    );
+    for variable in ["URI=a:1", "TOKEN=secret", "CA_FILE=ca.pem", "CLUSTERID=1", "DATADIR=d"] {
+        assert_eq!(mistakes("get a", &[variable]).len(), 1, "{variable}");
+    }
+
+    for (line, variables) in [
+        ("get a", &["GATEWAY_BNID=a:1"][..]),
+        ("get a", &["URL=a:1", "URL2=b:1"]),
+        ("get a --token-file=token", &["TOKEN=secret"]),
+        ("log", &["LOG_FILE=log", "BIN=plinth"]),
+    ] {
+        assert_eq!(mistakes(line, variables), [""; 0], "{line}: {variables:?}");
+    }
+}
+
+#[test]
+fn the_variables_of_kubernetes_compose_and_the_tests_are_no_mistakes() {
+    let variables = [
+        "PORT=tcp://10.0.0.1:4000",
+        "PORT_4000_TCP_PORT=4000",
+        "SERVICE_HOST=10.0.0.1",
+        "SERVICE_PORT=4000",
+        "ETCD_PORT=tcp://10.0.0.1:2379",
+        "ETCD2_PORT=tcp://10.0.0.1:2379",
+        "WORKER_PORT=tcp://10.0.0.1:80",
+        "ETCD_HOST=127.0.0.1",
+        "GATEWAY_PORT=4000",
+        "JAEGER_PORT=16686",
+        "IMAGE=plinth",
+        "PROFILE=dev",
+        "OPTIONS=",
+        "HOME=/srv/plinth",
+        "LOCK_KEY=",
+        "LOCK_OWNER=1",
+        "LOCK_TOKEN=1",
+        "TEST_ROUNDS=1",
+        "TEST_URL=a:1",
+    ];
+    for command in Cli::command().get_subcommands().map(clap::Command::get_name) {
+        assert_eq!(mistakes(command, &variables), [""; 0], "{command}");
+    }
+}
+
+#[test]
+fn injected_variables_are_not_read() {
     let is_read = |value: &str, variable: &str| {
-        let command = environment::without_unset(Cli::command(), &|_| Some(value.into()));
+        let command = environment::without_injected(Cli::command(), &|_| Some(value.into()));
         let mut flags = command.get_subcommands().flat_map(clap::Command::get_arguments);
         flags.any(|flag| flag.get_env().is_some_and(|name| name == variable))
     };
     assert!(!is_read("", "PLINTH_ZONE") && !is_read("tcp://10.0.0.1:2379", "PLINTH_ETCD_PORT"));
-    assert!(is_read("", "PLINTH_TLS_DIR"));
     assert!(is_read("2379", "PLINTH_ETCD_PORT") && is_read("tcp://10.0.0.1:4000", "PLINTH_URL"));
+}
+
+#[test]
+fn a_watch_of_all_keys_has_the_empty_prefix() {
+    let parse = |line: &str| Cli::try_parse_from(format!("plinth watch {line}").split(' '));
+    let Command::Watch(args) = parse("--all").unwrap().command else { panic!("another command") };
+    assert!(args.prefix && args.key.is_empty());
+    assert!(parse("--prefix").is_err() && parse("a --all").is_err());
 }
 
 #[test]

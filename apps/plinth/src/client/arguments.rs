@@ -1,6 +1,7 @@
 //! Reads the bytes that a command's arguments name.
 
 use std::ffi::OsStr;
+use std::fs::File;
 use std::io::{self, Read as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
@@ -17,14 +18,22 @@ pub(crate) fn bytes_of(argument: &OsStr, common: &KeyArgs) -> Result<Vec<u8>, St
     unescape(argument.as_bytes()).map_err(usage)
 }
 
-/// What a file has, or standard input for `-`.
-pub(crate) fn contents(file: &Path) -> Result<Vec<u8>, Stop> {
+/// Reads a file, or standard input for `-`. Input beyond `limit` bytes is refused without being read.
+pub(crate) fn contents(file: &Path, limit: usize) -> Result<Vec<u8>, Stop> {
     let mut bytes = Vec::new();
-    let read = if file == Path::new("-") {
-        io::stdin().lock().read_to_end(&mut bytes).map(drop)
+    let bound = limit as u64 + 1;
+    let (name, read) = if file == Path::new("-") {
+        ("standard input".to_owned(), io::stdin().take(bound).read_to_end(&mut bytes))
     } else {
-        std::fs::read(file).map(|read| bytes = read)
+        let read = File::open(file).and_then(|file| file.take(bound).read_to_end(&mut bytes));
+        (file.display().to_string(), read)
     };
-    read.map_err(|error| usage(format!("{} can't be read: {error}", file.display())))?;
+
+    read.map_err(|error| usage(format!("{name} can't be read: {error}")))?;
+    if bytes.len() > limit {
+        return Err(usage(format!(
+            "{name} exceeds the limit of {limit} bytes; to load many keys, use `plinth import`"
+        )));
+    }
     Ok(bytes)
 }

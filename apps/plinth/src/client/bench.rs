@@ -3,11 +3,11 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use plinth_client::{Database, Secret};
 use plinth_load::{
     Amount, Import, Keys, Load, LoadError, Mix, Operation, OperationReport, Order, Pace, Protocol,
-    Report, drive,
+    Report, drive, has_keys,
 };
 use plinth_node::tls::Tls;
 use plinth_runtime::Runtime;
@@ -15,10 +15,10 @@ use plinth_tls::{Callers, Credentials, Plaintext};
 use tokio::time::{Instant, timeout};
 
 use crate::cli::{AskArgs, BenchArgs, BenchTarget, FillOrder};
-use crate::connection::request::find_token;
-use crate::connection::{endpoints, token};
+use crate::connection::request::{Refused, failed, find_token};
+use crate::connection::{tls, token};
 use crate::files::{certificates, data_dir};
-use crate::output::{self, FAILURE, columns, listing, note};
+use crate::output::{self, ErrorKind, FAILURE, columns, listing, note};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -37,8 +37,22 @@ pub(crate) fn bench(args: &BenchArgs) -> ExitCode {
 
 /// The load, and the network that it is sent over.
 fn prepare(args: &BenchArgs) -> anyhow::Result<(Runtime, Load)> {
+    let is_plinth = matches!(args.target, BenchTarget::Plinth | BenchTarget::RustClient);
+    ensure!(
+        is_plinth || args.cluster_id.is_none(),
+        "this --target cannot check a cluster's id; drop --cluster-id and PLINTH_CLUSTER_ID"
+    );
+    ensure!(
+        is_plinth || args.overwrite || !writes(args),
+        "this --target cannot be searched for keys that the load would replace; add --overwrite"
+    );
+
     let mut load = load(args);
     load.token = token_for(args)?;
+    let has_authority = args.ca.is_some() || args.tls_dir.is_some();
+    let has_credential = load.token.is_some() || load.protocol == Protocol::RustClient;
+    load.urls = tls::choose_schemes(&args.url.join(","), has_authority, has_credential)
+        .map_err(|error| anyhow::anyhow!("--url: {error}"))?;
     if load.protocol == Protocol::RustClient {
         let file = args
             .secret_file
@@ -68,6 +82,8 @@ fn token_for(args: &BenchArgs) -> anyhow::Result<Option<String>> {
     let is_gateway = args.target == BenchTarget::Plinth;
     let ask = AskArgs {
         url: args.url.join(","),
+        cluster_id: args.cluster_id,
+        ca: args.ca.clone(),
         token_file: args.token_file.clone(),
         admin_token_file: args.admin_token_file.clone().filter(|_| is_gateway),
         ..AskArgs::default()
@@ -77,11 +93,47 @@ fn token_for(args: &BenchArgs) -> anyhow::Result<Option<String>> {
     Ok(if named.is_none() && is_gateway { find_token(&ask, "/v1/keys?limit=1") } else { named })
 }
 
+const fn writes(args: &BenchArgs) -> bool {
+    args.fill || args.fill_only || args.put > 0 || args.transaction > 0 || args.update > 0
+}
+
+/// Refuses a load that would replace keys. They may be a user's, which look no different from those of an earlier run.
+async fn check_vacancy(world: &Runtime, load: &Load) -> Result<(), Refused> {
+    let (kind, reason) = match has_keys(world, load).await {
+        Ok(false) => return Ok(()),
+        Ok(true) => (
+            ErrorKind::ConditionFailed,
+            "there are keys below bench/; to let the load replace them, add --overwrite".to_owned(),
+        ),
+        Err(error @ LoadError::Search { is_transient: true, .. }) => {
+            (ErrorKind::Unavailable, error.to_string())
+        }
+        Err(error @ LoadError::Search { .. }) => (ErrorKind::Refused, error.to_string()),
+        Err(error) => (ErrorKind::Usage, error.to_string()),
+    };
+    Err(Refused::of_kind(kind, reason))
+}
+
 async fn run(world: &Runtime, load: Load, args: &BenchArgs) -> anyhow::Result<ExitCode> {
     if load.protocol == Protocol::RustClient {
         // The report would only count a wrong secret as lost connections.
-        Database::connect(world, &load.urls, load.secret.clone(), load.timeout).await?;
+        let database =
+            Database::connect(world, &load.urls, load.secret.clone(), load.timeout).await?;
+        if let Some(meant) = load.cluster {
+            database.begin(load.timeout).read_version().await?;
+            if database.topology().is_none_or(|topology| topology.live.config.cluster_id != meant) {
+                let message = format!("--url does not lead to cluster {meant}");
+                return Ok(failed(Refused::of_kind(ErrorKind::Refused, message)));
+            }
+        }
     }
+    if writes(args)
+        && !args.overwrite
+        && let Err(refused) = check_vacancy(world, &load).await
+    {
+        return Ok(failed(refused));
+    }
+
     if args.fill || args.fill_only {
         match fill(world, &load, args).await {
             Ok(()) if args.fill_only => return Ok(ExitCode::SUCCESS),
@@ -141,8 +193,6 @@ fn load(args: &BenchArgs) -> Load {
     };
     let BenchArgs { get, put, transaction, range, update, .. } = *args;
     let mix = Mix { get, put, transaction, range, update };
-    // What is no address is refused by the load itself, which names it.
-    let urls = endpoints::parse(&args.url.join(",")).unwrap_or_else(|_| args.url.clone());
     Load {
         connections: args.connections,
         pace: args.rate.map_or(Pace::Closed, Pace::Open),
@@ -153,8 +203,9 @@ fn load(args: &BenchArgs) -> Load {
         value_size: usize::try_from(args.value_size).unwrap_or(usize::MAX),
         timeout: args.timeout,
         seed: args.seed,
+        cluster: args.cluster_id,
         server_processes: args.server_pids.clone(),
-        ..Load::new(protocol, urls, mix)
+        ..Load::new(protocol, args.url.clone(), mix)
     }
 }
 

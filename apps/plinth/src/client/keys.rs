@@ -15,7 +15,7 @@ use plinth_api::gateway::{
     Change, Checking, Clearing, Comparison, DeletePreview, KeyAnswer, Operand, Operating,
     RangeClearing, ReadResult, Reading, Setting, TransactionAnswer, TransactionRequest,
 };
-use plinth_types::{AtomicOp, Key, KeyRange, Value, Version};
+use plinth_types::{AtomicOp, Key, KeyRange, LARGE_VALUE_LIMIT, Value, Version};
 use serde::Serialize;
 use serde_json::json;
 
@@ -121,8 +121,8 @@ pub(crate) fn end_of(prefix: &Key) -> Key {
 pub(crate) fn put(args: &PutArgs) -> Result<(), Stop> {
     let key = Key::from(bytes_of(&args.key, &args.common)?);
     let value = match (&args.file, &args.value) {
-        (Some(file), _) => contents(file)?,
-        (None, Some(value)) if value == "-" => contents(Path::new("-"))?,
+        (Some(file), _) => contents(file, LARGE_VALUE_LIMIT)?,
+        (None, Some(value)) if value == "-" => contents(Path::new("-"), LARGE_VALUE_LIMIT)?,
         (None, value) => bytes_of(value.as_deref().unwrap_or_default(), &args.common)?,
     };
     let mut checks = conditions::checks(&key, &args.conditions, &args.common)?;

@@ -16,7 +16,7 @@ use super::keys::{Output, end_of, state_parameter};
 use super::stop::{Stop, usage};
 use crate::cli::{AskArgs, ListArgs};
 use crate::connection::request::{Refused, Sent, insist};
-use crate::output::{FAILURE, note};
+use crate::output::FAILURE;
 
 /// Keys of a page, where more are wanted.
 const PAGE: u64 = 1_000;
@@ -36,6 +36,7 @@ pub(crate) fn list(args: &ListArgs) -> Result<(), Stop> {
         to,
         at: args.at,
         is_stale: args.stale,
+        may_mix: args.mixed_versions,
         keys_only: args.keys_only,
         ..Listing::new(&args.common.ask, &Key::default(), args.limit, args.reverse)
     };
@@ -44,18 +45,9 @@ pub(crate) fn list(args: &ListArgs) -> Result<(), Stop> {
         scope.spawn(move || listing.map(|page| sender.send(page)).all(|sent| sent.is_ok()));
         let mut output = Output::new(&args.common);
         for page in pages {
-            let ListedPage { items, is_newer } = page?;
-            if let Some(first) = items.first().filter(|_| is_newer) {
-                let key = escape(first.key().as_bytes());
-                let message = format!("the listing took too long to read at one version, at {key}");
-                if args.consistent {
-                    return Err(Refused::new(FAILURE, message).into());
-                }
-                note!("plinth: warning: {message}; keys from there on are read at a later one");
+            for item in &page? {
+                print_entry(&mut output, item, args.common.ask.json)?;
             }
-            items
-                .iter()
-                .try_for_each(|item| print_entry(&mut output, item, args.common.ask.json))?;
         }
         output.finish()
     })
@@ -64,7 +56,7 @@ pub(crate) fn list(args: &ListArgs) -> Result<(), Stop> {
 /// Returns the range of the keys that have the prefix and lie between `--from` and `--to`. It may be empty.
 fn bounds(args: &ListArgs) -> Result<(Key, Key), Stop> {
     let parse = |argument: &OsStr| bytes_of(argument, &args.common).map(Key::from);
-    let prefix = parse(&args.prefix)?;
+    let prefix = parse(args.prefix.as_deref().unwrap_or_default())?;
     let from = args.from.as_deref().map(parse).transpose()?.unwrap_or_default();
     let to = args.to.as_deref().map(parse).transpose()?;
     if let Some(to) = to.as_ref().filter(|to| **to < from) {
@@ -141,7 +133,7 @@ struct AnyPage {
     version: Option<Version>,
 }
 
-/// The pages of the keys with a prefix. It ends after an error.
+/// The pages of the keys with a prefix, all at one version. It ends after an error.
 pub(crate) struct Listing<'a> {
     ask: &'a AskArgs,
     /// The range that has not been read yet.
@@ -153,15 +145,11 @@ pub(crate) struct Listing<'a> {
     /// The version to read at, instead of the latest.
     at: Option<Version>,
     is_stale: bool,
+    /// Lets the listing continue at a later version, if its own has expired or was a standby's.
+    may_mix: bool,
     /// The version of the last page.
     version: Option<Version>,
     keys_only: bool,
-}
-
-pub(crate) struct ListedPage {
-    pub(crate) items: Vec<Entry>,
-    /// True if this page was read at a later version than the previous one, which has expired or was a standby's.
-    is_newer: bool,
 }
 
 impl<'a> Listing<'a> {
@@ -176,6 +164,7 @@ impl<'a> Listing<'a> {
             cursor: None,
             at: None,
             is_stale: false,
+            may_mix: false,
             version: None,
             keys_only: false,
         }
@@ -197,17 +186,20 @@ impl<'a> Listing<'a> {
         insist(self.ask, &path, &Sent::Nothing)?.read()
     }
 
-    fn advance(&mut self) -> Result<ListedPage, Refused> {
-        let (page, has_expired) = match self.read(self.cursor.as_deref()) {
+    fn advance(&mut self) -> Result<Vec<Entry>, Refused> {
+        let page = match self.read(self.cursor.as_deref()) {
             Err(refused) if self.cursor.is_some() && refused.is(ErrorCode::TransactionTooOld) => {
-                (self.read(None)?, true)
+                self.allow_later_version("its version has left the history")?;
+                self.read(None)?
             }
-            page => (page?, false),
+            page => page?,
         };
 
         // A standby keeps no history, and continues a cursor at its newest state.
         let previous = std::mem::replace(&mut self.version, page.version);
-        let is_newer = has_expired || previous.is_some() && previous != page.version;
+        if previous.is_some() && previous != page.version {
+            self.allow_later_version("the standby has advanced")?;
+        }
 
         let items = page.items.into_iter().map(Entry::Item);
         let items: Vec<Entry> = items.chain(page.keys.into_iter().map(Entry::Key)).collect();
@@ -219,12 +211,24 @@ impl<'a> Listing<'a> {
         self.cursor = page.cursor;
         let left = self.left.saturating_sub(items.len() as u64);
         self.left = if self.cursor.is_some() { left } else { 0 };
-        Ok(ListedPage { items, is_newer })
+        Ok(items)
+    }
+
+    fn allow_later_version(&self, cause: &str) -> Result<(), Refused> {
+        if self.may_mix {
+            return Ok(());
+        }
+
+        let key = escape(if self.reverse { &self.to } else { &self.from }.as_bytes());
+        let message = format!(
+            "the listing is incomplete: at '{key}', {cause}; list fewer keys or read them faster, or use `plinth list --mixed-versions`"
+        );
+        Err(Refused::new(FAILURE, message))
     }
 }
 
 impl Iterator for Listing<'_> {
-    type Item = Result<ListedPage, Refused>;
+    type Item = Result<Vec<Entry>, Refused>;
 
     fn next(&mut self) -> Option<Self::Item> {
         (self.left > 0).then(|| self.advance().inspect_err(|_| self.left = 0))
@@ -238,43 +242,50 @@ mod tests {
     use super::*;
     use crate::connection::request::tests::serve;
 
-    #[test]
-    fn a_listing_reports_that_its_version_expired() {
+    type Response = Option<(u16, serde_json::Value)>;
+
+    fn page(version: &str, keys: &[&str], cursor: Option<&str>) -> Response {
+        let items: Vec<_> = keys.iter().map(|key| json!({"key": key, "value": ""})).collect();
+        Some((200, json!({"version": version, "items": items, "cursor": cursor})))
+    }
+
+    /// Returns the number of keys or the first error, and the requests.
+    fn count_stale(may_mix: bool, responses: &[Response]) -> (Result<usize, Refused>, Vec<String>) {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let ask = AskArgs { url: listener.local_addr().unwrap().to_string(), ..AskArgs::default() };
-        let page = |key: &str, cursor: Option<&str>| {
-            let items = [json!({"key": key, "value": ""})];
-            let page = json!({"version": "1", "items": items, "cursor": cursor});
-            Some((200, page))
-        };
-        let expired = Some((409, json!({"code": "transaction_too_old"})));
-        let responses = [page("a", Some("1")), page("b", Some("2")), expired, page("c", None)];
+        let all = Listing::new(&ask, &Key::default(), None, false);
+
         std::thread::scope(|scope| {
-            let server = scope.spawn(|| serve(&listener, &responses));
-            let pages = Listing::new(&ask, &Key::default(), None, false);
-            let newer: Vec<bool> = pages.map(|page| page.unwrap().is_newer).collect();
-            assert_eq!(newer, [false, false, true]);
-            assert!(server.join().unwrap()[3].contains("from=b%00&"));
-        });
+            let server = scope.spawn(|| serve(&listener, responses));
+            let pages = Listing { is_stale: true, may_mix, ..all };
+            (pages.map(|page| Ok(page?.len())).sum(), server.join().unwrap())
+        })
     }
 
     #[test]
-    fn a_stale_listing_reports_that_a_standby_has_advanced() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let ask = AskArgs { url: listener.local_addr().unwrap().to_string(), ..AskArgs::default() };
-        let page = |version: &str, cursor: Option<&str>| {
-            let items = [json!({"key": "a", "value": ""})];
-            Some((200, json!({"version": version, "items": items, "cursor": cursor})))
-        };
-        let responses = [page("1", Some("c")), page("1", Some("c")), page("2", None)];
+    fn a_listing_outlasts_its_version_only_on_request() {
+        let expired = Some((409, json!({"code": "transaction_too_old"})));
+        let responses = [page("1", &["a", "b"], Some("c")), expired, page("2", &["c"], None)];
 
-        std::thread::scope(|scope| {
-            let server = scope.spawn(|| serve(&listener, &responses));
-            let pages =
-                Listing { is_stale: true, ..Listing::new(&ask, &Key::default(), None, false) };
-            let newer: Vec<bool> = pages.map(|page| page.unwrap().is_newer).collect();
-            assert_eq!(newer, [false, false, true]);
-            assert!(server.join().unwrap().iter().all(|it| it.contains("&consistency=stale&")));
-        });
+        let (result, _) = count_stale(false, &responses[..2]);
+        assert!(result.unwrap_err().message.contains("--mixed-versions"));
+
+        let (result, requests) = count_stale(true, &responses);
+        assert_eq!(result.unwrap(), 3);
+        assert!(requests[2].contains("from=b%00&"));
+    }
+
+    /// The empty page lacks the keys that were deleted between the two versions.
+    #[test]
+    fn a_listing_follows_an_advancing_standby_only_on_request() {
+        let responses =
+            [page("1", &["a"], Some("c")), page("1", &["b"], Some("c")), page("2", &[], None)];
+
+        let (result, _) = count_stale(false, &responses);
+        assert!(result.unwrap_err().message.contains("the standby has advanced"));
+
+        let (result, requests) = count_stale(true, &responses);
+        assert_eq!(result.unwrap(), 2);
+        assert!(requests.iter().all(|request| request.contains("&consistency=stale&")));
     }
 }

@@ -135,7 +135,8 @@ fn acquire(args: &LockArgs, key: &Key, events: Sender<Event>) -> Result<Option<H
 
     let enter = |next| *phase.lock().unwrap_or_else(PoisonError::into_inner) = next;
     let on_grant = |lease| enter(Phase::Waiting(Some(lease)));
-    let holder = Holder::acquire(&args.common.ask, key, args.ttl, args.timeout, on_grant);
+    let holder =
+        Holder::acquire(&args.common.ask, key, args.ttl, args.timeout, args.tickets, on_grant);
     enter(Phase::Holding);
     holder
 }

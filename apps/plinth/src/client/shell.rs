@@ -24,7 +24,13 @@ use session::Session;
 pub(crate) fn shell(args: &ShellArgs) -> ExitCode {
     let mut session = Session::new(&args.ask);
     let mut input = Input::new(&args.ask);
-    while let Some(line) = input.line(prompt(&session)) {
+    loop {
+        let line = match input.line(prompt(&session)) {
+            Ok(Some(line)) => line,
+            Ok(None) => break,
+            Err(refused) => return failed(refused),
+        };
+
         match carry_out(&mut session, &line) {
             Ok(true) if has_failed() => {
                 let _ = session.reset();

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use plinth_api::ErrorCode;
 
 use crate::connection::request::{Refused, failed};
-use crate::output::{FAILURE, USAGE, fail};
+use crate::output::{ErrorKind, FAILURE, USAGE, fail};
 
 /// Why a command ends early.
 pub(crate) enum Stop {
@@ -47,6 +47,17 @@ pub(crate) fn end(result: Result<(), Stop>) -> ExitCode {
             failed(refused)
         }
     }
+}
+
+/// Fails a report that has these gaps. A person can use the rest, but a script must not take it for the whole.
+pub(crate) fn require_complete(gaps: impl IntoIterator<Item = String>) -> Result<(), Stop> {
+    let gaps: Vec<String> = gaps.into_iter().collect();
+    if gaps.is_empty() {
+        return Ok(());
+    }
+
+    let message = format!("the report is incomplete: {}", gaps.join("; "));
+    Err(Refused::of_kind(ErrorKind::Unavailable, message).into())
 }
 
 pub(crate) fn usage(message: String) -> Stop {

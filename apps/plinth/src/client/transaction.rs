@@ -8,7 +8,7 @@ use std::io::Write as _;
 use plinth_api::ErrorCode;
 use plinth_api::gateway::{TransactionAnswer, TransactionRequest};
 use plinth_runtime::Runtime;
-use plinth_service::decode_text;
+use plinth_service::{BODY_LIMIT, decode_text};
 use plinth_types::{UniqueMap, normalize_whole_numbers};
 use serde_json::Value;
 
@@ -25,7 +25,7 @@ const ID: &str = "idempotency_id";
 pub(crate) fn transaction(args: &TransactionArgs) -> Result<(), Stop> {
     let shown = args.file.display();
     let wrong = |error| usage(format!("{shown} is not a valid transaction: {error}"));
-    let text = contents(&args.file)?;
+    let text = contents(&args.file, BODY_LIMIT)?;
     let text = decode_text(&text).ok_or_else(|| wrong("it is not text".to_owned()))?;
 
     // A `Value` rounds floats, and the gateway would accept one that has become whole.

@@ -6,10 +6,12 @@ use std::path::Path;
 
 use plinth_api::coordinator::{PROCESSES, ProcessRow, Processes};
 use plinth_node::cluster_file::ClusterFile;
+use plinth_types::ClusterId;
 
-use super::request::{Sent, exchange};
+use super::request::{Refused, Sent, exchange};
 use crate::cli::AskArgs;
 use crate::files::data_dir::{authority, file_path, is_free, pid_path, token_path};
+use crate::output::ErrorKind;
 
 /// How long the coordinators may take to list the processes.
 const ANSWER: std::time::Duration = std::time::Duration::from_secs(3);
@@ -29,6 +31,20 @@ pub(crate) fn running(data_dir: &Path) -> Option<String> {
         "a cluster already runs in {shown}{at} (process {}); stop it with `plinth down --data-dir {quoted}`, or use another --data-dir",
         pid.trim()
     ))
+}
+
+/// Refuses a directory that holds another cluster than the one of `--cluster-id`.
+pub(crate) fn check_id(data_dir: &Path, meant: Option<ClusterId>) -> Result<(), Refused> {
+    let Some(meant) = meant else { return Ok(()) };
+    if ClusterFile::read(&file_path(data_dir)).is_ok_and(|file| file.cluster == meant) {
+        return Ok(());
+    }
+
+    let message = format!(
+        "{} does not hold cluster {meant}; name its directory with --data-dir, or drop --cluster-id and PLINTH_CLUSTER_ID",
+        data_dir.display()
+    );
+    Err(Refused::of_kind(ErrorKind::Refused, message))
 }
 
 /// Where to ask about the cluster of a directory, as its administrator: the coordinators keep their ports.

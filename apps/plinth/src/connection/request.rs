@@ -9,16 +9,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use plinth_api::{HEADER_CLUSTER, HEADER_TRACE};
-use reqwest::blocking::{Client, RequestBuilder};
+use plinth_types::ClusterId;
+use reqwest::blocking::{Client, ClientBuilder, RequestBuilder};
 use reqwest::header::{HeaderMap, HeaderValue};
+use reqwest::redirect::Policy;
 use reqwest::{Method, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::Instant;
 
 use super::{tls, token};
-use crate::cli::{AskArgs, GATEWAY};
-use crate::files::data_dir;
+use crate::cli::AskArgs;
 use crate::output::{FAILURE, USAGE};
 
 pub(crate) use download::download;
@@ -177,6 +178,20 @@ fn limit_before_cutoff(args: &AskArgs, limit: Duration) -> Duration {
     args.cutoff.map_or(limit, |cutoff| limit.min(cutoff.saturating_duration_since(Instant::now())))
 }
 
+/// Begins a client that sends each request only to the address in its URL. A proxy or the target of a redirect would get
+/// tokens and values, and through a proxy 127.0.0.1 is another machine.
+///
+/// With `cluster`, the services of any other cluster refuse the client's requests.
+pub(crate) fn client_builder(cluster: Option<ClusterId>) -> ClientBuilder {
+    let mut headers = HeaderMap::new();
+    if let Some(id) = cluster
+        && let Ok(id) = HeaderValue::try_from(id.to_string())
+    {
+        headers.insert(HEADER_CLUSTER, id);
+    }
+    Client::builder().no_proxy().redirect(Policy::none()).default_headers(headers)
+}
+
 /// The services to ask, and the credentials to use.
 struct Asked<'a> {
     args: &'a AskArgs,
@@ -191,27 +206,14 @@ struct Asked<'a> {
 
 impl Asked<'_> {
     fn new(args: &AskArgs, limit: Duration) -> Result<Asked<'_>, Refused> {
-        let mut bases = tls::base_urls(&args.url, args.ca.is_some())
+        let has_token = args.token_file.is_some() || args.admin_token_file.is_some();
+        let bases = tls::choose_schemes(&args.url, args.ca.is_some(), has_token)
             .map_err(|error| Refused::new(USAGE, format!("--url: {error}")))?;
-        if args.url == GATEWAY && data_dir::authority(&data_dir::local_cluster()).is_some() {
-            bases = vec![GATEWAY.replacen("http", "https", 1)];
-        }
         let trusted = tls::trusting(args.ca.as_deref(), &bases)
             .map_err(|error| Refused::new(USAGE, format!("{error:#}")))?;
 
-        // The services of any other cluster refuse a request with this header.
-        let mut headers = HeaderMap::new();
-        if let Some(id) = args.cluster_id
-            && let Ok(id) = HeaderValue::try_from(id.to_string())
-        {
-            headers.insert(HEADER_CLUSTER, id);
-        }
-
-        // As `health`: through a proxy 127.0.0.1 would be another machine's.
-        let client = Client::builder()
-            .default_headers(headers)
+        let client = client_builder(args.cluster_id)
             .timeout(limit)
-            .no_proxy()
             .tls_backend_preconfigured(trusted)
             .build()
             .map_err(|error| Refused::new(FAILURE, crate::output::with_sources(&error)))?;
@@ -307,6 +309,12 @@ impl Asked<'_> {
         let status = answer.status();
         let header = |name| Some(answer.headers().get(name)?.to_str().ok()?.to_owned());
         let (tag, trace) = (header("etag"), header(HEADER_TRACE));
+        if let Some(target) = header("location").filter(|_| status.is_redirection()) {
+            let message =
+                format!("{base} redirects to {target}; if you trust that, name it in --url");
+            return Err(Refused::of_response(status, Value::Null, message));
+        }
+
         let text = answer.text().map_err(unreachable)?;
         let document: Value = serde_json::from_str(&text).map_err(|_| {
             let message = if text.starts_with(plinth_tls::PLAINTEXT_REFUSAL) {
@@ -351,6 +359,8 @@ fn unreachable(base: &str, changes: bool, error: reqwest::Error) -> Refused {
     let silence = if error.is_connect() { Silence::Unreached } else { Silence::Cut };
     let advice = if changes && silence == Silence::Cut {
         CHECK_FIRST
+    } else if base.starts_with("https://") {
+        "is the cluster up? Select a gateway or coordinator with --url or PLINTH_URL, and write http:// if it has no TLS"
     } else {
         "is the cluster up? Select a gateway or coordinator with --url or PLINTH_URL"
     };

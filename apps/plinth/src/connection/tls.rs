@@ -9,6 +9,7 @@ use plinth_runtime::read_user_file;
 use plinth_tls::{Callers, ClientConfig, Credentials, PLAINTEXT_REFUSAL, Trust};
 
 use super::endpoints;
+use super::request::client_builder;
 use crate::files::certificates::of_node;
 use crate::files::data_dir;
 
@@ -43,19 +44,31 @@ pub(crate) fn trusting(ca: Option<&Path>, bases: &[String]) -> anyhow::Result<Cl
     }
 }
 
-/// Parses `--url`, and uses HTTPS for a bare `host:port` that requires it.
-///
-/// A port is probed only if an authority for it is at hand, so plaintext clusters pay nothing. The probe carries no
-/// token.
+/// Parses the `--url` of a command that sends no credential.
 pub(crate) fn base_urls(urls: &str, has_authority: bool) -> Result<Vec<String>, String> {
-    let is_local_tls =
-        |base: &str| is_loopback(base) && data_dir::authority(&data_dir::local_cluster()).is_some();
+    choose_schemes(urls, has_authority, false)
+}
+
+/// Parses `--url`. A bare `host:port` means HTTPS if the user has named an authority, or if a credential would leave this
+/// machine. No response may decide that, because anybody on the network could forge it.
+///
+/// A port on this machine is probed if the local cluster has an authority. The probe carries no token.
+pub(crate) fn choose_schemes(
+    urls: &str,
+    has_authority: bool,
+    has_credential: bool,
+) -> Result<Vec<String>, String> {
+    let is_secure = |base: &str| {
+        if has_authority || !is_loopback(base) {
+            return has_authority || has_credential;
+        }
+        data_dir::authority(&data_dir::local_cluster()).is_some()
+            && requires_tls(base).unwrap_or(true)
+    };
+
     let mut bases = endpoints::parse(urls)?;
     for (base, given) in bases.iter_mut().zip(urls.split(',')) {
-        if !given.contains("://")
-            && (has_authority || is_local_tls(base))
-            && requires_tls(base).unwrap_or(true)
-        {
+        if !given.contains("://") && is_secure(base) {
             *base = base.replacen("http", "https", 1);
         }
     }
@@ -63,7 +76,26 @@ pub(crate) fn base_urls(urls: &str, has_authority: bool) -> Result<Vec<String>, 
 }
 
 fn requires_tls(base: &str) -> anyhow::Result<bool> {
-    let client = reqwest::blocking::Client::builder().no_proxy().timeout(PROBE_TIMEOUT);
+    let client = client_builder(None).timeout(PROBE_TIMEOUT);
     let client = client.tls_backend_preconfigured(Trust::Nobody.config()?).build()?;
     Ok(client.get(format!("{base}/livez")).send()?.text()?.starts_with(PLAINTEXT_REFUSAL))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plaintext_must_be_asked_for_with_an_authority_or_a_remote_credential() {
+        for (url, has_authority, has_credential, expected) in [
+            ("db.invalid:4000", false, false, "http://db.invalid:4000"),
+            ("db.invalid:4000", false, true, "https://db.invalid:4000"),
+            ("db.invalid:4000", true, false, "https://db.invalid:4000"),
+            ("http://db.invalid:4000", true, true, "http://db.invalid:4000"),
+            ("localhost:4000", false, true, "http://localhost:4000"),
+            ("localhost:4000", true, true, "https://localhost:4000"),
+        ] {
+            assert_eq!(choose_schemes(url, has_authority, has_credential).unwrap(), [expected]);
+        }
+    }
 }

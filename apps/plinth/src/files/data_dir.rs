@@ -16,15 +16,19 @@ pub(crate) const DEFAULTS: [&str; 2] = ["plinth-data", "data"];
 /// The default directory of `plinth dev`.
 const DEV: &str = "plinth-dev";
 
-/// Returns the directories in which commands look for a cluster, the likeliest first: that of `PLINTH_DATA_DIR`, the
-/// default ones whose clusters run, and the other default ones. Each has a cluster.
-pub(crate) fn local_clusters() -> Vec<PathBuf> {
-    let mut directories: Vec<PathBuf> =
-        DEFAULTS.into_iter().chain([DEV]).map(PathBuf::from).collect();
-    directories.sort_by_cached_key(|directory| !runs(directory));
+/// The variable that names the directory of the local cluster.
+pub(crate) const VARIABLE: &str = "PLINTH_DATA_DIR";
 
-    let named = std::env::var_os("PLINTH_DATA_DIR").filter(|it| !it.is_empty()).map(PathBuf::from);
-    named.into_iter().chain(directories).filter(|directory| has_cluster(directory)).collect()
+/// Returns the directories in which commands look for a cluster: that of [`VARIABLE`], or else the default ones, those
+/// whose clusters run first. Each has a cluster.
+pub(crate) fn local_clusters() -> Vec<PathBuf> {
+    let mut directories: Vec<PathBuf> = match std::env::var_os(VARIABLE) {
+        Some(named) => vec![named.into()],
+        None => DEFAULTS.into_iter().chain([DEV]).map(PathBuf::from).collect(),
+    };
+    directories.retain(|directory| has_cluster(directory));
+    directories.sort_by_cached_key(|directory| !runs(directory));
+    directories
 }
 
 /// Returns the likeliest of [`local_clusters`], or the default directory if there is none.
@@ -32,15 +36,14 @@ pub(crate) fn local_cluster() -> PathBuf {
     local_clusters().into_iter().next().unwrap_or_else(|| DEFAULTS[0].into())
 }
 
-/// Returns the gateways of [`local_cluster`], if it runs. Once it has stopped, another cluster may have their ports.
-pub(crate) fn local_urls() -> Vec<String> {
-    let directory = local_cluster();
-    if !runs(&directory) {
+/// Returns the gateways of a directory's cluster, if it runs. Once it has stopped, another cluster may have their ports.
+pub(crate) fn gateway_urls(directory: &Path) -> Vec<String> {
+    if !runs(directory) {
         return Vec::new();
     }
 
     // Commands send tokens to these URLs, so one that leaves the machine is ignored.
-    let text = std::fs::read_to_string(url_path(&directory)).unwrap_or_default();
+    let text = std::fs::read_to_string(url_path(directory)).unwrap_or_default();
     text.lines().filter(|url| is_loopback(url) && !url.contains(',')).map(str::to_owned).collect()
 }
 

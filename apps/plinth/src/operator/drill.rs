@@ -159,6 +159,7 @@ impl Cluster {
 
 fn run(args: &LocalClusterArgs, target: &str, fault: Fault) -> anyhow::Result<()> {
     let data_dir = data_dir::meant(args.data_dir.as_deref());
+    local::check_id(&data_dir, args.cluster_id)?;
     let rows = local::processes(&data_dir)
         .with_context(|| format!("cannot list the processes of {}", data_dir.display()))?;
     let cluster = Cluster { data_dir, rows };

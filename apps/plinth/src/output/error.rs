@@ -9,7 +9,6 @@ use serde::Serialize;
 use serde_json::Value;
 
 static IS_JSON: AtomicBool = AtomicBool::new(false);
-static HAS_DETAILED_EXIT_CODES: AtomicBool = AtomicBool::new(false);
 
 /// The class of an error. Scripts depend on these names, which `docs/reference/cli.md` lists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -32,11 +31,9 @@ pub(crate) enum ErrorKind {
 }
 
 impl ErrorKind {
-    /// Returns the exit status of a failure of this class. The classes differ only on request, because scripts for release
-    /// 0.4.0 expect 1 for all of them.
-    pub(crate) fn exit_status(self) -> u8 {
+    /// Returns the exit status of a failure of this class.
+    pub(crate) const fn exit_status(self) -> u8 {
         match self {
-            _ if !HAS_DETAILED_EXIT_CODES.load(Ordering::Relaxed) => super::FAILURE,
             ErrorKind::Failed => super::FAILURE,
             ErrorKind::Usage => super::USAGE,
             ErrorKind::NotFound => 3,
@@ -59,11 +56,6 @@ struct ErrorLine<'a> {
 /// Chooses the form of all later errors of this process.
 pub(crate) fn set_json_errors(is_json: bool) {
     IS_JSON.store(is_json, Ordering::Relaxed);
-}
-
-/// Applies `--detailed-exit-codes` to all later errors of this process.
-pub(crate) fn set_detailed_exit_codes(is_detailed: bool) {
-    HAS_DETAILED_EXIT_CODES.store(is_detailed, Ordering::Relaxed);
 }
 
 /// Prints an error. `problem` is the cluster's response, if there was one.

@@ -35,6 +35,7 @@ pub(crate) struct Gateway {
 
 impl Gateway {
     /// Starts a gateway, which runs until the tests end. `overrides` replaces some of its responses.
+    /// The fields `http_status` and `location` of a response set its status and that header.
     pub(crate) fn start(overrides: &Value) -> anyhow::Result<Gateway> {
         let mut responses: Value = serde_json::from_str(include_str!("responses.json"))?;
         for (route, response) in overrides.as_object().into_iter().flatten() {
@@ -67,15 +68,29 @@ impl Gateway {
         };
 
         let mut command = Command::new(program);
-        command.args(arguments).current_dir(&self.directory).env_clear();
-        command.env("PATH", std::env::var("PATH")?).env("SHELL", "/bin/bash");
-        command.env("EXECUTABLE", PLINTH).env("PLINTH_URL", &self.address);
+        self.prepare(command.args(arguments))?;
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
 
         let mut child = command.spawn()?;
         // A command that reads nothing may have ended.
         let _ = child.stdin.take().context("no standard input")?.write_all(input.as_bytes());
         Ok(child.wait_with_output()?)
+    }
+
+    /// Runs a line of a shell in which `plinth` is the executable. Returns its exit status, and its standard output
+    /// followed by its standard error.
+    pub(crate) fn script(&self, line: &str) -> anyhow::Result<(i32, String)> {
+        let mut command = Command::new("bash");
+        command.args(["-c", &format!("plinth() {{ \"$EXECUTABLE\" \"$@\"; }}; {line}")]);
+        let output = self.prepare(&mut command)?.stdin(Stdio::null()).output()?;
+        let status = output.status.code().context("killed")?;
+        Ok((status, String::from_utf8([output.stdout, output.stderr].concat())?))
+    }
+
+    fn prepare<'a>(&self, command: &'a mut Command) -> anyhow::Result<&'a mut Command> {
+        command.current_dir(&self.directory).env_clear();
+        command.env("PATH", std::env::var("PATH")?).env("SHELL", "/bin/bash");
+        Ok(command.env("EXECUTABLE", PLINTH).env("PLINTH_URL", &self.address))
     }
 
     /// Returns the requests since the last call that could have changed something, such as `DELETE /v1/backup`.
@@ -94,6 +109,8 @@ fn respond(
     record: &Sender<String>,
 ) -> crate::Outcome {
     let mut reader = BufReader::new(connection);
+    // The handshake of TLS may have no line feed, and would be read until the client gives up.
+    anyhow::ensure!(reader.fill_buf()?.first().is_some_and(u8::is_ascii_uppercase), "not HTTP");
     let lines = reader.by_ref().lines().map_while(Result::ok);
     let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
     let length = head.iter().find_map(|line| line.strip_prefix("content-length: "));
@@ -110,9 +127,11 @@ fn respond(
 
     let of_dry_run = responses.get(format!("dry run of {route}")).filter(|_| is_dry_run);
     let (status, response) = match of_dry_run.or(responses.get(route)) {
-        Some(response) => (200, response.to_string()),
+        Some(response) => (response["http_status"].as_u64().unwrap_or(200), response.to_string()),
         None => (404, json!({"code": "not_found", "detail": route}).to_string()),
     };
     let headers = format!("content-length: {}\r\netag: \"1\"\r\nconnection: close", response.len());
-    Ok(write!(connection, "HTTP/1.1 {status} -\r\n{headers}\r\n\r\n{response}")?)
+    let location = responses[route]["location"].as_str().map(|url| format!("location: {url}\r\n"));
+    let location = location.unwrap_or_default();
+    Ok(write!(connection, "HTTP/1.1 {status} -\r\n{location}{headers}\r\n\r\n{response}")?)
 }

@@ -4,13 +4,11 @@ use anyhow::{Context as _, ensure};
 use serde_json::json;
 
 use crate::Outcome;
-use crate::gateway::{Caller, Gateway};
+use crate::gateway::Gateway;
 
 /// Returns the exit status, and the standard output followed by the standard error.
 fn run(gateway: &Gateway, line: &str) -> anyhow::Result<(i32, String)> {
-    let output = gateway.run(Caller::Script, line, "")?;
-    let status = output.status.code().context("killed")?;
-    Ok((status, String::from_utf8([output.stdout, output.stderr].concat())?))
+    gateway.script(&format!("plinth {line}"))
 }
 
 #[test]

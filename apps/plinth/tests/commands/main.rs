@@ -6,6 +6,8 @@ mod confirmations;
 mod credentials;
 mod gateway;
 mod habits;
+mod results;
+mod settings;
 mod tables;
 
 type Outcome = anyhow::Result<()>;

@@ -53,7 +53,9 @@ fn commands_share_their_habits() -> Outcome {
 
     the_local_port_is_found(here, &cluster)?;
     parameters_take_units(here)?;
-    exit_statuses_differ_on_request(here)?;
+    exit_statuses_differ(here)?;
+    a_lock_without_a_ticket_must_be_asked_for(here)?;
+    a_load_keeps_to_its_cluster_and_spares_existing_keys(here)?;
     a_watch_prints_every_value(here, &cluster)?;
     cluster.stop()
 }
@@ -78,13 +80,15 @@ fn the_local_port_is_found(here: &Path, cluster: &Cluster) -> Outcome {
     }
     ensure!(!plinth(here, "get found").env("PLINTH_URL", &nobody).output()?.status.success());
 
-    // A cluster at the default port takes precedence, as in release 0.4.0.
+    // Beside another cluster at the default port, the command needs to be told which one is meant.
     if is_isolated() {
         let data = here.join("other");
         let mut command = up(&data, 1)?;
         command.args(["--no-jaeger", "--one-process", "--gateway-port", "4000"]);
         let other = Cluster::run(command, &data)?;
-        ensure!(printed(here, "list")?.is_empty());
+        ensure!(plinth(here, "list").output()?.status.code() == Some(2));
+        let named = plinth(here, "get found").env("PLINTH_DATA_DIR", "plinth-data").output()?;
+        ensure!(named.stdout == b"yes", "{named:?}");
         other.stop()?;
     }
     Ok(())
@@ -105,22 +109,54 @@ fn parameters_take_units(here: &Path) -> Outcome {
     Ok(())
 }
 
-fn exit_statuses_differ_on_request(here: &Path) -> Outcome {
+fn exit_statuses_differ(here: &Path) -> Outcome {
     let unreachable = format!("get found --url 127.0.0.1:{}", free_port()?);
-    for (line, detailed) in [
+    for (line, expected) in [
         ("get absent", 3),
         ("delete absent", 3),
         ("put found no --if-absent", 4),
         (unreachable.as_str(), 5),
         (r"put -e \xff/system/a 1", 7),
     ] {
-        let status = |command: &mut Command| anyhow::Ok(command.output()?.status.code());
-        let statuses = [
-            status(&mut plinth(here, line))?,
-            status(plinth(here, line).arg("--detailed-exit-codes"))?,
-            status(plinth(here, line).env("PLINTH_DETAILED_EXIT_CODES", "1"))?,
-        ];
-        ensure!(statuses == [Some(1), Some(detailed), Some(detailed)], "{line}: {statuses:?}");
+        let output = plinth(here, line).output()?;
+        ensure!(output.status.code() == Some(expected), "{line}: {output:?}");
+    }
+    Ok(())
+}
+
+fn a_lock_without_a_ticket_must_be_asked_for(here: &Path) -> Outcome {
+    printed(here, "put job/draft 1")?;
+    let refused = plinth(here, "lock job /bin/echo").output()?;
+    let has_hint = String::from_utf8_lossy(&refused.stderr).contains("PLINTH_LOCK_TICKETS=0");
+    ensure!(
+        refused.status.code() == Some(7) && refused.stdout.is_empty() && has_hint,
+        "{refused:?}"
+    );
+
+    let output = plinth(here, "lock job /bin/echo").env("PLINTH_LOCK_TICKETS", "0").output()?;
+    ensure!(output.status.success() && output.stdout == b"\n", "{output:?}");
+    Ok(())
+}
+
+fn a_load_keeps_to_its_cluster_and_spares_existing_keys(here: &Path) -> Outcome {
+    let own = printed(here, "config get cluster_id")?;
+    let other = "1".repeat(32);
+    let status = |line: &str, id: &str| {
+        anyhow::Ok(plinth(here, line).env("PLINTH_CLUSTER_ID", id.trim()).output()?.status.code())
+    };
+    ensure!(status("health", &own)? == Some(0) && status("health", &other)? == Some(1));
+
+    for target in ["plinth", "rust-client"] {
+        let fill = format!("bench --fill-only --keys 2 --target {target}");
+        ensure!(status(&fill, &other)? == Some(7), "{target}");
+
+        printed(here, "put bench/0000000001 mine")?;
+        ensure!(status(&fill, &own)? == Some(4), "{target}");
+        ensure!(printed(here, "get bench/0000000001")? == "mine");
+
+        printed(here, "delete --prefix bench/")?;
+        ensure!(status(&fill, &own)? == Some(0), "{target}");
+        printed(here, "delete --prefix bench/")?;
     }
     Ok(())
 }

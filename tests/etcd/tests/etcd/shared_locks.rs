@@ -75,11 +75,8 @@ except plinth.PlinthError as error:
 fn data_below_the_name_lets_no_client_pass_a_waiter_of_etcd() -> Outcome {
     let plinth = Plinth::dev()?;
     let (cli, etcdctl) = (&plinth.cli, &etcdctl(&plinth.url())?);
-    let is_refused = |tickets: &str, message: &str, class: &str| -> Outcome {
-        let mut lock = cli.command(&["lock", "job", "--timeout=0", "--", "true"]);
-        let output = lock.env("PLINTH_LOCK_TICKETS", tickets).output()?;
-        let has_message = String::from_utf8_lossy(&output.stderr).contains(message);
-        ensure!(!output.status.success() && has_message, "{output:?}");
+    let is_refused = || -> Outcome {
+        cli.fails(&["lock", "job", "--timeout=0", "--", "true"], "does not exclude")?;
 
         let output = Command::new(python()?)
             .args(["-B", "-c", TRY, plinth.cluster.gateway()?])
@@ -87,20 +84,19 @@ fn data_below_the_name_lets_no_client_pass_a_waiter_of_etcd() -> Outcome {
                 "PYTHONPATH",
                 Path::new(env!("CARGO_MANIFEST_DIR")).join("../../clients/python/src"),
             )
-            .env("PLINTH_LOCK_TICKETS", tickets)
             .output()?;
-        ensure!(output.stdout.trim_ascii() == class.as_bytes(), "{output:?}");
+        ensure!(output.stdout.trim_ascii() == b"RefusedError", "{output:?}");
         Ok(())
     };
 
     cli.run(&["put", "job/state", "1"])?;
-    is_refused("required", "does not exclude", "RefusedError")?;
+    is_refused()?;
     assert_eq!(etcdctl.run(&["get", "job"])?, "");
 
     // The waiter gets the lock as soon as the data is deleted, whoever else would hold it.
     let mut waiter = etcdctl.command(&["lock", "job", "--", "true"]).spawn()?;
     until_queued(etcdctl, 2)?;
-    is_refused("", "is taken", "LockTimeoutError")?;
+    is_refused()?;
     cli.run(&["delete", "job/state"])?;
     assert!(waiter.wait()?.success());
     Ok(())

@@ -19,6 +19,7 @@ fn every_operation_succeeds_by_http_and_through_the_rust_client() -> Outcome {
             "bench",
             "--json",
             "--fill",
+            "--overwrite",
             "--keys=200",
             "--connections=8",
             "--warm-up=0",
@@ -34,7 +35,7 @@ fn every_operation_succeeds_by_http_and_through_the_rust_client() -> Outcome {
         ensure!(report["failed"] == 0 && operations.into_iter().all(succeeded), "{report}");
     }
     let mut import = Command::new(executable()?);
-    import.args(["bench", "--fill-only", "--fill-order=random", "--keys=2500"]);
+    import.args(["bench", "--fill-only", "--fill-order=random", "--keys=2500", "--overwrite"]);
     let imported = import.args(["--url", &cluster.ready.gateways[0]]).output()?;
     ensure!(imported.status.success(), "{imported:?}");
     let mut list = Command::new(executable()?);

@@ -117,7 +117,7 @@ fn the_directory_of_a_cluster_is_found() -> Outcome {
     let elsewhere = tempfile::tempdir()?;
     let refused = run_in(elsewhere.path(), &set)?;
     let said = String::from_utf8_lossy(&refused.stderr);
-    ensure!(refused.status.code() == Some(1) && said.contains("--admin-token-file"), "{said}");
+    ensure!(refused.status.code() == Some(7) && said.contains("--admin-token-file"), "{said}");
 
     let again = up(&data, 3)?.output()?;
     let said = String::from_utf8_lossy(&again.stderr);

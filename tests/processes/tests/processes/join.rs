@@ -23,7 +23,7 @@ fn a_node_founds_a_cluster_on_fixed_ports_and_logs_without_blocking() -> Outcome
         command.args(["node", "--parent-pipe", "--zone", "eu.1", "--join", host, "--bind", host]);
         command.args(["--set", "failure_timeout_ms=4321", "--secret-file"]).arg(&secret);
         command.arg("--data-dir").arg(directory.path().join("data"));
-        command.env("PLINTH_MEMORY", "").env("PLINTH_CLUSTER_FILE", "").stdin(Stdio::piped());
+        command.stdin(Stdio::piped());
         anyhow::Ok(command)
     };
     let http = client()?;

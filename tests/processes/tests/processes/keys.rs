@@ -64,10 +64,10 @@ fn keys_are_written_read_listed_and_removed() -> Outcome {
     ensure!(item["key"] == "fruit/apple" && item["value"] == "red" && item["change_count"] == 1);
     let line = printed(&["get", "fruit/apple", "--json"])?;
     ensure!(serde_json::from_str::<Value>(&line)?["value"] == "red");
-    fails(&cluster, &["get", "fruit/pear"], 1, "there is no key fruit/pear")?;
-    fails(&cluster, &["delete", "fruit/pear"], 1, "there is no key fruit/pear")?;
+    fails(&cluster, &["get", "fruit/pear"], 3, "there is no key fruit/pear")?;
+    fails(&cluster, &["delete", "fruit/pear"], 3, "there is no key fruit/pear")?;
     ensure!(printed(&["delete", "fruit/apple"])?.is_empty());
-    fails(&cluster, &["get", "fruit/apple"], 1, "there is no key")?;
+    fails(&cluster, &["get", "fruit/apple"], 3, "there is no key")?;
     let preview = printed(&["delete", "--prefix", "fruit/", "--dry-run"])?;
     ensure!(preview.starts_with("2 keys would be removed"), "{preview}");
     ensure!(printed(&["delete", "--prefix", "fruit/"])?.is_empty());
@@ -133,7 +133,7 @@ fn counters_and_transactions() -> Outcome {
     let cluster = Cluster::start_with(directory.path(), &["--no-jaeger"])?;
     ensure!(printed(&cluster, &["add", "debt", "-5"])? == "-5\n");
     printed(&cluster, &["put", "text", "10"])?;
-    fails(&cluster, &["add", "text", "1"], 1, "text is not a counter")?;
+    fails(&cluster, &["add", "text", "1"], 4, "text is not a counter")?;
     ensure!(printed(&cluster, &["add", "hits", "5"])? == "5\n");
     ensure!(printed(&cluster, &["add", "hits", "-2"])? == "3\n");
     ensure!(printed(&cluster, &["get", "hits", "--number"])? == "3\n");
@@ -147,7 +147,7 @@ fn counters_and_transactions() -> Outcome {
     ensure!(done.status.success(), "{done:?}");
     ensure!(serde_json::from_slice::<Value>(&done.stdout)?["reads"][0]["key"] == "hits");
     let again = run(&cluster, &["transaction", "-"], transaction.as_bytes())?;
-    ensure!(again.status.code() == Some(1) && again.stdout.is_empty(), "{again:?}");
+    ensure!(again.status.code() == Some(4) && again.stdout.is_empty(), "{again:?}");
     fails(&cluster, &["transaction", "/nowhere"], 2, "/nowhere")?;
     fails(&cluster, &["get", "owner", "--number"], 1, "3 bytes")?;
     scripting::large_values_are_read(&cluster)?;
@@ -187,9 +187,9 @@ fn the_next_gateway_is_asked_where_one_does_not_answer() -> Outcome {
         ensure!(!said.is_empty(), "{command} says nothing");
     }
     let nobody = format!("localhost:{nobody}");
-    fails(&cluster, &["get", "hello", "--url", &nobody], 1, "is the cluster up?")?;
+    fails(&cluster, &["get", "hello", "--url", &nobody], 5, "is the cluster up?")?;
     fails(&cluster, &["get", "hello", "--url", "nonsense"], 2, "http://host:port")?;
-    fails(&cluster, &["--url", &nobody, "get", "hello"], 1, "is the cluster up?")?;
+    fails(&cluster, &["--url", &nobody, "get", "hello"], 5, "is the cluster up?")?;
     scripting::the_configuration_is_read(&cluster)?;
     scripting::lost_output_is_no_panic(&cluster)?;
     cluster.stop()

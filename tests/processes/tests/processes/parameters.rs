@@ -229,7 +229,7 @@ fn a_live_change_begins_no_epoch_and_what_can_not_be_is_refused() -> Outcome {
     let nobody = cluster.http().patch(url).header("If-Match", "*").json(&json!({})).send()?;
     ensure!(nobody.status() == StatusCode::UNAUTHORIZED, "{nobody:?}");
     let (status, said) = set(&cluster, &["replication=5", "logs=5"])?;
-    ensure!(status == 1 && said.contains("replication is 5, and 3 nodes"), "{said}");
+    ensure!(status == 7 && said.contains("replication is 5, and 3 nodes"), "{said}");
     let (status, said) = set(&cluster, &["logs=many"])?;
     ensure!(status == 2 && said.contains("logs=many"), "{said}");
     ensure!(config(&cluster)? == before, "something was changed");

@@ -197,7 +197,7 @@ fn a_ready_cluster_leaves_nothing_to_decide() -> Outcome {
             .arg(directory.path().join("admin-token"))
             .args(flags)
             .output()?;
-        ensure!(output.status.code() == Some(1), "{output:?}");
+        ensure!(output.status.code() == Some(3), "{output:?}");
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
         ensure!(said.contains("no manual recovery is needed"), "{said}");
     }

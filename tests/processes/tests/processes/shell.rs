@@ -71,7 +71,7 @@ fn a_transaction_outlives_the_clusters_unless_its_reads_were_changed() -> Outcom
     ensure!(kept.status.success(), "{kept:?}");
     ensure!(cluster.get(gateway, "b")?.as_deref() == Some("1"));
     let said = String::from_utf8_lossy(&overtaken.stderr).into_owned();
-    ensure!(overtaken.status.code() == Some(1) && said.contains("changed by others"), "{said}");
+    ensure!(overtaken.status.code() == Some(4) && said.contains("changed by others"), "{said}");
     ensure!(cluster.get(gateway, "d")?.is_none());
     cluster.stop()
 }

@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use plinth_api::ErrorCode;
-use plinth_api::gateway::{Change, Clearing, KeyAnswer, Setting, TransactionRequest};
+use plinth_api::gateway::{Change, Clearing, KeyAnswer, TransactionRequest};
 use plinth_api::leases::{LeaseAnswer, LeaseId, Ttl};
 use plinth_api::locks::{AcquireLock, AcquiredLock, LockTickets, OCCUPIED_BY};
-use plinth_runtime::Runtime;
 use plinth_types::{Key, Value, Version};
 use serde_json::json;
 use tokio::time::Instant;
@@ -26,14 +25,8 @@ const SHORTEST_PROBE: Duration = Duration::from_millis(500);
 /// How long an attempt may continue after its wait or the timeout. Without this, `--timeout 0` could not try once.
 const OVERTIME: Duration = Duration::from_secs(3);
 const LONG_POLL: Duration = Duration::from_secs(4);
-/// The pause after an error, and between attempts at a gateway that cannot wait for a lock.
+/// The pause after an error.
 const PAUSE: Duration = Duration::from_millis(500);
-/// How long only old gateways may respond before that is reported. A load balancer may have upgraded ones too.
-const SEARCH: Duration = Duration::from_secs(3);
-/// The pause between the attempts of that search. Each opens a new connection.
-const SEARCH_PAUSE: Duration = Duration::from_millis(50);
-/// `0` switches tickets off, and `required` refuses a lock that cannot have one.
-const TICKETS: &str = "PLINTH_LOCK_TICKETS";
 
 /// One acquisition of a lock.
 #[derive(Clone)]
@@ -58,6 +51,7 @@ impl Holder {
         key: &Key,
         ttl: Ttl,
         timeout: Option<Duration>,
+        tickets: LockTickets,
         on_grant: impl Fn(LeaseId),
     ) -> Result<Option<Holder>, Refused> {
         let started = Instant::now();
@@ -69,7 +63,7 @@ impl Holder {
         loop {
             let lease = lease::grant(&ask, ttl)?;
             on_grant(lease.lease);
-            let result = Holder::wait_with(&mut ask, key, lease, ticket_setting(), &remaining);
+            let result = Holder::wait_with(&mut ask, key, lease, tickets, &remaining);
             redraw("");
             if matches!(result, Ok(Some(_))) {
                 return result;
@@ -78,15 +72,14 @@ impl Holder {
             // A write that timed out may still commit. Revoking its lease undoes or prevents that.
             lease::discard(&AskArgs { cutoff: None, ..ask.clone() }, lease.lease);
             match result {
-                Err(refused) if !refused.is(ErrorCode::NotFound) => return Err(refused),
+                Err(refused) if !has_lease_ended(&refused) => return Err(refused),
                 _ if remaining().is_zero() => return Ok(None),
                 _ => {}
             }
         }
     }
 
-    /// Waits for the lock with one lease, which each request renews. Returns `None` if no time remains, or if the caller
-    /// must begin again.
+    /// Waits for the lock with one lease, which each request renews. Returns `None` if no time remains.
     fn wait_with(
         ask: &mut AskArgs,
         key: &Key,
@@ -103,15 +96,13 @@ impl Holder {
 
         // The first request does not wait, so that the user learns at once that the lock is taken.
         let mut wait = Duration::ZERO;
-        let mut renewed_at = Instant::now();
-        let mut search_began: Option<Instant> = None;
         let mut has_warned = false;
         let (lock, sent_at) = loop {
             let sent_at = Instant::now();
             let wait_ms = wait.as_micros().div_ceil(1_000);
             let path = format!("/v1/locks?name_b64={name}&wait={wait_ms}ms");
-            match request_lock(ask, &path, &body, wait + OVERTIME) {
-                Ok(Some(answer)) => break (answer.read::<AcquiredLock>()?, sent_at),
+            match exchange(ask, &path, &Sent::Named(&body), wait + OVERTIME) {
+                Ok(answer) => break (answer.read::<AcquiredLock>()?, sent_at),
                 Err(refused) if refused.is(ErrorCode::CheckFailed) => {
                     if refused.fact(OCCUPIED_BY).is_some() && !has_warned {
                         note!("plinth: warning: {}", refused.message);
@@ -120,29 +111,15 @@ impl Holder {
                     if remaining().is_zero() {
                         return Ok(None);
                     }
-                    renewed_at = sent_at;
-                    search_began = None;
                 }
-                Ok(None) if tickets != LockTickets::Off => {
-                    let is_late = ask.cutoff.is_some_and(|at| Instant::now() + PAUSE >= at);
-                    if is_late || search_began.get_or_insert(sent_at).elapsed() >= SEARCH {
-                        return Err(needs_upgrade(key));
-                    }
-                    // An old gateway has not renewed the lease.
-                    renewed_at = refresh(ask, &lease, renewed_at)?;
-                    std::thread::park_timeout(SEARCH_PAUSE);
-                    wait = wait.min(remaining());
-                    continue;
-                }
-                Ok(None) => {
-                    let Some(lock) = acquire_at_old_gateway(ask, key, lease.lease)? else {
-                        std::thread::park_timeout(PAUSE.min(remaining()));
-                        return Ok(None);
-                    };
-                    // That request has not renewed the lease.
-                    let sent_at = Instant::now();
-                    lease::renew(ask, lease.lease)?;
-                    break (lock, sent_at);
+                Err(refused)
+                    if tickets == LockTickets::Required
+                        && refused.is(ErrorCode::InvalidRequest)
+                        && refused.fact("field") == Some("name") =>
+                {
+                    let hint = "if no client of etcd uses this lock, set PLINTH_LOCK_TICKETS=0";
+                    let message = format!("{refused}\nhint: {hint}");
+                    return Err(refused.reworded(message));
                 }
                 Err(refused)
                     if refused.may_pass()
@@ -158,9 +135,6 @@ impl Holder {
         };
 
         let AcquiredLock { token, owner, ticket } = lock;
-        if ticket.is_none() && tickets == LockTickets::Optional {
-            warn_of_missing_ticket(key);
-        }
         let renewed_at = refresh(ask, &lease, sent_at)?;
         // The timeout does not apply to the holder's requests.
         let ask = AskArgs { cutoff: None, ..ask.clone() };
@@ -192,76 +166,9 @@ impl Holder {
     }
 }
 
-fn ticket_setting() -> LockTickets {
-    match std::env::var(TICKETS).as_deref() {
-        Ok("0") => LockTickets::Off,
-        Ok("required") => LockTickets::Required,
-        _ => LockTickets::Optional,
-    }
-}
-
-fn warn_of_missing_ticket(key: &Key) {
-    let name = escape(key.as_bytes());
-    redraw("");
-    note!(
-        "plinth: warning: the lock {name} does not exclude etcd's clients, because its name is binary, too long or also a folder of other keys; set {TICKETS} to 0 if none uses it, and otherwise to `required`"
-    );
-}
-
-/// Sends a request to the first gateway that responds and has `/v1/locks`. Returns `None` if all that respond lack it.
-fn request_lock(
-    ask: &AskArgs,
-    path: &str,
-    body: &serde_json::Value,
-    limit: Duration,
-) -> Result<Option<Answer>, Refused> {
-    let mut has_old_gateway = false;
-    let mut silence = None;
-    for url in ask.url.split(',') {
-        let gateway = AskArgs { url: url.to_owned(), ..ask.clone() };
-        match exchange(&gateway, path, &Sent::Named(body), limit) {
-            // The route is unknown, rather than the lease.
-            Err(refused) if refused.is(ErrorCode::NotFound) && refused.fact("lease").is_none() => {
-                has_old_gateway = true;
-            }
-            Err(refused) if refused.is_silent() => silence = Some(refused),
-            response => return response.map(Some),
-        }
-    }
-
-    match silence {
-        Some(refused) if !has_old_gateway => Err(refused),
-        _ => Ok(None),
-    }
-}
-
-fn needs_upgrade(key: &Key) -> Refused {
-    let name = escape(key.as_bytes());
-    let message = format!(
-        "cannot queue for the lock {name}, because every gateway that responds has release 0.4.0 or older; add an upgraded one to --url, or set {TICKETS} to 0 if no client of etcd uses the lock"
-    );
-    Refused::new(FAILURE, message)
-}
-
-/// Creates the lock's key unless it exists, which excludes Plinth's clients of every release but not etcd's. Delete this
-/// once no rolling upgrade starts from 0.4.0.
-fn acquire_at_old_gateway(
-    ask: &AskArgs,
-    key: &Key,
-    lease: LeaseId,
-) -> Result<Option<AcquiredLock>, Refused> {
-    let owner = format!("{:032x}", Runtime::real().random_u128());
-    let set =
-        Setting { lease: Some(lease), ..Setting::new(key.clone(), Value::from(owner.as_str())) };
-    let transaction = TransactionRequest {
-        checks: vec![conditions::is_absent(key, true)],
-        mutations: vec![Change::Set(set)],
-        ..TransactionRequest::default()
-    };
-    match commit(ask, transaction) {
-        Err(refused) if refused.is(ErrorCode::CheckFailed) => Ok(None),
-        result => Ok(Some(AcquiredLock { token: result?.version, owner, ticket: None })),
-    }
+/// Distinguishes the end of the lease from a server that lacks the route.
+fn has_lease_ended(refused: &Refused) -> bool {
+    refused.is(ErrorCode::NotFound) && refused.fact("lease").is_some()
 }
 
 /// Renews a lease unless that has just happened, so that the command starts with most of the TTL left. Returns when the TTL began.
@@ -328,12 +235,8 @@ mod tests {
         Some((status, json!({"code": code.as_str()})))
     }
 
-    fn wait(
-        ask: &mut AskArgs,
-        tickets: LockTickets,
-        remaining: Duration,
-    ) -> Result<Option<Holder>, Refused> {
-        Holder::wait_with(ask, &Key::from("job"), granted(), tickets, &|| remaining)
+    fn wait(ask: &mut AskArgs, remaining: Duration) -> Result<Option<Holder>, Refused> {
+        Holder::wait_with(ask, &Key::from("job"), granted(), LockTickets::Required, &|| remaining)
     }
 
     #[test]
@@ -348,7 +251,7 @@ mod tests {
         ];
         std::thread::spawn(move || serve(&healthy, &responses));
 
-        let holder = wait(&mut ask, LockTickets::Optional, SHORTEST_PROBE).unwrap().unwrap();
+        let holder = wait(&mut ask, SHORTEST_PROBE).unwrap().unwrap();
         assert_eq!(holder.token, Version(7));
         assert_eq!(holder.ask.url, format!("{second},{first}"));
     }
@@ -371,54 +274,19 @@ mod tests {
     }
 
     #[test]
-    fn an_old_gateway_is_passed_over() {
-        let (old, first) = gateway();
-        let (upgraded, second) = gateway();
-        let mut ask = AskArgs { url: format!("{first},{second}"), ..AskArgs::default() };
-        let held = json!({"token": "7", "owner": "ada", "ticket": "job/plinth-lock-ada"});
-        std::thread::spawn(move || serve(&old, &[refusal(404, ErrorCode::NotFound)]));
-        std::thread::spawn(move || serve(&upgraded, &[Some((200, held))]));
-
-        let holder = wait(&mut ask, LockTickets::Optional, Duration::ZERO).unwrap().unwrap();
-        assert_eq!(holder.ticket, Some(Key::from("job/plinth-lock-ada")));
-    }
-
-    #[test]
-    fn an_upgraded_gateway_is_found_behind_a_load_balancer() {
-        let (balancer, url) = gateway();
-        let mut ask = AskArgs { url, ..AskArgs::default() };
-        let held = json!({"token": "7", "owner": "ada", "ticket": "job/plinth-lock-ada"});
-        let old = refusal(404, ErrorCode::NotFound);
-        std::thread::spawn(move || serve(&balancer, &[old.clone(), old, Some((200, held))]));
-
-        let holder = wait(&mut ask, LockTickets::Optional, Duration::ZERO).unwrap().unwrap();
-        assert_eq!(holder.token, Version(7));
-    }
-
-    #[test]
-    fn old_gateways_are_reported_after_the_search() {
-        let (old, url) = gateway();
-        let mut ask = AskArgs { url, ..AskArgs::default() };
-        let responses = vec![refusal(404, ErrorCode::NotFound); 1_000];
-        std::thread::spawn(move || serve(&old, &responses));
-
-        let result = wait(&mut ask, LockTickets::Optional, Duration::ZERO);
-        assert!(result.is_err_and(|refused| refused.message.contains("release 0.4.0")));
-    }
-
-    #[test]
-    fn an_old_gateway_grants_a_lock_if_tickets_are_off() {
-        let (old, url) = gateway();
-        let mut ask = AskArgs { url, ..AskArgs::default() };
+    fn a_server_without_locks_is_an_error() {
+        let (listener, url) = gateway();
+        let ask = AskArgs { url, ..AskArgs::default() };
         let responses = [
-            refusal(404, ErrorCode::NotFound),
-            Some((200, json!({"version": "7", "reads": []}))),
             Some((200, json!(granted()))),
+            refusal(404, ErrorCode::NotFound),
+            Some((200, json!({}))),
         ];
-        std::thread::spawn(move || serve(&old, &responses));
+        std::thread::spawn(move || serve(&listener, &responses));
 
-        let holder = wait(&mut ask, LockTickets::Off, Duration::ZERO).unwrap().unwrap();
-        assert_eq!((holder.token, holder.ticket), (Version(7), None));
+        let key = Key::from("job");
+        let result = Holder::acquire(&ask, &key, Ttl::SHORTEST, None, LockTickets::Off, drop);
+        assert!(result.is_err_and(|refused| refused.is(ErrorCode::NotFound)));
     }
 
     #[test]
@@ -426,8 +294,9 @@ mod tests {
         let ((_one, first), (_other, second)) = (gateway(), gateway());
         let ask = AskArgs { url: format!("{first},{second}"), ..AskArgs::default() };
         let started = Instant::now();
+        let (key, timeout) = (Key::from("job"), Some(Duration::ZERO));
         let result =
-            Holder::acquire(&ask, &Key::from("job"), Ttl::SHORTEST, Some(Duration::ZERO), drop);
+            Holder::acquire(&ask, &key, Ttl::SHORTEST, timeout, LockTickets::Required, drop);
         assert!(result.is_err_and(|refused| refused.message.contains("no response")));
         assert!((OVERTIME..ANSWER).contains(&started.elapsed()), "{:?}", started.elapsed());
     }

@@ -11,7 +11,7 @@ use serde_json::json;
 use super::cells::{self, milliseconds, optional, text};
 use super::query::Query;
 use crate::cli::{SlowArgs, TopArgs};
-use crate::client::stop::Stop;
+use crate::client::stop::{Stop, require_complete};
 use crate::output::{duration, listing, note, say};
 
 /// Prints the most recent slow requests.
@@ -23,9 +23,9 @@ pub(crate) fn slow(args: &SlowArgs) -> Result<(), Stop> {
         say(&json!(slow));
     } else {
         say(&describe_slow(&slow));
-        note_omissions(slow.redacted, &slow.missing);
+        note_redaction(slow.redacted);
     }
-    Ok(())
+    require_all_gateways(&slow.missing)
 }
 
 fn describe_slow(SlowRequests { threshold_ms, requests, .. }: &SlowRequests) -> String {
@@ -79,9 +79,9 @@ pub(crate) fn top(args: &TopArgs) -> Result<(), Stop> {
         say(&json!(top));
     } else {
         say(&describe_top(&top, args.prefix.is_some()));
-        note_omissions(top.redacted, &top.missing);
+        note_redaction(top.redacted);
     }
-    Ok(())
+    require_all_gateways(&top.missing)
 }
 
 fn describe_top(top: &Top, has_prefix: bool) -> String {
@@ -126,10 +126,13 @@ fn key_or_range(key: &Key, is_range: bool) -> String {
     cells::key(key) + if is_range { "*" } else { "" }
 }
 
-fn note_omissions(is_redacted: bool, missing: &[MissingGateway]) {
-    for MissingGateway { gateway, reason } in missing {
-        note!("plinth: warning: the requests of {} are missing: {}", text(gateway), text(reason));
-    }
+fn require_all_gateways(missing: &[MissingGateway]) -> Result<(), Stop> {
+    require_complete(missing.iter().map(|MissingGateway { gateway, reason }| {
+        format!("the requests of {} are missing: {}", text(gateway), text(reason))
+    }))
+}
+
+fn note_redaction(is_redacted: bool) {
     if is_redacted {
         note!(
             "plinth: keys that you may not read and other users are hidden; the administrator's token shows them"

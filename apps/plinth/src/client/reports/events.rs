@@ -8,7 +8,7 @@ use serde_json::json;
 use super::cells::{milliseconds, text};
 use super::query::{PAGE_ROWS, Query};
 use crate::cli::EventsArgs;
-use crate::client::stop::{Stop, usage};
+use crate::client::stop::{Stop, require_complete, usage};
 use crate::connection::request::Refused;
 use crate::output::{listing, note, say};
 
@@ -26,6 +26,7 @@ pub(crate) fn events(args: &EventsArgs) -> Result<(), Stop> {
         return Err(usage("--since must be earlier than --until".to_owned()));
     }
 
+    let mut gap = None;
     let mut history = match fetch(args, false) {
         Ok(history) => history,
         Err(refused) if !OUTAGE.into_iter().any(|code| refused.is(code)) => {
@@ -34,8 +35,8 @@ pub(crate) fn events(args: &EventsArgs) -> Result<(), Stop> {
         Err(refused) => {
             let cached =
                 fetch(args, true).ok().filter(|it| !it.events.is_empty()).ok_or(refused)?;
-            note!(
-                "plinth: warning: the history cannot be read now; this is the gateway's copy, which may lack the newest events"
+            gap = Some(
+                "the history cannot be read now, and the gateway's copy may lack the newest events",
             );
             cached
         }
@@ -57,7 +58,7 @@ pub(crate) fn events(args: &EventsArgs) -> Result<(), Stop> {
             note!("plinth: there may be earlier events; raise --limit, or use --until or --kind");
         }
     }
-    Ok(())
+    require_complete(gap.map(str::to_owned))
 }
 
 /// Reads pages up to the limit.

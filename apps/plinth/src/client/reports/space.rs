@@ -1,6 +1,5 @@
 //! `plinth du`.
 
-use plinth_api::ErrorCode;
 use plinth_api::space::{SPACE_PATH, SpaceUsage, UnmeasuredRange};
 use plinth_api::tuples::{Element, TupleKey};
 use plinth_types::Key;
@@ -10,8 +9,8 @@ use super::cells::{key, text};
 use super::query::Query;
 use crate::cli::DuArgs;
 use crate::client::escapes::escape;
-use crate::client::stop::Stop;
-use crate::output::{listing, note, say, size};
+use crate::client::stop::{Stop, require_complete};
+use crate::output::{listing, say, size};
 
 /// A key of this size gets its own row, although it is in no folder.
 const LARGE_KEY_BYTES: u64 = 100_000;
@@ -25,24 +24,15 @@ pub(crate) fn du(args: &DuArgs) -> Result<(), Stop> {
     let ask = &args.common.ask;
 
     // Scripts rely on folders that end with the delimiter.
-    if ask.json {
-        say(&json!(query.fetch::<SpaceUsage>(ask)?));
-        return Ok(());
-    }
+    let usage: SpaceUsage = query.with("tuples", (!ask.json).then_some(true)).fetch(ask)?;
+    say(&if ask.json { json!(usage).to_string() } else { describe(&usage) });
 
-    // A gateway of release 0.4.0 refuses the parameter.
-    let usage: SpaceUsage = match query.clone().with("tuples", Some(true)).fetch(ask) {
-        Err(refused) if refused.is(ErrorCode::InvalidRequest) => query.fetch(ask)?,
-        result => result?,
-    };
-    say(&describe(&usage));
-    for UnmeasuredRange { range, reason } in &usage.unmeasured {
+    require_complete(usage.unmeasured.iter().map(|UnmeasuredRange { range, reason }| {
         let (from, reason) = (key(&range.from), text(reason));
         let to =
             range.to.as_ref().map_or_else(|| "the end".to_owned(), |to| format!("'{}'", key(to)));
-        note!("plinth: warning: the keys from '{from}' to {to} are not counted: {reason}");
-    }
-    Ok(())
+        format!("the keys from '{from}' to {to} are not counted: {reason}")
+    }))
 }
 
 fn describe(usage: &SpaceUsage) -> String {

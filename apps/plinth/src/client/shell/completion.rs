@@ -23,7 +23,7 @@ pub(super) fn complete(ask: &AskArgs, line: &str) -> (usize, Vec<String>) {
     let prefix = unescape(word.as_bytes()).map(Key::from);
     let pages =
         prefix.iter().flat_map(|prefix| Listing::new(ask, prefix, Some(KEYS), false).keys_only());
-    let items = pages.flatten().flat_map(|page| page.items);
+    let items = pages.flatten().flatten();
     let quote = |key: String| key.replace(' ', "\\ ").replace('"', "\\\"").replace('\'', "\\'");
     (start, items.map(|item| quote(escape(item.key().as_bytes()))).collect())
 }

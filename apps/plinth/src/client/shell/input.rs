@@ -3,8 +3,11 @@
 use std::io::{self, BufRead as _, BufReader, IsTerminal as _, Read, Write as _};
 
 use encoding_rs_io::DecodeReaderBytesBuilder;
+use plinth_service::BODY_LIMIT;
 
 use crate::cli::AskArgs;
+use crate::connection::request::Refused;
+use crate::output::FAILURE;
 
 use super::{completion::complete, editor::Editor};
 
@@ -36,17 +39,26 @@ impl Input<'_> {
         self.is_terminal
     }
 
-    /// The next line; none at the end.
-    pub(super) fn line(&mut self, prompt: &str) -> Option<String> {
+    /// Returns the next line, or `None` at the end. A line that cannot be read is an error, or a script would seem to have
+    /// succeeded without its rest.
+    pub(super) fn line(&mut self, prompt: &str) -> Result<Option<String>, Refused> {
         if let Some(editor) = &mut self.editor {
-            return editor.line(prompt).ok().flatten();
+            return Ok(editor.line(prompt).ok().flatten());
         }
         if self.is_terminal {
             // A terminal that is gone gives no more lines either.
             let _ = write!(io::stdout(), "{prompt}").and_then(|()| io::stdout().flush());
         }
-        let mut line = String::new();
-        let read = self.lines.read_line(&mut line).ok()?;
-        (read > 0).then_some(line)
+
+        let unreadable = |why: String| Refused::new(FAILURE, format!("cannot read a line: {why}"));
+        let mut line = Vec::new();
+        let read = self.lines.by_ref().take(BODY_LIMIT as u64 + 1).read_until(b'\n', &mut line);
+        match read.map_err(|error| unreadable(error.to_string()))? {
+            0 => Ok(None),
+            1..=BODY_LIMIT => String::from_utf8(line)
+                .map(Some)
+                .map_err(|_| unreadable(r"it is not UTF-8; write other bytes as \xNN".to_owned())),
+            _ => Err(unreadable(format!("it exceeds the limit of {BODY_LIMIT} bytes"))),
+        }
     }
 }

@@ -29,15 +29,15 @@ fn a_script_can_tell_failures_apart() -> Outcome {
     let cluster = Cluster::start_with(directory.path(), &["--no-jaeger", "--one-process"])?;
     printed(&cluster, &["put", "a", "1"])?;
 
-    let error = error_of(&cluster, "put a 2 --if-absent", 1, "condition_failed")?;
+    let error = error_of(&cluster, "put a 2 --if-absent", 4, "condition_failed")?;
     ensure!(error["problem"]["code"] == "check_failed", "{error}");
     for (line, status, class) in [
-        ("add a 1", 1, "condition_failed"),
+        ("add a 1", 4, "condition_failed"),
         ("lock a --timeout 0 -- true", 75, "condition_failed"),
         ("lock b -- /nonexistent", 127, "failed"),
-        ("get absent", 1, "not_found"),
-        ("delete absent", 1, "not_found"),
-        ("config set logs=2", 1, "refused"),
+        ("get absent", 3, "not_found"),
+        ("delete absent", 3, "not_found"),
+        ("config set logs=2", 7, "refused"),
         ("put a", 2, "usage"),
         ("get -e \\q", 2, "usage"),
         ("config get nonsense", 2, "usage"),
@@ -70,7 +70,7 @@ fn a_script_can_tell_failures_apart() -> Outcome {
         "events",
         "lease list",
     ] {
-        error_of(&cluster, &format!("{command} --url 127.0.0.1:{closed}"), 1, "unavailable")?;
+        error_of(&cluster, &format!("{command} --url 127.0.0.1:{closed}"), 5, "unavailable")?;
     }
 
     // The first address takes the write and drops the connection, so the second one's refusal is not the last word.
@@ -78,10 +78,10 @@ fn a_script_can_tell_failures_apart() -> Outcome {
     let line =
         format!("put a 2 --if-absent --url {},{}", listener.local_addr()?, cluster.gateway()?);
     std::thread::spawn(move || listener.accept()?.0.read(&mut [0; 1_024]));
-    error_of(&cluster, &line, 1, "unknown_outcome")?;
+    error_of(&cluster, &line, 6, "unknown_outcome")?;
 
     // A key that looks like the flag selects nothing, and help is no error.
-    fails(&cluster, &["get", "--", "--json"], 1, "error: there is no key --json")?;
+    fails(&cluster, &["get", "--", "--json"], 3, "error: there is no key --json")?;
     ensure!(printed(&cluster, &["get", "--json", "--help"])?.contains("Usage:"));
     cluster.stop()
 }

@@ -50,7 +50,7 @@ fn a_lock_guards_its_command() -> Outcome {
     holders_take_turns(&cluster)?;
     the_status_and_signals_pass_through(&cluster)?;
     the_python_client_shares_the_lock(&cluster)?;
-    a_lock_without_a_ticket_warns(&cluster)?;
+    a_lock_without_a_ticket_must_be_asked_for(&cluster)?;
     a_lost_lock_stops_the_command(&cluster)?;
     cluster.stop()
 }
@@ -98,12 +98,11 @@ fn the_status_and_signals_pass_through(cluster: &Cluster) -> Outcome {
     Ok(())
 }
 
-fn a_lock_without_a_ticket_warns(cluster: &Cluster) -> Outcome {
+fn a_lock_without_a_ticket_must_be_asked_for(cluster: &Cluster) -> Outcome {
     printed(cluster, &["put", "folder/state", "1"])?;
-    for (name, warns) in [("plain", false), ("folder", true), ("\x02tuple", true)] {
-        let output = run(cluster, &["lock", name, "true"], b"")?;
-        let has_warned = String::from_utf8_lossy(&output.stderr).contains("does not exclude etcd");
-        ensure!(output.status.success() && has_warned == warns, "{name:?}: {output:?}");
+    for name in ["folder", "\x02tuple"] {
+        fails(cluster, &["lock", name, "echo"], 7, "PLINTH_LOCK_TICKETS=0")?;
+        printed(cluster, &["lock", "--tickets=0", name, "true"])?;
     }
     printed(cluster, &["delete", "folder/state"]).map(drop)
 }

@@ -111,7 +111,7 @@ fn the_five_reports_show_keys_and_names_only_to_those_who_may_see_them() -> Outc
     }
     for line in ["du", "du payroll/", "events", &format!("lease list -e --lock {LOCK}")] {
         let output = guest.command(&format!("{line} --json"))?.output()?;
-        ensure!(output.status.code() == Some(1) && output.stdout.is_empty(), "{line}: {output:?}");
+        ensure!(output.status.code() == Some(7) && output.stdout.is_empty(), "{line}: {output:?}");
         ensure!(
             serde_json::from_slice::<Value>(&output.stderr)?["error"] == "refused",
             "{line}: {output:?}"

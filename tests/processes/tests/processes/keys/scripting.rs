@@ -21,16 +21,16 @@ fn put(cluster: &Cluster, key: &str, value: &str) -> anyhow::Result<String> {
 
 pub(super) fn conditions_guard_writes(cluster: &Cluster) -> Outcome {
     printed(cluster, &["put", "owner", "ada", "--if-absent"])?;
-    fails(cluster, &["put", "owner", "bert", "--if-absent"], 1, UNMET)?;
-    fails(cluster, &["put", "owner", "bert", "--if-value", "carl"], 1, "ada")?;
-    fails(cluster, &["delete", "owner", "--if-value", "carl"], 1, UNMET)?;
+    fails(cluster, &["put", "owner", "bert", "--if-absent"], 4, UNMET)?;
+    fails(cluster, &["put", "owner", "bert", "--if-value", "carl"], 4, "ada")?;
+    fails(cluster, &["delete", "owner", "--if-value", "carl"], 4, UNMET)?;
     printed(cluster, &["put", "owner", "bert", "--if-value", "ada"])?;
     let version = put(cluster, "owner", "carl")?;
     printed(cluster, &["put", "owner", "dora", "--if-version", &version])?;
-    fails(cluster, &["delete", "owner", "--if-version", &version], 1, UNMET)?;
+    fails(cluster, &["delete", "owner", "--if-version", &version], 4, UNMET)?;
     fails(cluster, &["delete", "owner", "--prefix", "--if-value", "x"], 2, "cannot be used")?;
     printed(cluster, &["delete", "owner", "--if-value", "dora"])?;
-    fails(cluster, &["get", "owner"], 1, "there is no key")
+    fails(cluster, &["get", "owner"], 3, "there is no key")
 }
 
 pub(super) fn ranges_are_listed(cluster: &Cluster) -> Outcome {
@@ -70,7 +70,7 @@ pub(super) fn leases_own_keys(cluster: &Cluster) -> Outcome {
     ensure!(shown.lines().count() == 1_003 && shown.ends_with("key\tleased/999\n"), "{shown}");
     printed(cluster, &["lease", "revoke", lease])?;
     ensure!(printed(cluster, &["list", "leased", "--count"])? == "0\n");
-    fails(cluster, &["lease", "renew", lease, "--keep-alive"], 1, "there is no lease")
+    fails(cluster, &["lease", "renew", lease, "--keep-alive"], 3, "there is no lease")
 }
 
 /// The values exceed what the record of an idempotency key can hold.
@@ -103,7 +103,7 @@ pub(super) fn watches_start_in_the_past(cluster: &Cluster) -> Outcome {
     ensure!(values == "1\n3\n", "{values}");
     let changes = printed(cluster, &["watch", "--prefix", "job", "--after", &after, "--count=3"])?;
     ensure!(changes == "job\t1\njob/other\t2\njob\n", "{changes}");
-    fails(cluster, &["watch", "job", "--after", "999999999999999999"], 1, "410")
+    fails(cluster, &["watch", "job", "--after", "999999999999999999"], 7, "410")
 }
 
 pub(super) fn the_configuration_is_read(cluster: &Cluster) -> Outcome {
@@ -146,6 +146,6 @@ pub(super) fn lost_output_is_no_panic(cluster: &Cluster) -> Outcome {
         let output = plinth(line)?.stdout(closed).output()?;
         ensure!(output.status.success() && output.stderr.is_empty(), "{line:?}: {output:?}");
     }
-    ensure!(plinth(&["get", "missing"])?.stderr(full()?).status()?.code() == Some(1));
+    ensure!(plinth(&["get", "missing"])?.stderr(full()?).status()?.code() == Some(3));
     Ok(())
 }

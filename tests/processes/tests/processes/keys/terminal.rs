@@ -104,7 +104,7 @@ fn every_command_finds_the_token_of_a_local_cluster() -> Outcome {
             &["du"],
             &["export", "a", "--output", &file],
             &["import", &file],
-            &["bench", "--fill-only", "--keys=1"],
+            &["bench", "--fill-only", "--keys=1", "--overwrite"],
         ] {
             piped(&cluster, line)?;
         }
