@@ -26,9 +26,11 @@ def targets(urls: list[str]) -> list[dict[str, list[str] | dict[str, str]]]:
     failures = []
     # Read each time, so that a replaced authority takes effect.
     context = ssl.create_default_context(cafile=os.environ.get("PLINTH_CA"))
+    # Like the other clients, this ignores the environment's proxy.
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context))
     for url in urls:
         try:
-            with urllib.request.urlopen(f"{url.rstrip('/')}/v1/processes", timeout=SECONDS, context=context) as answer:
+            with opener.open(f"{url.rstrip('/')}/v1/processes", timeout=SECONDS) as answer:
                 processes = json.load(answer)["processes"]
             urls_of_all = [process["url"].partition("://") for process in processes]
             labels = {"__scheme__": urls_of_all[0][0]} if urls_of_all else {}
@@ -42,6 +44,8 @@ def main() -> None:
     """Renews the file until it is ended."""
     if len(sys.argv) < 3:
         sys.exit(__doc__)
+    if os.environ.get("PLINTH_CA") == "":
+        sys.exit("PLINTH_CA is empty; give it a value, or unset it")
     file = Path(sys.argv[1])
     # Prometheus must never see a half of it.
     draft = file.with_name(f".{file.name}.draft")

@@ -231,7 +231,7 @@ pub fn serve_foreman(
 async fn serve(world: World, launch: Launch, host: Host) -> Exit {
     let World { runtime, disk, tuning } = world;
     let coordinators = launch.cluster.targets();
-    let Launch { service, directory, foreman, cluster, advertise, traces, etcd, bind, .. } = launch;
+    let Launch { service, directory, foreman, cluster, advertise, traces, etcd, .. } = launch;
     match service.kind() {
         ServiceKind::Coordinator => {
             let has_moved = advertise.is_some() && !cluster.has_virtual_hosts();
@@ -280,14 +280,12 @@ async fn serve(world: World, launch: Launch, host: Host) -> Exit {
         ServiceKind::Gateway => {
             let config = plinth_gateway::Config::new(coordinators, foreman)
                 .with_budgets(tuning.gateway_budget);
-            let mut binds = std::iter::once(&bind).chain(etcd.as_ref().map(|etcd| &etcd.bind));
             let config = plinth_gateway::Config {
                 directory,
                 traces,
                 download_jwks: crate::jwks::download,
                 destinations: tuning.destinations,
                 backup: tuning.backup,
-                public_bind: binds.find(|bind| is_public(bind)).cloned(),
                 expects_users: tuning.expects_users,
                 ..tuning.gateway.apply(config, etcd.is_some())
             };

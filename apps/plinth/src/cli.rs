@@ -40,7 +40,6 @@ pub use configuration::{
     OrderArgs, RaiseArgs, SetArgs,
 };
 pub use confirmation::ConfirmArgs;
-pub(crate) use connection::GATEWAY;
 pub use connection::{AskArgs, HealthArgs};
 pub use drill::{DrillAction, DrillArgs, FaultArgs, FreezeArgs, LocalClusterArgs};
 pub use dump::{EtcdSourceArgs, ExportArgs, ExportFormat, ImportArgs, ImportFormat};
@@ -148,7 +147,7 @@ pub enum Command {
     Bench(BenchArgs),
     /// Writes a key
     Put(PutArgs),
-    /// Prints the value of a key; exits with 1 if there is none
+    /// Prints the value of a key; exits with 3 if there is none
     Get(GetArgs),
     /// Deletes a key, the keys with a prefix, or all keys
     Delete(DeleteArgs),

@@ -1,5 +1,6 @@
 //! The gateway: the public API.
 
+mod operand;
 mod reads;
 
 use std::cmp::Ordering;
@@ -8,6 +9,7 @@ use bytes::Bytes;
 use plinth_types::{AtomicOp, Epoch, Key, KeyRange, Value, ValueBytes, Version, Versionstamp};
 use serde::{Deserialize, Serialize};
 
+pub use self::operand::Operand;
 pub use self::reads::{
     Item, KeyAnswer, KeyCount, KeyFields, KeyPage, ListedKey, Page, RangeChanges, ReadResult,
     WatchEvent, WatchedChange,
@@ -63,27 +65,6 @@ pub enum DeletionInTransaction {
 pub struct ReadVersionAnswer {
     /// A version that includes every commit acknowledged before the request.
     pub version: Version,
-}
-
-/// An operand: bytes, or an integer, which is encoded as eight little-endian bytes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(untagged, expecting = "expected a whole number, text, or {\"b64\": \"…\"} for other bytes")]
-pub enum Operand {
-    /// An integer, which is encoded as eight little-endian bytes.
-    Number(i64),
-    /// A byte string.
-    Bytes(ValueBytes),
-}
-
-impl Operand {
-    /// The bytes.
-    #[must_use]
-    pub fn into_value(self) -> Value {
-        match self {
-            Operand::Number(number) => Value::from_counter(number),
-            Operand::Bytes(value) => value,
-        }
-    }
 }
 
 /// Sets a key to a value.
@@ -174,10 +155,10 @@ pub enum Change {
     /// Adds the operand to the value, as little-endian integers.
     #[schema(title = "AddChange")]
     Add(Operating),
-    /// Stores the smaller of value and operand, as unsigned integers.
+    /// Stores the smaller of value and operand. A number compares signed, and bytes unsigned.
     #[schema(title = "MinChange")]
     Min(Operating),
-    /// Stores the larger of value and operand, as unsigned integers.
+    /// Stores the larger of value and operand. A number compares signed, and bytes unsigned.
     #[schema(title = "MaxChange")]
     Max(Operating),
     /// Stores the bitwise AND of the value and the operand.
@@ -189,7 +170,7 @@ pub enum Change {
     /// Stores the bitwise exclusive OR of the value and the operand.
     #[schema(title = "XorChange")]
     Xor(Operating),
-    /// Appends the operand, unless the value would exceed 100,000 bytes.
+    /// Appends the operand. The request fails if the value would exceed 100,000 bytes.
     #[schema(title = "AppendIfFitsChange")]
     AppendIfFits(Operating),
     /// Deletes the key if its value equals the operand.
@@ -224,9 +205,9 @@ pub struct AtomicRequest {
 pub enum AtomicName {
     /// Adds the operand to the value, as little-endian integers.
     Add,
-    /// Stores the smaller of value and operand, as unsigned integers.
+    /// Stores the smaller of value and operand. A number compares signed, and bytes unsigned.
     Min,
-    /// Stores the larger of value and operand, as unsigned integers.
+    /// Stores the larger of value and operand. A number compares signed, and bytes unsigned.
     Max,
     /// Stores the bitwise AND of the value and the operand.
     And,
@@ -234,7 +215,7 @@ pub enum AtomicName {
     Or,
     /// Stores the bitwise exclusive OR of the value and the operand.
     Xor,
-    /// Appends the operand, unless the value would exceed 100,000 bytes.
+    /// Appends the operand. The request fails if the value would exceed 100,000 bytes.
     AppendIfFits,
     /// Deletes the key if its value equals the operand.
     CompareAndClear,
@@ -296,6 +277,10 @@ impl From<Change> for Action {
         let atomic = |op, Operating { key, operand }: Operating| {
             Action::Atomic(key, op, operand.into_value())
         };
+        let arithmetic = |on_counter, on_bytes, operating: Operating| match operating.operand {
+            Operand::Number(_) => atomic(on_counter, operating),
+            Operand::Text(_) | Operand::Bytes(_) => atomic(on_bytes, operating),
+        };
         match change {
             Change::Set(Setting { key, value, ttl: Some(ttl), .. }) => {
                 Action::SetLeased(key, value, KeyLease::New { id: None, ttl })
@@ -308,15 +293,12 @@ impl From<Change> for Action {
             Change::ClearRange(RangeClearing { from, to }) => {
                 Action::ClearRange(KeyRange::new(from, to))
             }
-            Change::Add(operating @ Operating { operand: Operand::Number(_), .. }) => {
-                atomic(AtomicOp::AddToCounter, operating)
-            }
-            Change::Add(operating) => atomic(AtomicOp::Add, operating),
-            Change::Min(operating) => atomic(AtomicOp::Min, operating),
-            Change::Max(operating) => atomic(AtomicOp::Max, operating),
-            Change::And(operating) => atomic(AtomicOp::And, operating),
-            Change::Or(operating) => atomic(AtomicOp::Or, operating),
-            Change::Xor(operating) => atomic(AtomicOp::Xor, operating),
+            Change::Add(operating) => arithmetic(AtomicOp::CounterAdd, AtomicOp::Add, operating),
+            Change::Min(operating) => arithmetic(AtomicOp::CounterMin, AtomicOp::Min, operating),
+            Change::Max(operating) => arithmetic(AtomicOp::CounterMax, AtomicOp::Max, operating),
+            Change::And(operating) => arithmetic(AtomicOp::CounterAnd, AtomicOp::And, operating),
+            Change::Or(operating) => arithmetic(AtomicOp::CounterOr, AtomicOp::Or, operating),
+            Change::Xor(operating) => arithmetic(AtomicOp::CounterXor, AtomicOp::Xor, operating),
             Change::AppendIfFits(operating) => atomic(AtomicOp::AppendIfFits, operating),
             Change::CompareAndClear(operating) => atomic(AtomicOp::CompareAndClear, operating),
             Change::SetVersionstampedKey(Stamping { key, value, offset }) => {

@@ -442,6 +442,9 @@ pub struct UpArgs {
 /// The flags of `plinth down`.
 #[derive(Args, Clone, Debug)]
 pub struct DownArgs {
+    /// Id of the intended cluster. A directory with any other cluster is refused
+    #[arg(long, value_name = "ID", env = "PLINTH_CLUSTER_ID")]
+    pub cluster_id: Option<plinth_types::ClusterId>,
     /// Data directory of the cluster; defaults to plinth-data or data, whichever contains one
     #[arg(long, value_name = "DIR", env = "PLINTH_DATA_DIR")]
     pub data_dir: Option<PathBuf>,

@@ -165,13 +165,9 @@ pub(crate) fn get(args: &GetArgs) -> Result<(), Stop> {
     let mut output = Output::new(&args.common);
     match (args.number, args.common.ask.json) {
         (true, json) => {
-            let number = read.value.as_counter().ok_or_else(|| {
-                let length = read.value.as_bytes().len();
+            let number = read.value.to_counter().map_err(|error| {
                 let shown = escape(key.as_bytes());
-                Refused::new(
-                    FAILURE,
-                    format!("{shown} is not a counter: its value has {length} bytes instead of 8"),
-                )
+                Refused::new(FAILURE, format!("{shown} cannot be read as a number: {error}"))
             })?;
             print_number(&mut output, json, &key, number, read.version)?;
         }
@@ -219,7 +215,7 @@ pub(crate) fn not_a_counter(key: &Key) -> Refused {
     let shown = escape(key.as_bytes());
     Refused::of_kind(
         ErrorKind::ConditionFailed,
-        format!("{shown} is not a counter of 8 bytes: delete it first"),
+        format!("{shown} is not a counter: delete it first"),
     )
 }
 

@@ -77,6 +77,16 @@ impl JoiningNode {
                 !args.join.open || users.is_empty(),
                 "an open cluster does not check its users: leave out --open or --users-file"
             );
+
+            let is_required =
+                |(name, value): &(String, u64)| name == "require_credentials" && *value != 0;
+            let looks_closed = !users.is_empty()
+                || args.etcd.etcd_client_ca.is_some()
+                || args.join.set.iter().any(is_required);
+            ensure!(
+                !looks_closed || secrets.cluster.is_some(),
+                "credentials would protect nothing without a secret: add --secret-file and --admin-token-file"
+            );
         }
         Ok(JoiningNode { args, service, secrets, tls })
     }

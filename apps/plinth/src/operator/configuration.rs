@@ -16,7 +16,7 @@ use super::{keep, status};
 use crate::cli::{AskArgs, HealthArgs, MembersAction, NodesAction, OrderArgs, RaiseArgs, SetArgs};
 use crate::connection::confirm::confirm;
 use crate::connection::request::{ANSWER, Answer, Refused, Sent, exchange, failed};
-use crate::connection::tls;
+use crate::connection::{request::client_builder, tls};
 use crate::output::{FAILURE, FIND_SYSTEM_TRANSACTION, USAGE, columns, say};
 
 /// The same for a change: the director waits until it is in storage.
@@ -281,9 +281,7 @@ pub(crate) fn health(args: &HealthArgs) -> ExitCode {
         None => tls::trusting(args.ca.as_deref(), &bases),
     };
     let client = trusted.and_then(|trusted| {
-        // The service is asked itself: a proxy's answer would not be its own.
-        let client = reqwest::blocking::Client::builder().no_proxy();
-        let client = client.timeout(Duration::from_secs(args.timeout));
+        let client = client_builder(args.cluster_id).timeout(Duration::from_secs(args.timeout));
         Ok(client.tls_backend_preconfigured(trusted).build()?)
     });
     let client = match client {

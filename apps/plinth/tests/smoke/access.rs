@@ -129,6 +129,7 @@ fn a_node_without_a_secret_never_looks_closed() -> Outcome {
     };
     let as_administrator = |line: &str| format!("{line} --url {address} --admin-token-file token");
 
+    printed(here, "init --data-dir node")?;
     let mut node = run("")?;
     until_read(&gateway, None, 404, "")?;
     for line in [

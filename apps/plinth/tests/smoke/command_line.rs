@@ -247,6 +247,8 @@ fn a_gateway_beyond_loopback_is_open_only_on_request() -> Outcome {
     let here = directory.path();
     std::fs::write(here.join("token"), "the-administrator-of-this-test")?;
 
+    printed(here, "init --data-dir node")?;
+
     // Only a network namespace of its own keeps other machines from the port. Elsewhere, test that loopback is not reported.
     let is_isolated = is_isolated();
     let bind = if is_isolated { "0.0.0.0:4000" } else { "127.0.0.81:4000" };

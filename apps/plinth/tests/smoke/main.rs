@@ -6,6 +6,7 @@
 
 #![cfg(feature = "rocksdb")]
 
+mod access;
 mod command_line;
 mod etcd;
 mod executable;
@@ -13,5 +14,6 @@ mod founding;
 mod lifecycle;
 mod system_transaction;
 mod tour;
+mod transfer;
 
 type Outcome = anyhow::Result<()>;

@@ -112,4 +112,14 @@ def to_int(value: bytes | None) -> int:
     """Decodes a counter: a signed little-endian number of eight bytes, or 0 if the key is absent."""
     if value is not None and len(value) != 8:
         raise ValueError(f"the value has {len(value)} bytes, and a counter has 8")
+    if value is not None and _is_text(value):
+        raise ValueError("the value is text, and not a counter")
     return int.from_bytes(value or b"", "little", signed=True)
+
+
+def _is_text(value: bytes) -> bool:
+    """The cluster's rule: UTF-8 without control characters other than tabs and line ends."""
+    try:
+        return all(character >= " " or character in "\t\n\r" for character in value.decode())
+    except UnicodeDecodeError:
+        return False

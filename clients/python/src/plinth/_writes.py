@@ -70,7 +70,7 @@ class Writes(ABC):
         self._mutate("clear_range", **{"from": key_json(start), "to": key_json(end)})
 
     def delete_prefix(self, prefix: Key) -> None:
-        """Deletes all keys that begin with the prefix. An empty one deletes every key, with a `RuntimeWarning`."""
+        """Deletes all keys that begin with the prefix. An empty one raises `ValueError`."""
         self.delete_range(*deleted_range(prefix))
 
     def add(self, key: Key, number: int) -> None:

@@ -198,7 +198,8 @@ async fn read_accounts(job: &Job) -> Result<Accounts, Error> {
     // A cluster that only requires certificates corresponds to etcd's `--client-cert-auth`, which no snapshot carries.
     // Switching authentication on for it would lock out clients such as Kubernetes.
     let config = &topology.live.recorded.config;
-    let is_protected = config.checks_users() || gateway.config().expects_users;
+    let is_protected =
+        config.checks_users() || gateway.gatekeeper().openness().stands_in_for_users(config);
     let now_ms = gateway.context().runtime().unix_ms();
     if job.is_whole() {
         return Ok(accounts::translate(&config.users, &config.roles, is_protected, &saver, now_ms));

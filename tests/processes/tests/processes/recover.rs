@@ -273,13 +273,10 @@ fn a_layout_is_rebuilt_from_manifests_alone_if_the_operator_says_so() -> Outcome
         Ok(())
     })?;
     let opened = Command::new(executable()?)
-        .args(["users", "remove", "anonymous", "--url", gateway, "--admin-token-file"])
+        .args(["users", "disable", "--url", gateway, "--admin-token-file"])
         .arg(directory.path().join("admin-token"))
         .output()?;
-    ensure!(
-        String::from_utf8_lossy(&opened.stderr).contains("warning: the last user"),
-        "{opened:?}"
-    );
+    ensure!(opened.status.success(), "{opened:?}");
     has_its_data(&cluster)?;
     let now: SystemConfig<ServiceRef> = cluster.get_json("/v1/config")?;
     ensure!(durable(&now) == durable(&config), "{now:#?}");
@@ -355,7 +352,7 @@ fn a_promoted_primary_keeps_its_tenure_when_its_configuration_is_rebuilt() -> Ou
     ensure!(plan.source == BootstrapSource::Manifests, "{plan:#?}");
     let west = stuck.carry_out(&plan)?;
     eventually("the backup starts", || {
-        plinth(&west, &["backup", "start", &url, "--interval", "1s"])
+        plinth(&west, &["backup", "start", &url, "--interval", "1s", "--no-encryption"])
     })?;
     backed_up(&west, "rebuilt", "3")?;
 

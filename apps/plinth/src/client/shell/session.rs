@@ -118,7 +118,7 @@ impl Session<'_> {
             },
         };
         match found.first() {
-            Some(ReadResult::Key { value: Some(value), .. }) if value.0.len() != 8 => {
+            Some(ReadResult::Key { value: Some(value), .. }) if value.as_counter().is_none() => {
                 Err(not_a_counter(key))
             }
             _ => Ok(()),

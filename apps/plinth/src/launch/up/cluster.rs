@@ -103,6 +103,7 @@ impl Cluster {
         let ca = data_dir::authority(&self.data_dir).filter(|_| self.tls.is_some());
         let trusted = tls::trusting(ca.as_deref(), &[])?;
         let client = reqwest::Client::builder().no_proxy().default_headers(headers);
+        let client = client.redirect(reqwest::redirect::Policy::none());
         Ok(client.tls_backend_preconfigured(trusted).timeout(limit).build()?)
     }
 }

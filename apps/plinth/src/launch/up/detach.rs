@@ -13,6 +13,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{Instant, sleep};
 
 use crate::cli::{DownArgs, UpArgs};
+use crate::connection::local;
+use crate::connection::request::failed;
 use crate::files::data_dir::{self, is_free, make_directory, pid_path};
 use crate::launch::process;
 use crate::output::{self, FAILURE, note};
@@ -87,11 +89,16 @@ fn start(args: &UpArgs) -> anyhow::Result<ExitCode> {
 
 /// Stops the cluster of a directory.
 pub(crate) fn down(args: &DownArgs) -> ExitCode {
+    let directory = data_dir::meant(args.data_dir.as_deref());
+    if let Err(refused) = local::check_id(&directory, args.cluster_id) {
+        return failed(refused);
+    }
+
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return output::failure(&error.into()),
     };
-    match runtime.block_on(stop(&data_dir::meant(args.data_dir.as_deref()))) {
+    match runtime.block_on(stop(&directory)) {
         Ok((message, report)) => {
             output::say(&message);
             report.iter().for_each(|report| note!("{report}"));

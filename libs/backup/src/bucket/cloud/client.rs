@@ -28,6 +28,19 @@ const ENTRIES: [(&str, &str, &str); 4] = [
     ("BlobPrefix", "Name", "/"),
 ];
 
+/// Returns the environment's proxy for HTTPS, which sees only encrypted bytes. Plain HTTP takes no proxy, because that would
+/// see the backup and its credentials, including those from a metadata service.
+fn tunnel() -> Result<Option<reqwest::Proxy>, String> {
+    for name in ["HTTPS_PROXY", "https_proxy", "ALL_PROXY", "all_proxy"] {
+        if let Some(url) = crate::bucket::credentials::variable(name) {
+            // The URL may contain a password, so the error does not quote it.
+            let proxy = reqwest::Proxy::https(url).map_err(|_| format!("{name} is not a URL"))?;
+            return Ok(Some(proxy.no_proxy(reqwest::NoProxy::from_env())));
+        }
+    }
+    Ok(None)
+}
+
 #[derive(Clone, Debug)]
 pub(super) struct Client {
     http: reqwest::Client,
@@ -48,17 +61,18 @@ impl Client {
         let tls = tls.map_err(|error| format!("AWS_CA_BUNDLE must be a PEM file: {error}"))?;
         let mut http = reqwest::Client::builder()
             .tls_backend_preconfigured(tls)
+            .no_proxy()
             .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(CONNECT_TIMEOUT)
             .timeout(REQUEST_TIMEOUT)
             .user_agent(concat!("plinth/", env!("CARGO_PKG_VERSION")));
         match endpoint.and_then(Url::host_str) {
-            Some("localhost" | "127.0.0.1" | "[::1]") => http = http.no_proxy(),
+            Some("localhost" | "127.0.0.1" | "[::1]") => {}
             // RFC 6761 makes these names loopback, but not every resolver knows them.
             Some(host) if host.ends_with(".localhost") => {
-                http = http.no_proxy().resolve(host, SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
+                http = http.resolve(host, SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
             }
-            _ => {}
+            _ => http = tunnel()?.into_iter().fold(http, reqwest::ClientBuilder::proxy),
         }
         let http = http.build().map_err(|error| error.to_string())?;
         Ok(Client { http, depth })

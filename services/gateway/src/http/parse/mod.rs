@@ -9,7 +9,6 @@ pub(crate) mod documented;
 mod input;
 mod inspection;
 mod locks;
-mod no_body;
 mod path;
 mod reads;
 mod sessions;
@@ -20,7 +19,7 @@ mod writes;
 pub(crate) use activity::{GetSlowRequests, GetTop};
 pub(crate) use input::{IDEMPOTENCY_KEY, Parsed};
 pub(crate) use locks::{GetLock, PostLock};
-pub(crate) use no_body::NoBody;
+pub(crate) use plinth_service::NoBody;
 pub(crate) use reads::{
     AfterKey, Format, GetKey, GetKeys, KeyRead, KeyWatchRequest, Moment, RangeWatchRequest,
 };

@@ -37,7 +37,8 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
                 .fails(READ)
                 .fails(COMMIT)
                 .fails(ONCE)
-                .fails(&[ErrorCode::PreconditionFailed, ErrorCode::MethodNotAllowed]),
+                .fails(&[ErrorCode::PreconditionFailed, ErrorCode::MethodNotAllowed])
+                .fails(&[ErrorCode::Unsatisfiable]),
         )
         .user(routes!(get_keys).fails(READ).fails(&[
             ErrorCode::PreconditionFailed,
