@@ -198,7 +198,7 @@ fn warn_of_plaintext(bind: &str) {
     if is_public(bind) {
         tracing::warn!(
             bind,
-            "connections to this address are not encrypted; set --tls-dir, or pass --insecure to suppress this warning",
+            "connections to this address are not encrypted; set --tls-dir, or pass --insecure, without which this node will not start with an empty directory",
         );
     }
 }
