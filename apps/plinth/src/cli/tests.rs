@@ -1,3 +1,5 @@
+use std::path::PathBuf;
+
 use clap::CommandFactory as _;
 use plinth_types::ServiceKind;
 

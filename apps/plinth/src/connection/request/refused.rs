@@ -140,11 +140,6 @@ impl Refused {
         said == Some(code.as_str())
     }
 
-    /// Returns true if no service has responded.
-    pub(crate) fn is_silent(&self) -> bool {
-        self.silence.is_some()
-    }
-
     /// Returns one of the `facts` of the cluster's response.
     pub(crate) fn fact(&self, name: &str) -> Option<&str> {
         let (_, problem) = self.answer.as_ref()?;
