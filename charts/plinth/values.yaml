@@ -68,6 +68,8 @@ defaultUser: null
 # `parameters`, such as default_storage_bytes, and `exempt: [storage_bytes]` frees a user from that one.
 # A user that is removed here is removed from the cluster. Users that the chart has not created stay.
 users: {}
+# Confirms that an empty `users` is meant to remove all that it had.
+removeAllUsers: false
 # Only for rendered manifests, which cannot know whom the chart has created, and must set this if they have `users`.
 # True removes all other users, except those from etcd's API. False removes none.
 pruneUsers: null

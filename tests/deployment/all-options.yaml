@@ -18,6 +18,7 @@ users:
   billing: {read: true, write: [invoices/], watch: [invoices/], requestsPerSecond: 500, storageBytes: 10000000000}
   shop: {write: [carts/], bytesPerSecond: 20000000, watches: 5432, exempt: [storage_bytes]}
   root: {administer: true, existingSecret: own-token}
+removeAllUsers: false
 pruneUsers: false
 parameters: {history_bytes: 4294967296, default_storage_bytes: 2000000001}
 bucket: {endpoint: "https://{bucket}.s3.example.com", region: north, credentialsSecret: own-s3, encryptionSecret: own-key}

@@ -184,7 +184,8 @@ class Release:
         run(HELM, "upgrade", self.name, CHART, "--values=-", *WAIT, *self._upgrade_flags, stdin=text)
 
     def upgrade_without_users(self) -> None:
-        run(HELM, "upgrade", self.name, CHART, "--values=-", *WAIT, stdin=json.dumps(self._values({}) | {"users": {}}))
+        values = self._values({}) | {"users": {}, "removeAllUsers": True}
+        run(HELM, "upgrade", self.name, CHART, "--values=-", *WAIT, stdin=json.dumps(values))
 
     def fail_to_upgrade(self, users: dict[str, Any]) -> None:
         """Runs an upgrade whose hooks find no cluster."""

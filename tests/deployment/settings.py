@@ -82,8 +82,9 @@ def check_previous_chart() -> None:
 
     own: Values = {"tls": {"existingSecret": "own"}, "users": {"ada": {}}}
     closed = of_previous_chart(own | {"open": False})
-    expect(own | {"users": {}}, closed, PLAIN | {"tls": True})
+    expect(own | {"users": {}, "removeAllUsers": True}, closed, PLAIN | {"tls": True})
     check_refused({}, closed, "Set that value again")
+    check_refused(own | {"users": {}}, closed, "set removeAllUsers=true")
 
     # A running backup continues without a key, but the next one must choose.
     running: Values = {"backup": {"url": "s3://bucket/prod"}}
@@ -114,6 +115,10 @@ def check_switch() -> None:
     require(has({"open": True}, '"--open"') and not has({}, '"--open"'), "--open does not follow the value")
     require(has({"open": False}, "users enable") and not has({}, "users enable"), "closing does not follow the value")
     require(not has({"open": True}, "users disable"), "a hook opens the cluster")
+
+    opened = applied(render_release({"open": True}))
+    require('"--open"' in json.dumps(render_release({}, opened)), "an upgrade without the value drops --open")
+    require('"--open"' not in json.dumps(render_release({"open": False}, opened)), "a closed release keeps --open")
 
 
 def check_permission_to_found() -> None:

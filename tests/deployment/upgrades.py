@@ -142,9 +142,11 @@ def check_created_users() -> None:
     """The Job learns of each user that the chart has created until one has removed it, and of no other."""
 
     def created(values: Values, existing: list[Any], is_install: bool = False) -> str:
-        return state_before(render_release(values, existing, is_install))["users"]
+        return state_before(render_release(values | {"removeAllUsers": True}, existing, is_install))["users"]
 
     first = applied(render_release({"users": {"ada": {}, "bob": {}}}))
+    check_refused({"image": {"tag": "2"}}, first, "would remove ada, bob")
+    check_refused({}, applied(render_release({"users": {"default": {}}})), "would remove default")
     require(created({}, first) == "ada bob", "empty `users` would remove nobody")
     require(created({}, uninstalled(first), is_install=True) == "ada bob", "a reinstall forgets the users")
 

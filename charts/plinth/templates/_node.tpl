@@ -1,7 +1,7 @@
 {{/* The template of the nodes' pods. A change of it restarts them. */}}
 {{- define "plinth.nodePod" -}}
 {{- $name := include "plinth.name" . }}
-{{- $zones := (include "plinth.settings" . | fromJson).zones }}
+{{- $settings := include "plinth.settings" . | fromJson }}
 {{- $scheme := include "plinth.scheme" . | upper }}
 {{- $selector := dict "matchLabels" (include "plinth.nodeLabels" . | fromYaml) | toJson }}
 {{- /* `helm upgrade --reuse-values` supplies no defaults for values that are newer than the release. */}}
@@ -19,7 +19,7 @@ spec:
     {{- end }}
     {{- if not (hasKey .Values.affinity "podAntiAffinity") }}
     podAntiAffinity:
-      {{- if eq $zones "pod" }}
+      {{- if eq $settings.zones "pod" }}
       preferredDuringSchedulingIgnoredDuringExecution:
         - weight: 100
           podAffinityTerm: {topologyKey: kubernetes.io/hostname, labelSelector: {{ $selector }}}
@@ -28,7 +28,7 @@ spec:
         - {topologyKey: kubernetes.io/hostname, labelSelector: {{ $selector }}}
       {{- end }}
     {{- end }}
-  {{- if eq $zones "topology" }}
+  {{- if eq $settings.zones "topology" }}
   topologySpreadConstraints:
     - topologyKey: topology.kubernetes.io/zone
       maxSkew: 1
@@ -53,7 +53,7 @@ spec:
         - node
         - --data-dir=/data
         - --secret-file=/secrets/secret
-        {{- if .Values.open }}
+        {{- if $settings.foundsOpen }}
         - --open
         {{- else }}
         - --users-file=/secrets/users.json
@@ -98,7 +98,7 @@ spec:
         # The list is not part of this template, so that scaling restarts no pod.
         - {name: PLINTH_JOIN, valueFrom: {configMapKeyRef: {name: {{ $name }}, key: join}}}
         - {name: PLINTH_ADVERTISE, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
-        {{- if eq $zones "topology" }}
+        {{- if eq $settings.zones "topology" }}
         - {name: PLINTH_ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
         {{- end }}
         # Imports and exports need temporary files, and only the volume is writable. The files have no names.

@@ -89,6 +89,9 @@ supplied
 {{- fail "this release is open, so `users` would protect nothing. Set open=false, which refuses callers without a token unless the user anonymous admits them" }}
 {{- end }}
 
+{{- /* A release of 0.5.0 counts as open for lack of users, but nobody has asked it to found an open cluster. */}}
+{{- $_ := set $settings "foundsOpen" (and $settings.open (or .Values.open $previous.foundsOpen false)) }}
+
 {{- /* The choice is made when the release is first closed. A standby has its primary's users. */}}
 {{- if and (not $settings.open) (not (kindIs "bool" $settings.defaultUser)) }}
 {{- $_ := set $settings "defaultUser" (not (or .Values.users .Values.standbyOf (not (include "plinth.runsHooks" .)))) }}

@@ -24,18 +24,24 @@ data: {{ toJson (last .) }}
 {{- $name := include "plinth.name" . }}
 {{- $users := include "plinth.users" . | fromJson | keys | sortAlpha }}
 {{- $after := dict "settings" (include "plinth.settings" .) "users" (join " " $users) }}
-{{- $isNew := (include "plinth.previousSettings" . | fromJson).isNew }}
+{{- $previous := include "plinth.previousSettings" . | fromJson }}
 {{- $live := (lookup "v1" "ConfigMap" .Release.Namespace (print $name "-state")).data | default dict }}
 {{- $before := pick $live "found-until" }}
 
 {{- /* A subchart's first install can be an upgrade of its parent. */}}
-{{- if or .Release.IsInstall (and $isNew (not $live) (not .Chart.IsRoot)) }}
+{{- if or .Release.IsInstall (and $previous.isNew (not $live) (not .Chart.IsRoot)) }}
 {{- $_ := set $before "found-until" (now | dateModify "1h" | unixEpoch) }}
 {{- end }}
 
-{{- if not $isNew }}
+{{- if not $previous.isNew }}
 {{- $applied := dig "data" "users.json" "{}" (lookup "v1" "ConfigMap" .Release.Namespace $name) | fromJson | keys }}
 {{- $users = concat $users $applied ($live.users | default "" | splitList " ") | compact | uniq | sortAlpha }}
+{{- end }}
+
+{{- /* An upgrade that sets one value and forgets the others would lock out every client. */}}
+{{- $declared := ternary (without $users "default") $users (or (not (empty $previous.defaultUser)) (has "default" (splitList " " $after.users))) }}
+{{- if and $declared (not .Values.users) (not .Values.removeAllUsers) }}
+{{- fail (printf "`users` is empty, which would remove %s. Pass the release's values with --values or --reuse-values, or set removeAllUsers=true" (join ", " $declared)) }}
 {{- end }}
 {{- $_ := set $before "users" (join " " $users) }}
 {{- $_ := set $before "settings" $after.settings }}
