@@ -138,7 +138,7 @@ mod tests {
                 marks: vec![point],
                 snapshot: Some(0),
                 config_segment: 0,
-                config: Some(encode_stored(&config).unwrap().into()),
+                config: Some(encode_stored(&config).unwrap()),
                 changes: Vec::new(),
             };
             store.create(&name(position), Object::Segment(0), segment).await.unwrap();
