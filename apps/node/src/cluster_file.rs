@@ -386,7 +386,7 @@ mod tests {
     fn parameters_with_the_values_of_an_older_cluster_are_kept() {
         let written = file(&[]);
         assert_eq!(written.parameters, Parameters::default());
-        let (read, _) = ClusterFile::parse(&serde_json::to_string(&written).unwrap()).unwrap();
+        let read = ClusterFile::parse(&serde_json::to_string(&written).unwrap()).unwrap();
         assert_eq!(read.parameters, written.parameters);
     }
 
@@ -418,7 +418,7 @@ mod tests {
         for (has_users, expected) in [(false, users), (true, BTreeMap::new())] {
             let (restore, boundaries) = (restore.clone(), BTreeSet::new());
             cluster.from = Some(FromBackup { at: None, restore, boundaries, has_users });
-            let (read, _) = ClusterFile::parse(&serde_json::to_string(&cluster).unwrap()).unwrap();
+            let read = ClusterFile::parse(&serde_json::to_string(&cluster).unwrap()).unwrap();
             assert_eq!(read.first_users(), expected);
 
             let open = ClusterFile { open: true, ..read };
@@ -444,9 +444,9 @@ mod tests {
             // Earlier releases require the field `restore`.
             let written = serde_json::to_value(&cluster).unwrap();
             assert_eq!(written["from"].get("restore").is_some(), level == 21);
-            let (read, unknown) = ClusterFile::parse(&written.to_string()).unwrap();
+            let read = ClusterFile::parse(&written.to_string()).unwrap();
             assert_eq!(read.from, cluster.from);
-            assert!(unknown.is_empty(), "{unknown:?}");
+            assert!(read.unknown.is_empty(), "{:?}", read.unknown);
         }
     }
 

@@ -169,7 +169,8 @@ fn make_credentials(
     Ok(())
 }
 
-#[cfg(all(test, feature = "rocksdb"))]
+#[cfg(test)]
+#[cfg(feature = "rocksdb")]
 mod tests {
     use plinth_store_rocksdb::RocksDisk;
 

@@ -74,8 +74,7 @@ mod tests {
             coordinators: Heard::default(),
             peers: BTreeSet::new(),
             uptime_ms,
-            has_users: false,
-            has_backup: false,
+            intent: Default::default(),
         }
     }
 

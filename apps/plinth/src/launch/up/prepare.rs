@@ -312,7 +312,8 @@ fn new_cluster(
     Ok(ClusterFile::new(cluster, coordinators, initial_nodes))
 }
 
-#[cfg(all(test, feature = "rocksdb"))]
+#[cfg(test)]
+#[cfg(feature = "rocksdb")]
 mod tests {
     use super::*;
     use crate::cli::{Cli, Command};
