@@ -15,7 +15,7 @@ from pathlib import Path
 
 from harness import CheckError, require, wait_for
 
-from . import majority
+from . import majority, reachable
 from .cluster import NODES, Cluster
 from .contents import Contents, verify_values
 from .load import PREFIXES, TRANSACTIONS, Load, differences, transaction
@@ -202,6 +202,8 @@ def main() -> None:
             # The previous release needs no permission to found a cluster, and ignores this one.
             cluster.prepare(cluster.directory / cluster.names[0], new)
             restore(cluster, copy)
+        cluster.crash()
+        reachable.upgrade(work / "reachable", old, new)
     except CheckError as error:
         sys.exit(f"FAILED: {error}\nthe data and logs are in {work}")
     finally:
