@@ -41,9 +41,12 @@ fn without_port(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
-/// A same-origin GET has no `Origin`. It has `Accept-Language`, which a script can change but not remove.
+/// A same-origin GET has no `Origin`. It has `Accept-Language`, which a script can change but not remove. Some HTTP
+/// libraries send that too, but mostly without the browsers' exact `Connection` header, which no script can change.
 fn is_from_browser(headers: &HeaderMap) -> bool {
-    headers.contains_key(header::ORIGIN) || headers.contains_key(header::ACCEPT_LANGUAGE)
+    let keeps_alive = headers.get(header::CONNECTION).is_some_and(|value| value == "keep-alive");
+    headers.contains_key(header::ORIGIN)
+        || (keeps_alive && headers.contains_key(header::ACCEPT_LANGUAGE))
 }
 
 fn is_proxied<B>(request: &Request<B>) -> bool {
@@ -83,6 +86,8 @@ mod tests {
             ("[::1]:4000", &[language, direct], true),
             ("node-1:4000", &[language, direct], true),
             ("db.example", &[direct], true),
+            ("db.example", &[language], true),
+            ("db.example", &[language, ("connection", "Keep-Alive")], true),
             ("db.example", &[language, forwarded], true),
             ("db.example", &[language, ("connection", "close")], true),
             ("db.example", &[language, direct, ("via", "1.1 proxy")], true),

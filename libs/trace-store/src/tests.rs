@@ -275,7 +275,8 @@ async fn a_web_page_under_a_foreign_host_name_is_refused() {
         for path in ["/api/services", "/"] {
             let mut request = client.http.get(client.url(path)).header("host", host);
             if is_browser {
-                request = request.header("accept-language", "en");
+                request =
+                    request.header("accept-language", "en").header("connection", "keep-alive");
             }
             assert_eq!(request.send().await.unwrap().status(), expected, "{host}{path}");
         }

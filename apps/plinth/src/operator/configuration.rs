@@ -8,7 +8,7 @@ use std::time::Duration;
 use plinth_api::config::{PATCH_CONFIG, RAISE_LEVEL};
 use plinth_api::coordinator::{CONFIG, NODES, Nodes};
 use plinth_api::members::ADD_MEMBER;
-use plinth_system_config::FORMAT_LEVEL;
+use plinth_system_config::{FORMAT_LEVEL, Feature};
 use reqwest::Method;
 use serde_json::Value;
 
@@ -17,7 +17,7 @@ use crate::cli::{AskArgs, HealthArgs, MembersAction, NodesAction, OrderArgs, Rai
 use crate::connection::confirm::confirm;
 use crate::connection::request::{ANSWER, Answer, Refused, Sent, exchange, failed};
 use crate::connection::{request::client_builder, tls};
-use crate::output::{FAILURE, FIND_SYSTEM_TRANSACTION, USAGE, columns, say};
+use crate::output::{FAILURE, FIND_SYSTEM_TRANSACTION, USAGE, columns, note, say};
 
 /// The same for a change: the director waits until it is in storage.
 const CHANGE: Duration = Duration::from_secs(25);
@@ -118,6 +118,17 @@ pub(crate) fn raise(args: &AskArgs, raise: &RaiseArgs) -> ExitCode {
         Err(refused) => return failed(refused),
     };
 
+    match issuers_that_become_strict(args, level) {
+        Ok(names) if names.is_empty() => {}
+        Ok(names) => note!(
+            "plinth: from level {} on, a token of {} needs a mapping if it names an administrator or a user with the role \
+             root, or if its issuer has mappings; add missing ones first with `plinth users issuer add --map`",
+            Feature::ClosedByDefault.level(),
+            names.join(" or "),
+        ),
+        Err(refused) => return failed(refused),
+    }
+
     let effect = format!(
         "raise the format level to {level}, which earlier releases may not open; that cannot be undone"
     );
@@ -130,6 +141,20 @@ pub(crate) fn raise(args: &AskArgs, raise: &RaiseArgs) -> ExitCode {
     let body = serde_json::json!({ "level": level, "without": raise.without });
     let path = format!("{}{}", RAISE_LEVEL.path, query(raise.dry_run));
     report(args, upon_what_is_read(args, &Method::PUT, &path, &body), raised)
+}
+
+/// Returns the issuers that may lose subjects when the cluster is raised to `level`.
+fn issuers_that_become_strict(args: &AskArgs, level: u32) -> Result<Vec<String>, Refused> {
+    let strict = Feature::ClosedByDefault;
+    if !strict.is_in(level) {
+        return Ok(Vec::new());
+    }
+
+    let config = exchange(args, CONFIG.path, &Sent::Nothing, ANSWER)?.document;
+    if config["format_level"].as_u64() >= Some(strict.level().into()) {
+        return Ok(Vec::new());
+    }
+    Ok(config["issuers"].as_object().into_iter().flat_map(|it| it.keys().cloned()).collect())
 }
 
 /// Returns the highest level that any node supports, so that the cluster names the nodes that still need an upgrade.

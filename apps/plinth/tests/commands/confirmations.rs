@@ -243,3 +243,15 @@ fn a_deleted_prefix_is_reported_on_standard_error() -> Outcome {
     ensure!(output.status.success() && output.stdout.is_empty());
     Ok(())
 }
+
+#[test]
+fn raising_the_level_names_the_issuers_that_then_need_mappings() -> Outcome {
+    for (level, is_named) in [(27, true), (28, false)] {
+        let config = json!({"format_level": level, "issuers": {"idp": {}}});
+        let gateway = Gateway::start(&json!({"GET /v1/config": config}))?;
+
+        let (_, said) = gateway.script("plinth config raise 28 --dry-run")?;
+        ensure!(said.contains("a token of idp needs a mapping") == is_named, "{said}");
+    }
+    Ok(())
+}

@@ -462,7 +462,7 @@ impl Gatekeeper {
                 "authentication is on, and there are no users: send the administrator's token as `Authorization: Bearer …`, \
                  add a user with `plinth users add`, or open the cluster to everyone with `plinth users disable`"
             } else {
-                "this cluster has users: send a token as `Authorization: Bearer …`"
+                "this cluster has users: send a token as `Authorization: Bearer …`, or open it to everyone with `plinth users disable`"
             };
             Failure::new(ErrorCode::Unauthenticated, detail)
         })

@@ -13,6 +13,9 @@ use plinth_types::{NodeId, ServiceRef};
 
 use super::wording::list;
 
+const NEEDED_MAPPINGS: &str = "Before that, check `plinth users issuer`: from level 28 on, an administrator needs a mapping \
+    (--map), and so does every subject of an issuer that has mappings";
+
 /// Returns a notice unless the cluster has the newest level. `reports` is none if the coordinators did not respond.
 /// `public` is as in [`lockout`].
 pub(super) fn notice(
@@ -29,7 +32,13 @@ pub(super) fn notice(
         let readers = ReportedNodes::from_iter(reports).readers;
         recorded.raised(FORMAT_LEVEL, &readers, &BTreeSet::new()).map(drop)
     });
-    Some(describe(level, verdict, lockout(&recorded.config, FORMAT_LEVEL, public)))
+    let mut notice = describe(level, verdict, lockout(&recorded.config, FORMAT_LEVEL, public));
+
+    // Status is also shown to callers who may not see the issuers' names.
+    if !recorded.config.issuers.is_empty() && !recorded.config.supports(Feature::ClosedByDefault) {
+        notice.action = notice.action.map(|action| format!("{action}. {NEEDED_MAPPINGS}"));
+    }
+    Some(notice)
 }
 
 /// Returns why the level must not be raised to `level`, if gateways would then begin to refuse their anonymous callers.

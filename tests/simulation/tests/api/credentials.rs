@@ -139,7 +139,7 @@ fn reachable_gateways_refuse_strangers_until_the_cluster_is_opened() -> Result<(
         bed.power(3).await;
         bed.anonymous.until_served().await;
 
-        let browser = bed.anonymous.with("accept-language", "en");
+        let browser = bed.anonymous.with("origin", "http://page.example");
         assert_eq!(browser.with("host", "page.example").send(READ).await.status, 401);
         assert_eq!(browser.with("host", "localhost").send(READ).await.status, 200);
 
@@ -205,4 +205,27 @@ fn raising_the_level_locks_no_anonymous_caller_out_unasked() -> Result<(), Strin
         })?;
     }
     Ok(())
+}
+
+#[test]
+fn below_level_28_a_gateway_does_not_rely_on_the_director_to_close_the_cluster()
+-> Result<(), String> {
+    let mut shape = Shape::default();
+    shape.tuning.first_level = Feature::ClosedByDefault.level() - 1;
+    simulate_on(&shape, 5, None, async |bed| {
+        // The directors of this release would leave the switch at `automatic` in both cases.
+        let is_on = |it: &Value| it["authentication"] == "on";
+        for name in ["a", "b"] {
+            bed.add_user(name, "a/", &["read"]).await;
+        }
+        for name in ["a", "b"] {
+            bed.service.until(200, &format!("DELETE /v1/users/{name}")).await;
+            bed.service.until_json("GET /v1/users", is_on).await;
+        }
+
+        bed.service.until(200, OPEN).await;
+        bed.add_user("c", "a/", &["read"]).await;
+        bed.service.until_json("GET /v1/users", is_on).await;
+        Ok(())
+    })
 }

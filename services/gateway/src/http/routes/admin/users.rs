@@ -1,14 +1,19 @@
 //! Routes that list and change users.
 
+use std::sync::Arc;
+
 use axum::extract::State;
 use plinth_api::users::{
     AmendUser, AuthenticationSwitch, CHANGE_ACCOUNTS, CHANGE_USER, ChangeAccounts, ChangeUser,
     ListedUser, NewUser, REFUSALS, SetToken, UserToken, Users as ListedUsers, refused,
 };
-use plinth_api::{ErrorCode, Nothing};
+use plinth_api::{ErrorCode, Nothing, coordinator};
+use plinth_client::Topology;
 use plinth_service::{Answer, Fails as _, Failure, Json, LED, Path, Query, Routes};
-use plinth_system_config::{ANONYMOUS, AccountChange, Feature, User, UserChange, UserError};
-use plinth_types::UserName;
+use plinth_system_config::{
+    ANONYMOUS, AccountChange, Authentication, Feature, User, UserChange, UserError,
+};
+use plinth_types::{ConfigVersion, UserName};
 use serde::Deserialize;
 use utoipa_axum::routes;
 
@@ -40,10 +45,64 @@ async fn change_user(
         supported.map_err(|error| refused(&UserError::Level(error)))?;
     }
 
+    // A cluster is closed before it loses a user, and after it has got one.
+    let needs_switch = needs_explicit_switch(gateway, &name, &change).await?;
+    let is_removal = change == UserChange::Remove;
+    if needs_switch && is_removal {
+        set_switch(gateway, true).await?;
+    }
     let order = ChangeUser { name, change };
     let changed = gateway.coordinators().order(&CHANGE_USER, &order, CHANGE).await?.body;
+    if needs_switch && !is_removal {
+        set_switch(gateway, true).await?;
+    }
+
     gateway.backups().send_users(changed.config_version).await;
     Ok(changed.user)
+}
+
+/// Returns true if a director of release 0.5.0, which may run below format level 28, could leave the cluster open after the
+/// change. It opens a cluster that loses its last user, and does not close an opened one that gets its first.
+async fn needs_explicit_switch(
+    gateway: &HttpGateway,
+    name: &UserName,
+    change: &UserChange,
+) -> Result<bool, Failure> {
+    let is_current = |it: Arc<Topology>| it.live.recorded.config.supports(Feature::ClosedByDefault);
+    if !matches!(change, UserChange::Add(_) | UserChange::Remove)
+        || gateway.readiness().topology().is_some_and(is_current)
+    {
+        return Ok(false);
+    }
+
+    // This gateway's configuration may lag.
+    let config = gateway.coordinators().ask(&coordinator::CONFIG).await?.body;
+    if !config.supports(Feature::Roles) || config.supports(Feature::ClosedByDefault) {
+        return Ok(false);
+    }
+    Ok(if *change == UserChange::Remove {
+        // Any removal counts, because two that race could each leave the other's user.
+        config.authentication.is_automatic()
+            && config.checks_users()
+            && config.users.contains_key(name)
+    } else {
+        config.authentication == Authentication::Off && config.users.values().all(|it| it.from_etcd)
+    })
+}
+
+/// Sets the switch, and waits until this gateway obeys it.
+async fn set_switch(gateway: &HttpGateway, is_on: bool) -> Result<ConfigVersion, Failure> {
+    // The administrator's token can always switch it off again, so no user is needed.
+    let change = match is_on {
+        true => AccountChange::Enable { needs_root: false },
+        false => AccountChange::Disable,
+    };
+    let order = ChangeAccounts { change, access_checksum: None };
+    let changed = gateway.coordinators().order(&CHANGE_ACCOUNTS, &order, CHANGE).await?.body;
+
+    // The change is durable, even if this gateway is slow to learn of it.
+    _ = gateway.gatekeeper().until_version(changed.config_version, ASK).await;
+    Ok(changed.config_version)
 }
 
 fn gone(user: Option<ListedUser>) -> Result<ListedUser, Failure> {
@@ -79,17 +138,8 @@ async fn switch(
     let supported = gateway.started().await?.live.require(Feature::Roles);
     supported.map_err(|error| refused(&UserError::Level(error)))?;
 
-    // The administrator's token can always switch it off again, so no user is needed.
-    let change = match position.enabled {
-        true => AccountChange::Enable { needs_root: false },
-        false => AccountChange::Disable,
-    };
-    let order = ChangeAccounts { change, access_checksum: None };
-    let changed = gateway.coordinators().order(&CHANGE_ACCOUNTS, &order, CHANGE).await?.body;
-
-    // The change is durable, even if this gateway is slow to learn of it.
-    _ = gateway.gatekeeper().until_version(changed.config_version, ASK).await;
-    gateway.backups().send_users(changed.config_version).await;
+    let version = set_switch(&gateway, position.enabled).await?;
+    gateway.backups().send_users(version).await;
     Ok(Json(position))
 }
 
