@@ -10,8 +10,7 @@ impl Transaction {
     /// Adds to a [counter](Value::to_counter), wrapping around on overflow. Additions do not conflict with each other,
     /// unless the numbers exceed 2^53.
     ///
-    /// Any other value stays as it is, and the commit is refused. A transaction that reads nothing is sent without that
-    /// check, so that it takes one round trip. Call [`Transaction::read_version`] to have it checked too.
+    /// The commit reads the key without a conflict, and is refused if the value is no counter.
     ///
     /// ```no_run
     /// # use std::time::Duration;

@@ -100,12 +100,12 @@ impl DryRun {
         DryRun { contents, format_level, conflicts: BTreeSet::new() }
     }
 
-    /// Applies the transaction's next mutation.
+    /// Applies the transaction's next mutation. Returns the operation to send in its place, if storages need another.
     ///
     /// # Errors
     /// The mutation would be skipped, or give a wrong result. The problem shows neither the value nor its length, because
     /// the user may lack the grant to read it.
-    pub(super) fn apply(&mut self, mutation: &Mutation) -> Result<(), Box<Problem>> {
+    pub(super) fn apply(&mut self, mutation: &Mutation) -> Result<Option<AtomicOp>, Box<Problem>> {
         match mutation {
             Mutation::Set { key, value } => self.replace(key, Some(value)),
             Mutation::Clear { key } => self.replace(key, None),
@@ -122,7 +122,7 @@ impl DryRun {
             // A transaction has no other mutations of users' keys.
             _ => {}
         }
-        Ok(())
+        Ok(None)
     }
 
     /// Returns the keys that must not change before the commit.
@@ -136,8 +136,13 @@ impl DryRun {
         }
     }
 
-    fn operate(&mut self, key: &Key, op: AtomicOp, operand: &Value) -> Result<(), Box<Problem>> {
-        let Some(content) = self.contents.get_mut(key) else { return Ok(()) };
+    fn operate(
+        &mut self,
+        key: &Key,
+        op: AtomicOp,
+        operand: &Value,
+    ) -> Result<Option<AtomicOp>, Box<Problem>> {
+        let Some(content) = self.contents.get_mut(key) else { return Ok(None) };
 
         let conflicts = if op == AtomicOp::AppendIfFits {
             check_append(key, content, operand)?;
@@ -148,11 +153,20 @@ impl DryRun {
             false
         };
 
+        // Compared unsigned, a negative counter is above every operand that passes below level 28.
+        let is_reversed =
+            !Feature::SignedExtremes.is_in(self.format_level) && content.counter() < Some(0);
+        let substitute = match op {
+            AtomicOp::CounterMin if is_reversed => Some(AtomicOp::Max),
+            AtomicOp::CounterMax if is_reversed => Some(AtomicOp::Min),
+            _ => None,
+        };
+
         *content = content.after(op, operand);
         if conflicts {
             self.conflicts.insert(key.clone());
         }
-        Ok(())
+        Ok(substitute)
     }
 }
 
@@ -192,7 +206,7 @@ fn check_arithmetic(
     }
 
     let is_extreme = matches!(op, AtomicOp::CounterMin | AtomicOp::CounterMax);
-    if is_extreme && (counter < 0 || number < 0) {
+    if is_extreme && number < 0 {
         Feature::SignedExtremes.require(format_level).map_err(|error| Box::new(error.into()))?;
     }
 
@@ -204,9 +218,7 @@ fn check_arithmetic(
 
 #[cfg(test)]
 mod tests {
-    use plinth_types::AtomicOp::{
-        AppendIfFits, CompareAndClear, CounterAdd, CounterMax, CounterMin, CounterOr,
-    };
+    use plinth_types::AtomicOp::{AppendIfFits, CounterAdd, CounterMax, CounterMin, CounterOr};
     use plinth_types::KeyRange;
 
     use super::*;
@@ -262,9 +274,6 @@ mod tests {
         let refused = Err(ErrorCode::Unsatisfiable);
         for op in [CounterMin, CounterMax] {
             assert_eq!(at(27, 5, &[number(op, -1)]), refused);
-            assert_eq!(at(27, -3, &[number(op, 10)]), refused);
-            let cleared = [number(CompareAndClear, 5), number(CounterAdd, -1), number(op, 3)];
-            assert_eq!(at(27, 5, &cleared), refused);
 
             // The counter could turn negative before the commit.
             assert_eq!(at(27, 5, &[number(op, 10)]), Ok(true));

@@ -49,18 +49,21 @@ impl Transaction {
         let (known_version, is_cached) = self.state(|state| (state.read_version, state.is_cached));
         let version = match known_version {
             Some(version) => version,
-            // A blind write of additions stays one round trip.
-            None if commit.mutations.iter().all(may_be_blind) => return Ok(()),
             None => self.database.versions().latest(deadline).await?,
         };
 
         // A cached version may be outdated. A refusal is then tried again at the latest, and a success must be proved.
         let unproved: Vec<Key> = keys.iter().filter(|_| is_cached).copied().cloned().collect();
         let mut dry_run = self.begin_dry_run(keys, version, deadline).await?;
-        match apply_all(&mut dry_run, &commit.mutations, &commit.stamps) {
-            Ok(()) => {}
+        let substitutes = match apply_all(&mut dry_run, &commit.mutations, &commit.stamps) {
+            Ok(substitutes) => substitutes,
             Err(_) if is_cached => return Err(ClientError::Conflict),
             Err(problem) => return Err(ClientError::Refused(problem)),
+        };
+        for (index, substitute) in substitutes {
+            if let Mutation::Atomic { op, .. } = &mut commit.mutations[index] {
+                *op = substitute;
+            }
         }
 
         let mut conflicts = dry_run.into_conflicts();
@@ -108,23 +111,23 @@ impl Transaction {
     }
 }
 
-fn may_be_blind(mutation: &Mutation) -> bool {
-    matches!(mutation, Mutation::Atomic { op: AtomicOp::CounterAdd, .. })
-        || checked_key(mutation).is_none()
-}
-
-/// Applies a transaction's mutations, except those whose key is still a placeholder for the versionstamp.
+/// Applies a transaction's mutations, except those whose key is still a placeholder for the versionstamp. Returns the
+/// operations to substitute, by the index of their mutation.
 fn apply_all(
     dry_run: &mut DryRun,
     mutations: &[Mutation],
     stamps: &[StampPlace],
-) -> Result<(), Box<Problem>> {
+) -> Result<Vec<(usize, AtomicOp)>, Box<Problem>> {
     let in_keys = stamps.iter().filter(|stamp| stamp.part == StampPart::Key);
-    let placeholders: BTreeSet<u32> = in_keys.map(|stamp| stamp.mutation).collect();
-    for (index, mutation) in (0..).zip(mutations) {
-        if !placeholders.contains(&index) {
-            dry_run.apply(mutation)?;
+    let placeholders: BTreeSet<usize> = in_keys.map(|stamp| stamp.mutation as usize).collect();
+
+    let mut substitutes = Vec::new();
+    for (index, mutation) in mutations.iter().enumerate() {
+        if !placeholders.contains(&index)
+            && let Some(op) = dry_run.apply(mutation)?
+        {
+            substitutes.push((index, op));
         }
     }
-    Ok(())
+    Ok(substitutes)
 }

@@ -169,8 +169,8 @@ impl Transaction {
 
     /// Applies an operation to the value that a key has at the commit.
     ///
-    /// The commit is refused if an append does not fit, or if an operation on counters finds another value; see
-    /// [`Transaction::add`] for the exception. An append conflicts like a read of its key. The other operations normally do not.
+    /// The commit is refused if an append does not fit, or if an operation on counters finds another value.
+    /// An append conflicts like a read of its key. The other operations normally do not.
     /// [`AtomicOp::Add`], [`AtomicOp::Min`] and the like work on any bytes, and are unsigned: for numbers, use
     /// [`AtomicOp::CounterAdd`], [`AtomicOp::CounterMin`] and the like with [`Value::from_counter`].
     ///

@@ -348,12 +348,12 @@ async fn of_two_racing_appends_only_the_one_that_fits_commits() {
 }
 
 #[tokio::test]
-async fn a_transaction_that_reads_does_not_add_to_text() {
+async fn an_addition_to_text_is_refused() {
     let (world, key) = (remembering().await, Key::from("stock"));
     put(&world, &key, "10000000".into()).await;
 
+    assert_refused(world.database.begin(WITHIN).get_counter(&key).await, "is text");
     let transaction = world.database.begin(WITHIN);
-    assert_refused(transaction.get_counter(&key).await, "is text");
     transaction.add(&key, 1).unwrap();
     assert_refused(transaction.commit().await, "stock is not a counter");
 }
@@ -375,7 +375,12 @@ async fn below_level_28_a_maximum_is_right_or_refused() {
     slow.read_version().await.unwrap();
     put(&world, &key, Value::from_counter(-3)).await;
     assert!(matches!(slow.commit().await, Err(ClientError::Conflict)));
-    assert_refused(max(10).commit().await, "plinth config raise 28");
+    let transaction = world.database.begin(WITHIN);
+    transaction.atomic(&key, AtomicOp::CounterMin, &Value::from_counter(7)).unwrap();
+    transaction.commit().await.unwrap();
+    assert_eq!(world.database.begin(WITHIN).get_counter(&key).await.unwrap(), -3);
+    max(10).commit().await.unwrap();
+    assert_eq!(world.database.begin(WITHIN).get_counter(&key).await.unwrap(), 10);
 
     // A blind write has no dry run, so it cannot fall back on the unsigned operation.
     let blind = Mutation::Atomic { key, op: AtomicOp::CounterMax, operand: Value::from_counter(1) };

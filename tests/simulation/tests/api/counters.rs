@@ -96,6 +96,11 @@ fn additions_need_no_read_grant_and_do_not_conflict() {
         for id in ids {
             user.send(&format!("POST /v1/transactions/{id}/commit")).await.json();
         }
+
+        // With these operands, later refusals would reveal the value.
+        for operand in [json!(1_i64 << 59), json!({"b64": "ICAgICAgICA="})] {
+            assert_eq!(atomic(&user, "n/visits", "xor", operand).await.status, 403);
+        }
         assert_counter(&bed.service, "n/visits", 3).await;
         Ok(())
     });
@@ -122,19 +127,11 @@ fn race_with_arithmetic(text: &'static str) {
         tokio::time::timeout(Duration::from_secs(2), race).await.expect("all are refused");
         assert_eq!(client.send("GET /v1/keys/settings").await.body, text);
 
-        // The Rust client checks the key only in a transaction that reads.
         let (database, key) = (bed.database(), Key::from("settings"));
-        for reads in [false, true] {
-            let add = async |transaction: Transaction| {
-                if reads {
-                    transaction.read_version().await?;
-                }
-                transaction.add(&key, 1)
-            };
-            let result = database.run(Duration::from_secs(5), add).await;
-            assert_eq!(matches!(result, Err(ClientError::Refused(_))), reads, "{result:?}");
-            assert_eq!(client.send("GET /v1/keys/settings").await.body, text);
-        }
+        let add = async |transaction: Transaction| transaction.add(&key, 1);
+        let result = database.run(Duration::from_secs(5), add).await;
+        assert!(matches!(result, Err(ClientError::Refused(_))), "{result:?}");
+        assert_eq!(client.send("GET /v1/keys/settings").await.body, text);
         Ok(())
     });
     result.expect("the test's own checks");

@@ -1,5 +1,7 @@
 //! The checks, reads and mutations of one request.
 
+use std::collections::BTreeMap;
+
 use plinth_api::ErrorCode;
 use plinth_api::gateway::{
     Action, Change, Checking, Comparison, Operand, Operating, Reading, Setting,
@@ -146,10 +148,11 @@ impl Plan {
         self.actions.iter().filter(grants).count()
     }
 
-    /// Returns every range whose contents the response can reveal. A check reveals its key.
+    /// Returns every range whose contents the response can reveal. A check reveals its key, and so do some atomic operations.
     pub(crate) fn read_ranges(&self) -> impl Iterator<Item = KeyRange> {
         let checks = self.checks.iter().map(|(key, _)| KeyRange::single(key));
-        checks.chain(self.reads.iter().map(|read| match read {
+        let probed = probed_keys(&self.actions).map(KeyRange::single);
+        checks.chain(probed).chain(self.reads.iter().map(|read| match read {
             ReadSpec::Key(key) => KeyRange::single(key),
             ReadSpec::Range { range, .. } => range.clone(),
         }))
@@ -226,6 +229,33 @@ pub(crate) fn max_range_bytes(reads: &[ReadSpec]) -> usize {
         ReadSpec::Range { limit, .. } => max_bytes(*limit as usize).min(share + max_bytes(1)),
     });
     sizes.fold(0, usize::saturating_add).min(READ_BYTES)
+}
+
+/// Returns the keys whose values the actions could find out.
+///
+/// A refusal shows whether a value is a counter, and whether an append fits. That reveals the value itself after an
+/// operation that compares it, or that can turn it into text or back. The verdict here never depends on a stored value.
+fn probed_keys(actions: &[Action]) -> impl Iterator<Item = &Key> {
+    // With less in each request, it takes half a million commits to bring a counter near a number that spells text.
+    const MAX_ADDED: u64 = 1 << 40;
+    // Smaller operands of the other operations never lead there.
+    const MAX_OPERAND: u64 = 1 << 53;
+
+    let mut added = BTreeMap::<&Key, u64>::new();
+    actions.iter().filter_map(move |action| {
+        let Action::Atomic(key, op, operand) = action else { return None };
+        let magnitude = operand.as_counter().map_or(u64::MAX, i64::unsigned_abs);
+        let is_probe = match op {
+            AtomicOp::AppendIfFits => false,
+            AtomicOp::CounterAdd => {
+                let sum = added.entry(key).or_default();
+                *sum = sum.saturating_add(magnitude);
+                *sum > MAX_ADDED
+            }
+            _ => !op.needs_counter() || magnitude > MAX_OPERAND,
+        };
+        is_probe.then_some(key)
+    })
 }
 
 /// Returns the reason why a mutation is invalid, whatever its key holds.
@@ -397,6 +427,24 @@ mod tests {
             }
         }
         assert!(plan("append_if_fits", r#""10""#).is_ok());
+    }
+
+    #[test]
+    fn operations_that_can_reveal_a_value_count_as_reads() {
+        let reads = |op: &str, operand: &str, times: usize| {
+            let json = format!(r#"{{"{op}": {{"key": "k", "operand": {operand}}}}}"#);
+            let changes = vec![serde_json::from_str(&json).unwrap(); times];
+            Plan::new(vec![], vec![], changes).unwrap().read_ranges().count() > 0
+        };
+        for op in ["add", "min", "max", "and", "or", "xor"] {
+            assert!(!reads(op, "-1000000000000", 1), "{op}");
+            assert!(
+                reads(op, "700000000000000000", 1) && reads(op, r#"{"b64": "AQ=="}"#, 1),
+                "{op}"
+            );
+        }
+        assert!(reads("add", "1000000000000", 2) && reads("compare_and_clear", "0", 1));
+        assert!(!reads("append_if_fits", r#""entry""#, 2));
     }
 
     #[test]
