@@ -72,6 +72,7 @@ async fn read_transaction(
 
         // Pages grow while the keys are adjacent, and stay short if they are scattered.
         (next, limit) = (next + count, (2 * count).max(1));
+        span = changes.len().min(2 * span);
     }
     Ok(())
 }
