@@ -248,7 +248,9 @@ impl World {
         let pick = |index: usize| index.checked_rem(self.watchers.len());
         match step {
             Step::Commit(mut keys) => {
+                // The feed has one change for each key, in key order.
                 keys.sort_unstable();
+                keys.dedup();
                 self.log.push(keys);
             }
             Step::Create { key, start } => {
@@ -309,7 +311,6 @@ impl World {
             if [id, NO_WATCH].contains(&response.watch_id) {
                 let mut expected = self.writes(key, resume, through);
                 expected.sort_unstable();
-                expected.dedup();
                 if through < resume || received != expected {
                     return Err(format!("after {resume}, {response:?} instead of {expected:?}"));
                 }
