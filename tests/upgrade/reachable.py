@@ -1,4 +1,4 @@
-"""An open cluster without TLS, whose gateways listen beyond loopback, keeps its anonymous clients through an upgrade."""
+"""An open cluster without TLS keeps its anonymous clients through an upgrade, although it listens beyond loopback."""
 
 import socket
 from pathlib import Path
