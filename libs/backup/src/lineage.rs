@@ -2,7 +2,8 @@
 //!
 //! Several clusters write to one URL when a standby is promoted, or when a restored cluster continues its original's backup.
 //! The last of them then has the data of the others. An unrelated cluster, such as an empty one with copied settings, may
-//! have the newest timeline too, but restoring that one would silently lose everything.
+//! have the newest timeline too, but restoring that one would silently lose everything. So may a rehearsal: a restored copy whose
+//! original kept running.
 
 use std::collections::BTreeSet;
 
@@ -13,6 +14,9 @@ use plinth_types::{ClusterId, ServiceRef};
 use crate::catalog::Timeline;
 use crate::format::{Object, Segment};
 use crate::{Error, Store};
+
+/// The most that the clocks of two gateways are expected to differ.
+pub(crate) const SKEW_MS: u64 = 5_000;
 
 /// Returns the clusters that wrote these timelines.
 pub(crate) fn writers<'a>(
@@ -50,6 +54,7 @@ pub(crate) async fn is_single(
             }
             if let Some(origin) = origin(store, timeline).await?
                 && let Some(earlier) = predecessor(&origin, all)
+                && !is_rehearsal(cluster, &origin, earlier, all)
                 && reached.insert(earlier)
             {
                 unread.push(earlier);
@@ -57,6 +62,22 @@ pub(crate) async fn is_single(
         }
     }
     Ok(reached.is_superset(&wanted))
+}
+
+/// Returns true if `copy` was restored from `original`, and that cluster kept writing afterwards.
+fn is_rehearsal(copy: ClusterId, origin: &Origin, original: ClusterId, all: &[Timeline]) -> bool {
+    if origin.promoted.is_some() {
+        return false;
+    }
+    let of =
+        |cluster: ClusterId| all.iter().filter(move |timeline| timeline.cluster() == Some(cluster));
+    let starts = of(copy).filter_map(Timeline::span).map(|(first, _)| first.unix_ms);
+    let began_ms = starts.min().unwrap_or(u64::MAX);
+
+    // Expiry moves the copy's first point. But the copy began above every version that its original could have had by then.
+    of(original)
+        .filter_map(Timeline::end)
+        .any(|end| end.unix_ms > began_ms.saturating_add(SKEW_MS) || end.version > origin.completed)
 }
 
 /// Returns the origin in a timeline's newest configuration. One that is unreadable shows no descent.
@@ -108,7 +129,7 @@ mod tests {
         let store = Store::open(&Runtime::real(), &destinations, &location).await.unwrap();
 
         for (position, &(cluster, birth)) in (0..).zip(clusters) {
-            let point = Point { version: Version(10 + position), unix_ms: 1_000 * (1 + position) };
+            let point = Point { version: Version(10 + position), unix_ms: 10_000 * (1 + position) };
             let origin = |timeline, promoted| {
                 let (url, completed) = (location.url.clone(), point.version);
                 Some(Origin { url, timeline, point, completed, promoted })
@@ -169,9 +190,11 @@ mod tests {
             &[(1, Founded), (2, Founded)][..],
             // The last one is a rehearsal, and lacks the commits of the real successor.
             &[(1, Founded), (2, Restored(0)), (3, Restored(0))],
+            // The original has gone on beside its copy, whose newest timeline overlaps no other.
+            &[(1, Founded), (2, Restored(0)), (1, Founded), (2, Restored(0))],
         ] {
             let store = backup(clusters).await;
-            for at in [At::Latest, At::Time(2_000)] {
+            for at in [At::Latest, At::Time(20_000)] {
                 let refusal = plan(&store, None, at).await.unwrap_err().to_string();
                 assert!(refusal.contains("--timeline") && refusal.contains(&name(0)), "{refusal}");
             }

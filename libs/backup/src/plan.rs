@@ -14,8 +14,6 @@ use crate::{Error, Store, format_point, format_time, lineage};
 
 /// A time is refused if the last state before it was recorded longer ago than this. States are recorded every second.
 const LONGEST_GAP_MS: u64 = 3_000;
-/// The most that the clocks of two gateways are expected to differ.
-const SKEW_MS: u64 = 5_000;
 
 /// The state to restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -265,7 +263,7 @@ fn choose<'a>(timelines: &[&'a Timeline], at: At) -> Result<&'a Timeline, Error>
 /// Returns true if `other` ends at a higher version but clearly earlier: a clock was wrong, or the cluster was rolled back.
 fn contradicts(other: &Timeline, chosen: &Timeline) -> bool {
     other.end().zip(chosen.end()).is_some_and(|(other, chosen)| {
-        other.version > chosen.version && other.unix_ms + SKEW_MS < chosen.unix_ms
+        other.version > chosen.version && other.unix_ms + lineage::SKEW_MS < chosen.unix_ms
     })
 }
 

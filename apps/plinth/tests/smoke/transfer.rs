@@ -109,6 +109,13 @@ fn an_import_replaces_no_value_unasked() -> Outcome {
     ensure!(site.succeeds("list --keys-only")? == "a\nb\n");
     site.succeeds("import etcd.json --etcd-ttl 1h")?;
     ensure!(site.succeeds("export job")?.contains(r#""ttl":"3600s""#));
+
+    // An equal value is no conflict only if both or neither expire.
+    site.succeeds("import etcd.json --etcd-ttl 1h")?;
+    site.save(&[("job", "")])?;
+    site.fails("import keys", "has a TTL for the key 'job'")?;
+    site.succeeds("import keys --overwrite")?;
+    site.fails("import etcd.json --etcd-ttl 1h", "has no TTL for the key 'job'")?;
     site.cluster.stop()
 }
 

@@ -74,6 +74,14 @@ pub(super) fn commit(
                 records = existing::missing(&records, pool)?;
                 retries += 1;
             }
+            // The checks read the present values, which may be too large for one request.
+            Err(error) if error.is(ErrorCode::LimitExceeded) => {
+                let missing = existing::missing(&records, pool)?;
+                if missing.len() == records.len() {
+                    return Err(error);
+                }
+                records = missing;
+            }
             Err(error) if error.is(ErrorCode::Forbidden) => {
                 let message = format!(
                     "{error}\nhint: an import needs to read and write its keys; with --overwrite, it only writes them"

@@ -1,13 +1,15 @@
 //! Keeps an import without `--overwrite` from replacing a value.
 //!
 //! A batch commits only if none of its keys exists, which takes one request in the usual case. If that check fails, the keys
-//! are read. A key that has its record's value is left as it is, so an import can be repeated. Any other value stops the import.
+//! are read. A key that has its record's value is left as it is, so an import can be repeated. Any other value stops the import,
+//! and so does a TTL that only one of the two has.
 
 use std::collections::BTreeMap;
 
 use plinth_api::ErrorCode;
 use plinth_api::gateway::{Checking, ReadResult, Reading, TransactionAnswer, TransactionRequest};
 use plinth_dump::Record;
+use plinth_types::Value;
 use serde_json::json;
 
 use crate::client::escapes::escape;
@@ -20,18 +22,17 @@ pub(super) fn absence(record: &Record) -> Checking {
     Checking { key, value: None, mod_version: None, op: None, absent: Some(true) }
 }
 
-/// Returns the first record of each key. Fails if a later one has another value, as it would in a later batch.
+/// Returns the first record of each key. Fails if a later one differs from it, as it would in a later batch.
 pub(super) fn distinct(records: &[Record]) -> Result<Vec<&Record>, Refused> {
     let mut first = BTreeMap::new();
     for record in records {
-        if first.entry(&record.key).or_insert(record).value != record.value {
-            return Err(conflict(record, "an earlier record"));
-        }
+        let earlier: &Record = *first.entry(&record.key).or_insert(record);
+        check_same(record, "an earlier record", &earlier.value, earlier.ttl.is_some())?;
     }
     Ok(first.into_values().collect())
 }
 
-/// Returns the records whose keys do not exist. Fails if a key has another value than its record.
+/// Returns the records whose keys do not exist. Fails if a key differs from its record.
 pub(super) fn missing<'a>(
     records: &[&'a Record],
     pool: &GatewayPool<'_>,
@@ -53,9 +54,8 @@ pub(super) fn missing<'a>(
     let mut absent = Vec::new();
     for (index, record) in records.iter().enumerate() {
         match response.reads.get(index) {
-            Some(ReadResult::Key { value: Some(value), .. }) if *value == record.value => {}
-            Some(ReadResult::Key { value: Some(_), .. }) => {
-                return Err(conflict(record, "the cluster"));
+            Some(ReadResult::Key { value: Some(value), fields, .. }) => {
+                check_same(record, "the cluster", value, fields.lease_hash.is_some())?;
             }
             _ => absent.push(*record),
         }
@@ -63,11 +63,19 @@ pub(super) fn missing<'a>(
     Ok(absent)
 }
 
-fn conflict(record: &Record, holder: &str) -> Refused {
+/// Fails unless the key that `holder` has can stand for the record: it has the same value, and expires if the record does.
+fn check_same(record: &Record, holder: &str, value: &Value, expires: bool) -> Result<(), Refused> {
+    let difference = match (*value == record.value, expires, record.ttl.is_some()) {
+        (false, ..) => "another value",
+        (true, true, false) => "a TTL",
+        (true, false, true) => "no TTL",
+        (true, ..) => return Ok(()),
+    };
+
     let key = escape(record.key.as_bytes());
     let message = format!(
-        "{holder} has another value for the key '{key}'; replace such values with --overwrite, or import under another prefix \
+        "{holder} has {difference} for the key '{key}'; replace such keys with --overwrite, or import under another prefix \
          with --into"
     );
-    Refused::new(FAILURE, message)
+    Err(Refused::new(FAILURE, message))
 }

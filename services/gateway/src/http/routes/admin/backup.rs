@@ -8,13 +8,14 @@ use plinth_api::backup::{
 use plinth_api::{ErrorCode, Nothing, Problem};
 use plinth_backup::{Agent, Error, JobKind, LAST_SEGMENT, Readers, mistakes};
 use plinth_service::{Answer, Caller, Fails as _, Failure, Json, LED, Query, Routes};
-use plinth_system_config::Permission;
+use plinth_system_config::{Feature, Permission};
 use plinth_types::KeyRange;
 use tokio::time::{Duration, timeout};
 use utoipa_axum::routes;
 
 use crate::access::Credentials;
 use crate::errors::invalid;
+use crate::gateway::Gateway;
 use crate::http::parse::NoBody;
 use crate::http::state::HttpGateway;
 
@@ -67,6 +68,13 @@ async fn readers(gateway: &HttpGateway) -> Readers {
         }
         _ => Readers::Restricted,
     }
+}
+
+/// Returns true if an empty prefix no longer stands for all keys. The commands of release 0.5.0 send one, and must keep
+/// working until the format level is raised.
+pub(super) async fn refuses_empty_prefix(gateway: &Gateway) -> Result<bool, Failure> {
+    let topology = gateway.gatekeeper().topology(gateway.config().deadline).await?;
+    Ok(topology.live.recorded.config.supports(Feature::ClosedByDefault))
 }
 
 async fn cancel(gateway: &HttpGateway, kind: JobKind) -> Answer<Nothing> {
@@ -174,7 +182,10 @@ async fn restore(
         let detail = format!("{bound} is a key, not a backup; name the backup in location");
         return Err(invalid(bound, detail));
     }
-    if mistakes::replaces_all_keys(&request) && !request.all {
+    if mistakes::replaces_all_keys(&request)
+        && !request.all
+        && refuses_empty_prefix(&gateway).await?
+    {
         let detail = "the target is empty, so overwrite would replace every key of the cluster; if you mean that, add \"all\": true";
         return Err(invalid("all", detail.to_owned()));
     }

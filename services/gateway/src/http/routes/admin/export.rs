@@ -17,6 +17,7 @@ use plinth_types::KeyRange;
 use tokio::time::timeout;
 use utoipa_axum::routes;
 
+use super::backup::refuses_empty_prefix;
 use crate::core::import::check_prefix;
 use crate::errors::invalid;
 use crate::etcd::{Exporter, export_snapshot};
@@ -43,7 +44,8 @@ async fn export(
     headers: HeaderMap,
     Json(request): Json<ExportSnapshot>,
 ) -> Result<Response, Failure> {
-    if request.prefix.as_ref().is_some_and(|prefix| prefix.as_bytes().is_empty()) {
+    let is_empty = request.prefix.as_ref().is_some_and(|prefix| prefix.as_bytes().is_empty());
+    if is_empty && refuses_empty_prefix(admitted.gateway()).await? {
         return Err(invalid(
             "prefix",
             "is empty; to export all keys and users, leave it out".to_owned(),
