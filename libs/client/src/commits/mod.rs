@@ -132,9 +132,10 @@ impl Commits {
                 attempts.explain(unknown.take().map_or(error, ClientError::CommitUnknownResult))
             })?;
             let request = &mut group.commit;
-            if obeys_fences && let Err(error) = fence::check(topology.backups(), &request.mutations)
-            {
-                return Err(unknown.map_or(error, ClientError::CommitUnknownResult));
+            // That this attempt is refused says nothing of an earlier one.
+            let refused = |error| unknown.clone().map_or(error, ClientError::CommitUnknownResult);
+            if obeys_fences {
+                fence::check(topology.backups(), &request.mutations).map_err(refused)?;
             }
             // While an attempt's fate is open the version stays: at a later one, what it may have
             // written would not count as a conflict.
@@ -150,9 +151,7 @@ impl Commits {
                 }
             }
             request.epoch = topology.epoch();
-            if let Err(error) = adapt_arithmetic(&topology, &mut request.mutations, is_blind) {
-                return Err(unknown.map_or(error, ClientError::CommitUnknownResult));
-            }
+            adapt_arithmetic(&topology, &mut request.mutations, is_blind).map_err(refused)?;
             if marker.is_none() && !is_marked {
                 marker = Some(self.mark(request));
             }
@@ -179,8 +178,7 @@ impl Commits {
                     continue;
                 }
                 Err(error @ (ClientError::Conflict | ClientError::TooOld)) => error,
-                // That this attempt is refused says nothing of an earlier one.
-                Err(error) => return Err(unknown.map_or(error, ClientError::CommitUnknownResult)),
+                Err(error) => return Err(refused(error)),
             };
             let doubt = unknown.take();
             if doubt.is_some()

@@ -261,6 +261,11 @@ fn switch_on(world: &Simulation, fault: &str) {
     }
 }
 
+/// Returns true if the new cluster's gateways refuse anonymous callers.
+fn is_protected(shape: &Shape, fault: Option<&str>) -> bool {
+    !shape.protected.is_empty() || shape.tuning.expects_users || fault == Some(PUBLIC)
+}
+
 /// Runs `test` in a simulation with other options.
 pub(crate) fn simulate_with(
     options: Options,
@@ -290,8 +295,7 @@ pub(crate) fn simulate_with(
     let switch = Rc::clone(&powered);
     let terminate = Rc::new(Cell::new(false));
     let is_terminated = Rc::clone(&terminate);
-    let is_protected =
-        !shape.protected.is_empty() || shape.tuning.expects_users || fault == Some(PUBLIC);
+    let is_protected = is_protected(shape, fault);
     sim.client("user", async move {
         let (scope, _guard) = Scope::new();
         let senders = [Sender::default(), service, administrator];

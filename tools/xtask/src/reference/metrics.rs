@@ -47,6 +47,10 @@ fn rows(path: &str, text: &str) -> anyhow::Result<Vec<String>> {
     let mut rows = Vec::new();
     for method in METHODS {
         for (at, call) in code.match_indices(&format!(".{method}(")) {
+            // A method without arguments registers nothing.
+            if code[at + call.len()..].starts_with(')') {
+                continue;
+            }
             let strings = string_arguments(&code[..at], &code[at + call.len()..], method);
             let Some([name, help, labels @ ..]) = strings.as_deref() else {
                 let line = code[..at].lines().count();
