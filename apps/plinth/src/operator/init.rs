@@ -1,5 +1,6 @@
 //! `plinth init`: creates the files that the nodes of a new cluster share, and permits a node to found it.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -53,7 +54,7 @@ fn check(disk: &dyn Disk, args: &InitArgs) -> anyhow::Result<()> {
         !has_started
             && Preparation::read(disk, node)? != Preparation::InCluster
             && !discovery::cluster_file_path(node).exists(),
-        "{} belongs to an existing cluster, which is never overwritten; restore into an empty directory",
+        "{} belongs to an existing cluster, which is never overwritten. If you have just prepared another node, its restore may already be running: see `plinth status`. Otherwise restore into an empty directory",
         node.display()
     );
     Ok(())
@@ -68,7 +69,11 @@ fn prepare_node(disk: &dyn Disk, directory: &Path, source: Option<&Source>) -> a
     );
 
     let context = || format!("--data-dir {shown} can't be prepared; name a writable directory");
-    disk.create_directory(directory).with_context(context)?;
+    if !directory.exists() {
+        disk.create_directory(directory).with_context(context)?;
+        adopt_owner_of_parent(directory).with_context(context)?;
+        note!("plinth: created {shown}; if it belongs on a volume, delete it and mount that first");
+    }
     source.iter().try_for_each(|source| source.save(directory))?;
     if !preparation::prepare(disk, directory).with_context(context)? {
         note!("plinth: {shown} already belongs to a cluster, and is unchanged");
@@ -77,9 +82,20 @@ fn prepare_node(disk: &dyn Disk, directory: &Path, source: Option<&Source>) -> a
 
     match Source::load(directory)? {
         Some(source) => note!("plinth: the new cluster of {shown} restores {}", source.describe()),
-        None => note!("plinth: the node of {shown} may now found a new cluster"),
+        None => note!(
+            "plinth: the node of {shown} may now found a new cluster. It begins empty, unless the nodes' settings name a backup"
+        ),
     }
     Ok(())
+}
+
+/// Gives a directory that the superuser has created to its parent's owner, as whom the node probably runs.
+fn adopt_owner_of_parent(directory: &Path) -> std::io::Result<()> {
+    if !rustix::process::geteuid().is_root() {
+        return Ok(());
+    }
+    let parent = directory.join("..").metadata()?;
+    std::os::unix::fs::chown(directory, Some(parent.uid()), Some(parent.gid()))
 }
 
 /// Creates the secrets and certificates in `dir`. Without coordinators, the nodes create the cluster file themselves.

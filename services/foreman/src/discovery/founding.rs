@@ -231,7 +231,17 @@ impl Survey {
         }
 
         if !periods().any(|period| period.intent.is_prepared) {
-            return Err(format!("all listed nodes are empty. {UNPREPARED}"));
+            // The flag may be left from an earlier restore, and the operator may not expect that state.
+            let source = match periods().find(|period| period.intent.has_backup) {
+                Some(period) => format!(
+                    "That cluster would start from the backup in --from or --standby-of of node {}; remove the flag first unless you mean that",
+                    period.node
+                ),
+                None => {
+                    "To restore a backup, add `--from BACKUP`, and run it on each node".to_owned()
+                }
+            };
+            return Err(format!("all listed nodes are empty. {UNPREPARED}. {source}"));
         }
 
         let begin = periods().map(|period| period.first).fold(self.quiet_since, Instant::max);
