@@ -8,7 +8,7 @@ use plinth_api::ErrorCode;
 use plinth_client::ClientError;
 use plinth_simulation::Options;
 use plinth_test_simulation::Shape;
-use plinth_types::{KeyRange, Version};
+use plinth_types::{Key, KeyRange, Version};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
@@ -284,8 +284,10 @@ fn only_a_watcher_that_asks_for_them_gets_removed_ranges() {
         }
 
         let stream = client.listening(SECOND).send(&watch("watch=ranges", &after)).await;
-        let (below, above) =
-            (json!(["job/", null, null, "job/k"]), json!(["job/k\0", null, null, "job0"]));
+        let (below, above) = (
+            json!(["job/", null, null, "job/k"]),
+            json!([Key::from("job/k\0"), null, null, "job0"]),
+        );
         assert_eq!(changes_of(&stream), json!([earlier, below, ["job/k", null, "new"], above]));
         assert_eq!(client.send(&watch("watch=ranges&previous=true", &after)).await.status, 400);
 
