@@ -215,7 +215,9 @@ pub(crate) fn not_a_counter(key: &Key) -> Refused {
     let shown = escape(key.as_bytes());
     Refused::of_kind(
         ErrorKind::ConditionFailed,
-        format!("{shown} is not a counter: delete it first"),
+        format!(
+            "{shown} is not a counter, but text or other bytes: use another key, or delete this one and add its number"
+        ),
     )
 }
 

@@ -59,6 +59,9 @@ fn bounds(args: &ListArgs) -> Result<(Key, Key), Stop> {
     let prefix = parse(args.prefix.as_deref().unwrap_or_default())?;
     let from = args.from.as_deref().map(parse).transpose()?.unwrap_or_default();
     let to = args.to.as_deref().map(parse).transpose()?;
+    if to.as_ref().is_some_and(|to| to.as_bytes().is_empty()) {
+        return Err(usage("--to is empty; to list up to the last key, leave it out".to_owned()));
+    }
     if let Some(to) = to.as_ref().filter(|to| **to < from) {
         let (from, to) = (escape(from.as_bytes()), escape(to.as_bytes()));
         return Err(usage(format!(

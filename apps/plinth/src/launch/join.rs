@@ -20,7 +20,7 @@ use tokio::time::sleep;
 
 use super::addresses::{check_bind, check_encrypted};
 use super::own_address;
-use super::settings;
+use super::settings::{self, check_protectable};
 use crate::cli::{
     ANYWHERE, DISCOVERY_PORT, FOREMAN_PORT, GATEWAY_PORT, JoinArgs, NodeArgs, WORKER_PORTS,
 };
@@ -83,10 +83,7 @@ impl JoiningNode {
             let looks_closed = !users.is_empty()
                 || args.etcd.etcd_client_ca.is_some()
                 || args.join.set.iter().any(is_required);
-            ensure!(
-                !looks_closed || secrets.cluster.is_some(),
-                "credentials would protect nothing without a secret: add --secret-file and --admin-token-file"
-            );
+            check_protectable(looks_closed, &secrets)?;
         }
         Ok(JoiningNode { args, service, secrets, tls })
     }

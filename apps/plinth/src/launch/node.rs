@@ -172,7 +172,10 @@ fn check_settings(disk: &dyn Disk, launch: &Launch, args: &NodeArgs) -> anyhow::
             && preparation != Preparation::Prepared { has_backup: true },
         "with a cluster file, only that file decides what a new cluster begins with; pass --from or --standby-of to `plinth init --dir`, and write parameters into the file"
     );
-    Ok(())
+
+    let file = &launch.cluster;
+    let looks_closed = !file.users.is_empty() || file.parameters.require_credentials != 0;
+    settings::check_protectable(looks_closed, &launch.secrets)
 }
 
 async fn run(world: World, launch: Launch, args: NodeArgs, statics: Vec<ServiceName>) -> Exit {

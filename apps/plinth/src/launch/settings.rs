@@ -152,6 +152,15 @@ pub(super) fn read_secrets(args: &ClusterArgs) -> anyhow::Result<Secrets> {
     Ok(Secrets { cluster: read(&args.secret_file)?, administrator: read(&args.admin_token_file)? })
 }
 
+/// Refuses to found a cluster that asks for credentials without a secret, because any caller could pass for a service.
+pub(super) fn check_protectable(looks_closed: bool, secrets: &Secrets) -> anyhow::Result<()> {
+    ensure!(
+        !looks_closed || secrets.cluster.is_some(),
+        "credentials would protect nothing without a secret: add --secret-file and --admin-token-file"
+    );
+    Ok(())
+}
+
 /// Refuses a directory that is none, or that can't be written or made.
 pub(super) fn check_directory(directory: &Path) -> anyhow::Result<()> {
     let existing = directory.ancestors().find(|path| path.exists());

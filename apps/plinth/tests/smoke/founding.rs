@@ -114,5 +114,14 @@ fn settings_that_would_expose_or_misconfigure_a_new_cluster_are_refused() -> Out
     let mut file: serde_json::Value = serde_json::from_slice(&std::fs::read(&path)?)?;
     file["parameters"] = serde_json::json!({"require_credential": 1});
     std::fs::write(&path, file.to_string())?;
-    refused(here, with_file, "parameters.require_credential;")
+    refused(here, with_file, "parameters.require_credential;")?;
+
+    // Spelt correctly, the setting would protect nothing at a node without a secret.
+    file["parameters"] = serde_json::json!({"require_credentials": 1});
+    std::fs::write(&path, file.to_string())?;
+    let mut node =
+        plinth(here, &format!("node --node a --data-dir node --parent-pipe {with_file}"));
+    let output = node.stdin(Stdio::piped()).output()?;
+    ensure!(String::from_utf8_lossy(&output.stderr).contains("add --secret-file"), "{output:?}");
+    Ok(())
 }

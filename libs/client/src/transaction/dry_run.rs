@@ -194,7 +194,9 @@ fn check_arithmetic(
         return Err(invalid(format!("the operand for {key} is not a number of 8 bytes")));
     };
     let Some(counter) = content.counter() else {
-        return Err(invalid(format!("{key} is not a counter: delete it first")));
+        return Err(invalid(format!(
+            "{key} is not a counter, but text or other bytes: use another key, or delete this one and add its number"
+        )));
     };
 
     // Such a result could never be read or changed as a number again.
