@@ -100,7 +100,7 @@ mod tests {
 
     use plinth_runtime::Runtime;
     use plinth_system_config::backup::{Location, Point, Promoted, Tenure};
-    use plinth_system_config::encode_stored;
+    use plinth_system_config::{FORMAT_LEVEL, encode_stored};
     use plinth_types::Version;
 
     use super::*;
@@ -134,7 +134,7 @@ mod tests {
                 let (url, completed) = (location.url.clone(), point.version);
                 Some(Origin { url, timeline, point, completed, promoted })
             };
-            let mut config = sample();
+            let mut config = SystemConfig { format_level: FORMAT_LEVEL, ..sample() };
             config.backups.origin = match birth {
                 Birth::Founded => None,
                 Birth::Restored(from) => origin(name(from), None),
