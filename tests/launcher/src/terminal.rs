@@ -56,8 +56,12 @@ impl Terminal {
         let address = self.cluster.gateway()?.trim_start_matches("http://");
         let executable = executable()?;
         let bin = executable.parent().context("a directory")?.display();
+
+        // A backup in the shared /tmp would outlast the test, and the next run's cluster would refuse that URL.
+        let own_files = format!("file://{}/", self.directory.path().display());
+        let script = script.replace("localhost:4000", address).replace("file:///tmp/", &own_files);
         let output = Command::new("bash")
-            .args(["-c", &script.replace("localhost:4000", address)])
+            .args(["-c", &script])
             .current_dir(self.directory.path())
             .env("PATH", format!("{bin}:{}", std::env::var("PATH")?))
             .env("PLINTH_URL", address)
