@@ -1,5 +1,5 @@
 //! Idempotency: transactions under a name, asked for several times at different gateways. Each takes
-//! effect once: it stands in the log once, and counts once.
+//! effect once: it counts once, and stands in the log at most once.
 
 use futures::future::{BoxFuture, FutureExt as _};
 use plinth_api::gateway::{Change, Operand, Operating};
@@ -13,6 +13,8 @@ pub(super) const NAME: &str = "ids";
 const KEYS: &str = "t/ids/";
 const LOG: &str = "t/ids/log";
 const COUNT: &str = "t/ids/count";
+/// Counts the transactions that are not in the log.
+const UNLISTED: &str = "t/ids/unlisted";
 const USERS: usize = 2;
 /// How often one is asked for, at most.
 const TIMES: usize = 3;
@@ -25,10 +27,17 @@ pub(super) fn start(user: User) -> Vec<BoxFuture<'static, ()>> {
 async fn run(user: User) {
     while user.is_working() {
         let number = user.number();
-        let one = Operating { key: COUNT.into(), operand: Operand::Number(1) };
-        let entry = Change::AppendIfFits(operating(LOG, &*format!("{number},")));
-        let name = format!("id-{number}");
-        user.transact_by_name(name, TIMES, vec![entry, Change::Add(one)]).await;
+        let increment =
+            |key: &str| Change::Add(Operating { key: key.into(), operand: Operand::Number(1) });
+
+        // An append conflicts with its own repetition, which would hide a broken idempotency key. Additions do not, and
+        // the replay finds one that was applied twice.
+        let changes = if user.below(4) == 0 {
+            vec![Change::AppendIfFits(operating(LOG, &*format!("{number},"))), increment(COUNT)]
+        } else {
+            vec![increment(UNLISTED)]
+        };
+        user.transact_by_name(format!("id-{number}"), TIMES, changes).await;
         user.pause().await;
     }
 }
