@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, ensure};
 use plinth_test_launcher::cluster::{Cluster, up};
-use plinth_test_launcher::{Process, eventually, free_port};
+use plinth_test_launcher::{Process, client, eventually, free_port};
 use rustix::process::Signal;
 
 use crate::Outcome;
@@ -269,6 +269,13 @@ fn a_gateway_beyond_loopback_is_open_only_on_request() -> Outcome {
     at_node(here, "users disable --yes --admin-token-file token")?;
     ensure!(at_node(here, "get a")? == "1");
     ensure!(warns()? == is_isolated);
+
+    // A web page must not reach the open gateway by pointing its own name at it.
+    for (host, status) in [("page.example", 401), ("localhost", 200)] {
+        let request = client()?.get("http://127.0.0.81:4000/v1/keys/a").header("host", host);
+        let response = request.header("origin", format!("http://{host}")).send()?;
+        ensure!(response.status() == status, "{host}: {response:?}");
+    }
 
     at_node(here, "users add app --read --admin-token-file token")?;
     eventually("the end of the warning", || {

@@ -139,10 +139,6 @@ fn reachable_gateways_refuse_strangers_until_the_cluster_is_opened() -> Result<(
         bed.power(3).await;
         bed.anonymous.until_served().await;
 
-        let browser = bed.anonymous.with("origin", "http://page.example");
-        assert_eq!(browser.with("host", "page.example").send(READ).await.status, 401);
-        assert_eq!(browser.with("host", "localhost").send(READ).await.status, 200);
-
         bed.add_user("a", "a/", &["read"]).await;
         bed.service.until(200, "DELETE /v1/users/a").await;
         bed.anonymous.until_json(READ, |it| it.to_string().contains("there are no users")).await;
