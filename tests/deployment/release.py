@@ -205,6 +205,9 @@ class Release:
         else:
             run(HELM, "uninstall", self.name, "--ignore-not-found", "--cascade=foreground", *WAIT)
 
+        # Helm's wait can end while the StatefulSet is still being deleted.
+        kubectl("delete", "statefulset", self.name, "--ignore-not-found", "--cascade=foreground", *WAIT)
+
         if not keep_volumes:
             kubectl("delete", "pvc,secret,configmap,job", self._instance, *WAIT)
             # The next cluster gets a prefix of its own.
