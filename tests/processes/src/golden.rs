@@ -31,7 +31,7 @@ const CLUSTER: &str = "cluster";
 /// What is to be found, in an archive.
 const EXPECTED: &str = "expected.json";
 
-/// From level 28 on, the key `signed/OP` was [`SIGNED_START`] before it got the operation: its name, operand and result.
+/// From level 28 on, the key `signed/OP` was `SIGNED_START` before it got the operation: its name, operand and result.
 pub const SIGNED: [(&str, i64, i64); 6] = [
     ("add", -20, -8),
     ("min", -1, -1),

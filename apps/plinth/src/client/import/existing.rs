@@ -26,7 +26,7 @@ pub(super) fn absence(record: &Record) -> Checking {
 pub(super) fn distinct(records: &[Record]) -> Result<Vec<&Record>, Refused> {
     let mut first = BTreeMap::new();
     for record in records {
-        let earlier: &Record = *first.entry(&record.key).or_insert(record);
+        let earlier: &Record = first.entry(&record.key).or_insert(record);
         check_same(record, "an earlier record", &earlier.value, earlier.ttl.is_some())?;
     }
     Ok(first.into_values().collect())
