@@ -27,6 +27,10 @@ def commands(previous: Path, url: str, secret: Path) -> dict[str, Command]:
     if not all(languages):
         sys.exit(f"{previous} lacks some examples; remove it, so that it is built again")
 
+    # A candidate runs until it is stopped, so it passes once it has led.
+    candidate = 'timeout 15 "$0" "$1" ada | grep --max-count=1 "ada leads"'
+    languages[0]["leader.sh"] = ["sh", "-c", candidate, examples / "curl/leader.sh", url]
+
     # These tests delete all keys and kill processes, so they come last.
     tests: Command = [sys.executable, "-m", "pytest", "--quiet", "-p", "no:cacheprovider", "clients/python"]
     return {name: command for programs in languages for name, command in programs.items()} | {"Python's tests": tests}

@@ -13,7 +13,8 @@ class ReachableCluster(Cluster):
     def node_command(self, node: int, data: Path) -> Command:
         flags = super().node_command(node, data)
         others = [flag for flag in flags if not str(flag).startswith("--gateway-bind=")]
-        return [*others, f"--gateway-bind=0.0.0.0:{self.gateway_port + node}", "--state-reads=anyone"]
+        public = [f"--gateway-bind=0.0.0.0:{self.gateway_port + node}", f"--advertise={self.host(node)}"]
+        return [*others, *public, "--state-reads=anyone"]
 
     def anonymous_statuses(self) -> set[int]:
         """Reads a key without a token at every gateway."""
@@ -36,6 +37,11 @@ def upgrade(directory: Path, old: Path, new: Path) -> None:
             cluster.start(node)
             cluster.wait_until_ready()
             require(cluster.anonymous_statuses() == {200}, f"the upgrade of node-{node + 1} has locked clients out")
+
+        # The previous command line always sends a prefix, which the new gateways refuse as empty only after the raise.
+        cluster.executable = old
+        cluster.run("export", "--format=etcd-snapshot", "-o", str(directory / "snapshot.db"))
+        cluster.executable = new
 
         def asks_for_a_choice() -> bool:
             attempt = cluster.attempt("config", "raise")
