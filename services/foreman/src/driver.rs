@@ -375,7 +375,8 @@ impl Driver {
     /// An operator may prepare the directory at any time while the node waits for a cluster.
     fn read_preparation(&mut self, disk: &dyn Disk) -> Result<(), DirectoryError> {
         self.is_prepared = self.directory.cluster().is_none()
-            && Preparation::read(disk, &self.config.directory)?.is_prepared();
+            && Preparation::read(disk, &self.config.directory)?
+                .permits(self.context.runtime().unix_ms());
         Ok(())
     }
 

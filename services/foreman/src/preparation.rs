@@ -6,14 +6,22 @@
 //!
 //! The permission is therefore a file in the directory itself. One prepared node is enough for the whole cluster. The node
 //! removes the file once it belongs to a cluster, and the file is lost with the disk in any case.
+//!
+//! An unused permission expires. One that was written before its volume was mounted would otherwise lie below the mount
+//! point, and found an empty cluster whenever that volume is missing.
 
 use std::path::Path;
+use std::time::Duration;
 
 use plinth_store::{Disk, StoreError};
 
 use crate::directory::CLUSTER;
 
-const MARKER: &str = "new-cluster";
+/// The file with the permission. It contains the time of its expiry, in milliseconds since 1970.
+pub const MARKER: &str = "new-cluster";
+
+/// How long an operator's permission lasts.
+pub const LIFETIME: Duration = Duration::from_hours(1);
 
 /// The file in a node's directory with the backup that its new cluster restores. It must be written before [`prepare`] is
 /// called, or a waiting node could found an empty cluster in between.
@@ -24,8 +32,10 @@ pub const RESTORE: &str = "restore.json";
 pub enum Preparation {
     /// The node may only join an existing cluster.
     Unprepared,
-    /// The node may found a cluster.
+    /// The node has been permitted to found a cluster.
     Prepared {
+        /// The end of the permission.
+        expires_unix_ms: u64,
         /// True if the directory has [`RESTORE`].
         has_backup: bool,
     },
@@ -49,15 +59,26 @@ impl Preparation {
             return Ok(Preparation::Unprepared);
         }
 
+        // A permission that cannot be read counts as expired.
+        let content = disk.read_file(&directory.join(MARKER)).ok().flatten().unwrap_or_default();
+        let expires_unix_ms = String::from_utf8_lossy(&content).trim().parse().unwrap_or(0);
+
         // A listing may see the second of two new files without the first, so the backup needs one that begins now.
-        Ok(Preparation::Prepared { has_backup: has(&disk.list(directory)?, RESTORE) })
+        let has_backup = has(&disk.list(directory)?, RESTORE);
+        Ok(Preparation::Prepared { expires_unix_ms, has_backup })
     }
 
-    /// Returns true if the node may found a cluster.
+    /// Returns true if the node may found a cluster at this time.
     #[must_use]
-    pub const fn is_prepared(self) -> bool {
-        matches!(self, Preparation::Prepared { .. })
+    pub const fn permits(self, now_unix_ms: u64) -> bool {
+        matches!(self, Preparation::Prepared { expires_unix_ms, .. } if now_unix_ms < expires_unix_ms)
     }
+}
+
+/// Returns the end of a permission that is given at this time.
+#[must_use]
+pub const fn expiry(now_unix_ms: u64) -> u64 {
+    now_unix_ms + LIFETIME.as_secs() * 1_000
 }
 
 /// Permits the node of a directory to found a cluster, durably. The node may already be waiting for that. Returns false,
@@ -65,11 +86,15 @@ impl Preparation {
 ///
 /// # Errors
 /// The directory cannot be created, read or written.
-pub fn prepare(disk: &dyn Disk, directory: &Path) -> Result<bool, StoreError> {
+pub fn prepare(
+    disk: &dyn Disk,
+    directory: &Path,
+    expires_unix_ms: u64,
+) -> Result<bool, StoreError> {
     if Preparation::read(disk, directory)? == Preparation::InCluster {
         return Ok(false);
     }
-    disk.write_file(&directory.join(MARKER), b"This node may found a new cluster.\n")?;
+    disk.write_file(&directory.join(MARKER), format!("{expires_unix_ms}\n").as_bytes())?;
     Ok(true)
 }
 

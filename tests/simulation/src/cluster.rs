@@ -268,7 +268,7 @@ impl Cluster {
     pub fn power_on(&mut self, sim: &mut turmoil::Sim<'_>) {
         for node in &mut self.nodes {
             let directory = Path::new(DATA).join(node.id.as_str());
-            if let Err(error) = preparation::prepare(&node.disk, &directory) {
+            if let Err(error) = preparation::prepare(&node.disk, &directory, u64::MAX) {
                 tracing::warn!(node = %node.id, %error, "the node cannot be prepared");
             }
 

@@ -169,7 +169,7 @@ fn check_settings(disk: &dyn Disk, launch: &Launch, args: &NodeArgs) -> anyhow::
     ensure!(
         args.join.from.url().is_none()
             && args.join.set.is_empty()
-            && preparation != Preparation::Prepared { has_backup: true },
+            && !matches!(preparation, Preparation::Prepared { has_backup: true, .. }),
         "with a cluster file, only that file decides what a new cluster begins with; pass --from or --standby-of to `plinth init --dir`, and write parameters into the file"
     );
 

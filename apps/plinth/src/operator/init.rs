@@ -1,6 +1,8 @@
 //! `plinth init`: creates the files that the nodes of a new cluster share, and permits a node to found it.
 
-use std::os::unix::fs::MetadataExt as _;
+use std::fs::Permissions;
+use std::io::ErrorKind;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -75,15 +77,23 @@ fn prepare_node(disk: &dyn Disk, directory: &Path, source: Option<&Source>) -> a
         note!("plinth: created {shown}; if it belongs on a volume, delete it and mount that first");
     }
     source.iter().try_for_each(|source| source.save(directory))?;
-    if !preparation::prepare(disk, directory).with_context(context)? {
+    let expiry = preparation::expiry(Runtime::real().unix_ms());
+    if !preparation::prepare(disk, directory, expiry).with_context(context)? {
         note!("plinth: {shown} already belongs to a cluster, and is unchanged");
         return Ok(());
+    }
+
+    // The node may run as another user. If it is waiting, it may already have used the permission up.
+    let marker = directory.join(preparation::MARKER);
+    match std::fs::set_permissions(marker, Permissions::from_mode(0o644)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        result => result.with_context(context)?,
     }
 
     match Source::load(directory)? {
         Some(source) => note!("plinth: the new cluster of {shown} restores {}", source.describe()),
         None => note!(
-            "plinth: the node of {shown} may now found a new cluster. It begins empty, unless the nodes' settings name a backup"
+            "plinth: the node of {shown} may found a new cluster within an hour. It begins empty, unless the nodes' settings name a backup"
         ),
     }
     Ok(())
@@ -231,7 +241,6 @@ mod tests {
 
     #[test]
     fn certificates_name_the_coordinator_s_host_and_are_added_for_new_nodes() {
-        use std::os::unix::fs::PermissionsExt as _;
         let directory = tempfile::tempdir().unwrap();
         let tls = directory.path().join("tls");
         let mut args = args(directory.path(), &["coordinator-1@a=http://10.0.0.1:7000"]);
@@ -262,7 +271,8 @@ mod tests {
         let preparation = || Preparation::read(&RocksDisk::default(), &node).unwrap();
 
         make(&args).unwrap();
-        assert_eq!(preparation(), Preparation::Prepared { has_backup: false });
+        let now = Runtime::real().unix_ms();
+        assert!(preparation().permits(now) && !preparation().permits(preparation::expiry(now)));
 
         std::fs::remove_dir_all(&node).unwrap();
         make(&args).unwrap();

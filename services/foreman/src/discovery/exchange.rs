@@ -558,9 +558,10 @@ impl Exchange {
     fn intent(&self, knowledge: &Knowledge) -> Result<Intent, DirectoryError> {
         let mut intent = self.flags.clone();
         if knowledge.files.cluster_file().is_none()
-            && let Preparation::Prepared { has_backup } = knowledge.files.preparation()?
+            && let preparation @ Preparation::Prepared { has_backup, .. } =
+                knowledge.files.preparation()?
         {
-            intent.is_prepared = true;
+            intent.is_prepared = preparation.permits(self.context.runtime().unix_ms());
             intent.has_backup |= has_backup;
         }
         Ok(intent)

@@ -214,7 +214,9 @@ fn a_cluster_is_founded_only_once_for_each_preparation() {
         machines.start(2, 2, 3);
         commit(&mut machines, 2, "key");
 
+        // All volumes are missing, and a forgotten permission lies below one mount point.
         (0..3).for_each(|node| machines.wipe(node));
+        machines.prepare_long_ago(0);
         (0..3).for_each(|node| machines.start(node, node, 3));
         assert_nothing_is_founded(&mut machines);
     }

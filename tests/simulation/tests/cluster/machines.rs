@@ -169,7 +169,12 @@ impl Machines {
         if has_backup {
             disk.write_file(&directory.join(preparation::RESTORE), b"{}").expect("a writable disk");
         }
-        preparation::prepare(disk, &directory).expect("a writable disk");
+        preparation::prepare(disk, &directory, u64::MAX).expect("a writable disk");
+    }
+
+    /// Leaves a permission on a node's disk that was given long ago, and never used.
+    pub(crate) fn prepare_long_ago(&self, node: usize) {
+        preparation::prepare(&self.disks[node], &directory(node), 1).expect("a writable disk");
     }
 
     pub(crate) fn copy_disk(&self, node: usize) -> SimulatedDisk {
@@ -187,7 +192,7 @@ impl Machines {
         list: Vec<String>,
     ) {
         if self.prepares_all {
-            preparation::prepare(&disk, &directory(node)).expect("a writable disk");
+            preparation::prepare(&disk, &directory(node), u64::MAX).expect("a writable disk");
         }
 
         let run = NodeRun {

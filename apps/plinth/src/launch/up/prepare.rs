@@ -146,7 +146,7 @@ fn prepare(
     let named = gateway_port.into_iter().chain(etcd_port).chain(jaeger.flatten()).collect();
     let is_new = !data_dir::has_cluster(&data_dir) || !data_dir::secret_path(&data_dir).exists();
     let file = Arc::new(cluster_file(&data_dir, start, &named, source, runtime)?);
-    prepare_nodes(disk, &data_dir, &file, is_new)?;
+    prepare_nodes(disk, &data_dir, &file, is_new, runtime)?;
     let lock = (lock, exclusive::lock(file.cluster, &data_dir)?);
     let secrets = Secrets {
         cluster: Some(secret(&data_dir.join("secret"), runtime)?),
@@ -188,13 +188,16 @@ fn prepare_nodes(
     data_dir: &Path,
     file: &ClusterFile,
     is_new: bool,
+    runtime: &Runtime,
 ) -> anyhow::Result<()> {
     let mut can_start = false;
     for node in &file.initial_nodes {
         let directory = data_dir::node_directory(data_dir, node);
         privacy::close_directory(&directory)?;
-        if is_new {
-            preparation::prepare(disk, &directory)?;
+
+        // The permission of a first start that was interrupted may have expired since.
+        if is_new || matches!(Preparation::read(disk, &directory)?, Preparation::Prepared { .. }) {
+            preparation::prepare(disk, &directory, preparation::expiry(runtime.unix_ms()))?;
         }
         can_start |= Preparation::read(disk, &directory)? != Preparation::Unprepared;
     }
