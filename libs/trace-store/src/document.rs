@@ -1,7 +1,5 @@
 //! A trace as a document of Jaeger's query API.
 
-use std::fmt::Write as _;
-
 use opentelemetry_proto::tonic::common::v1::{AnyValue, KeyValue, any_value};
 use opentelemetry_proto::tonic::trace::v1::Span;
 use opentelemetry_proto::tonic::trace::v1::span::{Event, SpanKind};
@@ -63,7 +61,7 @@ fn nested_value(value: &any_value::Value) -> Value {
         any_value::Value::BoolValue(value) => json!(value),
         any_value::Value::IntValue(value) => json!(value),
         any_value::Value::DoubleValue(value) => json!(value),
-        any_value::Value::BytesValue(bytes) => json!(hex(bytes)),
+        any_value::Value::BytesValue(bytes) => json!(hex::encode(bytes)),
         any_value::Value::ArrayValue(list) => {
             list.values.iter().map(|value| inner(Some(value))).collect()
         }
@@ -76,14 +74,6 @@ fn nested_value(value: &any_value::Value) -> Value {
         // A reference into a table of texts that only profiles have.
         any_value::Value::StringValueStrindex(index) => json!(index),
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
-        // Writing to a string can't fail.
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
 }
 
 /// A span's attributes, and its kind and status, which Jaeger shows as tags.
@@ -137,7 +127,7 @@ fn log(event: &Event) -> Value {
 }
 
 fn references(span: &Span) -> Vec<Value> {
-    let reference = |kind: &str, trace: &[u8], span: &[u8]| json!({"refType": kind, "traceID": hex(trace), "spanID": hex(span)});
+    let reference = |kind: &str, trace: &[u8], span: &[u8]| json!({"refType": kind, "traceID": hex::encode(trace), "spanID": hex::encode(span)});
     let parent = (!span.parent_span_id.is_empty())
         .then(|| reference("CHILD_OF", &span.trace_id, &span.parent_span_id));
     let links =
@@ -153,8 +143,8 @@ pub(super) fn trace(id: &TraceId, trace: &Trace) -> Value {
         .map(|stored| {
             let span = &stored.span;
             json!({
-                "traceID": hex(id),
-                "spanID": hex(&span.span_id),
+                "traceID": hex::encode(id),
+                "spanID": hex::encode(&span.span_id),
                 "operationName": span.name,
                 "references": references(span),
                 "startTime": span.start_time_unix_nano / 1000,
@@ -175,7 +165,7 @@ pub(super) fn trace(id: &TraceId, trace: &Trace) -> Value {
             (process_key(index), json!({"serviceName": process.service, "tags": tags}))
         })
         .collect();
-    json!({"traceID": hex(id), "spans": spans, "processes": processes, "warnings": null})
+    json!({"traceID": hex::encode(id), "spans": spans, "processes": processes, "warnings": null})
 }
 
 fn process_key(index: usize) -> String {

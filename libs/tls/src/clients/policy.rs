@@ -1,7 +1,6 @@
 //! The trusted authorities and the revoked certificates of clients, and the files that they come from.
 
 use std::collections::BTreeSet;
-use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
 use pem::{EncodeConfig, LineEnding, Pem};
@@ -99,11 +98,7 @@ fn read(path: &Path) -> Result<Vec<u8>, CredentialsError> {
 
 /// Spells the bytes of a serial number as [`ClientPolicy::revoked`] has them.
 pub(super) fn format_serial(bytes: &[u8]) -> String {
-    let mut digits = String::new();
-    for byte in bytes {
-        _ = write!(digits, "{byte:02x}");
-    }
-    match digits.trim_start_matches('0') {
+    match hex::encode(bytes).trim_start_matches('0') {
         "" => "0".to_owned(),
         significant => significant.to_owned(),
     }
