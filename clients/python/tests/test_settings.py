@@ -1,5 +1,6 @@
 """Arguments and variables that select the cluster, the user and the scheme."""
 
+from pathlib import Path
 from typing import Any
 
 import plinth
@@ -23,6 +24,19 @@ def test_empty_arguments_and_an_empty_list_of_urls_are_refused(connect: Any, mon
     for urls in ([], [""]):
         with pytest.raises(ValueError, match="not the URL of a gateway"):
             connect(*urls)
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be"])
+def test_a_token_file_in_utf_16_is_refused_with_the_remedy(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, encoding: str
+) -> None:
+    file = tmp_path / "token"
+    file.write_text("plinth-1\r\n", encoding=encoding)
+    monkeypatch.setenv("PLINTH_TOKEN_FILE", str(file))
+
+    with pytest.raises(ValueError, match="save it as UTF-8") as refusal:
+        Settings.resolve(["localhost:4000"], None, None, None)
+    assert str(file) in str(refusal.value)
 
 
 def test_a_token_in_a_variable_is_not_ignored(connect: Any, cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:

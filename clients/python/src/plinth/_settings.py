@@ -38,7 +38,15 @@ class TokenFile:
             raise
 
     def _read(self) -> str:
-        return self._path.read_text(encoding="utf-8-sig").lstrip().partition("\n")[0].rstrip()
+        refusal = f"the token file {self._path} is not UTF-8, but perhaps UTF-16; save it as UTF-8"
+        try:
+            text = self._path.read_text(encoding="utf-8-sig")
+        except UnicodeDecodeError:
+            # The original error holds the file's bytes, and so the token.
+            raise UnicodeError(refusal) from None
+        if "\0" in text:
+            raise UnicodeError(refusal)
+        return text.lstrip().partition("\n")[0].rstrip()
 
     def __call__(self, request: httpx.Request) -> httpx.Request:
         # The last token outlasts a file that is being replaced. A pipe yields its token only once.

@@ -24,7 +24,8 @@ impl Input<'_> {
         // A terminal that can't do it has lines all the same.
         let editor = || Editor::new(Box::new(|line| complete(ask, line))).ok();
 
-        // A script may have a byte-order mark, or be in UTF-16. It is decoded as it arrives, because a pipe may stay open.
+        // A script may have a byte-order mark, or be in UTF-16. It is decoded as it arrives,
+        // because a pipe may stay open.
         let lines = BufReader::new(if is_terminal {
             Box::new(io::stdin()) as Box<dyn Read>
         } else {
@@ -55,6 +56,12 @@ impl Input<'_> {
         let read = self.lines.by_ref().take(BODY_LIMIT as u64 + 1).read_until(b'\n', &mut line);
         match read.map_err(|error| unreadable(error.to_string()))? {
             0 => Ok(None),
+            // A value may have NULs, but no command begins with one.
+            _ if line.iter().take(2).any(|byte| *byte == 0) => Err(unreadable(
+                "it begins with NUL bytes, so the script may be UTF-16 without a byte-order mark; \
+                 save it as UTF-8"
+                    .to_owned(),
+            )),
             1..=BODY_LIMIT => String::from_utf8(line)
                 .map(Some)
                 .map_err(|_| unreadable(r"it is not UTF-8; write other bytes as \xNN".to_owned())),
