@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 
 use opentelemetry_proto::tonic::trace::v1::Span;
+use plinth_types::parse_duration;
 use serde_json::Value;
 
 use super::document;
@@ -118,21 +119,9 @@ fn microseconds(text: &str) -> Option<u64> {
     u64::from_str(text).ok()?.checked_mul(1000)
 }
 
-/// A duration as a number and a unit, such as `1.5ms`, in nanoseconds.
+/// A duration such as `1.5ms`, in nanoseconds.
 fn duration(text: &str) -> Option<u64> {
-    let unit_at = text.find(|c: char| c != '.' && !c.is_ascii_digit())?;
-    let (number, unit) = text.split_at(unit_at);
-    let nanoseconds = match unit {
-        "ns" => 1.0,
-        "us" | "µs" | "μs" => 1e3,
-        "ms" => 1e6,
-        "s" => 1e9,
-        "m" => 60e9,
-        "h" => 3600e9,
-        _ => return None,
-    };
-    // Saturates, and what is asked for is approximate anyway.
-    Some((f64::from_str(number).ok()? * nanoseconds) as u64)
+    parse_duration(text, "s")?.as_nanos().try_into().ok()
 }
 
 #[cfg(test)]
@@ -140,14 +129,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_have_units() {
+    fn durations_are_in_nanoseconds() {
         for (text, expected) in [
             ("250ns", Some(250)),
             ("100us", Some(100_000)),
             ("1.5ms", Some(1_500_000)),
             ("2s", Some(2_000_000_000)),
             ("1m", Some(60_000_000_000)),
-            ("5", None),
+            ("5", Some(5_000_000_000)),
+            ("999999d", None),
             ("ms", None),
             ("5 parsecs", None),
             ("", None),

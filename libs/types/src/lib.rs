@@ -7,6 +7,7 @@ mod atomic;
 mod attempt;
 mod counter;
 mod decoding;
+mod duration;
 mod identity;
 mod key_version;
 mod keys;
@@ -23,6 +24,7 @@ mod whole_numbers;
 pub use atomic::AtomicOp;
 pub use attempt::{CommitAttempt, CommittedAttempts};
 pub use counter::NotACounter;
+pub use duration::parse_duration;
 pub use identity::{
     ClusterId, GroupId, Incarnation, NodeId, ParseError, Pid, ServiceKind, ServiceName, ServiceRef,
     StoreId, UserName, Zone,

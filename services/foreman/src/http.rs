@@ -13,7 +13,7 @@ use plinth_service::{
     Answer, Fails as _, Failure, Json, Path, Query, Routes, SharedRoutes, metrics_response,
     operations,
 };
-use plinth_types::{ServiceKind, ServiceName};
+use plinth_types::{ServiceKind, ServiceName, parse_duration};
 use utoipa_axum::routes;
 
 use crate::config::MAX_WAIT_MS;
@@ -175,12 +175,8 @@ fn parse_name(text: &str) -> Result<ServiceName, Failure> {
 
 /// A time such as `5s` or `500ms`, cut off at the longest wait.
 fn parse_wait(text: &str) -> Result<Duration, Failure> {
-    let ms = match (text.strip_suffix("ms"), text.strip_suffix('s')) {
-        (Some(ms), _) => ms.parse::<u64>().ok(),
-        (None, Some(s)) => s.parse::<u64>().ok().and_then(|s| s.checked_mul(1000)),
-        (None, None) => None,
-    };
-    ms.map(|ms| Duration::from_millis(ms.min(MAX_WAIT_MS))).ok_or_else(|| {
+    let longest = Duration::from_millis(MAX_WAIT_MS);
+    parse_duration(text, "s").map(|wait| wait.min(longest)).ok_or_else(|| {
         let detail = format!("wait={text:?} is not a time such as 5s or 500ms");
         Problem::new(ErrorCode::InvalidRequest, detail).with("field", "wait").into()
     })
@@ -191,13 +187,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_are_seconds_or_milliseconds_and_bounded() {
+    fn waits_are_durations_and_bounded() {
         assert_eq!(parse_wait("5s").ok(), Some(Duration::from_secs(5)));
         assert_eq!(parse_wait("500ms").ok(), Some(Duration::from_millis(500)));
         assert_eq!(parse_wait("99999999999999999999s").ok(), None);
-        assert_eq!(parse_wait("1h").ok(), None);
+        assert_eq!(parse_wait("5").ok(), Some(Duration::from_secs(5)));
+        assert_eq!(parse_wait("1.5s").ok(), Some(Duration::from_millis(1_500)));
         assert_eq!(parse_wait("99999s").ok(), Some(Duration::from_millis(MAX_WAIT_MS)));
-        for text in ["", "s", "ms", "-1s", "1.5s", "five"] {
+        for text in ["", "s", "ms", "-1s", "five"] {
             assert!(parse_wait(text).is_err(), "{text}");
         }
     }

@@ -109,9 +109,13 @@ fn allowed(krate: &str) -> Option<&'static [&'static str]> {
             "plinth-tls",
             "plinth-client",
         ],
-        "plinth-trace-store" => {
-            &["plinth-runtime", "plinth-service", "plinth-telemetry", "plinth-jaeger-ui"]
-        }
+        "plinth-trace-store" => &[
+            "plinth-types",
+            "plinth-runtime",
+            "plinth-service",
+            "plinth-telemetry",
+            "plinth-jaeger-ui",
+        ],
         "plinth-load" => {
             &["plinth-types", "plinth-api", "plinth-runtime", "plinth-client", "plinth-os"]
         }

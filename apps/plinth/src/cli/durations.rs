@@ -8,28 +8,16 @@ use std::time::Duration;
 
 use plinth_api::leases::Ttl;
 use plinth_tls::MAX_DAYS;
+use plinth_types::parse_duration;
 
 /// The seconds of a flag without an upper bound. Adding them to the present time cannot overflow.
 pub(super) const UNBOUNDED: u64 = u32::MAX as u64 * 86_400;
-
-/// The units, in milliseconds.
-const UNITS: [(&str, f64); 5] =
-    [("ms", 1.0), ("s", 1e3), ("m", 60e3), ("h", 3_600e3), ("d", 86_400e3)];
-
-/// Parses a duration. `bare_unit` applies if the text has no unit.
-fn parse(text: &str, bare_unit: &str) -> Option<Duration> {
-    let number = text.trim_end_matches(char::is_alphabetic);
-    let unit = if number == text { bare_unit } else { &text[number.len()..] };
-
-    let (_, unit_ms) = UNITS.into_iter().find(|(name, _)| *name == unit)?;
-    Duration::try_from_secs_f64(number.parse::<f64>().ok()? * unit_ms / 1e3).ok()
-}
 
 /// Returns a parser for a whole number of seconds within these bounds.
 pub(super) fn seconds(
     bounds: RangeInclusive<u64>,
 ) -> impl Fn(&str) -> Result<u64, String> + Clone + Send + Sync + 'static {
-    move |text| match parse(text, "s") {
+    move |text| match parse_duration(text, "s") {
         Some(time) if time.subsec_nanos() == 0 && bounds.contains(&time.as_secs()) => {
             Ok(time.as_secs())
         }
@@ -73,7 +61,7 @@ pub(super) fn ttl(text: &str) -> Result<Ttl, &'static str> {
 
 /// Parses a duration of up to a day, which may have fractions of a second.
 pub(super) fn precise(text: &str) -> Result<Duration, &'static str> {
-    match parse(text, "s") {
+    match parse_duration(text, "s") {
         Some(time) if time <= Duration::from_secs(86_400) => Ok(time),
         _ => Err("expected a duration from 0 to 86400 seconds, such as 30, 30s or 500ms"),
     }
@@ -81,7 +69,7 @@ pub(super) fn precise(text: &str) -> Result<Duration, &'static str> {
 
 /// Parses a whole number of milliseconds.
 pub(super) fn milliseconds(text: &str) -> Option<u64> {
-    let time = parse(text, "ms")?;
+    let time = parse_duration(text, "ms")?;
     if !time.subsec_nanos().is_multiple_of(1_000_000) {
         return None;
     }
@@ -90,7 +78,7 @@ pub(super) fn milliseconds(text: &str) -> Option<u64> {
 
 /// Parses the lifetime of a certificate, and returns it in days.
 pub(super) fn certificate_days(text: &str) -> Result<u32, String> {
-    let whole = parse(text, "d").filter(|time| time.as_secs().is_multiple_of(86_400));
+    let whole = parse_duration(text, "d").filter(|time| time.as_secs().is_multiple_of(86_400));
     match whole.map(|time| u32::try_from(time.as_secs() / 86_400)) {
         Some(Ok(days @ 1..=MAX_DAYS)) => Ok(days),
         _ => Err(format!("expected whole days from 1 to {MAX_DAYS}, such as 90 or 90d")),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use http::{HeaderMap, header};
 use plinth_client::Freshness;
 use plinth_service::Failure;
-use plinth_types::{Key, KeyRange, Value, Version};
+use plinth_types::{Key, KeyRange, Value, Version, parse_duration};
 
 use super::input::{Input, Parse};
 use crate::core::watch::Detail;
@@ -228,14 +228,9 @@ fn wait(input: &mut Input<'_>) -> Result<Option<Duration>, Failure> {
 
 /// Consumes `wait`.
 pub(super) fn longest_wait(input: &mut Input<'_>) -> Result<Duration, Failure> {
-    let wait = input.value::<String>("wait")?.map_or(Some(LONGEST), |text| duration(&text));
-    let wait = wait.filter(|wait| *wait <= LONGEST);
-    wait.ok_or_else(|| invalid("wait", "wait must be such as 30s or 500ms, and at most 30s"))
-}
-
-fn duration(text: &str) -> Option<Duration> {
-    if let Some(ms) = text.strip_suffix("ms") {
-        return ms.parse().ok().map(Duration::from_millis);
+    let Some(text) = input.value::<String>("wait")? else { return Ok(LONGEST) };
+    match parse_duration(&text, "s") {
+        Some(wait) if wait <= LONGEST => Ok(wait),
+        _ => Err(invalid("wait", "wait must be such as 30s or 500ms, and at most 30s")),
     }
-    text.strip_suffix('s')?.parse().ok().map(Duration::from_secs)
 }
