@@ -8,7 +8,7 @@ use plinth_types::{Key, Value, Version};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
-use crate::source::{Source, is_padding, without_mark};
+use crate::source::Source;
 use crate::{ReadError, Record, parse_json};
 
 #[derive(Serialize)]
@@ -64,16 +64,13 @@ pub(crate) fn read(
     source: &mut Source<'_>,
     buffer: &mut Vec<u8>,
 ) -> Result<Option<Record>, ReadError> {
-    loop {
-        source.begin_record();
-        if !source.read_line(buffer)? {
-            return Ok(None);
-        }
-        let line = without_mark(buffer);
-        if !line.iter().copied().all(is_padding) {
-            return parse(line).map(Some).map_err(|reason| source.bad_record(reason));
+    while source.read_first_line(buffer)? {
+        if !buffer.trim_ascii().is_empty() {
+            source.check_decoding(buffer)?;
+            return parse(buffer).map(Some).map_err(|reason| source.bad_record(reason));
         }
     }
+    Ok(None)
 }
 
 fn parse(line: &[u8]) -> Result<Record, String> {

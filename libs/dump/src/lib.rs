@@ -73,10 +73,7 @@ impl Record {
         let ttl = match ttl.trim() {
             "" => None,
             text => {
-                // pandas and spreadsheets write whole numbers as `3600.0` if their column has gaps.
-                let whole = text.trim_end_matches('0').strip_suffix('.').unwrap_or(text);
-                let seconds = whole.parse().ok().and_then(Ttl::new);
-                let ttl = seconds.map_or_else(|| text.to_ascii_lowercase().parse(), Ok);
+                let ttl = text.to_ascii_lowercase().parse::<Ttl>();
                 Some(ttl.map_err(|error| format!("invalid ttl: {error}"))?)
             }
         };
@@ -146,5 +143,5 @@ fn parse_json<'a, T: serde::Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, Strin
 
 fn utf8(bytes: &[u8]) -> Result<&str, String> {
     std::str::from_utf8(bytes)
-        .map_err(|_| "the text is not UTF-8; save the file as UTF-8 or UTF-16".to_owned())
+        .map_err(|_| "the text is not UTF-8; save the file as UTF-8".to_owned())
 }

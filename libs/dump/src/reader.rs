@@ -7,7 +7,8 @@ use crate::source::{Source, unreadable};
 use crate::table::TableParser;
 use crate::{Format, Omissions, ReadError, Record, json_lines};
 
-/// Reads the records of a file, which may be compressed with gzip and encoded as UTF-8 or UTF-16.
+/// Reads the records of a file, which may be compressed with gzip. Its text is UTF-8, or UTF-16
+/// with a byte-order mark.
 pub struct Reader<'a> {
     source: Source<'a>,
     parser: Parser,

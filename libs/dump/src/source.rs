@@ -2,7 +2,7 @@
 
 use std::io::{self, BufRead as _, BufReader, Cursor, Read};
 
-use encoding_rs::{UTF_16BE, UTF_16LE};
+use encoding_rs::{Encoding, UTF_8};
 use encoding_rs_io::DecodeReaderBytesBuilder;
 use flate2::read::MultiGzDecoder;
 
@@ -13,13 +13,14 @@ pub(crate) const RECORD_LIMIT: usize = 10 << 20;
 /// The most bytes that are passed over to get behind an overlong record.
 const SKIP_LIMIT: usize = 64 << 20;
 const BUFFER_BYTES: usize = 64 << 10;
-const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 type Input<'a> = Box<dyn Read + 'a>;
 
 /// A file's text, as UTF-8 that has not been validated.
 pub(crate) struct Source<'a> {
     input: BufReader<Input<'a>>,
+    /// True if the file is in UTF-16, whose decoder turns invalid bytes into U+FFFD.
+    is_utf16: bool,
     /// The line of the next byte.
     line: u64,
     /// The line on which the current record begins.
@@ -41,35 +42,54 @@ impl<'a> Source<'a> {
         if magic.starts_with(b"\x1f\x8b") {
             (magic, input) = peek(Box::new(MultiGzDecoder::new(input)), 4)?;
         }
-        // Every format begins with ASCII, so zero bytes reveal UTF-16 that has no byte-order mark.
-        let utf16 = match magic[..] {
-            [0xff, 0xfe, 0, 0] | [0, 0, 0xfe, 0xff] => {
-                return Err(io::Error::other("it is UTF-32; save it as UTF-8 or UTF-16"));
-            }
-            [b'P', b'K', 3, 4] => {
-                return Err(io::Error::other(
-                    "it is a zip archive or a workbook; extract it, or save it as CSV",
-                ));
-            }
-            [0xff, 0xfe, ..] | [1..=0x7f, 0, _, 0] => Some(UTF_16LE),
-            [0xfe, 0xff, ..] | [0, 1..=0x7f, 0, _] => Some(UTF_16BE),
-            _ => None,
-        };
-        if utf16.is_some() {
-            input = Box::new(DecodeReaderBytesBuilder::new().encoding(utf16).build(input));
+        if magic == b"PK\x03\x04" {
+            return Err(io::Error::other(
+                "it is a zip archive or a workbook; extract it, or save it as CSV",
+            ));
         }
-        let (mut head, mut input) = peek(input, BUFFER_BYTES)?;
-        while head.starts_with(BYTE_ORDER_MARK) {
-            head.drain(..BYTE_ORDER_MARK.len());
-            input.read_exact(&mut [0; BYTE_ORDER_MARK.len()])?;
+
+        // UTF-8 passes through unchanged, so that an invalid byte is an error of its record.
+        let is_utf16 = Encoding::for_bom(&magic).is_some_and(|(encoding, _)| encoding != UTF_8);
+        let text = DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(input);
+        let (head, input) = peek(Box::new(text), BUFFER_BYTES)?;
+
+        // A value may have NULs, but no format begins with one.
+        if head.iter().take(4).any(|byte| *byte == 0) {
+            return Err(io::Error::other(
+                "it begins with NUL bytes, so it may be UTF-16 without a byte-order mark, UTF-32 or \
+                 binary; save it as UTF-8",
+            ));
         }
+
         let input = BufReader::with_capacity(BUFFER_BYTES, input);
-        Ok((Source { input, line: 1, record_line: 1, overlong: None }, head))
+        Ok((Source { input, is_utf16, line: 1, record_line: 1, overlong: None }, head))
     }
 
-    /// Notes that a record begins at the next byte.
-    pub(crate) fn begin_record(&mut self) {
+    /// As [`Source::read_line`], for the line with which a record begins.
+    pub(crate) fn read_first_line(&mut self, line: &mut Vec<u8>) -> Result<bool, ReadError> {
         self.record_line = self.line;
+        let has_line = self.read_line(line)?;
+
+        // An editor shows neither of these, so the parser's own error would be a riddle.
+        let reason = match line.trim_ascii_end() {
+            [0xef, 0xbb, 0xbf, ..] => {
+                "the line begins with a byte-order mark, as where files were joined; remove it, or \
+                 import each file separately"
+            }
+            [0x1a] => "the line is a Ctrl-Z, with which `copy` ends a file on Windows; remove it",
+            _ => return Ok(has_line),
+        };
+        Err(self.bad_record(reason.to_owned()))
+    }
+
+    /// Refuses a part of a record in which the decoder may have replaced invalid UTF-16.
+    pub(crate) fn check_decoding(&self, text: &[u8]) -> Result<(), ReadError> {
+        if self.is_utf16 && String::from_utf8_lossy(text).contains(char::REPLACEMENT_CHARACTER) {
+            let reason = "the text has invalid UTF-16, or the character U+FFFD that stands for it; \
+                correct the record, or save the file as UTF-8 if that character is meant";
+            return Err(self.bad_record(reason.to_owned()));
+        }
+        Ok(())
     }
 
     pub(crate) fn bad_record(&self, reason: String) -> ReadError {
@@ -153,7 +173,7 @@ impl<'a> Source<'a> {
     pub(crate) fn peek_token(&mut self) -> Result<Option<u8>, ReadError> {
         loop {
             match self.peek_byte()? {
-                Some(byte) if is_padding(byte) => {
+                Some(byte) if byte.is_ascii_whitespace() => {
                     self.line += u64::from(byte == b'\n');
                     self.input.consume(1);
                 }
@@ -190,8 +210,9 @@ impl<'a> Source<'a> {
     /// caller validates it.
     pub(crate) fn read_json_value(&mut self, value: &mut Vec<u8>) -> Result<(), ReadError> {
         self.peek_token()?;
-        self.begin_record();
-        self.read_record(Extent::JsonValue(Nesting::default()), value)
+        self.record_line = self.line;
+        self.read_record(Extent::JsonValue(Nesting::default()), value)?;
+        self.check_decoding(value)
     }
 
     fn read_json_part(
@@ -245,16 +266,6 @@ impl Nesting {
         }
         false
     }
-}
-
-/// Returns true for whitespace, and for the Ctrl-Z with which some Windows tools end a file.
-pub(crate) fn is_padding(byte: u8) -> bool {
-    byte.is_ascii_whitespace() || byte == 0x1a
-}
-
-/// Removes the byte-order mark that concatenating files leaves at the start of a line.
-pub(crate) fn without_mark(line: &[u8]) -> &[u8] {
-    line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(line)
 }
 
 pub(crate) fn unreadable(line: u64, error: &io::Error) -> ReadError {

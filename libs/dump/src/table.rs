@@ -16,7 +16,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use plinth_api::gateway::KeyFields;
 
-use crate::source::{RECORD_LIMIT, Source, is_padding, without_mark};
+use crate::source::{RECORD_LIMIT, Source};
 use crate::{ReadError, Record, decode_base64, utf8};
 
 pub(crate) const COLUMNS: [&str; 5] = ["key", "value", "ttl", "lease", "base64"];
@@ -95,15 +95,8 @@ fn may_be_cut_off(row: &[Vec<u8>], columns: usize) -> bool {
     }
 }
 
-#[derive(Clone, Copy)]
-struct Dialect {
-    delimiter: u8,
-    /// True if a space follows each delimiter of the header. One such space is then dropped from every field.
-    is_spaced: bool,
-}
-
 pub(crate) struct TableParser {
-    dialect: Dialect,
+    delimiter: u8,
     /// The name of each column; empty for a column that must stay empty.
     header: Vec<String>,
 }
@@ -113,15 +106,14 @@ impl TableParser {
     pub(crate) fn open(source: &mut Source<'_>) -> Result<Option<TableParser>, ReadError> {
         let (mut line, mut titles, mut first_line) = (Vec::new(), 0, None);
         while titles <= TITLE_LINES {
-            source.begin_record();
-            if !source.read_line(&mut line)? {
+            if !source.read_first_line(&mut line)? {
                 break;
             }
-            if line.iter().all(|byte| is_padding(*byte) || DELIMITERS.contains(byte)) {
+            if line.iter().all(|byte| byte.is_ascii_whitespace() || DELIMITERS.contains(byte)) {
                 continue;
             }
             if let Some(parser) = DELIMITERS.iter().find_map(|it| Self::from_header(&line, *it)) {
-                return parser.check_header().map(Some).map_err(|why| source.bad_record(why));
+                return parser.check_header(&line).map(Some).map_err(|why| source.bad_record(why));
             }
             first_line.get_or_insert(source.record_line);
             titles += 1;
@@ -131,15 +123,22 @@ impl TableParser {
     }
 
     fn from_header(line: &[u8], delimiter: u8) -> Option<TableParser> {
-        let cells: Vec<&[u8]> = line.trim_ascii_end().split(|byte| *byte == delimiter).collect();
-        let is_spaced = cells.iter().skip(1).all(|cell| cell.starts_with(b" "));
-        let header: Vec<String> = cells.into_iter().map(column_name).collect();
+        let header: Vec<String> = line.split(|byte| *byte == delimiter).map(column_name).collect();
         let has = |name| header.iter().any(|column| column == name);
-        let dialect = Dialect { delimiter, is_spaced };
-        (has("key") && has("value")).then_some(TableParser { dialect, header })
+        (has("key") && has("value")).then_some(TableParser { delimiter, header })
     }
 
-    fn check_header(self) -> Result<TableParser, String> {
+    fn check_header(self, line: &[u8]) -> Result<TableParser, String> {
+        // The rows below `key, value` probably have such spaces too, which values would keep.
+        let mut later_cells = line.split(|byte| *byte == self.delimiter).skip(1);
+        if later_cells.any(|cell| cell.trim_ascii_end().starts_with(b" ")) {
+            let delimiter = char::from(self.delimiter);
+            return Err(format!(
+                "the header has a space after {delimiter:?}; remove such spaces from every line, \
+                 or they would become part of the keys and values"
+            ));
+        }
+
         for (index, name) in self.header.iter().enumerate().filter(|(_, name)| !name.is_empty()) {
             if !ALL_COLUMNS.contains(&name.as_str()) {
                 let known = COLUMNS.join(", ");
@@ -158,10 +157,10 @@ impl TableParser {
         buffer: &mut Vec<u8>,
     ) -> Result<Option<Record>, ReadError> {
         while let Some(row) = self.read_row(source, buffer)? {
-            let is_blank = row.iter().flatten().copied().all(is_padding);
+            let is_blank = row.iter().flatten().all(u8::is_ascii_whitespace);
             // `buffer` has the row's last line. Files with another header are not exports, and may have short rows.
             let is_terminated = matches!(buffer.last(), Some(b'\n' | b'\r'));
-            let is_padded = buffer.iter().copied().all(is_padding);
+            let is_padded = buffer.trim_ascii().is_empty();
             let is_export = self.header == COLUMNS || self.header == ALL_COLUMNS;
             if !is_padded && !is_terminated && is_export && may_be_cut_off(&row, self.header.len())
             {
@@ -169,17 +168,16 @@ impl TableParser {
                     "the file ends inside a row, so it is probably truncated; if it is whole, add a line break at its end",
                 ));
             }
-            if !is_blank && !self.repeats_header(&row) {
+            if !is_blank {
+                row.iter().try_for_each(|cell| source.check_decoding(cell))?;
                 return self.record(&row).map(Some).map_err(|reason| source.bad_record(reason));
             }
         }
         Ok(None)
     }
 
-    /// Recognizes the header of a concatenated file. With only two columns, such a row is a valid record.
     fn repeats_header(&self, row: &[Vec<u8>]) -> bool {
-        self.header.iter().filter(|name| !name.is_empty()).count() > 2
-            && row.len() == self.header.len()
+        row.len() == self.header.len()
             && row.iter().zip(&self.header).all(|(cell, name)| column_name(cell) == *name)
     }
 
@@ -188,13 +186,12 @@ impl TableParser {
         source: &mut Source<'_>,
         line: &mut Vec<u8>,
     ) -> Result<Option<Vec<Vec<u8>>>, ReadError> {
-        source.begin_record();
-        if !source.read_line(line)? {
+        if !source.read_first_line(line)? {
             return Ok(None);
         }
         let (mut row, mut length) = (Row::default(), line.len());
         loop {
-            line.iter().for_each(|byte| row.push(*byte, self.dialect));
+            line.iter().for_each(|byte| row.push(*byte, self.delimiter));
             if row.state != State::Quoted {
                 break;
             }
@@ -213,12 +210,18 @@ impl TableParser {
     }
 
     fn record(&self, row: &[Vec<u8>]) -> Result<Record, String> {
+        if self.repeats_header(row) {
+            let reason = "the row repeats the header, as where files were joined; remove it, or \
+                use JSON Lines if it is a record";
+            return Err(reason.to_owned());
+        }
+
         let is_unnamed = |index| self.header.get(index).is_none_or(String::is_empty);
         let mut cells = row.iter().enumerate();
         if let Some((index, _)) =
             cells.find(|(index, cell)| is_unnamed(*index) && !cell.trim_ascii().is_empty())
         {
-            let (field, delimiter) = (index + 1, char::from(self.dialect.delimiter));
+            let (field, delimiter) = (index + 1, char::from(self.delimiter));
             return Err(format!(
                 "field {field} has no column in the header; quote fields that contain {delimiter:?}"
             ));
@@ -241,14 +244,13 @@ impl TableParser {
 }
 
 fn column_name(cell: &[u8]) -> String {
-    String::from_utf8_lossy(without_mark(cell)).trim().trim_matches('"').trim().to_lowercase()
+    String::from_utf8_lossy(cell).trim().trim_matches('"').trim().to_lowercase()
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum State {
     #[default]
     FieldStart,
-    AfterDelimiter,
     Unquoted,
     Quoted,
     /// After a quote in a quoted field: either the field's end or the first half of `""`.
@@ -265,7 +267,7 @@ struct Row {
 }
 
 impl Row {
-    fn push(&mut self, byte: u8, dialect: Dialect) {
+    fn push(&mut self, byte: u8, delimiter: u8) {
         self.state = match (self.state, byte) {
             (State::Quoted, b'"') => State::AfterQuote,
             (State::Quoted, _) | (State::AfterQuote, b'"') => {
@@ -273,12 +275,11 @@ impl Row {
                 State::Quoted
             }
             (_, b'\r' | b'\n') => return,
-            _ if byte == dialect.delimiter => {
+            _ if byte == delimiter => {
                 self.cells.push(std::mem::take(&mut self.cell));
-                State::AfterDelimiter
+                State::FieldStart
             }
-            (State::AfterDelimiter, b' ') if dialect.is_spaced => State::FieldStart,
-            (State::FieldStart | State::AfterDelimiter, b'"') => State::Quoted,
+            (State::FieldStart, b'"') => State::Quoted,
             (State::AfterQuote, b' ') => return,
             (state, _) => {
                 self.has_stray_quote |= state == State::AfterQuote;

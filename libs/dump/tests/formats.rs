@@ -55,11 +55,12 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
     file
 }
 
+fn utf16(text: &str, unit: fn(u16) -> [u8; 2]) -> Vec<u8> {
+    text.encode_utf16().flat_map(unit).collect()
+}
+
 /// Returns the text in the forms that editors, shells and archivers save it in.
 fn saved_forms(text: &str) -> Vec<Vec<u8>> {
-    let utf16 = |text: &str, unit: fn(u16) -> [u8; 2]| -> Vec<u8> {
-        text.encode_utf16().flat_map(unit).collect()
-    };
     let (marked, (head, tail)) =
         (format!("\u{feff}{text}"), text.as_bytes().split_at(text.len() / 2));
     vec![
@@ -67,11 +68,10 @@ fn saved_forms(text: &str) -> Vec<Vec<u8>> {
         text.trim_end_matches('\n').into(),
         text.replace('\n', "\r\n").into(),
         text.replace('\n', "\r").into(),
-        format!("\n{}\x1a", text.replace('\n', "\n \n\n")).into(),
+        format!("\n{}", text.replace('\n', "\n \n\n")).into(),
         format!("{marked}{}", "\n".repeat(3)).into(),
         utf16(&marked, u16::to_le_bytes),
         utf16(&marked, u16::to_be_bytes),
-        utf16(text, u16::to_le_bytes),
         gzip(&utf16(&marked, u16::to_le_bytes)),
         [gzip(head), gzip(tail)].concat(),
     ]
@@ -157,7 +157,7 @@ fn the_written_formats_are_stable() {
     );
     let csv = "key,value,ttl,lease,base64\na,\"x,\"\"y\"\"\",,,\nb,AAE=,30s,f0,value\n";
     assert_eq!(write(&records, true), csv);
-    assert_eq!(read(format!("{csv}\u{feff}{csv}")), [records.clone(), records].concat());
+    assert_eq!(read(csv), records);
 }
 
 #[test]
@@ -173,7 +173,6 @@ fn tables_from_spreadsheets_and_editors_are_read() {
         ),
         "sep=;\r\nKey;Value;TTL;;\r\n;;;;\r\na;\"1,5;\"\"\n\";;;\r\nb; 2;60;;\r\n",
         "Settings\t\t\n\n\"ttl\"\t\"value\"\t\"key\"\n\t\"1,5;\"\"\n\"\ta\n60s\t 2\tb\n",
-        "key, value, ttl\na, \"1,5;\"\"\n\", \nb,  2, 60s\n",
     ] {
         assert_eq!(read(file), expected, "{file:?}");
     }
@@ -240,8 +239,15 @@ fn a_bad_record_has_its_line_and_reading_continues() {
         (json(r#"{"key":"a","value":"","ttl":0}"#), "invalid ttl"),
         (json(r#"{"key":"a","value":"","lease":"x"}"#), "no ttl"),
         (json(r#"{"key":"a","#), "invalid JSON"),
+        (json("\u{feff}{}"), "byte-order mark"),
+        (json("\x1a"), "Ctrl-Z"),
         (json(&"{".repeat(11 << 20)), "longer than"),
         (csv(b"a"), "no value"),
+        (csv(b"Key,Value,TTL,base64"), "repeats the header"),
+        (b"key,value\nkey,value\nz,".to_vec(), "repeats the header"),
+        (csv(b"\xef\xbb\xbfa,b"), "byte-order mark"),
+        (csv(b"\x1a"), "Ctrl-Z"),
+        ([b"\xef\xbb\xbf".to_vec(), csv(b"a,gr\xfcn")].concat(), "not UTF-8"),
         (csv(b"a,1,,,2"), "field 5"),
         (csv(b"a,\"x\ny\"z"), "closing quote"),
         (csv(b"a,!,,value"), "not base64"),
@@ -256,6 +262,45 @@ fn a_bad_record_has_its_line_and_reading_continues() {
         };
         assert!(reason.contains(words) && *last == record("z", b""), "{words}: {reason}");
     }
+}
+
+#[test]
+fn a_form_that_would_have_to_be_guessed_is_refused_with_its_cause() {
+    let table = "key,value\na,b\n";
+    let utf32: Vec<u8> =
+        format!("\u{feff}{table}").chars().flat_map(|c| u32::from(c).to_le_bytes()).collect();
+    for (file, words) in [
+        (utf16(table, u16::to_le_bytes), "UTF-16 without a byte-order mark"),
+        (gzip(&utf16(table, u16::to_be_bytes)), "UTF-16 without a byte-order mark"),
+        (utf32, "UTF-32"),
+        (b"PK\x03\x04".to_vec(), "zip archive"),
+        (b"key, value\na, b\n".to_vec(), "a space after ','"),
+        (b"key; value;\na; b;\n".to_vec(), "a space after ';'"),
+    ] {
+        let results = results(file.as_slice());
+        let [Err(error)] = &results[..] else { panic!("{words}: {results:?}") };
+        assert!(error.to_string().contains(words), "{words}: {error}");
+    }
+}
+
+#[test]
+fn invalid_utf16_is_an_error_of_its_record() {
+    for (before, after) in [
+        ("key,value\na,\"", "\nb\"\nz,\n"),
+        ("\n{\"key\":\"a\",\"value\":\"", "\"}\n{\"key\":\"z\",\"value\":\"\"}"),
+        ("[\n{\"flags\":0,\"key\":\"", "\"},{\"key\":\"z\",\"flags\":0}]"),
+    ] {
+        let start = utf16(&format!("\u{feff}{before}"), u16::to_le_bytes);
+        let lone_surrogate = vec![0x00, 0xd8];
+        let file = [start, lone_surrogate, utf16(after, u16::to_le_bytes)].concat();
+
+        let results = results(file.as_slice());
+        let [Err(ReadError::Record { line: 2, reason }), Ok(last)] = &results[..] else {
+            panic!("{before}: {results:?}");
+        };
+        assert!(reason.contains("invalid UTF-16") && *last == record("z", b""), "{reason}");
+    }
+    assert_eq!(read("key,value\na,\u{fffd}\0\n"), [record("a", "\u{fffd}\0".as_bytes())]);
 }
 
 #[test]
