@@ -1,9 +1,8 @@
 //! The rules for adding and removing issuers of tokens.
 
-use std::net::IpAddr;
-
 use plinth_types::UserName;
 use serde_json::Value;
+use url::{Host, Url};
 
 use crate::{Issuer, Recorded};
 
@@ -132,16 +131,24 @@ impl Issuer {
     }
 }
 
-fn is_secure_url(url: &str) -> bool {
-    let Some((scheme, rest)) = url.split_once("://") else { return false };
-    let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
-    let with_port = authority.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
-    let host = with_port.map_or(authority, |(host, _)| host).trim_matches(['[', ']']);
-    match scheme {
-        "https" => !host.is_empty() && !host.contains('@'),
-        "http" => host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()),
-        _ => false,
+/// Returns true if the URL has no credentials, and is encrypted or stays on this machine. It is
+/// parsed as `reqwest` parses it for the download, so that both see the same host.
+fn is_secure_url(text: &str) -> bool {
+    let Ok(url) = Url::parse(text) else { return false };
+    if !url.username().is_empty() || url.password().is_some() {
+        return false;
     }
+
+    let is_loopback = match url.host() {
+        Some(Host::Domain(name)) => name == "localhost",
+        Some(Host::Ipv4(address)) => address.is_loopback(),
+        Some(Host::Ipv6(address)) => address.is_loopback(),
+        None => false,
+    };
+
+    // The download trusts the system's authorities only if the text has exactly this prefix, so
+    // other spellings that the parser accepts, such as `HTTPS:`, could never be fetched.
+    text.starts_with("https://") || (text.starts_with("http://") && is_loopback)
 }
 
 /// Returns true if a PEM text, JWK or JWK set contains a private key or a shared secret.
@@ -174,6 +181,36 @@ mod tests {
             "file:///keys",
         ] {
             assert!(!is_secure_url(url), "{url}");
+        }
+    }
+
+    #[test]
+    fn a_url_is_judged_by_the_host_that_would_be_contacted() {
+        for (url, is_secure) in [
+            // User info.
+            ("https://me@a.example", false),
+            ("https://:password@a.example", false),
+            ("http://a.example@localhost", false),
+            // A backslash ends the host, as a slash does.
+            (r"http://a.example\@localhost", false),
+            (r"http://localhost\@a.example", true),
+            (r"https://\", false),
+            // Case.
+            ("http://LOCALHOST/keys", true),
+            ("HTTP://a.example", false),
+            ("HTTPS://a.example", false),
+            // IPv6 and ports.
+            ("http://[0:0:0:0:0:0:0:1]:8080/keys", true),
+            ("http://[2001:db8::1]/keys", false),
+            ("http://::1:80/keys", false),
+            ("http://[127.0.0.1]/keys", false),
+            ("https://[::1/keys", false),
+            ("https://a.example:65536/keys", false),
+            // A fragment.
+            ("http://a.example#@localhost", false),
+            ("http://localhost#@a.example", true),
+        ] {
+            assert_eq!(is_secure_url(url), is_secure, "{url}");
         }
     }
 
