@@ -2,6 +2,10 @@
 //!
 //! The caller supplies the socket, and so decides on TLS, timeouts and reconnection. The import from etcd and the benchmark
 //! use this client. `plinth_load` has a cheaper connection of its own, without whole messages or streams.
+//!
+//! The executable takes only status codes from `tonic`, and builds it without a transport. Its
+//! client would add that transport, with a load balancer and buffers, and a codec to every first
+//! build, and would still need a connector for the caller's socket.
 
 use anyhow::{Context as _, anyhow};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
