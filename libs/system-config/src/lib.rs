@@ -6,12 +6,14 @@
 //! | `format` | how the configuration is written and under which keys; format levels and their [`Feature`]s |
 //! | `validation` | whether a configuration makes sense as a whole |
 //! | `change` | the changes that can be ordered |
+//! | `old_data` | what the first recovery does to a configuration of an earlier release |
 //! | [`bootstrap`] | how a coordinator decides what to start from |
 
 pub mod bootstrap;
 mod change;
 mod format;
 mod model;
+mod old_data;
 mod validation;
 
 /// The configuration of backups, restores and standbys, and the rules for changing it.

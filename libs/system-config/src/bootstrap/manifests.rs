@@ -13,10 +13,10 @@ use plinth_types::{
 
 use super::survey::newest_epoch_start;
 use super::{Doubt, EPOCH_GAP, Held, Inputs, Keeper, Manifest};
+use crate::old_data::{MAJORITY_LEVEL, UNRECORDED_LEVEL};
 use crate::{
-    ANONYMOUS, Coordinator, Feature, Layout, LogEntry, NodeEntry, Parameters, Policies, Recorded,
-    ResolverEntry, SERVED_LEVEL, ShardMap, StorageMember, StorageTeam, SystemConfig, User,
-    VersionMarks,
+    ANONYMOUS, Coordinator, Layout, LogEntry, NodeEntry, Parameters, Policies, Recorded,
+    ResolverEntry, ShardMap, StorageMember, StorageTeam, SystemConfig, User, VersionMarks,
 };
 
 type Worker<'a> = (&'a Manifest, &'a Held);
@@ -67,10 +67,10 @@ pub(super) fn rebuild(
         }
     }
 
-    // The level never goes down, so a lower one comes from a storage that was away.
+    // The level never goes down, so a lower one comes from a storage that was away. Old
+    // data keeps its level here, because the recovery that follows migrates it.
     let levels = storages.iter().filter_map(|(_, held)| held.format_level);
-    let recorded_level = levels.max().unwrap_or(SERVED_LEVEL);
-    let format_level = recorded_level.max(SERVED_LEVEL);
+    let format_level = levels.max().unwrap_or(UNRECORDED_LEVEL);
 
     // The lost configuration may have had users. One user without grants keeps the data closed.
     let anonymous = ANONYMOUS.parse::<UserName>().map_err(|error| error.to_string())?;
@@ -82,7 +82,7 @@ pub(super) fn rebuild(
     // Every coordinator picks the same node.
     let node = coordinators.first().map_or(&inputs.me.node, |first| &first.node);
     let mut layout = layout(node, newest, &logs, &storages, &tags);
-    if Feature::MajorityCommit.is_in(format_level) {
+    if format_level >= MAJORITY_LEVEL {
         assume_majority(&mut layout, &logs, &storages);
     }
 
@@ -93,7 +93,7 @@ pub(super) fn rebuild(
         cluster_id: inputs.cluster_id,
         // Of no group: the founding gives its own to the next configuration.
         group_id: GroupId(0),
-        format_level: recorded_level,
+        format_level,
         epoch,
         // Above any that there can have been.
         config_version: ConfigVersion(epoch.0.saturating_add(EPOCH_GAP)),
@@ -118,19 +118,18 @@ pub(super) fn rebuild(
         layout,
         shards: shards.summary(),
     };
-    config.raise_to(format_level);
 
     // Only a row in the service shard remembers that the cluster is a standby, and no worker reports that row.
-    config.backups.is_role_unknown = config.supports(Feature::Succession);
+    config.backups.is_role_unknown = true;
 
     let recorded = Recorded::new(config, shards);
     recorded.validate().map_err(|invalid| invalid.to_string())?;
     Ok((recorded, doubts))
 }
 
-/// Returns the parameters of a new cluster of this size, as far as the format level can store them.
+/// Returns the parameters of a new cluster of this size. Old data keeps waiting for all logs.
 fn default_parameters(format_level: u32, nodes: usize) -> Parameters {
-    let majority_commit = u32::from(Feature::MajorityCommit.is_in(format_level));
+    let majority_commit = u32::from(format_level >= MAJORITY_LEVEL);
     Parameters { majority_commit, ..Parameters::of_new_cluster() }.founded_on(nodes)
 }
 

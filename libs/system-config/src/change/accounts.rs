@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use super::users::{USERS, check};
 use crate::{
-    ANONYMOUS, Authentication, Feature, PasswordHash, ROOT_ROLE, RangeGrant, Recorded, Role,
-    SystemConfig, Unsupported, User, UserError,
+    ANONYMOUS, Authentication, PasswordHash, ROOT_ROLE, RangeGrant, Recorded, Role, SystemConfig,
+    User, UserError,
 };
 
 /// The user who must have the root role before etcd's clients may switch authentication on.
@@ -184,8 +184,6 @@ impl Recorded {
     /// # Errors
     /// Why the change is refused.
     pub fn with_accounts(&self, change: &AccountChange) -> Result<Option<Recorded>, UserError> {
-        self.config.require(Feature::Roles).map_err(UserError::Level)?;
-
         let mut next = self.clone();
         self.apply_account_change(&mut next.config, change.clone())?;
         next.config.settle_switch(&self.config, *change == AccountChange::Disable);
@@ -196,8 +194,7 @@ impl Recorded {
         if change.adds_entries() {
             check_size(&next.config)?;
         }
-        next.number_after(self)
-            .map_err(|level| UserError::Level(Unsupported { feature: Feature::Roles, level }))?;
+        next.config.config_version = self.config.config_version.next();
         Ok(Some(next))
     }
 
@@ -295,7 +292,7 @@ impl Recorded {
                 }
                 user
             }
-            None => User { from_etcd: true, salt: self.new_salt(), ..User::default() },
+            None => User { from_etcd: true, salt: Some(self.new_salt()), ..User::default() },
         };
 
         let user = User { roles, password, no_password, ..user };

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use plinth_types::{Key, KeyRange, SYSTEM_KEYSPACE, ServiceRef, StoreId, Tag};
 
-use crate::{Feature, Recorded, RetiredTag, ShardMap, StorageMember, StorageTeam, TagOrigin};
+use crate::{Recorded, RetiredTag, ShardMap, StorageMember, StorageTeam, TagOrigin};
 
 /// Adjacent shards that one step replaces.
 struct Group {
@@ -128,8 +128,7 @@ impl Recorded {
 
     /// Returns true if the service keys share a shard with users' keys, which could be lost while other shards are not.
     fn needs_service_shard(&self) -> bool {
-        self.config.supports(Feature::ServiceShard)
-            && self.shards.service_shard().is_none()
+        self.shards.service_shard().is_none()
             && (self.shards.is_split() || !self.config.sharding.splits.is_empty())
     }
 }

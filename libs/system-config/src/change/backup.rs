@@ -10,7 +10,7 @@ use super::backup_error::BackupError;
 use super::standby::{self, PrimarySettings, StandbyChange};
 use crate::model::backup::{Backups, Continuous, IMPORT_PREFIX, Location, Origin, Restore};
 use crate::model::standby::Tenure;
-use crate::{Authentication, ClientTrust, Feature, Issuer, Recorded, Role, SystemConfig, User};
+use crate::{Authentication, ClientTrust, Issuer, Recorded, Role, SystemConfig, User};
 
 /// The shortest retention period, in milliseconds.
 pub const LEAST_RETENTION_MS: u64 = 1_000;
@@ -72,19 +72,6 @@ impl Location {
         if self.credentials_file.iter().chain(&self.key_file).any(|it| Path::new(it).is_relative())
         {
             return invalid("the key file and the credentials file must be absolute paths");
-        }
-        Ok(())
-    }
-
-    /// Validates the location, and checks that every gateway of a cluster at this format level can open it.
-    ///
-    /// # Errors
-    /// As [`Location::check`].
-    pub fn check_at(&self, format_level: u32) -> Result<(), BackupError> {
-        self.check()?;
-        if matches!(self.url.split_once("://"), Some(("gs" | "az", _))) {
-            let supported = Feature::CloudBuckets.require(format_level);
-            supported.map_err(|error| BackupError::Invalid(error.to_string()))?;
         }
         Ok(())
     }
@@ -241,13 +228,8 @@ fn mark_import(backups: &mut Backups, import: &Restore, completed: Version) {
 
 /// Checks that a restore may begin, if it is that of an import.
 fn check_import(config: &SystemConfig<ServiceRef>, restore: &Restore) -> Result<(), BackupError> {
-    if restore.imported_prefix().is_some() {
-        // An earlier release would fence all keys.
-        return config
-            .require(Feature::Tenants)
-            .map_err(|error| BackupError::Invalid(error.to_string()));
-    }
-    if restore.is_import() && config.backups.continuous.is_some() {
+    let is_whole_import = restore.is_import() && restore.imported_prefix().is_none();
+    if is_whole_import && config.backups.continuous.is_some() {
         let why = "the continuous backup must be off during an import".to_owned();
         return Err(BackupError::Invalid(why));
     }
@@ -270,7 +252,7 @@ fn start(
     retention_ms: u64,
     interval_ms: Option<u64>,
 ) -> Result<(), BackupError> {
-    location.check_at(config.format_level)?;
+    location.check()?;
     check_interval(interval_ms)?;
     if retention_ms < LEAST_RETENTION_MS {
         let why = format!("retention_ms must be at least {LEAST_RETENTION_MS}");
@@ -297,7 +279,7 @@ fn start(
 /// Stops the continuous backup, and remembers it if a standby follows it.
 fn stop(config: &mut SystemConfig<ServiceRef>) {
     let stopped = config.backups.continuous.take();
-    if std::mem::take(&mut config.backups.has_standby) && config.supports(Feature::Succession) {
+    if std::mem::take(&mut config.backups.has_standby) {
         config.backups.followed = stopped;
     }
 }
@@ -324,7 +306,7 @@ impl Recorded {
             }
             BackupChange::Stop => stop(config),
             BackupChange::BeginRestore(restore) => {
-                restore.location.check_at(config.format_level)?;
+                restore.location.check()?;
                 if restore.target.is_none() {
                     let why = "only a new cluster can be restored as a whole".to_owned();
                     return Err(BackupError::Invalid(why));
@@ -354,7 +336,7 @@ impl Recorded {
                     backup: None,
                     unfenced: None,
                 };
-                self.end_restore(config, &id, completed, accounts)?;
+                self.end_restore(config, &id, completed, accounts);
             }
             BackupChange::NoteStandby { since, has_standby } => {
                 let is_current =
@@ -375,7 +357,7 @@ impl Recorded {
         if next == *self {
             return Ok(None);
         }
-        next.number_after(self).map_err(BackupError::Level)?;
+        next.config.config_version = self.config.config_version.next();
         Ok(Some(next))
     }
 
@@ -386,7 +368,7 @@ impl Recorded {
         id: &str,
         completed: Version,
         original: PrimarySettings,
-    ) -> Result<(), BackupError> {
+    ) {
         let ended = next.backups.restore.take_if(|it| it.id == id && it.standby.is_none());
         if let Some(import) = ended.as_ref().filter(|it| it.is_import())
             && completed > Version::ZERO
@@ -394,7 +376,7 @@ impl Recorded {
             mark_import(&mut next.backups, import, completed);
         }
         let Some(Restore { location, timeline, point, target: None, .. }) = ended else {
-            return Ok(());
+            return;
         };
         let url = location.url;
         next.backups.origin = Some(Origin { url, timeline, point, completed, promoted: None });
@@ -403,20 +385,18 @@ impl Recorded {
             original.authentication.is_on(|| original.users.values().any(|user| !user.from_etcd));
 
         // Entries from the founding or from during the restore are newer.
-        next.users = self.merge_restored_users(original.users)?;
+        next.users = self.merge_restored_users(original.users);
         next.issuers = original.issuers.into_iter().chain(next.issuers.clone()).collect();
-        self.restore_roles(next, original.roles, original.authentication, was_checked)?;
+        self.restore_roles(next, original.roles, original.authentication, was_checked);
 
         // The founding parameters can be older than the users, all of whom may have been removed since.
         if original.require_credentials {
-            self.require_for_restore(Feature::RequiredCredentials)?;
             next.parameters.require_credentials = 1;
         }
 
         // Authorities that the new cluster already has are newer, unless they are only from a flag that an administrator had
         // overruled. A revoked certificate stays revoked.
         if let Some(trust) = original.client_trust {
-            self.require_for_restore(Feature::ClientTrust)?;
             let own = next.client_trust.get_or_insert_with(|| trust.clone());
             if trust.set_by_administrator && !own.set_by_administrator {
                 own.authorities = trust.authorities;
@@ -424,12 +404,6 @@ impl Recorded {
             }
             own.revoked.extend(trust.revoked);
         }
-        Ok(())
-    }
-
-    /// Refuses to restore what the format level cannot store, because dropping it would change who has access.
-    fn require_for_restore(&self, feature: Feature) -> Result<(), BackupError> {
-        self.config.require(feature).map_err(|error| BackupError::Invalid(error.to_string()))
     }
 
     /// Adds the restored roles to `next`, which has the restored users. The original's switch can close this cluster, but
@@ -440,18 +414,12 @@ impl Recorded {
         roles: BTreeMap<String, Role>,
         authentication: Authentication,
         was_checked: bool,
-    ) -> Result<(), BackupError> {
-        let has_accounts = next.users.values().any(User::needs_roles_level);
-        if has_accounts || !roles.is_empty() || authentication == Authentication::On {
-            self.require_for_restore(Feature::Roles)?;
-        }
-
+    ) {
         next.roles = roles.into_iter().chain(self.config.roles.clone()).collect();
         if was_checked && next.authentication != Authentication::On {
             next.authentication = authentication;
         }
         next.settle_switch(&self.config, false);
-        Ok(())
     }
 
     /// Adds this cluster's users to the restored ones. None of them owns anything yet, because the cluster has served no
@@ -459,11 +427,7 @@ impl Recorded {
     fn merge_restored_users(
         &self,
         mut users: BTreeMap<UserName, User>,
-    ) -> Result<BTreeMap<UserName, User>, BackupError> {
-        if users.values().any(|user| user.salt.is_some()) {
-            self.require_for_restore(Feature::SaltedUsers)?;
-        }
-
+    ) -> BTreeMap<UserName, User> {
         for (name, mut user) in self.config.users.clone() {
             match users.remove(&name) {
                 // Both entries describe one user. Without a token of its own, it keeps those that its clients have.
@@ -474,10 +438,10 @@ impl Recorded {
                     }
                 }
                 // The backup may have leases of a namesake whom the original has removed.
-                None => user.salt = self.new_salt(),
+                None => user.salt = Some(self.new_salt()),
             }
             users.insert(name, user);
         }
-        Ok(users)
+        users
     }
 }

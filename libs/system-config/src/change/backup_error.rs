@@ -1,7 +1,5 @@
 //! The error that changes of backups and of standbys share.
 
-use crate::{Feature, Unsupported};
-
 /// Why a [`BackupChange`](crate::backup::BackupChange) is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BackupError {
@@ -23,7 +21,4 @@ pub enum BackupError {
     /// The configuration has just been rebuilt.
     #[error("the cluster is finding out whether it was a standby before `plinth recover`; retry")]
     UnknownRole,
-    /// The cluster's format level cannot store a standby.
-    #[error("{}", Unsupported { feature: Feature::Standbys, level: *.0 })]
-    Level(u32),
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use plinth_types::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::{ClientTrust, Feature, Recorded, Supply, Unsupported, has_private_key};
+use crate::{ClientTrust, Recorded, Supply, has_private_key};
 
 /// The maximum size of all authorities. A configuration travels to every service.
 const MAX_AUTHORITY_BYTES: usize = 256 << 10;
@@ -73,16 +73,13 @@ pub enum ClientTrustError {
     /// The node's gateway would undo the removal.
     #[error("{0} runs with --etcd-client-ca; remove that flag from every node first")]
     Protected(NodeId),
-    /// An earlier release would ignore the authorities.
-    #[error(transparent)]
-    Level(#[from] Unsupported),
 }
 
 impl Recorded {
     /// Returns the configuration after the change, or `None` if nothing changes.
     ///
     /// # Errors
-    /// The change is invalid, the format level is too low, or a node of `supply` would undo it.
+    /// The change is invalid, or a node of `supply` would undo it.
     pub fn with_client_trust(
         &self,
         change: &ClientTrustChange,
@@ -122,7 +119,6 @@ impl Recorded {
 
         let mut next = self.clone();
         if let Some(trust) = &trust {
-            self.config.require(Feature::ClientTrust)?;
             check(trust)?;
             next.config.parameters.require_credentials = 1;
         }

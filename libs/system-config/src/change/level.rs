@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use plinth_types::NodeId;
 
-use crate::{FORMAT_LEVEL, NodeState, Recorded, SystemConfig};
+use crate::{FORMAT_LEVEL, NodeState, Recorded, SERVED_LEVEL};
 
 /// The nodes that report, each with the highest level that all of its processes say they read; none
 /// where one does not say.
@@ -45,6 +45,11 @@ pub enum LevelError {
         /// What was asked for.
         asked: u32,
     },
+    /// The configuration is of an earlier release, and a raise would skip its migration.
+    #[error(
+        "the format level is {0}, and the first recovery raises it to {SERVED_LEVEL}: retry once the cluster is ready"
+    )]
+    Unmigrated(u32),
     /// No such level.
     #[error("this release knows no format level {0}: it writes up to level {FORMAT_LEVEL}")]
     Unknown(u32),
@@ -76,18 +81,6 @@ impl Readers {
     }
 }
 
-impl<S> SystemConfig<S> {
-    /// Raises the level, unless it is higher already. A default that the old level implied becomes a parameter, so that
-    /// programs keep their meaning.
-    pub fn raise_to(&mut self, level: u32) {
-        let was_legacy = self.has_legacy_versionstamps();
-        self.format_level = self.format_level.max(level);
-        if was_legacy && !self.has_legacy_versionstamps() {
-            self.parameters.legacy_versionstamps = 1;
-        }
-    }
-}
-
 impl Recorded {
     /// The configuration written at a higher level; none where it is already. A node of `without`
     /// may be silent: the administrator knows what it will run.
@@ -115,6 +108,9 @@ impl Recorded {
         if level == current {
             return Ok(None);
         }
+        if current < SERVED_LEVEL {
+            return Err(LevelError::Unmigrated(current));
+        }
         let faults = self.reading_nodes(readers).into_iter().filter_map(|node| {
             let fault = readers.fault(node, level)?;
             let is_excused = fault == NotReading::Silent && without.contains(node);
@@ -132,7 +128,7 @@ impl Recorded {
     pub fn with_format_level(&self, level: u32) -> Recorded {
         let mut next = self.clone();
         next.config.config_version = self.config.config_version.next();
-        next.config.raise_to(level);
+        next.config.format_level = self.config.format_level.max(level);
         next
     }
 

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use plinth_types::{NodeId, ServiceKind, Zone};
 use serde::{Deserialize, Serialize};
 
-use crate::{Applied, Parameter, ParameterError, Parameters, Recorded, encode_stored};
+use crate::{Applied, Parameter, ParameterError, Parameters, Recorded};
 
 /// The most workers of a kind that a change of parameters asks of one node.
 pub const WORKERS_PER_NODE: u64 = 8;
@@ -101,14 +101,6 @@ pub enum ChangeError {
         "require_credentials must stay 1 while etcd's clients need certificates; run `plinth certs clients remove` first"
     )]
     ClientTrust,
-    /// Releases of before could not read it.
-    #[error("the configuration could not be written at format level {level}: {reason}")]
-    Unwritable {
-        /// The cluster's level.
-        level: u32,
-        /// What stands in the way.
-        reason: String,
-    },
 }
 
 impl ChangeError {
@@ -119,7 +111,7 @@ impl ChangeError {
             ChangeError::Parameter(error) => Some(error.name()),
             ChangeError::TooFewNodes { name, .. } | ChangeError::NoRoom { name, .. } => Some(name),
             ChangeError::Protected(_) | ChangeError::ClientTrust => Some("require_credentials"),
-            ChangeError::Nothing | ChangeError::Unwritable { .. } => None,
+            ChangeError::Nothing => None,
         }
     }
 
@@ -230,14 +222,6 @@ impl Recorded {
             let pairs = before.all().into_iter().zip(after.all());
             let raised = pairs.filter(|(before, after)| after.value > before.value);
             errors.extend(raised.filter_map(|(_, after)| unsatisfied(&after, &supply)));
-        }
-        if errors.is_empty() {
-            let next = self.with_parameters(after.clone());
-            let (level, error) = (next.config.format_level, encode_stored(&next.config).err());
-            let unwritable = |error: crate::EncodeError| error.to_string();
-            errors.extend(
-                error.map(unwritable).map(|reason| ChangeError::Unwritable { level, reason }),
-            );
         }
         if !errors.is_empty() {
             return Err(errors);

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::backup_error::BackupError;
 use crate::model::backup::{Continuous, Origin, Point, Restore, Unfenced};
 use crate::model::standby::{Promoted, Promotion, Standby, Tenure};
-use crate::{Authentication, ClientTrust, Feature, Issuer, Role, SystemConfig, User};
+use crate::{Authentication, ClientTrust, Issuer, Role, SystemConfig, User};
 
 type Config = SystemConfig<ServiceRef>;
 
@@ -123,7 +123,6 @@ pub(super) fn demote(
     if config.backups.standby().is_some() || config.tenure() != *tenure {
         return Ok(());
     }
-    config.require(Feature::Standbys).map_err(|error| BackupError::Invalid(error.to_string()))?;
     let Some(Continuous { location, retention_ms, interval_ms, .. }) =
         backup.or_else(|| config.backups.continuous.clone())
     else {
@@ -203,10 +202,8 @@ pub(super) fn apply(
         StandbyChange::Discard => standby.discards = true,
         StandbyChange::RequestPromotion(request) => match &mut standby.promotion {
             Some(current) if request.is_forced && !current.is_forced => {
-                // The primary may have cancelled the claim with the planned name. An earlier release expects that name.
-                let is_renamed = config.supports(Feature::Succession);
-                let name = if is_renamed { request.name.clone() } else { current.name.clone() };
-                *current = Promotion { name, ..request };
+                // The name changes too, because the primary may have cancelled the planned claim.
+                *current = request;
             }
             Some(_) => {}
             None => standby.promotion = Some(request),
@@ -246,7 +243,7 @@ fn note_replaced(config: &mut Config, replaced: &Tenure, backup: &Continuous) {
     {
         // The paths of the key and the credentials were the primary's.
         inherited.backup = backup.clone();
-    } else if !has_handed_over && config.supports(Feature::Succession) {
+    } else if !has_handed_over {
         config.backups.unfenced =
             Some(Unfenced { tenure: replaced.clone(), backup: backup.clone() });
     }

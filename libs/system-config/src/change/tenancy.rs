@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use plinth_types::{Key, KeyRange, RangeSet, UserName};
 
-use crate::{Feature, Permission, Rights, SystemConfig};
+use crate::{Permission, Rights, SystemConfig};
 
 /// The approximate size limit for the vacated ranges, and for the revoked ones. Each change of the configuration writes them.
 const MAX_BYTES: usize = 32 << 10;
@@ -22,10 +22,6 @@ impl<S> SystemConfig<S> {
     /// [`Tenancy::history_starts`](crate::Tenancy::history_starts) before it records the configuration.
     #[must_use]
     pub fn settle_tenancy(&mut self, before: &SystemConfig<S>) -> Vec<UserName> {
-        if !self.supports(Feature::Tenants) {
-            return Vec::new();
-        }
-
         let mut newly_vacated = RangeSet::default();
         let mut changes = Vec::new();
         for name in self.changed_users(before) {

@@ -5,10 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use plinth_types::UserName;
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    ANONYMOUS, Authentication, Feature, Grant, LimitKind, Permission, Recorded, TokenHash,
-    Unsupported, User,
-};
+use crate::{ANONYMOUS, Authentication, Grant, LimitKind, Permission, Recorded, TokenHash, User};
 
 /// Users of a cluster at most: all of them are written with each change of the configuration.
 pub(crate) const USERS: usize = 1_000;
@@ -32,20 +29,6 @@ pub enum UserChange {
     },
     /// Changes the user's grants or limits.
     Amend(Amendment),
-}
-
-impl UserChange {
-    /// Returns true if the change has a field that came with [`Feature::Tenants`].
-    #[must_use]
-    pub fn needs_tenants_level(&self) -> bool {
-        match self {
-            UserChange::Add(user) => user.needs_tenants_level(),
-            UserChange::Amend(Amendment { bytes_per_second, watches, exempt, .. }) => {
-                bytes_per_second.is_some() || watches.is_some() || exempt.is_some()
-            }
-            UserChange::Remove | UserChange::Token { .. } => false,
-        }
-    }
 }
 
 /// A change to a user's grants or limits. Omitted fields keep their values. If a limit is removed, the cluster's default
@@ -139,9 +122,6 @@ pub enum UserError {
         /// The limit.
         limit: usize,
     },
-    /// The cluster's format level is too low.
-    #[error(transparent)]
-    Level(Unsupported),
 }
 
 impl Recorded {
@@ -154,17 +134,13 @@ impl Recorded {
         name: &UserName,
         change: &UserChange,
     ) -> Result<Option<Recorded>, UserError> {
-        if change.needs_tenants_level() {
-            self.config.require(Feature::Tenants).map_err(UserError::Level)?;
-        }
-
         let users = &self.config.users;
         let known = || users.get(name).cloned().ok_or_else(|| UserError::Unknown(name.clone()));
         let user = match change {
             UserChange::Add(_) if users.contains_key(name) => {
                 return Err(UserError::Exists(name.clone()));
             }
-            UserChange::Add(user) => Some(User { salt: self.new_salt(), ..user.clone() }),
+            UserChange::Add(user) => Some(User { salt: Some(self.new_salt()), ..user.clone() }),
             UserChange::Remove => {
                 known()?;
                 None
@@ -203,19 +179,18 @@ impl Recorded {
         if next.config.users.len() > USERS {
             return Err(UserError::TooMany { what: "too many users".to_owned(), limit: USERS });
         }
-        next.number_after(self)
-            .map_err(|level| UserError::Level(Unsupported { feature: Feature::Roles, level }))?;
+        next.config.config_version = self.config.config_version.next();
         Ok(Some(next))
     }
 
-    /// Returns the salt of a user whom the next change adds, if the format level can store one.
+    /// Returns the salt of a user whom the next change adds.
     ///
     /// A namesake was added by another change, so its salt comes from another stamp. The cluster's id keeps a restored
     /// cluster, whose stamps begin again, apart from its original.
-    pub(crate) fn new_salt(&self) -> Option<u32> {
+    pub(crate) fn new_salt(&self) -> u32 {
         let config = &self.config;
         let source = format!("{} {} {}", config.cluster_id, config.epoch, config.config_version);
-        config.supports(Feature::SaltedUsers).then(|| crc32c::crc32c(source.as_bytes()))
+        crc32c::crc32c(source.as_bytes())
     }
 }
 

@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::migration::{check_fields, upgrade};
+use super::migration::upgrade;
 use crate::{
     Directory, Envelope, EnvelopeError, FORMAT_LEVEL, MigrationError, Recorded, SERVED_LEVEL,
     Service, ShardSummary, SystemConfig, UnknownPid,
@@ -30,9 +30,6 @@ pub enum EncodeError {
         /// The newest level that this release writes.
         newest: u32,
     },
-    /// The cluster's level can't express it.
-    #[error(transparent)]
-    Migration(#[from] MigrationError),
     /// The shards are not those that the configuration sums up.
     #[error(transparent)]
     Shards(#[from] ShardMismatch),
@@ -97,15 +94,6 @@ impl Recorded {
     pub fn check_shards(&self) -> Result<(), ShardMismatch> {
         let (expected, found) = (self.config.shards, self.shards.summary());
         if expected == found { Ok(()) } else { Err(ShardMismatch { expected, found }) }
-    }
-
-    /// Makes it the configuration after `previous`, if the cluster's format level can express it.
-    ///
-    /// # Errors
-    /// The level can't.
-    pub(crate) fn number_after(&mut self, previous: &Recorded) -> Result<(), u32> {
-        self.config.config_version = previous.config.config_version.next();
-        encode_stored(&self.config).map(drop).map_err(|_| self.config.format_level)
     }
 }
 
@@ -187,19 +175,13 @@ pub fn decode(bytes: &[u8], directory: &Directory) -> Result<SystemConfig<Servic
 pub fn encode_stored<T: Stored>(value: &T) -> Result<Bytes, EncodeError> {
     value.check()?;
 
-    // An operator can change an older configuration if its first recovery is blocked. No earlier release reads that.
+    // An older configuration can be stored again before its first recovery. It gets today's form,
+    // and keeps its `format_level`, by which that recovery knows what to migrate.
     let level = value.level().max(SERVED_LEVEL);
     if level > FORMAT_LEVEL {
         return Err(EncodeError::NewerLevel { level, newest: FORMAT_LEVEL });
     }
-    if level == FORMAT_LEVEL {
-        return Envelope::seal(T::FORMAT, level, value).map_err(EncodeError::Json);
-    }
-    let mut body = serde_json::to_value(value).map_err(EncodeError::Json)?;
-    if let Some(config) = T::config_in(&mut body) {
-        check_fields(config, level)?;
-    }
-    Envelope::seal(T::FORMAT, level, &body).map_err(EncodeError::Json)
+    Envelope::seal(T::FORMAT, level, value).map_err(EncodeError::Json)
 }
 
 /// Reads a configuration, alone or with its shards, in its written form. An older level is

@@ -77,7 +77,7 @@ pub struct Target {
     pub into: Key,
     /// True if existing keys below `into` are deleted first.
     pub overwrite: bool,
-    /// Restricts the restore to these keys, which keep their names. Needs format level 11.
+    /// Restricts the restore to these keys, which keep their names.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub range: Option<KeyRange>,
 }
@@ -104,7 +104,7 @@ pub struct Restore {
     /// The target of a prefix restore. Absent if the whole cluster is restored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<Target>,
-    /// Present if the cluster is a standby, whose restore ends only with a promotion. Needs format level 22.
+    /// Present if the cluster is a standby, whose restore ends only with a promotion.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub standby: Option<Box<Standby>>,
 }
@@ -117,7 +117,7 @@ impl Restore {
         let (prefix, into) = (Key::default(), Key::default());
         Restore {
             id: format!("{IMPORT_PREFIX}{random:016x}"),
-            // Never opened, but earlier releases require a valid URL.
+            // Never opened, but it is validated like that of any restore.
             location: Location { url: "file:///import".to_owned(), ..Location::default() },
             timeline: String::new(),
             snapshot: 0,
@@ -130,7 +130,7 @@ impl Restore {
         }
     }
 
-    /// Makes the restore of an import fence only the keys with a prefix. Unless that is empty, it needs format level 26.
+    /// Makes the restore of an import fence only the keys with a prefix.
     #[must_use]
     pub fn limited_to(self, prefix: Key) -> Restore {
         let target = Target { prefix: prefix.clone(), into: prefix, overwrite: false, range: None };
@@ -210,17 +210,16 @@ pub struct Backups {
     /// True if a standby follows the continuous backup.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_standby: bool,
-    /// The imports of prefixes, oldest first. Needs format level 26.
+    /// The imports of prefixes, oldest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub imported: Vec<ImportedRange>,
-    /// A backup that had a standby when it was stopped or moved. That standby can still be promoted. Needs format level 27.
+    /// A backup that had a standby when it was stopped or moved. That standby can still be promoted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub followed: Option<Continuous>,
-    /// A replaced primary that is not known to have stepped down. Needs format level 27.
+    /// A replaced primary that is not known to have stepped down.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unfenced: Option<Unfenced>,
     /// True if the configuration was rebuilt, and may have been a standby's. Clients wait until a gateway has found that out.
-    /// Needs format level 27.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_role_unknown: bool,
 }

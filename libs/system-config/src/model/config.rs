@@ -82,7 +82,7 @@ pub struct SystemConfig<S = Service> {
     /// The requested and ongoing splits, merges and moves of shards. Omitted if there are none.
     #[serde(default, skip_serializing_if = "Sharding::is_empty")]
     pub sharding: Sharding,
-    /// The start of the epoch and the last loss of commits. Left out below format level 16.
+    /// The start of the epoch and the last loss of commits. Omitted if neither is known.
     #[serde(default, skip_serializing_if = "VersionMarks::is_empty")]
     pub versions: VersionMarks,
     /// The assignment of roles to services.
@@ -110,8 +110,8 @@ pub struct Coordinator {
     pub service: ServiceRef,
     /// The coordinator's Raft id, which is chosen at random when its store is created.
     pub raft_id: u64,
-    /// The coordinator's address, as `host:port`. The host name is resolved for each connection. Absent in early format
-    /// levels.
+    /// The coordinator's address, as `host:port`. The host name is resolved for each connection. Absent until
+    /// a recovery has recorded it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
 }
@@ -186,9 +186,10 @@ pub struct Parameters {
     pub max_log_backlog_bytes: u64,
     /// How long a storage may be down before its shards are copied to another. 1,000 to 604,800,000 (a week). Applied live.
     pub storage_lost_ms: u64,
-    /// 1 if a versionstamp without an offset replaces the first ten bytes, 0 if it is appended. Format levels up to 4
-    /// always replace, and raising such a cluster sets this to 1. Left out if 0. Applied live.
+    /// Not a parameter. Release 0.5.0 may have stored 1, which prevents a rolling upgrade, and
+    /// which the next recovery clears.
     #[serde(skip_serializing_if = "is_zero")]
+    #[schema(ignore)]
     pub legacy_versionstamps: u32,
     /// How long storages keep history for reads at older versions and for watches that resume. 0 to 604,800,000 (a
     /// week); 600,000 in a new cluster. Left out if 300,000. A change begins an epoch.

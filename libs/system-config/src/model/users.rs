@@ -68,22 +68,17 @@ pub struct TokenHash(pub [u8; 32]);
 
 impl fmt::Display for TokenHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        f.write_str(&hex::encode(self.0))
     }
 }
 
 impl FromStr for TokenHash {
     type Err = ParseError;
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        let digit = |at: usize| {
-            text.get(2 * at..2 * at + 2).and_then(|two| u8::from_str_radix(two, 16).ok())
-        };
+        let expected = "a SHA-256 in 64 hexadecimal digits";
         let mut hash = [0; 32];
-        for (at, byte) in hash.iter_mut().enumerate() {
-            let expected = "a SHA-256 in 64 hexadecimal digits";
-            let found = digit(at).filter(|_| text.len() == 64);
-            *byte = found.ok_or_else(|| ParseError { text: text.to_owned(), expected })?;
-        }
+        hex::decode_to_slice(text, &mut hash)
+            .map_err(|_| ParseError { text: text.to_owned(), expected })?;
         Ok(TokenHash(hash))
     }
 }
@@ -139,7 +134,7 @@ pub struct User {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub exempt: BTreeSet<LimitKind>,
     /// A number that tells the user's leases and idempotency keys from those of a removed user with the same name. Omitted
-    /// for a user with whom the cluster was founded, or who was added below format level 18.
+    /// for a user with whom the cluster was founded, and for some users in older data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub salt: Option<u32>,
     /// The user's roles, whose grants add to its own.
@@ -173,18 +168,6 @@ impl User {
         self.administers() || self.roles.contains(ROOT_ROLE)
     }
 
-    /// Returns true if the user has anything that only [`Feature::Roles`](crate::Feature::Roles) can store.
-    pub(crate) fn needs_roles_level(&self) -> bool {
-        let has_login = self.password.is_some() || self.no_password || self.session_generation != 0;
-        has_login || self.from_etcd || !self.roles.is_empty()
-    }
-
-    /// Returns true if the user has anything that only [`Feature::Tenants`](crate::Feature::Tenants) can store.
-    #[must_use]
-    pub fn needs_tenants_level(&self) -> bool {
-        self.bytes_per_second.is_some() || self.watches.is_some() || !self.exempt.is_empty()
-    }
-
     pub(crate) const fn end_sessions(&mut self) {
         self.session_generation = self.session_generation.wrapping_add(1);
     }
@@ -198,7 +181,9 @@ mod tests {
     fn a_hash_survives_its_text() {
         let hash = TokenHash([0xa5; 32]);
         assert_eq!(hash.to_string().parse(), Ok(hash));
-        for wrong in ["", "a5", &"zz".repeat(32), &"a5".repeat(33), &"ä".repeat(32)] {
+        for wrong in
+            ["", "a5", &"zz".repeat(32), &"a5".repeat(33), &"ä".repeat(32), &"+a".repeat(32)]
+        {
             assert!(wrong.parse::<TokenHash>().is_err(), "{wrong}");
         }
     }

@@ -45,7 +45,7 @@ pub struct EpochStart {
 pub enum Resumption {
     /// The clock bounds the lost versions. This version must be recorded as the [`VersionMarks::loss_floor`].
     Floor(Version),
-    /// The start of the next era. Every release since 0.2.0 takes that for a loss, so it needs no record.
+    /// The start of the next era. Every service takes that for a loss, so it needs no record.
     Era(Version),
 }
 

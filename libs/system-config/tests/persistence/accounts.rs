@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use plinth_system_config::backup::{BackupChange, Restore};
 use plinth_system_config::{
-    Account, AccountChange, Authentication, Feature, PasswordHash, RangeAccess, RangeGrant,
-    Recorded, Role, TokenHash, User, UserChange, UserError,
+    Account, AccountChange, Authentication, PasswordHash, RangeAccess, RangeGrant, Recorded, Role,
+    TokenHash, User, UserChange, UserError,
 };
 use plinth_types::{Key, UserName, Version};
 
@@ -197,16 +197,12 @@ fn the_checksum_follows_access_and_nothing_else() {
 }
 
 #[test]
-fn the_size_and_the_format_level_are_limits() {
+fn the_size_is_limited() {
     let key = Key::from(vec![b'k'; 2 << 20]);
     let grant = RangeGrant { access: RangeAccess::Read, key, range_end: Key::default() };
     let huge = AccountChange::GrantRange { role: "r".to_owned(), grant };
     let refusal = after(&enabled(), &[add_role("r")]).with_accounts(&huge).err();
     assert!(matches!(refusal, Some(UserError::TooMany { .. })), "{refusal:?}");
-
-    let mut old = samples::recorded(2, 5);
-    old.config.format_level = Feature::Roles.level() - 1;
-    assert!(matches!(old.with_accounts(&add("ann")), Err(UserError::Level(_))));
 }
 
 #[test]
@@ -246,8 +242,4 @@ fn a_restore_brings_roles_and_can_close_a_cluster_but_never_opens_one() {
         let config = restore(founded.clone(), original).unwrap().unwrap().config;
         assert_eq!((config.checks_users(), config.authentication), expected);
     }
-
-    let mut old = samples::recorded(2, 5);
-    old.config.format_level = Feature::Roles.level() - 1;
-    restore(old, &protected).unwrap_err();
 }

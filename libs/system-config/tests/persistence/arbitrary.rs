@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use plinth_system_config::{
-    Coordinator, Directory, FORMAT_LEVEL, Feature, Grant, Issuer, JoiningMember, Layout, LogEntry,
+    Coordinator, Directory, FORMAT_LEVEL, Grant, Issuer, JoiningMember, Layout, LogEntry,
     NodeEntry, NodeState, Parameters, Permission, Policies, Recorded, ResolverEntry, Service,
     ShardMap, StorageMember, StorageTeam, SystemConfig, TokenHash, User,
 };
@@ -169,12 +169,9 @@ pub(crate) fn recorded() -> impl Strategy<Value = Recorded> {
     let ids = (any::<[u128; 2]>(), 0..=FORMAT_LEVEL, any::<[u64; 2]>());
     (ids, coordinators, parameters(), node_entries(), (users(), issuers()), layouts(), shards)
         .prop_map(|(ids, coordinators, parameters, nodes, users, layout, shards)| {
-            let (mut users, issuers) = users;
+            let (users, issuers) = users;
             let ([cluster, group], format_level, [epoch, config_version]) = ids;
             let (coordinators, next_coordinators) = coordinators;
-            if !Feature::SaltedUsers.is_in(format_level) {
-                users.values_mut().for_each(|user| user.salt = None);
-            }
             let config = SystemConfig {
                 backups: Default::default(),
                 sharding: Default::default(),

@@ -3,7 +3,7 @@
 use plinth_system_config::backup::{
     BackupChange, BackupError, Backups, Continuous, Location, Origin, Point, Restore, Target,
 };
-use plinth_system_config::{Feature, Recorded, TokenHash, User};
+use plinth_system_config::{Recorded, TokenHash, User};
 use plinth_types::{ConfigVersion, Version};
 
 use crate::samples;
@@ -78,15 +78,9 @@ fn only_a_new_destination_begins_a_timeline() {
 }
 
 #[test]
-fn google_and_azure_need_their_format_level() {
-    let mut recorded = samples::recorded(2, 5);
+fn a_backup_can_go_to_google_and_azure() {
     for url in ["gs://b/p", "az://c/p"] {
-        recorded.config.format_level = Feature::CloudBuckets.level() - 1;
-        let error = start(&recorded, url, 5_000).unwrap_err().to_string();
-        assert!(error.contains("plinth config raise 26"), "{error}");
-
-        recorded.config.format_level = Feature::CloudBuckets.level();
-        assert!(start(&recorded, url, 5_000).unwrap().is_some());
+        assert!(start(&samples::recorded(2, 5), url, 5_000).unwrap().is_some());
     }
 }
 

@@ -266,14 +266,18 @@ fn a_rebuilt_configuration_keeps_the_format_level() {
         let option = recovery_option(&inputs, 0).unwrap();
         let recorded = option.recorded.unwrap();
         encode_stored(&*recorded).unwrap();
-        let was_legacy = levels.iter().flatten().max().is_some_and(|level| *level < 5);
-        assert_eq!(recorded.config.has_legacy_versionstamps(), was_legacy);
-        recorded.config.format_level
+        assert!(recorded.config.backups.is_role_unknown);
+        recorded.config.clone()
     };
     for level in 1..=FORMAT_LEVEL {
-        assert_eq!(rebuilt([Some(level - 1), Some(level), None]), level.max(SERVED_LEVEL));
+        let config = rebuilt([Some(level - 1), Some(level), None]);
+        assert_eq!((config.format_level, config.layout.majority), (level, level >= 20));
     }
-    assert_eq!(rebuilt([None; 3]), SERVED_LEVEL);
+
+    // Storages that have recorded no level are older than standbys.
+    let mut config = rebuilt([None; 3]);
+    config.migrate();
+    assert_eq!((config.format_level, config.parameters.forbid_standbys), (SERVED_LEVEL, 1));
 }
 
 #[test]

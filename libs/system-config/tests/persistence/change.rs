@@ -77,12 +77,15 @@ fn every_problem_names_its_parameter() {
 }
 
 #[test]
-fn what_an_older_release_could_not_read_is_refused() {
-    let mut recorded = samples::recorded(2, 5);
-    recorded.config.format_level = 19;
-    let all = refused(&recorded, &[("majority_commit", 1)], &nodes(3));
-    assert!(all[0].1.contains("format level 19"), "{all:?}");
-    assert!(recorded.propose(&changes(&[("failure_timeout_ms", 500)]), &nodes(3)).is_ok());
+fn legacy_versionstamps_can_be_sent_back_but_not_set() {
+    let recorded = samples::recorded(2, 5);
+    let shown = changes(&[("legacy_versionstamps", 0), ("rejoin_grace_ms", 5)]);
+    let proposal = recorded.propose(&shown, &nodes(3)).unwrap();
+    assert_eq!(proposal.describe(), "rejoin_grace_ms from 200 to 5");
+
+    let all = refused(&recorded, &[("legacy_versionstamps", 1)], &nodes(3));
+    assert_eq!(all[0].0, "legacy_versionstamps");
+    assert!(all[0].1.contains("\"offset\": 0"), "{all:?}");
 }
 
 #[test]

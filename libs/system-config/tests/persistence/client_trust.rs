@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use plinth_system_config::{
-    ChangeError, ClientTrust, ClientTrustChange, ClientTrustError, Feature, Recorded, encode_stored,
+    ChangeError, ClientTrust, ClientTrustChange, ClientTrustError, Recorded,
 };
 
 use crate::change::{changes, nodes};
@@ -73,7 +73,7 @@ fn certificates_stay_required_until_no_node_has_the_flag() {
 
 #[test]
 fn settings_that_would_not_work_are_refused() {
-    let mut recorded = samples::recorded(2, 5);
+    let recorded = samples::recorded(2, 5);
     let too_many = Some((0..=10_000).map(|number| format!("{number:x}")).collect());
     let authorities = Some(vec!["a".to_owned()]);
     for (change, error) in [
@@ -85,12 +85,4 @@ fn settings_that_would_not_work_are_refused() {
     ] {
         assert_eq!(recorded.with_client_trust(&change, &nodes(3)), Err(error));
     }
-
-    // The previous release would drop the field, and admit clients without a certificate.
-    let mut stored = changed(&recorded, &report("a", &[]));
-    stored.config.format_level = Feature::ClientTrust.level() - 1;
-    assert!(encode_stored(&stored).is_err());
-    recorded.config.format_level = stored.config.format_level;
-    let error = recorded.with_client_trust(&report("a", &[]), &nodes(3)).unwrap_err();
-    assert!(error.to_string().contains("plinth config raise 23"), "{error}");
 }

@@ -116,7 +116,7 @@ fn a_level_that_no_longer_serves_is_written_in_the_form_of_the_lowest_that_does(
     recorded.config.format_level = 0;
     let bytes = encode_stored(&recorded).unwrap();
     let text = String::from_utf8(bytes.to_vec()).unwrap();
-    assert!(text.contains("\"level\":17") && text.contains("\"commit_proxies\""), "{text}");
+    assert!(text.contains("\"level\":27") && text.contains("\"commit_proxies\""), "{text}");
     assert_eq!(decode_stored::<Recorded>(&bytes).unwrap(), recorded);
 }
 

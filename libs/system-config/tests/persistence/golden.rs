@@ -7,7 +7,7 @@ use plinth_system_config::backup::{Backups, Promoted, Promotion, Standby, Tenure
 use plinth_system_config::{
     Authentication, ClientTrust, DecodeError, EnvelopeError, EpochStart, FORMAT_LEVEL, Grant,
     Issuer, JoiningMember, JwksSource, LimitKind, NodeState, Permission, RangeAccess, RangeGrant,
-    Recorded, Role, SystemConfig, TokenHash, User, decode_stored, encode_stored,
+    Recorded, Role, SERVED_LEVEL, SystemConfig, TokenHash, User, decode_stored, encode_stored,
 };
 use plinth_types::{
     ClusterId, ConfigVersion, Epoch, KeyRange, ServiceRef, StoreId, UserName, Version,
@@ -54,6 +54,9 @@ fn golden(level: u32) -> Recorded {
         let parameters = &mut recorded.config.parameters;
         (parameters.shard_bytes, parameters.move_bytes_per_second) = (1 << 20, 1 << 22);
         recorded = crate::sharding::in_the_middle(recorded);
+    }
+    if level == 11 {
+        recorded = crate::sharding::without_service_shard(recorded);
     }
     if level >= 12 {
         let parameters = &mut recorded.config.parameters;
@@ -283,11 +286,42 @@ fn every_level_is_read() {
 }
 
 #[test]
-fn the_newest_level_is_written_byte_for_byte() {
-    let golden = golden(FORMAT_LEVEL);
-    let newest = FORMAT_LEVEL as usize;
-    assert_eq!(encode_stored(&golden.config).unwrap(), CONFIGS[newest]);
-    assert_eq!(encode_stored(&golden).unwrap(), RECORDED[newest]);
+fn every_served_level_is_written_byte_for_byte() {
+    for level in SERVED_LEVEL..=FORMAT_LEVEL {
+        let golden = golden(level);
+        assert_eq!(encode_stored(&golden.config).unwrap(), CONFIGS[level as usize]);
+        assert_eq!(encode_stored(&golden).unwrap(), RECORDED[level as usize]);
+    }
+}
+
+#[test]
+fn the_migration_changes_only_the_level_and_forbids_standbys_where_there_were_none() {
+    for level in 0..=FORMAT_LEVEL {
+        let mut expected = golden(level).config;
+        let mut config = expected.clone();
+        config.parameters.legacy_versionstamps = 1;
+        config.migrate();
+
+        expected.format_level = level.max(SERVED_LEVEL);
+        if level < 22 {
+            expected.parameters.forbid_standbys = 1;
+        }
+        assert_eq!(config, expected, "level {level}");
+        assert!(config.migration_effects().is_empty(), "level {level}");
+    }
+}
+
+#[test]
+fn the_migration_names_only_the_effects_that_the_old_level_lacked() {
+    for (level, count) in [(4, 9), (5, 8), (17, 8), (18, 7), (21, 6), (22, 5), (26, 1), (27, 0)] {
+        let effects = golden(level).config.migration_effects();
+        assert_eq!(effects.len(), count, "level {level}: {effects:?}");
+    }
+
+    let mut config = golden(SERVED_LEVEL).config;
+    config.parameters.legacy_versionstamps = 1;
+    let effects = config.migration_effects();
+    assert!(matches!(effects[..], [only] if only.contains("legacy_versionstamps")), "{effects:?}");
 }
 
 #[test]

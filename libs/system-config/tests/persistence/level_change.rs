@@ -37,24 +37,29 @@ fn refused(recorded: &Recorded, level: u32, readers: &Readers) -> LevelError {
 }
 
 #[test]
-fn every_level_is_raised_to_every_higher_one_and_written_at_it() {
-    for from in 0..FORMAT_LEVEL {
+fn every_served_level_is_raised_to_every_higher_one_and_written_at_it() {
+    for from in SERVED_LEVEL..FORMAT_LEVEL {
         for to in from + 1..=FORMAT_LEVEL {
             let before = at_level(from);
             let next = before.raised(to, &all(), &nobody()).unwrap().unwrap();
             next.validate_after(&before).unwrap();
             let bytes = encode_stored(&next.config).unwrap();
             let envelope = Envelope::open(&bytes, "plinth.system-config", FORMAT_LEVEL).unwrap();
-            assert_eq!(envelope.level(), to.max(SERVED_LEVEL));
+            assert_eq!(envelope.level(), to);
             assert_eq!(decode_stored::<Recorded>(&encode_stored(&next).unwrap()).unwrap(), next);
             // Nothing else is another.
             let mut expected = before.clone();
             expected.config.config_version = before.config.config_version.next();
             expected.config.format_level = to;
-            expected.config.parameters.legacy_versionstamps = u32::from(from <= 4 && to > 4);
             assert_eq!(next, expected);
-            assert_eq!(next.config.has_legacy_versionstamps(), from <= 4, "{from} to {to}");
         }
+    }
+}
+
+#[test]
+fn an_operator_cannot_skip_the_migration_of_an_old_level() {
+    for level in 0..SERVED_LEVEL {
+        assert_eq!(refused(&at_level(level), FORMAT_LEVEL, &all()), LevelError::Unmigrated(level));
     }
 }
 
@@ -83,15 +88,13 @@ fn a_level_never_goes_back_and_none_is_taken_that_this_release_does_not_write() 
 fn every_node_that_can_not_read_it_is_named_with_the_reason() {
     let low = FORMAT_LEVEL - 1;
     let readers = readers(&[Some(low), Some(FORMAT_LEVEL)]);
-    let error = refused(&at_level(0), FORMAT_LEVEL, &readers);
+    let error = refused(&at_level(SERVED_LEVEL), FORMAT_LEVEL, &readers);
     let nodes = vec![(node(1), NotReading::UpTo(low)), (node(3), NotReading::Silent)];
     assert_eq!(error, LevelError::Unreadable { level: FORMAT_LEVEL, nodes });
     let words = error.to_string();
     for part in [&format!("node-1 reads up to level {low}"), "node-3 does not report"] {
         assert!(words.contains(part), "{words}");
     }
-    // The silent one would hold it up at any level.
-    assert!(matches!(refused(&at_level(0), low, &readers), LevelError::Unreadable { .. }));
 }
 
 #[test]
@@ -107,7 +110,7 @@ fn only_a_silent_node_can_be_done_without_and_only_by_name() {
     let readers = readers(&[Some(FORMAT_LEVEL), Some(0)]);
     let without = |nodes: &[u32]| {
         let nodes: BTreeSet<NodeId> = nodes.iter().copied().map(node).collect();
-        at_level(0).raised(FORMAT_LEVEL, &readers, &nodes)
+        at_level(SERVED_LEVEL).raised(FORMAT_LEVEL, &readers, &nodes)
     };
     let LevelError::Unreadable { nodes, .. } = without(&[2, 3]).unwrap_err() else {
         panic!("another error")
@@ -117,7 +120,7 @@ fn only_a_silent_node_can_be_done_without_and_only_by_name() {
 
     let mut two = readers.clone();
     two.0.insert(node(2), Some(FORMAT_LEVEL));
-    let raised = at_level(0).raised(FORMAT_LEVEL, &two, &BTreeSet::from([node(3)]));
+    let raised = at_level(SERVED_LEVEL).raised(FORMAT_LEVEL, &two, &BTreeSet::from([node(3)]));
     assert!(raised.unwrap().is_some());
 }
 
@@ -160,14 +163,15 @@ fn a_node_counts_until_it_was_removed_or_is_drained_and_off() {
     // One that nobody knows but by its report counts as well.
     let mut more = all();
     more.0.insert(node(9), Some(0));
-    let error = refused(&at_level(0), FORMAT_LEVEL, &more);
+    let error = refused(&at_level(SERVED_LEVEL), FORMAT_LEVEL, &more);
     assert!(error.to_string().contains("node-9 reads up to level 0"), "{error}");
 }
 
 proptest! {
     /// Whatever is there can be raised to the newest level, and is read back as it was.
     #[test]
-    fn whatever_is_written_can_be_raised(recorded in arbitrary::recorded()) {
+    fn whatever_is_written_can_be_raised(mut recorded in arbitrary::recorded()) {
+        recorded.config.migrate();
         let nodes = recorded.config.nodes.keys().cloned();
         let readers = Readers(nodes.map(|node| (node, Some(FORMAT_LEVEL))).collect::<BTreeMap<_, _>>());
         let raised = recorded.raised(FORMAT_LEVEL, &readers, &nobody());

@@ -2,9 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use plinth_system_config::{
-    Feature, Move, NodeEntry, Recorded, SERVED_LEVEL, ShardChange, ShardError,
-};
+use plinth_system_config::{Move, NodeEntry, Recorded, ShardChange, ShardError};
 use plinth_types::{Key, NodeId, Tag};
 use proptest::prelude::*;
 
@@ -47,6 +45,22 @@ fn settled(mut recorded: Recorded) -> Recorded {
 
 fn starts(recorded: &Recorded) -> Vec<(Key, u32)> {
     recorded.shards.user_shards().map(|(range, tag)| (range.from, tag.0)).collect()
+}
+
+/// Turns the result of a first split into that of level 11, whose last shard kept the service keys.
+pub(crate) fn without_service_shard(recorded: Recorded) -> Recorded {
+    let service = recorded.shards.service_shard().unwrap();
+    let (_, last) = recorded.shards.user_shards().last().unwrap();
+    let Recorded { mut config, mut shards } = recorded;
+
+    shards.0.last_mut().unwrap().1 = last;
+    shards.0.retain(|(_, tag)| *tag != service);
+    config.sharding.origins.retain(|origin| origin.tag != service);
+    config.layout.storage_teams.retain(|team| team.tag != service);
+    for log in &mut config.layout.logs {
+        log.tags.retain(|tag| *tag != service);
+    }
+    Recorded::new(config, shards)
 }
 
 /// Returns a configuration that has every kind of record about shards.
@@ -104,11 +118,9 @@ fn only_shards_on_the_same_storages_merge() {
 
 #[test]
 fn the_first_split_or_the_first_recovery_of_older_shards_separates_the_service_keys() {
-    let mut old = recorded(7, 42);
-    old.config.format_level = Feature::ServiceShard.level() - 1;
-    let mut old = settled(carried_out(&old, ShardChange::Split(keys(&["m"]))));
-    assert_eq!((old.shards.service_shard(), old.can_reshape()), (None, false));
-    old.config.raise_to(SERVED_LEVEL);
+    let split = carried_out(&recorded(7, 42), ShardChange::Split(keys(&["m"])));
+    let old = settled(without_service_shard(split));
+    assert_eq!((old.shards.service_shard(), old.can_reshape()), (None, true));
     let upgraded = settled(reshaped(old));
     let new = settled(carried_out(&recorded(7, 42), ShardChange::Split(keys(&["m"]))));
     assert!(!recorded(7, 42).can_reshape(), "a single shard needs no other");

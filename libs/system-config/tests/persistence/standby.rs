@@ -4,7 +4,7 @@ use plinth_system_config::backup::{
     BackupChange, BackupError, Location, Point, PrimarySettings, Promoted, Promotion, Standby,
     StandbyChange, Tenure,
 };
-use plinth_system_config::{Recorded, User, encode_stored};
+use plinth_system_config::{Recorded, User};
 use plinth_types::{Epoch, Version};
 
 use crate::{client_trust, samples};
@@ -127,11 +127,6 @@ fn a_promotion_gets_a_new_name_and_cannot_be_withdrawn_once_it_is_forced() {
     assert_eq!(forced.with_backup(&withdraw("second")), Ok(None));
     let abandon = of_standby(StandbyChange::AbandonPromotion("second".to_owned()));
     assert_eq!(standby(&changed(&forced, &abandon)).promotion, None);
-
-    let mut earlier = planned;
-    earlier.config.format_level = 26;
-    let forced = changed(&earlier, &request("second", true));
-    assert_eq!(standby(&forced).promotion.as_ref().unwrap().name, "first");
 }
 
 #[test]
@@ -199,30 +194,6 @@ fn a_standby_is_attached_to_one_destination() {
     let moved = changed(&attached, &start("s3://b"));
     assert!(!moved.config.backups.has_standby);
     assert_eq!(moved.with_backup(&note_standby(&primary)), Ok(None));
-}
-
-#[test]
-fn level_21_refuses_every_field_of_standbys() {
-    let at_21 = |mut recorded: Recorded| {
-        recorded.config.format_level = 21;
-        recorded.config.backups.unfenced = None;
-        recorded
-    };
-
-    let old = at_21(primary());
-    encode_stored(&old).unwrap();
-    assert_eq!(old.with_backup(&note_standby(&old)), Err(BackupError::Level(21)));
-    let error = old.with_backup(&demote(old.config.tenure(), true)).unwrap_err();
-    assert!(error.to_string().contains("plinth config raise 22"), "{error}");
-
-    for (recorded, field) in [
-        (demoted(), "backups/restore/standby"),
-        (changed(&demoted(), &promote("second")), "backups/origin/promoted"),
-        (changed(&primary(), &note_standby(&primary())), "backups/has_standby"),
-    ] {
-        let error = encode_stored(&at_21(recorded)).unwrap_err();
-        assert!(error.to_string().contains(field), "{error}");
-    }
 }
 
 #[test]

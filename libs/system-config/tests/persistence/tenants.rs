@@ -1,8 +1,8 @@
 //! Default limits bind the right users, and whoever is granted vacated keys is found in any order of changes.
 
 use plinth_system_config::{
-    Account, AccountChange, Amendment, Feature, Grant, LimitKind, Permission, ROOT_ROLE,
-    RangeAccess, RangeGrant, Recorded, User, UserChange, UserError, UserLimits,
+    Account, AccountChange, Amendment, Grant, LimitKind, Permission, ROOT_ROLE, RangeAccess,
+    RangeGrant, Recorded, User, UserChange, UserLimits,
 };
 use plinth_types::{KeyRange, UserName, Version};
 
@@ -45,19 +45,12 @@ fn a_default_binds_users_without_their_own_limit_or_an_exemption() {
 }
 
 #[test]
-fn the_new_limits_name_their_level() {
-    let mut old = samples::recorded(2, 5);
-    old.config.format_level = Feature::Tenants.level() - 1;
-    let old = old.with_user(&name("ada"), &UserChange::Add(User::default())).unwrap().unwrap();
+fn an_amendment_limits_the_watches() {
+    let add = UserChange::Add(User::default());
+    let added = samples::recorded(2, 5).with_user(&name("ada"), &add).unwrap().unwrap();
 
     let limit = UserChange::Amend(Amendment { watches: Some(5), ..Amendment::default() });
-    let Err(UserError::Level(refusal)) = old.with_user(&name("ada"), &limit) else {
-        panic!("no refusal")
-    };
-    assert_eq!(refusal.feature, Feature::Tenants);
-
-    let raised = old.with_format_level(Feature::Tenants.level());
-    let limited = raised.with_user(&name("ada"), &limit).unwrap().unwrap();
+    let limited = added.with_user(&name("ada"), &limit).unwrap().unwrap();
     assert_eq!(limited.config.users[&name("ada")].watches, Some(5));
 }
 

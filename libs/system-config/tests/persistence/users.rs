@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use plinth_system_config::backup::{BackupChange, BackupError, Restore};
-use plinth_system_config::{Amendment, Feature, Recorded, TokenHash, User, UserChange};
+use plinth_system_config::backup::{BackupChange, Restore};
+use plinth_system_config::{Amendment, Recorded, TokenHash, User, UserChange};
 use plinth_types::{ClusterId, UserName, Version};
 
 use crate::samples;
@@ -39,11 +39,8 @@ fn every_namesake_gets_another_salt() {
 
 #[test]
 fn a_user_keeps_its_salt_or_its_lack_of_one() {
-    let level = Feature::SaltedUsers.level();
-    let mut old = samples::recorded(2, 5);
-    old.config.format_level = level - 1;
-    let upgraded = add(&old).with_format_level(level);
-    assert_eq!(salt(&upgraded, "ada"), None);
+    let mut upgraded = samples::recorded(2, 5);
+    upgraded.config.users.insert(name("ada"), User::default());
 
     let amend = UserChange::Amend(Amendment { storage_bytes: Some(1), ..Amendment::default() });
     let rotate = UserChange::Token { hash: TokenHash([1; 32]), keep_last: false };
@@ -78,9 +75,4 @@ fn restored_leases_belong_to_the_users_of_the_backup_only() {
     let salts = ["founding", "added", "restored"].map(|user| salt(&open, user));
     assert_eq!(salts, [Some(2), None, Some(3)]);
     assert!(salt(&open, "new").is_some(), "it would inherit from a removed user without a salt");
-
-    // A cluster that an earlier release has founded must not drop the salts.
-    recorded.config.format_level = Feature::SaltedUsers.level() - 1;
-    let Err(BackupError::Invalid(why)) = recorded.with_backup(&end) else { panic!("no refusal") };
-    assert!(why.contains("plinth config raise"), "{why}");
 }
