@@ -110,7 +110,7 @@ pub struct ReplicaDamage {
 }
 
 impl ReplicaDamage {
-    /// Describes damage that a scrub has found. It has no kind of its own, which earlier releases could not parse.
+    /// Describes damage that a scrub has found. It has no kind of its own, which release 0.5.0 could not parse.
     #[must_use]
     pub fn of_store(service: ServiceRef, store: StoreId, tag: Tag) -> ReplicaDamage {
         let range = KeyRange::new(Key::default(), Key::default());

@@ -61,7 +61,7 @@ pub struct Assignment {
     /// committed one.
     #[serde(default)]
     pub is_only_proxy: bool,
-    /// Must be true. Release 0.4.0 clears this and the next two fields for epochs below format level 13.
+    /// Must be true. A proxy of release 0.5.0 requires this and the next two fields.
     #[serde(default)]
     pub unique_versions: bool,
     /// Must be true.
@@ -73,10 +73,11 @@ pub struct Assignment {
     /// Whether commits and read versions wait for a majority of each tag's logs, and not for all logs.
     #[serde(default)]
     pub majority: bool,
-    /// Whether each batch that changes users' keys stores the version of its last change.
+    /// Must be true: each batch that changes users' keys stores the version of its last change.
+    /// A director of release 0.5.0 clears this or the next field below format level 25.
     #[serde(default)]
     pub records_last_change: bool,
-    /// Whether a key's lease is stored only in the key's header, without a lease row.
+    /// Must be true: a key's lease is stored only in the key's header, without a lease row.
     #[serde(default)]
     pub omits_lease_rows: bool,
 }
@@ -126,8 +127,8 @@ pub const GROUP_MEMBERS: u16 = 128;
 /// Writes that commit together or not at all, but at consecutive versions.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct GroupCommitRequest {
-    /// The members, and then the attempt's key if there is one. A member is one `set` of a user's key. From format level 24 on,
-    /// it may also be a `clear`, or be followed by the `set`s of its lease's rows. The reads are checked once for all members.
+    /// The members, and then the attempt's key if there is one. A member is one `set` or `clear` of a user's key, and
+    /// may be followed by the `set`s of its lease's rows. The reads are checked once for all members.
     /// Versionstamps are those of the last member.
     pub commit: CommitRequest,
     /// The number of members, from 1 to 128.
@@ -163,7 +164,7 @@ pub enum StampPart {
 pub struct Committed {
     /// The commit version.
     pub version: Version,
-    /// The transaction's position among those that share the version; always 0 from format level 9 on.
+    /// The transaction's position among those that share the version; always 0.
     pub index: u16,
 }
 
@@ -198,7 +199,7 @@ pub struct ReadVersion {
     #[serde(default)]
     pub granted: Option<u32>,
     /// The version of the last change of a user's key up to `version`; 0 if this epoch has had none, and null if it is
-    /// unknown. Meaningless if the epoch began below format level 19.
+    /// unknown.
     #[serde(default)]
     pub last_change: Option<Version>,
 }
@@ -210,9 +211,6 @@ pub struct Rate {
     pub epoch: Epoch,
     /// The director of the epoch.
     pub director: Incarnation,
-    /// Ignored. Directors of earlier releases send a limit on transactions here.
-    #[serde(default)]
-    pub per_second: Option<u64>,
     /// Why the cluster has no space for more data; absent if it has. Transactions that only delete are still committed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub no_room: Option<String>,
@@ -292,10 +290,10 @@ pub const OPEN: Endpoint<Opening, Nothing> = Endpoint::put("/v1/opening");
 pub const RATE: Endpoint<Rate, RateAnswer> = Endpoint::put("/v1/rate");
 /// `POST /v1/commits`.
 pub const COMMIT: Endpoint<CommitRequest, Committed> = Endpoint::linked_post("/v1/commits");
-/// `POST /v1/group_commits`: responds with the last member's version. Needs format level 21.
+/// `POST /v1/group_commits`: responds with the last member's version.
 pub const GROUP_COMMIT: Endpoint<GroupCommitRequest, Committed> =
     Endpoint::linked_post("/v1/group_commits");
-/// `POST /v1/commit_waits`: waits until a version is committed. Needs format level 16.
+/// `POST /v1/commit_waits`: waits until a version is committed.
 pub const AWAIT_COMMIT: Endpoint<CommittedRequest, CommittedVersion> =
     Endpoint::linked_post("/v1/commit_waits");
 /// `POST /v1/read_versions`.

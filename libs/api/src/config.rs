@@ -193,9 +193,10 @@ pub struct LevelRaised {
 pub fn level_refused(error: &LevelError) -> Problem {
     let (code, field) = match error {
         LevelError::UnknownNode(_) => (ErrorCode::NotFound, "without"),
-        LevelError::Back { .. } | LevelError::Unknown(_) | LevelError::Unreadable { .. } => {
-            (ErrorCode::Unsatisfiable, "level")
-        }
+        LevelError::Back { .. }
+        | LevelError::Unmigrated(_)
+        | LevelError::Unknown(_)
+        | LevelError::Unreadable { .. } => (ErrorCode::Unsatisfiable, "level"),
     };
     Problem::new(code, error.to_string()).with("field", field)
 }

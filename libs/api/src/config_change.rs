@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use plinth_system_config::backup::BackupError;
-use plinth_system_config::{Feature, NodeEntry, Proposal, Readers, Recorded, Supply};
+use plinth_system_config::{NodeEntry, Proposal, Readers, Recorded, Supply};
 use plinth_types::{ConfigVersion, Epoch, NodeId};
 use serde::Serialize;
 
@@ -258,20 +258,17 @@ impl ConfigChange {
                 (next, order.what.clone(), Effect::Coordinators)
             }
         };
-        let begins_epoch = self.begins_epoch(&effect, recorded, next.as_ref());
+        let begins_epoch = self.begins_epoch(&effect, next.is_some());
         Ok(JudgedChange { next, what, begins_epoch, before, effect })
     }
 
-    /// Returns true if the running epoch must end for the change from `recorded` to `next`.
-    fn begins_epoch(&self, effect: &Effect, recorded: &Recorded, next: Option<&Recorded>) -> bool {
-        if matches!(effect, Effect::Parameters(proposal) if proposal.begins_epoch()) {
-            return true;
+    /// Returns true if the running epoch must end. `is_new` is false if the change is in force.
+    fn begins_epoch(&self, effect: &Effect, is_new: bool) -> bool {
+        match (self, effect) {
+            (_, Effect::Parameters(proposal)) => proposal.begins_epoch(),
+            (ConfigChange::Backup(order), _) => is_new && order.change.begins_epoch(),
+            _ => false,
         }
-        let Some(next) = next else { return false };
-
-        let mut enabled = Feature::missing_at(recorded.config.format_level);
-        enabled.any(|feature| feature.begins_epoch() && next.config.supports(feature))
-            || matches!(self, ConfigChange::Backup(order) if order.change.begins_epoch())
     }
 }
 

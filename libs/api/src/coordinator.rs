@@ -48,7 +48,7 @@ pub struct Bootstrap {
     /// What the coordinator is waiting for, while the source is `deciding`.
     #[serde(default)]
     pub waiting_for: Option<String>,
-    /// The same, with its facts. Release 0.4.0 omits it.
+    /// The same, with its facts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub blocker: Option<Blocker>,
 }
@@ -88,11 +88,11 @@ pub struct Status {
     /// Why the cluster cannot make progress.
     #[serde(default)]
     pub problem: Option<String>,
-    /// The same problem, with its facts. Release 0.4.0 omits it.
+    /// The same problem, with its facts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub blocker: Option<Blocker>,
     /// The nodes that ended the previous epoch or began the outage, as far as the leader has seen that. Empty once an epoch is
-    /// ready. Release 0.4.0 omits them.
+    /// ready.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub suspects: Option<BTreeSet<NodeId>>,
     /// Conditions that need an operator but do not affect service yet, such as a certificate that expires soon.

@@ -97,7 +97,7 @@ pub struct Status {
     /// The reason why the phase cannot proceed, if it is blocked.
     #[serde(default)]
     pub stalled: Option<String>,
-    /// The same reason, with its facts. Release 0.4.0 omits it.
+    /// The same reason, with its facts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub blocker: Option<Blocker>,
     /// The phases of this epoch's recovery so far.
@@ -117,7 +117,7 @@ pub struct Status {
     /// Descriptions of missing replicas, of replicas or logs that share a zone, and of disks that are low on space.
     #[serde(default)]
     pub degraded: Vec<String>,
-    /// The facts of each description in `degraded`. Release 0.4.0 omits them.
+    /// The facts of each description in `degraded`.
     #[serde(default, deserialize_with = "shortcomings::decode_known")]
     pub shortcomings: Vec<Shortcoming>,
 }
@@ -220,7 +220,7 @@ pub struct LiveLayout {
     pub recorded: Recorded,
     /// The service behind every Pid in `config`.
     pub directory: Vec<Placed>,
-    /// The format level at which the epoch began. Releases before 0.2.0 omit it.
+    /// The format level at which the epoch began.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epoch_format_level: Option<u32>,
 }
@@ -228,14 +228,10 @@ pub struct LiveLayout {
 impl LiveLayout {
     /// Checks that a feature is in effect.
     ///
-    /// A raised level is recorded while the old epoch still commits. Its proxies and storages keep their format, so a
-    /// feature that is fixed for an epoch takes effect only with the next one.
-    ///
     /// # Errors
     /// The error names the command that raises the level.
     pub fn require(&self, feature: Feature) -> Result<(), Unsupported> {
-        let fixed = self.epoch_format_level.filter(|_| feature.begins_epoch());
-        feature.require(fixed.unwrap_or(self.recorded.config.format_level))
+        self.recorded.config.require(feature)
     }
 }
 

@@ -81,8 +81,7 @@ pub struct NodeReport {
     /// The highest format level that the foreman supports, if it reports one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub format_level: Option<u32>,
-    /// True if the node's gateway runs with `--etcd-client-ca`. Absent if the foreman starts no gateway, or is of an
-    /// earlier release.
+    /// True if the node's gateway runs with `--etcd-client-ca`. Absent if the foreman starts no gateway.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requires_credentials: Option<bool>,
     /// The certificate that the foreman uses; absent without TLS.

@@ -380,7 +380,7 @@ pub struct MemberBacklog {
     pub popped: Version,
     /// The approximate size of the data that the member does not have on disk yet, in bytes.
     pub bytes: u64,
-    /// The approximate number of batches with that data. Releases up to 0.4.0 omit it.
+    /// The approximate number of batches with that data.
     #[serde(default)]
     pub batches: u64,
 }
@@ -480,13 +480,13 @@ pub const ASSIGN: Endpoint<Assignment, Nothing> = Endpoint::put("/v1/assignment"
 pub const PUSH: Endpoint<Entry, PushAnswer> = Endpoint::linked_post("/v1/entries");
 /// `GET /v1/entries`.
 pub const PULL: Endpoint<PullQuery, PullAnswer> = Endpoint::linked_get("/v1/entries");
-/// `POST /v1/shared_pulls`. Needs format level 11.
+/// `POST /v1/shared_pulls`.
 pub const SHARED_PULL: Endpoint<SharedPull, SharedPullAnswer> =
     Endpoint::linked_post("/v1/shared_pulls");
-/// `POST /v1/shared_pops`. Needs format level 11.
+/// `POST /v1/shared_pops`.
 pub const SHARED_POP: Endpoint<SharedPop, SharedPopAnswer> =
     Endpoint::linked_post("/v1/shared_pops");
-/// `POST /v1/catch_up`. Needs format level 20.
+/// `POST /v1/catch_up`.
 pub const CATCH_UP: Endpoint<CatchUpRequest, CatchUpPage> = Endpoint::linked_post("/v1/catch_up");
 /// `POST /v1/pops`.
 pub const POP: Endpoint<PopRequest, Nothing> = Endpoint::linked_post("/v1/pops");

@@ -62,7 +62,7 @@ pub struct KnownCommit {
     pub version: Version,
 }
 
-/// Asks a storage whether a recovery has discarded its commits. Release 0.4.0 lacks the route.
+/// Asks a storage whether a recovery has discarded its commits.
 pub const LOSS_REPORT: Endpoint<Nothing, LossReport> = Endpoint::get("/v1/loss_report");
-/// Has a log store a committed version, which it then returns to every lock. Release 0.4.0 lacks the route.
+/// Has a log store a committed version, which it then returns to every lock.
 pub const KNOWN_COMMIT: Endpoint<KnownCommit, Nothing> = Endpoint::put("/v1/known_commit");

@@ -20,9 +20,6 @@ pub struct Assignment {
     pub range: KeyRange,
     /// Width of the conflict window, in versions.
     pub window_versions: u64,
-    /// Always true, and read only by release 0.4.0. The transactions of a batch have consecutive versions that end with the batch's.
-    #[serde(default)]
-    pub unique_versions: bool,
 }
 
 /// A transaction's read version and conflict ranges.

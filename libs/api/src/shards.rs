@@ -154,7 +154,7 @@ pub struct Measurement {
     pub shards: Vec<MeasuredShard>,
     /// The storage's disk.
     pub disk: Option<DiskSpace>,
-    /// The bytes that all its data takes there, if it knows. Releases up to 0.4.0 omit it.
+    /// The bytes that all its data takes there, if it knows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored_bytes: Option<u64>,
 }

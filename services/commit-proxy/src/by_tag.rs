@@ -213,7 +213,7 @@ mod tests {
             };
             (Ticket(0), Transaction::validate(request).unwrap())
         };
-        // The last one's client runs an earlier release, and looks for the attempt's own key.
+        // The last one does not declare its attempt, so that key is an ordinary row.
         let mut batch = [attempt(7, "a", true), attempt(8, "b", true), attempt(9, "c", false)];
         let verdicts = [Verdict::Conflict, Verdict::Commit, Verdict::Commit];
         let shards = ShardMap(vec![(Key::default(), Tag(1))]);

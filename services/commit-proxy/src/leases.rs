@@ -1,10 +1,9 @@
 //! Puts a key's lease into the mutation that sets the key.
 //!
 //! A client attaches a key to a lease by setting the key and then its lease row, `\xff/leases/of/KEY`. The lease in the
-//! key's own row must agree with that, whichever release the client runs and whichever format level it believes the
-//! cluster to have. So the proxy derives the one from the other.
+//! key's own row must agree with that, so the proxy derives the one from the other.
 //!
-//! From format level 25 on, the lease row goes no further than the proxy. The transaction keeps the row's write conflict
+//! The lease row goes no further than the proxy. The transaction keeps the row's write conflict
 //! range, by which the removal of a lease notices that a key has moved to another.
 
 use std::collections::{BTreeMap, BTreeSet};

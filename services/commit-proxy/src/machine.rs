@@ -486,7 +486,8 @@ fn check_assignment(assignment: &Assignment) -> Result<(), Refusal> {
     let Assignment { recovery_version, first_version, resolvers, logs, shards, .. } = assignment;
     let problem = if first_version <= recovery_version {
         format!("first_version {first_version} must be above recovery_version {recovery_version}")
-    } else if !(assignment.unique_versions && assignment.row_fields && assignment.large_values) {
+    } else if !(assignment.records_last_change && assignment.omits_lease_rows) {
+        // A director of release 0.5.0 clears these at a level that this release does not serve.
         "the cluster's format level is too low for this release: run `plinth config raise`"
             .to_owned()
     } else if resolvers.is_empty() {

@@ -1,7 +1,7 @@
 //! Gives each commit that may remove a key a second write conflict range, which overwrites do not have.
 //!
 //! A transaction that only needs a key to keep existing reads that range instead of the key (invariant 16). The proxy
-//! derives the range from the mutations, because clients of earlier releases do not send it.
+//! derives the range from the mutations, so that no client can omit it.
 
 use plinth_api::contention::{removal_range, tracked_keys};
 use plinth_types::{AtomicOp, KeyRange, Mutation};

@@ -51,8 +51,8 @@ pub(crate) fn assignment(epoch: Epoch) -> Assignment {
         row_fields: true,
         large_values: true,
         majority: false,
-        records_last_change: false,
-        omits_lease_rows: false,
+        records_last_change: true,
+        omits_lease_rows: true,
     }
 }
 

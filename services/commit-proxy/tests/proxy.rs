@@ -252,8 +252,8 @@ impl World {
             row_fields: true,
             large_values: true,
             majority,
-            records_last_change: false,
-            omits_lease_rows: false,
+            records_last_change: true,
+            omits_lease_rows: true,
         };
         let world = World { scope, _end: end, all, second_log, third_log, proxy, peers, exit };
         assert_eq!(world.ask(&ASSIGN, &assignment).await, Ok(Nothing {}));

@@ -64,6 +64,7 @@ mod manual_recovery;
 mod membership;
 mod meters;
 mod node;
+mod old_data;
 mod raft;
 mod records;
 mod registry;

@@ -16,9 +16,7 @@ use std::collections::BTreeSet;
 use plinth_api::coordinator::{Appointed, Founding, ReadyRequest, RecordRequest, Recovery};
 use plinth_api::events::ClusterEvent;
 use plinth_system_config::bootstrap::{EPOCH_GAP, Floor, apart};
-use plinth_system_config::{
-    ConfigDelta, Feature, NodeEntry, Parameters, Recorded, SERVED_LEVEL, Stamp,
-};
+use plinth_system_config::{ConfigDelta, NodeEntry, Parameters, Recorded, Stamp};
 use plinth_types::{
     ClusterId, ConfigVersion, Epoch, GroupId, Incarnation, NodeId, Pid, ServiceRef, Version,
 };
@@ -105,7 +103,7 @@ pub(crate) enum Command {
         pid: Pid,
         /// Why.
         cause: String,
-        /// The outage's first cause, if that is not `cause` itself. Release 0.4.0 omits it.
+        /// The outage's first cause, if that is not `cause` itself.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         outage: Option<String>,
         /// An epoch that somebody has served or was locked at; the fresh one is far above it.
@@ -266,9 +264,7 @@ impl ClusterState {
     /// entry is a delta if possible. Should this state be stale, applying the delta fails as the request itself would.
     pub(crate) fn command_for(&self, request: RecordRequest) -> Command {
         let base = self.recorded.as_ref().filter(|it| {
-            // Under Compose, coordinators of a much older release may run until the first recovery is over.
-            it.config.format_level >= SERVED_LEVEL
-                && Some(it.config.config_version) == request.expected
+            Some(it.config.config_version) == request.expected
                 && it.stamp() < request.recorded.stamp()
         });
         let Some(base) = base.filter(|_| request.recorded.check_shards().is_ok()) else {
@@ -548,7 +544,10 @@ impl ClusterState {
         let named = recorded.config.memberships();
         let is_unnamed = |membership: &&BTreeSet<ServiceRef>| !named.contains(membership);
         let needed = members.iter().chain(&self.moving);
-        needed.into_iter().find(is_unnamed).filter(|_| recorded.config.supports(Feature::Members))
+        needed
+            .into_iter()
+            .find(is_unnamed)
+            .filter(|_| crate::old_data::tracks_memberships(recorded))
     }
 
     /// Raft may take the next members up once a configuration that names both memberships is recorded and

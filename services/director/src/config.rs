@@ -23,7 +23,7 @@ pub struct Config {
     pub shards: ShardMap,
     /// The most storages that a new cluster begins with.
     pub most_storages: usize,
-    /// The format level that a new cluster begins with.
+    /// The format level that a new cluster begins with, unless it is too low to serve.
     pub format_level: u32,
     /// The backup that a new cluster restores.
     pub restore: Option<Restore>,

@@ -22,11 +22,18 @@ pub(crate) enum UnsupportedUpgrade {
     )]
     OldRelease(NodeId),
     #[error(
-        "the cluster serves at format level {0}, and a rolling upgrade needs level {SERVED_LEVEL}: start this node with the \
-         previous release and run `plinth config raise {SERVED_LEVEL}`, or stop all nodes, including the workers that outlive \
-         a killed foreman, and then start them with this release. Either raises the level for good"
+        "the cluster serves at format level {0}, and a rolling upgrade needs level {SERVED_LEVEL}: start this node with \
+         0.5.0 again and run `plinth config raise` with that release, on a standby before its primary. Or stop all nodes, \
+         including the workers that outlive a killed foreman, and then start them with this release. Either raises the level \
+         for good"
     )]
     OldLevel(u32),
+    #[error(
+        "the cluster has legacy_versionstamps=1, which this release ignores: start this node with 0.5.0 again, make every \
+         client send \"offset\": 0 with a versionstamp that replaces the first ten bytes, and then run \
+         `plinth config set legacy_versionstamps=0` with 0.5.0"
+    )]
+    LegacyVersionstamps,
 }
 
 /// Asks the coordinators about the running nodes. Passes if none responds, as when the whole cluster starts.
@@ -62,11 +69,13 @@ pub(crate) async fn check(
 
     // This is the coordinator's own copy, which needs no quorum. One may be missing for as long as this node is down.
     let state = peers.call(coordinator, &BOOTSTRAP, &Nothing {}, None, REPORT_LIMIT).await;
-    if let Ok(state) = state
-        && let Some(recorded) = state.configuration
-        && recorded.config.format_level < SERVED_LEVEL
-    {
+    let Ok(state) = state else { return Ok(()) };
+    let Some(recorded) = state.configuration else { return Ok(()) };
+    if recorded.config.format_level < SERVED_LEVEL {
         return Err(UnsupportedUpgrade::OldLevel(recorded.config.format_level));
+    }
+    if recorded.config.parameters.legacy_versionstamps != 0 {
+        return Err(UnsupportedUpgrade::LegacyVersionstamps);
     }
     Ok(())
 }

@@ -52,7 +52,7 @@
 //! | `faults` | nothing: it spoils the inputs and outputs of the machine for simulations |
 //! | [`machine`] | the decisions: `Machine` connects the types below, for one kind of request in each submodule |
 //! | `state` | `Positions`: six versions and their order; `Generations`: the lock and the joined epochs; `Tags`: members and pops; `Entries`: memory and spilled sizes; `WaitingEntries`; `CatchUp`: the sources; `KeptConfig`; `RowQueue`: the next write |
-//! | [`records`], `entry_format`, `backlog`, `spilled` | the stored rows, and the sizes of the stored data |
+//! | [`records`], `entry_format`, `old_data`, `backlog`, `spilled` | the stored rows, and the sizes of the stored data |
 //!
 //! # Invariants
 //!
@@ -75,6 +75,7 @@ mod entry_format;
 mod faults;
 mod http;
 pub mod machine;
+mod old_data;
 mod probe;
 pub mod records;
 mod refusal;

@@ -96,6 +96,11 @@ pub enum Refusal {
     /// The configuration can't be written.
     #[error("the configuration can't be kept: {0}")]
     BadConfig(String),
+    /// A director of an earlier release has begun an epoch at a level that no longer serves.
+    #[error(
+        "the cluster's format level is {0}, which is too low for this release: run `plinth config raise` with 0.5.0, or upgrade every node"
+    )]
+    OldLevel(u32),
     /// The directory's content is damaged.
     #[error("{0}")]
     Damaged(String),
@@ -116,9 +121,10 @@ impl Refusal {
             Refusal::NotOpen { .. } | Refusal::CatchingUp { .. } | Refusal::Starting(_) => {
                 ErrorCode::NotReady
             }
-            Refusal::Misfit { .. } | Refusal::PopAhead { .. } | Refusal::BadConfig(_) => {
-                ErrorCode::InvalidRequest
-            }
+            Refusal::Misfit { .. }
+            | Refusal::PopAhead { .. }
+            | Refusal::BadConfig(_)
+            | Refusal::OldLevel(_) => ErrorCode::InvalidRequest,
             Refusal::Full { .. } => ErrorCode::Overloaded,
             Refusal::UnknownTag(_) => ErrorCode::NotFound,
             Refusal::Dropped { .. } => ErrorCode::TransactionTooOld,

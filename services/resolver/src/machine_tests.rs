@@ -15,7 +15,6 @@ fn assignment(epoch: Epoch) -> Assignment {
         first_version: FIRST,
         range: KeyRange::all(),
         window_versions: WINDOW,
-        unique_versions: true,
     }
 }
 

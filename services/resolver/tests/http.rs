@@ -70,7 +70,6 @@ async fn batches_are_decided_in_order_and_once() {
         first_version: FIRST,
         range: KeyRange::all(),
         window_versions: 5_000_000,
-        unique_versions: true,
     };
     assert_eq!(proxy.ask(&ASSIGN, &assignment).await, Ok(Nothing {}));
     let rival = Assignment { director: Incarnation(8), ..assignment.clone() };

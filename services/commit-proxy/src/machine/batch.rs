@@ -135,14 +135,10 @@ impl Batch {
         }
 
         let numbering = Numbering::new(place.version, self.len());
-        if members.records_last_change {
-            self.last_change = last_change::record(&mut self.transactions, &least, numbering);
-        }
+        self.last_change = last_change::record(&mut self.transactions, &least, numbering);
         for (_, transaction) in &mut self.transactions {
             leases::name_leases(&mut transaction.mutations);
-            if members.omits_lease_rows {
-                leases::omit_lease_rows(&mut transaction.mutations);
-            }
+            leases::omit_lease_rows(&mut transaction.mutations);
         }
         let by_tag = ByTag::committed(&mut self.transactions, &least, numbering, &members.shards);
         self.stage = Stage::Pushing(place, least);

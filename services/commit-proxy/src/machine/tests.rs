@@ -557,6 +557,8 @@ fn an_assignment_must_be_possible() {
     for bad in [
         Assignment { first_version: RV, ..base.clone() },
         Assignment { logs: vec![], ..base.clone() },
+        Assignment { records_last_change: false, ..base.clone() },
+        Assignment { omits_lease_rows: false, ..base.clone() },
         Assignment { resolvers: vec![], ..base.clone() },
         Assignment { shards: ShardMap(vec![]), ..base.clone() },
         Assignment { shards: ShardMap(vec![(Key::default(), Tag(4))]), ..base.clone() },
@@ -596,6 +598,7 @@ fn versionstamps_are_the_places_that_are_answered() {
         let place = play.answers[&Ticket(ticket)].clone().unwrap().versionstamp();
         Key::from([&prefix[..], &place.to_bytes()].concat())
     });
-    assert_eq!(pushed, expected);
+    assert_eq!(pushed[..2], expected);
+    assert_eq!(pushed[2..], [Key::from_static(plinth_types::LAST_CHANGE_KEY)]);
     assert_eq!(writes, expected.each_ref().map(KeyRange::single));
 }

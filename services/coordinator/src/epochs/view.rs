@@ -115,7 +115,7 @@ mod tests {
         Ending { cause: String::new(), kind }.blame(&"node-1".parse().unwrap())
     }
 
-    /// Returns a report with only the fields of release 0.4.0, which suspects a log on node-2.
+    /// Returns a report with only the required fields, which suspects a log on node-2.
     fn report() -> EpochEnded {
         let report = json!({"epoch": 7, "director": "00000000000000ff", "reason": "", "suspects": ["log-1@node-2"]});
         serde_json::from_value(report).unwrap()

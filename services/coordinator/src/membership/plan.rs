@@ -14,7 +14,7 @@
 
 use std::collections::BTreeSet;
 
-use plinth_system_config::{Coordinator, Feature, names_of};
+use plinth_system_config::{Coordinator, names_of};
 use plinth_types::{ConfigVersion, ServiceRef};
 
 use crate::consensus::{Seat, Seats, seat_names};
@@ -76,7 +76,7 @@ pub(super) fn next(state: &ClusterState, seats: &Seats, reserved: &[u64]) -> Ste
     // Only a configuration of this group, at a format level with membership changes, can request one.
     let Some(recorded) = state.recorded.as_ref() else { return Step::Idle };
     let config = &recorded.config;
-    if !config.supports(Feature::Members) || Some(config.group_id) != state.group {
+    if !crate::old_data::tracks_memberships(recorded) || Some(config.group_id) != state.group {
         return remove_unused_learners(seats, reserved);
     }
 

@@ -315,17 +315,10 @@ impl Connection {
         let message = CallBackRequest { caller: self.network.own };
         let message =
             Grouped { group_id: self.network.group_id, to: self.target, shown: None, message };
-        match self.call_process(&CALL_BACK, &message, limit).await {
-            Ok(answer) => Some(answer),
-            // Releases up to 0.4 lack the route. Delete this when upgrades from them end.
-            Err(error) if error.code() == Some(ErrorCode::NotFound) => {
-                Some(CallBackAnswer::Reached)
-            }
-            Err(_) => None,
-        }
+        self.call_process(&CALL_BACK, &message, limit).await.ok()
     }
 
-    /// Returns with how many voters the member is connected, or `None` if it is silent or its release cannot tell.
+    /// Returns with how many voters the member is connected, or `None` if it is silent or refuses.
     pub(super) async fn survey(&self, limit: Duration) -> Option<usize> {
         let group_id = self.network.group_id;
         let message = Grouped { group_id, to: self.target, shown: None, message: Nothing {} };

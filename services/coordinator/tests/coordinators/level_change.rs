@@ -4,7 +4,7 @@ use http::HeaderValue;
 use plinth_api::config::{LevelRaised, PatchQuery, PatchState, RAISE_LEVEL, RaiseLevel};
 use plinth_api::coordinator::{RECORD, RecordRequest};
 use plinth_api::{CallError, ErrorCode};
-use plinth_system_config::{FORMAT_LEVEL, Recorded};
+use plinth_system_config::{FORMAT_LEVEL, Recorded, SERVED_LEVEL};
 use plinth_types::{ConfigVersion, Epoch};
 
 use crate::played::{Played, Told};
@@ -44,7 +44,7 @@ async fn raising_is_the_directors_while_its_epoch_is_ready() {
     .await;
 }
 
-/// A cluster whose second epoch, at level 1, is stuck with its layout recorded; a third director stands by.
+/// A cluster whose second epoch, at the lowest served level, is stuck with its layout recorded; a third director stands by.
 async fn stuck_world() -> (World, Vec<(Played, Told)>, Recorded) {
     let (world, first, _told, _) = ready_world().await;
     let (second, second_told) = with_director(&world, 2).await;
@@ -54,9 +54,7 @@ async fn stuck_world() -> (World, Vec<(Played, Told)>, Recorded) {
     assert_eq!((status.epoch, status.ready), (Epoch(2), false));
     let holding = world.holding(1).await;
     let mut recorded = configuration(&holding, Epoch(2));
-    recorded.config.format_level = 1;
-    let coordinators = recorded.config.coordinators.iter_mut();
-    coordinators.for_each(|coordinator| coordinator.address = None);
+    recorded.config.format_level = SERVED_LEVEL;
     let request = RecordRequest {
         epoch: Epoch(2),
         director: second.pid().incarnation,
@@ -96,7 +94,7 @@ async fn a_stuck_recovery_is_raised_out_of_once_every_node_reads_the_level() {
         }
         let stale = raise(&world, 3, false, "\"1234\"", &to(FORMAT_LEVEL)).await.unwrap_err();
         assert_eq!(stale.code(), Some(ErrorCode::PreconditionFailed));
-        let same = raise(&world, 3, false, &tag, &to(1)).await.unwrap();
+        let same = raise(&world, 3, false, &tag, &to(SERVED_LEVEL)).await.unwrap();
         assert_eq!((same.state, same.config_version), (PatchState::Unchanged, version));
         assert_eq!(world.holding(1).await.recorded, Some(recorded.clone()));
 
@@ -108,7 +106,7 @@ async fn a_stuck_recovery_is_raised_out_of_once_every_node_reads_the_level() {
             }
         };
         assert_eq!((made.state, made.config_version), (PatchState::Recorded, version.next()));
-        assert_eq!((made.from, made.level), (1, FORMAT_LEVEL));
+        assert_eq!((made.from, made.level), (SERVED_LEVEL, FORMAT_LEVEL));
 
         // The next epoch begins, and whatever builds on the configuration of before comes too late.
         let (third, told) = &others[1];
@@ -126,12 +124,11 @@ async fn a_stuck_recovery_is_raised_out_of_once_every_node_reads_the_level() {
         assert_eq!(refused.code(), Some(ErrorCode::Superseded));
         world.until(1, "told", |_| told.last().is_some()).await;
         let cause = told.last().unwrap().cause;
-        assert_eq!(cause, format!("format level from 1 to {FORMAT_LEVEL}"));
+        assert_eq!(cause, format!("format level from {SERVED_LEVEL} to {FORMAT_LEVEL}"));
     })
     .await;
 }
 
-/// A node that is gone for good can't be removed by an order that only a higher level can say.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_does_not_report_holds_it_up_until_it_is_named() {
     within_limit(async {

@@ -38,10 +38,8 @@ pub(crate) fn of_new_layout(
         let from = previous.config.format_level;
         let mut message =
             format!("format level from {from} to {level}, the lowest that this release serves");
-        if recorded.config.parameters.legacy_versionstamps
-            > previous.config.parameters.legacy_versionstamps
-        {
-            message.push_str("; legacy_versionstamps is set");
+        if recorded.config.parameters.forbid_standbys > previous.config.parameters.forbid_standbys {
+            message.push_str("; forbid_standbys is set");
         }
         events.push(ClusterEvent::new(CONFIG, recorded.stamp(), LAST_SEQUENCE, unix_ms, &message));
     }

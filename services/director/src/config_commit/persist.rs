@@ -11,7 +11,7 @@ use plinth_api::commit_proxy::{COMMIT, CommitRequest, Peer};
 use plinth_api::diagnosis::Blocker;
 use plinth_api::events::ClusterEvent;
 use plinth_api::storage::{self, SHARD_CONFIG, ShardConfig, ShardConfigQuery};
-use plinth_system_config::{Feature, LastRecovery, Recorded, system_changes, system_mutations};
+use plinth_system_config::{LastRecovery, Recorded, system_changes, system_mutations};
 use plinth_telemetry::record_version;
 use plinth_types::{
     Key, LAST_CHANGE_KEY, Mutation, ServiceRef, StoreId, VERSIONS_SINCE, Value, Version,
@@ -74,7 +74,7 @@ async fn commit(
     // Storages take the first of these, and keep the versions of keys from there on.
     let key = Key::from_static(VERSIONS_SINCE);
     mutations.push(Mutation::Set { key, value: Value::default() });
-    if plan.recorded.config.supports(Feature::LastChange) && abandons_shard(&plan.recorded, ready) {
+    if abandons_shard(&plan.recorded, ready) {
         // No mutation describes the loss of the shard's keys. This one makes the proxy count the commit as a change.
         mutations.push(Mutation::Clear { key: Key::from_static(LAST_CHANGE_KEY) });
     }

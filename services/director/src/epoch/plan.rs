@@ -10,9 +10,9 @@ use plinth_api::storage::{CopySource, Joining, TagAssignment};
 use plinth_api::{commit_proxy, log, resolver, sequencer, storage};
 use plinth_system_config::backup::{Backups, Restore};
 use plinth_system_config::{
-    Authentication, ConfigDelta, Coordinator, Feature, Layout, LogEntry, NodeEntry, Parameters,
-    Policies, Recorded, ResolverEntry, SERVED_LEVEL, ShardMap, Sharding, StorageMember,
-    StorageTeam, SystemConfig, User, VersionMarks,
+    Authentication, ConfigDelta, Coordinator, Layout, LogEntry, NodeEntry, Parameters, Policies,
+    Recorded, ResolverEntry, SERVED_LEVEL, ShardMap, Sharding, StorageMember, StorageTeam,
+    SystemConfig, User, VersionMarks,
 };
 use plinth_types::{
     ClusterId, ConfigVersion, Epoch, GroupId, Incarnation, Key, KeyRange, NodeId, ServiceRef,
@@ -161,7 +161,7 @@ fn carry_over(
     let mut config = SystemConfig {
         cluster_id: frame.cluster,
         group_id: frame.group,
-        format_level: previous.map_or(frame.first_level, |p| p.format_level),
+        format_level: previous.map_or(frame.first_level.max(SERVED_LEVEL), |p| p.format_level),
         epoch: frame.epoch,
         config_version: frame.follows.next(),
         coordinators: frame.coordinators.clone(),
@@ -181,7 +181,7 @@ fn carry_over(
         layout,
         shards: shards.summary(),
     };
-    config.raise_to(SERVED_LEVEL);
+    config.migrate();
     Recorded::new(config, shards)
 }
 
@@ -370,7 +370,6 @@ impl Plan {
                     first_version: layout.first_version,
                     range: entry.range.clone(),
                     window_versions,
-                    unique_versions: true,
                 };
                 (peer.clone(), assignment)
             });
@@ -401,8 +400,8 @@ impl Plan {
             row_fields: true,
             large_values: true,
             majority: layout.majority,
-            records_last_change: self.recorded.config.supports(Feature::LastChange),
-            omits_lease_rows: self.recorded.config.supports(Feature::HeaderLeases),
+            records_last_change: true,
+            omits_lease_rows: true,
         }
     }
 

@@ -288,7 +288,6 @@ impl Ratekeeper {
         let rate = Rate {
             epoch: self.ctx.epoch,
             director: self.ctx.service.pid().incarnation,
-            per_second: None,
             no_room: self.room.refusal.clone(),
             progress,
             wait_ms: u64::try_from(wait.as_millis()).unwrap_or(u64::MAX),

@@ -10,7 +10,7 @@ mod heartbeats;
 mod late_heartbeats;
 pub(crate) mod locking;
 pub(crate) mod monitoring;
-mod old_level;
+mod old_data;
 pub(crate) mod reading_layout;
 pub(crate) mod recording_layout;
 pub(crate) mod recruiting;
@@ -65,7 +65,7 @@ pub(crate) async fn recover(ctx: &EpochContext) -> Result<Infallible, Fatal> {
     // Keep the healthy logs and storages, and find a process for every other role. The plan has the new layout and each
     // service's assignment, so the remaining phases only carry it out. It also raises a format level that is too old to serve.
     let recruiting = ctx.phase(Phase::Recruiting, async {
-        old_level::await_readers(ctx, &locked).await;
+        old_data::prepare(ctx, &locked).await;
         let recruits = recruiting::run(ctx, &read.coordinated, &locked).await?;
         let frame = frame(ctx, &read, &locked, versions).await;
         Plan::draw_up(&frame, locked.recorded.as_ref(), versions, &locked.logs, recruits)

@@ -1,7 +1,8 @@
 //! The first recovery on data below [`SERVED_LEVEL`], which raises the cluster to that level.
 //!
 //! The level is recorded with the new layout, so an interrupted recovery leaves either the old configuration or the new one.
-//! Log entries state their own format, and storages convert their rows in the background, so nothing else needs to wait.
+//! Log entries state their own format, and storages convert their rows before they serve, so
+//! nothing else needs to wait.
 
 use plinth_api::diagnosis::Blocker;
 use plinth_system_config::SERVED_LEVEL;
@@ -11,15 +12,26 @@ use super::locking::Locked;
 use crate::config::RETRY;
 use crate::epoch::context::EpochContext;
 
+/// Waits until this recovery may migrate the configuration, and logs what that will change. The
+/// warnings precede the migration, so a kill can repeat them but not lose them.
+pub(super) async fn prepare(ctx: &EpochContext, locked: &Locked) {
+    let Some(previous) = &locked.recorded else { return };
+
+    let level = previous.config.format_level;
+    if level < SERVED_LEVEL {
+        await_readers(ctx, level).await;
+        tracing::warn!(
+            "this recovery is about to raise the format level from {level} to {SERVED_LEVEL}, the lowest that this release serves"
+        );
+    }
+    for effect in previous.config.migration_effects() {
+        tracing::warn!("after this recovery, {effect}");
+    }
+}
+
 /// Waits while this recovery would raise the level beside a node that cannot read it. A node that does not report is no
 /// obstacle, because the coordinators refuse its reports if it returns with such a release.
-pub(super) async fn await_readers(ctx: &EpochContext, locked: &Locked) {
-    let Some(previous) = &locked.recorded else { return };
-    let level = previous.config.format_level;
-    if level >= SERVED_LEVEL {
-        return;
-    }
-
+async fn await_readers(ctx: &EpochContext, level: u32) {
     loop {
         let nodes = ctx.nodes();
         let outdated = nodes.nodes().filter(|report| report.runs_release_below(SERVED_LEVEL));
@@ -34,7 +46,4 @@ pub(super) async fn await_readers(ctx: &EpochContext, locked: &Locked) {
         sleep(RETRY).await;
     }
     ctx.unblocked();
-    tracing::warn!(
-        "this recovery is about to raise the format level from {level} to {SERVED_LEVEL}, the lowest that this release serves"
-    );
 }

@@ -13,22 +13,28 @@ use plinth_types::ConfigVersion;
 use crate::world::Neighbours;
 use crate::{Director, LIMIT, one_epoch};
 
+/// Changes every copy of the configuration, as if an earlier release had written it.
+fn rewrite(neighbours: &Neighbours, change: impl Fn(&mut Recorded)) {
+    let mut world = neighbours.world();
+    let store = |recorded: &mut Option<Recorded>| {
+        let recorded = recorded.as_mut().unwrap();
+        change(recorded);
+        *recorded = decode_stored(&encode_stored(recorded).unwrap()).unwrap();
+    };
+    store(&mut world.recorded);
+    store(&mut world.ready);
+    world.logs.values_mut().for_each(|log| store(&mut log.config));
+}
+
 /// What one epoch of a release that writes level 1 leaves behind.
 async fn one_epoch_at_level_1() -> Neighbours {
     let neighbours = one_epoch().await;
-    let mut world = neighbours.world();
-    let as_level_1 = |recorded: &mut Option<Recorded>| {
-        let recorded = recorded.as_mut().unwrap();
+    rewrite(&neighbours, |recorded| {
         recorded.config.format_level = 1;
         recorded.config.versions = Default::default();
         let coordinators = recorded.config.coordinators.iter_mut();
         coordinators.for_each(|coordinator| coordinator.address = None);
-        *recorded = decode_stored(&encode_stored(recorded).unwrap()).unwrap();
-    };
-    as_level_1(&mut world.recorded);
-    as_level_1(&mut world.ready);
-    world.logs.values_mut().for_each(|log| as_level_1(&mut log.config));
-    drop(world);
+    });
     neighbours
 }
 
@@ -88,8 +94,24 @@ async fn the_first_recovery_raises_an_old_level_once_no_reporting_node_is_too_ol
     raised.validate_after(&before).unwrap();
     assert_eq!(stored_levels(&neighbours), (SERVED_LEVEL, SERVED_LEVEL));
     assert!(raised.config.versions.epoch_start.is_some());
-    let parameters = Parameters { legacy_versionstamps: 1, ..before.config.parameters };
+    let parameters = Parameters { forbid_standbys: 1, ..before.config.parameters };
     assert_eq!(raised.config.parameters, parameters);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_first_recovery_clears_legacy_versionstamps_and_keeps_allowing_standbys() {
+    for level in [22, SERVED_LEVEL] {
+        let neighbours = one_epoch().await;
+        let parameters = neighbours.world().recorded.clone().unwrap().config.parameters;
+        rewrite(&neighbours, |recorded| {
+            recorded.config.format_level = level;
+            recorded.config.parameters.legacy_versionstamps = 1;
+        });
+
+        let director = Director::appointed(&neighbours, &[]).await;
+        assert_eq!(director.until_ready().await.recorded.config.parameters, parameters);
+        assert_eq!(stored_levels(&neighbours), (SERVED_LEVEL, SERVED_LEVEL));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -117,7 +139,7 @@ async fn a_level_is_raised_in_storage_before_it_is_answered_and_every_later_dire
     for n in 1..=3 {
         assert_eq!(neighbours.count(&format!("log-1@node-{n} PUT /v1/system_config")), 1);
     }
-    // Commit proxies record the last change from the beginning of an epoch on.
+    director.dismiss(director.epoch).await;
     director.exit().await;
 
     let director = Director::appointed(&neighbours, &[]).await;
@@ -128,9 +150,7 @@ async fn a_level_is_raised_in_storage_before_it_is_answered_and_every_later_dire
     let current = live.recorded.config.config_version;
     let again = director.raise(false, current, &to(FORMAT_LEVEL)).await.unwrap();
     assert_eq!((again.state, again.config_version), (PatchState::Unchanged, current));
-    // A cluster that began at an early level keeps its versionstamps' default.
-    let parameters = Parameters { legacy_versionstamps: 1, ..before.config.parameters };
-    assert_eq!(live.recorded.config.parameters, parameters);
+    assert_eq!(live.recorded.config.parameters, before.config.parameters);
     assert_eq!(stored_levels(&neighbours), (FORMAT_LEVEL, FORMAT_LEVEL));
 }
 
@@ -141,7 +161,8 @@ async fn a_level_that_can_not_be_is_refused_with_the_reason_and_changes_nothing(
     neighbours.world().reads.insert("node-2".to_owned(), Some(low));
     let director = Director::appointed(&neighbours, &[]).await;
     let before = director.until_ready().await.recorded;
-    let without = |node: &str| RaiseLevel { level: 18, without: [node.parse().unwrap()].into() };
+    let without =
+        |node: &str| RaiseLevel { level: FORMAT_LEVEL, without: [node.parse().unwrap()].into() };
     let too_high = format!("node-2 reads up to level {low}");
     for (order, code, field, words) in [
         (to(0), ErrorCode::Unsatisfiable, "level", "never goes back"),
@@ -163,7 +184,8 @@ async fn a_level_that_can_not_be_is_refused_with_the_reason_and_changes_nothing(
 /// The coordinators' leader has recorded it while no epoch was ready.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_level_that_was_raised_while_no_epoch_was_ready_is_written_by_the_next_recovery() {
-    let neighbours = one_epoch_at_level_1().await;
+    let neighbours = one_epoch().await;
+    rewrite(&neighbours, |recorded| recorded.config.format_level = SERVED_LEVEL);
     let raised = neighbours.world().recorded.clone().unwrap().with_format_level(FORMAT_LEVEL);
     neighbours.world().recorded = Some(raised.clone());
     let director = Director::appointed(&neighbours, &[]).await;

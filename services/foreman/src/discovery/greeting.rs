@@ -83,8 +83,7 @@ pub(super) struct Greeting {
     pub(super) coordinators: Heard,
     /// The hosts of recently seen nodes. The receiver greets them, because it takes a node's address only from that node.
     pub(super) peers: BTreeSet<String>,
-    /// How long the process has run. Release 0.3.0 does not send it.
-    #[serde(default)]
+    /// How long the process has run.
     pub(super) uptime_ms: u64,
     #[serde(flatten)]
     pub(super) intent: Intent,

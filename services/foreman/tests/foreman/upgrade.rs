@@ -36,14 +36,18 @@ async fn a_rolling_upgrade_starts_from_the_previous_release_at_a_level_that_serv
     let mut world = World::start(Runtime::real(), false).await;
     let previous = || report("node-2", Some(27));
 
-    assert_eq!(refusal(&mut world, 17, vec![previous()]).await, None);
+    assert_eq!(refusal(&mut world, 27, vec![previous()]).await, None);
 
-    let reason = refusal(&mut world, 16, vec![previous()]).await.unwrap();
-    assert!(reason.contains("`plinth config raise 17`"), "{reason}");
+    for level in [17, 26] {
+        let reason = refusal(&mut world, level, vec![previous()]).await.unwrap();
+        assert!(reason.contains(&format!("serves at format level {level}")), "{reason}");
+        assert!(reason.contains("`plinth config raise`"), "{reason}");
+        assert!(reason.contains("on a standby before its primary"), "{reason}");
+    }
 
     for level in [None, Some(22), Some(26)] {
         let reports = vec![previous(), report("node-3", level)];
-        let reason = refusal(&mut world, 17, reports).await.unwrap();
+        let reason = refusal(&mut world, 27, reports).await.unwrap();
         assert!(reason.contains("node-3 runs a release before 0.5.0"), "{reason}");
     }
 }
@@ -61,4 +65,18 @@ async fn a_restart_of_the_whole_cluster_is_not_refused() {
     ] {
         assert_eq!(refusal(&mut world, 15, reports.clone()).await, None, "{reports:?}");
     }
+}
+
+#[tokio::test]
+async fn legacy_versionstamps_prevent_only_a_rolling_upgrade() {
+    let mut world = World::start(Runtime::real(), false).await;
+    world.told.send_modify(|told| {
+        told.recorded.as_mut().unwrap().config.parameters.legacy_versionstamps = 1;
+    });
+
+    let reason = refusal(&mut world, 27, vec![report("node-2", Some(27))]).await.unwrap();
+    assert!(reason.contains("\"offset\": 0"), "{reason}");
+    assert!(reason.contains("`plinth config set legacy_versionstamps=0`"), "{reason}");
+
+    assert_eq!(refusal(&mut world, 27, vec![]).await, None);
 }

@@ -1,7 +1,7 @@
 //! The copy of the cluster's configuration that a log keeps (invariant 11).
 
 use bytes::Bytes;
-use plinth_system_config::{Recorded, encode_stored};
+use plinth_system_config::{Recorded, SERVED_LEVEL, encode_stored};
 
 use crate::refusal::Refusal;
 
@@ -27,6 +27,10 @@ impl KeptConfig {
 
     /// Replaces the configuration, unless the kept one is newer. Returns its stored form.
     pub(crate) fn replace(&mut self, recorded: Recorded) -> Result<Bytes, Refusal> {
+        // No epoch commits before its logs keep its configuration, so this keeps it from serving.
+        if recorded.config.format_level < SERVED_LEVEL {
+            return Err(Refusal::OldLevel(recorded.config.format_level));
+        }
         if let Some(kept) = &self.recorded
             && recorded.stamp() < kept.stamp()
         {

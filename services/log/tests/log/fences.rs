@@ -330,6 +330,16 @@ fn a_kept_configuration_is_never_replaced_by_an_older_one() {
 }
 
 #[test]
+fn an_epoch_at_a_level_that_no_longer_serves_is_refused() {
+    let mut log = Log::of_epoch_1();
+    let mut old = recorded(1, 4);
+    old.config.format_level = 26;
+
+    let request = KeepRequest { epoch: Epoch(1), director: director(1), recorded: old };
+    assert!(matches!(log.machine.keep_before_next_entry(request), Err(Refusal::OldLevel(26))));
+}
+
+#[test]
 fn an_entry_with_values_of_any_bytes_survives_the_disk() {
     let mut log = Log::of_epoch_1();
     let prev = log.append(&[USER]);

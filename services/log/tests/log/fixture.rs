@@ -87,6 +87,7 @@ pub(crate) fn recorded(epoch: u64, config_version: u64) -> Recorded {
     let golden =
         include_bytes!("../../../../libs/system-config/tests/golden/recorded-level-1.json");
     let mut recorded: Recorded = decode_stored(golden).unwrap();
+    recorded.config.migrate();
     recorded.config.epoch = Epoch(epoch);
     recorded.config.config_version = ConfigVersion(config_version);
     recorded

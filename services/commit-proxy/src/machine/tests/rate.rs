@@ -6,7 +6,7 @@ use super::*;
 
 fn report(version: Version) -> Rate {
     let progress = Some(StorageProgress { applied: version, durable: version });
-    Rate { epoch: EPOCH, director: DIRECTOR, per_second: None, no_room: None, progress, wait_ms: 0 }
+    Rate { epoch: EPOCH, director: DIRECTOR, no_room: None, progress, wait_ms: 0 }
 }
 
 /// Few bytes, but more mutations than a window holds.

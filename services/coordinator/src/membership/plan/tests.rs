@@ -205,7 +205,7 @@ fn another_identity_or_address_of_a_member_is_recorded() {
     assert_eq!(members[1].raft_id, 22);
     let mut old = state;
     for recorded in [&mut old.recorded, &mut old.ready].into_iter().flatten() {
-        recorded.config.format_level = Feature::Members.level() - 1;
+        recorded.config.format_level = crate::old_data::MEMBERSHIPS_LEVEL - 1;
     }
     assert_eq!(next(&old, &here, &[]), Step::Idle, "an earlier level can't say it");
 }

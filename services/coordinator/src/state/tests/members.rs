@@ -123,7 +123,7 @@ fn a_move_outlives_the_epoch_that_it_began_in() {
 fn a_configuration_of_an_earlier_level_need_not_name_every_member() {
     let mut state = ready();
     let mut old = naming(2, &[1], &[]);
-    old.config.format_level = Feature::Members.level() - 1;
+    old.config.format_level = crate::old_data::MEMBERSHIPS_LEVEL - 1;
     let request = RecordRequest {
         epoch: Epoch(1),
         director: Incarnation(1),

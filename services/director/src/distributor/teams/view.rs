@@ -324,8 +324,8 @@ impl View<'_> {
 
     /// Returns true if a member reports that its copy is incomplete, or that the logs cannot continue it.
     fn has_lost(&self, member: StoreId, tag: Tag) -> bool {
-        // A member had a whole copy once, so a partial one means that its disk was rolled back. Earlier releases then
-        // refuse every assignment, which is why the report's epoch does not matter.
+        // A member had a whole copy once, so a partial one means that its disk was rolled back. That holds
+        // whichever epoch the report is from.
         let is_partial = |status: &Status| {
             !status.released.contains(&tag)
                 && status.tags.iter().any(|held| held.tag == tag && held.copying.is_some())

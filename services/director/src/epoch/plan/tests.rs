@@ -156,6 +156,13 @@ fn the_plan_follows_what_was_recorded() {
 }
 
 #[test]
+fn a_new_cluster_is_founded_at_a_level_that_serves_and_allows_standbys() {
+    let frame = Frame { first_level: 17, ..frame() };
+    let config = carry_over(&frame, None, versions(), &recruits(vec![])).config;
+    assert_eq!((config.format_level, config.parameters.forbid_standbys), (SERVED_LEVEL, 0));
+}
+
+#[test]
 fn each_shard_of_a_new_cluster_has_storages_of_its_own() {
     let shards = ShardMap(vec![
         (Key::default(), Tag(1)),

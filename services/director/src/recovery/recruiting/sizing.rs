@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use plinth_api::foreman::NodeReport;
 use plinth_api::log;
-use plinth_system_config::{Feature, Parameters, Recorded, ShardMap, Supply};
+use plinth_system_config::{Parameters, Recorded, ShardMap, Supply};
 
 use super::placement::Wanted;
 use crate::config::{HEAVY_BACKLOG_BYTES, MAX_MERGED_BYTES};
@@ -20,15 +20,11 @@ pub(super) fn parameters(ctx: &EpochContext, nodes: &Registry, locked: &Locked) 
         return recorded.config.parameters.clone();
     }
     let supply = Supply(nodes.nodes().map(NodeReport::supply).collect());
-    let mut parameters = ctx.initial.parameters.clone();
-    if !Feature::MajorityCommit.is_in(ctx.initial.format_level) {
-        parameters.majority_commit = 0;
-    }
-    let mut parameters = parameters.sized_for(&supply);
+    let mut parameters = ctx.initial.parameters.sized_for(&supply);
 
     // A protected gateway sets this too, but only after the others have begun to serve anonymous callers.
     let is_protected = supply.0.iter().any(|node| node.requires_credentials);
-    if is_protected && Feature::RequiredCredentials.is_in(ctx.initial.format_level) {
+    if is_protected {
         parameters.require_credentials = 1;
     }
     parameters

@@ -47,7 +47,7 @@ fn a_leftover_is_not_taken_for_the_new_copy() {
     let mut scene = moved_away();
     scene.order_move("node-2", "node-1");
     assert_eq!(scene.next(), None, "the storage must first hear that it has left");
-    // Like a storage of an earlier release, it does not mark the leftover.
+    // The report does not mark the leftover.
     scene.assigned(whole(11));
     scene.step();
     assert_eq!(scene.team(1), (vec![12], vec![(11, Some(12))]));
