@@ -10,11 +10,11 @@ receivers:
 
 processors:
   batch:
-  # Drops the spans that match. A system trace's id has this mark after eight digits, or first in release 0.2.0.
+  # Drops the spans that match. A system trace's id has this mark after eight digits.
   filter/system:
     traces:
       span:
-        - 'not IsMatch(trace_id.string, "^(.{8})?5e57e000")'
+        - 'not IsMatch(trace_id.string, "^.{8}5e57e000")'
 
 exporters:
   jaeger_storage_exporter/recent:

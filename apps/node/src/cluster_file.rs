@@ -11,10 +11,9 @@ use plinth_api::Target;
 pub use plinth_gateway::token_hash;
 use plinth_system_config::backup::Restore;
 use plinth_system_config::{
-    Authentication, BOUNDARY_BYTES, Feature, MOST_SHARDS, Parameters, ShardMap, User, check_users,
+    Authentication, BOUNDARY_BYTES, MOST_SHARDS, Parameters, ShardMap, User, check_users,
 };
 use plinth_types::{ClusterId, Key, NodeId, ServiceKind, ServiceName, ServiceRef, Tag, UserName};
-use serde::ser::SerializeMap as _;
 use serde::{Deserialize, Serialize, Serializer};
 
 /// The coordinator's port with `--join`.
@@ -90,38 +89,19 @@ pub struct ClusterFile {
 }
 
 /// The backup that a new cluster restores, or follows as a standby.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FromBackup {
     /// The value of `--at`, by which a repeated command is recognized.
     pub at: Option<String>,
-    /// The plan.
+    /// The plan. Earlier releases stored a standby's plan as `standby_of`.
     #[serde(alias = "standby_of")]
     pub restore: Restore,
     /// The shard boundaries that an operator had set in the original. The new cluster begins with them, and keeps them.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub boundaries: BTreeSet<Key>,
     /// True if the backup has users. The cluster file's users are then ignored.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_users: bool,
-}
-
-/// A standby's plan is written under another name, so that releases below format level 22 refuse the file. They would
-/// ignore its unknown field, finish the restore, and open a second primary.
-impl Serialize for FromBackup {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let plan_name = if self.is_standby() { "standby_of" } else { "restore" };
-
-        let mut map = serializer.serialize_map(None)?;
-        map.serialize_entry("at", &self.at)?;
-        map.serialize_entry(plan_name, &self.restore)?;
-        if !self.boundaries.is_empty() {
-            map.serialize_entry("boundaries", &self.boundaries)?;
-        }
-        if self.has_users {
-            map.serialize_entry("has_users", &true)?;
-        }
-        map.end()
-    }
 }
 
 impl FromBackup {
@@ -248,12 +228,6 @@ impl ClusterFile {
 
     fn restores_users(&self) -> bool {
         self.from.as_ref().is_some_and(|from| from.has_users)
-    }
-
-    /// Returns the format level of the first epoch: `wanted`, unless that cannot store a standby.
-    pub(crate) fn first_level(&self, wanted: u32) -> u32 {
-        let is_standby = self.from.as_ref().is_some_and(FromBackup::is_standby);
-        if is_standby { wanted.max(Feature::Standbys.level()) } else { wanted }
     }
 
     /// Every coordinator as a target of calls.
@@ -427,24 +401,21 @@ mod tests {
     }
 
     #[test]
-    fn the_file_of_a_standby_needs_level_22() {
+    fn the_plan_of_a_standby_is_read_under_both_names() {
         let stored =
             include_bytes!("../../../libs/system-config/tests/golden/config-level-22.json");
         let config: plinth_system_config::SystemConfig<ServiceRef> =
             plinth_system_config::decode_stored(stored).unwrap();
-        let standby = config.backups.restore.unwrap();
-        let plain = Restore { standby: None, ..standby.clone() };
+        let restore = config.backups.restore.unwrap();
+        let boundaries = BTreeSet::from([Key::from("m")]);
+        let from = Some(FromBackup { at: None, restore, boundaries, has_users: true });
+        let cluster = ClusterFile { from, ..file(&[]) };
 
-        for (restore, level) in [(plain, 21), (standby, 22)] {
-            let boundaries = BTreeSet::from([Key::from("m")]);
-            let from = Some(FromBackup { at: None, restore, boundaries, has_users: true });
-            let cluster = ClusterFile { from, ..file(&[]) };
-            assert_eq!(cluster.first_level(21), level);
-
-            // Earlier releases require the field `restore`.
-            let written = serde_json::to_value(&cluster).unwrap();
-            assert_eq!(written["from"].get("restore").is_some(), level == 21);
-            let read = ClusterFile::parse(&written.to_string()).unwrap();
+        let written = serde_json::to_string(&cluster).unwrap();
+        let earlier = written.replace(r#""restore":"#, r#""standby_of":"#);
+        assert_ne!(written, earlier);
+        for text in [written, earlier] {
+            let read = ClusterFile::parse(&text).unwrap();
             assert_eq!(read.from, cluster.from);
             assert!(read.unknown.is_empty(), "{:?}", read.unknown);
         }

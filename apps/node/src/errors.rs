@@ -2,8 +2,6 @@
 
 use std::io;
 
-use plinth_types::ServiceKind;
-
 /// An error with what caused it, as one line.
 #[must_use]
 pub fn with_sources(error: &dyn std::error::Error) -> String {
@@ -25,11 +23,4 @@ pub fn with_sources(error: &dyn std::error::Error) -> String {
 #[must_use]
 pub fn is_temporary(error: &io::Error) -> bool {
     !matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::PermissionDenied)
-}
-
-/// Returns true if the service reports temporary obstacles with status 1. Workers keep status 2, which scripts may test
-/// for; their foreman restarts them after any status.
-#[must_use]
-pub fn asks_for_restart(kind: ServiceKind) -> bool {
-    kind == ServiceKind::Foreman
 }

@@ -17,7 +17,7 @@ pub const COLD_START_WAIT: Duration = Duration::from_secs(2);
 pub struct Tuning {
     /// The shards that a new cluster begins with.
     pub first_shards: ShardMap,
-    /// The format level that a new cluster begins with.
+    /// The format level that a new cluster begins with, unless it is too low to serve.
     pub first_level: u32,
     /// How long a cluster's only coordinator listens for other nodes before a cold start. It may be zero if no other node
     /// can exist, as when one process runs the whole cluster.

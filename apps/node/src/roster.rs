@@ -16,7 +16,7 @@ use plinth_types::{ServiceKind, ServiceName, ServiceRef};
 
 use crate::addresses::{host_of, is_public};
 use crate::cluster_file::{ClusterFile, FromBackup};
-use crate::errors::{asks_for_restart, is_temporary, with_sources};
+use crate::errors::{is_temporary, with_sources};
 use crate::launch::Launch;
 use crate::limits::Tuning;
 
@@ -189,7 +189,7 @@ fn refused(service: &ServiceRef, error: &dyn std::error::Error) -> Exit {
 pub fn cannot_bind(service: &ServiceRef, error: &HostError) -> Exit {
     let exit = refused(service, error);
     let may_pass = matches!(error, HostError::Bind { source, .. } if is_temporary(source));
-    if may_pass && asks_for_restart(service.kind()) { Exit::failure(exit.reason) } else { exit }
+    if may_pass { Exit::failure(exit.reason) } else { exit }
 }
 
 /// Warns of an unencrypted port that other machines can reach. Only a cluster without
@@ -317,7 +317,7 @@ fn director_config(
         parameters,
         shards,
         most_storages,
-        format_level: cluster.first_level(tuning.first_level),
+        format_level: tuning.first_level,
         restore,
         users: cluster.first_users(),
         authentication: cluster.first_authentication(),

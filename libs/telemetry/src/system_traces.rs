@@ -20,10 +20,10 @@ const MARK: [u8; 4] = [0x5e, 0x57, 0xe0, 0x00];
 /// Jaeger abbreviates an id to its first seven digits, and W3C Trace Context asks for seven random bytes at its end.
 const MARK_POSITION: Range<usize> = 4..8;
 
-/// Returns true if a trace id has the mark of a system trace. Release 0.2.0 puts the mark first.
+/// Returns true if a trace id has the mark of a system trace.
 #[must_use]
 pub fn is_system_trace(id: &[u8]) -> bool {
-    id.get(MARK_POSITION) == Some(MARK.as_slice()) || id.starts_with(&MARK)
+    id.get(MARK_POSITION) == Some(MARK.as_slice())
 }
 
 /// A value in the otherwise empty parent context of a system trace's root.

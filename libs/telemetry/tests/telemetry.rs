@@ -293,7 +293,7 @@ async fn only_system_traces_have_the_mark_that_jaeger_matches() {
     let is_marked =
         |id: &str| is_system_trace(&u128::from_str_radix(id, 16).unwrap().to_be_bytes());
     let jaeger = include_str!("../../../monitoring/jaeger.yaml");
-    assert!(jaeger.contains(r#"not IsMatch(trace_id.string, "^(.{8})?5e57e000")"#));
+    assert!(jaeger.contains(r#"not IsMatch(trace_id.string, "^.{8}5e57e000")"#));
 
     let (method, service) = (Method::PATCH, "director-1@node-1");
     let administrative = || {
