@@ -1,5 +1,5 @@
 //! Every golden data directory starts, with its data and its configuration, and can be raised to the
-//! newest format level. Its first recovery raises an older directory to level 17, and survives a kill in any phase.
+//! newest format level. Its first recovery raises an older directory to level 27, and survives a kill in any phase.
 
 use std::path::{Path, PathBuf};
 use std::slice;
@@ -41,13 +41,10 @@ fn served_level(expected: &Expected) -> u32 {
     expected.config.format_level.max(SERVED_LEVEL)
 }
 
-/// Returns the parameters with which a directory serves. Below level 5, versionstamps had their old meaning without one.
+/// Returns the parameters with which a directory serves. Only one that is older than standbys forbids them.
 fn served_parameters(expected: &Expected) -> Parameters {
-    let mut parameters = expected.config.parameters.clone();
-    if expected.config.format_level < 5 {
-        parameters.legacy_versionstamps = 1;
-    }
-    parameters
+    let forbid_standbys = u32::from(expected.config.format_level < 22);
+    Parameters { forbid_standbys, legacy_versionstamps: 0, ..expected.config.parameters.clone() }
 }
 
 /// All that was written is there.
@@ -80,7 +77,8 @@ fn is_complete(cluster: &Cluster, expected: &Expected) -> Outcome {
         let changes = golden::changes(cluster)?;
         let count = changes.iter().filter(|change| change.message.starts_with(&raised)).count();
         ensure!(count == 1, "{changes:#?}");
-    } else {
+    }
+    if expected.config.format_level >= 17 {
         let (changes, holders) = (golden::changes(cluster)?, golden::holders(cluster)?);
         ensure!(expected.changes.iter().all(|it| changes.contains(it)), "{changes:#?}");
         ensure!(holders == expected.holders, "{holders:?}");
@@ -288,7 +286,7 @@ fn kill_in_phase(at: &Path, phase: RecoveryPhase) -> anyhow::Result<RecoveryPhas
 #[test]
 fn the_first_recovery_of_an_old_directory_survives_a_kill_in_every_phase() -> Outcome {
     let mut reached = Vec::new();
-    for level in [1, 4, 7, 11, 15] {
+    for level in [4, 7, 11, 17, 22] {
         let directory = tempfile::tempdir()?;
         let (at, expected) = golden::unpack(&golden::of_level(level), directory.path())?;
         for phase in RecoveryPhase::ALL {
@@ -348,20 +346,6 @@ async fn the_history_in_golden_directories_is_readable() -> Outcome {
     Ok(())
 }
 
-/// Returns the number of storages that are converting their rows.
-fn converting(cluster: &Cluster) -> anyhow::Result<usize> {
-    let mut count = 0;
-    for storage in cluster.storages()?.values() {
-        let metrics =
-            cluster.as_service(cluster.http().get(format!("{storage}/metrics")))?.send()?.text()?;
-        count += metrics
-            .lines()
-            .filter(|it| it.starts_with("plinth_storage_converting_rows") && it.ends_with(" 1"))
-            .count();
-    }
-    Ok(count)
-}
-
 /// Opens the rows of a node's storage, which must not be running.
 async fn open_rows(at: &Path, node: &str) -> anyhow::Result<RowStore> {
     let path = stores::store(at, "storage-1", node);
@@ -375,15 +359,15 @@ async fn add_old_rows(at: &Path, keys: &[String], value: &str) -> Outcome {
         batch.put(USER, key.clone(), value.to_owned());
     }
     for node in NODES {
-        let rows = open_rows(at, node).await?;
-        ensure!(rows.is_unconverted(), "{node} has rows in the current format");
-        rows.stored().write(batch.clone(), Durability::Synced).await?;
+        let store =
+            RocksDisk::default().open(&stores::store(at, "storage-1", node), &TABLES).await?;
+        store.write(batch.clone(), Durability::Synced).await?;
     }
     Ok(())
 }
 
 #[test]
-fn rows_are_converted_while_the_cluster_serves_and_across_a_crash() -> Outcome {
+fn rows_are_converted_before_they_are_served_and_across_a_crash() -> Outcome {
     let directory = tempfile::tempdir()?;
     let (at, expected) = golden::unpack(&golden::of_level(7), directory.path())?;
     let runtime = tokio::runtime::Runtime::new()?;
@@ -393,35 +377,28 @@ fn rows_are_converted_while_the_cluster_serves_and_across_a_crash() -> Outcome {
     let value = "v".repeat(2_000);
     runtime.block_on(add_old_rows(&at, &keys, &value))?;
 
-    // The conversion begins with the first recovery, and reaches this key late.
-    let cluster = Cluster::start(&at)?;
-    let last = &keys[keys.len() - 1];
-    let before = crate::fields::put(&cluster, "written", b"during the conversion")?;
-    cluster.put(cluster.gateway()?, last, "overwritten")?;
-    cluster.kill_all()?;
+    // The storages may still be converting when the directors begin.
+    kill_in_phase(&at, RecoveryPhase::Locking)?;
 
     let cluster = Cluster::start(&at)?;
     is_complete(&cluster, &expected)?;
-    eventually("the end of the conversion", || {
-        ensure!(converting(&cluster)? == 0);
-        Ok(())
-    })?;
+    let last = &keys[keys.len() - 1];
+    let before = crate::fields::put(&cluster, "written", b"after the conversion")?;
+    cluster.put(cluster.gateway()?, last, "overwritten")?;
+    cluster.kill_all()?;
+
+    // A second start must not convert any row again.
+    let cluster = Cluster::start(&at)?;
     is_complete(&cluster, &expected)?;
     let read = |key: &str| eventually("a read", || cluster.get(cluster.gateway()?, key));
     for key in keys.iter().step_by(499) {
         ensure!(read(key)?.as_ref() == Some(&value), "{key} has another value");
     }
-    ensure!(read("written")?.as_deref() == Some("during the conversion"));
+    ensure!(read("written")?.as_deref() == Some("after the conversion"));
     ensure!(read(last)?.as_deref() == Some("overwritten"));
-    // The history has the row that was replaced in the old format.
+    // The history has the converted row that was replaced.
     ensure!(read(&format!("{last}?at={before}"))? == Some(value));
-    cluster.stop()?;
-
-    for node in NODES {
-        let is_converted = runtime.block_on(open_rows(&at, node))?.is_converted();
-        ensure!(is_converted, "{node} still has rows in the old format");
-    }
-    Ok(())
+    cluster.stop()
 }
 
 /// A coordinator's store of a release that had no journals can't be read: it joins anew, the others go on.
@@ -497,8 +474,7 @@ fn asks_for_what_it_needs(cluster: &Cluster) -> Outcome {
 }
 
 #[test]
-fn a_directory_of_level_1_is_raised_to_the_newest_level_and_takes_an_order_that_level_17_refuses()
--> Outcome {
+fn a_directory_of_level_1_is_raised_to_the_newest_level() -> Outcome {
     let directory = tempfile::tempdir()?;
     let (at, expected) = golden::unpack(&golden::of_level(1), directory.path())?;
     let newest = FORMAT_LEVEL.to_string();
@@ -506,7 +482,8 @@ fn a_directory_of_level_1_is_raised_to_the_newest_level_and_takes_an_order_that_
     let added = start_added(&cluster)?;
     is_listed(&cluster)?;
     let use_majority = ["config", "set", "majority_commit=1"];
-    added::refused(&cluster, &use_majority, "cannot store parameters/majority_commit")?;
+    added::done(&cluster, &[&use_majority[..], &["--dry-run"]].concat(), "majority_commit")?;
+    added::refused(&cluster, &["config", "set", "legacy_versionstamps=1"], "can no longer be set")?;
     asks_for_what_it_needs(&cluster)?;
     raise(&cluster, &["1"], false, "never goes back")?;
     raise(&cluster, &[&SERVED_LEVEL.to_string()], true, "already")?;
@@ -520,15 +497,12 @@ fn a_directory_of_level_1_is_raised_to_the_newest_level_and_takes_an_order_that_
     ensure!(config(&cluster)?.format_level == SERVED_LEVEL);
     is_stored_at(&cluster, SERVED_LEVEL)?;
     ensure!(!is_versioned(&cluster, "overwritten")?);
-    cluster.put(cluster.gateway()?, "written", "at level 17")?;
+    cluster.put(cluster.gateway()?, "written", "after the first recovery")?;
     ensure!(is_versioned(&cluster, "written")?);
-    let epoch = cluster.epoch()?;
     raise(&cluster, &[&newest], true, "is durable")?;
-    cluster.ready_above(epoch)?;
     is_stored_at(&cluster, FORMAT_LEVEL)?;
     raise(&cluster, &[&newest], true, "already")?;
     raise(&cluster, &[&SERVED_LEVEL.to_string()], false, "never goes back")?;
-    added::done(&cluster, &[&use_majority[..], &["--dry-run"]].concat(), "majority_commit")?;
 
     done(&cluster, &["drain", "node-3"], "is durable")?;
     left(&cluster, "node-3", &["coordinator-1@node-3"])?;
@@ -546,7 +520,7 @@ fn a_directory_of_level_1_is_raised_to_the_newest_level_and_takes_an_order_that_
     let config = config(&cluster)?;
     ensure!(config.format_level == FORMAT_LEVEL, "{config:#?}");
     ensure!(config.parameters == served_parameters(&expected), "{config:#?}");
-    ensure!(config.parameters.legacy_versionstamps == 1 && !config.layout.majority, "{config:#?}");
+    ensure!(!config.layout.majority, "{config:#?}");
     let listed = ordered(&cluster, "node-3")?.context("the order is forgotten")?;
     ensure!(listed.standing == NodeState::Draining, "{listed:?}");
     is_complete(&cluster, &expected)?;
