@@ -12,12 +12,12 @@ use plinth_api::coordinator::Nodes;
 use plinth_api::director::LiveLayout;
 use plinth_api::gateway::ClusterStatus;
 use plinth_api::storage::{RangeContent, RangeRead};
-use plinth_storage::compat::row_store::RowStore;
 use plinth_storage::large_values::ValueStore;
 use plinth_storage::page::RangePage;
 use plinth_storage::records::{self, TABLES, USER};
 use plinth_storage::stream::Stream;
-use plinth_store::{Batch, Disk as _, Durability};
+use plinth_storage::value_files::FileLimits;
+use plinth_store::{Batch, Disk as _, Durability, Store};
 use plinth_store_rocksdb::RocksDisk;
 use plinth_system_config::{
     Envelope, FORMAT_LEVEL, NodeState, Parameters, RecoveryPhase, SERVED_LEVEL,
@@ -321,7 +321,9 @@ async fn the_history_in_golden_directories_is_readable() -> Outcome {
     for level in [15, 17, FORMAT_LEVEL] {
         let directory = tempfile::tempdir()?;
         let (at, _) = golden::unpack(&golden::of_level(level), directory.path())?;
-        let store = ValueStore::open(Arc::new(open_rows(&at, "node-1").await?))?;
+        // These limits matter only to writes.
+        let limits = FileLimits { value_bytes: usize::MAX, file_bytes: 0 };
+        let store = ValueStore::open(open_rows(&at, "node-1").await?, usize::MAX, limits)?;
         let found = records::read(&store)?;
 
         // The first round wrote this key before any split, so every shard has inherited that change.
@@ -347,9 +349,9 @@ async fn the_history_in_golden_directories_is_readable() -> Outcome {
 }
 
 /// Opens the rows of a node's storage, which must not be running.
-async fn open_rows(at: &Path, node: &str) -> anyhow::Result<RowStore> {
+async fn open_rows(at: &Path, node: &str) -> anyhow::Result<Arc<dyn Store>> {
     let path = stores::store(at, "storage-1", node);
-    Ok(RowStore::open(RocksDisk::default().open(&path, &TABLES).await?)?)
+    Ok(RocksDisk::default().open(&path, &TABLES).await?)
 }
 
 /// Gives every storage the same further rows in the format from before level 9, which no cluster writes any more.
@@ -359,8 +361,7 @@ async fn add_old_rows(at: &Path, keys: &[String], value: &str) -> Outcome {
         batch.put(USER, key.clone(), value.to_owned());
     }
     for node in NODES {
-        let store =
-            RocksDisk::default().open(&stores::store(at, "storage-1", node), &TABLES).await?;
+        let store = open_rows(at, node).await?;
         store.write(batch.clone(), Durability::Synced).await?;
     }
     Ok(())
