@@ -246,8 +246,6 @@ impl Tuning {
         options.set_block_cache(&self.memory.block_cache());
         options.set_block_size(4 * KIB);
         options.set_bloom_filter(10.0, false);
-        // Earlier releases of Plinth may contain RocksDB 7.8, and must read these files after a rollback.
-        options.set_format_version(5);
 
         // Indexes and filters are split into blocks. Whole ones grow with their file until the cache cannot hold them,
         // and then every lookup reads megabytes. Only their small top levels stay in memory.
