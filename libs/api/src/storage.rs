@@ -10,14 +10,13 @@ use std::collections::BTreeSet;
 
 use plinth_system_config::{EpochStart, TagOrigin};
 use plinth_types::{
-    ConfigVersion, Epoch, Incarnation, Key, KeyRange, KeyRow, StoreId, Tag, Value, ValueBytes,
-    Version,
+    ConfigVersion, Epoch, Incarnation, Key, KeyRange, StoreId, Tag, Value, ValueBytes, Version,
 };
 use serde::{Deserialize, Serialize};
 
 use crate::commit_proxy::{LogPeer, Peer};
 use crate::log::Generation;
-use crate::{Endpoint, Nothing, Problem};
+use crate::{Endpoint, Nothing};
 
 pub use copies::{HISTORY_PAGE, HistoryRequest, PACKED_PAGE, PackedResponse};
 pub use history::{
@@ -66,7 +65,7 @@ pub struct Joining {
     /// The speed limit of a voluntary move, which also yields to users' requests. A repair has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes_per_second: Option<u64>,
-    /// The time without progress after which the director gives the copy up, in milliseconds. Earlier releases omit it.
+    /// The time without progress after which the director gives the copy up, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout_ms: Option<u64>,
 }
@@ -100,7 +99,8 @@ pub struct Assignment {
     pub logs: Vec<LogPeer>,
     /// How long old versions stay readable, in versions.
     pub window_versions: u64,
-    /// Whether the storage keeps each key's version in the key's row, and converts older rows to that format.
+    /// Always true, and ignored. Without it, a storage of release 0.5.0 would keep new rows in the
+    /// format of the levels below 9.
     #[serde(default)]
     pub row_headers: bool,
     /// Reads and watches at lower versions are refused, because commits may have been lost.
@@ -113,7 +113,7 @@ pub struct Assignment {
     #[serde(default)]
     pub majority: bool,
     /// True if the epoch is over, and a later director has locked too few of its logs to recover it. The storage saves what
-    /// `logs` know to be committed, whoever assigned it before. Some tags may have no log. Needs format level 20.
+    /// `logs` know to be committed, whoever assigned it before. Some tags may have no log.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_salvage: bool,
 }
@@ -189,17 +189,6 @@ pub struct ReadAnswer {
     pub ranges: Vec<RangeAnswer>,
 }
 
-/// Reads users' keys from the history, at a version that may be older than the storage's window.
-#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct PastRead {
-    /// The reader's epoch.
-    pub epoch: Epoch,
-    /// A version that is not above the latest committed one.
-    pub version: Version,
-    /// The keys, all within one shard.
-    pub read: RangeRead,
-}
-
 /// A key as it was at an older version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PastRow {
@@ -222,44 +211,8 @@ pub struct PastRows {
     pub rest: Option<KeyRange>,
 }
 
-/// The most keys of a [`ReadBatch`] or a [`KeyRowsRequest`].
+/// The most keys of a [`KeyRowsRequest`].
 pub const READ_BATCH_KEYS: usize = 256;
-
-/// Reads keys for several readers, each at its own version. At most 256 keys in all.
-#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct ReadBatch {
-    /// The readers' epoch.
-    pub epoch: Epoch,
-    /// One read for each reader.
-    pub reads: Vec<KeysRead>,
-}
-
-/// Keys to read at one version.
-#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct KeysRead {
-    /// The version to read at. The storage waits only briefly for a version that has not arrived.
-    pub version: Version,
-    /// Read at the newest version that the storage knows to be committed, if that is later than `version`.
-    #[serde(default)]
-    pub newest: bool,
-    /// Keys to read.
-    pub keys: Vec<Key>,
-}
-
-/// The result of one read in a batch.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct KeysAnswer {
-    /// The read version.
-    pub version: Version,
-    /// One value for each key; null if the key does not exist. Empty if the read failed.
-    #[serde(default)]
-    #[schema(value_type = Vec<Option<ValueBytes>>)]
-    pub values: Vec<Option<Value>>,
-    /// The reason why the read failed.
-    #[serde(default, with = "crate::error::anywhere")]
-    #[schema(value_type = Option<Problem>)]
-    pub problem: Option<Problem>,
-}
 
 /// Counts a range, as it is now.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
@@ -279,41 +232,6 @@ pub struct Size {
     pub bytes: u64,
     /// The first key that was not counted; null if the whole range was.
     pub next: Option<Key>,
-}
-
-/// The results of the reads, in request order.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct ReadBatchAnswer {
-    /// One result for each read.
-    pub reads: Vec<KeysAnswer>,
-}
-
-/// Waits until a key's value differs from the one that the caller has seen.
-#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct WatchRequest {
-    /// The caller's epoch.
-    pub epoch: Epoch,
-    /// The watched key.
-    pub key: Key,
-    /// The value that the caller has seen; null if the key did not exist.
-    #[schema(value_type = Option<ValueBytes>)]
-    pub seen: Option<Value>,
-    /// The version at which the caller saw the key. Earlier states are not compared.
-    pub from: Version,
-    /// How long to wait, in milliseconds. At most 30,000.
-    pub wait_ms: u64,
-}
-
-/// The result of a watch of one key.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct WatchAnswer {
-    /// True if a committed value of the key differs from the caller's.
-    pub changed: bool,
-    /// The new value; null if the key does not exist or has not changed.
-    #[schema(value_type = Option<ValueBytes>)]
-    pub value: Option<Value>,
-    /// The version of the new value, or the version up to which the key is unchanged.
-    pub version: Version,
 }
 
 /// A committed change of a key, or the removal of a range.
@@ -448,7 +366,7 @@ pub struct Status {
     pub store: StoreId,
     /// The epoch; 0 before the first assignment of this process.
     pub epoch: Epoch,
-    /// The configuration of the assignment that this status reflects; 0 before the first one. Earlier releases omit it.
+    /// The configuration of the assignment that this status reflects; 0 before the first one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub config_version: Option<ConfigVersion>,
     /// The progress of each of the storage's tags.
@@ -466,10 +384,11 @@ pub struct Status {
     /// True if the storage's disk is full, so that it applies no mutations.
     #[serde(default)]
     pub is_full: bool,
-    /// The cluster's format level as this storage last kept it. Earlier releases omit it.
+    /// The cluster's format level as this storage last kept it. Omitted if it has kept none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub format_level: Option<u32>,
-    /// The start of the epoch whose configuration this storage last kept. Omitted below format level 16.
+    /// The start of the epoch whose configuration this storage last kept. Omitted if that
+    /// configuration has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epoch_start: Option<EpochStart>,
     /// The oldest version whose history is held for a backup, an export or a snapshot. Omitted if there is no hold.
@@ -528,63 +447,20 @@ pub struct PageRequest {
     /// 30,000.
     #[serde(default)]
     pub wait_ms: u64,
-    /// Asks for each key's version beside its value. Otherwise versions come as rows of their own, which only a storage
-    /// below format level 9 has.
+    /// Always true, and ignored. Without it, a storage of release 0.5.0 refuses the request.
     #[serde(default)]
     pub with_versions: bool,
-    /// Asks for whole rows. Releases without format level 13 ignore it.
+    /// Always true, and ignored.
     #[serde(default)]
     pub with_rows: bool,
 }
 
-/// A page of a member's data on disk.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct Page {
-    /// The id of the storage's data directory.
-    pub source: StoreId,
-    /// The id of the data directory that receives the copy.
-    pub newcomer: StoreId,
-    /// The tag of the shard that is being copied.
-    pub tag: Tag,
-    /// The version at which the page was read.
-    pub version: Version,
-    /// The epoch of the page's version.
-    pub epoch: Epoch,
-    /// The part of the requested range that the page covers.
-    pub range: KeyRange,
-    /// The keys and values of the range, in order.
-    pub items: Vec<KeyValue>,
-    /// The version of each item's last change, or 0 if unknown. Only if the request asked for them.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub versions: Option<Vec<Version>>,
-    /// The keys with their rows, in place of `items` and `versions`. Only if the request asked for them.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub rows: Option<Vec<KeyRow>>,
-    /// The CRC-32C of the page's other fields, except `unchanged_since`.
-    pub checksum: u32,
-    /// No key of the tag has changed between this version and `version`, so the newcomer's history can begin here. Only
-    /// the last page of a range has it. The checksum omits it, because earlier releases do not know the field.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub unchanged_since: Option<Version>,
-}
-
-/// `POST /v1/pages`.
-pub const PAGE: Endpoint<PageRequest, Page> = Endpoint::post("/v1/pages");
 /// `PUT /v1/assignment`.
 pub const ASSIGN: Endpoint<Assignment, Nothing> = Endpoint::put("/v1/assignment");
 /// `POST /v1/reads`.
 pub const READ: Endpoint<ReadRequest, ReadAnswer> = Endpoint::linked_post("/v1/reads");
-/// `POST /v1/read_batches`.
-pub const READ_BATCH: Endpoint<ReadBatch, ReadBatchAnswer> =
-    Endpoint::linked_post("/v1/read_batches");
-/// `POST /v1/past_reads`.
-pub const PAST_READ: Endpoint<PastRead, PastRows> = Endpoint::linked_post("/v1/past_reads");
-/// `POST /v1/watches`.
-pub const WATCH: Endpoint<WatchRequest, WatchAnswer> = Endpoint::post("/v1/watches");
 /// `POST /v1/sizes`.
 pub const SIZE: Endpoint<SizeRequest, Size> = Endpoint::post("/v1/sizes");
-/// `POST /v1/changes`.
-pub const CHANGES: Endpoint<ChangesRequest, ChangesAnswer> = Endpoint::post("/v1/changes");
 /// `GET /v1/shard_config`.
 pub const SHARD_CONFIG: Endpoint<ShardConfigQuery, ShardConfig> = Endpoint::get("/v1/shard_config");
 /// `GET /v1/status`.

@@ -6,6 +6,8 @@ use std::time::Duration;
 use plinth_api::Target;
 use plinth_store::ScanLimit;
 
+use crate::value_files::FileLimits;
+
 /// How a storage is run.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -42,7 +44,7 @@ pub struct Limits {
     /// Longer values are stored apart from their keys. If this is raised, replacing a value of a length in between leaves
     /// the old one on disk.
     pub inline_bytes: usize,
-    /// From format level 24 on, values that exceed this or `inline_bytes` are appended to files.
+    /// Values that exceed this or `inline_bytes` are appended to files.
     pub filed_bytes: usize,
     /// The size of such a file, about.
     pub value_file_bytes: u32,
@@ -81,6 +83,15 @@ pub struct Limits {
     pub scrub_bytes: usize,
     /// The pause after every log has failed; it grows up to sixteenfold.
     pub retry_delay: Duration,
+}
+
+impl Limits {
+    /// Returns the limits of the value files.
+    #[must_use]
+    pub fn file_limits(&self) -> FileLimits {
+        let value_bytes = self.filed_bytes.min(self.inline_bytes);
+        FileLimits { value_bytes, file_bytes: self.value_file_bytes }
+    }
 }
 
 impl Default for Limits {

@@ -26,8 +26,7 @@
 //! leaves rows whose keys the source may delete before their page is fetched again. A copy that resumes therefore first
 //! deletes all keys that it has yet to fetch.
 //!
-//! A page holds the rows as they are stored, with their large values. Below format level 9 that includes the version rows.
-//! One copy never mixes the two formats.
+//! A page holds the rows as they are stored, with their large values.
 //!
 //! The next pages are fetched while a group is written. They are taken only once that write is durable, and only if the copy
 //! still needs them, so fetching ahead changes nothing above. Memory is bounded: two groups are in flight at a time,
@@ -52,15 +51,13 @@ pub struct Want {
     pub range: KeyRange,
     /// As of this version at the earliest.
     pub at_least: Version,
-    /// With versions beside values.
-    pub with_versions: bool,
 }
 
 impl Want {
     /// Returns the request that follows a page, unless that page ends its range.
     pub(crate) fn after(&self, page: &PageHeader) -> Option<Want> {
         let range = KeyRange { from: page.range.to.clone()?, to: self.range.to.clone() };
-        (!range.is_empty()).then_some(Want { range, at_least: page.position.version, ..*self })
+        (!range.is_empty()).then_some(Want { range, at_least: page.position.version })
     }
 }
 
@@ -75,20 +72,8 @@ pub struct Copying {
 impl Copying {
     /// Nothing has come yet.
     #[must_use]
-    pub fn begin(mut ranges: Vec<KeyRange>, with_versions: bool) -> Copying {
-        ranges.retain(|range| !range.is_empty());
-        ranges.sort();
-        let next = ranges.first().map(|range| range.from.clone());
-        let record = CopyRecord {
-            ranges,
-            applied: Position::default(),
-            newest: Position::default(),
-            next,
-            keys: 0,
-            bytes: 0,
-            with_versions,
-        };
-        Copying { record, parts: Vec::new() }
+    pub fn begin(ranges: Vec<KeyRange>) -> Copying {
+        Copying { record: CopyRecord::begin(ranges), parts: Vec::new() }
     }
 
     /// Resumes a copy that was found on disk.
@@ -103,11 +88,10 @@ impl Copying {
         &self.record
     }
 
-    /// Whether it is a copy of these keys, with this kind of pages.
+    /// Whether it is a copy of these keys.
     #[must_use]
-    pub fn is_of(&self, ranges: &[KeyRange], with_versions: bool) -> bool {
-        with_versions == self.record.with_versions
-            && Copying::begin(ranges.to_vec(), with_versions).record.ranges == self.record.ranges
+    pub fn is_of(&self, ranges: &[KeyRange]) -> bool {
+        CopyRecord::begin(ranges.to_vec()).ranges == self.record.ranges
     }
 
     /// Whether every page has come.
@@ -128,11 +112,7 @@ impl Copying {
         let next = self.record.next.as_ref()?;
         let range = self.record.ranges.iter().find(|range| range.contains(next.as_bytes()))?;
         let range = KeyRange { from: next.clone(), to: range.to.clone() };
-        Some(Want {
-            range,
-            at_least: self.record.newest.version,
-            with_versions: self.record.with_versions,
-        })
+        Some(Want { range, at_least: self.record.newest.version })
     }
 
     /// From which key on a change of this version is in the pages already.
@@ -168,9 +148,6 @@ impl Copying {
         if page.range.is_empty() || !want.range.covers(&page.range) {
             return Err(PageFault::Other("it ends where it must not"));
         }
-        if page.with_versions != want.with_versions {
-            return Err(PageFault::Other("its rows have another format"));
-        }
         let position = page.position;
         let newest = self.record.newest;
         if position.version < newest.version || position.epoch < newest.epoch {
@@ -200,7 +177,7 @@ impl Copying {
     }
 
     /// Writes a page, together with how far `next`, the copy with it, is. The first page of a copy
-    /// removes whatever was there of the tag. The batch of a page without versions must bypass the row format.
+    /// removes whatever was there of the tag.
     ///
     /// # Errors
     /// The record can't be written, which is a bug.

@@ -65,21 +65,17 @@ impl PageRead {
     /// Reads and packs the page. Blocks. No write of the tag may begin until this returns.
     ///
     /// # Errors
-    /// The disk fails, or rows in the old format were requested and have been converted.
+    /// The disk fails.
     pub fn read(self, store: &ValueStore) -> Result<Bytes, Refusal> {
         let PageRead { mut header, limit, last_change } = self;
         let (table, range) = (tables::table(header.tag), &header.range);
 
         let mut limit = ScanLimit { bytes: limit, ..ScanLimit::BULK };
-        let reader: &dyn Reader = if header.with_versions { store } else { store.rows().stored() };
-        if header.with_versions && table == USER && has_large_values(store, range)? {
+        if table == USER && has_large_values(store, range)? {
             // A bulk scan would read thousands of stubs, of which the page takes a few.
             limit.rows = LARGE_ROWS;
         }
-        let scanned = scan(reader, table, range, limit)?;
-        if !header.with_versions && table == USER && !store.rows().is_unconverted() {
-            return Err(Refusal::NoCopy(header.tag));
-        }
+        let scanned = scan(store, table, range, limit)?;
 
         let covered = tables::split(range, &scanned, Direction::Forward).0;
         let last_change = last_change.filter(|_| covered == *range);
@@ -138,7 +134,7 @@ pub fn page(
         tag: *tag,
         position: durable,
         range: range.clone(),
-        with_versions: request.with_versions,
+        with_versions: true,
         unchanged_since: None,
     };
     let is_last_range = stream.ranges().iter().all(|held| held.from <= range.from);

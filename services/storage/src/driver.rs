@@ -17,7 +17,6 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::collector::Collector;
 use crate::command::{Command, refuse, respond};
-use crate::conversion::Converter;
 use crate::env::Env;
 use crate::feed::Feed;
 use crate::file_collector::FileCollector;
@@ -45,7 +44,6 @@ pub(crate) struct Driver {
     ingest: Ingest,
     slicer: Slicer,
     flusher: Flusher,
-    converter: Converter,
     reader: Reader,
     past_reader: PastReader,
     config_reader: ShardConfigReader,
@@ -70,7 +68,6 @@ impl Driver {
             ingest: Ingest::new(env.clone()),
             slicer: Slicer::new(env.clone()),
             flusher: Flusher::new(env.clone()),
-            converter: Converter::new(env.clone()),
             reader: Reader::new(env.clone()),
             past_reader: PastReader::new(env.clone()),
             config_reader: ShardConfigReader::new(env.clone(), found.lost),
@@ -136,10 +133,6 @@ impl Driver {
                 }
                 self.start_writes()?;
             }
-            write = self.converter.written() => {
-                self.converter.finish(write)?;
-                self.start_writes()?;
-            }
             step = self.expiry.next_step() => {
                 self.expiry.finish(shards, step)?;
                 self.start_writes()?;
@@ -178,7 +171,7 @@ impl Driver {
     }
 
     fn dispatch(&mut self, command: Command) -> Result<(), Exit> {
-        let Driver { shards, statistics, converter, .. } = self;
+        let Driver { shards, statistics, .. } = self;
         match command {
             Command::Assign(assignment, reply) => self.check_and_assign(assignment, reply)?,
             Command::AssignChecked(assignment, discarding, reply) => {
@@ -232,7 +225,7 @@ impl Driver {
             }
             Command::Summary(request, reply) => self.summary_source.serve(shards, request, reply),
             Command::Fetched(task, page, next) => {
-                self.copy_receiver.on_fetched(shards, statistics, converter, task, *page, next)?;
+                self.copy_receiver.on_fetched(shards, statistics, task, *page, next)?;
             }
             Command::Pulled(task, answer, next) => {
                 let advance = self.ingest.on_pulled(shards, task, answer, next)?;
@@ -336,20 +329,18 @@ impl Driver {
         self.start_writes()
     }
 
-    /// Begins the writes that are due. Conversion and handover come first: both need a moment without a flush in flight,
-    /// which a busy tag would otherwise never leave them.
+    /// Begins the writes that are due. The handover comes first: it needs a moment without a flush
+    /// in flight, which a busy tag would otherwise never leave it.
     fn start_writes(&mut self) -> Result<(), Exit> {
-        let Driver { shards, statistics, converter, .. } = self;
+        let Driver { shards, statistics, .. } = self;
         self.ingest.follow_deferred(shards);
         if !shards.awaits_system_transaction() {
-            converter.start(shards);
             self.reshaper.start_handover(shards, statistics, self.kept_config.durable())?;
         }
-        shards.set_format_level(self.kept_config.format_level());
         if let Some(kept) = self.kept_config.durable() {
             shards.holds_mut().configure(&kept.config);
         }
-        self.flusher.start(shards, statistics, converter, self.copy_source.has_waiters())?;
+        self.flusher.start(shards, statistics, self.copy_source.has_waiters())?;
         self.expiry.schedule(shards);
         self.file_collector.schedule();
         Ok(())
@@ -368,7 +359,7 @@ impl Driver {
 
     fn deadline(&self) -> Option<Instant> {
         let deadlines = [
-            self.flusher.deadline(&self.shards, &self.converter),
+            self.flusher.deadline(&self.shards),
             self.reader.deadline(),
             self.feed.deadline(),
             self.config_reader.deadline(&self.shards),
@@ -376,7 +367,6 @@ impl Driver {
             self.expiry.deadline(),
             self.collector.deadline(),
             self.file_collector.deadline(),
-            self.converter.deadline(),
             self.reshaper.deadline(),
         ];
         deadlines.into_iter().flatten().min()
@@ -390,7 +380,6 @@ impl Driver {
         self.expiry.on_timer(&mut self.shards, now);
         self.collector.on_timer(&mut self.shards, now);
         self.file_collector.on_timer(&mut self.shards, now);
-        self.converter.on_timer(now);
         self.reshaper.on_timer(now);
     }
 }

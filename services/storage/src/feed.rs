@@ -19,7 +19,6 @@ use std::time::Duration;
 use plinth_api::storage::{ChangeFilter, ChangesRequest, RowChange, RowChanges};
 use plinth_service::Reply;
 use plinth_store::{Reader, Store as _, StoreError};
-use plinth_system_config::Feature;
 use plinth_types::{Key, KeyRange, Row, Tag, Version};
 use tokio::time::Instant;
 
@@ -453,12 +452,7 @@ fn resumption_for(
     request: &ChangesRequest,
     filter: Option<ChangeFilter>,
 ) -> Result<Resumption, Refusal> {
-    stream_for(shards, request)?.resumption(
-        &request.ranges,
-        request.after,
-        shards.supports(Feature::RowFields),
-        filter,
-    )
+    stream_for(shards, request)?.resumption(&request.ranges, request.after, filter)
 }
 
 /// Returns a subscriber's changes from memory. Once its wait is over, an empty response extends to the

@@ -52,11 +52,7 @@ impl FileCollector {
     /// Makes a round due if rows have been written since the last census.
     pub(crate) fn schedule(&mut self) {
         let files = self.env.store.files();
-        if self.due.is_none()
-            && self.reclaimer.is_some()
-            && files.written_bytes().is_some()
-            && files.limits().is_some()
-        {
+        if self.due.is_none() && self.reclaimer.is_some() && files.written_bytes().is_some() {
             self.due = Some(Instant::now() + CHECK_INTERVAL);
         }
     }

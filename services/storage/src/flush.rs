@@ -13,13 +13,11 @@ use std::time::Duration;
 
 use plinth_service::Exit;
 use plinth_store::{Batch, Durability, Store as _, StoreError};
-use plinth_system_config::Feature;
 use plinth_types::Tag;
 use tokio::time::{Instant, sleep};
 
 use crate::background::InFlight;
 use crate::config::Limits;
-use crate::conversion::Converter;
 use crate::env::{Env, FULL_PAUSE};
 use crate::faults;
 use crate::history::archive::Retention;
@@ -53,8 +51,8 @@ impl Flusher {
     }
 
     /// Returns the time of the next flush. A shard that must wait is reconsidered when the obstacle's operation finishes.
-    pub(crate) fn deadline(&self, shards: &Shards, converter: &Converter) -> Option<Instant> {
-        shards.iter().filter_map(|it| it.flush_due.filter(|_| may_flush(it, converter))).min()
+    pub(crate) fn deadline(&self, shards: &Shards) -> Option<Instant> {
+        shards.iter().filter_map(|it| it.flush_due.filter(|_| !it.is_held())).min()
     }
 
     /// Updates every shard's deadline, and begins the flushes that are due.
@@ -62,7 +60,6 @@ impl Flusher {
         &mut self,
         shards: &mut Shards,
         statistics: &mut Statistics,
-        converter: &Converter,
         are_pages_awaited: bool,
     ) -> Result<(), Exit> {
         let (now, delay) = (Instant::now(), self.env.limits.flush_delay);
@@ -92,7 +89,7 @@ impl Flusher {
                 Urgency::Eventually => by(now + idle_delay),
             };
             let is_due = urgency == Urgency::Now || shard.flush_due.is_some_and(|due| due <= now);
-            if is_due && may_flush(shard, converter) {
+            if is_due && !shard.is_held() {
                 if shard.stream.is_partial() { &mut together } else { &mut alone }
                     .push(shard.tag());
             }
@@ -106,7 +103,7 @@ impl Flusher {
         // Shards that are due soon come along, so that all share one sync and one pop at each log.
         let comes_along = |it: &&Shard| {
             let is_soon = it.flush_due.is_some_and(|due| due <= now + delay);
-            it.stream.is_partial() && is_soon && may_flush(it, converter)
+            it.stream.is_partial() && is_soon && !it.is_held()
         };
         together.extend(shards.iter().filter(comes_along).map(Shard::tag));
         together.sort_unstable();
@@ -131,10 +128,8 @@ impl Flusher {
         let limit = if is_slow { SLOW_BYTES } else { self.env.limits.flush_bytes };
         let (mut batch, mut flushed) = (Batch::new(), Vec::new());
         let Limits { inline_bytes, index_interval, .. } = self.env.limits;
-        let index_interval =
-            if shards.supports(Feature::SparseHistoryIndex) { index_interval } else { 1 };
         let spare_bytes = retention::spare_bytes(&self.env);
-        let values = self.env.store.format(inline_bytes);
+        let values = self.env.store.writer(inline_bytes);
         for &tag in tags {
             let retention = retention::limits(&self.env, shards, tag, spare_bytes);
             let retention = Retention { index_interval, ..retention };
@@ -200,9 +195,4 @@ impl Flusher {
         }
         Ok(durable)
     }
-}
-
-/// Returns false while a page of the shard's rows is being read for a copy or converted, or its children are taking over.
-fn may_flush(shard: &Shard, converter: &Converter) -> bool {
-    !shard.is_held() && !converter.blocks(shard.tag())
 }

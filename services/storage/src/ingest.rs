@@ -25,7 +25,6 @@ use plinth_api::commit_proxy::LogPeer;
 use plinth_api::log::{Entry, PullAnswer};
 use plinth_service::Exit;
 use plinth_store::{StoreError, Table};
-use plinth_system_config::Feature;
 use plinth_telemetry::{deferred_span, record_epoch, record_version, set_parent_from_traceparent};
 use plinth_types::{Epoch, Tag, Version};
 use tokio::sync::oneshot;
@@ -50,8 +49,6 @@ use crate::window::Lookup;
 const LARGE_BYTES: usize = 2 << 20;
 /// The bytes of a cleared range that one fetch for a large transaction reads.
 const LARGE_SCAN_BYTES: usize = 32 << 20;
-/// The bytes beyond which a large transaction drops the values in its scans of headers, if it must scan again anyway.
-const HEADER_BYTES: usize = 8 << 20;
 /// The interval at which a tag tests whether the others have freed memory.
 const MEMORY_PAUSE: Duration = Duration::from_millis(200);
 /// The pause before a damaged row is read again.
@@ -290,11 +287,7 @@ impl Ingest {
         let pass = Pass {
             window_limit: limit,
             other_backlog: if has_user_entries { shards.backlog_beside(tag) } else { 0 },
-            step: if has_user_entries && shards.supports(Feature::PartialBatches) {
-                1
-            } else {
-                usize::MAX
-            },
+            step: if has_user_entries { 1 } else { usize::MAX },
         };
         pending.prefetched.revalidate(|tag| shards.stream(tag));
         let Some(Shard { stream, pull, .. }) = shards.of_task(task) else { return Ok(None) };
@@ -379,7 +372,6 @@ impl Ingest {
         let PendingPull { entries, prefetched, known_committed, .. } = pending;
         let (env, tag) = (&self.env, stream.tag());
         let view = prefetched.over(&env.fetcher);
-        stream.values_mut().keep_references(env.store.is_versioned());
         stream.slice_deletions(env.limits.slice_keys);
 
         // A large transaction that has begun to fetch is finished, or busy neighbours could make it start over forever.
@@ -444,12 +436,11 @@ impl Ingest {
         let is_plain = |it: &Lookup| matches!(it, Lookup::Prefix(key, 0) if !key.is_system());
         let lacks_version = miss.0 == tables::USER
             && likely.iter().flatten().any(|it| is_plain(it) && it.starts_like(&miss.1));
-        let reads_headers = env.store.is_versioned() && !lacks_version;
         let with_table = |lookup| match lookup {
             Lookup::Scan { .. } if !scans_values => {
                 (tables::headers_of(tables::table(tag)), lookup)
             }
-            _ if reads_headers && is_plain(&lookup) => (tables::HEADERS, lookup),
+            _ if !lacks_version && is_plain(&lookup) => (tables::HEADERS, lookup),
             _ => (tables::table(tag), lookup),
         };
         let likely = likely.into_iter().flatten().map(with_table).collect();
@@ -508,9 +499,6 @@ impl Ingest {
 
 /// Returns the bytes up to which a large transaction keeps the small values that come with its scans of headers.
 fn header_limit(env: &Env) -> usize {
-    if !env.store.is_versioned() {
-        return HEADER_BYTES;
-    }
     // No second scan follows, so all rows within the budget must fit. A row's header has less than 64 bytes.
     let Limits { replaced_bytes, clear_bytes, clear_keys, .. } = env.limits;
     [replaced_bytes, clear_bytes, clear_keys.saturating_mul(64), LARGE_SCAN_BYTES]

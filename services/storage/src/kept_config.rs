@@ -7,16 +7,14 @@ use plinth_api::Nothing;
 use plinth_api::log::{KeepRequest, Kept};
 use plinth_service::{Exit, Reply};
 use plinth_store::{Batch, Durability, Store as _, StoreError};
-use plinth_system_config::{EpochStart, Feature, Recorded, encode_stored};
+use plinth_system_config::{EpochStart, Recorded, encode_stored};
 
 use crate::background::InFlight;
 use crate::command::{refuse, respond};
-use crate::config::Limits;
 use crate::env::{Env, disk_failed};
 use crate::records::{self, Found};
 use crate::refusal::Refusal;
 use crate::shards::Shards;
-use crate::value_files::FileLimits;
 
 pub(crate) struct KeptConfig {
     env: Arc<Env>,
@@ -42,7 +40,7 @@ impl KeptConfig {
         env.meters.show_damage(damage.is_some());
         let (durable, initial_level) = (found.kept.clone().unwrap_or_default(), found.format_level);
         let newest = durable.clone();
-        let kept = KeptConfig {
+        KeptConfig {
             env,
             durable,
             newest,
@@ -50,24 +48,6 @@ impl KeptConfig {
             initial_level,
             initial_start: found.epoch_start,
             writes: InFlight::new(),
-        };
-        kept.apply_level();
-        kept
-    }
-
-    /// Lets the store use the formats of the durable level.
-    fn apply_level(&self) {
-        let level = self.format_level().unwrap_or(0);
-        if Feature::SeparateValues.is_in(level) {
-            self.env.store.separate_above(self.env.limits.inline_bytes);
-        }
-        if Feature::VersionedValues.is_in(level) {
-            self.env.store.use_versions();
-        }
-        if Feature::HistoryFiles.is_in(level) {
-            let Limits { inline_bytes, filed_bytes, value_file_bytes, .. } = self.env.limits;
-            let value_bytes = filed_bytes.min(inline_bytes);
-            self.env.store.files().enable(FileLimits { value_bytes, file_bytes: value_file_bytes });
         }
     }
 
@@ -158,7 +138,6 @@ impl KeptConfig {
                 if stamp(&self.durable) <= written {
                     self.durable = Some(*recorded);
                 }
-                self.apply_level();
                 self.damage = None;
                 self.env.meters.show_damage(false);
             }

@@ -5,7 +5,7 @@
 //! | table | key | content | format level |
 //! |---|---|---|---|
 //! | [`USER`] | the key | a *stub*: the row's header and the length of its value | from 14 |
-//! | [`VALUES`] | `blob/` and the key | the whole row | 14 to 16 |
+//! | [`VALUES`] | `blob/` and the key | the whole row | 14 to 16; only read |
 //! | [`VALUES`] | `value/`, the key and the row's version | the whole row | from 17 |
 //! | [`VALUES`] | `written/`, the key and the row's version | a *stamp*, which orders the write and its replacement | from 17 |
 //!
@@ -15,7 +15,7 @@
 //! The size limit is not part of the format: any row may be stored either way. A stub does not show where its value is,
 //! so readers try both places.
 //!
-//! From level 17 on, a later row of the key leaves the value alone. The window and the history can therefore hold a stub
+//! A later row of the key leaves the value alone. The window and the history can therefore hold a stub
 //! as a *reference*, and replacing a row never reads its value. The flush puts the value into the [`garbage`] queue instead.
 //! System keys, and rows from before level 7, have no version; nothing refers to their values.
 //!
@@ -27,7 +27,7 @@ pub mod garbage;
 mod writer;
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -41,20 +41,19 @@ use plinth_store::{
 use plinth_types::{Key, Row, Version};
 
 use self::garbage::Garbage;
+pub use self::writer::ValueWriter;
 pub(crate) use self::writer::delete_value;
-pub use self::writer::{ValueFormat, ValueWriter};
-use crate::compat::row_store::RowStore;
 use crate::tables::{self, HEADERS, META, USER, VALUES};
-use crate::value_files::{Age, ValueFiles};
+use crate::value_files::{Age, FileLimits, ValueFiles};
 use crate::{row, value_keys};
 
-/// The row with the last sequence number of a stamp. A store that has it uses the form of level 17, even while its
-/// configuration is damaged. Earlier releases refuse a store with this row under `tag/`.
+/// The row with the last sequence number of a stamp. Releases below format level 17 refuse a store
+/// with this row under `tag/`.
 pub(crate) const SEQUENCE: &[u8] = b"tag/value-sequence";
 
 /// Replaces stubs by their rows, in reads of either the disk or the cache.
 struct Joiner {
-    rows: Arc<RowStore>,
+    rows: Arc<dyn Store>,
     is_cache: bool,
 }
 
@@ -165,9 +164,7 @@ pub struct ValueStore {
     disk: Joiner,
     cache: Joiner,
     /// Longer values are separated.
-    inline_bytes: AtomicUsize,
-    /// True from format level 17 on. It never becomes false again.
-    is_versioned: AtomicBool,
+    inline_bytes: usize,
     /// The last sequence number that was given out.
     sequence: AtomicU64,
     /// While garbage is being read, the keys of the stamps that have been written since that began.
@@ -178,11 +175,15 @@ pub struct ValueStore {
 }
 
 impl ValueStore {
-    /// Opens the store. It reads references at once, but writes large values inline until it knows the format level.
+    /// Opens the store. Its writes separate the values that exceed `inline_bytes`.
     ///
     /// # Errors
     /// The sequence number cannot be read.
-    pub fn open(rows: Arc<RowStore>) -> Result<ValueStore, StoreError> {
+    pub fn open(
+        rows: Arc<dyn Store>,
+        inline_bytes: usize,
+        file_limits: FileLimits,
+    ) -> Result<ValueStore, StoreError> {
         let sequence = rows.get(META, SEQUENCE)?.map(|it| record::open(writer::FORMAT, &it));
         let sequence = sequence.transpose().map_err(|error| StoreError::Corrupt {
             path: "the sequence number of large values".to_owned(),
@@ -190,12 +191,11 @@ impl ValueStore {
         })?;
 
         Ok(ValueStore {
-            files: ValueFiles::new(&rows.stored().data_files()),
+            files: ValueFiles::new(&rows.data_files(), file_limits),
             moving: Mutex::default(),
             cache: Joiner { rows: Arc::clone(&rows), is_cache: true },
             disk: Joiner { rows, is_cache: false },
-            inline_bytes: AtomicUsize::new(usize::MAX),
-            is_versioned: AtomicBool::new(sequence.is_some()),
+            inline_bytes,
             sequence: AtomicU64::new(sequence.unwrap_or(0)),
             rewritten: Mutex::default(),
         })
@@ -203,7 +203,7 @@ impl ValueStore {
 
     /// Returns the store below, whose table `user` has stubs.
     #[must_use]
-    pub fn rows(&self) -> &Arc<RowStore> {
+    pub fn rows(&self) -> &Arc<dyn Store> {
         &self.disk.rows
     }
 
@@ -213,79 +213,45 @@ impl ValueStore {
         &self.files
     }
 
-    /// Separates the values of later writes that exceed `inline_bytes`. A configuration of format level 14 must be
-    /// durable in this store, so that earlier releases refuse it.
-    pub fn separate_above(&self, inline_bytes: usize) {
-        self.inline_bytes.store(inline_bytes, Ordering::Relaxed);
-    }
-
-    /// Stores later values under their versions. A configuration of format level 17 must be durable in this store.
-    pub fn use_versions(&self) {
-        self.is_versioned.store(true, Ordering::Relaxed);
-    }
-
-    /// Returns true if every later flush is [`ValueFormat::Versioned`], so that stubs may be kept as references.
+    /// Returns the writer of the next flush, in which values of more than `inline_bytes` are large.
     #[must_use]
-    pub fn is_versioned(&self) -> bool {
-        // The old row format has no stubs.
-        self.is_versioned.load(Ordering::Relaxed) && self.rows().is_converted()
+    pub fn writer(&self, inline_bytes: usize) -> ValueWriter<'_> {
+        self.writer_for(Age::New, inline_bytes)
     }
 
-    /// Returns the format of the next write, in which values of more than `inline_bytes` are large.
-    #[must_use]
-    pub fn format(&self, inline_bytes: usize) -> ValueFormat<'_> {
-        self.format_for(Age::New, inline_bytes)
-    }
-
-    fn format_for(&self, age: Age, inline_bytes: usize) -> ValueFormat<'_> {
-        if !self.is_versioned() {
-            return ValueFormat::Unversioned { inline_bytes };
-        }
+    fn writer_for(&self, age: Age, inline_bytes: usize) -> ValueWriter<'_> {
         let sequence = self.sequence.fetch_add(1, Ordering::Relaxed) + 1;
         let files = &self.files;
-        let filed_bytes = files.limits().map_or(usize::MAX, |limits| limits.value_bytes);
-        ValueFormat::Versioned(ValueWriter { inline_bytes, sequence, filed_bytes, files, age })
+        ValueWriter { inline_bytes, sequence, filed_bytes: files.limits().value_bytes, files, age }
     }
 
     /// Returns the length up to which every value stays in its row.
     pub(crate) fn always_inline_bytes(&self) -> usize {
-        self.format(self.inline_bytes.load(Ordering::Relaxed)).always_inline_bytes()
+        self.inline_bytes.min(self.files.limits().value_bytes)
     }
 
     /// Replaces the large rows of a batch by stubs, and adds their values. A flush has done that itself, so these are
     /// the rows of a copy.
     fn separate(&self, mut batch: Batch) -> Result<Batch, StoreError> {
-        if !self.rows().is_converted() {
-            return Ok(batch);
-        }
-        let format = self.format_for(Age::Old, self.inline_bytes.load(Ordering::Relaxed));
+        let writer = self.writer_for(Age::Old, self.inline_bytes);
         let mut values = Batch::new();
 
         for change in &mut batch.0 {
             let Change::Put(USER, key, stored) = change else { continue };
-            if row::is_stub(stored) || row::value_bytes(stored) <= format.always_inline_bytes() {
+            if row::is_stub(stored) || row::value_bytes(stored) <= writer.always_inline_bytes() {
                 continue;
             }
             let key = Key(key.clone());
             let whole = row::decode(stored.clone())?;
-            let place = match format {
-                ValueFormat::Unversioned { .. } => {
-                    values.put(VALUES, value_keys::unversioned(key.as_bytes()), stored.clone());
-                    None
-                }
-                ValueFormat::Versioned(writer) if writer.separates(&key, &whole) => writer
-                    .put(&mut values, &key, &whole, Version::ZERO)
-                    .map_err(tables::unsealed)?,
-                ValueFormat::Versioned(_) => continue,
-            };
-            *stored = row::stub(whole, place);
+            if writer.separates(&key, &whole) {
+                let place = writer.put(&mut values, &key, &whole, Version::ZERO);
+                *stored = row::stub(whole, place.map_err(tables::unsealed)?);
+            }
         }
         batch.0.extend(values.0);
 
-        if let ValueFormat::Versioned(ValueWriter { sequence, .. }) = format {
-            let sequence = record::seal(writer::FORMAT, &sequence).map_err(tables::unsealed)?;
-            batch.put(META, SEQUENCE, sequence);
-        }
+        let sequence = record::seal(writer::FORMAT, &writer.sequence).map_err(tables::unsealed)?;
+        batch.put(META, SEQUENCE, sequence);
         Ok(batch)
     }
 
@@ -328,7 +294,7 @@ impl ValueStore {
         };
 
         write.await?;
-        self.rows().stored().report_garbage(bytes);
+        self.rows().report_garbage(bytes);
         Ok(next)
     }
 
@@ -454,24 +420,24 @@ mod tests {
 
     async fn store() -> ValueStore {
         let disk = SimulatedDisk::new("node", Runtime::real().random(), DiskDelays::none(), None);
-        let rows = RowStore::open(disk.open(Path::new("/store"), &TABLES).await.unwrap()).unwrap();
-        rows.write_page(rows.read_page(1).unwrap()).await.unwrap();
-        let store = ValueStore::open(Arc::new(rows)).unwrap();
-        store.separate_above(3);
-        store
+        let rows = disk.open(Path::new("/store"), &TABLES).await.unwrap();
+        ValueStore::open(rows, 3, FileLimits { value_bytes: 3, file_bytes: 1_000 }).unwrap()
     }
 
-    /// Writes a key as a flush does, and returns its row.
+    /// Writes a key as format levels 14 to 16 did, and returns its row.
     async fn write(store: &ValueStore, key: &str, value: Option<&str>) -> Option<Bytes> {
         let (key, mut batch) = (Key::from(key), Batch::new());
-        let row = value.map(|value| row::encode(&Row::new(value.into(), Some(Version(1)))));
-        delete_value(&mut batch, &key, store.format(3));
+        let value_key = value_keys::unversioned(key.as_bytes());
+        let row = value.map(|value| Row::new(value.into(), Some(Version(1))));
         match row.clone() {
-            Some(row) => batch.put(USER, key.0, row),
-            None => batch.delete(USER, key.0),
+            Some(row) if row.value_bytes() > 3 => batch
+                .put(VALUES, value_key, row::encode(&row))
+                .put(USER, key.0, row::stub(row, None)),
+            Some(row) => batch.delete(VALUES, value_key).put(USER, key.0, row::encode(&row)),
+            None => batch.delete(VALUES, value_key).delete(USER, key.0),
         };
         store.write(batch, Durability::Synced).await.unwrap();
-        row
+        row.as_ref().map(row::encode)
     }
 
     #[tokio::test]

@@ -28,11 +28,11 @@
 //! | modules | own |
 //! |---|---|
 //! | `driver`; `routes` | the order of events; the endpoints, which reach the driver through `command` |
-//! | `ingest`, `slicer`, `flush`, `read`, `feed`, `retention`, `collector`, `file_collector`, [`reclaimer`], `movement`, `conversion`, `statistics`, `scrub`, `kept_config`, `missed_epochs`, `log_routes` | their waiting requests, tasks and disk operations |
+//! | `ingest`, `slicer`, `flush`, `read`, `feed`, `retention`, `collector`, `file_collector`, [`reclaimer`], `movement`, `statistics`, `scrub`, `kept_config`, `missed_epochs`, `log_routes` | their waiting requests, tasks and disk operations |
 //! | `shards` | the assignment, and one `Shard` with all state of each tag |
 //! | `faults` | the deliberate bugs of the simulation |
 //! | [`stream`], [`window`], [`history`], [`copy`], [`records`], `counts`, `load` | each tag's data and its stored state, without tasks or timers |
-//! | [`large_values`], [`tables`], [`value_files`], [`value_keys`], [`row`] | the formats on disk |
+//! | [`large_values`], [`old_data`], [`tables`], [`value_files`], [`value_keys`], [`row`] | the formats on disk |
 //!
 //! # Invariants
 //!
@@ -63,9 +63,7 @@ mod background;
 mod cleared;
 mod collector;
 mod command;
-pub mod compat;
 mod config;
-mod conversion;
 pub mod copy;
 pub mod copy_pages;
 mod counts;
@@ -86,6 +84,7 @@ mod meters;
 mod missed_epochs;
 mod movement;
 mod mutations;
+pub mod old_data;
 pub mod page;
 mod pins;
 mod prefetch;

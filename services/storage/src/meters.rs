@@ -26,7 +26,6 @@ struct Registered {
     held_bytes: Gauge,
     hold_limit: Gauge,
     file_garbage: Gauge,
-    converting: Gauge,
     flush_seconds: Histogram,
 }
 
@@ -57,10 +56,6 @@ impl Registered {
             file_garbage: metrics.gauge(
                 "storage_file_garbage_bytes",
                 "Bytes of value files that no current row needs, including those that the history keeps",
-            )?,
-            converting: metrics.gauge(
-                "storage_converting_rows",
-                "1 while rows are being converted to a newer format, else 0",
             )?,
             damaged: metrics.gauge(
                 "storage_config_damaged",
@@ -112,12 +107,6 @@ impl Meters {
         if let Some(metrics) = &self.0 {
             metrics.held_bytes.set(i64::try_from(usage.held_bytes).unwrap_or(i64::MAX));
             metrics.hold_limit.set(i64::try_from(usage.limit_bytes).unwrap_or(i64::MAX));
-        }
-    }
-
-    pub(crate) fn show_conversion(&self, is_converting: bool) {
-        if let Some(metrics) = &self.0 {
-            metrics.converting.set(i64::from(is_converting));
         }
     }
 
@@ -191,7 +180,7 @@ pub(crate) fn export_engine(context: &Context, store: &Arc<ValueStore>) {
     context.before_metrics(move || {
         // Without the lock, concurrent scrapes could add the same increase twice.
         if let (Some(store), Ok(meters)) = (store.upgrade(), meters.try_lock()) {
-            meters.show(store.rows().stored().counters());
+            meters.show(store.rows().counters());
         }
         std::future::ready(()).boxed()
     });

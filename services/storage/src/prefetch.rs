@@ -385,8 +385,9 @@ mod tests {
     use plinth_types::{Epoch, Mutation, Version};
 
     use super::*;
+    use crate::config::Limits;
     use crate::history::archive::Retention;
-    use crate::large_values::ValueFormat;
+    use crate::large_values::ValueStore;
     use crate::page::RangePage;
     use crate::records::{Position, TABLES, USER};
     use crate::window::RowBudget;
@@ -492,10 +493,12 @@ mod tests {
                 scan(KeyRange::all(), Direction::Forward, 100),
                 Cuts::default(),
             );
+            let file_limits = Limits::default().file_limits();
+            let values = ValueStore::open(Arc::clone(&store), usize::MAX, file_limits).unwrap();
             let flush = stream
                 .flush(
                     usize::MAX,
-                    ValueFormat::Unversioned { inline_bytes: usize::MAX },
+                    values.writer(usize::MAX),
                     &Retention::new(Default::default(), 0),
                 )
                 .unwrap()

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use plinth_api::storage::HoldUsage;
 use plinth_runtime::Runtime;
-use plinth_store::{Batch, Durability, Store as _, StoreError};
+use plinth_store::{Batch, Durability, StoreError};
 use plinth_types::{Tag, Version};
 use tokio::time::Instant;
 
@@ -172,9 +172,7 @@ impl Reclaimer {
         released: BTreeSet<u32>,
         space: Space,
     ) -> Result<Round, StoreError> {
-        let Some(limits) = self.store.files().limits() else {
-            return Ok(Round { is_finished: true, ..Round::default() });
-        };
+        let limits = self.store.files().limits();
 
         let began = Instant::now();
         let store = Arc::clone(&self.store);

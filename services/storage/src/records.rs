@@ -11,9 +11,9 @@ use plinth_system_config::{DecodeError, EpochStart, Recorded, keys};
 use plinth_types::{Epoch, Key, KeyRange, Tag, Value, Version};
 use serde::{Deserialize, Serialize};
 
-use crate::compat::row_store::CURSOR;
 use crate::history::archive::Archive;
 use crate::large_values::{SEQUENCE, garbage};
+use crate::old_data::CURSOR;
 use crate::tables::{Base as _, OnDisk, SCAN, split};
 pub use crate::tables::{META, SYSTEM, TABLES, USER};
 
@@ -25,8 +25,11 @@ const LEVEL: &[u8] = b"level";
 const EPOCH_START: &[u8] = b"epoch_start";
 
 const FORMAT: u8 = 1;
-/// The format of the record of a copy whose pages have each key's version beside its value.
-const COPY_WITH_VERSIONS: u8 = 2;
+/// The format of the record of a copy.
+const COPY_FORMAT: u8 = 2;
+/// The format of the record of a copy that was begun below format level 9. Its pages have bare
+/// values, and the versions come last, as rows of their own.
+const OLD_COPY_FORMAT: u8 = 1;
 const TAGS: &[u8] = b"tag/";
 const ASSIGNED: &[u8] = b"assigned/";
 const ANCESTORS: &[u8] = b"retired/";
@@ -58,9 +61,17 @@ pub struct CopyRecord {
     pub keys: u64,
     /// Bytes of keys and values that have come.
     pub bytes: u64,
-    /// Whether its pages have versions beside values. The record's format number stores this.
-    #[serde(skip)]
-    pub with_versions: bool,
+}
+
+impl CopyRecord {
+    /// Returns the record of a copy that has no page yet.
+    pub(crate) fn begin(mut ranges: Vec<KeyRange>) -> CopyRecord {
+        ranges.retain(|range| !range.is_empty());
+        ranges.sort();
+        let next = ranges.first().map(|range| range.from.clone());
+        let start = Position::default();
+        CopyRecord { ranges, applied: start, newest: start, next, keys: 0, bytes: 0 }
+    }
 }
 
 /// An incomplete copy, with the first key and the version of each of its parts, in key order.
@@ -229,7 +240,7 @@ pub(crate) fn copy_key(tag: Tag) -> Bytes {
 }
 
 pub(crate) fn copy_value(copy: &CopyRecord) -> Result<Bytes, RecordError> {
-    record::seal(if copy.with_versions { COPY_WITH_VERSIONS } else { FORMAT }, copy)
+    record::seal(COPY_FORMAT, copy)
 }
 
 /// Returns the row with the version of the part of a copy that begins at a key.
@@ -251,11 +262,17 @@ fn read_copies(store: &dyn Store) -> Result<BTreeMap<Tag, StoredCopy>, ReadError
     let mut copies = BTreeMap::new();
     for (tag, value) in rows_of_tags(store, COPIES)? {
         let row = || format!("copy/{tag}");
-        let with_versions = value.first() == Some(&COPY_WITH_VERSIONS);
-        let copy = record::open(if with_versions { COPY_WITH_VERSIONS } else { FORMAT }, &value)
+        let is_old = value.first() == Some(&OLD_COPY_FORMAT);
+        let format = if is_old { OLD_COPY_FORMAT } else { COPY_FORMAT };
+        let copy: CopyRecord = record::open(format, &value)
             .map_err(|source| ReadError::Record { row: row(), source })?;
-        let copy = CopyRecord { with_versions, ..copy };
-        copies.insert(tag, (copy, read_parts(store, tag)?));
+
+        if is_old {
+            // No member can continue it, so it begins again. Its first page removes the old ones.
+            copies.insert(tag, (CopyRecord::begin(copy.ranges), Vec::new()));
+        } else {
+            copies.insert(tag, (copy, read_parts(store, tag)?));
+        }
     }
     Ok(copies)
 }

@@ -2,10 +2,10 @@
 
 mod check;
 mod checksum;
-mod compat;
 mod copies;
 mod feed;
 mod key_watch;
+mod plain_reads;
 mod rows;
 
 use axum::extract::State;
@@ -15,11 +15,10 @@ use plinth_api::loss::{LOSS_REPORT, LossReport};
 use plinth_api::shards::{MEASURE, MeasureRequest, Measurement, SWEEP, SweepRequest};
 use plinth_api::space::{ESTIMATE_FOLDERS, FolderEstimateRequest, RangeUsage};
 use plinth_api::storage::{
-    self, Assignment, ChangesAnswer, ChangesRequest, HoldRequest, HoldUsage, KeyRowsAnswer,
-    KeyRowsRequest, PastRead, PastRows, RangeRows, RangeRowsRequest, ReadAnswer, ReadBatch,
-    ReadBatchAnswer, ReadRequest, RowChanges, RowWatchAnswer, RowWatchRequest, ShardConfig,
-    ShardConfigQuery, Size, SizeRequest, Status, SummaryRequest, SummaryResponse, WatchAnswer,
-    WatchRequest,
+    self, Assignment, ChangesRequest, HoldRequest, HoldUsage, KeyRowsAnswer, KeyRowsRequest,
+    RangeRows, RangeRowsRequest, ReadAnswer, ReadRequest, RowChanges, RowWatchAnswer,
+    RowWatchRequest, ShardConfig, ShardConfigQuery, Size, SizeRequest, Status, SummaryRequest,
+    SummaryResponse,
 };
 use plinth_api::{ErrorCode, Nothing};
 use plinth_service::{Answer, FENCED, Json, Routes, STORED, SharedRoutes, operations};
@@ -58,30 +57,18 @@ fn routes() -> Routes<Handle> {
         service: custom(LOSS_REPORT, loss_report).fails(&[ErrorCode::NotReady]);
         /// Reads keys and ranges at one version. It waits shortly for a version that has not arrived.
         service: linked_json(storage::READ, read).fails(FENCED).fails(READ);
-        /// Reads keys for several readers at once. Each read succeeds or fails on its own, and waits only briefly for a version
-        /// that has not arrived.
-        service: linked_json(storage::READ_BATCH, read_batch).fails(&[ErrorCode::NotReady]);
-        /// Reads users' keys at any version that the history still covers.
-        service: linked_json(storage::PAST_READ, past_read).fails(FENCED).fails(READ);
         /// Counts keys and bytes of a range as it is now, from its beginning on, a few megabytes at a time.
         service: json(storage::SIZE, size).fails(FENCED).fails(READ);
-        /// Waits until a key has a committed value that differs from the caller's. A watch ends with its epoch; after
+        /// Waits until a key has a committed row that differs from the caller's. A watch ends with its epoch; after
         /// `stale_epoch`, begin it again.
-        service: json(storage::WATCH, watch).fails(FENCED).fails(READ);
-        /// As `/v1/watches`, but with the key's header, and without a long value.
         service: json(storage::WATCH_ROW, watch_row).fails(FENCED).fails(READ);
-        /// Returns the committed changes of ranges after a version, in order, and waits for the first one. Fails with
-        /// `history_gone` if some of them have expired.
-        service: json(storage::CHANGES, changes)
-            .fails(FENCED)
-            .fails(READ)
-            .fails(&[ErrorCode::HistoryGone]);
         /// Reads the rows of keys for several readers at once. Each read succeeds or fails on its own.
         service: linked_json(storage::READ_KEY_ROWS, key_rows)
             .fails(&[ErrorCode::NotReady, ErrorCode::LimitExceeded]);
         /// Reads or counts the first rows of a range, at a recent version or at one that the history still covers.
         service: linked_json(storage::READ_RANGE_ROWS, range_rows).fails(FENCED).fails(READ);
-        /// Returns changes as `/v1/changes` does, with whole rows.
+        /// Returns the committed changes of ranges after a version, in order, and waits for the
+        /// first one. Fails with `history_gone` if some of them have expired.
         service: linked_json(storage::ROW_CHANGES, row_changes)
             .fails(FENCED)
             .fails(READ)
@@ -157,31 +144,15 @@ async fn loss_report(State(handle): State<Handle>) -> Answer<LossReport> {
 }
 
 async fn read(handle: Handle, request: ReadRequest) -> Answer<ReadAnswer> {
-    compat::read(&handle, request).await.map(Json)
-}
-
-async fn read_batch(handle: Handle, batch: ReadBatch) -> Answer<ReadBatchAnswer> {
-    compat::read_batch(&handle, batch).await.map(Json)
-}
-
-async fn past_read(handle: Handle, request: PastRead) -> Answer<PastRows> {
-    compat::past_read(&handle, request).await.map(Json)
+    plain_reads::read(&handle, request).await.map(Json)
 }
 
 async fn size(handle: Handle, request: SizeRequest) -> Answer<Size> {
     rows::size(&handle, request).await.map(Json)
 }
 
-async fn watch(handle: Handle, request: WatchRequest) -> Answer<WatchAnswer> {
-    key_watch::watch(&handle, request.into()).await.map(|answer| Json(answer.into()))
-}
-
 async fn watch_row(handle: Handle, request: RowWatchRequest) -> Answer<RowWatchAnswer> {
     key_watch::watch(&handle, request).await.map(Json)
-}
-
-async fn changes(handle: Handle, request: ChangesRequest) -> Answer<ChangesAnswer> {
-    handle.ask(|reply| Command::Changes(request, reply)).await.map(|changes| Json(changes.into()))
 }
 
 async fn row_changes(handle: Handle, request: ChangesRequest) -> Answer<RowChanges> {

@@ -10,8 +10,6 @@
 //! | 32 | the length of the value, which is [stored separately](crate::large_values) | 4 | the value follows | 14 |
 //!
 //! From level 24 on, a [place](crate::value_files::Place) may follow that length, which then omits the place's 8 bytes.
-//!
-//! Defaults are omitted, so a row that is written below level 13 has the form that earlier releases read.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use plinth_store::StoreError;

@@ -91,7 +91,7 @@ impl Scrubber {
             return Err(Refusal::OtherStore { asked: request.store, here: self.env.id });
         }
         shards.orders().serves(request.epoch)?;
-        let damage = damaged_row.or_else(|| self.env.store.rows().stored().damage());
+        let damage = damaged_row.or_else(|| self.env.store.rows().damage());
         damage.map_or(Ok(()), |damage| Err(damage.into()))
     }
 

@@ -18,7 +18,7 @@ use plinth_api::log::Generation;
 use plinth_api::loss::{DiscardedCommits, LossReport};
 use plinth_api::storage::{Assignment, CopyStatus, Status, TagAssignment, TagStatus};
 use plinth_service::Exit;
-use plinth_system_config::{EpochStart, Feature};
+use plinth_system_config::EpochStart;
 use plinth_types::{Epoch, Key, KeyRange, Tag, Version};
 use tokio::time::Instant;
 
@@ -48,8 +48,6 @@ pub(crate) struct Shards {
     waiting_children: Vec<TagAssignment>,
     /// Assigned tags that cannot be followed, because their data is not here.
     missing: BTreeSet<Tag>,
-    /// The format level that is durable in this store.
-    format_level: u32,
     /// The commits for which the latest assignment was refused.
     discarded: Option<DiscardedCommits>,
 }
@@ -81,7 +79,6 @@ impl Shards {
             shards: shards.collect(),
             waiting_children: Vec::new(),
             missing: BTreeSet::new(),
-            format_level: 0,
             discarded: None,
         }
     }
@@ -170,11 +167,6 @@ impl Shards {
         written.any(|range| ranges.iter().any(|own| own.intersection(range).is_some()))
     }
 
-    /// Returns true unless this storage takes copies as rows of the old format.
-    pub(crate) fn copies_with_versions(&self) -> bool {
-        self.orders.row_headers() || !self.env.store.rows().is_unconverted()
-    }
-
     /// Keeps a tag pulling until it has reached a version.
     pub(crate) fn want(&mut self, tag: Tag, version: Version) {
         let Some(Shard { stream, pull, .. }) = self.get_mut(tag) else { return };
@@ -229,15 +221,6 @@ impl Shards {
         self.sharing().filter(|it| it.tag() != tag).map(Stream::backlog_bytes).sum()
     }
 
-    /// Lets the shards use the features of a level. It must be durable here, so that earlier releases refuse the store.
-    pub(crate) fn set_format_level(&mut self, level: Option<u32>) {
-        self.format_level = level.unwrap_or(0);
-    }
-
-    pub(crate) fn supports(&self, feature: Feature) -> bool {
-        feature.is_in(self.format_level)
-    }
-
     /// Divides the memory for recent changes equally.
     fn share_memory(&mut self) {
         let count = self.sharing().count();
@@ -265,12 +248,11 @@ impl Shards {
         &mut self,
         assignment: &Assignment,
         discarding: Option<Generation>,
-        with_versions: bool,
     ) -> Result<(), Refusal> {
         // Data that a new copy replaces no longer matters. Tags that are not assigned are evidence of a loss all the same.
         let is_replaced = |stream: &Stream| {
             let mut own = assignment.tags.iter().filter(|assigned| assigned.tag == stream.tag());
-            own.any(|assigned| needs_new_copy(stream, assigned, with_versions))
+            own.any(|assigned| needs_new_copy(stream, assigned))
         };
         let kept: Vec<&Stream> = self.streams().filter(|stream| !is_replaced(stream)).collect();
         let check = |generation| kept.iter().try_for_each(|stream| stream.check(generation));
@@ -301,12 +283,11 @@ impl Shards {
         discarding: Option<Generation>,
         is_reshaping: bool,
     ) -> Result<Result<Vec<Tag>, Refusal>, Exit> {
-        let with_versions = assignment.row_headers || !self.env.store.rows().is_unconverted();
-        let fence = match self.admit(&assignment, with_versions, is_reshaping) {
+        let fence = match self.admit(&assignment, is_reshaping) {
             Ok(fence) => fence,
             Err(refusal) => return Ok(Err(refusal)),
         };
-        if let Err(refusal) = self.check_commits(&assignment, discarding, with_versions) {
+        if let Err(refusal) = self.check_commits(&assignment, discarding) {
             return Ok(Err(refusal));
         }
 
@@ -321,9 +302,9 @@ impl Shards {
         for it in &followed {
             let empty = || Shard::new(Stream::restore(it.tag, Position::default()));
             let stream = &mut self.shards.entry(it.tag).or_insert_with(empty).stream;
-            if needs_new_copy(stream, it, with_versions) {
+            if needs_new_copy(stream, it) {
                 debug_assert!(!stream.is_writing(), "the assignment should have been refused");
-                stream.begin_copy(it.ranges.clone(), with_versions);
+                stream.begin_copy(it.ranges.clone());
             }
         }
 
@@ -337,12 +318,7 @@ impl Shards {
     }
 
     /// Returns the new fence if an assignment can be adopted now.
-    fn admit(
-        &self,
-        assignment: &Assignment,
-        with_versions: bool,
-        is_reshaping: bool,
-    ) -> Result<EpochFence, Refusal> {
+    fn admit(&self, assignment: &Assignment, is_reshaping: bool) -> Result<EpochFence, Refusal> {
         let fence = self.orders.fence_for(assignment)?;
         if is_reshaping {
             // The write in flight was computed from the current assignment.
@@ -352,7 +328,7 @@ impl Shards {
         // A write in flight would count as one of the new copy's.
         let is_busy = |it: &&TagAssignment| {
             let writing = self.stream(it.tag).filter(|stream| stream.is_writing());
-            writing.is_some_and(|stream| needs_new_copy(stream, it, with_versions))
+            writing.is_some_and(|stream| needs_new_copy(stream, it))
         };
         if let Some(it) = assignment.tags.iter().find(is_busy) {
             return Err(Refusal::Writing(it.tag));

@@ -20,11 +20,11 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
 use crate::command::Command;
-use crate::compat::row_store::RowStore;
-use crate::config::Config;
+use crate::config::{Config, Limits};
 use crate::driver::Driver;
 use crate::env::Env;
 use crate::large_values::ValueStore;
+use crate::old_data;
 use crate::records::{self, Found, ReadError, TABLES};
 
 /// The check of `/readyz` that says whether the store is open.
@@ -51,7 +51,7 @@ pub(crate) async fn run(
         };
         let id = directory.manifest().store;
         let path = directory.path().display().to_string();
-        let (store, found) = match open(&*disk, &directory, commands).await {
+        let (store, found) = match open(&*disk, &directory, &config.limits, commands).await {
             Ok(opened) => opened,
             Err(Unusable::Exit(exit)) => return exit,
             Err(Unusable::Damaged(damage)) => {
@@ -72,6 +72,12 @@ pub(crate) async fn run(
                 }
             }
         };
+        if let Err(error) = convert_rows(&context, &store, commands).await {
+            return Exit::failure(format!(
+                "can't bring the rows of {path} to the current format: {error}"
+            ));
+        }
+
         // The service that asked for a new storage waits for its store's name, and uses the storage at once.
         announcement.store.send_replace(Some(id));
         context.set_check(CHECK, Ok(()));
@@ -101,6 +107,7 @@ enum Unusable {
 async fn open(
     disk: &dyn Disk,
     directory: &WorkerDirectory,
+    limits: &Limits,
     commands: &mut mpsc::Receiver<Command>,
 ) -> Result<(Arc<ValueStore>, Found), Unusable> {
     const REASON: &str = "the storage is opening its store";
@@ -124,7 +131,9 @@ async fn open(
         }
     };
     let read = || {
-        let store = Arc::new(ValueStore::open(Arc::new(RowStore::open(store)?))?);
+        // Without its cursor, no row of the store can be understood.
+        old_data::first_old_key(&*store)?;
+        let store = Arc::new(ValueStore::open(store, limits.inline_bytes, limits.file_limits())?);
         Ok((Arc::clone(&store), records::read(&*store)?))
     };
     let (store, mut found) = read().map_err(|error| {
@@ -148,6 +157,18 @@ async fn open(
     }
     found.lost = lost;
     Ok((store, found))
+}
+
+/// Converts the rows that have an old format, and refuses commands meanwhile.
+async fn convert_rows(
+    context: &Context,
+    store: &ValueStore,
+    commands: &mut mpsc::Receiver<Command>,
+) -> Result<(), StoreError> {
+    const REASON: &str = "the storage is bringing its rows to the current format";
+    context.set_check(CHECK, Err(REASON.to_owned()));
+    let converting = old_data::convert_rows(context.runtime(), store.rows()).boxed();
+    refuse_commands_until(converting, commands, REASON, false).await
 }
 
 /// Whether a record or the store is damaged, rather than of another release.

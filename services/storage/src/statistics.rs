@@ -123,19 +123,14 @@ impl Statistics {
         request: &MeasureRequest,
     ) -> Result<Measurement, Refusal> {
         shards.orders().serves(request.epoch)?;
-        // Rows in the old format cannot be divided among shards, so they are not offered for splitting.
-        let is_converted = self.env.store.rows().is_converted();
-        if is_converted {
-            self.ensure_sample();
-        }
+        self.ensure_sample();
         let measure = |stream: &mut Stream| {
             let is_sampled = request.sampled.contains(&stream.tag());
             let seed = is_sampled.then(|| self.env.context.runtime().random_u64());
             let accessed = stream.load.take_sample(seed);
 
             let range = stream.served_ranges().first()?.intersection(&KeyRange::user_keys())?;
-            let is_complete =
-                |it: &&Sample| is_converted && stream.is_readable() && it.covers(&range);
+            let is_complete = |it: &&Sample| stream.is_readable() && it.covers(&range);
             let sample = self.sample.as_ref().filter(is_complete)?;
             let size = sample.size(&range);
             let pieces = request.piece_bytes.and_then(|it| (size.bytes + it / 2).checked_div(it));
@@ -151,7 +146,7 @@ impl Statistics {
             })
         };
         let shards = shards.streams_mut().filter_map(measure).collect();
-        let stored_bytes = self.env.store.rows().stored().counters().stored_bytes;
+        let stored_bytes = self.env.store.rows().counters().stored_bytes;
         let stored_bytes = (stored_bytes > 0).then_some(stored_bytes);
         Ok(Measurement { shards, disk: self.env.disk_space(), stored_bytes })
     }

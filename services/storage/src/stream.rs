@@ -325,8 +325,7 @@ impl Stream {
 
     /// Applies the next transactions of an entry from [`Stream::accept`], and keeps the rows that they replace within a budget.
     ///
-    /// A flush may end after the last of them. Below format level 16 they must therefore be all of [`Stream::unapplied`]:
-    /// an earlier release would apply the first part of the batch again.
+    /// A flush may end after the last of them.
     ///
     /// # Errors
     /// The store can't be read; nothing was applied.
@@ -362,7 +361,6 @@ impl Stream {
                 lease_rows: lease_rows.as_ref(),
                 records_system_keys: kept_rows.backups,
                 may_end_flush: version == last,
-                keeps_references: self.values.keeps_references(),
             };
             if let Err(error) = self.window.apply(&base, commit, budget) {
                 // Undo the earlier transactions too, because the caller retries all of them.
@@ -456,9 +454,9 @@ impl Stream {
     }
 
     /// Forgets the tag's data, so that these keys are copied from the beginning.
-    pub fn begin_copy(&mut self, ranges: Vec<KeyRange>, with_versions: bool) {
+    pub fn begin_copy(&mut self, ranges: Vec<KeyRange>) {
         self.window = Window::default();
-        self.take_copy(Copying::begin(ranges, with_versions));
+        self.take_copy(Copying::begin(ranges));
     }
 
     /// Records that a page of the copy is being written. [`Stream::take_copy`] or [`Stream::unflushed`] follows.
@@ -589,7 +587,7 @@ impl Stream {
     }
 
     /// Returns the state of the large values.
-    pub fn values_mut(&mut self) -> &mut ValueRefs {
+    pub(crate) fn values_mut(&mut self) -> &mut ValueRefs {
         &mut self.values
     }
 
@@ -621,7 +619,8 @@ impl Stream {
     }
 }
 
-/// Returns the fields that a transaction of an entry maintains in its rows. They depend on the cluster's format level.
+/// Returns the fields that a transaction of an entry maintains in its rows. They depend on the
+/// format level at which the entry was logged, so that all replicas apply it alike.
 fn header(entry: &Entry, version: Version, kept_rows: KeptRows) -> Header {
     if entry.row_fields {
         return Header::Full;

@@ -1,4 +1,4 @@
-//! *Value files*: from format level 24 on, all but small values are appended to the store's
+//! *Value files*: all but small values are appended to the store's
 //! [data files](plinth_store::data_files), and exist only there. Stubs and references hold their [`Place`].
 //!
 //! A record is the row in its [stored form](crate::row), followed by the CRC-32C of the key and the row. Nothing reads a file
@@ -128,12 +128,13 @@ pub struct FileLimits {
 
 /// Gives out places, and knows which files may still gain references.
 #[derive(Debug)]
-pub struct ValueFiles(Mutex<Allocation>);
+pub struct ValueFiles {
+    limits: FileLimits,
+    allocation: Mutex<Allocation>,
+}
 
 #[derive(Debug)]
 struct Allocation {
-    /// `None` below format level 24.
-    limits: Option<FileLimits>,
     next_file: u32,
     /// The number and length of the file that takes the appends of each [`Age`].
     unsealed: [Option<(u32, u32)>; 2],
@@ -145,32 +146,25 @@ struct Allocation {
 
 impl ValueFiles {
     /// Continues after the files that the store has.
-    pub(crate) fn new(existing: &BTreeMap<u32, u64>) -> ValueFiles {
+    pub(crate) fn new(existing: &BTreeMap<u32, u64>, limits: FileLimits) -> ValueFiles {
         let last = existing.keys().next_back().copied();
-        ValueFiles(Mutex::new(Allocation {
-            limits: None,
+        let allocation = Mutex::new(Allocation {
             next_file: last.unwrap_or(0) + 1,
             unsealed: [None; 2],
             referable: BTreeSet::new(),
             // The garbage of the previous process is unknown.
             written_bytes: last.map(|_| 0),
-        }))
+        });
+        let value_bytes = limits.value_bytes.max(PLACE_BYTES);
+        ValueFiles { limits: FileLimits { value_bytes, ..limits }, allocation }
     }
 
     fn lock(&self) -> MutexGuard<'_, Allocation> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.allocation.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Puts later values into files. A configuration of format level 24 must be durable in this store, so that earlier
-    /// releases refuse it.
-    pub fn enable(&self, limits: FileLimits) {
-        let value_bytes = limits.value_bytes.max(PLACE_BYTES);
-        self.lock().limits = Some(FileLimits { value_bytes, ..limits });
-    }
-
-    /// Returns the limits, or `None` until the files are enabled.
-    pub(crate) fn limits(&self) -> Option<FileLimits> {
-        self.lock().limits
+    pub(crate) fn limits(&self) -> FileLimits {
+        self.limits
     }
 
     /// Adds the record of a whole row to a batch. The batch must be handed to the store before a census can begin.
@@ -179,11 +173,10 @@ impl ValueFiles {
         record.put_u32(checksum(key, &record));
 
         let allocation = &mut *self.lock();
-        let Some(limits) = allocation.limits else { unreachable!("value files are not enabled") };
         let unsealed = &mut allocation.unsealed[age as usize];
         let (file, offset) = unsealed.unwrap_or((allocation.next_file, 0));
         let length = offset + record.len() as u32;
-        *unsealed = (length < limits.file_bytes).then_some((file, length));
+        *unsealed = (length < self.limits.file_bytes).then_some((file, length));
         if file == allocation.next_file {
             allocation.next_file += 1;
             allocation.referable.insert(file);

@@ -14,7 +14,7 @@ pub struct PackedResponse {
     pub record: Value,
 }
 
-/// `POST /v1/packed_pages`. Releases before format level 17 have only [`PAGE`](super::PAGE).
+/// `POST /v1/packed_pages`.
 pub const PACKED_PAGE: Endpoint<PageRequest, PackedResponse> =
     Endpoint::linked_post("/v1/packed_pages");
 

@@ -69,7 +69,7 @@ pub struct SummaryResponse {
 /// `POST /v1/summaries`.
 pub const SUMMARY: Endpoint<SummaryRequest, SummaryResponse> = Endpoint::post("/v1/summaries");
 
-/// Tells a storage which history the cluster's backups, exports and snapshots still need. Needs format level 25.
+/// Tells a storage which history the cluster's backups, exports and snapshots still need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct HoldRequest {
     /// The version at which the caller read the holds. The storage obeys the request with the highest.

@@ -3,7 +3,6 @@
 use plinth_types::{Epoch, Key, Row, Version};
 use serde::{Deserialize, Serialize};
 
-use super::{WatchAnswer, WatchRequest};
 use crate::Endpoint;
 
 /// Waits until a key differs from the row that the caller has seen.
@@ -49,18 +48,5 @@ impl RowWatchRequest {
     }
 }
 
-impl From<WatchRequest> for RowWatchRequest {
-    fn from(WatchRequest { epoch, key, seen, from, wait_ms }: WatchRequest) -> RowWatchRequest {
-        let seen = seen.map(|value| Row::new(value, None));
-        RowWatchRequest { epoch, key, seen, from, wait_ms, value_limit: u32::MAX }
-    }
-}
-
-impl From<RowWatchAnswer> for WatchAnswer {
-    fn from(RowWatchAnswer { changed, row, version }: RowWatchAnswer) -> WatchAnswer {
-        WatchAnswer { changed, value: row.map(|row| row.value), version }
-    }
-}
-
-/// `POST /v1/row_watches`, which clients use from format level 13 on.
+/// `POST /v1/row_watches`.
 pub const WATCH_ROW: Endpoint<RowWatchRequest, RowWatchAnswer> = Endpoint::post("/v1/row_watches");

@@ -1,7 +1,4 @@
 //! Reads and the change feed in terms of whole rows, with responses that are bounded by bytes.
-//!
-//! Clients use these operations from format level 13 on. The ones in the parent module that return plain values serve
-//! lower levels and the clients of earlier releases.
 
 use plinth_types::{Epoch, Key, KeyRange, KeyRow, Row, Version};
 use serde::{Deserialize, Serialize};
@@ -204,6 +201,6 @@ pub const READ_RANGE_ROWS: Endpoint<RangeRowsRequest, RangeRows> =
 /// `POST /v1/row_changes`.
 pub const ROW_CHANGES: Endpoint<ChangesRequest, RowChanges> =
     Endpoint::linked_post("/v1/row_changes");
-/// `POST /v1/applied_changes`: also the changes that may not be committed. Needs format level 16.
+/// `POST /v1/applied_changes`: also the changes that may not be committed.
 pub const APPLIED_CHANGES: Endpoint<ChangesRequest, RowChanges> =
     Endpoint::linked_post("/v1/applied_changes");

@@ -38,7 +38,7 @@ pub struct PageHeader {
     pub position: Position,
     /// The page has every key of this range.
     pub range: KeyRange,
-    /// False if the rows have the format of the levels below 9.
+    /// Always true. Release 0.5.0 sends this field, and refuses a page in which it is false.
     pub with_versions: bool,
     /// No key of the tag has changed between this version and the page's. Only the last page has it.
     pub unchanged_since: Option<Version>,
@@ -47,7 +47,7 @@ pub struct PageHeader {
 impl PageHeader {
     /// Returns true if the page's values are [rows with a header](crate::row), and false if they are bare.
     fn has_row_headers(&self) -> bool {
-        self.with_versions && tables::table(self.tag) == USER
+        tables::table(self.tag) == USER
     }
 
     /// Returns the page with these rows as one record with a checksum.
@@ -73,6 +73,9 @@ impl StoredPage {
     /// # Errors
     /// A key is out of order or out of range, or a row is malformed.
     pub fn new(header: PageHeader, rows: Rows) -> Result<StoredPage, PageFault> {
+        if !header.with_versions {
+            return Err(PageFault::Other("its rows have another format"));
+        }
         let mut ends = rows.first().into_iter().chain(rows.last());
         if !rows.is_sorted_by(|a, b| a.0 < b.0) || !ends.all(|(key, _)| header.range.contains(key))
         {

@@ -72,7 +72,7 @@ pub struct Retention {
     pub segment_bytes: u64,
     /// The size of a chunk.
     pub chunk_bytes: usize,
-    /// One of this many overwrites of a key gets an index entry. Must be 1 below format level 15.
+    /// One of this many overwrites of a key gets an index entry.
     pub index_interval: u64,
 }
 
@@ -497,7 +497,7 @@ impl Archive {
         flush: &Flushed<'_>,
         retention: &Retention,
     ) -> Result<(), RecordError> {
-        let Flushed { tag, through, changes, is_linked, window_floor } = *flush;
+        let Flushed { tag, through, changes, window_floor } = *flush;
         let mut extent = Extent { through, ..self.durable.clone() };
         let mut rows = Batch::new();
         // A deletion must be able to free a disk that has no space for its replaced rows.
@@ -513,7 +513,7 @@ impl Archive {
                 let segment = extent.open_segment(first.version, self.closed_early, retention);
                 let keys = SegmentKeys::new(tag, segment.first);
                 let Retention { chunk_bytes, index_interval, .. } = *retention;
-                let after = is_linked.then(|| segment.last.min(first.version.minus(1)));
+                let after = Some(segment.last.min(first.version.minus(1)));
                 let layout = Layout { chunk_bytes, index_interval, indexes_all: false, after };
                 segment.bytes += keys.write(&mut rows, changes, layout, &mut None)?;
                 let replaced = changes.iter().filter_map(|change| change.previous.as_ref());
@@ -594,8 +594,6 @@ pub(crate) struct Flushed<'a> {
     pub(crate) through: Version,
     /// Every change since the previous flush.
     pub(crate) changes: &'a [&'a RowChange],
-    /// True from format level 17 on. The changes may then have references.
-    pub(crate) is_linked: bool,
     /// The oldest version that the window serves. Its reads obey the range floors too.
     pub(crate) window_floor: Version,
 }

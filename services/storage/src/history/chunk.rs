@@ -3,7 +3,7 @@
 //! | format | rows | written |
 //! |---|---|---|
 //! | 1 | values, and the version of the replaced row | below level 17, if no row needs more; none does below level 13 |
-//! | 2 | whole rows | below level 17 |
+//! | 2 | whole rows | below level 17, and by a new copy for the changes that it gets from formats 1 and 2 |
 //! | 3 | whole rows or [references](crate::large_values) | from level 17 on |
 //!
 //! Format 3 also names the last version of the chunk before, so that readers notice a missing chunk. It stores each version
@@ -49,8 +49,8 @@ fn unlinked(row: LinkedRow<&[u8]>, version: u64) -> LinkedRow<&[u8]> {
     ((value, changed, created, count, lease), omitted_bytes)
 }
 
-/// Returns the stored form of some changes. From format level 17 on, `after` is the last version of the segment's previous
-/// chunk, or the version before the segment.
+/// Returns the stored form of some changes. `after` is the last version of the segment's previous
+/// chunk, or the version before the segment. Without it the chunk has format 2.
 pub(super) fn seal(changes: &[&RowChange], after: Option<Version>) -> Result<Bytes, RecordError> {
     if let Some(after) = after {
         let changes = changes.iter().map(|it| {
@@ -61,16 +61,8 @@ pub(super) fn seal(changes: &[&RowChange], after: Option<Version>) -> Result<Byt
         return record::seal(LINKED, &(after, changes.collect::<Vec<_>>()));
     }
 
-    let rows = || changes.iter().flat_map(|it| it.row.iter().chain(&it.previous));
-    assert!(!rows().any(Row::is_value_omitted), "only format 3 has references");
-    if rows().all(Row::has_default_fields) {
-        let changes =
-            changes.iter().map(|RowChange { version, key, row, previous, to, .. }| {
-                let previous = previous.as_ref().map(|row| (&row.value, row.changed));
-                (version, key, row.as_ref().map(|row| &row.value), previous, to)
-            });
-        return record::seal(VALUES, &changes.collect::<Vec<_>>());
-    }
+    let mut rows = changes.iter().flat_map(|it| it.row.iter().chain(&it.previous));
+    assert!(!rows.any(Row::is_value_omitted), "only format 3 has references");
     let changes = changes.iter().map(|it| {
         let (row, previous) = (it.row.as_ref().map(stored), it.previous.as_ref().map(stored));
         (it.version, &it.key, row, previous, it.is_previous_lost, &it.to)
@@ -235,7 +227,13 @@ mod tests {
         ] {
             let (version, key, row, previous) = (Version(7), "k".into(), Some(row), Some(old.clone()));
             let change = RowChange { version, key, row, previous, is_previous_lost: false, to: None };
-            let bytes = seal(&[&change], after).unwrap();
+            let bytes = if format == VALUES {
+                let previous = Some((&old.value, old.changed));
+                let stored = (version, &change.key, Some(Value::from("n")), previous, &change.to);
+                record::seal(VALUES, &vec![stored]).unwrap()
+            } else {
+                seal(&[&change], after).unwrap()
+            };
             assert_eq!((bytes[0], &bytes[5..]), (format, body));
 
             let chunk = Chunk::open(&bytes).unwrap();

@@ -38,8 +38,6 @@ pub struct Resumption {
     pub(crate) at_floor: ArchiveRead,
     /// Each watched range, and whether its rows as of the floor are kept.
     pub(crate) ranges: Vec<(KeyRange, bool)>,
-    /// True if a row shows whether its last change created it.
-    pub(crate) has_create_versions: bool,
     /// `None` if the watch needs every change with its previous row.
     pub(crate) filter: Option<ChangeFilter>,
 }
@@ -136,8 +134,7 @@ impl Check<'_> {
         {
             let Some(key) = range.as_single().filter(|_| has_rows) else { return Ok(false) };
             let Some(row) = self.resumption.row(self.store, key, 0)? else { return Ok(false) };
-            let was_never_deleted =
-                self.resumption.has_create_versions && row.created.is_some_and(|it| it <= after);
+            let was_never_deleted = row.created.is_some_and(|it| it <= after);
             return Ok(
                 (omits_writes && was_never_deleted) || self.has_only_older_rows(range.clone())?
             );
@@ -186,7 +183,7 @@ impl Check<'_> {
     }
 
     fn has_only_older_rows(&mut self, range: KeyRange) -> Result<bool, StoreError> {
-        let Resumption { after, has_create_versions, filter, .. } = *self.resumption;
+        let Resumption { after, filter, .. } = *self.resumption;
         let mut rest = Some(range);
         while let Some(range) = rest {
             if self.rows_left == 0 {
@@ -201,9 +198,8 @@ impl Check<'_> {
                 page.rows.into_iter().filter(|it| it.row.changed.is_none_or(|it| it > after))
             {
                 let first = Some(after.plus(1));
-                let can_rebuild = has_create_versions
-                    && row.changed == first
-                    && (filter.is_some() || row.created == first);
+                let can_rebuild =
+                    row.changed == first && (filter.is_some() || row.created == first);
                 if !can_rebuild || self.rebuilt.len() == REBUILT_CHANGES {
                     return Ok(false);
                 }

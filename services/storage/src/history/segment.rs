@@ -166,7 +166,8 @@ pub(super) struct Layout {
     pub(super) index_interval: u64,
     /// Gives every write an index entry, because the rows may not show their real versions.
     pub(super) indexes_all: bool,
-    /// From format level 17 on, the segment's last version so far, or the one before its first.
+    /// The segment's last version so far, or the one before its first. `None` for changes that are
+    /// copied from chunks of a level below 17.
     pub(super) after: Option<Version>,
 }
 

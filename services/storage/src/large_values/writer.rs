@@ -21,53 +21,28 @@ pub(super) struct Stamp {
     pub(super) version: Version,
 }
 
-/// Writes the values of one batch in the forms of format level 17 and later.
+/// Writes the values of one batch.
 #[derive(Clone, Copy, Debug)]
 pub struct ValueWriter<'a> {
     pub(super) inline_bytes: usize,
     pub(super) sequence: u64,
-    /// Longer values go into files, if their rows have versions. Below format level 24, no value is longer.
+    /// Longer values go into files, if their rows have versions.
     pub(super) filed_bytes: usize,
     pub(super) files: &'a ValueFiles,
     pub(super) age: Age,
 }
 
-/// The way in which a flush stores large values.
-#[derive(Clone, Copy, Debug)]
-pub enum ValueFormat<'a> {
-    /// Below format level 17, the flush writes whole rows, and the store separates them.
-    Unversioned {
-        /// Stored values up to this length are known not to be separate.
-        inline_bytes: usize,
-    },
-    /// The flush writes stubs and values itself.
-    Versioned(ValueWriter<'a>),
-}
-
-impl<'a> ValueFormat<'a> {
-    pub(crate) fn writer(self) -> Option<ValueWriter<'a>> {
-        match self {
-            ValueFormat::Unversioned { .. } => None,
-            ValueFormat::Versioned(writer) => Some(writer),
-        }
-    }
-
+impl ValueWriter<'_> {
+    /// Returns the length up to which no value is in the table of values.
     pub(crate) fn inline_bytes(self) -> usize {
-        let (ValueFormat::Unversioned { inline_bytes }
-        | ValueFormat::Versioned(ValueWriter { inline_bytes, .. })) = self;
-        inline_bytes
+        self.inline_bytes
     }
 
     /// Returns the length up to which every new value stays in its row.
     pub(crate) fn always_inline_bytes(self) -> usize {
-        match self {
-            ValueFormat::Unversioned { inline_bytes } => inline_bytes,
-            ValueFormat::Versioned(writer) => writer.inline_bytes.min(writer.filed_bytes),
-        }
+        self.inline_bytes.min(self.filed_bytes)
     }
-}
 
-impl ValueWriter<'_> {
     /// Returns true if a new row's value is stored separately.
     pub(crate) fn separates(self, key: &Key, row: &Row) -> bool {
         self.is_large(row) || self.is_filed(key, row)
@@ -116,13 +91,11 @@ impl ValueWriter<'_> {
     }
 }
 
-/// Adds the removal of a key's separate value, in a format in which nothing refers to a replaced one. It must precede the
-/// write of the key's new row.
-pub(crate) fn delete_value(batch: &mut Batch, key: &Key, format: ValueFormat<'_>) {
+/// Adds the removal of a system key's separate value, to which nothing refers once it is replaced.
+/// It must precede the write of the key's new row.
+pub(crate) fn delete_value(batch: &mut Batch, key: &Key) {
+    debug_assert!(key.is_system(), "the history may refer to the value");
     batch.delete(VALUES, value_keys::unversioned(key.as_bytes()));
-    if matches!(format, ValueFormat::Versioned(_)) {
-        debug_assert!(key.is_system(), "the history may refer to the value");
-        batch.delete(VALUES, value_keys::versioned(key.as_bytes(), Version::ZERO));
-        batch.delete(VALUES, value_keys::stamp(key.as_bytes(), Version::ZERO));
-    }
+    batch.delete(VALUES, value_keys::versioned(key.as_bytes(), Version::ZERO));
+    batch.delete(VALUES, value_keys::stamp(key.as_bytes(), Version::ZERO));
 }

@@ -120,7 +120,7 @@ impl<'a> PageClient<'a> {
     /// Returns a page whose rows are checked, or the reason why there is none.
     async fn get(&mut self, want: Want) -> Result<StoredPage, String> {
         let PageClient { env, epoch, tag, source, limit_bytes, .. } = *self;
-        let Want { range, at_least, with_versions } = want;
+        let Want { range, at_least } = want;
         let request = PageRequest {
             epoch,
             source: source.store,
@@ -130,8 +130,8 @@ impl<'a> PageClient<'a> {
             at_least,
             limit_bytes,
             wait_ms: u64::try_from(env.limits.pull_wait.as_millis()).unwrap_or(u64::MAX),
-            with_versions,
-            with_rows: with_versions,
+            with_versions: true,
+            with_rows: true,
         };
         let (peers, runtime) = (env.context.peers(), env.context.runtime());
         let target = &Target::from(&source.peer.pid);

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use plinth_service::Exit;
-use plinth_store::{Batch, Change, Durability, Store as _, StoreError};
+use plinth_store::{Batch, Change, Durability, Store, StoreError};
 use plinth_types::{Tag, Version};
 use tokio::sync::oneshot;
 
@@ -14,7 +14,6 @@ use super::history_client::HistoryClient;
 use super::page_client;
 use crate::background::{InFlight, Task};
 use crate::command::{FetchedPages, NextPage, TaskId};
-use crate::conversion::Converter;
 use crate::copy::{Copying, Want};
 use crate::env::Env;
 use crate::faults;
@@ -107,7 +106,6 @@ impl CopyReceiver {
         &mut self,
         shards: &mut Shards,
         statistics: &mut Statistics,
-        converter: &Converter,
         task: TaskId,
         FetchedPages { pages, is_continuation, summary }: FetchedPages,
         next: oneshot::Sender<NextPage>,
@@ -119,22 +117,15 @@ impl CopyReceiver {
         let Some((copy, want)) = stream.copy().and_then(|it| Some((it, it.want()?))) else {
             return Ok(());
         };
-        // The first page deletes the tag's keys. In the old format, other shards keep their versions among them.
-        let awaits_conversion = stream.is_partial() && !env.store.rows().is_converted();
-        if stream.is_writing() || converter.blocks(tag) || awaits_conversion || awaits_parent {
-            // Something else still writes these keys: an earlier assignment, the conversion or a retired tag.
+        if stream.is_writing() || awaits_parent {
+            // Something else still writes these keys: an earlier assignment or a retired tag.
             let _ = next.send(NextPage::Retry(want));
             return Ok(());
         }
 
-        // A store with versioned values is refused by the earlier releases, which would keep uncounted rows.
-        let is_split = is_continuation
-            && pages.len() > 1
-            && tag != Tag::SYSTEM
-            && want.with_versions
-            && env.store.is_versioned();
+        let is_split = is_continuation && pages.len() > 1 && tag != Tag::SYSTEM;
         let (mut batch, mut progress, mut unchanged_since) = (Batch::new(), copy.clone(), None);
-        if !is_continuation && env.store.rows().is_converted() {
+        if !is_continuation {
             copy.delete_uncounted(&mut batch, tag);
         }
 
@@ -157,10 +148,9 @@ impl CopyReceiver {
         stream.begin_page();
         let observed = statistics.observe(&batch);
 
-        // Small rows, and pages in the old format, are written as they are.
+        // Small rows are written as they are.
         let rest = is_split.then(|| keep_small_rows(&mut batch, env.store.always_inline_bytes()));
-        let store =
-            if want.with_versions && !is_split { &*env.store } else { env.store.rows().stored() };
+        let store: &dyn Store = if is_split { env.store.rows().as_ref() } else { &*env.store };
         let write = store.write(batch, Durability::Synced);
         self.writes.push(async move {
             let result = write.await;
@@ -242,7 +232,7 @@ impl CopyReceiver {
         detail: String,
         retry: oneshot::Sender<()>,
     ) {
-        let (tag, with_versions) = (task.tag, shards.copies_with_versions());
+        let tag = task.tag;
         let Some(shard) = shards.of_task(task) else { return };
         let is_member = shard.joining().is_none();
         if is_member && !std::mem::replace(&mut shard.pull.has_lost_data, true) {
@@ -256,7 +246,7 @@ impl CopyReceiver {
         }
         tracing::warn!(%tag, detail, "the copy is begun again");
         self.env.mark("storage.copy_again");
-        shard.restart_copy(with_versions);
+        shard.restart_copy();
         self.fetch(shards, tag);
     }
 }

@@ -174,9 +174,7 @@ impl Reshaper {
         // A tag that is assigned but cannot be followed keeps its records, which show that it is missing.
         let has_left = |it: &&Stream| !assigned.contains(&it.tag()) && it.tag() != Tag::SYSTEM;
         let left = shards.streams().filter(has_left);
-        // Rows in the old format have their versions under system keys, which may lie in a gap.
-        let is_busy = self.is_writing() || !self.env.store.rows().is_converted();
-        match left.clone().find(|stream| is_busy || stream.is_writing()) {
+        match left.clone().find(|stream| self.is_writing() || stream.is_writing()) {
             Some(stream) => Err(Refusal::Writing(stream.tag())),
             None => Ok(left.map(Stream::tag).collect()),
         }

@@ -78,7 +78,7 @@ impl Census {
         // The last stubs of a sealed file may still be on their way.
         let is_sealed = store.files().begin_census();
         store.await_writes().await?;
-        let lengths = store.rows().stored().data_files();
+        let lengths = store.rows().data_files();
 
         let mut census = Census::default();
         let mut live = BTreeMap::<u32, u64>::new();
@@ -262,7 +262,7 @@ fn read_stubs(store: &ValueStore, range: &KeyRange) -> Result<Stubs, StoreError>
 
     // Appends precede their stubs, so lengths from after the scan cover every intact value. A report causes a rebuild, so
     // a read must confirm it.
-    let lengths = store.rows().stored().data_files();
+    let lengths = store.rows().data_files();
     let is_lost =
         |extent: &Extent| lengths.get(&extent.file).is_none_or(|length| *length < extent.end());
     let lost = extents.iter().filter(|(_, extent)| is_lost(extent));

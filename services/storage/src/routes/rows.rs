@@ -43,7 +43,7 @@ pub(super) async fn key_rows(
     Ok(KeyRowsAnswer { reads: reads.collect() })
 }
 
-pub(super) fn check_batch(keys: usize) -> Result<(), Failure> {
+fn check_batch(keys: usize) -> Result<(), Failure> {
     if keys > READ_BATCH_KEYS {
         let detail = format!("a batch of reads may have {READ_BATCH_KEYS} keys, not {keys}");
         let failure = Failure::new(ErrorCode::LimitExceeded, detail);
@@ -53,7 +53,7 @@ pub(super) fn check_batch(keys: usize) -> Result<(), Failure> {
 }
 
 /// Runs queries concurrently until their results have `bytes`. The others are abandoned, and have no result.
-pub(super) async fn read_each(
+async fn read_each(
     handle: &Handle,
     queries: Vec<Query>,
     mut bytes: usize,

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use plinth_api::storage::HoldRequest;
-use plinth_system_config::{Feature, SystemConfig};
+use plinth_system_config::SystemConfig;
 use plinth_types::{ServiceRef, Version};
 use tokio::time::Instant;
 
@@ -36,10 +36,8 @@ impl Holds {
 
     /// Takes the assumptions for the time before the first report from the kept configuration.
     pub(crate) fn configure(&mut self, config: &SystemConfig<ServiceRef>) {
-        if config.supports(Feature::HistoryHolds) {
-            self.configured_bytes = config.parameters.history_hold_bytes;
-            self.has_backup = config.backups.continuous.is_some();
-        }
+        self.configured_bytes = config.parameters.history_hold_bytes;
+        self.has_backup = config.backups.continuous.is_some();
     }
 
     /// Adopts a report, unless another gateway has read the holds later.
@@ -75,7 +73,7 @@ mod tests {
     fn everything_is_held_until_the_first_report() {
         let start = Instant::now();
         let everything = Some(Hold { oldest: Version::ZERO, bytes: 7 });
-        assert_eq!(Holds::default().current(start), None, "below the format level");
+        assert_eq!(Holds::default().current(start), None, "no configuration is kept");
 
         let mut holds = Holds { configured_bytes: 7, ..Holds::default() };
         assert_eq!(holds.current(start + FIRST_REPORT), everything, "the cluster is still down");

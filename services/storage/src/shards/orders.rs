@@ -137,9 +137,4 @@ impl Orders {
     pub(crate) fn window_versions(&self) -> u64 {
         self.assignment().map_or(0, |it| it.window_versions)
     }
-
-    /// Returns true if rows are to have the current format.
-    pub(crate) fn row_headers(&self) -> bool {
-        self.assignment().is_some_and(|it| it.row_headers)
-    }
 }

@@ -68,9 +68,9 @@ impl Plan {
 ///
 /// A newcomer that has a whole copy only follows the logs. One that has left the team and returns copies again: the logs
 /// have not kept the tag for it meanwhile, even if one of them still has it.
-pub(super) fn needs_new_copy(stream: &Stream, tag: &TagAssignment, with_versions: bool) -> bool {
+pub(super) fn needs_new_copy(stream: &Stream, tag: &TagAssignment) -> bool {
     let is_usable = match stream.copy() {
-        Some(copy) => copy.is_of(&tag.ranges, with_versions),
+        Some(copy) => copy.is_of(&tag.ranges),
         None => stream.durable() != Position::default(),
     };
     tag.joining.is_some() && (!is_usable || stream.is_released())

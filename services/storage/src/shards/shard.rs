@@ -60,9 +60,9 @@ impl Shard {
     }
 
     /// Discards the data, so that it is copied again from the first key.
-    pub(crate) fn restart_copy(&mut self, with_versions: bool) {
+    pub(crate) fn restart_copy(&mut self) {
         assert!(!self.stream.is_writing(), "the write in flight would count as the new copy's");
-        self.stream.begin_copy(self.stream.ranges().to_vec(), with_versions);
+        self.stream.begin_copy(self.stream.ranges().to_vec());
         self.pull.forget_puller();
         self.flush_due = None;
     }

@@ -7,7 +7,7 @@ use plinth_types::{Epoch, KeyRange, RangeSet, Tag, Version};
 use super::history::FlushSpan;
 use super::{Stream, Term};
 use crate::history::archive::Retention;
-use crate::large_values::{self, ValueFormat, ValueWriter};
+use crate::large_values::{self, ValueWriter};
 use crate::records::{self, Position};
 use crate::row;
 use crate::tables::{self, USER};
@@ -89,7 +89,7 @@ impl Stream {
     pub fn flush(
         &mut self,
         limit: usize,
-        values: ValueFormat<'_>,
+        writer: ValueWriter<'_>,
         retention: &Retention,
     ) -> Result<Option<Flush>, RecordError> {
         if self.urgency() == Urgency::None {
@@ -106,22 +106,16 @@ impl Stream {
         assert!(self.window.deletions(version).next().is_none(), "a flush overtakes slices");
 
         // The system shard has a table of its own, without large values or history.
-        let writer = values.writer().filter(|_| self.tag != Tag::SYSTEM);
+        let has_values = self.tag != Tag::SYSTEM;
         let mut batch = Batch::new();
-        if let Some(writer) = writer {
+        if has_values {
             self.values.put(&mut batch, self.tag, &self.window, durable, &changes, writer)?;
-        } else {
-            assert!(
-                !self.values.keeps_references() || self.tag == Tag::SYSTEM,
-                "references would dangle"
-            );
         }
 
         // From now on the disk may have lost rows that older reads would need.
         self.history.raise_range_floors(&changes.floors);
-        let unread =
-            changes.floors.iter().filter(|_| writer.is_some()).map(|it| it.0.clone()).collect();
-        put_rows(&mut batch, self.tag, &self.window, changes, values)?;
+        let unread = changes.floors.iter().filter(|_| has_values).map(|it| it.0.clone()).collect();
+        put_rows(&mut batch, self.tag, &self.window, changes, writer)?;
         self.archive_changes(&mut batch, version, writer, retention)?;
 
         match &mut self.copy {
@@ -139,7 +133,7 @@ impl Stream {
         &mut self,
         batch: &mut Batch,
         through: Version,
-        writer: Option<ValueWriter<'_>>,
+        writer: ValueWriter<'_>,
         retention: &Retention,
     ) -> Result<(), RecordError> {
         if self.copy.as_ref().is_some_and(|copy| !copy.is_whole_at(through)) {
@@ -152,11 +146,10 @@ impl Stream {
             tag: self.tag,
             after: self.durable().version,
             through,
-            is_linked: writer.is_some(),
             window_floor: self.positions.oldest(),
         };
         self.history.begin_flush(batch, span, retention, |change| {
-            self.values.with_references(&self.window, change, writer?)
+            self.values.with_references(&self.window, change, writer)
         })
     }
 
@@ -193,14 +186,11 @@ fn put_rows(
     tag: Tag,
     window: &Window,
     changes: Changes,
-    values: ValueFormat<'_>,
+    writer: ValueWriter<'_>,
 ) -> Result<(), RecordError> {
-    let (table, writer) = (tables::table(tag), values.writer());
-    let unreferenced = match writer {
-        _ if table != USER => None,
-        Some(_) => Some(KeyRange { from: tables::end_of(&KeyRange::user_keys()), to: None }),
-        None => Some(KeyRange::all()),
-    };
+    let table = tables::table(tag);
+    let system_keys = KeyRange { from: tables::end_of(&KeyRange::user_keys()), to: None };
+    let unreferenced = (table == USER).then_some(system_keys);
 
     for range in &changes.cleared {
         batch.delete_range(table, range.from.0.clone(), tables::end_of(range).0);
@@ -214,11 +204,11 @@ fn put_rows(
     for ChangedRow { key, row, replaced_bytes, .. } in rows {
         // Deleting a value for every small row would double the work.
         let is_unreferenced = unreferenced.as_ref().is_some_and(|it| it.contains(key.as_bytes()));
-        if is_unreferenced && replaced_bytes.is_none_or(|bytes| bytes > values.inline_bytes()) {
-            large_values::delete_value(batch, &key, values);
+        if is_unreferenced && replaced_bytes.is_none_or(|bytes| bytes > writer.inline_bytes()) {
+            large_values::delete_value(batch, &key);
         }
-        match (row, writer) {
-            (Some(row), Some(writer)) if table == USER && writer.separates(&key, &row) => {
+        match row {
+            Some(row) if table == USER && writer.separates(&key, &row) => {
                 let place = if is_unreferenced {
                     writer.put(batch, &key, &row, changes.version)?
                 } else {
@@ -227,8 +217,8 @@ fn put_rows(
                 assert!(place.is_some() || writer.is_large(&row), "a value was not stored");
                 batch.put(USER, key.0, row::stub(row, place));
             }
-            (Some(row), _) => tables::put_row(batch, tag, key, row),
-            (None, _) => drop(batch.delete(table, key.0)),
+            Some(row) => tables::put_row(batch, tag, key, row),
+            None => drop(batch.delete(table, key.0)),
         }
     }
     Ok(())

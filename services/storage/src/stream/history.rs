@@ -45,8 +45,6 @@ pub(super) struct FlushSpan {
     pub(super) after: Version,
     /// The durable version after the flush.
     pub(super) through: Version,
-    /// True from format level 17 on. The changes may then have references.
-    pub(super) is_linked: bool,
     /// The oldest version that the window serves.
     pub(super) window_floor: Version,
 }
@@ -243,7 +241,7 @@ impl History {
         retention: &Retention,
         with_references: impl Fn(&RowChange) -> Option<RowChange>,
     ) -> Result<(), RecordError> {
-        let FlushSpan { tag, after, through, is_linked, window_floor } = span;
+        let FlushSpan { tag, after, through, window_floor } = span;
         let retention = self.adapted(retention);
         self.needs_flush = false;
 
@@ -259,7 +257,7 @@ impl History {
             changes[*index] = change;
         }
 
-        let flushed = Flushed { tag, through, changes: &changes, is_linked, window_floor };
+        let flushed = Flushed { tag, through, changes: &changes, window_floor };
         self.archive.begin_flush(batch, &flushed, &retention)
     }
 

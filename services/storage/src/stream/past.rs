@@ -78,7 +78,6 @@ impl Stream {
         &self,
         ranges: &[KeyRange],
         after: Version,
-        has_create_versions: bool,
         filter: Option<ChangeFilter>,
     ) -> Result<Resumption, Refusal> {
         self.check_position(after)?;
@@ -93,13 +92,7 @@ impl Stream {
             .filter(|it| !it.is_empty())
             .map(|it| (it.clone(), has_rows(it)))
             .collect();
-        Ok(Resumption {
-            after,
-            at_floor: self.archived_changes(floor)?,
-            ranges,
-            has_create_versions,
-            filter,
-        })
+        Ok(Resumption { after, at_floor: self.archived_changes(floor)?, ranges, filter })
     }
 
     /// Returns the committed changes of ranges after a version, from memory. Replaced rows may be references.

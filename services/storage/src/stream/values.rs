@@ -1,20 +1,18 @@
-//! The state of one tag's [large values](crate::large_values), from format level 17 on.
+//! The state of one tag's [large values](crate::large_values).
 
 use plinth_api::storage::RowChange;
 use plinth_store::Batch;
 use plinth_store::record::RecordError;
 use plinth_types::{Key, KeyRange, Row, Tag, Version};
 
+use crate::large_values::ValueWriter;
 use crate::large_values::garbage::Replacements;
-use crate::large_values::{ValueFormat, ValueWriter};
 use crate::value_keys;
 use crate::window::{Changes, Window};
 
 /// Knows which large values of a tag are stored separately, so that its window and history may refer to them.
 #[derive(Clone, Debug, Default)]
 pub struct ValueRefs {
-    /// True if the window may hold references to large values.
-    keeps_references: bool,
     /// The large values that transactions after this version have written are stored under their versions.
     stored_since: Option<Version>,
     /// The first row that flushes have added to the queue of replaced values, until the collector takes it.
@@ -22,16 +20,6 @@ pub struct ValueRefs {
 }
 
 impl ValueRefs {
-    /// Lets later transactions keep stubs instead of the large values that they replace. Every later flush must then be
-    /// [`Versioned`](crate::large_values::ValueFormat::Versioned).
-    pub fn keep_references(&mut self, keeps: bool) {
-        self.keeps_references = keeps;
-    }
-
-    pub(super) fn keeps_references(&self) -> bool {
-        self.keeps_references
-    }
-
     /// Forgets which values the flushes have stored, because a copy replaces the tag's rows.
     pub(super) fn forget_stored(&mut self) {
         self.stored_since = None;
@@ -63,7 +51,7 @@ impl ValueRefs {
         }
 
         // Unless a large value was written, only the keys that may have had one need a lookup of their chains.
-        let inline_bytes = ValueFormat::Versioned(writer).always_inline_bytes();
+        let inline_bytes = writer.always_inline_bytes();
         let has_large = changes.longest_value > inline_bytes;
         let rows = changes.rows.iter().filter(|row| {
             has_large

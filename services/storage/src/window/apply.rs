@@ -55,10 +55,8 @@ pub struct Commit<'a> {
     pub lease_rows: Option<&'a KeyRange>,
     /// True if the history also records the system keys that a backup contains.
     pub records_system_keys: bool,
-    /// True if a flush may end after it. Below format level 16 that holds only for the last of a batch.
+    /// True if a flush may end after it.
     pub may_end_flush: bool,
-    /// True if replaced large values stay on disk, so that their stubs can stand for them.
-    pub keeps_references: bool,
 }
 
 /// How much a mutation must know of the row that it replaces.
@@ -278,7 +276,7 @@ impl Applier<'_> {
 
     /// Reads a key's stored row, without its large value if a reference to that will do.
     fn read(&self, key: &Key, need: Need) -> Result<Option<Row>, StoreError> {
-        if self.commit.keeps_references && need < Need::Value && !key.is_system() {
+        if need < Need::Value && !key.is_system() {
             let row = self.base.get_header(key.as_bytes())?;
             if row.as_ref().is_none_or(|row| !is_stub(row) || is_reference(key, row)) {
                 return Ok(row);
@@ -351,7 +349,7 @@ impl Applier<'_> {
 
     /// Clears a range: key by key if it is within the budget, otherwise as a whole. Many stored keys are left to slices.
     fn clear_range(&mut self, range: &KeyRange) -> Result<(), StoreError> {
-        let Commit { version, keeps_references, .. } = self.commit;
+        let version = self.commit.version;
         let mut visible = self.window.cleared.uncleared(range, version);
         let may_wait = visible.len() == 1
             && KeyRange::user_keys().covers(range)
@@ -360,7 +358,7 @@ impl Applier<'_> {
 
         let budget =
             if range.from.is_system() { &mut self.system_budget } else { &mut *self.budget };
-        let stored = budget.read_few(self.base, &visible, keeps_references, at_once)?;
+        let stored = budget.read_few(self.base, &visible, at_once)?;
         let sliced = if stored.is_none() { visible.pop() } else { None };
         let stored = stored.unwrap_or(ClearedRows::TooMany);
         let keys: Vec<Key> = self.window.chains.present(range).cloned().collect();
@@ -411,7 +409,6 @@ impl Applier<'_> {
                 version,
                 range,
                 budget: *self.budget,
-                keeps_references,
                 chained,
                 recorded,
                 damage: None,

@@ -80,12 +80,11 @@ impl RowBudget {
         &mut self,
         base: &dyn Base,
         ranges: &[KeyRange],
-        keeps_references: bool,
         keys: usize,
     ) -> Result<Option<ClearedRows>, StoreError> {
         let withheld = self.cleared_keys.saturating_sub(keys);
         let mut part = RowBudget { cleared_keys: self.cleared_keys - withheld, ..*self };
-        let rows = part.read_cleared(base, ranges, keeps_references)?;
+        let rows = part.read_cleared(base, ranges)?;
         if matches!(rows, ClearedRows::TooMany) && withheld > 0 && self.cleared_bytes > RANGE_COST {
             return Ok(None);
         }
@@ -99,7 +98,6 @@ impl RowBudget {
         &mut self,
         base: &dyn Base,
         ranges: &[KeyRange],
-        keeps_references: bool,
     ) -> Result<ClearedRows, StoreError> {
         // The headers show the size of the values, so no large value is read only to be dropped.
         let mut rows = Vec::new();
@@ -125,8 +123,7 @@ impl RowBudget {
         }
 
         // If any large value must be read, the second scan below reads them all.
-        let keeps_stubs = keeps_references
-            && rows.iter().all(|(key, row)| !is_stub(row) || is_reference(key, row));
+        let keeps_stubs = rows.iter().all(|(key, row)| !is_stub(row) || is_reference(key, row));
         let needed =
             || rows.iter().map(|(_, row)| row).filter(|row| !(keeps_stubs && is_stub(row)));
         let value_bytes: usize = needed().map(Row::value_bytes).sum();

@@ -29,7 +29,6 @@ pub(crate) struct Deletion {
     /// The users' keys that it hides.
     pub(crate) range: KeyRange,
     pub(crate) budget: RowBudget,
-    pub(super) keeps_references: bool,
     /// The keys that had chains, in order. The transaction has dealt with them, and their rows on disk may be out of date.
     pub(super) chained: Arc<[Key]>,
     /// The number of changes that the transaction has recorded for those keys, just before the change of the range.
@@ -61,9 +60,9 @@ impl Slices {
     /// # Errors
     /// The disk fails. No slice may follow then, but the deletion can be begun again.
     pub fn read(&mut self, store: &dyn Reader) -> Result<(), StoreError> {
-        let Deletion { range, budget, keeps_references, chained, .. } = &mut self.deletion;
+        let Deletion { range, budget, chained, .. } = &mut self.deletion;
         let base = OnDisk { store, table: USER };
-        let stored = budget.read_cleared(&base, std::slice::from_ref(range), *keeps_references)?;
+        let stored = budget.read_cleared(&base, std::slice::from_ref(range))?;
         if matches!(stored, ClearedRows::TooMany) {
             return Ok(());
         }

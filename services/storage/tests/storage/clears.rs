@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 use bytes::Bytes;
 use plinth_api::ErrorCode;
-use plinth_api::storage::{ASSIGN, READ, WATCH, WatchRequest};
+use plinth_api::storage::{ASSIGN, READ, RowWatchRequest, WATCH_ROW};
 use plinth_api::storage::{RangeContent, RangeRead};
 use plinth_storage::Limits;
 use plinth_storage::page::RangePage;
@@ -65,7 +65,6 @@ fn commit(version: Version, mutations: &[Mutation]) -> Commit<'_> {
         lease_rows: None,
         records_system_keys: false,
         may_end_flush: true,
-        keeps_references: false,
     }
 }
 
@@ -157,9 +156,9 @@ async fn a_large_clear_wakes_watches_and_ends_older_reads_of_its_range_only() {
     log.commit();
     storage.status_when(|status| status.tags[1].durable == full).await;
 
-    let (epoch, key, seen) = (Epoch(1), "a".into(), Some("1".into()));
-    let watch = WatchRequest { epoch, key, seen, from: full, wait_ms: 20_000 };
-    let (woken, cleared) = tokio::join!(storage.ask(WATCH, &watch), async {
+    let (epoch, key, seen) = (Epoch(1), "a".into(), Some(Row::new("1".into(), None)));
+    let watch = RowWatchRequest { epoch, key, seen, from: full, wait_ms: 20_000, value_limit: 9 };
+    let (woken, cleared) = tokio::join!(storage.ask(WATCH_ROW, &watch), async {
         let before = storage.ask(READ, &read(1, full, &["a"])).await.unwrap();
         assert_eq!(values(&before), ["1"]);
         let cleared = log.push(USER, vec![Mutation::ClearRange(KeyRange::of_prefix(&"a".into()))]);
@@ -172,7 +171,7 @@ async fn a_large_clear_wakes_watches_and_ends_older_reads_of_its_range_only() {
         cleared
     });
     let woken = woken.unwrap();
-    assert_eq!((woken.changed, woken.value), (true, None));
+    assert_eq!((woken.changed, woken.row), (true, None));
 
     storage.status_when(|status| status.tags[1].durable == cleared).await;
     let older = storage.ask(READ, &read(1, full, &["a"])).await;

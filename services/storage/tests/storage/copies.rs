@@ -13,11 +13,13 @@ use plinth_storage::history::archive::{Archive, Retention};
 use plinth_storage::records::{self, Position};
 use plinth_storage::tables::{Base as _, OnDisk, USER};
 use plinth_storage::{Limits, Refusal, copy_pages};
-use plinth_store::{Batch, Direction, DiskDelays, Durability, SimulatedDisk, Store, StoreError};
+use plinth_store::{
+    Batch, Direction, DiskDelays, Durability, SimulatedDisk, Store as _, StoreError,
+};
 use plinth_types::{Epoch, Key, KeyRange, KeyRow, Mutation, StoreId, Version};
 use proptest::prelude::*;
 
-use crate::model::{NO_SPACE, Replica, Seeded, mutation, rows};
+use crate::model::{FILE_LIMITS, NO_FILES, NO_SPACE, Replica, Seeded, mutation, rows};
 use crate::truth::{TAG, Truth, keys};
 
 const SOURCES: [StoreId; 2] = [StoreId(1), StoreId(2)];
@@ -46,8 +48,6 @@ enum Op {
     PowerLoss,
     /// The logs no longer have what the newcomer needs, and it begins again.
     Again,
-    /// A source or the newcomer converts some rows, if the cluster has format level 9.
-    Convert(usize),
     /// A source gives a page of history of about so many bytes.
     History(usize, usize),
     /// A source or the newcomer runs a round of the reclaimer.
@@ -66,7 +66,6 @@ fn op() -> impl Strategy<Value = Op> {
         1 => (0..4_usize).prop_map(Op::Recover),
         1 => Just(Op::PowerLoss),
         1 => Just(Op::Again),
-        4 => (0..3_usize).prop_map(Op::Convert),
         8 => (0..2_usize, 0..900_usize).prop_map(|(source, bytes)| Op::History(source, bytes)),
         4 => (0..3_usize).prop_map(Op::Reclaim),
     ]
@@ -84,28 +83,20 @@ struct Newcomer {
     replica: Replica,
     page: Option<(Copying, BoxFuture<'static, Result<(), StoreError>>)>,
     random: Arc<Seeded>,
-    with_versions: bool,
     /// The source of the period in flight, its writer, and its cursor.
     period: Option<(usize, PeriodWriter, Vec<u8>)>,
 }
 
 impl Newcomer {
-    async fn open(
-        disk: SimulatedDisk,
-        random: Arc<Seeded>,
-        truth: &Truth,
-        with_versions: bool,
-    ) -> Newcomer {
-        let mut replica = Replica::open(disk).await;
-        if with_versions && random.next_u64().is_multiple_of(2) {
-            replica.use_files();
-        }
-        let mut newcomer = Newcomer { replica, page: None, random, with_versions, period: None };
+    async fn open(disk: SimulatedDisk, random: Arc<Seeded>, truth: &Truth) -> Newcomer {
+        let file_limits = if random.next_u64().is_multiple_of(2) { FILE_LIMITS } else { NO_FILES };
+        let replica = Replica::open_with(disk, file_limits).await;
+        let mut newcomer = Newcomer { replica, page: None, random, period: None };
         newcomer.check_disk(truth);
         if newcomer.replica.stream.copy().is_none()
             && newcomer.replica.stream.durable().version == Version::ZERO
         {
-            newcomer.replica.stream.begin_copy(ranges(), with_versions);
+            newcomer.replica.stream.begin_copy(ranges());
         }
         newcomer.assign(truth);
         newcomer
@@ -142,12 +133,7 @@ impl Newcomer {
         let next = copy.with(&page)?;
         let batch: Batch = copy.batch(TAG, page, &next).unwrap();
         self.replica.stream.begin_page();
-        let store: &dyn Store = if self.with_versions {
-            &*self.replica.store
-        } else {
-            self.replica.store.rows().stored()
-        };
-        self.page = Some((next, store.write(batch, Durability::Synced)));
+        self.page = Some((next, self.replica.store.write(batch, Durability::Synced)));
         Ok(())
     }
 
@@ -244,13 +230,7 @@ async fn advance(source: &mut Replica, truth: &Truth) {
     source.flushed().await;
 }
 
-fn request(
-    index: usize,
-    range: KeyRange,
-    at_least: Version,
-    limit_bytes: u64,
-    with_versions: bool,
-) -> PageRequest {
+fn request(index: usize, range: KeyRange, at_least: Version, limit_bytes: u64) -> PageRequest {
     let (source, newcomer, epoch) = (SOURCES[index], NEWCOMER, Epoch(1));
     PageRequest {
         epoch,
@@ -261,12 +241,11 @@ fn request(
         at_least,
         limit_bytes,
         wait_ms: 0,
-        with_versions,
-        with_rows: with_versions,
+        with_versions: true,
+        with_rows: true,
     }
 }
 
-/// The second source runs a release without packed pages.
 fn give(index: usize, source: &Replica, request: &PageRequest) -> Result<StoredPage, Refusal> {
     let read = copy_pages::page(SOURCES[index], Some(&source.stream), request, Limits::default())?;
     let packed = read.read(&source.store)?;
@@ -278,28 +257,17 @@ fn give(index: usize, source: &Replica, request: &PageRequest) -> Result<StoredP
     Ok(page)
 }
 
-/// Makes an empty source's history refer to large values, as at format level 17 or 24.
-async fn use_references(source: &mut Replica, uses_files: bool) {
-    source.convert().await;
-    source.flushed().await;
-    source.store.use_versions();
-    if uses_files {
-        source.use_files();
-    }
-}
-
 /// Returns two members that have one key on their disks, and the log that they follow.
-async fn team(disks: [SimulatedDisk; 2], seed: u64, with_versions: bool) -> ([Replica; 2], Truth) {
-    // Only pages with versions are used at level 13, which begins with the first or second epoch.
-    let row_fields_from = if with_versions { 1 + seed % 2 } else { u64::MAX };
+async fn team(disks: [SimulatedDisk; 2], seed: u64) -> ([Replica; 2], Truth) {
+    // Entries maintain whole headers from the first or second epoch on, or never.
+    let row_fields_from = [1, 2, u64::MAX][(seed % 3) as usize];
     let mut truth = Truth { row_fields_from, ..Truth::new() };
+    let file_limits = if seed.is_multiple_of(4) { NO_FILES } else { FILE_LIMITS };
     let [one, two] = disks;
-    let mut sources = [Replica::open(one).await, Replica::open(two).await];
+    let mut sources =
+        [Replica::open_with(one, file_limits).await, Replica::open_with(two, file_limits).await];
     for source in &mut sources {
         source.assign(truth.generation);
-        if with_versions && seed % 4 < 2 {
-            use_references(source, seed % 16 >= 4).await;
-        }
     }
 
     truth.append(vec![Mutation::Set { key: vec![1].into(), value: "first".into() }]);
@@ -310,11 +278,11 @@ async fn team(disks: [SimulatedDisk; 2], seed: u64, with_versions: bool) -> ([Re
     (sources, truth)
 }
 
-async fn run(ops: Vec<Op>, seed: u64, with_versions: bool) {
+async fn run(ops: Vec<Op>, seed: u64) {
     let random = Arc::new(Seeded(AtomicU64::new(seed)));
     let disk = |name: &str| SimulatedDisk::new(name, random.clone(), DiskDelays::default(), None);
-    let (mut sources, mut truth) = team(["one", "two"].map(disk), seed, with_versions).await;
-    let mut newcomer = Newcomer::open(disk("new"), random.clone(), &truth, with_versions).await;
+    let (mut sources, mut truth) = team(["one", "two"].map(disk), seed).await;
+    let mut newcomer = Newcomer::open(disk("new"), random.clone(), &truth).await;
     for op in ops {
         match op {
             Op::Log(mutations) => truth.append(mutations),
@@ -324,7 +292,7 @@ async fn run(ops: Vec<Op>, seed: u64, with_versions: bool) {
                 if let Some((range, at_least)) =
                     newcomer.wants().filter(|_| newcomer.page.is_none())
                 {
-                    let request = request(index, range, at_least, bytes, with_versions);
+                    let request = request(index, range, at_least, bytes);
                     match give(index, &sources[index], &request) {
                         Ok(page) => drop(newcomer.take(page)),
                         // The other source was further when the last page was given.
@@ -351,21 +319,15 @@ async fn run(ops: Vec<Op>, seed: u64, with_versions: bool) {
             Op::PowerLoss => {
                 newcomer.replica.disk.power_loss(&*newcomer.random);
                 let Newcomer { replica, random, .. } = newcomer;
-                newcomer = Newcomer::open(replica.disk, random, &truth, with_versions).await;
+                newcomer = Newcomer::open(replica.disk, random, &truth).await;
                 newcomer.check_history(&truth);
             }
-            Op::Convert(index) if with_versions && newcomer.page.is_none() => {
-                let replica = sources.get_mut(index).unwrap_or(&mut newcomer.replica);
-                replica.convert().await;
-                replica.flushed().await;
-            }
-            Op::Convert(_) => {}
             Op::Reclaim(index) => {
                 sources.get_mut(index).unwrap_or(&mut newcomer.replica).reclaim(NO_SPACE).await;
             }
             Op::Again => {
                 newcomer.paged().await;
-                newcomer.replica.stream.begin_copy(ranges(), with_versions);
+                newcomer.replica.stream.begin_copy(ranges());
                 newcomer.period = None;
                 newcomer.assign(&truth);
             }
@@ -376,21 +338,18 @@ async fn run(ops: Vec<Op>, seed: u64, with_versions: bool) {
 
     // A copy of the copy is as good, so replacing every replica in turn loses nothing.
     newcomer.replica.stream.assign(truth.generation, ranges(), WINDOW, false).unwrap();
-    let mut second = Newcomer::open(disk("second"), random.clone(), &truth, with_versions).await;
+    let mut second = Newcomer::open(disk("second"), random.clone(), &truth).await;
     finish(&mut second, &mut newcomer.replica, &mut truth).await;
 }
 
 /// Whatever happened, the copy ends whole, and where the cluster is.
 async fn finish(newcomer: &mut Newcomer, source: &mut Replica, truth: &mut Truth) {
-    let with_versions = newcomer.with_versions;
     newcomer.paged().await;
     truth.append(Vec::new());
     truth.known_committed = truth.end;
     advance(source, truth).await;
     while let Some((range, at_least)) = newcomer.wants() {
-        newcomer
-            .take(give(0, source, &request(0, range, at_least, 3, with_versions)).unwrap())
-            .unwrap();
+        newcomer.take(give(0, source, &request(0, range, at_least, 3)).unwrap()).unwrap();
         newcomer.paged().await;
     }
     while newcomer.replica.stream.durable().version < truth.end {
@@ -426,9 +385,9 @@ proptest! {
 
     #[test]
     #[ignore = "long: make test-long"]
-    fn a_copy_is_whole_or_known_not_to_be(ops in prop::collection::vec(op(), 1..100), seed: u64, with_versions: bool) {
+    fn a_copy_is_whole_or_known_not_to_be(ops in prop::collection::vec(op(), 1..100), seed: u64) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
-        runtime.unwrap().block_on(run(ops, seed, with_versions));
+        runtime.unwrap().block_on(run(ops, seed));
     }
 }
 
@@ -439,7 +398,7 @@ fn page(from: u8, to: Option<u8>, version: u64) -> StoredPage {
         tag: TAG,
         position: Position { epoch: Epoch(1), version: Version(version) },
         range: KeyRange { from: Key::from(vec![from]), to: to.map(|to| Key::from(vec![to])) },
-        with_versions: false,
+        with_versions: true,
         unchanged_since: None,
     };
     StoredPage::new(header, Vec::new()).unwrap()
@@ -453,7 +412,7 @@ async fn the_copy_of_a_quiet_shard_keeps_its_history_through_a_restart() {
         let newcomer = Replica::open(disk).await;
         let mut last = page(1, Some(9), 70);
         last.header.unchanged_since = unchanged_since;
-        let copy = Copying::begin(vec![last.header.range.clone()], false);
+        let copy = Copying::begin(vec![last.header.range.clone()]);
         let whole = copy.with(&last).unwrap();
         let batch = copy.batch(TAG, last, &whole).unwrap();
         newcomer.store.write(batch, Durability::Synced).await.unwrap();
@@ -464,10 +423,8 @@ async fn the_copy_of_a_quiet_shard_keeps_its_history_through_a_restart() {
 
 #[test]
 fn only_the_page_that_was_asked_for_is_taken() {
-    let copy = Copying::begin(
-        vec![KeyRange { from: Key::from(vec![1]), to: Some(vec![9].into()) }],
-        false,
-    );
+    let copy =
+        Copying::begin(vec![KeyRange { from: Key::from(vec![1]), to: Some(vec![9].into()) }]);
     let first = copy.with(&page(1, Some(4), 70)).unwrap();
     assert!(!first.is_whole_at(Version(1_000)));
     for (wrong, why) in [
@@ -479,7 +436,7 @@ fn only_the_page_that_was_asked_for_is_taken() {
         assert_eq!(first.with(&wrong), Err(PageFault::Other(why)));
     }
     for keys in [[5, 4], [4, 4], [3, 4], [5, 6]] {
-        let rows = keys.map(|key| (vec![key].into(), "v".into())).to_vec();
+        let rows = keys.map(|key| (vec![key].into(), "\0v".into())).to_vec();
         assert!(StoredPage::new(page(4, Some(6), 70).header, rows).is_err(), "{keys:?}");
     }
     let last = first.with(&page(4, Some(9), 90)).unwrap();

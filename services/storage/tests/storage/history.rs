@@ -5,8 +5,7 @@ use std::cell::Cell;
 use bytes::Bytes;
 use plinth_api::ErrorCode;
 use plinth_api::storage::{
-    ASSIGN, CHANGES, ChangesRequest, HistoryLimits, PAST_READ, PastRead, PastRow, RangeContent,
-    RangeRead,
+    ASSIGN, ChangesRequest, HistoryLimits, READ_RANGE_ROWS, ROW_CHANGES, RangeContent, RangeRead,
 };
 use plinth_runtime::Runtime;
 use plinth_storage::Refusal;
@@ -15,14 +14,12 @@ use plinth_storage::page::RangePage;
 use plinth_storage::stream::Stream;
 use plinth_storage::tables::META;
 use plinth_storage::window::RowBudget;
-use plinth_store::{
-    Direction, Durability, Reader, ScanLimit, Scanned, Store as _, StoreError, Table,
-};
-use plinth_types::{Epoch, Key, KeyRange, Mutation, Row, VERSIONS_SINCE, Version};
+use plinth_store::{Direction, Durability, Reader, ScanLimit, Scanned, StoreError, Table};
+use plinth_types::{Epoch, Key, KeyRange, KeyRow, Mutation, Row, VERSIONS_SINCE, Version};
 
 use crate::fixture::{Log, generation};
 use crate::model::{Replica, check_pages, rows};
-use crate::service::{Running, USER, assignment, new_disk, set, start};
+use crate::service::{Running, USER, assignment, new_disk, past_read, set, start};
 use crate::truth::{Truth, keys};
 
 /// Checks every read and feed that the archive accepts against the truth.
@@ -85,11 +82,11 @@ async fn list(
     storage: &Running,
     version: Version,
     reverse: bool,
-) -> Result<Vec<PastRow>, ErrorCode> {
+) -> Result<Vec<KeyRow>, ErrorCode> {
     let (mut rows, mut rest) = (Vec::new(), Some(KeyRange::user_keys()));
     while let Some(range) = rest {
         let read = RangeRead { range, limit: 1_000, reverse };
-        let page = storage.ask(PAST_READ, &PastRead { epoch: Epoch(1), version, read }).await?;
+        let page = storage.ask(READ_RANGE_ROWS, &past_read(Epoch(1), version, read)).await?;
         rows.extend(page.rows);
         rest = page.rest;
     }
@@ -117,7 +114,7 @@ async fn history_survives_a_power_cut_and_then_expires() {
     let storage = start(&disk).await;
     storage.ask(ASSIGN, &assignment(first, &[&log])).await.unwrap();
 
-    let row = |number| PastRow { key: name(number), value: "old".into(), mod_version: None };
+    let row = |number| KeyRow { key: name(number), row: Row::new("old".into(), None) };
     assert!(list(&storage, old, false).await.unwrap().into_iter().eq((0..500).map(row)));
     assert!(list(&storage, old, true).await.unwrap().into_iter().eq((0..500).rev().map(row)));
     assert_eq!(list(&storage, old.minus(1), false).await, Ok(vec![]));
@@ -126,7 +123,7 @@ async fn history_survives_a_power_cut_and_then_expires() {
         ChangesRequest { epoch: Epoch(1), ranges, after: old, read_version: last, wait_ms: 0 };
     let mut events = 0;
     while feed.after < last {
-        let page = storage.ask(CHANGES, &feed).await.unwrap();
+        let page = storage.ask(ROW_CHANGES, &feed).await.unwrap();
         (events, feed.after) = (events + page.changes.len(), page.version);
     }
     assert_eq!(events, 600);
@@ -139,7 +136,7 @@ async fn history_survives_a_power_cut_and_then_expires() {
         async { while list(&storage, old, false).await != Err(ErrorCode::TransactionTooOld) {} };
     tokio::time::timeout(crate::service::PATIENCE, expired).await.unwrap();
     feed.after = old;
-    assert_eq!(storage.ask(CHANGES, &feed).await.unwrap_err(), ErrorCode::HistoryGone);
+    assert_eq!(storage.ask(ROW_CHANGES, &feed).await.unwrap_err(), ErrorCode::HistoryGone);
     assert_eq!(list(&storage, last, false).await.unwrap().len(), 200);
 }
 
@@ -164,7 +161,7 @@ async fn range_deletion_is_reported_in_key_order_wherever_the_keys_are() {
 
     let ranges = vec![KeyRange::user_keys()];
     let feed = ChangesRequest { epoch: Epoch(1), ranges, after, read_version: last, wait_ms: 0 };
-    let page = storage.ask(CHANGES, &feed).await.unwrap();
+    let page = storage.ask(ROW_CHANGES, &feed).await.unwrap();
     let keys: Vec<Key> = page.changes.into_iter().map(|change| change.key).collect();
     assert_eq!(keys, ["a", "b", "c"].map(Key::from));
 }
@@ -182,7 +179,7 @@ async fn an_imported_row_is_absent_before_its_import() {
     let last = log.push(USER, vec![Mutation::restore("imported".into(), row)]);
     log.commit();
     storage.status_when(|status| status.tags[1].durable == last).await;
-    let own = PastRow { key: "own".into(), value: "1".into(), mod_version: None };
+    let own = KeyRow { key: "own".into(), row: Row::new("1".into(), None) };
     assert_eq!(list(&storage, before, false).await, Ok(vec![own]));
 }
 
@@ -211,10 +208,11 @@ async fn index_entries_and_reads(index_interval: u64) -> (usize, usize) {
         replica.stream.advance(truth.end, truth.end, usize::MAX);
         let flush = replica
             .stream
-            .flush(usize::MAX, replica.store.format(usize::MAX), &retention)
+            .flush(usize::MAX, replica.store.writer(usize::MAX), &retention)
             .unwrap()
             .unwrap();
-        replica.store.write(flush.batch, Durability::Synced).await.unwrap();
+        // The values stay in their rows.
+        replica.store.rows().write(flush.batch, Durability::Synced).await.unwrap();
         replica.stream.flushed(usize::MAX);
     }
     let (first, range) = (first.unwrap(), KeyRange::user_keys());

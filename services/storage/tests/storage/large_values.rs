@@ -1,9 +1,11 @@
-//! Large values from format level 17 on: written once, and deleted once nothing refers to them.
+//! The table of large values: each is written once, and deleted once nothing refers to them.
 
 use plinth_api::storage::HistoryLimits;
 use plinth_storage::history::archive::Retention;
 use plinth_storage::large_values::garbage::Garbage;
+use plinth_storage::row;
 use plinth_storage::tables::{USER, VALUES};
+use plinth_storage::value_files::FileLimits;
 use plinth_storage::window::RowBudget;
 use plinth_store::{Batch, Change, Direction, Durability, Reader as _, Store as _};
 use plinth_types::{Key, KeyRange, Mutation, Row, Version};
@@ -28,15 +30,23 @@ impl Cluster {
         let truth = Truth { row_fields_from: 0, ..Truth::new() };
         let mut replica = Replica::open(new_disk()).await;
         replica.assign(truth.generation);
-        replica.convert().await;
-        replica.flushed().await;
-        replica.store.use_versions();
         Cluster {
             truth,
             replica,
             history: HistoryLimits { ms: history_ms, bytes: 1 << 30 },
             window_bytes: 0,
         }
+    }
+
+    /// Restarts the replica with other limits.
+    pub(crate) async fn reopen(self, file_limits: FileLimits) -> Cluster {
+        let Cluster { truth, replica, history, window_bytes } = self;
+        let disk = replica.disk.clone();
+        drop(replica);
+
+        let mut replica = Replica::open_with(disk, file_limits).await;
+        replica.assign(truth.generation);
+        Cluster { truth, replica, history, window_bytes }
     }
 
     /// Applies a transaction, and returns its flush. By default, the rows then leave the window.
@@ -47,11 +57,10 @@ impl Cluster {
         entry.messages[0].mutations = mutations;
 
         let Replica { stream, store, .. } = &mut self.replica;
-        stream.values_mut().keep_references(true);
         stream.apply(&entry, &stream.unapplied(&entry), &**store, &mut budget).unwrap();
         stream.advance(entry.version, entry.version, 0);
         let retention = Retention::new(self.history, 0);
-        let flush = stream.flush(usize::MAX, store.format(2 << 10), &retention).unwrap().unwrap();
+        let flush = stream.flush(usize::MAX, store.writer(2 << 10), &retention).unwrap().unwrap();
         stream.flushed(self.window_bytes);
         flush.batch
     }
@@ -131,4 +140,24 @@ async fn a_restore_into_an_empty_range_stores_its_large_values() {
     };
     cluster.commit([("a", 1), ("b", VALUE_BYTES), ("c", 1)].map(restore).into()).await;
     assert_eq!(cluster.stored_values().await, 1);
+}
+
+#[tokio::test]
+async fn a_value_of_level_14_is_read_and_collected_once_it_is_replaced() {
+    let clear = vec![Mutation::ClearRange(KeyRange::user_keys())];
+    for (mutations, cleared_keys) in [(set("key", "small"), 9), (clear.clone(), 9), (clear, 0)] {
+        let mut cluster = Cluster::new(0).await;
+        let length = VALUE_BYTES as u32;
+        let whole = row::encode(&Row::new(vec![1; VALUE_BYTES].into(), Some(Version(1))));
+        let stub = [&[33][..], &1_u64.to_be_bytes(), &length.to_be_bytes()].concat();
+        let mut batch = Batch::new();
+        batch.put(USER, "key", stub).put(VALUES, "blob/key", whole.clone());
+        cluster.replica.store.rows().write(batch, Durability::Synced).await.unwrap();
+        assert_eq!(cluster.replica.store.get(USER, b"key"), Ok(Some(whole)));
+        assert_eq!(cluster.stored_values().await, 1);
+
+        let batch = cluster.apply(mutations, RowBudget { cleared_keys, ..BUDGET });
+        cluster.replica.store.write(batch, Durability::Synced).await.unwrap();
+        assert_eq!(cluster.stored_values().await, 0);
+    }
 }

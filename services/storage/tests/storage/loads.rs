@@ -93,7 +93,6 @@ fn apply(window: &mut Window, disk: &Disk, index: usize, mutations: &[Mutation],
         lease_rows: None,
         records_system_keys: false,
         may_end_flush: true,
-        keeps_references: false,
     };
     let cleared_bytes = if hides { 0 } else { usize::MAX };
     window

@@ -14,6 +14,7 @@ mod log_choice;
 mod model;
 mod newcomers;
 mod newcomers_history;
+mod old_data;
 mod pull_pauses;
 mod reclaimer;
 mod replaced_rows;

@@ -7,13 +7,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use plinth_api::log::Generation;
 use plinth_api::storage::{HistoryLimits, RangeContent, RangeRead, RangeRows};
 use plinth_runtime::{Random, Runtime};
 use plinth_storage::Refusal;
-use plinth_storage::compat::row_store::RowStore;
 use plinth_storage::copy::Copying;
 use plinth_storage::history::archive::Retention;
 use plinth_storage::history::summarizer::Summarizer;
@@ -44,7 +42,9 @@ const WINDOW: u64 = 40;
 const INLINE_BYTES: usize = 1;
 const VALUE_LENGTHS: [usize; 4] = [1, 2, PLACE_BYTES + 1, PLACE_BYTES + 4];
 /// A file has two or three values.
-const FILE_LIMITS: FileLimits = FileLimits { value_bytes: 0, file_bytes: 60 };
+pub(crate) const FILE_LIMITS: FileLimits = FileLimits { value_bytes: 0, file_bytes: 60 };
+/// Puts every large value into the table of values, as format levels 17 to 23 did.
+pub(crate) const NO_FILES: FileLimits = FileLimits { value_bytes: usize::MAX, ..FILE_LIMITS };
 /// Makes the reclaimer move values as readily as it can.
 pub(crate) const NO_SPACE: Space = Space { spare_bytes: 0, history_bytes: u64::MAX, hold_bytes: 0 };
 /// What is kept of what a version replaces, from one to the next: nothing, two keys, everything.
@@ -131,12 +131,10 @@ enum Op {
     Recover(usize, bool),
     /// The storage's machine loses power.
     PowerLoss,
-    /// The conversion of a page of rows begins.
-    Convert,
     /// So many milliseconds pass.
     Wait(u64),
-    /// The cluster reaches format level 17, or else 24.
-    Raise,
+    /// The storage restarts, and puts later values into files.
+    UseFiles,
     /// Up to so many replaced values are deleted.
     Collect(usize),
     /// A round of the reclaimer. If it takes longer than so many milliseconds, the machine loses power.
@@ -173,9 +171,8 @@ fn op() -> impl Strategy<Value = Op> {
         3 => Just(Op::Flushed),
         1 => (0..4_usize, any::<bool>()).prop_map(|(dropped, heard)| Op::Recover(dropped, heard)),
         1 => Just(Op::PowerLoss),
-        1 => Just(Op::Convert),
         1 => (0..700_u64).prop_map(Op::Wait),
-        1 => Just(Op::Raise),
+        1 => Just(Op::UseFiles),
         2 => (1..4_usize).prop_map(Op::Collect),
         4 => (0..40_u64).prop_map(Op::Reclaim),
         4 => Just(Op::Slice),
@@ -200,12 +197,10 @@ pub(crate) struct Replica {
     pub(crate) disk: SimulatedDisk,
     pub(crate) store: Arc<ValueStore>,
     reclaimer: Reclaimer,
-    uses_files: bool,
+    file_limits: FileLimits,
     now_ms: u64,
     /// The end of the last range of history that has expired.
     expired_to: Bytes,
-    /// Whether the write in flight converts rows.
-    is_converting: bool,
     slices: Option<Slices>,
     pub(crate) stream: Stream,
     pub(crate) writing: Option<BoxFuture<'static, Result<(), StoreError>>>,
@@ -213,9 +208,12 @@ pub(crate) struct Replica {
 
 impl Replica {
     pub(crate) async fn open(disk: SimulatedDisk) -> Replica {
+        Replica::open_with(disk, NO_FILES).await
+    }
+
+    pub(crate) async fn open_with(disk: SimulatedDisk, file_limits: FileLimits) -> Replica {
         let store = disk.open(Path::new("/data"), &TABLES).await.unwrap();
-        let store = Arc::new(ValueStore::open(Arc::new(RowStore::open(store).unwrap())).unwrap());
-        store.separate_above(INLINE_BYTES);
+        let store = Arc::new(ValueStore::open(store, INLINE_BYTES, file_limits).unwrap());
         let mut found = records::read(&*store).unwrap();
         let durable = found.tags.get(&TAG).copied().unwrap_or_default();
         let mut stream = match found.copies.get(&TAG) {
@@ -230,22 +228,14 @@ impl Replica {
         Replica {
             disk,
             reclaimer: Reclaimer::new(Arc::clone(&store), Runtime::real()),
-            uses_files: false,
+            file_limits,
             store,
             stream,
             writing: None,
             now_ms: 0,
             expired_to: Bytes::new(),
-            is_converting: false,
             slices: None,
         }
-    }
-
-    /// Stores values as format level 24 does, once the rows are converted.
-    pub(crate) fn use_files(&mut self) {
-        self.store.use_versions();
-        self.store.files().enable(FILE_LIMITS);
-        self.uses_files = true;
     }
 
     /// Runs a round of the reclaimer, which waits for no transaction.
@@ -267,10 +257,8 @@ impl Replica {
         let promised = self.stream.durable();
         let floor = self.stream.archive().floor();
         self.disk.power_loss(random);
-        let mut replica = Replica { now_ms: self.now_ms, ..Replica::open(self.disk.clone()).await };
-        if self.uses_files {
-            replica.use_files();
-        }
+        let reopened = Replica::open_with(self.disk.clone(), self.file_limits).await;
+        let mut replica = Replica { now_ms: self.now_ms, ..reopened };
 
         assert!(replica.stream.archive().floor() <= floor, "history survives");
         let Position { version, .. } = replica.stream.durable();
@@ -286,7 +274,6 @@ impl Replica {
 
     pub(crate) fn pull(&mut self, truth: &Truth, limit: usize) {
         let answer = truth.pull(self.stream.version(), limit);
-        self.stream.values_mut().keep_references(self.store.is_versioned());
         match self.stream.accept(answer) {
             Ok(mut accepted) => {
                 for entry in accepted.entries {
@@ -348,9 +335,6 @@ impl Replica {
             chunk_bytes: [60, 1, 200][turn % 3],
             index_interval: [8, 2, 8, 1][turn % 4],
         };
-        if self.is_converting {
-            return;
-        }
         let expiry = self.stream.check_retention(&retention).filter(|_| !self.stream.is_writing());
         let mut batch = Batch::new();
         if let Some(plan) = expiry {
@@ -368,7 +352,7 @@ impl Replica {
             }
         }
         if let Some(flush) =
-            self.stream.flush(limit, self.store.format(INLINE_BYTES), &retention).unwrap()
+            self.stream.flush(limit, self.store.writer(INLINE_BYTES), &retention).unwrap()
         {
             for change in &flush.batch.0 {
                 // Except for the removal of all history, no expiry covers an earlier one.
@@ -384,24 +368,10 @@ impl Replica {
         }
     }
 
-    /// Begins to convert a few rows, unless a write is in flight.
-    pub(crate) async fn convert(&mut self) {
-        if self.writing.is_none() && !self.store.rows().is_converted() {
-            let (store, page) =
-                (Arc::clone(self.store.rows()), self.store.rows().read_page(2).unwrap());
-            let mut write = async move { store.write_page(page).await }.boxed();
-            if futures::poll!(&mut write).is_pending() {
-                (self.writing, self.is_converting) = (Some(write), true);
-            }
-        }
-    }
-
     pub(crate) async fn flushed(&mut self) {
         if let Some(writing) = self.writing.take() {
             writing.await.unwrap();
-            if !std::mem::take(&mut self.is_converting) {
-                self.stream.flushed(usize::MAX);
-            }
+            self.stream.flushed(usize::MAX);
         }
     }
 
@@ -488,18 +458,9 @@ async fn run(ops: Vec<Op>, seed: u64, row_fields_from: u64) {
     let random = Arc::new(Seeded(AtomicU64::new(seed)));
     let disk = SimulatedDisk::new("machine", random.clone(), DiskDelays::default(), None);
     let mut truth = Truth { row_fields_from, ..Truth::new() };
-    let mut replica = Replica::open(disk).await;
+    let file_limits = if seed.is_multiple_of(2) { FILE_LIMITS } else { NO_FILES };
+    let mut replica = Replica::open_with(disk, file_limits).await;
     replica.assign(truth.generation);
-    if seed.is_multiple_of(2) {
-        // Values are separated only after the conversion, which most runs would not finish.
-        replica.convert().await;
-        replica.flushed().await;
-    }
-    match seed % 8 {
-        0 => replica.store.use_versions(),
-        2 | 4 => replica.use_files(),
-        _ => {}
-    }
     for op in ops {
         if seed.is_multiple_of(3) {
             replica.stream.slice_deletions(1);
@@ -517,9 +478,10 @@ async fn run(ops: Vec<Op>, seed: u64, row_fields_from: u64) {
                 }
             }
             Op::Slice => _ = replica.slice(),
-            Op::Convert => replica.convert().await,
-            Op::Raise if replica.store.is_versioned() => replica.use_files(),
-            Op::Raise => replica.store.use_versions(),
+            Op::UseFiles => {
+                replica.file_limits = FILE_LIMITS;
+                replica = replica.lose_power(&truth, &random).await;
+            }
             Op::Collect(limit) => drop(replica.collect(limit).await),
             Op::Wait(ms) => replica.now_ms += ms,
             Op::Reclaim(ms) => {
@@ -567,7 +529,7 @@ async fn check_end(mut replica: Replica, mut truth: Truth) {
             break;
         }
     }
-    let files = replica.store.rows().stored().data_files();
+    let files = replica.store.rows().data_files();
     assert!(files.len() <= replica.live_files().len() + 2, "only the unsealed files may be unused");
     replica.check(&truth);
 

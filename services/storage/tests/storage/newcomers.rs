@@ -6,7 +6,7 @@ use std::time::Duration;
 use plinth_api::commit_proxy::Peer;
 use plinth_api::log::{Generation, KEEP, KeepRequest};
 use plinth_api::storage::{
-    ASSIGN, Assignment, CHANGES, ChangesRequest, CopySource, PACKED_PAGE, PageRequest, READ,
+    ASSIGN, Assignment, ChangesRequest, CopySource, PACKED_PAGE, PageRequest, READ, ROW_CHANGES,
     STATUS, Status, TagStatus,
 };
 use plinth_api::{ErrorCode, Nothing};
@@ -387,9 +387,12 @@ async fn the_history_of_a_new_copy_reaches_back_to_the_last_change() {
         read_version: next,
         wait_ms: 0,
     };
-    let changes = newcomer.ask(CHANGES, &after(changed)).await.unwrap().changes;
+    let changes = newcomer.ask(ROW_CHANGES, &after(changed)).await.unwrap().changes;
     assert_eq!(changes.iter().map(|it| it.version).collect::<Vec<_>>(), [next]);
-    assert_eq!(newcomer.ask(CHANGES, &after(changed.minus(1))).await, Err(ErrorCode::HistoryGone));
+    assert_eq!(
+        newcomer.ask(ROW_CHANGES, &after(changed.minus(1))).await,
+        Err(ErrorCode::HistoryGone)
+    );
 }
 
 /// Stops each group of pages after its rows are durable, and before the copy counts them.

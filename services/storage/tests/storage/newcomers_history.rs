@@ -2,18 +2,20 @@
 
 use plinth_api::log::{Generation, KEEP, KeepRequest};
 use plinth_api::storage::{
-    ASSIGN, Assignment, ChangesRequest, CopySource, Joining, PAST_READ, PastRead, PastRow,
-    ROW_CHANGES, RangeRead, RowChange, TagAssignment, TagStatus,
+    ASSIGN, Assignment, ChangesRequest, CopySource, Joining, READ_RANGE_ROWS, ROW_CHANGES,
+    RangeRead, RowChange, TagAssignment, TagStatus,
 };
 use plinth_runtime::Runtime;
 use plinth_storage::Limits;
 use plinth_storage::records::{META, TABLES};
 use plinth_store::{Batch, Direction, Disk as _, Durability, SimulatedDisk};
 use plinth_system_config::{FORMAT_LEVEL, TagOrigin, keys};
-use plinth_types::{Key, KeyRange, Mutation, Tag, Version};
+use plinth_types::{Key, KeyRange, KeyRow, Mutation, Tag, Version};
 
 use crate::fixture::{Log, generation};
-use crate::service::{Running, USER, assignment, new_disk, recorded, set, start_assigned};
+use crate::service::{
+    Running, USER, assignment, new_disk, past_read, recorded, set, start_assigned,
+};
 
 /// Transactions take many pages.
 fn limits() -> Limits {
@@ -66,7 +68,7 @@ async fn replacement(
 }
 
 /// Returns all changes, and the keys at some versions.
-async fn history(storage: &Running, versions: &[Version]) -> (Vec<RowChange>, Vec<Vec<PastRow>>) {
+async fn history(storage: &Running, versions: &[Version]) -> (Vec<RowChange>, Vec<Vec<KeyRow>>) {
     let epoch = storage.status_when(|_| true).await.epoch;
     let (mut changes, mut after, last) = (Vec::new(), Version::ZERO, versions[versions.len() - 1]);
     while after < last {
@@ -82,7 +84,8 @@ async fn history(storage: &Running, versions: &[Version]) -> (Vec<RowChange>, Ve
         let (mut rows, mut rest) = (Vec::new(), Some(KeyRange::user_keys()));
         while let Some(range) = rest {
             let read = RangeRead { range, limit: 1_000, reverse: false };
-            let page = storage.ask(PAST_READ, &PastRead { epoch, version, read }).await.unwrap();
+            let page =
+                storage.ask(READ_RANGE_ROWS, &past_read(epoch, version, read)).await.unwrap();
             rows.extend(page.rows);
             rest = page.rest;
         }

@@ -8,7 +8,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use plinth_runtime::Runtime;
-use plinth_storage::compat::row_store::RowStore;
 use plinth_storage::large_values::ValueStore;
 use plinth_storage::reclaimer::{Reclaimer, Round};
 use plinth_storage::tables::{META, TABLES, USER};
@@ -98,8 +97,7 @@ impl Restarted {
         let store = disk.open(Path::new(STORE), &TABLES).await.unwrap();
         let probe =
             Arc::new(Probe { store, unreadable: Mutex::default(), written: Mutex::default() });
-        let store = ValueStore::open(Arc::new(RowStore::open(probe.clone()).unwrap())).unwrap();
-        store.files().enable(LIMITS);
+        let store = ValueStore::open(probe.clone(), usize::MAX, LIMITS).unwrap();
         let reclaimer = Reclaimer::new(Arc::new(store), Runtime::real());
 
         let mut restarted = Restarted { disk, probe, reclaimer };

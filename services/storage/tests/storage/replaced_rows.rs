@@ -2,12 +2,14 @@
 
 use plinth_api::ErrorCode;
 use plinth_api::log::EarlierCommit;
-use plinth_api::storage::{ChangesRequest, PAST_READ, PastRead, ROW_CHANGES, RangeRead, RowChange};
+use plinth_api::storage::{ChangesRequest, READ_RANGE_ROWS, ROW_CHANGES, RangeRead, RowChange};
 use plinth_storage::Limits;
 use plinth_types::{Epoch, Key, KeyRange, Mutation, Version};
 
 use crate::fixture::{Log, generation};
-use crate::service::{Running, USER, assignment, for_large_entries, new_disk, set, start_assigned};
+use crate::service::{
+    Running, USER, assignment, for_large_entries, new_disk, past_read, set, start_assigned,
+};
 
 fn name(number: usize) -> Key {
     format!("key/{number:05}").as_str().into()
@@ -66,7 +68,8 @@ async fn value_bytes(
     version: Version,
 ) -> Result<usize, ErrorCode> {
     let read = RangeRead { range: KeyRange::single(&name(number)), limit: 1, reverse: false };
-    Ok(storage.ask(PAST_READ, &PastRead { epoch: Epoch(1), version, read }).await?.rows[0]
+    Ok(storage.ask(READ_RANGE_ROWS, &past_read(Epoch(1), version, read)).await?.rows[0]
+        .row
         .value
         .0
         .len())

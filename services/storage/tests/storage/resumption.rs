@@ -29,11 +29,13 @@ pub(crate) fn check(stream: &Stream, store: &dyn Reader, truth: &Truth) {
         {
             check_filters(stream, store, truth, &range, after);
 
-            let plan = stream.resumption(std::slice::from_ref(&range), after, false, None).unwrap();
-            if plan.changes(store).unwrap().is_some() {
-                let seen = rows(truth.at(after), &range);
+            let plan = stream.resumption(std::slice::from_ref(&range), after, None).unwrap();
+            if let Some(response) = plan.changes(store).unwrap() {
+                // Only changes at the watch's first version are rebuilt.
+                let from = if response.changes.is_empty() { after } else { after.plus(1) };
+                let seen = rows(truth.at(from), &range);
                 assert!(
-                    truth.data.range(after..=floor).all(|(_, data)| rows(data, &range) == seen),
+                    truth.data.range(from..=floor).all(|(_, data)| rows(data, &range) == seen),
                     "{range:?} after {after}"
                 );
             } else if !stream.is_writing() {
@@ -58,7 +60,7 @@ fn check_filters(
     after: Version,
 ) {
     for filter in [UNFILTERED, NO_WRITES, NO_DELETIONS] {
-        let plan = stream.resumption(std::slice::from_ref(range), after, false, Some(filter));
+        let plan = stream.resumption(std::slice::from_ref(range), after, Some(filter));
         let Some(response) = plan.unwrap().changes(store).unwrap() else { continue };
 
         let mut before = truth.at(after);

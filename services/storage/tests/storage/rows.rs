@@ -6,7 +6,6 @@ use std::sync::Arc;
 use futures::future::join_all;
 use plinth_api::ErrorCode;
 use plinth_api::check::{SCRUB, ScrubRequest};
-use plinth_api::log::{KEEP, KeepRequest};
 use plinth_api::storage::{
     ASSIGN, ChangesRequest, KeyRowsRead, KeyRowsRequest, READ_KEY_ROWS, READ_RANGE_ROWS,
     ROW_CHANGES, RangeContent, RangeRead, RangeRowsRequest,
@@ -14,15 +13,13 @@ use plinth_api::storage::{
 use plinth_runtime::{Faults, Runtime};
 use plinth_storage::{Limits, records};
 use plinth_store::SimulatedDisk;
-use plinth_system_config::{Feature, keys};
+use plinth_system_config::keys;
 use plinth_types::{
     AtomicOp, Epoch, Key, KeyRange, LARGE_VALUE_LIMIT, LeaseId, Mutation, Row, Tag, Value, Version,
 };
 
 use crate::fixture::{Log, generation};
-use crate::service::{
-    Running, USER, assignment, for_large_entries, new_disk, recorded, set, start_in,
-};
+use crate::service::{Running, USER, assignment, for_large_entries, new_disk, set, start_in};
 
 /// Makes every read wait for the disk.
 struct NoCache;
@@ -33,7 +30,7 @@ impl Faults for NoCache {
     }
 }
 
-/// Stores mutations at format level 13, and restarts the storage so that the rows are only on disk.
+/// Stores mutations, and restarts the storage so that the rows are only on disk.
 async fn stored(
     mutations: Vec<Mutation>,
     limits: Limits,
@@ -58,6 +55,11 @@ async fn stored(
     disk.process_crash();
     let storage = start().await;
     (disk, log, storage, version)
+}
+
+/// Returns limits that leave every value in its row, as stores of the levels below 14 have them.
+fn inline() -> Limits {
+    Limits { inline_bytes: usize::MAX, filed_bytes: usize::MAX, ..Limits::default() }
 }
 
 async fn commit(log: &Log, storage: &Running, mutations: Vec<Mutation>) -> Version {
@@ -116,7 +118,7 @@ async fn count(
 async fn a_restored_header_is_continued_although_the_old_value_is_not_kept() {
     let (changed, created, lease) = (Some(Version(5)), Some(Version(2)), Some(LeaseId(9)));
     let restored = Row { created, count: 4, lease, ..Row::new(vec![0; 5_000].into(), changed) };
-    let limits = Limits { replaced_bytes: 1_000, ..Limits::default() };
+    let limits = Limits { replaced_bytes: 1_000, ..inline() };
     let (_, log, storage, after) =
         stored(vec![Mutation::restore("a".into(), restored.clone())], limits).await;
     assert_eq!(row(&storage, "a".into(), after).await, restored);
@@ -135,7 +137,7 @@ async fn a_restored_header_is_continued_although_the_old_value_is_not_kept() {
 
 #[tokio::test]
 async fn clearing_an_absent_key_is_no_change_although_the_budget_is_spent() {
-    let limits = Limits { replaced_bytes: 1_000, ..Limits::default() };
+    let limits = Limits { replaced_bytes: 1_000, ..inline() };
     let large = Mutation::Set { key: "a".into(), value: vec![0; 5_000].into() };
     let (_, log, storage, after) = stored([vec![large], set("c", "1")].concat(), limits).await;
     // The old value of the first key spends the budget.
@@ -174,18 +176,10 @@ async fn a_damaged_row_can_be_cleared_but_setting_it_stops_its_tag() {
 }
 
 #[tokio::test]
-async fn counts_and_key_listings_skip_large_values_from_level_14_on() {
-    let level = Feature::SeparateValues.level();
-    for (level, expected) in [(level - 1, 8..=9), (level, 1..=1)] {
-        let (disk, log, storage, _) = stored(set("a", "small"), Limits::default()).await;
-        let mut assigned = assignment(generation(1, Version::ZERO), &[&log]);
-        assigned.row_headers = true;
-        storage.ask(ASSIGN, &assigned).await.unwrap();
-        let mut recorded = recorded(1, 1);
-        recorded.config.format_level = level;
-        let request = KeepRequest { epoch: Epoch(1), director: assigned.director, recorded };
-        storage.ask(KEEP, &request).await.unwrap();
-        commit(&log, &storage, set("a", "the rows are converted meanwhile")).await;
+async fn counts_and_key_listings_skip_the_values_that_are_stored_separately() {
+    for (limits, expected) in [(inline(), 8..=9), (Limits::default(), 1..=1)] {
+        let (disk, log, storage, _) = stored(set("a", "small"), limits).await;
+        let assigned = assignment(generation(1, Version::ZERO), &[&log]);
         let version = commit(&log, &storage, large(8)).await;
         drop(storage);
         disk.process_crash();
@@ -210,7 +204,7 @@ async fn counts_and_key_listings_skip_large_values_from_level_14_on() {
 
 #[tokio::test]
 async fn large_values_are_read_counted_and_replaced_in_bounded_parts() {
-    let limits = Limits { response_bytes: 4 << 20, ..Limits::default() };
+    let limits = Limits { response_bytes: 4 << 20, ..inline() };
     let (_, log, storage, old) = stored(large(40), limits).await;
     // The memory holds two responses, so these reads wait for each other.
     for row in join_all((0..12).map(|number| row(&storage, name(number), old))).await {

@@ -7,9 +7,10 @@ use std::time::Duration;
 use plinth_api::commit_proxy::{LogPeer, Peer};
 use plinth_api::log::{Generation, KEEP, KEPT, KeepRequest};
 use plinth_api::storage::{
-    ASSIGN, Assignment, CopySource, HOLD, HistoryLimits, HoldRequest, Joining, KeysRead, READ,
-    READ_BATCH, READ_BATCH_KEYS, RangeRead, ReadAnswer, ReadBatch, ReadRequest, SHARD_CONFIG, SIZE,
-    STATUS, ShardConfig, ShardConfigQuery, SizeRequest, Status, TagAssignment,
+    ASSIGN, Assignment, CopySource, HOLD, HistoryLimits, HoldRequest, Joining, KeyRowsRead,
+    KeyRowsRequest, READ, READ_BATCH_KEYS, READ_KEY_ROWS, RangeContent, RangeRead,
+    RangeRowsRequest, ReadAnswer, ReadRequest, SHARD_CONFIG, SIZE, STATUS, ShardConfig,
+    ShardConfigQuery, SizeRequest, Status, TagAssignment,
 };
 use plinth_api::{Endpoint, ErrorCode, Nothing, Target};
 use plinth_runtime::{Runtime, Scope, ScopeGuard};
@@ -95,18 +96,9 @@ pub(crate) async fn start_assigned(
     limits: Limits,
     assignment: &Assignment,
 ) -> Running {
-    start_at_level(disk, limits, assignment, plinth_system_config::FORMAT_LEVEL).await
-}
-
-pub(crate) async fn start_at_level(
-    disk: &SimulatedDisk,
-    limits: Limits,
-    assignment: &Assignment,
-    format_level: u32,
-) -> Running {
     let storage = start_with(disk, limits).await;
     let mut recorded = recorded(assignment.epoch.0, 1);
-    recorded.config.format_level = format_level;
+    recorded.config.format_level = plinth_system_config::FORMAT_LEVEL;
     storage
         .ask(
             KEEP,
@@ -177,6 +169,12 @@ pub(crate) fn set(key: impl Into<Key>, value: &str) -> Vec<Mutation> {
 pub(crate) fn read(epoch: u64, version: Version, keys: &[&str]) -> ReadRequest {
     let keys = keys.iter().map(|key| Key::from(*key)).collect();
     ReadRequest { epoch: Epoch(epoch), version, newest: false, keys, ranges: Vec::new() }
+}
+
+/// Returns a read of the history.
+pub(crate) const fn past_read(epoch: Epoch, version: Version, read: RangeRead) -> RangeRowsRequest {
+    let content = RangeContent::Rows { value_limit: u32::MAX };
+    RangeRowsRequest { epoch, version, read, limit_bytes: 1 << 20, content, is_past: true }
 }
 
 /// The values as text, `-` for none.
@@ -303,7 +301,7 @@ async fn each_read_of_a_batch_is_answered_as_if_it_were_alone() {
     storage.ask(READ, &read(1, two, &["a"])).await.unwrap();
     let part = |version, keys: &[&str]| {
         let keys = keys.iter().map(|key| Key::from(*key)).collect();
-        KeysRead { version, newest: false, keys }
+        KeyRowsRead { version, newest: false, keys, value_limit: u32::MAX }
     };
     let reads = vec![
         part(two, &["a", "b"]),
@@ -311,15 +309,17 @@ async fn each_read_of_a_batch_is_answered_as_if_it_were_alone() {
         part(one, &["a"]),
         part(Version(7), &["a"]),
         part(two, &["\u{10ffff}"]),
-        KeysRead { newest: true, ..part(Version::ZERO, &["a"]) },
+        KeyRowsRead { newest: true, ..part(Version::ZERO, &["a"]) },
     ];
-    let batch = ReadBatch { epoch: Epoch(1), reads };
-    let answers = storage.ask(READ_BATCH, &batch).await.unwrap().reads;
+    let batch = KeyRowsRequest { epoch: Epoch(1), reads, is_patient: false };
+    let answers = storage.ask(READ_KEY_ROWS, &batch).await.unwrap().reads;
     let told: Vec<_> = answers
         .iter()
         .map(|answer| match &answer.problem {
             Some(problem) => Err(problem.code),
-            None => Ok(answer.values.iter().flatten().map(|v| v.as_bytes().to_vec()).collect()),
+            None => {
+                Ok(answer.rows.iter().flatten().map(|row| row.value.as_bytes().to_vec()).collect())
+            }
         })
         .collect();
     let value = |text: &str| Ok(vec![text.as_bytes().to_vec()]);
@@ -332,14 +332,19 @@ async fn each_read_of_a_batch_is_answered_as_if_it_were_alone() {
         value("2"),
     ];
     assert_eq!(told, expected);
-    assert_eq!(answers[0].values.len(), 2, "one that has no value, too");
+    assert_eq!(answers[0].rows.len(), 2, "one that has no value, too");
     let many = vec!["a"; READ_BATCH_KEYS];
-    let full = ReadBatch { epoch: Epoch(1), reads: vec![part(two, &many)] };
-    assert_eq!(storage.ask(READ_BATCH, &full).await.unwrap().reads[0].values.len(), many.len());
-    let over = ReadBatch { epoch: Epoch(1), reads: vec![part(two, &many), part(two, &["a"])] };
-    assert_eq!(storage.ask(READ_BATCH, &over).await.unwrap_err(), ErrorCode::LimitExceeded);
-    let stale = ReadBatch { epoch: Epoch(0), reads: vec![part(two, &["a"])] };
-    let answers = storage.ask(READ_BATCH, &stale).await.unwrap().reads;
+    let full = KeyRowsRequest { epoch: Epoch(1), reads: vec![part(two, &many)], is_patient: false };
+    assert_eq!(storage.ask(READ_KEY_ROWS, &full).await.unwrap().reads[0].rows.len(), many.len());
+    let over = KeyRowsRequest {
+        epoch: Epoch(1),
+        reads: vec![part(two, &many), part(two, &["a"])],
+        is_patient: false,
+    };
+    assert_eq!(storage.ask(READ_KEY_ROWS, &over).await.unwrap_err(), ErrorCode::LimitExceeded);
+    let stale =
+        KeyRowsRequest { epoch: Epoch(0), reads: vec![part(two, &["a"])], is_patient: false };
+    let answers = storage.ask(READ_KEY_ROWS, &stale).await.unwrap().reads;
     assert_eq!(answers[0].problem.as_ref().unwrap().code, ErrorCode::StaleEpoch);
 }
 

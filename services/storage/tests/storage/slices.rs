@@ -12,7 +12,7 @@ use plinth_types::{Epoch, Key, KeyRange, Mutation, Version};
 use tokio::time::Instant;
 
 use crate::fixture::{Log, generation};
-use crate::model::{Replica, Seeded};
+use crate::model::{FILE_LIMITS, Replica, Seeded};
 use crate::service::{
     USER, assignment, for_large_entries, new_disk, read, set, start_assigned, values,
 };
@@ -54,11 +54,8 @@ async fn filled() -> (Replica, Truth) {
     let random = Arc::new(Seeded(AtomicU64::new(1)));
     let disk = SimulatedDisk::new("machine", random, DiskDelays::default(), None);
     let mut truth = Truth { row_fields_from: 0, ..Truth::new() };
-    let mut replica = Replica::open(disk).await;
+    let mut replica = Replica::open_with(disk, FILE_LIMITS).await;
     replica.assign(truth.generation);
-    replica.convert().await;
-    replica.flushed().await;
-    replica.use_files();
 
     commit(&mut replica, &mut truth, keys().flat_map(|key| set(key, "an old value")).collect());
     flush(&mut replica).await;

@@ -3,14 +3,14 @@
 use plinth_api::ErrorCode;
 use plinth_api::log::{KEEP, KeepRequest};
 use plinth_api::storage::{
-    ASSIGN, CHANGES, ChangesRequest, PAST_READ, PastRead, READ, RangeRead, TagAssignment,
+    ASSIGN, ChangesRequest, READ, READ_RANGE_ROWS, ROW_CHANGES, RangeRead, TagAssignment,
 };
 use plinth_runtime::Runtime;
 use plinth_system_config::{FORMAT_LEVEL, TagOrigin, keys};
 use plinth_types::{Incarnation, Key, KeyRange, Tag, Version};
 
 use crate::fixture::{Log, generation};
-use crate::service::{USER, assignment, new_disk, read, recorded, set, start, values};
+use crate::service::{USER, assignment, new_disk, past_read, read, recorded, set, start, values};
 
 /// While the storage is away, its shard is split at `m` and the lower half is abandoned. The storage must still apply the
 /// parent to its end for the sake of the upper half.
@@ -68,8 +68,11 @@ async fn a_parents_mutations_do_not_reach_the_successor_of_an_abandoned_child() 
     // The lost keys existed at the recovery version, which a client may have got for its last write.
     let range = KeyRange::new(Key::default(), "m".into());
     let read = RangeRead { range: range.clone(), limit: 10, reverse: false };
-    let past = PastRead { epoch: second.epoch, version: second.recovery_version, read };
-    assert_eq!(storage.ask(PAST_READ, &past).await.unwrap_err(), ErrorCode::TransactionTooOld);
+    let past = past_read(second.epoch, second.recovery_version, read);
+    assert_eq!(
+        storage.ask(READ_RANGE_ROWS, &past).await.unwrap_err(),
+        ErrorCode::TransactionTooOld
+    );
     let feed = ChangesRequest {
         epoch: second.epoch,
         ranges: vec![range],
@@ -77,5 +80,5 @@ async fn a_parents_mutations_do_not_reach_the_successor_of_an_abandoned_child() 
         read_version: last,
         wait_ms: 0,
     };
-    assert_eq!(storage.ask(CHANGES, &feed).await.unwrap_err(), ErrorCode::HistoryGone);
+    assert_eq!(storage.ask(ROW_CHANGES, &feed).await.unwrap_err(), ErrorCode::HistoryGone);
 }

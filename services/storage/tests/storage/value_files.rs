@@ -1,4 +1,4 @@
-//! Value files from format level 24 on: each value is written once, and a file is removed when nothing refers to it.
+//! Value files: each value is written once, and a file is removed when nothing refers to it.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -29,17 +29,11 @@ pub(crate) fn set_sized(key: &str, letter: &str, bytes: usize) -> Vec<Mutation> 
 
 impl Cluster {
     pub(crate) async fn with_files(history_ms: u64) -> Cluster {
-        let cluster = Cluster::new(history_ms).await;
-        cluster.enable_files();
-        cluster
-    }
-
-    fn enable_files(&self) {
-        self.replica.store.files().enable(LIMITS);
+        Cluster::new(history_ms).await.reopen(LIMITS).await
     }
 
     fn file_bytes(&self) -> u64 {
-        self.replica.store.rows().stored().data_files().values().sum()
+        self.replica.store.rows().data_files().values().sum()
     }
 
     /// Runs enough rounds to seal a file, move its values, and remove it.
@@ -96,7 +90,7 @@ async fn disk_use_levels_off_and_cold_values_are_moved_once() {
 async fn a_range_that_is_removed_unread_frees_its_files_and_the_values_of_level_23() {
     let mut cluster = Cluster::new(0).await;
     cluster.commit(set_sized("old", "o", 100_001)).await;
-    cluster.enable_files();
+    let mut cluster = cluster.reopen(LIMITS).await;
     cluster.commit((0..99).flat_map(|it| set_sized(&format!("{it}"), "a", 3_000)).collect()).await;
     assert_eq!(cluster.stored_values().await, 1);
 

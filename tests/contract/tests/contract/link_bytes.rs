@@ -158,16 +158,6 @@ fn add_storages(table: &mut Table) {
         &[json!({"epoch": 4, "version": "2", "newest": true, "keys": ["k"], "ranges": [read]})],
         json!({"version": "3", "values": ["v", null], "ranges": [page]}),
     );
-    table.add(
-        &storage::PAST_READ,
-        &[json!({"epoch": 4, "version": "2", "read": read})],
-        json!({"rows": [{"key": "a", "value": "x", "mod_version": "5"}], "rest": range("c", "d")}),
-    );
-    table.add(
-        &storage::READ_BATCH,
-        &[json!({"epoch": 3, "reads": [{"version": "2", "newest": true, "keys": ["k"]}]})],
-        json!({"reads": [{"version": "3", "values": ["v", null], "problem": null}]}),
-    );
 }
 
 fn add_rows(table: &mut Table) {

@@ -80,8 +80,6 @@ fn a_change_of_what_travels_on_links_raises_their_level() {
         types(&log, &log::CONFIRM),
         types(&log, &log::CATCH_UP),
         types(&storage, &storage::READ),
-        types(&storage, &storage::READ_BATCH),
-        types(&storage, &storage::PAST_READ),
         types(&storage, &storage::READ_KEY_ROWS),
         types(&storage, &storage::READ_RANGE_ROWS),
         types(&storage, &storage::ROW_CHANGES),

@@ -1,4 +1,4 @@
-//! Prepends a member's [history](super::export) to that of a new copy, from format level 17 on.
+//! Prepends a member's [history](super::export) to that of a new copy.
 //!
 //! Each period becomes one of the tag's own segments. Its rows are written first, without a sync. Nothing reads them, since
 //! they lie below the floor. The next flush then lists the segment, adds its range floors and lowers the floor in one
@@ -120,7 +120,8 @@ impl PeriodWriter {
             chunk_bytes,
             index_interval,
             indexes_all: has_old_chunks,
-            // Old changes keep their chunk format, or the next copy of this one would not know to index them all.
+            // Old changes keep an old chunk format, or the next copy of this one would not know to
+            // index them all.
             after: (!has_old_chunks).then_some(segment.last),
         };
         segment.bytes +=

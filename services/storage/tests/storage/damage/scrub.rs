@@ -7,21 +7,24 @@ use bytes::Bytes;
 use plinth_api::ErrorCode;
 use plinth_api::check::{SCRUB, ScrubRequest};
 use plinth_api::storage::{ASSIGN, Assignment, HistoryLimits, READ};
-use plinth_storage::Limits;
+use plinth_runtime::Runtime;
+use plinth_storage::history::archive::Retention;
+use plinth_storage::large_values::ValueStore;
+use plinth_storage::stream::Stream;
 use plinth_storage::tables::{META, TABLES, VALUES};
 use plinth_storage::value_keys::{STAMPS, VERSIONED};
+use plinth_storage::window::RowBudget;
+use plinth_storage::{Limits, records};
 use plinth_store::data_files::FILES;
-use plinth_store::{Batch, Direction, Disk as _, Durability, SimulatedDisk, Table};
-use plinth_system_config::{FORMAT_LEVEL, Feature};
+use plinth_store::{Batch, Direction, Disk as _, Durability, SimulatedDisk, Store as _, Table};
 use plinth_types::{Epoch, Mutation, Version};
 
 use crate::fixture::{Log, generation};
-use crate::service::{Running, USER, assignment, new_disk, read, set, start_at_level, start_with};
+use crate::model::NO_FILES;
+use crate::service::{Running, USER, assignment, new_disk, read, set, start_assigned, start_with};
 
 const STORE: &str = "/data/storage-1/store";
 const LONG: HistoryLimits = HistoryLimits { ms: 300_000, bytes: 1 << 30 };
-/// The last format level at which values are in chunks and in the table of values.
-const WITHOUT_FILES: u32 = Feature::HistoryFiles.level() - 1;
 
 /// Makes each step end after one chunk or value.
 fn limits() -> Limits {
@@ -46,13 +49,13 @@ fn transaction(number: u8) -> Vec<Mutation> {
         .collect()
 }
 
-async fn start(history: HistoryLimits, level: u32) -> (SimulatedDisk, Log, Assignment, Running) {
+async fn start(history: HistoryLimits) -> (SimulatedDisk, Log, Assignment, Running) {
     let (disk, first) = (new_disk(), generation(1, Version::ZERO));
     let log = Log::start("log-1@node-1", first).await;
     log.held.send_modify(|held| held.row_fields = true);
     let assigned = Assignment { history, ..assignment(first, &[&log]) };
-    let storage = start_at_level(&disk, limits(), &assigned, level).await;
-    commit(&log, &storage, set("a", "the rows are converted meanwhile")).await;
+    let storage = start_assigned(&disk, limits(), &assigned).await;
+    commit(&log, &storage, set("a", "the first change of the history")).await;
     (disk, log, assigned, storage)
 }
 
@@ -74,12 +77,41 @@ enum Harm {
     FailReads,
 }
 
+/// Applies three transactions to a stopped storage as format levels 17 to 23 did, which kept values
+/// in chunks and in the table of values.
+async fn store_without_files(disk: &SimulatedDisk, log: &Log, assigned: &Assignment) {
+    let Limits { inline_bytes, index_interval, .. } = limits();
+    let rows = disk.open(Path::new(STORE), &TABLES).await.unwrap();
+    let store = ValueStore::open(rows, inline_bytes, NO_FILES).unwrap();
+    let mut found = records::read(&store).unwrap();
+    let archive = found.archives.remove(&USER).unwrap();
+    let mut stream = Stream::restore(USER, found.tags[&USER]).with_archive(archive);
+    let ranges = assigned.tags[1].ranges.clone();
+    stream.assign(assigned.generation, ranges, assigned.window_versions, false).unwrap();
+
+    let retention = Retention { index_interval, ..Retention::new(LONG, Runtime::real().unix_ms()) };
+    for number in 0..3 {
+        let version = log.push(USER, transaction(number));
+        let entry = log.held.borrow().entries.last().unwrap().clone();
+        log.commit();
+
+        let mut budget = RowBudget::of(usize::MAX);
+        stream.apply(&entry, &stream.unapplied(&entry), &store, &mut budget).unwrap();
+        stream.advance(version, version, usize::MAX);
+        let flush = stream.flush(usize::MAX, store.writer(inline_bytes), &retention).unwrap();
+        store.write(flush.unwrap().batch, Durability::Synced).await.unwrap();
+        stream.flushed(usize::MAX);
+    }
+}
+
 /// Harms one of the rows with a prefix, and expects the next pass to find that.
 async fn expect_damage(table: Table, prefix: &[u8], position: usize, harm: Harm) {
-    let (disk, log, assigned, storage) = start(LONG, WITHOUT_FILES).await;
-    for number in 0..3 {
-        commit(&log, &storage, transaction(number)).await;
-    }
+    let (disk, log, assigned, storage) = start(LONG).await;
+    drop(storage);
+    disk.process_crash();
+    store_without_files(&disk, &log, &assigned).await;
+
+    let storage = start_assigned(&disk, limits(), &assigned).await;
     assert!(scrub(&storage, 1).await.unwrap() > 10);
     drop(storage);
     disk.process_crash();
@@ -129,7 +161,7 @@ async fn a_missing_or_damaged_value_that_only_the_history_refers_to_is_found() {
 
 #[tokio::test]
 async fn a_missing_file_that_only_the_history_refers_to_is_found_and_harms_no_row() {
-    let (disk, log, assigned, storage) = start(LONG, FORMAT_LEVEL).await;
+    let (disk, log, assigned, storage) = start(LONG).await;
     for number in 0..3 {
         commit(&log, &storage, transaction(number)).await;
     }
@@ -154,7 +186,7 @@ async fn a_missing_file_that_only_the_history_refers_to_is_found_and_harms_no_ro
 #[tokio::test]
 async fn a_missing_or_short_file_with_a_current_value_is_reported_without_a_pass() {
     let expect_report = async |is_missing: bool| {
-        let (disk, log, assigned, storage) = start(LONG, FORMAT_LEVEL).await;
+        let (disk, log, assigned, storage) = start(LONG).await;
         for key in ["b", "c", "d"] {
             commit(&log, &storage, set(key, &"v".repeat(6_000))).await;
         }
@@ -196,8 +228,7 @@ async fn damage_in_stamps_and_queues_is_found() {
 
 #[tokio::test]
 async fn history_that_expires_during_a_pass_is_no_damage() {
-    let (_disk, log, _, storage) =
-        start(HistoryLimits { ms: 300_000, bytes: 60_000 }, FORMAT_LEVEL).await;
+    let (_disk, log, _, storage) = start(HistoryLimits { ms: 300_000, bytes: 60_000 }).await;
     let writes = async {
         let first = commit(&log, &storage, transaction(0)).await;
         for number in 1..12 {
