@@ -58,7 +58,6 @@ pub fn refused(error: &ClientTrustError) -> Problem {
         ClientTrustError::SerialNumber(_) => (ErrorCode::InvalidRequest, "revoked"),
         ClientTrustError::TooLarge => (ErrorCode::LimitExceeded, "client_trust"),
         ClientTrustError::Protected(_) => (ErrorCode::Unsatisfiable, "client_trust"),
-        ClientTrustError::Level(_) => (ErrorCode::Unsatisfiable, "level"),
     };
     Problem::new(code, error.to_string()).with("field", field)
 }

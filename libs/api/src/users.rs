@@ -336,7 +336,6 @@ pub fn refused(error: &UserError) -> Problem {
             (ErrorCode::Unsatisfiable, "user")
         }
         UserError::TooMany { .. } => (ErrorCode::LimitExceeded, "name"),
-        UserError::Level { .. } => (ErrorCode::Unsatisfiable, "level"),
     };
     Problem::new(code, error.to_string()).with("field", field)
 }

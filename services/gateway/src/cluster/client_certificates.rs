@@ -6,7 +6,7 @@
 //! | revoked certificates | those of `--etcd-client-crl` and those of the configuration | whenever the configuration lacks one |
 //!
 //! Authorities are not reported merely because they differ, or two nodes would take turns during a rotation. A report
-//! waits while the format level is too low, and while the cluster is a standby, which copies its primary's settings.
+//! waits while the cluster is a standby, which copies its primary's settings.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use futures::future::{BoxFuture, FutureExt as _};
 use plinth_api::ErrorCode;
 use plinth_api::client_trust::{CHANGE_CLIENT_TRUST, ChangeClientTrust};
 use plinth_service::Failure;
-use plinth_system_config::{ClientTrust, ClientTrustChange, Feature, Stamp, SystemConfig};
+use plinth_system_config::{ClientTrust, ClientTrustChange, Stamp, SystemConfig};
 use plinth_tls::{ClientPolicy, CredentialsError, UserAcceptor};
 use plinth_types::ServiceRef;
 use tokio::sync::watch;
@@ -234,7 +234,7 @@ fn next_report(
     files: &ClientPolicy,
     reported: &mut Vec<String>,
 ) -> Option<ClientTrustChange> {
-    if !config.supports(Feature::ClientTrust) || config.backups.standby().is_some() {
+    if config.backups.standby().is_some() {
         return None;
     }
 

@@ -2,7 +2,7 @@
 //!
 //! All gateways serve the same keys, so one that admitted anonymous callers would undo the protection of the others. A
 //! gateway with the flag therefore keeps the parameter `require_credentials` at 1. The parameter is stored, and so stays in
-//! force while that gateway is down. Until the format level can store it, status reports the open gateways.
+//! force while that gateway is down. Until it is set, status reports the open gateways.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,6 @@ use std::time::Duration;
 use plinth_api::config::{ConfigPatch, PATCH_CONFIG, ParameterChanges, PatchQuery};
 use plinth_client::Topology;
 use plinth_service::Condition;
-use plinth_system_config::Feature;
 use tokio::time::sleep;
 
 use super::observer::Observer;
@@ -18,7 +17,7 @@ use super::observer::Observer;
 /// The pause after an attempt, in which the new configuration normally arrives.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Sets `require_credentials` whenever the configuration can store it and lacks it, until the gateway stops.
+/// Sets `require_credentials` whenever the configuration lacks it, until the gateway stops.
 pub(crate) fn keep_requiring_credentials(observer: &Arc<Observer>) {
     let (scope, observer) = (observer.context.scope(), Arc::clone(observer));
     let mut layouts = observer.readiness.database().layouts();
@@ -40,6 +39,5 @@ pub(crate) fn keep_requiring_credentials(observer: &Arc<Observer>) {
 }
 
 fn lacks_parameter(topology: &Topology) -> bool {
-    let config = &topology.live.recorded.config;
-    config.supports(Feature::RequiredCredentials) && config.parameters.require_credentials == 0
+    topology.live.recorded.config.parameters.require_credentials == 0
 }

@@ -8,7 +8,9 @@ use std::collections::BTreeSet;
 use plinth_api::config_change::ReportedNodes;
 use plinth_api::diagnosis::{Finding, FindingKind};
 use plinth_api::foreman::NodeReport;
-use plinth_system_config::{FORMAT_LEVEL, Feature, LevelError, Recorded, SystemConfig};
+use plinth_system_config::{
+    FORMAT_LEVEL, Feature, LevelError, Recorded, SERVED_LEVEL, SystemConfig,
+};
 use plinth_types::{NodeId, ServiceRef};
 
 use super::wording::list;
@@ -16,15 +18,16 @@ use super::wording::list;
 const NEEDED_MAPPINGS: &str = "Before that, check `plinth users issuer`: from level 28 on, an administrator needs a mapping \
     (--map), and so does every subject of an issuer that has mappings";
 
-/// Returns a notice unless the cluster has the newest level. `reports` is none if the coordinators did not respond.
-/// `public` is as in [`lockout`].
+/// Returns a notice if the cluster serves below the newest level. `reports` is none if the
+/// coordinators did not respond. `public` is as in [`lockout`].
 pub(super) fn notice(
     recorded: &Recorded,
     reports: Option<&[NodeReport]>,
     public: &BTreeSet<NodeId>,
 ) -> Option<Finding> {
+    // The first recovery raises a level below the served one, so that needs no advice.
     let level = recorded.config.format_level;
-    if level >= FORMAT_LEVEL {
+    if !(SERVED_LEVEL..FORMAT_LEVEL).contains(&level) {
         return None;
     }
     // Apply the director's own rule, so that status recommends the command only if it would be accepted.
@@ -103,24 +106,22 @@ mod tests {
 
     #[test]
     fn the_notice_names_the_command_and_the_missing_features() {
-        for level in 17..FORMAT_LEVEL {
-            let notice = describe(level, Some(Ok(())), None);
-            let text = notice.to_string();
-            assert_eq!(notice.severity, "info", "{text}");
-            assert_eq!(text.contains("standby clusters"), level < 22, "{text}");
-            assert!(text.contains(&format!("`plinth config raise {FORMAT_LEVEL}`")), "{text}");
-        }
+        let notice = describe(SERVED_LEVEL, Some(Ok(())), None);
+        let text = notice.to_string();
+        assert_eq!(notice.severity, "info", "{text}");
+        assert!(text.contains(Feature::SignedExtremes.subject()), "{text}");
+        assert!(text.contains(&format!("`plinth config raise {FORMAT_LEVEL}`")), "{text}");
     }
 
     #[test]
     fn the_command_is_withheld_until_every_node_supports_the_level() {
         let nodes = vec![
-            ("node-2".parse().unwrap(), NotReading::UpTo(22)),
+            ("node-2".parse().unwrap(), NotReading::UpTo(SERVED_LEVEL)),
             ("node-3".parse().unwrap(), NotReading::Silent),
         ];
         let refused = Err(LevelError::Unreadable { level: FORMAT_LEVEL, nodes });
         for (verdict, phrase) in [(Some(refused), "node-2 and node-3"), (None, "coordinators")] {
-            let text = describe(22, verdict, None).to_string();
+            let text = describe(SERVED_LEVEL, verdict, None).to_string();
             assert!(text.contains(phrase), "{text}");
             assert!(text.contains("cannot be raised yet") && !text.contains("plinth"), "{text}");
         }

@@ -2,7 +2,7 @@
 
 use plinth_api::diagnosis::{Finding, FindingKind};
 use plinth_api::foreman::NodeReport;
-use plinth_system_config::{Feature, SystemConfig};
+use plinth_system_config::SystemConfig;
 use plinth_types::{NodeId, ServiceRef};
 
 use super::wording::list;
@@ -51,16 +51,10 @@ pub(super) fn open_gateways(
         return None;
     }
 
-    let feature = Feature::RequiredCredentials;
-    let remedy = if config.supports(feature) {
-        "run `plinth config set require_credentials=1`".to_owned()
-    } else {
-        format!("raise the format level to {}", feature.level())
-    };
     let cause =
         format!("--etcd-client-ca is set on {}, but not on {}", list(&protected), list(&open));
     let finding = Finding::new(FindingKind::GatewayOpen, cause)
         .effect("anyone who reaches a gateway without it can read and write all keys")
-        .action(format!("set the flag on every node, add a user, or {remedy}"));
+        .action("set the flag on every node, add a user, or run `plinth config set require_credentials=1`");
     Some(finding.blaming(&open))
 }

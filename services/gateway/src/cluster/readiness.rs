@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{select_ok, try_join};
-use plinth_client::{ClientError, Database, Feature, Topology};
+use plinth_client::{ClientError, Database, Topology};
 use plinth_service::Context;
 use plinth_system_config::Stamp;
 use plinth_types::{Key, KeyRange, Tag, Version};
@@ -93,12 +93,11 @@ impl Readiness {
         topology.ok_or_else(|| "the gateway has not received the latest layout".to_owned())
     }
 
-    /// Waits until the layout shows every feature of a format level in effect.
+    /// Waits until this gateway's configuration has at least this format level.
     pub(crate) async fn until_level(&self, level: u32) {
-        let features = || Feature::ALL.iter().filter(|feature| feature.is_in(level));
-        let has_all = |topology: &Topology| features().all(|feature| topology.supports(*feature));
+        let has_level = |topology: &Topology| topology.live.recorded.config.format_level >= level;
         // An error means that the gateway is stopping.
-        let _ = self.database.layouts().wait_for(|now| now.as_deref().is_some_and(has_all)).await;
+        let _ = self.database.layouts().wait_for(|now| now.as_deref().is_some_and(has_level)).await;
     }
 
     /// Returns the latest version, which shows that the gateway reaches a current epoch.

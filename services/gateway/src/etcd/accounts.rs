@@ -12,7 +12,7 @@ use plinth_etcd::{
 };
 use plinth_service::Failure;
 use plinth_system_config::{
-    Account, AccountChange, Feature, PasswordHash, RangeAccess, RangeGrant, Recorded, UserError,
+    Account, AccountChange, PasswordHash, RangeAccess, RangeGrant, Recorded, UserError,
     user_of_etcd_name,
 };
 use plinth_types::{ConfigVersion, Key, UserName};
@@ -141,10 +141,6 @@ struct Manager<'a> {
 impl<'a> Manager<'a> {
     async fn of(call: &'a Call) -> Result<Manager<'a>, Error> {
         caller(call).await?.require_root()?;
-
-        // Below this level, the coordinators and the director may not know the request.
-        let supported = call.topology().await?.live.require(Feature::Roles);
-        supported.map_err(|error| refusal(&UserError::Level(error)))?;
         Ok(Manager { call })
     }
 
@@ -263,7 +259,8 @@ fn refusal(error: &UserError) -> Status {
         UserError::TokenInUse(_)
         | UserError::NotGranted { .. }
         | UserError::Grant(_)
-        | UserError::TooMany { .. }
-        | UserError::Level(_) => Status::new(Code::FailedPrecondition, format!("plinth: {error}")),
+        | UserError::TooMany { .. } => {
+            Status::new(Code::FailedPrecondition, format!("plinth: {error}"))
+        }
     }
 }

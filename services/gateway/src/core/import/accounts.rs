@@ -3,9 +3,7 @@
 //! | etcd's authentication | the cluster | result |
 //! |---|---|---|
 //! | on | has no secret, or lets `anonymous` use keys | refused, because the keys would be open |
-//! | on | open, and below the format level for roles | refused, for the same reason |
-//! | on | closed, and below that level | left out |
-//! | off | checks users, or is below that level | left out, because passwords that etcd ignored must not begin to work |
+//! | off | checks users | left out, because passwords that etcd ignored must not begin to work |
 //! | any | any other | installed |
 //!
 //! The import of a prefix adds only that tenant's users and roles. It changes no existing one, and never moves the switch.
@@ -17,9 +15,7 @@ use plinth_api::ErrorCode;
 use plinth_api::import::{AccountsOutcome, ImportedAccounts};
 use plinth_client::Topology;
 use plinth_service::Failure;
-use plinth_system_config::{
-    ANONYMOUS, Account, AccountChange, Feature, ROOT_ROLE, Role, Unsupported, User,
-};
+use plinth_system_config::{ANONYMOUS, Account, AccountChange, ROOT_ROLE, Role, User};
 use plinth_types::{Key, UserName};
 
 use crate::access::Gatekeeper;
@@ -52,9 +48,7 @@ impl Installation {
             users: &recorded.config.users,
             roles: &recorded.config.roles,
             checks_users: recorded.config.checks_users(),
-            is_open: recorded.config.is_open(),
             can_protect: gatekeeper.check_can_protect(),
-            unsupported: topology.live.require(Feature::Roles).err(),
         };
         let refused = |reason: String| {
             let detail = format!(
@@ -91,11 +85,8 @@ struct ClusterAccess<'a> {
     users: &'a BTreeMap<UserName, User>,
     roles: &'a BTreeMap<String, Role>,
     checks_users: bool,
-    is_open: bool,
     /// See [`Gatekeeper::check_can_protect`].
     can_protect: Result<(), &'static str>,
-    /// Present below the format level for roles.
-    unsupported: Option<Unsupported>,
 }
 
 impl ClusterAccess<'_> {
@@ -110,17 +101,10 @@ impl ClusterAccess<'_> {
                     .to_owned(),
             );
         }
-        match &self.unsupported {
-            Some(level) if imported.enabled && self.is_open => {
-                return Err(format!("the keys would be open to anyone, because {level}"));
-            }
-            Some(level) => return Ok(Installation::left_out(level)),
-            None if !imported.enabled && self.checks_users => {
-                return Ok(Installation::left_out(
-                    "authentication is off in etcd, but on in this cluster",
-                ));
-            }
-            None => {}
+        if !imported.enabled && self.checks_users {
+            return Ok(Installation::left_out(
+                "authentication is off in etcd, but on in this cluster",
+            ));
         }
 
         let mut users = imported.users.clone();
@@ -296,14 +280,11 @@ mod tests {
     }
 
     fn cluster(users: &BTreeMap<UserName, User>) -> ClusterAccess<'_> {
-        let is_open = users.is_empty();
         ClusterAccess {
             users,
             roles: &NO_ROLES,
-            checks_users: !is_open,
-            is_open,
+            checks_users: !users.is_empty(),
             can_protect: Ok(()),
-            unsupported: None,
         }
     }
 
@@ -326,17 +307,10 @@ mod tests {
         let anonymous = own_user(ANONYMOUS, Permission::Read);
         assert!(cluster(&anonymous).merge(&protected).unwrap_err().contains("anonymous"));
 
-        let (none, some) = (BTreeMap::new(), own_user("ann", Permission::Read));
+        let none = BTreeMap::new();
         let without_secret = ClusterAccess { can_protect: Err("no secret"), ..cluster(&none) };
         assert_eq!(without_secret.merge(&protected).unwrap_err(), "no secret");
         assert!(without_secret.merge(&dormant).unwrap().change.is_some());
-
-        let unsupported = || Feature::Roles.require(Feature::Roles.level() - 1).err();
-        let open = ClusterAccess { unsupported: unsupported(), ..cluster(&none) };
-        let closed = ClusterAccess { unsupported: unsupported(), ..cluster(&some) };
-        assert!(open.merge(&protected).unwrap_err().contains("plinth config raise"));
-        assert_eq!(open.merge(&dormant).unwrap().change, None);
-        assert_eq!(closed.merge(&protected).unwrap().change, None);
     }
 
     #[test]

@@ -10,7 +10,7 @@
 use plinth_api::ErrorCode;
 use plinth_api::import::BATCH_LIMIT;
 use plinth_backup::{IMPORT_KEY, clear_import_undo, import_undo};
-use plinth_client::{Feature, Lease, LeaseId, RawCommit};
+use plinth_client::{Lease, LeaseId, RawCommit};
 use plinth_service::Failure;
 use plinth_types::{Key, KeyRange, LAST_CHANGE_KEY, Mutation, VERSION_GAP, Version, Versionstamp};
 
@@ -51,7 +51,6 @@ pub(super) async fn check(
     revision: Version,
     leases: &[i64],
 ) -> Result<(), Failure> {
-    scoped.database().require(Feature::Tenants).map_err(failed)?;
     check_era(version, revision)?;
 
     if leases.len() > BATCH_LIMIT {

@@ -6,7 +6,6 @@
 use plinth_client::{ClientError, LatestChange};
 use plinth_etcd::{CompactionRequest, CompactionResponse, Status};
 use plinth_service::Failure;
-use plinth_system_config::Feature;
 use plinth_types::{COMPACTED_KEY, Key, KeyRange, Mutation, Version};
 use tokio::time::Instant;
 
@@ -46,11 +45,8 @@ pub(crate) async fn run(
             };
         }
 
-        // Gateways of earlier releases would not read a user's own floor. The level is known only after the first read.
-        let key = match own_floor_key(scoped.principal()) {
-            Some(own) if database.supports(Feature::Tenants) => own,
-            _ => Key::from_static(COMPACTED_KEY),
-        };
+        let key =
+            own_floor_key(scoped.principal()).unwrap_or_else(|| Key::from_static(COMPACTED_KEY));
         let raise = Mutation::Set { key: key.clone(), value: wanted.to_value() };
         match database.commit_raw(latest, vec![KeyRange::single(&key)], vec![raise], within).await {
             Ok(_) => return Ok(CompactionResponse { header: header(last_change) }),

@@ -2,7 +2,7 @@
 
 use plinth_client::{KeyReservation, Transaction, timeline};
 use plinth_etcd::{Status, TxnRequest};
-use plinth_system_config::{Feature, Permission};
+use plinth_system_config::Permission;
 use plinth_types::{Key, KeyRange, RangeSet};
 use tokio::time::{Instant, timeout_at};
 
@@ -79,10 +79,7 @@ impl<'a> Contender<'a> {
 
     /// Returns true if the next attempt may commit only if it changes a key.
     pub(super) fn needs_event(&self) -> bool {
-        // Below this level, revisions without an event are normal.
-        self.stage >= Stage::Contended
-            && self.contended_attempts < ATTEMPTS_WITH_EVENT
-            && self.scoped.database().supports(Feature::LastChange)
+        self.stage >= Stage::Contended && self.contended_attempts < ATTEMPTS_WITH_EVENT
     }
 
     /// Waits for the Txns that are already queued for the keys.

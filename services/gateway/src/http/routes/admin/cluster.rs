@@ -33,7 +33,7 @@ use crate::http::state::HttpGateway;
 /// How long the coordinators may take for an order.
 const ORDER: Duration = Duration::from_secs(2);
 /// How long the response to a raised format level waits for it to take effect.
-const RECOVERY: Duration = Duration::from_secs(5);
+const LEVEL_ARRIVAL: Duration = Duration::from_secs(5);
 /// How long a coordinator may take to draw a recovery plan up: it asks everybody, and waits for those
 /// who do not answer.
 const PLANNING: Duration = Duration::from_secs(5);
@@ -204,9 +204,9 @@ async fn raise_format_level(
 
     let answer = gateway.coordinators().change(&RAISE_LEVEL, query, &condition, &order).await?;
     if answer.body.state == PatchState::Durable {
-        // Some levels cause a recovery, and the caller's next request expects their features. The level is durable
-        // in any case, so a recovery that takes longer is no error.
-        let _ = timeout(RECOVERY, gateway.readiness().until_level(answer.body.level)).await;
+        // The caller's next request expects the level's features. The level is durable in any
+        // case, so it is no error if this gateway learns of it later.
+        let _ = timeout(LEVEL_ARRIVAL, gateway.readiness().until_level(answer.body.level)).await;
     }
     Ok(changed(answer.served_by, answer.body))
 }

@@ -5,14 +5,12 @@ use std::sync::Arc;
 use axum::extract::State;
 use plinth_api::users::{
     AmendUser, AuthenticationSwitch, CHANGE_ACCOUNTS, CHANGE_USER, ChangeAccounts, ChangeUser,
-    ListedUser, NewUser, REFUSALS, SetToken, UserToken, Users as ListedUsers, refused,
+    ListedUser, NewUser, REFUSALS, SetToken, UserToken, Users as ListedUsers,
 };
 use plinth_api::{ErrorCode, Nothing, coordinator};
 use plinth_client::Topology;
 use plinth_service::{Answer, Fails as _, Failure, Json, LED, Path, Query, Routes};
-use plinth_system_config::{
-    ANONYMOUS, AccountChange, Authentication, Feature, User, UserChange, UserError,
-};
+use plinth_system_config::{ANONYMOUS, AccountChange, Authentication, Feature, User, UserChange};
 use plinth_types::{ConfigVersion, UserName};
 use serde::Deserialize;
 use utoipa_axum::routes;
@@ -37,12 +35,6 @@ async fn change_user(
 ) -> Result<Option<ListedUser>, Failure> {
     if matches!(change, UserChange::Add(_)) {
         gateway.gatekeeper().require_secret()?;
-    }
-
-    // A coordinator or a director of an earlier release would drop the limits of a new user that it does not know.
-    if change.needs_tenants_level() {
-        let supported = gateway.started().await?.live.require(Feature::Tenants);
-        supported.map_err(|error| refused(&UserError::Level(error)))?;
     }
 
     // A cluster is closed before it loses a user, and after it has got one.
@@ -77,7 +69,7 @@ async fn needs_explicit_switch(
 
     // This gateway's configuration may lag.
     let config = gateway.coordinators().ask(&coordinator::CONFIG).await?.body;
-    if !config.supports(Feature::Roles) || config.supports(Feature::ClosedByDefault) {
+    if config.supports(Feature::ClosedByDefault) {
         return Ok(false);
     }
     Ok(if *change == UserChange::Remove {
@@ -134,10 +126,6 @@ async fn switch(
         gateway.gatekeeper().require_secret()?;
     }
 
-    // Below this level, the coordinators and the director may not know the request.
-    let supported = gateway.started().await?.live.require(Feature::Roles);
-    supported.map_err(|error| refused(&UserError::Level(error)))?;
-
     let version = set_switch(&gateway, position.enabled).await?;
     gateway.backups().send_users(version).await;
     Ok(Json(position))
@@ -157,7 +145,7 @@ async fn add(
     let (token, hash) = new_token(gateway.context().runtime());
     let is_anonymous = new.name.as_str() == ANONYMOUS;
 
-    // The director chooses the salt, since this gateway may not know the format level yet.
+    // The director chooses the salt.
     let user = User {
         tokens: if is_anonymous { Vec::new() } else { vec![hash] },
         grants: new.grants,
