@@ -50,7 +50,7 @@ pub(crate) struct GatewayActivity {
     /// True if the gateway refuses anonymous callers from format level 28 on, unless the cluster is opened on purpose.
     #[serde(default)]
     pub(crate) closes_by_default: bool,
-    /// The figures of each user, if they were requested. Release 0.4.0 omits them.
+    /// The figures of each user, if they were requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) users: Option<BTreeMap<UserName, UserActivity>>,
 }

@@ -8,12 +8,10 @@ use plinth_api::config::PatchQuery;
 use plinth_api::diagnosis::Blocker;
 use plinth_api::{Answered, CallError, Endpoint, ErrorCode, Nothing, Target, coordinator};
 use plinth_service::{Condition, Failure, KnownCoordinators, Peers};
-use plinth_types::{ConfigVersion, Epoch, NodeId, ServiceRef};
+use plinth_types::{ConfigVersion, Epoch, ServiceRef};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::interval;
-
-use super::compat;
 
 /// The time limit for a query to a coordinator or director.
 pub(crate) const ASK: Duration = Duration::from_millis(700);
@@ -98,13 +96,11 @@ impl Coordinators {
     /// Returns the report of any coordinator that cannot start without a manual recovery.
     ///
     /// Only a coordinator that is starting examines the disks. One that has kept running knows only that it has no majority.
-    pub(super) async fn request_for_operator(&self, nodes: &[NodeId]) -> Option<Blocker> {
+    pub(super) async fn request_for_operator(&self) -> Option<Blocker> {
         let request = |response: &Answered<coordinator::Status>| {
-            let mut status = response.body.clone();
-            compat::complete_coordinator(&mut status, nodes);
-
+            let status = &response.body;
             let mut blocker =
-                status.bootstrap.blocker.filter(|blocker| blocker.suggests_recovery)?;
+                status.bootstrap.blocker.clone().filter(|blocker| blocker.suggests_recovery)?;
             blocker.nodes.insert(status.service.node.clone());
             Some(blocker.prefixed(&format!("{} is waiting for ", status.service)))
         };

@@ -14,12 +14,11 @@ use plinth_api::diagnosis::{Blocker, Census, Finding, FindingKind, Severity};
 use plinth_api::director;
 use plinth_api::foreman::{NodeReport, RESTART_WINDOW};
 use plinth_api::gateway::ClusterStatus;
-use plinth_api::shortcomings::{LogLag, Shortcoming};
+use plinth_api::shortcomings::{LogLag, Shortcoming, sentences};
 use plinth_client::Topology;
 use plinth_system_config::{NodeState, RecoveryPhase};
 use plinth_types::{Epoch, NodeId, ServiceRef, StoreId, Tag};
 
-use super::compat;
 use super::margin::Margin;
 use super::node_figures::starvation;
 use super::open_gateways::open_gateways;
@@ -75,14 +74,21 @@ pub(crate) struct Observation {
 }
 
 impl Observation {
-    /// Adds the facts that a director or a coordinator of the previous release has left out.
-    pub(super) fn complete(&mut self) {
+    /// Adds the shortcomings whose kinds only a later release's director knows. Decoding has
+    /// dropped their facts, and left their sentences.
+    pub(super) fn add_unknown_shortcomings(&mut self) {
         let nodes = self.known_nodes().to_vec();
-        if let Some(status) = &mut self.director {
-            compat::complete_director(status, &nodes);
+        let Some(director) = &mut self.director else { return };
+        if director.shortcomings.len() >= director.degraded.len() {
+            return;
         }
-        if let Some(status) = &mut self.coordinator {
-            compat::complete_coordinator(status, &nodes);
+
+        let explained = sentences(&director.shortcomings);
+        for sentence in director.degraded.iter().filter(|sentence| !explained.contains(sentence)) {
+            director.shortcomings.push(Shortcoming::ImpairedNodes {
+                nodes: named_nodes(sentence, &nodes),
+                description: sentence.clone(),
+            });
         }
     }
 
@@ -91,7 +97,7 @@ impl Observation {
     }
 
     /// Returns the nodes that report or should report.
-    pub(super) fn known_nodes(&self) -> &[NodeId] {
+    fn known_nodes(&self) -> &[NodeId] {
         self.census().map_or(&[], |census| &census.nodes)
     }
 
@@ -717,6 +723,15 @@ fn summarize(kind: FindingKind, shortcomings: &[&Shortcoming]) -> Option<Finding
 /// Returns the name that `plinth shards` and the console have for a tag's data.
 fn name_data(tag: Tag) -> String {
     if tag == Tag::SYSTEM { "the configuration".to_owned() } else { format!("shard {tag}") }
+}
+
+/// Returns the nodes that a sentence names, alone or in a service's name. A number alone is more
+/// likely a count or an epoch.
+fn named_nodes(sentence: &str, nodes: &[NodeId]) -> Vec<NodeId> {
+    let words = sentence.split(|c: char| c.is_whitespace() || ",;:()'".contains(c));
+    let names = words.filter(|word| word.parse::<u64>().is_err());
+    let names: BTreeSet<&str> = names.filter_map(|word| word.rsplit('@').next()).collect();
+    nodes.iter().filter(|node| names.contains(node.as_str())).cloned().collect()
 }
 
 fn stalled_recovery(blockers: &[&Blocker]) -> Finding {

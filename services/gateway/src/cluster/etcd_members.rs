@@ -23,7 +23,6 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::compat;
 use super::coordinators::ASK;
 use super::lookup::Lookup;
 use super::observer::Observer;
@@ -166,8 +165,7 @@ impl EtcdMembers {
             return self.last_alarms();
         }
         let list = async {
-            let mut status = ask_director(observer, &director::STATUS).await?;
-            compat::complete_director(&mut status, &[]);
+            let status = ask_director(observer, &director::STATUS).await?;
             Some(status.shortcomings.into_iter().filter_map(Alarm::of).collect())
         };
         self.alarms.get(FRESH_FOR, list).await

@@ -3,7 +3,6 @@
 mod activity;
 mod backups;
 mod client_certificates;
-mod compat;
 mod coordinators;
 mod copies;
 mod credentials;

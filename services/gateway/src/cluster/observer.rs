@@ -182,7 +182,7 @@ impl Observer {
             topology: self.readiness.topology(),
         };
 
-        seen.complete();
+        seen.add_unknown_shortcomings();
 
         seen.is_outage_long = self.stall.observe(seen.is_epoch_ready());
 
@@ -214,8 +214,7 @@ impl Observer {
         }
 
         if seen.is_stalled_without_advice() {
-            seen.request_for_operator =
-                self.coordinators.request_for_operator(seen.known_nodes()).await;
+            seen.request_for_operator = self.coordinators.request_for_operator().await;
         }
         (seen, None)
     }

@@ -6,7 +6,6 @@ use plinth_types::{Tag, Version};
 use serde_json::json;
 
 use super::*;
-use crate::cluster::compat;
 
 fn nodes(numbers: &[u32]) -> Vec<NodeId> {
     numbers.iter().map(|number| format!("node-{number}").parse().unwrap()).collect()
@@ -455,7 +454,7 @@ const SITUATIONS: &[Situation] = &[
         "no majority of the coordinators confirms a leader; commits are not accepted",
     ),
     (
-        "coordinator of an older release",
+        "coordinator without a census",
         |seen| {
             lose(seen, &[3]);
             seen.health.as_mut().unwrap().census = None;
@@ -534,21 +533,6 @@ fn a_certificate_is_reported_although_the_reports_of_the_nodes_are_late() {
     assert_eq!(seen.findings(), [Finding::new(FindingKind::Certificate, warning)]);
 }
 
-/// Returns the findings if the director and the coordinator send only their sentences, as release 0.4.0 does.
-fn findings_from_sentences(seen: &Observation) -> Vec<Finding> {
-    let mut seen = seen.clone();
-    if let Some(director) = &mut seen.director {
-        director.blocker = None;
-        director.shortcomings.clear();
-    }
-    if let Some(coordinator) = &mut seen.coordinator {
-        coordinator.blocker = None;
-        coordinator.suspects = None;
-    }
-    seen.complete();
-    seen.findings()
-}
-
 #[test]
 fn nodes_that_are_named_like_counts_are_blamed_only_for_their_own_faults() {
     let numbered = || {
@@ -575,103 +559,19 @@ fn nodes_that_are_named_like_counts_are_blamed_only_for_their_own_faults() {
         let mut seen = numbered();
         degrade(&mut seen, shortcoming);
         assert_eq!(summaries(&seen.findings()), expected);
-        assert_eq!(findings_from_sentences(&seen), seen.findings());
     }
 
     let mut seen = numbered();
     recover(&mut seen, 60_000);
     stall(&mut seen, Blocker::new("storage-1@3 is still flushing tag 1").blaming([&service.node]));
     assert_eq!(summaries(&seen.findings()), ["critical recovery_stalled 3"]);
-    assert_eq!(findings_from_sentences(&seen), seen.findings());
-}
 
-#[test]
-fn the_sentences_of_release_0_4_0_give_the_same_findings_in_each_situation() {
-    for (name, arrange, ..) in SITUATIONS {
-        let mut seen = healthy();
-        arrange(&mut seen);
-
-        // Without a census, no word is known to be a node's name.
-        if seen.census().is_some() {
-            assert_eq!(findings_from_sentences(&seen), seen.findings(), "{name}");
-        }
-    }
-}
-
-#[test]
-fn every_sentence_of_a_0_4_0_director_gives_its_facts() {
-    let node: NodeId = "node-2".parse().unwrap();
-    let unavoidable = "too few healthy nodes remain for commits to avoid node-2, although it cannot connect to node-1";
-    let cases = [
-        (
-            "shard 4 is unavailable: it has the keys from 'a (b' to 'c', and none of its storages responds with a complete copy (storage-1@node-1, storage-1@node-2)",
-            Shortcoming::ShardUnavailable {
-                tag: Tag(4),
-                keys: "the keys from 'a (b' to 'c'".to_owned(),
-                storages: vec![storage(1), storage(2)],
-                silent: false,
-            },
-        ),
-        ("2 of 3 copies of tag 0 are available", copies(0, 2, 3, &[])),
-        (
-            "1 of 3 copies of tag 4 are available (storage-1@node-2 is not) (storage-1@node-3 is not)",
-            copies(4, 1, 3, &[2, 3]),
-        ),
-        (
-            "new copies of tag 2 wait for a node with 9 MB of free space above its reserve (node-1 is being drained)",
-            Shortcoming::NoSpaceForCopy { tag: Tag(2), megabytes: 9 },
-        ),
-        (
-            "3 copies of tag 1 are in zone a",
-            Shortcoming::CrowdedCopies { tag: Tag(1), zone: "a".parse().unwrap(), count: 3 },
-        ),
-        ("2 logs of tag 1 are in zone a", two_logs_in("a", 1)),
-        ("commits are on only 2 of 3 logs", Shortcoming::FewLogs { present: 2, wanted: 3 }),
-        (
-            "log-1@node-2 lacks recent commits: it is behind the other logs",
-            lagging(2, LogLag::Behind),
-        ),
-        ("log-1@node-2 lacks recent commits: it makes no progress", lagging(2, LogLag::Stuck)),
-        ("log-1@node-2 lacks recent commits: its process has ended", lagging(2, LogLag::Ended)),
-        (
-            "the disk of storage-1@node-2 has 9 MiB left, of which 64 MiB are a reserve",
-            Shortcoming::FullDisk { service: storage(2), free_mib: 9, reserve_mib: 64 },
-        ),
-        (
-            "storage-1@node-2 cannot read part of its store",
-            damaged(2, None, DamageKind::Unreadable),
-        ),
-        (
-            "storage-1@node-2 cannot read part of tag 1",
-            damaged(2, Some(Tag(1)), DamageKind::Unreadable),
-        ),
-        (
-            "storage-1@node-2 differs from the majority of tag 1",
-            damaged(2, Some(Tag(1)), DamageKind::Differs),
-        ),
-        (
-            "storage-1@node-2 differs from another replica of tag 1, with no majority",
-            damaged(2, Some(Tag(1)), DamageKind::NoMajority),
-        ),
-        (
-            "commits avoid node-2 until it has passed its tests for 30 s, because it was down; it has failed 2 times in a row",
-            Shortcoming::AvoidedNode {
-                node: node.clone(),
-                probation_seconds: 30,
-                reason: "it was down; it has failed 2 times in a row".to_owned(),
-            },
-        ),
-        (
-            unavoidable,
-            Shortcoming::ImpairedNodes { nodes: vec![node], description: unavoidable.to_owned() },
-        ),
-    ];
-    for (sentence, shortcoming) in cases {
-        let status = json!({"epoch": 7, "phase": "", "phases": [], "degraded": [sentence]});
-        let mut status: director::Status = serde_json::from_value(status).unwrap();
-        compat::complete_director(&mut status, &nodes(&[1, 2, 3]));
-        assert_eq!(status.shortcomings, [shortcoming]);
-    }
+    // The nodes of an unknown shortcoming are taken from its sentence.
+    let mut seen = numbered();
+    let unknown = "storage-1@3 has missed 2 ticks of tag 1".to_owned();
+    seen.director.as_mut().unwrap().degraded.push(unknown);
+    seen.add_unknown_shortcomings();
+    assert_eq!(summaries(&seen.findings()), ["warning node_impaired 3"]);
 }
 
 #[test]
@@ -685,7 +585,7 @@ fn an_unknown_shortcoming_is_reported_beside_a_known_one() {
     });
     let mut seen =
         Observation { director: Some(serde_json::from_value(director).unwrap()), ..healthy() };
-    seen.complete();
+    seen.add_unknown_shortcomings();
 
     let findings = seen.findings();
     assert_eq!(summaries(&findings), ["warning node_impaired node-3", "warning under_replicated"]);

@@ -7,7 +7,6 @@ use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 use futures::future::join;
 use plinth_api::ErrorCode;
-use plinth_api::activity::MissingGateway;
 use plinth_api::usage::UsageReport;
 use plinth_service::{Answer, Fails as _, Failure, Json, Routes, metrics_response};
 use plinth_telemetry::{MetricError, Metrics};
@@ -85,14 +84,9 @@ async fn usage(State(gateway): State<HttpGateway>) -> Answer<UsageReport> {
     let estimates = gateway.gatekeeper().quotas().estimate_all(config);
     let (estimates, (before, after, interval)) = join(estimates, collect_twice(&gateway)).await;
 
-    let mut missing = after.missing;
     let mut pairs = Vec::new();
     for report in &after.gateways {
-        let Some(users) = &report.users else {
-            let reason = "it runs an earlier release".to_owned();
-            missing.push(MissingGateway { gateway: report.gateway.to_string(), reason });
-            continue;
-        };
+        let Some(users) = &report.users else { continue };
         let earlier = before.gateways.iter().find(|earlier| earlier.gateway == report.gateway);
         let earlier = earlier.and_then(|earlier| earlier.users.as_ref());
         pairs.push(ReportPair { before: earlier, after: users });
@@ -105,7 +99,7 @@ async fn usage(State(gateway): State<HttpGateway>) -> Answer<UsageReport> {
         users.push(sum_usage(name, quota, estimate, &pairs, interval.as_secs_f64()));
     }
     let gateways = u32::try_from(pairs.len()).unwrap_or(u32::MAX);
-    Ok(Json(UsageReport { users, gateways, missing }))
+    Ok(Json(UsageReport { users, gateways, missing: after.missing }))
 }
 
 /// Returns this gateway's metrics for each user, in Prometheus' text format.
