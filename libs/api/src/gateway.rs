@@ -130,8 +130,8 @@ pub struct Stamping {
     /// The key's new value.
     #[schema(value_type = ValueBytes)]
     pub value: Value,
-    /// The offset of the ten bytes that the versionstamp replaces. If omitted, the versionstamp is appended, unless the
-    /// cluster has `legacy_versionstamps`.
+    /// The offset of the ten bytes that the versionstamp replaces. If omitted, the versionstamp is
+    /// appended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offset: Option<u32>,
 }
@@ -194,7 +194,7 @@ pub struct AtomicRequest {
     #[serde(alias = "value")]
     pub operand: Operand,
     /// For versionstamped operations, the offset of the ten bytes that the versionstamp replaces. If omitted, the
-    /// versionstamp is appended, unless the cluster has `legacy_versionstamps`.
+    /// versionstamp is appended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offset: Option<u32>,
 }

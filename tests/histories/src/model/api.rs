@@ -511,7 +511,7 @@ fn transaction(write: &Write) -> (Builder, Bytes) {
     let mut body = json!({"checks": checks, "reads": write.read.as_slice()});
     if write.route == Route::Receipted {
         let key = format!("{RECEIPTS}{}", write.number);
-        // The versionstamp follows these ten bytes, or replaces them if the cluster has `legacy_versionstamps`.
+        // The versionstamp follows these ten bytes.
         mutations.push(json!({"set_versionstamped_value": {"key": key, "value": "0123456789"}}));
     } else {
         body["idempotency_id"] = idempotency_key(write).into();

@@ -99,7 +99,7 @@ fn replay(
     key: &IdempotencyKey,
 ) -> Result<Option<TransactionAnswer>, Failure> {
     let Some(OutcomeRecord { versionstamp, outcome, .. }) = record else { return Ok(None) };
-    let is_same = key.matches(&outcome.fingerprint);
+    let is_same = key.fingerprint == outcome.fingerprint;
     if outcome.answer == GIVEN_UP {
         return if is_same { Err(ended()) } else { Ok(None) };
     }

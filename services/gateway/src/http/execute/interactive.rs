@@ -3,8 +3,6 @@
 //! An interactive transaction lives in the memory of one gateway, which its id names. It is lost with that gateway or
 //! when it expires, without effect unless its commit was in flight. An idempotency key resolves that case.
 
-use std::borrow::Cow;
-
 use plinth_api::Outcome;
 use plinth_api::gateway::{Begun, DeletePreview, KeyAnswer, Page, ReadResult, TransactionAnswer};
 use plinth_client::{Isolation, Transaction};
@@ -84,20 +82,12 @@ impl<'a> Interactive<'a> {
         Ok(Begun { transaction: id.to_string(), expires_in_ms })
     }
 
-    pub(crate) async fn step(
-        &self,
-        id: &str,
-        mut step: Step,
-    ) -> Result<Routed<StepResult>, Failure> {
-        match &mut step {
+    pub(crate) async fn step(&self, id: &str, step: Step) -> Result<Routed<StepResult>, Failure> {
+        match &step {
             Step::Get(key) => self.scoped.authorize_read(&KeyRange::single(key))?,
             Step::List(listing) => self.scoped.authorize_read(&listing.range)?,
             Step::Preview(range) => self.scoped.authorize_read(range)?,
-            Step::Apply(plan) => {
-                if let Cow::Owned(with_defaults) = authorize(&self.scoped, plan).await? {
-                    *plan = with_defaults;
-                }
-            }
+            Step::Apply(plan) => authorize(&self.scoped, plan)?,
         }
         let number = match self.locate(id, ended)? {
             Routed::Local(number) => number,

@@ -1,6 +1,5 @@
 //! Transactions that are contained in one request.
 
-use std::borrow::Cow;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -9,7 +8,6 @@ use plinth_api::gateway::{Action, ReadResult, TransactionAnswer, Written};
 use plinth_api::leases::{KeyLease, LeaseId};
 use plinth_client::{FirstRead, Transaction};
 use plinth_service::Failure;
-use plinth_system_config::keys;
 use plinth_types::{LARGE_VALUE_LIMIT, Version};
 use tokio::sync::Mutex;
 
@@ -31,7 +29,7 @@ pub(crate) async fn transact(
     key: Option<&IdempotencyKey>,
     slot: &HeldSlot<'_>,
 ) -> Result<(TransactionAnswer, Reservation), Failure> {
-    let plan = &*admit(scoped, plan).await.map_err(before_lookup(key))?;
+    admit(scoped, plan).await.map_err(before_lookup(key))?;
     // A retry loads the first attempt's results from their record, which is one value.
     let recorded = if key.is_some() && !plan.reads.is_empty() { LARGE_VALUE_LIMIT } else { 0 };
     let bytes = max_range_bytes(&plan.reads).max(recorded);
@@ -51,7 +49,7 @@ pub(crate) async fn write(
     key: Option<&IdempotencyKey>,
     slot: &HeldSlot<'_>,
 ) -> Result<Written, Failure> {
-    let plan = &*admit(scoped, plan).await.map_err(before_lookup(key))?;
+    admit(scoped, plan).await.map_err(before_lookup(key))?;
     let (grants_lease, existing) = match plan.actions.as_slice() {
         [Action::SetLeased(_, _, KeyLease::New { .. })] => (true, None),
         [Action::SetLeased(_, _, KeyLease::Granted(id))] => (false, Some(*id)),
@@ -63,11 +61,11 @@ pub(crate) async fn write(
 }
 
 /// Authorizes a plan, and delays it if it grants leases while their expiry is behind.
-async fn admit<'p>(scoped: &Scoped<'_>, plan: &'p Plan) -> Result<Cow<'p, Plan>, Failure> {
-    let plan = authorize(scoped, plan).await?;
+async fn admit(scoped: &Scoped<'_>, plan: &Plan) -> Result<(), Failure> {
+    authorize(scoped, plan)?;
     scoped.count(plan.accesses());
     scoped.expiry().admit(plan.grants()).await.map_err(failed)?;
-    Ok(plan)
+    Ok(())
 }
 
 /// Returns the time for all attempts at a plan. A plan that only reads may have used some of it waiting for memory.
@@ -205,38 +203,11 @@ fn is_settled(is_looked_up: bool, Failure(problem): &Failure) -> bool {
     is_looked_up && !problem.retryable
 }
 
-/// Applies the cluster's defaults to a plan and authorizes the result, which is the plan to run.
-pub(super) async fn authorize<'p>(
-    scoped: &Scoped<'_>,
-    plan: &'p Plan,
-) -> Result<Cow<'p, Plan>, Failure> {
-    let mut plan = Cow::Borrowed(plan);
-    if plan.has_default_offsets() {
-        let topology = scoped.topology().await?;
-        if topology.live.recorded.config.has_legacy_versionstamps()
-            && !Box::pin(is_legacy_cleared(scoped)).await?
-        {
-            plan = Cow::Owned(plan.with_legacy_versionstamps());
-        }
-    }
-
+/// Checks that the caller may read and write every range that a plan does.
+pub(super) fn authorize(scoped: &Scoped<'_>, plan: &Plan) -> Result<(), Failure> {
     plan.read_ranges().try_for_each(|range| scoped.authorize_read(&range))?;
     scoped.authorize_writes(plan.write_ranges())?;
-    Ok(plan)
-}
-
-/// Returns true if the stored configuration has `legacy_versionstamps` cleared.
-///
-/// A gateway that is cut off from the director has an old configuration, with which it would overwrite ten bytes of the
-/// user's data. The operator's change is stored before it is acknowledged, so every later request sees it here.
-async fn is_legacy_cleared(scoped: &Scoped<'_>) -> Result<bool, Failure> {
-    let key = keys::parameter("legacy_versionstamps");
-    let read = scoped.database().run(scoped.deadline(), async |transaction: Transaction| {
-        transaction.read_system_keys();
-        transaction.get(&key).await
-    });
-    let Some(parameter) = read.await.map_err(failed)? else { return Ok(false) };
-    Ok(matches!(serde_json::from_slice::<u32>(parameter.as_bytes()), Ok(0)))
+    Ok(())
 }
 
 #[cfg(test)]

@@ -151,9 +151,7 @@ fn fingerprints_are_those_of_earlier_releases() {
         (delete("DELETE /v1/keys?key_b64=YQ%3D%3D"), r#"["delete","YQ==",null]"#),
         (delete("DELETE /v1/keys?from=a&to=b"), r#"["delete",null,{"from":"a","to":"b"}]"#),
     ] {
-        let expected: String =
-            Sha256::digest(request).iter().map(|byte| format!("{byte:02x}")).collect();
-        assert_eq!(key.unwrap().fingerprint, expected, "{request}");
+        assert_eq!(key.unwrap().fingerprint, hex::encode(Sha256::digest(request)), "{request}");
     }
 }
 

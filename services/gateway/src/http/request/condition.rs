@@ -1,7 +1,5 @@
 //! Conditions on a key's value or version.
 
-use std::fmt::Write as _;
-
 use plinth_api::gateway::{Comparison, Operand};
 use plinth_types::{Value, Version};
 use sha2::{Digest as _, Sha256};
@@ -15,12 +13,7 @@ pub(crate) fn tag(value: &Value, mod_version: Option<Version>) -> String {
     if let Some(version) = mod_version {
         return version.to_string();
     }
-    let hash = Sha256::digest(&value.0);
-    hash.iter().take(TAG_BYTES).fold(String::with_capacity(2 * TAG_BYTES), |mut tag, byte| {
-        // Writing to a string never fails.
-        let _ = write!(tag, "{byte:02x}");
-        tag
-    })
+    hex::encode(&Sha256::digest(&value.0)[..TAG_BYTES])
 }
 
 /// The state that a checked key must be in.
@@ -132,7 +125,7 @@ mod tests {
         let hash = |value: &'static [u8]| tag(&Value(value.into()), None);
         assert_eq!(hash(b"one"), hash(b"one"));
         assert_ne!(hash(b"one"), hash(b"other"));
-        assert_eq!(hash(b"").len(), 32);
+        assert_eq!(hash(b""), "e3b0c44298fc1c149afbf4c8996fb924");
         assert_eq!(tag(&"one".into(), Some(Version(7))), "7");
     }
 }

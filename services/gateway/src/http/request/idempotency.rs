@@ -8,16 +8,12 @@ use plinth_service::Failure;
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 
-use super::plan::missing_offset;
 use crate::errors::{failed, invalid};
 
 /// A caller's idempotency key with the fingerprint of its request.
 pub(crate) struct IdempotencyKey {
     pub(crate) id: IdempotencyId,
     pub(crate) fingerprint: String,
-    /// The fingerprint that releases up to format level 4 computed, if it differs. They serialized a missing
-    /// versionstamp offset as 0.
-    pub(crate) legacy_fingerprint: Option<String>,
 }
 
 impl IdempotencyKey {
@@ -26,16 +22,7 @@ impl IdempotencyKey {
     pub(crate) fn new(id: Option<&str>, request: &impl Serialize) -> Result<Option<Self>, Failure> {
         let Some(id) = id else { return Ok(None) };
         let id = IdempotencyId::new(id).map_err(failed)?;
-        Ok(Some(IdempotencyKey {
-            id,
-            fingerprint: fingerprint(request)?,
-            legacy_fingerprint: None,
-        }))
-    }
-
-    /// Returns true if any release would have stored this fingerprint for the request.
-    pub(crate) fn matches(&self, stored: &str) -> bool {
-        self.fingerprint == stored || self.legacy_fingerprint.as_deref() == Some(stored)
+        Ok(Some(IdempotencyKey { id, fingerprint: fingerprint(request)? }))
     }
 
     /// Takes the id out of a one-shot transaction, so that the fingerprint is the same wherever the id was sent.
@@ -51,14 +38,7 @@ impl IdempotencyKey {
         for operand in checked.chain(request.mutations.iter_mut().filter_map(operand_of)) {
             *operand = fingerprinted(operand);
         }
-        let Some(mut key) = Self::new(Some(id), &request)? else { return Ok(None) };
-
-        if request.mutations.iter_mut().any(|change| missing_offset(change).is_some()) {
-            let offsets = request.mutations.iter_mut().filter_map(missing_offset);
-            offsets.for_each(|offset| *offset = Some(0));
-            key.legacy_fingerprint = Some(fingerprint(&request)?);
-        }
-        Ok(Some(key))
+        Self::new(Some(id), &request)
     }
 
     /// Returns the key of an interactive transaction's commit.
@@ -107,7 +87,7 @@ fn operand_of(change: &mut Change) -> Option<&mut Operand> {
 fn fingerprint(request: &impl Serialize) -> Result<String, Failure> {
     let request = serde_json::to_vec(request)
         .map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?;
-    Ok(Sha256::digest(&request).iter().map(|byte| format!("{byte:02x}")).collect())
+    Ok(hex::encode(Sha256::digest(&request)))
 }
 
 fn single_id<'a>(
@@ -148,19 +128,17 @@ mod tests {
     }
 
     #[test]
-    fn a_versionstamp_without_an_offset_matches_the_records_of_every_release() {
+    fn a_versionstamp_matches_its_stored_record_with_or_without_an_offset() {
         let json = |offset: &str| {
             let stamp =
                 format!(r#"{{"set_versionstamped_value":{{"key":"k","value":"v"{offset}}}}}"#);
             format!(r#"{{"checks":[],"reads":[],"mutations":[{stamp}]}}"#)
         };
-        let stored = |offset| -> String {
-            Sha256::digest(json(offset)).iter().map(|byte| format!("{byte:02x}")).collect()
-        };
-        let mut request = serde_json::from_str(&json("")).unwrap();
-        let key = IdempotencyKey::of_transaction(&mut request, Some("i")).unwrap().unwrap();
-        assert!(key.matches(&stored("")) && key.matches(&stored(r#","offset":0"#)));
-        assert!(!key.matches(&stored(r#","offset":1"#)));
+        for offset in ["", r#","offset":0"#] {
+            let mut request = serde_json::from_str(&json(offset)).unwrap();
+            let key = IdempotencyKey::of_transaction(&mut request, Some("i")).unwrap().unwrap();
+            assert_eq!(key.fingerprint, hex::encode(Sha256::digest(json(offset))), "{offset}");
+        }
     }
 
     #[test]
@@ -177,10 +155,7 @@ mod tests {
         {
             let mut request = serde_json::from_str(&json(sent)).unwrap();
             let key = IdempotencyKey::of_transaction(&mut request, Some("i")).unwrap().unwrap();
-            let digest = Sha256::digest(json(stored));
-            assert!(
-                key.matches(&String::from_iter(digest.iter().map(|byte| format!("{byte:02x}"))))
-            );
+            assert_eq!(key.fingerprint, hex::encode(Sha256::digest(json(stored))));
             assert_eq!(request, serde_json::from_str(&json(sent)).unwrap());
         }
     }

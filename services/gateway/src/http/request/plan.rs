@@ -9,7 +9,7 @@ use plinth_api::gateway::{
 use plinth_api::leases::KeyLease;
 use plinth_client::FirstRead;
 use plinth_service::Failure;
-use plinth_types::{AtomicOp, Key, KeyRange, LARGE_VALUE_LIMIT, Value};
+use plinth_types::{AtomicOp, Key, KeyRange, LARGE_VALUE_LIMIT};
 
 use super::condition::Expected;
 use super::listing::{ANSWER_BYTES, DEFAULT_ROWS, MAX_ROWS, max_bytes, range_of};
@@ -44,8 +44,6 @@ pub(crate) struct Plan {
     pub(crate) checks: Vec<(Key, Expected)>,
     pub(crate) reads: Vec<ReadSpec>,
     pub(crate) actions: Vec<Action>,
-    /// Indexes of the versionstamped actions that came without an offset. Their versionstamps are appended.
-    default_offsets: Vec<usize>,
 }
 
 impl Plan {
@@ -96,7 +94,7 @@ impl Plan {
     /// Returns a plan without reads.
     pub(crate) fn of_changes(
         checks: Vec<(Key, Expected)>,
-        mut changes: Vec<Change>,
+        changes: Vec<Change>,
     ) -> Result<Plan, Failure> {
         for (index, change) in changes.iter().enumerate() {
             if let Some(fault) = fault_of(change) {
@@ -105,40 +103,18 @@ impl Plan {
             }
         }
 
-        let indexed = changes.iter_mut().enumerate();
-        let default_offsets =
-            indexed.filter_map(|(index, change)| missing_offset(change).map(|_| index)).collect();
         let actions = changes.into_iter().map(Action::from).collect();
-        Ok(Plan { checks, reads: Vec::new(), actions, default_offsets })
+        Ok(Plan { checks, reads: Vec::new(), actions })
     }
 
     /// Returns a plan with one mutation, applied only if `checks` hold.
     pub(crate) fn write(checks: Vec<(Key, Expected)>, action: Action) -> Plan {
-        Plan { checks, reads: Vec::new(), actions: vec![action], default_offsets: Vec::new() }
+        Plan { checks, reads: Vec::new(), actions: vec![action] }
     }
 
     /// Returns true if any mutation is an atomic operation.
     pub(crate) fn has_atomics(&self) -> bool {
         self.actions.iter().any(|action| matches!(action, Action::Atomic(..)))
-    }
-
-    /// Returns true if the plan's meaning depends on the parameter `legacy_versionstamps`.
-    pub(crate) fn has_default_offsets(&self) -> bool {
-        !self.default_offsets.is_empty()
-    }
-
-    /// Returns the plan in which versionstamps without an offset replace the first ten bytes.
-    pub(crate) fn with_legacy_versionstamps(&self) -> Plan {
-        let mut plan = self.clone();
-        for index in std::mem::take(&mut plan.default_offsets) {
-            if let Action::StampedKey(Key(bytes), offset, _)
-            | Action::StampedValue(_, Value(bytes), offset) = &mut plan.actions[index]
-            {
-                // Remove the room that was appended for the versionstamp.
-                bytes.truncate(std::mem::take(offset));
-            }
-        }
-        plan
     }
 
     /// Returns the number of leases that the plan grants.
@@ -276,16 +252,6 @@ fn fault_of(change: &Change) -> Option<&'static str> {
     }
 }
 
-/// Returns the offset of a versionstamped change if it was left out.
-pub(super) fn missing_offset(change: &mut Change) -> Option<&mut Option<u32>> {
-    match change {
-        Change::SetVersionstampedKey(stamping) | Change::SetVersionstampedValue(stamping) => {
-            Some(&mut stamping.offset).filter(|offset| offset.is_none())
-        }
-        _ => None,
-    }
-}
-
 fn read_spec(read: Reading, field: &str) -> Result<ReadSpec, Failure> {
     let Reading { key, from, to, prefix, limit, reverse } = read;
     if let Some(key) = key {
@@ -368,18 +334,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_legacy_default_changes_only_versionstamps_without_an_offset() {
-        let plan = |first: &str, second: &str| {
-            let json = format!(
-                r#"[{{"set_versionstamped_key": {{"key": "0123456789/a", "value": "v"{first}}}}},
-                    {{"set_versionstamped_value": {{"key": "b", "value": "v/0123456789"{second}}}}}]"#
-            );
-            Plan::new(vec![], vec![], serde_json::from_str(&json).unwrap()).unwrap()
-        };
-        let (zero, two) = (r#", "offset": 0"#, r#", "offset": 2"#);
-        assert_eq!(plan("", "").with_legacy_versionstamps().actions, plan(zero, zero).actions);
-        assert_eq!(plan("", two).with_legacy_versionstamps().actions, plan(zero, two).actions);
-        assert!(!plan(zero, two).has_default_offsets());
+    fn a_versionstamp_without_an_offset_is_appended() {
+        let json = r#"[{"set_versionstamped_key": {"key": "a/", "value": "v"}},
+                       {"set_versionstamped_value": {"key": "b", "value": "v"}}]"#;
+        let plan = Plan::new(vec![], vec![], serde_json::from_str(json).unwrap()).unwrap();
+        let expected = [
+            Action::StampedKey("a/\0\0\0\0\0\0\0\0\0\0".into(), 2, "v".into()),
+            Action::StampedValue("b".into(), "v\0\0\0\0\0\0\0\0\0\0".into(), 1),
+        ];
+        assert_eq!(plan.actions, expected);
     }
 
     #[test]
