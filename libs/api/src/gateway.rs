@@ -191,7 +191,6 @@ pub struct AtomicRequest {
     /// The operation to apply.
     pub op: AtomicName,
     /// The operand; for versionstamped operations, the value.
-    #[serde(alias = "value")]
     pub operand: Operand,
     /// For versionstamped operations, the offset of the ten bytes that the versionstamp replaces. If omitted, the
     /// versionstamp is appended.
@@ -220,11 +219,9 @@ pub enum AtomicName {
     /// Deletes the key if its value equals the operand.
     CompareAndClear,
     /// Sets a key that contains the versionstamp.
-    #[serde(alias = "set_versionstamped_key")]
-    VersionstampedKey,
+    SetVersionstampedKey,
     /// Sets a value that contains the versionstamp.
-    #[serde(alias = "set_versionstamped_value")]
-    VersionstampedValue,
+    SetVersionstampedValue,
 }
 
 impl AtomicRequest {
@@ -233,11 +230,11 @@ impl AtomicRequest {
     pub fn into_change(self, key: Key) -> Change {
         let AtomicRequest { op, operand, offset } = self;
         match op {
-            AtomicName::VersionstampedKey => {
+            AtomicName::SetVersionstampedKey => {
                 let value = operand.into_value();
                 Change::SetVersionstampedKey(Stamping { key, value, offset })
             }
-            AtomicName::VersionstampedValue => {
+            AtomicName::SetVersionstampedValue => {
                 let value = operand.into_value();
                 Change::SetVersionstampedValue(Stamping { key, value, offset })
             }

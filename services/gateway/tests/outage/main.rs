@@ -116,7 +116,7 @@ async fn bad_bodies_are_told_what_is_wrong() {
         ("/v1/keys/a/atomic", r#"{"op":"odd","operand":1}"#, ErrorCode::InvalidRequest),
         (
             "/v1/keys/a/atomic",
-            r#"{"op":"versionstamped_value","operand":"short","offset":0}"#,
+            r#"{"op":"set_versionstamped_value","operand":"short","offset":0}"#,
             ErrorCode::InvalidRequest,
         ),
         ("/v1/transactions", r#"{"check":[]}"#, ErrorCode::InvalidRequest),

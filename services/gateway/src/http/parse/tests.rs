@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use plinth_api::gateway::Action;
+use plinth_api::gateway::{Action, AtomicRequest};
 use plinth_types::{Key, KeyRange};
 use sha2::{Digest as _, Sha256};
 
@@ -111,7 +111,7 @@ fn conditions_are_honoured_or_refused() {
             )
         };
         assert_eq!(atomic("add").unwrap().0.checks, [("a".into(), expected)]);
-        assert!(atomic("versionstamped_key").is_err());
+        assert!(atomic("set_versionstamped_key").is_err());
         assert_eq!(refused::<Delete>("DELETE /v1/keys?from=a&to=b", headers), name);
         assert_eq!(refused::<Delete>("DELETE /v1/keys?key_b64=&dry_run=true", headers), name);
         assert_eq!(refused::<IdempotencyHeader>("POST /v1/transactions", headers), name);
@@ -144,14 +144,43 @@ fn fingerprints_are_those_of_earlier_releases() {
         Delete::Apply(_, key) => key,
         Delete::DryRun(_) => None,
     };
+    let atomic = |op: &str| {
+        let head = parsed::<Option<Atomic>>("POST /v1/keys/a/atomic", headers).unwrap().unwrap();
+        let body = serde_json::json!({"op": op, "operand": "v"});
+        head.with_body(serde_json::from_value(body).unwrap()).unwrap().1
+    };
     for (key, request) in [
         (put("PUT /v1/keys/a"), r#"["put","a","v",false]"#),
         (put("PUT /v1/keys/a?ttl=30s"), r#"[["put","a","v",false],"30s",null]"#),
         (delete("DELETE /v1/keys/a"), r#"["delete","a"]"#),
         (delete("DELETE /v1/keys?key_b64=YQ%3D%3D"), r#"["delete","YQ==",null]"#),
         (delete("DELETE /v1/keys?from=a&to=b"), r#"["delete",null,{"from":"a","to":"b"}]"#),
+        (
+            atomic("append_if_fits"),
+            r#"["atomic","a",{"op":"append_if_fits","operand":"v","offset":0}]"#,
+        ),
+        (
+            atomic("set_versionstamped_key"),
+            r#"["atomic","a",{"op":"versionstamped_key","operand":"v","offset":0}]"#,
+        ),
+        (
+            atomic("set_versionstamped_value"),
+            r#"["atomic","a",{"op":"versionstamped_value","operand":"v","offset":0}]"#,
+        ),
     ] {
         assert_eq!(key.unwrap().fingerprint, hex::encode(Sha256::digest(request)), "{request}");
+    }
+}
+
+#[test]
+fn a_wrong_name_in_an_atomic_operation_is_refused_with_the_right_one() {
+    for (body, name) in [
+        (r#"{"op":"versionstamped_key","operand":"v"}"#, "`set_versionstamped_key`"),
+        (r#"{"op":"versionstamped_value","operand":"v"}"#, "`set_versionstamped_value`"),
+        (r#"{"op":"add","value":1}"#, "`operand`"),
+    ] {
+        let error = serde_json::from_str::<AtomicRequest>(body).unwrap_err().to_string();
+        assert!(error.contains(name), "{error}");
     }
 }
 

@@ -8,6 +8,7 @@ use plinth_api::leases::{KeyLease, LeaseId, Ttl};
 use plinth_service::Failure;
 use plinth_types::{Key, KeyRange};
 use serde::Serialize;
+use serde_json::json;
 
 use super::input::{Input, Parse, ordered};
 use super::path::user_value;
@@ -81,8 +82,8 @@ impl Parse for Option<Atomic> {
 
 /// An atomic operation in the form that is fingerprinted.
 #[derive(Serialize)]
-struct Operation<'a> {
-    op: &'a AtomicName,
+struct Operation {
+    op: serde_json::Value,
     operand: Operand,
     offset: u32,
 }
@@ -96,16 +97,23 @@ impl Atomic {
         let AtomicRequest { op, operand, offset } = &request;
         let offset = offset.unwrap_or(0);
         if offset != 0
-            && !matches!(op, AtomicName::VersionstampedKey | AtomicName::VersionstampedValue)
+            && !matches!(op, AtomicName::SetVersionstampedKey | AtomicName::SetVersionstampedValue)
         {
             return Err(invalid("offset", "offset applies only to versionstamped operations"));
         }
-        if *op == AtomicName::VersionstampedKey && !checks.is_empty() {
+        if *op == AtomicName::SetVersionstampedKey && !checks.is_empty() {
             return Err(invalid(
                 "op",
-                "versionstamped_key takes no If-Match or If-None-Match: its key is not known before the commit",
+                "set_versionstamped_key takes no If-Match or If-None-Match: its key is not known before the commit",
             ));
         }
+
+        // Stored fingerprints spell these two names without `set_`.
+        let op = match op {
+            AtomicName::SetVersionstampedKey => json!("versionstamped_key"),
+            AtomicName::SetVersionstampedValue => json!("versionstamped_value"),
+            other => json!(other),
+        };
         let id = IdempotencyKey::new(
             id.as_deref(),
             &("atomic", &key, Operation { op, operand: fingerprinted(operand), offset }),
