@@ -68,7 +68,7 @@ impl Dispatcher {
         let is_grpc = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
         let encoding = if is_grpc { Encoding::Grpc } else { Encoding::Json };
 
-        if let Some(response) = probes::respond(&self.server, &head).await {
+        if let Some(response) = probes::respond(&self.server, &head.uri).await {
             return response;
         }
         let index = match methods::find(encoding, head.uri.path()) {

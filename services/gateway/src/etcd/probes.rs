@@ -1,13 +1,11 @@
 //! The version and the health checks, by plain HTTP and by gRPC. They need no credentials.
 //!
-//! `/livez` and `/readyz` run named checks, and respond in etcd's plain text. Release 0.3.0 responded there with the JSON of
-//! `/health`, which a client still gets if it asks for JSON.
+//! `/livez` and `/readyz` run named checks, and respond in etcd's plain text.
 
 use std::time::Duration;
 
 use futures::future::join_all;
 use futures::{StreamExt as _, stream};
-use http::request::Parts;
 use http::{HeaderValue, Response, StatusCode, Uri, header};
 use plinth_etcd::{
     AlarmType, Code, HealthCheckRequest, HealthCheckResponse, ServingStatus, Status,
@@ -58,8 +56,7 @@ const PROBES: [(&str, &[(&str, Check)]); 2] = [
 ];
 
 /// Responds to a plain HTTP probe, or returns `None` for any other path.
-pub(super) async fn respond(server: &Server, request: &Parts) -> Option<Response<Body>> {
-    let uri = &request.uri;
+pub(super) async fn respond(server: &Server, uri: &Uri) -> Option<Response<Body>> {
     let is_serializable = || parameter(uri, "serializable").any(|value| value == "true");
 
     // The futures are boxed to keep that of every call small.
@@ -68,8 +65,6 @@ pub(super) async fn respond(server: &Server, request: &Parts) -> Option<Response
         // Liveness probes ask this way.
         "/health" if is_serializable() => server.gateway.context().liveness(),
         "/health" => Box::pin(health(server)).await,
-        "/livez" if wants_json(request) => server.gateway.context().liveness(),
-        "/readyz" if wants_json(request) => Box::pin(health(server)).await,
         _ => {
             let checks = select_checks(uri)?;
             let is_verbose = parameter(uri, "verbose").next().is_some();
@@ -91,12 +86,6 @@ fn parameter<'a>(uri: &'a Uri, name: &'a str) -> impl Iterator<Item = &'a str> {
     let pairs = uri.query().unwrap_or_default().split('&');
     let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     pairs.filter(move |(key, _)| *key == name).map(|(_, value)| value)
-}
-
-/// Release 0.3.0 had no parameters on these paths, so a request with any is written for etcd.
-fn wants_json(request: &Parts) -> bool {
-    let accepted = request.headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
-    request.uri.query().is_none() && accepted.is_some_and(|it| it.starts_with("application/json"))
 }
 
 fn version(server: &Server) -> Value {

@@ -15,7 +15,7 @@ async fn get(gateway: &Gateway, path: &str, header: &str) -> (u16, String) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn probes_list_their_checks_and_keep_their_json() {
+async fn probes_list_their_checks_and_only_health_has_json() {
     let gateway = Gateway::start("url").await;
 
     let (code, text) = get(&gateway, "/readyz", "").await;
@@ -26,12 +26,16 @@ async fn probes_list_their_checks_and_keep_their_json() {
         ("/livez/serializable_read?verbose", "[+]serializable_read ok\nok\n"),
         ("/readyz?exclude=serializable_read&exclude=linearizable_read", "ok\n"),
     ] {
-        assert_eq!(get(&gateway, path, "accept: */*\r\n").await, (200, expected.to_owned()));
+        for accept in ["accept: */*\r\n", "accept: application/json\r\n"] {
+            assert_eq!(get(&gateway, path, accept).await, (200, expected.to_owned()));
+        }
     }
     assert_eq!(get(&gateway, "/readyz/unknown", "").await.0, 404);
 
-    for (path, expected, health) in [("/livez", 200, "true"), ("/readyz", 503, "false")] {
-        let (code, json) = get(&gateway, path, "accept: application/json\r\n").await;
+    for (path, expected, health) in
+        [("/health?serializable=true", 200, "true"), ("/health", 503, "false")]
+    {
+        let (code, json) = get(&gateway, path, "").await;
         assert!(code == expected && json.contains(&format!(r#""health":"{health}""#)), "{json}");
     }
 }
