@@ -19,7 +19,7 @@ pub(super) struct End {
     /// The time from which the cluster was healthy.
     pub(super) healthy: Duration,
     pub(super) lease_slack: Duration,
-    /// As in [`Options`](super::Options).
+    /// True if every response must show the keys' fields. Only the checker's own tests omit them.
     pub(super) has_fields: bool,
 }
 

@@ -303,7 +303,7 @@ impl Model {
             persist("a retry", async || self.settle(&write, start).await).await?;
             self.log().count("settled");
         }
-        Ok(End { version, healthy, lease_slack, has_fields: self.options.has_fields })
+        Ok(End { version, healthy, lease_slack, has_fields: true })
     }
 
     /// Returns a version that a client has seen, the one before it, or one between two that were seen.

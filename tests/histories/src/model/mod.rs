@@ -49,9 +49,6 @@ pub struct Options {
     pub leases: bool,
     /// How late a lease may expire once [`Model::finish`] has begun.
     pub lease_slack: Duration,
-    /// True if the cluster has format level 13 from the start, so that every response must show the keys' fields.
-    /// Otherwise they are checked once they appear.
-    pub has_fields: bool,
 }
 
 /// A part of history that a response lacked.

@@ -37,8 +37,8 @@ pub(super) struct State {
     leases: BTreeMap<LeaseId, Lifetime>,
     /// The hash that responses have shown for each lease.
     lease_hashes: BTreeMap<LeaseId, String>,
-    /// Writes from this version on are known to keep the fields of format level 13.
-    fields_since: Version,
+    /// True if every response must show the keys' fields.
+    has_fields: bool,
 }
 
 impl Condition {
@@ -53,15 +53,9 @@ impl Condition {
 }
 
 impl State {
-    /// `has_fields` means that the cluster has had format level 13 from the start.
     pub(super) fn new(has_fields: bool) -> State {
         let (keys, leases, lease_hashes) = Default::default();
-        State {
-            keys,
-            leases,
-            lease_hashes,
-            fields_since: if has_fields { Version::ZERO } else { NEVER },
-        }
+        State { keys, leases, lease_hashes, has_fields }
     }
 
     /// Applies a committed write. Writes must come in the order of their versions.
@@ -166,15 +160,11 @@ impl State {
             return Err(format!("it was last written at {}", row.mod_version));
         }
         let Some((created, count)) = fields.create_version.zip(fields.change_count) else {
-            // While the level is being raised, some gateways do not show the fields yet.
-            let is_required = self.fields_since == Version::ZERO;
-            return if is_required { Err("fields are missing".to_owned()) } else { Ok(()) };
+            return if self.has_fields { Err("fields are missing".to_owned()) } else { Ok(()) };
         };
         self.observe_life(key, row.clone(), created, count)?;
         match (row.lease, &fields.lease_hash) {
             (None, None) => Ok(()),
-            // A key that got its lease below level 13 gets the field some time after the level is raised.
-            (Some(_), None) if row.mod_version < self.fields_since => Ok(()),
             (Some(lease), Some(hash)) => {
                 self.lease_hashes.entry(lease).or_insert_with(|| hash.clone());
                 let mut known = self.lease_hashes.iter();
@@ -203,14 +193,12 @@ impl State {
         for _ in 1..count {
             let at = row.mod_version;
             row = replaced(self, &row).ok_or_else(|| format!("it was created at {at}"))?;
-            // Only a write at level 13 continues a count.
-            self.fields_since = self.fields_since.min(at);
             row.lease.map_or(Ok(()), |lease| self.alive(lease, at.minus(1)))?;
         }
         if count == 0 || row.mod_version != created {
             return Err(format!("the count begins at {}", row.mod_version));
         }
-        match replaced(self, &row).filter(|_| created >= self.fields_since) {
+        match replaced(self, &row) {
             None => Ok(()),
             Some(Row { lease: Some(lease), .. }) => self.ended(lease, created.minus(1)),
             Some(Row { mod_version, .. }) => {

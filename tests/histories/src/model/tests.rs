@@ -14,10 +14,10 @@ const LEASE: LeaseId = LeaseId(1);
 
 /// Returns the broken rule, if any, of calls that follow each other at the given milliseconds.
 fn broken(events: Vec<(u64, Event)>) -> Option<String> {
-    broken_at_level(events, false)
+    broken_with(events, false)
 }
 
-fn broken_at_level(events: Vec<(u64, Event)>, has_fields: bool) -> Option<String> {
+fn broken_with(events: Vec<(u64, Event)>, has_fields: bool) -> Option<String> {
     let (mut calls, mut floor) = (Vec::new(), Version::ZERO);
     for (ms, event) in events {
         let time = Duration::from_millis(ms);
@@ -172,23 +172,22 @@ fn read_fields(version: u64, (created, count, hash): (u64, u64, Option<&str>)) -
 
 #[test]
 fn fields_count_the_writes_since_the_key_was_created() {
-    let is_accepted = |first: Mutation, read: Event, has_fields| {
+    let is_accepted = |first: Mutation, read: Event| {
         let (first, second) = (write(1, None, first), write(2, None, set("b")));
         let events = vec![(0, committed(10, first)), (1_500, committed(20, second)), (1_600, read)];
-        broken_at_level(events, has_fields).is_none()
+        broken_with(events, true).is_none()
     };
     let (continued, restarted) = (read_fields(30, (10, 2, None)), read_fields(30, (20, 1, None)));
-    assert!(is_accepted(set("a"), continued.clone(), true));
-    assert!(!is_accepted(set("a"), restarted.clone(), true));
-    assert!(is_accepted(set("a"), restarted.clone(), false), "the level was raised later");
-    assert!(!is_accepted(set("a"), read(30, Some("b"), true), true), "fields are missing");
+    assert!(is_accepted(set("a"), continued.clone()));
+    assert!(!is_accepted(set("a"), restarted.clone()));
+    assert!(!is_accepted(set("a"), read(30, Some("b"), true)), "fields are missing");
     for wrong in [(10, 1, None), (20, 2, None), (10, 3, None), (10, 2, Some("1"))] {
-        assert!(!is_accepted(set("a"), read_fields(30, wrong), false), "{wrong:?}");
+        assert!(!is_accepted(set("a"), read_fields(30, wrong)), "{wrong:?}");
     }
-    assert!(!is_accepted(Mutation::Clear("k".into()), continued.clone(), true));
+    assert!(!is_accepted(Mutation::Clear("k".into()), continued.clone()));
     // The first write's lease may or may not have ended before the second.
     for read in [continued, restarted] {
         let leased = Mutation::SetWithTtl("k".into(), "a".into(), Ttl::SHORTEST);
-        assert!(is_accepted(leased, read, true));
+        assert!(is_accepted(leased, read));
     }
 }

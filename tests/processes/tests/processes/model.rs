@@ -14,7 +14,6 @@ use crate::Outcome;
 const OPTIONS: Options = Options {
     pause: Duration::from_millis(10),
     leases: true,
-    has_fields: true,
     lease_slack: Duration::from_secs(10),
 };
 

@@ -118,7 +118,7 @@ impl EtcdModel {
                 Failure::Expected
             }
             Code::Unavailable | Code::DeadlineExceeded | Code::DataLoss => Failure::Unknown,
-            // Overload, a full disk, or a format level without this API.
+            // Overload, a full disk, or another state in which the cluster refuses requests.
             Code::ResourceExhausted | Code::FailedPrecondition => Failure::Refused,
             _ => self.complain(format!("{path} {body}: {message}")),
         })

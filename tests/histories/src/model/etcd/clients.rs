@@ -56,7 +56,7 @@ impl EtcdModel {
         let (key, range_end) = (RECEIPTS.into(), format!("{RECEIPTS}~").into());
         let (request, began) =
             (RangeRequest { key, range_end, ..RangeRequest::default() }, Instant::now());
-        // Without a single response, the cluster may be at a format level that lacks the API.
+        // Without a single response, there is nothing to check.
         if self.record().reads.is_empty() {
             return Ok(());
         }
