@@ -188,7 +188,7 @@ pub struct Problem {
     pub detail: String,
     /// Whether a retry may succeed; `retry` specifies how.
     pub retryable: bool,
-    /// How to retry. Absent in responses of earlier releases.
+    /// How to retry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry: Option<Retry>,
     /// Whether the request took effect.

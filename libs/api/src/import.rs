@@ -44,7 +44,7 @@ pub struct BeginImport {
     pub accounts: Option<ImportedAccounts>,
     /// Import only this prefix, which must be empty, while the cluster serves its other keys. The keys keep `created`,
     /// and get a new `changed`.
-    /// Only the users and roles that can use no other keys are installed, and none is replaced. Needs format level 26.
+    /// Only the users and roles that can use no other keys are installed, and none is replaced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub prefix: Option<Key>,
     /// With `prefix`, up to 1,000 ids of its leases. The request is refused if the cluster has one of them.

@@ -4,7 +4,7 @@ use plinth_types::{Key, Value, ValueBytes, Version};
 use serde::{Deserialize, Serialize};
 
 /// The fields that describe a key besides its value. They are absent if the key does not exist, or if the reading
-/// transaction has written it. Below format level 13, only a read of one key has any, and only `mod_version`.
+/// transaction has written it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct KeyFields {
     /// The version of the key's last change, which is also its ETag. Absent if that change preceded format level 7.

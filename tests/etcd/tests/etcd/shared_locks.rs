@@ -57,7 +57,7 @@ fn both_kinds_of_lock_share_one_queue() -> Outcome {
         assert_eq!(etcdctl.run(&["get", "--prefix", "job"])?, "");
     }
 
-    // Clients of release 0.2.0 create only the lock's own key.
+    // A holder without a ticket has only the lock's own key.
     cli.run(&["put", "job", "owner", "--ttl", "600s"])?;
     cli.fails(&["lock", "job", "--timeout=0", "--", "true"], "is taken").map(drop)
 }

@@ -8,8 +8,7 @@
 //! | etcd's | `NAME/` and its lease's id in hexadecimal | no key below `NAME/` is older |
 //! | the HTTP API's | a *ticket*: `NAME/plinth-lock-` and its lease's hash | it has created `NAME`, after the older contenders have left |
 //!
-//! Plinth's clients of releases 0.3.0 and 0.4.0 write both keys themselves, and pass older tickets. Those of 0.2.0 only
-//! create `NAME`.
+//! A contender of the HTTP API that asks for no ticket only creates `NAME`.
 //!
 //! | module | job |
 //! |---|---|
