@@ -222,18 +222,12 @@ impl Database {
         self.env().followed.look(|it| it.supports(feature)).unwrap_or(false)
     }
 
-    /// Returns true if every commit proxy accepts groups of writes.
-    #[must_use]
-    pub fn supports_groups(&self) -> bool {
-        self.supports(Feature::GroupCommits)
-    }
-
     /// Refuses a feature that the cluster is known to lack.
     ///
     /// # Errors
     /// [`ClientError::Refused`] with `unsatisfiable`, which names the command that raises the format level.
     pub fn require(&self, feature: Feature) -> Result<(), ClientError> {
-        let verdict = self.env().followed.look(|it| it.live.require(feature));
+        let verdict = self.env().followed.look(|it| it.live.recorded.config.require(feature));
         verdict.unwrap_or(Ok(())).map_err(|error| ClientError::Refused(Box::new(error.into())))
     }
 

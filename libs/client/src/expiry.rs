@@ -7,7 +7,7 @@ use plinth_api::storage::{RangeAnswer, RangeRead};
 use plinth_expiry::leases::RenewalIndex;
 use plinth_expiry::{Chunk, Cluster, outcomes};
 use plinth_runtime::{Runtime, Scope};
-use plinth_system_config::{Feature, Recorded};
+use plinth_system_config::Recorded;
 use plinth_types::{Key, KeyRange, KeyRow, Row, Value, Version, Versionstamp};
 use tokio::time::Instant;
 
@@ -71,10 +71,6 @@ impl Cluster for Database {
 
     fn with_config<T>(&self, look: impl FnOnce(&Recorded) -> T) -> Option<T> {
         self.topology().map(|topology| look(&topology.live.recorded))
-    }
-
-    fn supports(&self, feature: Feature) -> bool {
-        Database::supports(self, feature)
     }
 
     fn is_served(&self, range: &KeyRange) -> bool {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use plinth_api::director::{LAYOUT, LayoutQuery, LiveLayout};
+use plinth_api::director::LiveLayout;
 use plinth_api::layout_updates::{LAYOUT_UPDATE, LayoutUpdateQuery};
 use plinth_api::{CallError, ErrorCode, Nothing, Problem, Target, coordinator};
 use plinth_runtime::Scope;
@@ -93,7 +93,7 @@ impl Topology {
     /// Returns true if a feature of the cluster's format level is in effect.
     #[must_use]
     pub fn supports(&self, feature: Feature) -> bool {
-        self.live.require(feature).is_ok()
+        self.live.recorded.config.supports(feature)
     }
 
     /// Refuses a cluster of an earlier release that serves at a level whose services would misread this client's requests.
@@ -107,7 +107,7 @@ impl Topology {
 
         let detail = format!(
             "the cluster is at format level {level}, and this client needs {SERVED_LEVEL}: once every node runs \
-             release 0.3.0 or later, run `plinth config raise {SERVED_LEVEL}`"
+             release 0.5.0, run `plinth config raise {SERVED_LEVEL}`"
         );
         Err(ClientError::Refused(Box::new(Problem::new(ErrorCode::Unsatisfiable, detail))))
     }
@@ -372,15 +372,7 @@ async fn poll(
 ) -> Result<Option<LiveLayout>, CallError> {
     let wait_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
     let query = LayoutUpdateQuery::after(known, wait_ms);
-    let update = match peers.call(director, &LAYOUT_UPDATE, &query, None, wait + ASK).await {
-        // A director of release 0.1.0 lacks the route. Its layout is needed only so that `check_level` can name the remedy.
-        Err(error) if error.code() == Some(ErrorCode::NotFound) => {
-            let index = known.filter(|_| !wait.is_zero()).map(|live| live.index);
-            let query = LayoutQuery { index, wait_ms };
-            return peers.call(director, &LAYOUT, &query, None, wait + ASK).await.map(Some);
-        }
-        update => update?,
-    };
+    let update = peers.call(director, &LAYOUT_UPDATE, &query, None, wait + ASK).await?;
 
     let misfit = || CallError::Answer {
         peer: director.address.clone(),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use plinth_api::commit_proxy::StampPlace;
 use plinth_api::storage::{KeyValue, RangeAnswer, RangeRead};
 use plinth_runtime::Runtime;
-use plinth_system_config::{Feature, Recorded};
+use plinth_system_config::Recorded;
 use plinth_types::{Key, KeyRange, KeyRow, Mutation, Row, Value, Version, Versionstamp};
 use tokio::time::Instant;
 
@@ -62,9 +62,6 @@ pub trait Cluster: Clone + Send + Sync + 'static {
 
     /// Applies a short function to the newest configuration, if one is known.
     fn with_config<T>(&self, look: impl FnOnce(&Recorded) -> T) -> Option<T>;
-
-    /// Returns true if a feature is known to be in effect.
-    fn supports(&self, feature: Feature) -> bool;
 
     /// Returns false if the layout shows a shard of `range` without a running storage.
     fn is_served(&self, range: &KeyRange) -> bool;

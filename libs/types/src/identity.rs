@@ -110,12 +110,6 @@ string_form!(NodeId, "^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$");
 pub struct UserName(Arc<str>);
 
 impl UserName {
-    /// Returns true for 1 to 63 of `a-z`, `0-9` and `-`: the only names before format level 8.
-    #[must_use]
-    pub fn is_simple(&self) -> bool {
-        is_name(&self.0)
-    }
-
     /// The name as text.
     #[must_use]
     pub fn as_str(&self) -> &str {
@@ -163,7 +157,7 @@ impl Zone {
 impl FromStr for Zone {
     type Err = ParseError;
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        // Kubernetes' labels may have dots, but release 0.2.0 cannot read a report or a configuration with one.
+        // Kubernetes' labels may have dots, and stored zones have hyphens in their place.
         let name = text.replace('.', "-");
         if is_name(&name) {
             Ok(Zone(name))

@@ -1,7 +1,7 @@
 //! The marker of a commit: a key of its own, which shows later whether the commit took effect.
 
 use plinth_api::commit_proxy::{CommitRequest, StampPart, StampPlace};
-use plinth_types::{CommitAttempt, Key, KeyRange, Mutation, Value, Version, Versionstamp};
+use plinth_types::{CommitAttempt, KeyRange, Mutation, Value, Version, Versionstamp};
 
 use crate::attempts::Deadline;
 use crate::error::ClientError;
@@ -13,7 +13,6 @@ const ROWS: usize = 1_000;
 /// The marker that all attempts at one commit share.
 pub(super) struct Marker {
     attempt: CommitAttempt,
-    key: Key,
     /// The commit has a later version than this one, if it has any.
     since: Version,
 }
@@ -32,24 +31,20 @@ impl Marker {
         request.reads.push(KeyRange::single(&key));
         request.stamps.push(StampPlace { mutation, part: StampPart::Value, offset: 0 });
         let value = Value::from(vec![0; Versionstamp::LENGTH]);
-        request.mutations.push(Mutation::Set { key: key.clone(), value });
+        request.mutations.push(Mutation::Set { key, value });
         request.has_attempt = true;
 
         // No commit gets a version below those that are committed already.
-        Marker { attempt, key, since: read.max(newest) }
+        Marker { attempt, since: read.max(newest) }
     }
 
-    /// Looks for the marker at a version: in its own row, then in those of the batches that can have it.
+    /// Looks for the marker at a version, in the rows of the batches that can have it.
     pub(super) async fn find(
         &self,
         reads: &Reads,
         version: Version,
         deadline: Deadline,
     ) -> Result<Option<Versionstamp>, ClientError> {
-        if let Some(value) = reads.keys.value(version, &self.key, deadline).await? {
-            return Ok(Versionstamp::from_prefix(value.as_bytes()));
-        }
-
         let mut rest = Some(CommitAttempt::rows(self.since, version.plus(1)));
         while let Some(range) = rest {
             let chunk = reads.system.chunk(version, &range, ROWS, deadline).await?;

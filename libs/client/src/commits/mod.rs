@@ -348,7 +348,8 @@ fn adapt_arithmetic(
     mutations: &mut [Mutation],
     is_blind: bool,
 ) -> Result<(), ClientError> {
-    let Err(unsupported) = topology.live.require(Feature::SignedExtremes) else { return Ok(()) };
+    let config = &topology.live.recorded.config;
+    let Err(unsupported) = config.require(Feature::SignedExtremes) else { return Ok(()) };
     for mutation in mutations {
         let Mutation::Atomic { op, .. } = mutation else { continue };
         if is_blind && op.needs_counter() && *op != AtomicOp::CounterAdd {
@@ -356,9 +357,6 @@ fn adapt_arithmetic(
         }
 
         *op = op.before_counters();
-        if *op == AtomicOp::AddToCounter && !topology.supports(Feature::AddToCounter) {
-            *op = AtomicOp::Add;
-        }
     }
     Ok(())
 }

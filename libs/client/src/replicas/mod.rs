@@ -222,7 +222,7 @@ impl Replicas {
         }
 
         // The replica with the longest history decides where a watch can start. One that names no oldest version goes
-        // first: a large deletion has left out the rows of these keys, or it runs release 0.4 and has refused a read.
+        // first: a large deletion has left out the rows of these keys.
         let longest = refusals.into_iter().min_by_key(Problem::oldest_version);
         let (detail, mut facts) = longest.map(|it| (it.detail, it.facts)).unwrap_or_default();
         facts.remove(PARTIAL_HISTORY);

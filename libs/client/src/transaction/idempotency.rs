@@ -3,7 +3,7 @@
 //! | key | value |
 //! |---|---|
 //! | `attempt/` version | the attempts at commits that a batch committed, so that clients can tell later which took effect: see [`plinth_types::CommitAttempt`] |
-//! | `attempt/` version, random | the versionstamp: the same of one attempt, as earlier releases have it |
+//! | `attempt/` version, random | the versionstamp: the same of one attempt, in old data; it only expires |
 //! | `id/` id | the versionstamp, then in JSON an [`Outcome`] and `written_ms`, the time in its expiry's key: what a caller's own id stands for |
 //! | `id/\xff` owner `/` id | the same record for an id that belongs to a user; ids sent to a gateway are UTF-8, so they never begin with `\xff` |
 //! | `expiry/` time, id | nothing: ids in the order in which they expire |
@@ -85,7 +85,8 @@ pub struct OutcomeRecord {
     pub versionstamp: Versionstamp,
     /// The result of that commit's request.
     pub outcome: Outcome,
-    /// True if [`Transaction::copy_outcome`](crate::Transaction::copy_outcome) wrote the record.
+    /// True if the record is a copy of an [owned](IdempotencyId::owned_by) id's outcome under the
+    /// plain id. Only old data has such copies.
     pub is_copy: bool,
 }
 
@@ -98,9 +99,9 @@ impl OutcomeRecord {
 
 impl Outcome {
     /// As it is written, with room for the versionstamp before it.
-    pub(crate) fn to_value(&self, unix_ms: u64, copy: bool) -> Result<Value, serde_json::Error> {
+    pub(crate) fn to_value(&self, unix_ms: u64) -> Result<Value, serde_json::Error> {
         let mut bytes = vec![0; Versionstamp::LENGTH];
-        serde_json::to_writer(&mut bytes, &Written { outcome: self, written_ms: unix_ms, copy })?;
+        serde_json::to_writer(&mut bytes, &Written { outcome: self, written_ms: unix_ms })?;
         Ok(Value::from(bytes))
     }
 
@@ -117,8 +118,6 @@ struct Written<'a> {
     #[serde(flatten)]
     outcome: &'a Outcome,
     written_ms: u64,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    copy: bool,
 }
 
 /// The fields stored beside an outcome. Rows of earlier releases lack them.
@@ -165,7 +164,7 @@ mod tests {
     fn an_outcome_is_found_as_it_was_written() {
         let answer = serde_json::json!({"reads": []});
         let outcome = Outcome { fingerprint: "f".to_owned(), answer };
-        let value = outcome.to_value(70_000, false).expect("json");
+        let value = outcome.to_value(70_000).expect("json");
         let found = Some((Versionstamp::default(), outcome));
         assert_eq!(Outcome::from_value(&value), found);
         assert_eq!(Outcome::from_value(&"short".into()), None);
@@ -176,5 +175,16 @@ mod tests {
             &b"\0\0\0\0\0\0\0\0\0\0{\"fingerprint\":\"f\",\"answer\":{\"reads\":[]}}"[..],
         );
         assert_eq!((Outcome::from_value(&old), expiry_of(&id, &old)), (found, None));
+    }
+
+    #[test]
+    fn a_stored_copy_is_told_from_an_original() {
+        let is_copy = |fields: &str| {
+            let json = format!(r#"{{"fingerprint":"f","answer":null{fields}}}"#);
+            let value = Value::from([&[0; Versionstamp::LENGTH][..], json.as_bytes()].concat());
+            OutcomeRecord::from_value(&value).expect("a record").is_copy
+        };
+        assert!(is_copy(r#","copy":true"#));
+        assert!(!is_copy(""));
     }
 }

@@ -10,7 +10,6 @@ use plinth_api::commit_proxy::StampPart;
 use plinth_api::leases::{LeaseId, Ttl};
 use plinth_expiry::leases::rows::{self, Batch, Due, Lease};
 use plinth_expiry::leases::{LeaseOrigin, is_any_closed};
-use plinth_system_config::Feature;
 use plinth_types::{KEY_LIMIT, Key, KeyRange, Mutation, Value, Versionstamp};
 use tokio::time::sleep;
 
@@ -153,7 +152,7 @@ impl Transaction {
     /// Renews many leases with one read, and returns their TTLs. A lease that is left out may still have keys: ask
     /// [`Transaction::renew_lease`] before reporting its end.
     ///
-    /// With [`Feature::BatchedRenewals`], leases that have the same TTL of at most ten minutes share one row.
+    /// Leases that have the same TTL of at most ten minutes share one row.
     ///
     /// # Errors
     /// As [`Transaction::get`].
@@ -173,9 +172,7 @@ impl Transaction {
         }
         let ttls = open.iter().map(|(due, ttl)| (due.id, *ttl)).collect();
 
-        let min_leases = if !self.database.supports(Feature::BatchedRenewals) {
-            usize::MAX
-        } else if self.database.env().runtime.fault("leases.batch_lone_renewals") {
+        let min_leases = if self.database.env().runtime.fault("leases.batch_lone_renewals") {
             1
         } else {
             Batch::MIN_LEASES

@@ -4,7 +4,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use plinth_api::commit_proxy::Committed;
-use plinth_system_config::Feature;
 use plinth_types::{Key, Mutation, Row, Tag, Version};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -61,9 +60,7 @@ impl Database {
         deadline: Instant,
         commit_time: Duration,
     ) -> Result<Updated, ClientError> {
-        let is_plain = update.lease.is_none() && !update.may_clear;
-        let feature = if is_plain { Feature::GroupCommits } else { Feature::MixedGroups };
-        if !self.may_join(&update.key, update.value_bytes, feature) {
+        if !may_join(&update.key, update.value_bytes) {
             return Ok(Updated::Alone(None));
         }
 
@@ -113,7 +110,7 @@ impl Database {
         let mut _in_flight = None;
         if let [Mutation::Set { key, value }] = commit.mutations.as_slice()
             && commit.is_blind()
-            && self.may_join(key, value.0.len(), Feature::GroupCommits)
+            && may_join(key, value.0.len())
         {
             let (in_flight, traffic) = self.groups().begin_put();
             _in_flight = Some(in_flight);
@@ -138,15 +135,6 @@ impl Database {
             }
         }
         self.commits().commit(commit, deadline).await
-    }
-
-    /// A write that would be refused must not fail a group. A sampled request needs its own reads and commit in its trace.
-    fn may_join(&self, key: &Key, value_bytes: usize, feature: Feature) -> bool {
-        !key.is_system()
-            && key.0.len() <= LEASED_KEY_LIMIT
-            && key.0.len() + value_bytes <= MEMBER_BYTES
-            && self.supports(feature)
-            && plinth_telemetry::current_traceparent().is_none()
     }
 
     /// Returns the key's shard if a write should join those of other keys. During a recovery it waits alone, so that its
@@ -186,6 +174,15 @@ impl Database {
         }
         outcome
     }
+}
+
+/// Returns true if a write may be a member of a group. One that would be refused must not fail the
+/// others, and a sampled request needs its own reads and commit in its trace.
+fn may_join(key: &Key, value_bytes: usize) -> bool {
+    !key.is_system()
+        && key.0.len() <= LEASED_KEY_LIMIT
+        && key.0.len() + value_bytes <= MEMBER_BYTES
+        && plinth_telemetry::current_traceparent().is_none()
 }
 
 /// Charges the wait of a caller that leaves during its round's commit to that commit. A gateway admits fewer writes when

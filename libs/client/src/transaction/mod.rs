@@ -277,8 +277,7 @@ impl Transaction {
     }
 
     /// Commits all writes or none, but gives each its own version. The versions are consecutive, and
-    /// [`Transaction::versionstamp`] has the last. The writes must be at most 128 calls of [`Transaction::set`], and need
-    /// [`Database::supports_groups`].
+    /// [`Transaction::versionstamp`] has the last. The writes must be at most 128 calls of [`Transaction::set`].
     ///
     /// # Errors
     /// As [`Transaction::commit`]; [`ClientError::Refused`] for other writes.

@@ -57,26 +57,8 @@ impl Transaction {
     /// # Errors
     /// [`ClientError::Limit`] if the outcome is too large to store.
     pub fn set_outcome(&self, id: &IdempotencyId, outcome: &Outcome) -> Result<(), ClientError> {
-        self.write_outcome(id, outcome, false)
-    }
-
-    /// Records a copy of an [owned](IdempotencyId::owned_by) id's outcome under the plain `id`, where releases without
-    /// owners look for it.
-    ///
-    /// # Errors
-    /// As [`Transaction::set_outcome`].
-    pub fn copy_outcome(&self, id: &IdempotencyId, outcome: &Outcome) -> Result<(), ClientError> {
-        self.write_outcome(id, outcome, true)
-    }
-
-    fn write_outcome(
-        &self,
-        id: &IdempotencyId,
-        outcome: &Outcome,
-        is_copy: bool,
-    ) -> Result<(), ClientError> {
         let now = self.database.env().runtime.unix_ms();
-        let value = outcome.to_value(now, is_copy).map_err(|_| ClientError::Ended)?;
+        let value = outcome.to_value(now).map_err(|_| ClientError::Ended)?;
         limit("what the idempotency id stands for", value.0.len(), LARGE_VALUE_LIMIT)?;
         self.state(|state| {
             let place = state.stamp_place(StampPart::Value, value.as_bytes(), 0)?;

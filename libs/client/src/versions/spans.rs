@@ -3,8 +3,6 @@
 //! Leases, recoveries and other commits of system keys advance the version too. All versions from one change up to the
 //! next form a *span*, in which users' keys are the same. Each read version names the start of its span, and the client
 //! remembers the latest spans. For any other version, `reads::last_change` reads the row that commit proxies write.
-//!
-//! Below format level 19 nothing is recorded, and every version counts as a change.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included};
@@ -12,7 +10,6 @@ use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use plinth_api::commit_proxy::ReadVersion;
-use plinth_system_config::Feature;
 use plinth_types::Version;
 
 use crate::topology::{Followed, Topology};
@@ -31,7 +28,7 @@ impl Spans {
 
     /// Notes the response of a commit proxy of this topology.
     pub(super) fn learn(&self, topology: &Topology, response: &ReadVersion) {
-        let start = match response.last_change.filter(|_| topology.supports(Feature::LastChange)) {
+        let start = match response.last_change {
             // The epoch has had no change, so the span of its first version continues.
             Some(Version::ZERO) => {
                 let first = topology.live.config.layout.first_version;
@@ -63,15 +60,13 @@ impl Spans {
         self.lock().range(..=version).next_back().map(|(start, end)| *start..=*end)
     }
 
-    /// As [`Spans::nearest`], but allows for the format level and for the start of the cluster's history.
+    /// As [`Spans::nearest`], but allows for the start of the cluster's history.
     pub(super) fn nearest_in_history(
         &self,
         followed: &Followed,
         version: Version,
     ) -> Option<RangeInclusive<Version>> {
-        let floor =
-            |it: &Topology| it.supports(Feature::LastChange).then(|| it.history_start(version));
-        let Some(floor) = followed.look(floor)? else { return Some(version..=version) };
+        let floor = followed.look(|topology| topology.history_start(version))?;
 
         // A new history counts as a change, although no commit describes it.
         let span = self.nearest(version).filter(|_| floor <= version)?;

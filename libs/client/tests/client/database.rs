@@ -134,14 +134,14 @@ async fn requests_left_over_from_a_round_are_served_by_later_rounds() {
 }
 
 #[tokio::test]
-async fn a_cluster_below_level_17_is_refused_only_once_it_serves() {
+async fn a_cluster_below_level_27_is_refused_only_once_it_serves() {
     for is_serving in [false, true] {
         let world = World::new().await;
         // The client's tasks cannot run before the next `await`, so it sees only the changed layout.
         world.appoint(Epoch(5), 0);
         world.first.script(|script| {
             let layout = script.layout.as_mut().unwrap();
-            layout.recorded.config.format_level = 16;
+            layout.recorded.config.format_level = 26;
             layout.accepting_commits = is_serving;
         });
         world.database.layouts().wait_for(Option::is_some).await.unwrap();
@@ -152,7 +152,7 @@ async fn a_cluster_below_level_17_is_refused_only_once_it_serves() {
         for result in [read, write] {
             match result.unwrap_err() {
                 ClientError::Refused(problem) if is_serving => {
-                    assert!(problem.detail.contains("`plinth config raise 17`"), "{problem}");
+                    assert!(problem.detail.contains("`plinth config raise 27`"), "{problem}");
                 }
                 ClientError::Unavailable { .. } if !is_serving => {}
                 other => panic!("{other:?}"),

@@ -7,7 +7,8 @@ use plinth_api::commit_proxy::{CommitRequest, Committed, StampPart, StampPlace};
 use plinth_api::storage::{KeyValue, RangeAnswer, ReadAnswer, ReadRequest};
 use plinth_system_config::ShardMap;
 use plinth_types::{
-    Key, KeyRange, Mutation, SYSTEM_SHARD, SYSTEM_SHARD_END, Tag, Value, Version, Versionstamp,
+    CommitAttempt, CommittedAttempts, Key, KeyRange, Mutation, SYSTEM_SHARD, SYSTEM_SHARD_END, Tag,
+    Value, Version, Versionstamp,
 };
 
 pub(crate) type Data = BTreeMap<Key, Value>;
@@ -108,7 +109,9 @@ impl FakeStore {
     }
 
     fn decide(&mut self, request: CommitRequest) -> Result<Committed, ErrorCode> {
-        let CommitRequest { read_version, reads, writes, mut mutations, stamps, .. } = request;
+        let CommitRequest {
+            read_version, reads, writes, mut mutations, stamps, has_attempt, ..
+        } = request;
         if !reads.is_empty() {
             let read = read_version.expect("who reads says when");
             if read < self.oldest {
@@ -130,6 +133,17 @@ impl FakeStore {
                 .copy_from_slice(&committed.versionstamp().to_bytes());
             *bytes = stamped.into();
         }
+
+        // As at a commit proxy, an attempt's key only conflicts, and the batch's row records it.
+        if has_attempt {
+            let Some(Mutation::Set { key, .. }) = mutations.pop() else { panic!("no marker") };
+            self.writes.push((committed.version, KeyRange::single(&key)));
+            let attempt = CommitAttempt::of_key(&key).unwrap();
+            let mut attempts = CommittedAttempts::default();
+            attempts.add(attempt, committed.versionstamp(), committed.version);
+            mutations.extend(attempts.into_mutation(committed.version));
+        }
+
         self.writes.extend(writes.into_iter().map(|range| (committed.version, range)));
         self.write(mutations);
         Ok(committed)

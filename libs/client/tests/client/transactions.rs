@@ -34,7 +34,7 @@ fn range() -> impl Strategy<Value = KeyRange> {
 
 fn mutation() -> impl Strategy<Value = Mutation> {
     let value = || prop::collection::vec(0..4_u8, 0..3).prop_map(Value::from);
-    // This cluster's format level is too low for the operations on counters.
+    // These values are no counters, so the operations that need one would be refused.
     let is_known = |op: &AtomicOp| *op != AtomicOp::AddToCounter && !op.needs_counter();
     let ops = Vec::from_iter(AtomicOp::ALL.into_iter().filter(is_known));
     prop_oneof![

@@ -9,7 +9,8 @@ use plinth_api::commit_proxy::{CommitRequest, Committed, ReadVersion, ReadVersio
 use plinth_api::coordinator::{
     Appointed, Bootstrap, BootstrapReport, ProcessRow, Processes, Status,
 };
-use plinth_api::director::{LayoutQuery, LiveLayout};
+use plinth_api::director::{LiveLayout, Placed};
+use plinth_api::layout_updates::{ConfigUpdate, LayoutChange, LayoutUpdate, LayoutUpdateQuery};
 use plinth_api::storage::{
     KeyRows, KeyRowsAnswer, KeyRowsRead, KeyRowsRequest, RangeContent, RangeRows, RangeRowsRequest,
     ReadAnswer, ReadRequest, RowWatchAnswer, RowWatchRequest,
@@ -21,8 +22,8 @@ use plinth_service::{
     Answer, Failure, Host, HostOptions, Json, Peers, Query, Routes, Secrets, Sender, Transport,
 };
 use plinth_system_config::{
-    Layout, Parameters, Policies, Recorded, ResolverEntry, Service, ShardMap, StorageMember,
-    StorageTeam, SystemConfig,
+    Layout, Parameters, Policies, Recorded, ResolverEntry, SERVED_LEVEL, Service, ShardMap,
+    StorageMember, StorageTeam, SystemConfig,
 };
 use plinth_types::{
     ClusterId, ConfigVersion, Epoch, GroupId, KeyRange, KeyRow, Pid, Row, ServiceRef, StoreId,
@@ -121,20 +122,29 @@ async fn bootstrap() -> Answer<BootstrapReport> {
     Err(not_ready())
 }
 
-#[utoipa::path(get, path = "/v1/layout", responses((status = 200)))]
+#[utoipa::path(get, path = "/v1/layout/updates", responses((status = 200)))]
 async fn layout(
     State(played): State<Played>,
-    Query(query): Query<LayoutQuery>,
-) -> Answer<LiveLayout> {
+    Query(query): Query<LayoutUpdateQuery>,
+) -> Answer<LayoutUpdate> {
     silence(played.script(|script| script.director_silent)).await;
     let layout = played.script(|script| script.layout.clone()).ok_or_else(not_ready)?;
-    if query.index == Some(layout.index) && played.script(|script| script.director_ends_polls) {
+    let is_poll = query.has(&layout) && query.wait_ms > 0;
+    if is_poll && played.script(|script| script.director_ends_polls) {
         tokio::time::sleep(Duration::from_millis(100)).await;
         return Err(not_ready());
     }
     // Nothing changes in a played layout: a poll for news waits for ever.
-    silence(query.index == Some(layout.index)).await;
-    Ok(Json(layout))
+    silence(is_poll).await;
+
+    let change = LayoutChange {
+        index: layout.index,
+        accepting_commits: layout.accepting_commits,
+        directory: layout.directory,
+        config: ConfigUpdate::Whole(Box::new(layout.recorded)),
+        epoch_format_level: None,
+    };
+    Ok(Json(LayoutUpdate { change: Some(change) }))
 }
 
 #[utoipa::path(post, path = "/v1/read_versions", responses((status = 200)))]
@@ -310,6 +320,11 @@ fn service(name: &str) -> ServiceRef {
     name.parse().unwrap()
 }
 
+/// Returns the one name under which a played process has all its roles.
+fn name_of(pid: &Pid) -> ServiceRef {
+    service(&format!("director-1@{}", pid.node))
+}
+
 async fn play(scope: &Scope, name: &str, secrets: Secrets) -> (Played, Pid) {
     let options = HostOptions {
         service: service(name),
@@ -392,7 +407,7 @@ impl World {
         let config = SystemConfig {
             cluster_id: ClusterId(1),
             group_id: GroupId(1),
-            format_level: 17,
+            format_level: SERVED_LEVEL,
             epoch,
             config_version: ConfigVersion(1),
             coordinators: vec![],
@@ -412,13 +427,17 @@ impl World {
             layout,
             shards: shards.summary(),
         };
-        let written = config.map_services(|_| service("director-1@node-1"));
+        let written = config.map_services(|process| match process {
+            Service::Up(pid) => name_of(pid),
+            Service::Down(_) => unreachable!("every played service runs"),
+        });
+        let placed = |pid: &Pid| Placed { service: name_of(pid), pid: pid.clone() };
         let live = LiveLayout {
             index: 1,
             accepting_commits: true,
             config,
             recorded: Recorded::new(written, shards),
-            directory: vec![],
+            directory: self.pids.iter().map(placed).collect(),
             epoch_format_level: None,
         };
         [&self.first, &self.second][who].script(|script| script.layout = Some(live));

@@ -84,7 +84,6 @@ pub async fn last_renewals<C: Cluster>(
     version: Version,
     deadline: Instant,
 ) -> Result<Vec<Lease>, C::Error> {
-    // This does not depend on the format level, of which another process may have learnt first.
     let mut by_ttl = BTreeMap::<Ttl, Vec<(usize, LeaseId)>>::new();
     for (position, (id, lease)) in leases.iter().enumerate() {
         if lease.ttl.seconds() <= Batch::LONGEST_TTL {

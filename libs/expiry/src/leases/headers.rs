@@ -3,7 +3,7 @@
 //! A stored lease row decides when its key is removed. From format level 13 on, a write names the same lease in the key's
 //! header. Keys that were leased earlier lack it, and so do those that were restored from an older backup. The leader of
 //! the lease clock therefore compares the two, and rewrites each row that differs with the same value and versions, which no
-//! watcher sees. From level 25 on it then clears the lease rows, so that writes need no longer look for them.
+//! watcher sees. It then clears the lease rows, so that writes need no longer look for them.
 //!
 //! A backup's log records that clear, but not the rewrites. A snapshot from before a rewrite would therefore restore the key
 //! without any lease. If the cluster has a backup job, a lease row therefore stays until its key is written or removed.
@@ -13,7 +13,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use plinth_system_config::{Feature, Recorded};
+use plinth_system_config::Recorded;
 use plinth_types::{Key, KeyRange, LeaseId, Mutation, Row};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -52,7 +52,7 @@ pub(super) async fn run<C: Cluster>(cluster: C, timelines: watch::Receiver<Optio
             pass(&cluster).await;
             compared_origin = Some(origin);
             uncleared = vec![KeyRange::user_keys()];
-        } else if cluster.supports(Feature::HeaderLeases) && next_clear <= Instant::now() {
+        } else if next_clear <= Instant::now() {
             uncleared = clear_shards(&cluster, &uncleared).await;
             next_clear = Instant::now() + CLEAR_INTERVAL;
         }

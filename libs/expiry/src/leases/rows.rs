@@ -4,10 +4,10 @@
 //! |---|---|
 //! | `id/` id | the lease's record: the versionstamp of its grant or last renewal outside a batch, then its TTL. Until an imported lease is renewed, this is the time that it had left, and its full TTL follows |
 //! | `due/` TTL, that versionstamp, id | empty; leases with one TTL are sorted in the order in which they expire |
-//! | `batch/` TTL, versionstamp | the ids of the leases that one commit has renewed together, from format level 21 on. The batch has a `due/` row with the id 0 |
+//! | `batch/` TTL, versionstamp | the ids of the leases that one commit has renewed together. The batch has a `due/` row with the id 0 |
 //! | `keys/` id, key | empty; the lease's *key list*: its keys, and keys that had it and are not swept yet |
-//! | `of/` key | the key's *lease row*: the id of its current lease. Storages derive it from the key's header. Below format level 25 it is stored, and storages drop it when the key is set or cleared |
-//! | `from/` id | a `LeaseOrigin`, from format level 17 on |
+//! | `of/` key | the key's *lease row*: the id of its current lease. Storages derive it from the key's header. Data from below format level 25 stores it, and storages drop that row when the key is set or cleared |
+//! | `from/` id | a `LeaseOrigin`; leases from below format level 17 lack it |
 //! | `least_ttl` | a lower bound on all TTLs, little-endian; absent if there are no leases |
 //! | `clock` | a `ClockRecord` |
 //! | `clock/` version | the time of a `Mark` |
