@@ -45,7 +45,7 @@ pub struct StartBackup {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retention_ms: Option<u64>,
     /// The interval between uploads while there are changes, from 1,000 to 30,000 ms. Defaults to the current setting, or
-    /// else to 2 s. Needs format level 12.
+    /// else to 2 s.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interval_ms: Option<u64>,
     /// Do not encrypt, although the cluster requires credentials or its other backups are encrypted.
@@ -256,8 +256,7 @@ pub fn refused(error: &BackupError) -> Problem {
         BackupError::Restoring(_)
         | BackupError::Importing
         | BackupError::Standby
-        | BackupError::NoStandby
-        | BackupError::Level(_) => ErrorCode::Unsatisfiable,
+        | BackupError::NoStandby => ErrorCode::Unsatisfiable,
         BackupError::UnknownRole => ErrorCode::NotReady,
     };
     Problem::new(code, error.to_string())

@@ -10,7 +10,7 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Prk, Salt};
 
 const MAGIC: &[u8; 8] = b"PLINTHBK";
-/// The newest format. All formats have the same envelope.
+/// The format that is written, and the newest that is read. All formats have the same envelope.
 const FORMAT: u8 = 2;
 const PLAIN: u8 = 0;
 const ENCRYPTED: u8 = 1;
@@ -60,7 +60,7 @@ fn checksum(name: &str, bytes: &[u8]) -> [u8; 4] {
 /// Returns the stored form of `content`. `salt` must be random.
 pub(crate) fn seal(
     name: &str,
-    (format, content): (u8, &[u8]),
+    content: &[u8],
     key: Option<&EncryptionKey>,
     salt: [u8; 16],
 ) -> Option<Bytes> {
@@ -69,7 +69,7 @@ pub(crate) fn seal(
     encoder.write_all(content).ok()?;
     let mut body = encoder.finish().ok()?;
     let mut object =
-        [&MAGIC[..], &[format, if key.is_some() { ENCRYPTED } else { PLAIN }]].concat();
+        [&MAGIC[..], &[FORMAT, if key.is_some() { ENCRYPTED } else { PLAIN }]].concat();
     if let Some(key) = key {
         let (key, nonce) = key.of_object(&salt, name)?;
         key.seal_in_place_append_tag(nonce, Aad::from(&object), &mut body).ok()?;
@@ -119,7 +119,7 @@ mod tests {
     #[test]
     fn every_truncation_and_altered_byte_is_noticed() {
         for key in [None, Some(&EncryptionKey::new(b"secret"))] {
-            let object = seal("a", (1, b"some content"), key, [7; 16]).unwrap();
+            let object = seal("a", b"some content", key, [7; 16]).unwrap();
             assert_eq!(open("a", &object, key).unwrap(), b"some content");
             assert_eq!(open("b", &object, key), Err(OpenError::Checksum));
             for at in 0..object.len() {
@@ -132,12 +132,23 @@ mod tests {
     }
 
     #[test]
+    fn format_2_is_written_and_format_1_is_still_read() {
+        let mut object = seal("a", b"some content", None, [7; 16]).unwrap().to_vec();
+        assert_eq!(object[MAGIC.len()], 2);
+
+        object[MAGIC.len()] = 1;
+        object.truncate(object.len() - 4);
+        object.extend(checksum("a", &object));
+        assert_eq!(open("a", &object, None).unwrap(), b"some content");
+    }
+
+    #[test]
     fn keys_and_formats_must_match() {
         let (key, other) = (EncryptionKey::new(b"secret"), EncryptionKey::new(b"other"));
-        let object = seal("a", (1, b"some content"), Some(&key), [7; 16]).unwrap();
+        let object = seal("a", b"some content", Some(&key), [7; 16]).unwrap();
         assert_eq!(open("a", &object, None), Err(OpenError::NeedsKey));
         assert_eq!(open("a", &object, Some(&other)), Err(OpenError::WrongKey));
-        let plain = seal("a", (1, b"some content"), None, [7; 16]).unwrap();
+        let plain = seal("a", b"some content", None, [7; 16]).unwrap();
         assert_eq!(open("a", &plain, Some(&key)), Err(OpenError::NotEncrypted));
 
         let with_checksum = |name, mut bytes: Vec<u8>| {

@@ -1,14 +1,14 @@
 //! The names and contents of a backup's objects. `docs/internals/backup-format.md` describes them, and a golden backup pins them.
 //!
 //! Contents are encoded with postcard, which stores no field names. Any change here needs a new format number. Format 2
-//! adds [`Action::SetRow`] and large values. An object without these keeps format 1, so that earlier releases can still read the backups of
-//! a cluster whose format level they support.
+//! is written. Format 1 lacks only [`Action::SetRow`] and large values, so the same types read both,
+//! and a timeline may mix them.
 
 use std::fmt;
 
 use bytes::Bytes;
 use plinth_system_config::backup::Point;
-use plinth_types::{Key, LEASE_KEYS_END, LeaseId, Row, VALUE_LIMIT, Value, Version};
+use plinth_types::{Key, LEASE_KEYS_END, LeaseId, Row, Value, Version};
 use serde::{Deserialize, Serialize};
 
 /// The key at which the last page of a snapshot ends.
@@ -67,39 +67,6 @@ impl Action {
         }
         let Row { value, created, count, lease, .. } = row;
         Action::SetRow(value, Fields { created, count, lease: lease.map(|id| id.0) })
-    }
-}
-
-/// The content of an object.
-pub trait Stored: Serialize + Send + 'static {
-    /// Returns the lowest format that can express it.
-    fn format(&self) -> u8;
-}
-
-fn format_of(entries: &[Entry]) -> u8 {
-    let needs_format_2 = |entry: &Entry| match &entry.action {
-        Action::Set(value) => value.0.len() > VALUE_LIMIT,
-        Action::SetRow(..) => true,
-        Action::Clear | Action::ClearUntil(_) => false,
-    };
-    if entries.iter().any(needs_format_2) { 2 } else { 1 }
-}
-
-impl Stored for Segment {
-    fn format(&self) -> u8 {
-        format_of(&self.changes)
-    }
-}
-
-impl Stored for Page {
-    fn format(&self) -> u8 {
-        format_of(&self.rows)
-    }
-}
-
-impl Stored for Manifest {
-    fn format(&self) -> u8 {
-        1
     }
 }
 
@@ -274,17 +241,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_with_default_fields_keeps_format_1() {
+    fn a_row_with_default_fields_is_stored_without_them() {
         let row = Row::new("v".into(), Some(Version(9)));
         let leased =
             Row { created: Some(Version(7)), count: 2, lease: Some(LeaseId(5)), ..row.clone() };
-        for (row, format, bytes) in [
-            (row, 1, &b"\x01k\x01\x09\x00\x01v"[..]),
-            (leased, 2, b"\x01k\x01\x09\x03\x01v\x01\x07\x02\x01\x05"),
+        for (row, bytes) in [
+            (row, &b"\x01k\x01\x09\x00\x01v"[..]),
+            (leased, b"\x01k\x01\x09\x03\x01v\x01\x07\x02\x01\x05"),
         ] {
             let entry = Entry { key: "k".into(), version: row.changed, action: Action::set(row) };
             assert_eq!(postcard::to_vec(&entry).unwrap(), bytes);
-            assert_eq!(format_of(&[entry]), format);
         }
     }
 

@@ -3,14 +3,14 @@
 use plinth_api::backup::RestorePlan;
 use plinth_system_config::backup::{Point, Restore, Standby};
 use plinth_system_config::bootstrap::VERSION_GAPS;
-use plinth_system_config::{Feature, SystemConfig, decode_stored};
+use plinth_system_config::{SystemConfig, decode_stored};
 use plinth_types::{
     ClusterId, ConfigVersion, ServiceRef, VERSION_GAP, VERSIONS_PER_SECOND, Version,
 };
 
 use crate::catalog::{self, Kind, PROBLEMS, Survey, Timeline};
 use crate::format::{Manifest, Object, Segment};
-use crate::{Error, Store, format_point, format_time, lineage};
+use crate::{Error, Store, format_point, format_time, lineage, old_data};
 
 /// A time is refused if the last state before it was recorded longer ago than this. States are recorded every second.
 const LONGEST_GAP_MS: u64 = 3_000;
@@ -69,7 +69,7 @@ pub async fn plan_standby(store: &Store, timeline: Option<&str>) -> Result<Resto
             store.location.url
         ))
     };
-    config.require(Feature::Standbys).map_err(|error| refused(&error))?;
+    old_data::check_notices_standbys(&config).map_err(|why| refused(&why))?;
     if config.parameters.forbid_standbys != 0 {
         return Err(refused(&"it has the parameter forbid_standbys"));
     }

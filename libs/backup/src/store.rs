@@ -6,12 +6,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use plinth_runtime::Runtime;
 use plinth_system_config::backup::Location;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use crate::envelope::{self, OpenError};
-use crate::format::{Object, Stored};
+use crate::format::Object;
 use crate::{Bucket, Destinations, EncryptionKey, Error};
 
 const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -114,7 +115,7 @@ impl Store {
     }
 
     /// Returns the stored form of an object.
-    pub(crate) async fn seal<T: Stored>(
+    pub(crate) async fn seal<T: Serialize + Send + 'static>(
         &self,
         timeline: &str,
         object: Object,
@@ -125,7 +126,7 @@ impl Store {
         let seal = move || {
             envelope::seal(
                 &name,
-                (content.format(), &postcard::to_vec(&content).ok()?),
+                &postcard::to_vec(&content).ok()?,
                 key.as_ref(),
                 salt.to_be_bytes(),
             )
@@ -140,7 +141,7 @@ impl Store {
     ///
     /// # Errors
     /// The bucket fails. The object may still be created.
-    pub async fn create<T: Stored>(
+    pub async fn create<T: Serialize + Send + 'static>(
         &self,
         timeline: &str,
         object: Object,

@@ -13,7 +13,8 @@
 //!
 //! `successor`, `end` and `verdict` are created only once and never deleted, so all clusters agree on them. The successors form
 //! a chain, whose last tenure is the primary's. After a cancelled claim the primary appends itself again, under the name
-//! `TENURE.CLAIM`. Release 0.4.0 reads that as a forced promotion, and ignores the objects that it does not know.
+//! `TENURE.CLAIM`. A primary below format level 27 hands over without a `verdict`, so a standby
+//! waits only for `end`.
 
 mod rules;
 
@@ -286,7 +287,7 @@ async fn settle<T: Serialize + DeserializeOwned>(
 
     let salt = store.runtime.random_u128().to_be_bytes();
     let sealed = (serde_json::to_vec(content).ok())
-        .and_then(|json| envelope::seal(name, (1, &json), store.key.as_ref(), salt))
+        .and_then(|json| envelope::seal(name, &json, store.key.as_ref(), salt))
         .ok_or_else(|| Error::Refused(format!("cannot encode {name}")))?;
     store.bucket.create(name.to_owned(), sealed).await?;
 
@@ -365,7 +366,6 @@ mod tests {
         assert_eq!((position.name.as_str(), event), ("a.b", Event::Nothing));
         assert_eq!(progress(&store, &b.tenure, Some(&a)).await.unwrap().0, Event::Replaced);
 
-        // A standby of release 0.4.0 takes the same steps.
         force(&store, &a, &claim("c", true)).await.unwrap();
         assert_eq!(claims(&store, &a).await.unwrap().2, Event::Replaced);
     }

@@ -12,16 +12,14 @@ use std::fmt::Display;
 
 use bytes::Bytes;
 use plinth_system_config::backup::Restore;
-use plinth_system_config::{
-    Authentication, Feature, Issuer, Stamp, SystemConfig, User, encode_stored,
-};
+use plinth_system_config::{Authentication, Issuer, Stamp, SystemConfig, User, encode_stored};
 use plinth_types::{ClusterId, ServiceRef, UserName};
 
 use crate::catalog::{self, Timeline};
 use crate::envelope::{self, OpenError};
 use crate::format::{Object, Segment, is_timeline};
 use crate::plan::decode_config;
-use crate::{Error, Store, original_config};
+use crate::{Error, Store, old_data, original_config};
 
 const FOLDER: &str = "users/";
 /// A copy of a cluster is a rehearsal if the original was still running this long after the copy's last sign of life.
@@ -47,7 +45,7 @@ pub(crate) async fn write_notice(store: &Store, config: &Config) -> Result<(), E
     let (unix_ms, salt) = (store.runtime.unix_ms(), store.runtime.random_u128().to_be_bytes());
     let sealed = (encode_stored(config).ok())
         .and_then(|stored| postcard::to_vec(&(unix_ms, stored)).ok())
-        .and_then(|content| envelope::seal(&name, (1, &content), store.key.as_ref(), salt))
+        .and_then(|content| envelope::seal(&name, &content, store.key.as_ref(), salt))
         .ok_or_else(|| Error::Refused(format!("cannot encode {name}")))?;
     store.bucket.create(name.clone(), sealed).await?;
     let listed = store.bucket.list_after(folder, None, usize::MAX).await?;
@@ -250,7 +248,7 @@ fn restrict_roles(config: &mut Config, later: &Config) {
 
 /// Removes the authorities of clients that `later` no longer trusts, and adds the certificates that it has revoked.
 fn restrict_client_trust(config: &mut Config, later: &Config) {
-    let has_level = config.supports(Feature::ClientTrust);
+    let has_level = old_data::can_hold_client_trust(config);
     match (&mut config.client_trust, &later.client_trust) {
         (Some(trust), Some(later)) => {
             trust.authorities.retain(|authority| later.authorities.contains(authority));

@@ -25,7 +25,7 @@ pub struct Verification {
     pub percent: u32,
     /// The first missing and damaged objects. Complete only at the end.
     pub problems: Vec<String>,
-    /// The first missing or damaged object of each timeline that has one, by the timeline's name. Release 0.4.0 omits this.
+    /// The first missing or damaged object of each timeline that has one, by the timeline's name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub damaged: BTreeMap<String, String>,
     /// True if an object is encrypted, and no key was given. A job does not store this.

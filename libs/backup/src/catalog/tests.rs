@@ -103,7 +103,7 @@ impl Bucket for Aged {
 
     fn get(&self, name: String) -> BoxFuture<'_, Result<Option<Bytes>, Error>> {
         let content = self.content(Object::parse(&name).unwrap().1);
-        self.respond(content.and_then(|it| envelope::seal(&name, (1, &it), None, [0; 16])))
+        self.respond(content.and_then(|it| envelope::seal(&name, &it, None, [0; 16])))
     }
 
     fn list_after(

@@ -38,7 +38,7 @@ pub(super) struct Backup {
     /// Rows of release 0.3.0 lack this field, which only delays expiry.
     #[serde(default)]
     pub(super) uptime: Uptime,
-    /// Needs format level 27, as does the next field.
+    /// The relation of a restored cluster to the one that wrote its backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) original: Option<Original>,
     /// True if a standby is attached, but none follows.

@@ -14,7 +14,6 @@ use std::time::Duration;
 
 use plinth_api::ErrorCode;
 use plinth_client::{ClientError, Database, LatestChange};
-use plinth_system_config::Feature;
 use plinth_types::{BACKUP_KEYS, Key, KeyRange, Mutation, RangeVersions, Value, Version};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
@@ -127,7 +126,7 @@ impl ChangedKeys {
 pub(super) async fn keep(env: &Env, claim: &Claim<'_, Backup>) -> Result<Infallible, Error> {
     let mut kept = None;
     loop {
-        env.await_config(|it| it.backups.has_standby && it.supports(Feature::Succession)).await;
+        env.await_config(|it| it.backups.has_standby).await;
 
         // The backup must not fail for the sake of watches, and its writer reports an outage.
         if let Err(error) = extend(env, claim, &mut kept).await {

@@ -17,7 +17,6 @@ use plinth_api::Target;
 use plinth_api::storage::{HOLD, HoldRequest, HoldUsage};
 use plinth_client::Topology;
 use plinth_service::Peers;
-use plinth_system_config::Feature;
 use plinth_types::{
     Epoch, HOLD_KEYS, Key, KeyRange, Mutation, ServiceKind, ServiceRef, Value, Version,
 };
@@ -108,8 +107,7 @@ impl HoldReporter {
         loop {
             sleep(self.env.runtime.until_tick(TICK)).await;
             let own_hold = reads.oldest();
-            let topology = self.env.database.topology();
-            let Some(topology) = topology.filter(|it| it.supports(Feature::HistoryHolds)) else {
+            let Some(topology) = self.env.database.topology() else {
                 continue;
             };
 

@@ -6,7 +6,6 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_system_config::Feature;
 use plinth_system_config::backup::{BackupChange, Continuous, Tenure};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -35,15 +34,13 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_millis(200);
 
 fn is_primary(config: &Config) -> bool {
-    config.supports(Feature::Standbys) && config.backups.standby().is_none()
+    config.backups.standby().is_none()
 }
 
 /// Returns the state of a primary with regard to one bucket.
 fn state(config: &Config, store: &Store) -> State {
     let backup = config.backups.continuous.as_ref();
-    if !config.supports(Feature::Succession) {
-        State::Earlier
-    } else if config.parameters.forbid_standbys != 0 {
+    if config.parameters.forbid_standbys != 0 {
         State::Forbidding
     } else if backup.is_some_and(|it| it.location.is_same_place(&store.location)) {
         State::Primary
@@ -270,8 +267,7 @@ async fn watch_followers(
         let config = &topology.live.recorded.config;
         let tenure = config.tenure();
 
-        // A standby of release 0.4.0 never raises the flag.
-        let is_missing = if config.backups.has_standby && config.supports(Feature::Succession) {
+        let is_missing = if config.backups.has_standby {
             let Ok(is_raised) = Flag::Following.is_raised(store, &tenure).await else { continue };
             if is_raised {
                 let _ = Flag::Following.lower(store, &tenure).await;

@@ -17,7 +17,9 @@ pub(crate) enum State {
     WithoutBackup,
     /// A primary with the parameter `forbid_standbys`.
     Forbidding,
-    /// A primary below format level 27. Its standby may run release 0.4.0, which knows no [`Verdict`].
+    /// A primary of release 0.5.0 below format level 27, which ignores a [`Verdict`]. A standby may
+    /// follow one, so `check` has its rules.
+    #[cfg(test)]
     Earlier,
     /// A standby in a planned promotion.
     Planned,
@@ -84,15 +86,14 @@ type Rule = (&'static [State], Event, Action);
 /// A cluster waits in every case that has no rule.
 #[rustfmt::skip]
 const RULES: &[Rule] = {
-    use State::{Earlier, Forbidding, Forced, Planned, Primary, Restored, WithoutBackup};
+    use State::{Forbidding, Forced, Planned, Primary, Restored, WithoutBackup};
     &[
         (&[Primary],                            Event::Requested,   Action::Accept),
         (&[Primary],                            Event::Abandoned,   Action::Cancel),
         (&[Primary],                            Event::Accepted,    Action::HandOver),
         (&[Forbidding],                         Event::Requested,   Action::Cancel),
-        (&[Earlier],                            Event::Requested,   Action::HandOver),
         (&[Primary, WithoutBackup, Forbidding], Event::Cancelled,   Action::Reclaim),
-        (&[Primary, WithoutBackup, Earlier],    Event::Replaced,    Action::StepDown),
+        (&[Primary, WithoutBackup],             Event::Replaced,    Action::StepDown),
         (&[Planned],                            Event::HandedOver,  Action::Open),
         (&[Planned, Forced],                    Event::Replaced,    Action::Withdraw),
         (&[Forced],                             Event::Nothing,     Action::Open),

@@ -47,8 +47,7 @@ impl Agent {
                 ));
             }
         };
-        let level = self.env.topology()?.live.recorded.config.format_level;
-        location.check_at(level).map(|()| location).map_err(|error| refused(&error))
+        location.check().map(|()| location).map_err(|error| refused(&error))
     }
 
     /// Chooses the key for a new backup, checks that the destination can hold it, and remembers the destination. Returns

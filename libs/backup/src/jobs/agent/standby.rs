@@ -139,7 +139,9 @@ impl Agent {
             return refuse("a forced promotion cannot be cancelled");
         }
         if !rows.record::<StandbyJob>(JobKind::Standby).is_some_and(|it| it.job.has_succession) {
-            return refuse("a switch can be cancelled only if the primary has format level 27");
+            return refuse(
+                "a switch can be cancelled only if the primary has format level 27, and has not begun to hand over",
+            );
         }
         if is_dry_run {
             return Ok(());

@@ -5,7 +5,6 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use plinth_system_config::Feature;
 use plinth_system_config::backup::{BackupChange, Point, Unfenced};
 use tokio::time::sleep;
 
@@ -69,11 +68,9 @@ pub(super) async fn watch_original(
     loop {
         let topology = env.topology()?;
         let config = &topology.live.recorded.config;
-        if config.supports(Feature::Succession) {
-            let known = claim.job().await.original;
-            if let Ok(original) = find_original(store, config, known).await {
-                claim.edit(|job| job.original = original).await;
-            }
+        let known = claim.job().await.original;
+        if let Ok(original) = find_original(store, config, known).await {
+            claim.edit(|job| job.original = original).await;
         }
         sleep(env.limits.segment_interval * SLOW_INTERVALS).await;
     }
@@ -131,7 +128,6 @@ pub(in crate::jobs) async fn replace_original(env: &Env, config: &Config) -> Res
     let Some(Original::Rival(rival)) = find_original(&store, config, known).await? else {
         return Ok(());
     };
-    config.require(Feature::Succession).map_err(|error| Error::Refused(error.to_string()))?;
 
     // This only guards against the operator's mistake, so the clusters' clocks are good enough.
     let default = env.limits.segment_interval;

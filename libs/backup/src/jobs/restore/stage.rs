@@ -29,7 +29,7 @@ const READ_AHEAD: usize = 32;
 pub(super) enum Section {
     /// The selected keys.
     Keys,
-    /// Their lease rows, which are stored below format level 25.
+    /// Their lease rows, which data from below format level 25 stores.
     KeyLeases,
     /// The records of all leases.
     Leases,

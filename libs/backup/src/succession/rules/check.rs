@@ -12,6 +12,12 @@ const FIRST: usize = 0;
 const STANDBY: usize = 1;
 const RESTORED: usize = 2;
 
+/// The rules by which release 0.5.0 runs a primary below format level 27.
+const EARLIER_RULES: &[Rule] = &[
+    (&[State::Earlier], Event::Requested, Action::HandOver),
+    (&[State::Earlier], Event::Replaced, Action::StepDown),
+];
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Role {
     Absent,
@@ -376,6 +382,7 @@ impl World {
 
 /// Returns the number of worlds that an operator reaches with so many acts, or the first fault.
 fn explore(rules: &[Rule], acts: u8) -> Result<usize, String> {
+    let rules = &[rules, EARLIER_RULES].concat();
     let states = [State::Primary, State::WithoutBackup, State::Forbidding, State::Earlier];
     let mut queue = VecDeque::from(states.map(|state| World::new(state, acts)));
     let mut seen: HashSet<World> = queue.iter().cloned().collect();

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use plinth_system_config::Feature;
 use plinth_system_config::backup::{Point, StandbyChange, Tenure};
 use plinth_types::{Key, KeyRange, Mutation};
 use tokio::time::timeout;
@@ -122,11 +121,9 @@ async fn upload(
         return Err(Error::Unavailable("the backup does not have the last commits yet".to_owned()));
     };
 
-    if holder.config.supports(Feature::Succession) {
-        let left = timeout(SUMMARY_TIMEOUT, leave_changed_keys(holder, store, tenure)).await;
-        if !matches!(left, Ok(Ok(()))) {
-            tracing::warn!(result = ?left, "watches may not continue at the new primary");
-        }
+    let left = timeout(SUMMARY_TIMEOUT, leave_changed_keys(holder, store, tenure)).await;
+    if !matches!(left, Ok(Ok(()))) {
+        tracing::warn!(result = ?left, "watches may not continue at the new primary");
     }
 
     let handover = Handover { timeline, version };

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use plinth_system_config::Feature;
 use plinth_system_config::backup::{BackupChange, Restore, Standby, StandbyChange};
 use plinth_types::{BACKUP_KEYS, Key, KeyRange, Mutation};
 
@@ -81,9 +80,8 @@ impl<'a> Holder<'a> {
 
     /// Keeps a copy of the standby's configuration in the row, in case that is rebuilt.
     pub(super) async fn remember_config(&self) {
-        let is_supported = self.config.supports(Feature::Succession);
         let edit = self.claim.edit(|job| {
-            job.restore = is_supported.then(|| Box::new(self.restore.clone()));
+            job.restore = Some(Box::new(self.restore.clone()));
 
             // A configuration that was rebuilt has no users, and must take the primary's settings again.
             if self.standby.users_at.is_none() {

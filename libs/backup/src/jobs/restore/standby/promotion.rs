@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use futures::future::join;
 use plinth_client::StoredClock;
-use plinth_system_config::Feature;
 use plinth_system_config::backup::{Point, Promoted, Promotion, StandbyChange, Tenure};
 use plinth_types::Version;
 use tokio::time::timeout;
@@ -292,8 +291,7 @@ async fn inherit_changed_keys(
     completed: Version,
 ) -> Result<(), Error> {
     let job = holder.claim.job().await;
-    let is_possible = !promotion.is_forced && holder.config.supports(Feature::Succession);
-    let Some(received) = job.received.filter(|_| is_possible) else { return Ok(()) };
+    let Some(received) = job.received.filter(|_| !promotion.is_forced) else { return Ok(()) };
 
     // The old primary has stopped, so a damaged summary must cost only the watches.
     let summary = match succession::changed_keys(&holder.open().await?, &job.primary).await {
@@ -315,11 +313,6 @@ async fn withdraw_if_replaced(
     promotion: &Promotion,
     kept: PrimaryState,
 ) -> Result<(), Error> {
-    // An earlier release cannot end a forced promotion. The cluster then opens, and steps down at its first look.
-    if promotion.is_forced && !holder.config.supports(Feature::Succession) {
-        return Ok(());
-    }
-
     let (own, primary) = (own_tenure(holder, promotion), holder.claim.job().await.primary);
     let look = async {
         let awaited = (!promotion.is_forced).then_some(&primary);
@@ -355,7 +348,7 @@ pub(super) async fn finish(claim: &Claim<'_, StandbyJob>, config: &Config) -> Re
         return Err(Error::Superseded);
     }
 
-    let origin = config.backups.origin.clone().filter(|_| config.supports(Feature::Succession));
+    let origin = config.backups.origin.clone();
     let done = claim.commit(vec![view::remove()], |record| {
         record.job.phase = Phase::Done;
         record.job.origin = origin.map(Box::new);

@@ -6,14 +6,13 @@
 use std::collections::BTreeMap;
 
 use plinth_api::ErrorCode;
-use plinth_system_config::Feature;
 use plinth_system_config::backup::{PrimarySettings, StandbyChange};
 
 use super::holder::Holder;
 use crate::jobs::claim::Config;
 use crate::jobs::env::Order;
 use crate::succession::chosen_parameters;
-use crate::{Error, Store, original_config};
+use crate::{Error, Store, old_data, original_config};
 
 /// Takes the settings of a primary with this configuration.
 pub(super) async fn adopt(
@@ -37,11 +36,11 @@ pub(super) async fn adopt(
         return Ok(());
     }
     adopt_parameters(holder, store, chosen_parameters(&primary.parameters)).await?;
-    let has_succession = primary.supports(Feature::Succession);
-    holder
-        .claim
-        .edit(|job| (job.adopted, job.has_succession) = (Some(primary.stamp()), has_succession))
-        .await;
+    let edit = holder.claim.edit(|job| {
+        job.adopted = Some(primary.stamp());
+        job.has_succession = old_data::has_succession(primary, job.has_succession);
+    });
+    edit.await;
     Ok(())
 }
 

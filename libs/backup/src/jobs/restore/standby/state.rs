@@ -106,13 +106,13 @@ pub(in crate::jobs) struct StandbyJob {
     pub(super) loss_floor: Option<Version>,
     /// The lasting problems, by their subjects.
     pub(super) warnings: BTreeMap<String, String>,
-    /// True if the primary has format level 27, and so heeds the objects of that level.
+    /// True if the primary is known to heed the objects `verdict` and `following`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(in crate::jobs) has_succession: bool,
-    /// A copy of the configuration's restore, from format level 27 on.
+    /// A copy of the configuration's restore. Rows from below format level 27 lack it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) restore: Option<Box<Restore>>,
-    /// A copy of the configuration's record of the promotion, from that level on.
+    /// A copy of the configuration's record of the promotion. Those rows lack it too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) origin: Option<Box<Origin>>,
 }
