@@ -131,8 +131,6 @@ podMonitor:
   labels: {}
   # A Secret with Prometheus' client certificate, in `tls.crt` and `tls.key`. Required with `tls.existingSecret`.
   tlsSecret: ""
-# The earlier alternative to `podMonitor`: a ServiceMonitor and a ScrapeConfig, which scrape each service separately.
-serviceMonitor: {enabled: false, interval: 15s, labels: {}, tlsSecret: ""}
 
 # Used only for a name in the certificate.
 clusterDomain: cluster.local

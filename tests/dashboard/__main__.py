@@ -124,15 +124,6 @@ def wrong_figures(prometheus: Prometheus, cluster: Cluster) -> Iterator[str]:
     )
 
 
-def wrong_targets(prometheus: Prometheus, cluster: Cluster) -> Iterator[str]:
-    """Earlier set-ups discover their targets at a gateway, which must list those that fill the panels here."""
-    listed = {target for group in cluster.get("/v1/scrape_targets") for target in group["targets"]}
-    targets = prometheus.get("targets")["activeTargets"]
-    scraped = {target["labels"]["instance"] for target in targets if target["scrapePool"] == "per-service"}
-    if listed != scraped:
-        yield f"/v1/scrape_targets and targets.py differ in {listed ^ scraped}"
-
-
 def check_long_polls(prometheus: Prometheus) -> None:
     """A watch that waits is no slow read. The third gateway gets no other requests for keys."""
     for path in ("/v1/keys?prefix=w&watch&wait=1s", "/v1/keys/w/watch?absent=true&wait=1s"):
@@ -181,7 +172,6 @@ def run(cluster: Cluster, prometheus: Prometheus) -> None:
             wait_until_none(lambda: wrong_figures(per_service, cluster))
             wait_until_none(lambda: empty_panels(per_service))
             wait_until_none(lambda: broken_alerts(prometheus))
-            wait_until_none(lambda: wrong_targets(prometheus, cluster))
 
     check_long_polls(prometheus)
     released = [panel("Watches"), panel("Leases"), 'plinth_gateway_connections{api="etcd"}']

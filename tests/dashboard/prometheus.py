@@ -2,10 +2,8 @@
 
 import contextlib
 import math
-import os
 import re
 import shutil
-import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,10 +15,10 @@ from harness import free_port, request, running, wait_for
 ROOT = Path(__file__).resolve().parents[2]
 MONITORING = ROOT / "monitoring"
 
-# The set-up of release 0.4.0. Its series have no label `plinth_cluster`, so they pass for those of a second cluster.
+# Scrapes each service separately. Its series have no label `plinth_cluster`, so they pass for a second cluster's.
 PER_SERVICE_JOB = """
   - job_name: per-service
-    file_sd_configs: [{files: [targets.json], refresh_interval: 2s}]
+    http_sd_configs: [{url: "http://127.0.0.1:GATEWAY_PORT/v1/scrape_targets", refresh_interval: 2s}]
     relabel_configs: [{target_label: job, replacement: plinth}]
 """
 
@@ -51,24 +49,15 @@ def scraping(gateway_port: int, directory: Path) -> Iterator[Prometheus]:
     config = directory / "prometheus.yml"
     text = re.sub(r"_interval: \d+s", "_interval: 3s", (MONITORING / config.name).read_text())
     text = re.sub(r"localhost:400(\d)", lambda node: f"127.0.0.1:{gateway_port + int(node[1])}", text)
-    config.write_text(text + PER_SERVICE_JOB)
+    config.write_text(text + PER_SERVICE_JOB.replace("GATEWAY_PORT", str(gateway_port)))
 
     prometheus = Prometheus(free_port())
-    lister = [
-        sys.executable,
-        f"{MONITORING}/targets.py",
-        f"{directory}/targets.json",
-        f"http://127.0.0.1:{gateway_port}",
-    ]
     server = [
         f"{ROOT}/tools/prometheus",
         f"--config.file={config}",
         f"--storage.tsdb.path={directory}/tsdb",
         f"--web.listen-address=127.0.0.1:{prometheus.port}",
     ]
-    with (
-        running(lister, directory / "targets.log", env=os.environ | {"no_proxy": "127.0.0.1"}),
-        running(server, directory / "prometheus.log"),
-    ):
+    with running(server, directory / "prometheus.log"):
         wait_for("Prometheus scrapes", lambda: prometheus.total("up"), interval=0.5, ignoring=(OSError,))
         yield prometheus

@@ -30,7 +30,6 @@ otlpEndpoint: http://collector:4318
 traceUi: https://jaeger.example.com
 disruptionBudget: {enabled: false}
 networkPolicy: {enabled: true, clients: [{podSelector: {matchLabels: {app: billing}}}], monitors: [{namespaceSelector: {}}]}
-serviceMonitor: {enabled: false}
 podMonitor: {enabled: true, interval: 1m, labels: {release: prometheus}, tlsSecret: own-client}
 clusterDomain: example.internal
 serviceAccountName: database

@@ -15,8 +15,7 @@ KINDS = {
     "policy/v1": ["PodDisruptionBudget"],
     "networking.k8s.io/v1": ["NetworkPolicy"],
     "cert-manager.io/v1": ["Certificate"],
-    "monitoring.coreos.com/v1": ["PodMonitor", "ServiceMonitor"],
-    "monitoring.coreos.com/v1alpha1": ["ScrapeConfig"],
+    "monitoring.coreos.com/v1": ["PodMonitor"],
 }
 
 

@@ -8,7 +8,6 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
 
 from harness import CheckError, require
 from harness.cluster import FOREMAN_PORT
@@ -50,11 +49,10 @@ ALTERNATIVES: Values = {
     "networkPolicy": {"enabled": True, "clients": []},
 }
 PLAINTEXT: Values = {"tls": {"enabled": False}}
-MONITORED: Values = {
-    "serviceMonitor": {"enabled": True},
+POD_MONITOR: Values = {
+    "podMonitor": {"enabled": True},
     "networkPolicy": {"enabled": True, "monitors": [{"namespaceSelector": {}}]},
 }
-POD_MONITOR: Values = {"podMonitor": {"enabled": True}, "networkPolicy": MONITORED["networkPolicy"]}
 # Wrong values, each with a part of its error.
 REFUSALS: list[tuple[Values, str]] = [
     ({"replica": 3}, "'replica' not allowed"),
@@ -92,9 +90,8 @@ REFUSALS: list[tuple[Values, str]] = [
     (STANDBY | {"users": {"ada": {}}}, "set users.ada.existingSecret"),
     (ALTERNATIVES | {"bucket": {"instanceCredentials": True, "credentialsSecret": "a"}}, "either bucket."),
     ({"otlpEndpoint": "collector:4318"}, "/otlpEndpoint"),
-    (MONITORED | {"tls": {"existingSecret": "a"}}, "set serviceMonitor.tlsSecret"),
     (POD_MONITOR | {"tls": {"existingSecret": "a"}}, "set podMonitor.tlsSecret"),
-    (POD_MONITOR | MONITORED, "either podMonitor or serviceMonitor"),
+    ({"serviceMonitor": {"enabled": True}}, "set podMonitor.enabled=true"),
 ]
 
 
@@ -222,10 +219,11 @@ def check_hooks() -> None:
         containers = pod["spec"].get("initContainers", []) + pod["spec"]["containers"]
         require(all(each["resources"] == wanted["resources"] for each in containers), "hooks.resources is ignored")
 
-    # With --reuse-values, an existing release has none of the newer values.
+    # With --reuse-values, an existing release has none of the newer values, and still has a removed one.
     newer = ["hooks", "nameOverride", "fullnameOverride", "stopWaitSeconds", "traceUi", "standbyOf", "openshift"]
     newer += ["open", "defaultUser", "podMonitor"]
-    reused = render_release(dict.fromkeys(newer))
+    removed = {"serviceMonitor": {"enabled": False, "interval": "15s", "labels": {}, "tlsSecret": ""}}
+    reused = render_release(dict.fromkeys(newer) | removed)
     fresh = render_release({})
     for kind in ("Job", "StatefulSet"):
         require(find(reused, kind) == find(fresh, kind), f"an existing release gets another {kind}")
@@ -258,40 +256,6 @@ def check_names() -> None:
     require(len(set(names(objects))) == len(objects), f"two subcharts share an object: {names(objects)}")
 
 
-def check_monitoring(values: Values) -> None:
-    """Prometheus finds and reaches every service once, without a token or the nodes' key."""
-    objects = render(values)
-    monitor, scrape, policy = (find(objects, it)["spec"] for it in ("ServiceMonitor", "ScrapeConfig", "NetworkPolicy"))
-    peers = next(it for it in objects if it.get("spec", {}).get("publishNotReadyAddresses"))
-
-    [discovery] = scrape["httpSDConfigs"]
-    url = urlsplit(discovery["url"])
-    route = json.loads((ROOT / "openapi/gateway.json").read_text())["paths"].get(url.path)
-    require(route and route["get"]["x-plinth-caller"] == "anyone", f"openapi/ has no {url.path} without a token")
-    require(url.netloc == "{name}.{namespace}.svc:4000".format(**peers["metadata"]), "discovery needs a ready pod")
-
-    # etcd's port repeats the gateway's metrics, and the port for joining has none.
-    ports = documented_ports() - {2379, 4401}
-    numbers = {it["name"]: it["port"] for it in peers["spec"]["ports"]}
-    [dropped] = (it["regex"] for it in scrape["relabelings"] if it["action"] == "drop")
-    scraped = [numbers[it["port"]] for it in monitor["endpoints"]]
-    scraped += [port for port in ports if not re.fullmatch(dropped, f"10.0.0.1:{port}")]
-    require(sorted(scraped) == sorted(ports), "a service is scraped twice or not at all")
-
-    [job] = (it["replacement"] for it in scrape["relabelings"] if it.get("targetLabel") == "job")
-    require(job == peers["metadata"]["labels"][monitor["jobLabel"]] == "plinth", "the alerts expect the job plinth")
-    rules = [rule for rule in policy["ingress"] if rule["from"] == values["networkPolicy"]["monitors"]]
-    require(admitted_ports(rules) == ports, "the NetworkPolicy and Prometheus have different ports")
-
-    has_tls = values.get("tls") != PLAINTEXT["tls"]
-    schemes = {url.scheme, *(it["scheme"].lower() for it in (scrape, *monitor["endpoints"]))}
-    require(schemes == {"https" if has_tls else "http"}, f"Prometheus uses {schemes}")
-    if has_tls:
-        hosts = {it["tlsConfig"]["serverName"] for it in (discovery, scrape, *monitor["endpoints"])}
-        require(hosts == {"plinth.internal"}, f"Prometheus expects certificates for {hosts}")
-        check_client_certificate(scrape["tlsConfig"], objects, values["serviceMonitor"])
-
-
 def check_client_certificate(tls: Any, objects: list[Any], monitor: Any) -> None:
     issued = [it["spec"] for it in objects if it["kind"] == "Certificate"]
     clients = [it["secretName"] for it in issued if "server auth" not in it["usages"]]
@@ -313,7 +277,9 @@ def check_pod_monitor(values: Values) -> None:
     ports = {it["name"]: it["containerPort"] for it in nodes["template"]["spec"]["containers"][0]["ports"]}
     rules = [rule for rule in policy["ingress"] if rule["from"] == values["networkPolicy"]["monitors"]]
     require(ports[endpoint["port"]] == FOREMAN_PORT, "the PodMonitor does not scrape the foreman")
-    require(FOREMAN_PORT in admitted_ports(rules), "the NetworkPolicy keeps Prometheus out")
+    # /v1/scrape_targets lists every service. etcd's port repeats the gateway's metrics, and that for joining has none.
+    scraped = documented_ports() - {2379, 4401}
+    require(admitted_ports(rules) == scraped, "the NetworkPolicy and Prometheus have different ports")
 
     labels = {it["targetLabel"]: it.get("replacement") for it in endpoint["relabelings"]}
     cluster = "{namespace}/{name}".format(**find(objects, "StatefulSet")["metadata"])
@@ -348,10 +314,6 @@ def main(plinth: str) -> None:
     check_settings()
     check_certificates(plinth)
     check_names()
-    check_monitoring(MONITORED)
-    check_monitoring(MONITORED | PLAINTEXT)
-    check_monitoring(MONITORED | {"tls": ALL_OPTIONS["tls"]})
-    check_monitoring(MONITORED | {"tls": ALTERNATIVES["tls"], "serviceMonitor": ALL_OPTIONS["podMonitor"]})
     check_pod_monitor(POD_MONITOR)
     check_pod_monitor(POD_MONITOR | PLAINTEXT)
     check_pod_monitor(POD_MONITOR | {"tls": ALL_OPTIONS["tls"]})

@@ -76,15 +76,10 @@ labels: {{- merge (dict) (slice . 2 | first | default dict) (include "plinth.obj
 {{- end }}
 {{- end }}
 
-{{/* The value that describes the monitor. `--reuse-values` supplies no defaults for values that are newer than the release. */}}
-{{- define "plinth.monitorKey" -}}
-{{ if (.Values.podMonitor).enabled }}podMonitor{{ else }}serviceMonitor{{ end }}
-{{- end }}
-
 {{/* The Secret with Prometheus' client certificate. */}}
 {{- define "plinth.monitorSecret" -}}
 {{- $suffix := ternary "-monitor-certificate" "-monitor-tls" (empty .Values.tls.issuerRef) }}
-{{- (get .Values (include "plinth.monitorKey" .)).tlsSecret | default (print (include "plinth.name" .) $suffix) }}
+{{- .Values.podMonitor.tlsSecret | default (print (include "plinth.name" .) $suffix) }}
 {{- end }}
 
 {{- define "plinth.secretNames" -}}

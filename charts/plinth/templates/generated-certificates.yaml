@@ -46,7 +46,7 @@ again whenever its authority or its names have changed, and the nodes load it wi
 {{- include "plinth.generatedCertificate" (list . "-certificate" $authority "plinth.internal" $addresses $hosts) }}
 
 {{- /* Prometheus' certificate names no real host, so it cannot pose as a node. */}}
-{{- $monitor := get .Values (include "plinth.monitorKey" .) }}
+{{- $monitor := .Values.podMonitor | default dict }}
 {{- if and $monitor.enabled (not $monitor.tlsSecret) }}
 {{- include "plinth.generatedCertificate" (list . "-monitor-certificate" $authority "prometheus" list (list "prometheus.invalid")) }}
 {{- end }}

@@ -1,11 +1,7 @@
-{{- $key := include "plinth.monitorKey" . }}
-{{- if and (eq $key "podMonitor") .Values.serviceMonitor.enabled }}
-{{- fail "enable either podMonitor or serviceMonitor; with both, every metric would be counted twice" }}
-{{- end }}
-{{- $monitor := get .Values $key }}
+{{- $monitor := .Values.podMonitor | default dict }}
 {{- if and $monitor.enabled (not $monitor.tlsSecret) }}
 {{- if .Values.tls.existingSecret }}
-{{- fail (printf "with tls.existingSecret, set %s.tlsSecret to a Secret with a client certificate for Prometheus" $key) }}
+{{- fail "with tls.existingSecret, set podMonitor.tlsSecret to a Secret with a client certificate for Prometheus" }}
 {{- else if .Values.tls.issuerRef }}
 # Prometheus gets its own certificate, because with the nodes' key it could pose as a node.
 apiVersion: cert-manager.io/v1

@@ -1,3 +1,6 @@
+{{- if (.Values.serviceMonitor).enabled }}
+{{- fail "serviceMonitor has been removed: move its settings to podMonitor, and set podMonitor.enabled=true,serviceMonitor.enabled=false" }}
+{{- end }}
 {{- $monitor := .Values.podMonitor | default dict }}
 {{- if $monitor.enabled }}
 {{- $name := include "plinth.name" . }}
