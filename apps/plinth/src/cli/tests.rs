@@ -1,3 +1,4 @@
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use clap::CommandFactory as _;
@@ -285,31 +286,34 @@ fn a_drill_takes_the_sequencer_unless_it_is_told_otherwise() {
     assert!(parse(&["freeze", "--seconds", "0"]).is_err() && parse(&[]).is_err());
 }
 
-/// Scripts that were written for it keep working. One that has left the docs is hidden, and still there.
+/// Scripts that follow the manual of 0.5.0 keep working. A flag that has left the manual may be
+/// hidden. The file lists the commands, flags and variables of that manual, and never changes.
 #[test]
-fn every_command_and_flag_of_release_77bb2a2_is_there() {
-    let release: std::collections::BTreeMap<String, Vec<String>> =
-        serde_json::from_str(include_str!("release-77bb2a2.json")).unwrap();
-    assert_eq!(release.len(), 31);
-    for (path, flags) in release {
-        let mut command = Cli::command();
-        command.build();
+fn every_command_and_flag_of_release_0_5_0_is_there() {
+    // The deliberate breaks. The changelog has the upgrade step of each.
+    const BREAKS: [&str; 2] = ["status --detailed-exit-codes", "status PLINTH_DETAILED_EXIT_CODES"];
+
+    let release: BTreeMap<String, String> =
+        serde_json::from_str(include_str!("release-0.5.0.json")).unwrap();
+    assert!(release.len() > 60, "{} commands", release.len());
+    let mut root = Cli::command();
+    root.build();
+
+    let mut gone = Vec::new();
+    for (path, names) in &release {
+        let mut command = &root;
         for name in path.split_whitespace() {
-            let found = command.find_subcommand(name).cloned();
+            let found = command.find_subcommand(name);
             command = found.unwrap_or_else(|| panic!("plinth {path} is gone"));
         }
-        let known: Vec<&str> = command
-            .get_arguments()
-            .flat_map(|argument| {
-                argument
-                    .get_long_and_visible_aliases()
-                    .into_iter()
-                    .flatten()
-                    .chain(argument.get_all_aliases().into_iter().flatten())
-            })
-            .collect();
-        for flag in flags {
-            assert!(known.contains(&flag.trim_start_matches("--")), "plinth {path} {flag} is gone");
+
+        let mut known = BTreeSet::new();
+        for argument in command.get_arguments() {
+            known.extend(argument.get_long().map(|flag| format!("--{flag}")));
+            known.extend(argument.get_env().map(|name| name.to_string_lossy().into_owned()));
         }
+        let missing = names.split_whitespace().filter(|name| !known.contains(*name));
+        gone.extend(missing.map(|name| format!("{path} {name}")));
     }
+    assert_eq!(gone, BREAKS);
 }
