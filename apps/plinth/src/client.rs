@@ -2,7 +2,6 @@
 
 mod arguments;
 pub(crate) mod bench;
-mod compat;
 mod conditions;
 pub(crate) mod escapes;
 pub(crate) mod export;

@@ -84,7 +84,6 @@ pub enum NodesAction {
     /// Moves all services and data off a node
     Drain(OrderArgs),
     /// Returns a draining or removed node to service
-    #[command(alias = "use")]
     Undrain(OrderArgs),
     /// Removes a drained node
     Remove(OrderArgs),

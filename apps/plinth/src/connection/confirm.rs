@@ -1,7 +1,7 @@
 //! Confirms a command that deletes, overwrites or stops something. All such commands ask in this one way.
 //!
-//! Whoever types the command sees its effect and the cluster, and is asked. A script is never asked, even on a terminal,
-//! where it would wait for an answer that it did not need in earlier releases.
+//! Whoever types the command sees its effect and the cluster, and is asked. A script is never
+//! asked, even on a terminal, because nobody may be there to answer.
 
 use std::fs::File;
 use std::io::{self, IsTerminal as _, Write as _};

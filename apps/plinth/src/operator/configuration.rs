@@ -1,6 +1,6 @@
-//! The commands that ask a running cluster: `status`, `config`, `layout`, `nodes`, `members`, and `health` of
-//! one service; and `config set`, `config raise`, `nodes drain`, `use` and `remove`, and `members add` and
-//! `remove`, which change it.
+//! The commands that ask a running cluster: `status`, `config`, `layout`, `nodes`, `members`, and
+//! `health` of one service; and `config set`, `config raise`, `nodes drain`, `undrain` and
+//! `remove`, and `members add` and `remove`, which change it.
 
 use std::process::ExitCode;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Shows parameters with their defaults: `plinth config` and `plinth config get`.
 //!
-//! The cluster's configuration leaves out some parameters that have their default, so that older releases can read it.
-//! `config get` fills them in, and so does `config` on a terminal.
+//! The cluster's configuration leaves out some parameters that have their default. `config get`
+//! fills them in, and so does `config` on a terminal.
 
 use std::io::IsTerminal as _;
 use std::process::ExitCode;

@@ -196,9 +196,7 @@ fn describe(shards: &Shards) -> String {
         (false, Some(target)) => {
             format!("balancing is on; the target size of a shard is {}", size(target))
         }
-        (false, None) => {
-            "balancing is off: it needs more nodes than copies of a shard (after an upgrade, also see `plinth status`)".to_owned()
-        }
+        (false, None) => "balancing is off: it needs more nodes than copies of a shard".to_owned(),
     });
     lines.join("\n")
 }

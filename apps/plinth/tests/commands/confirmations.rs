@@ -41,7 +41,7 @@ const ASKING: [Case; 21] = [
         "DELETE /v1/members/coordinator-1@a",
     ),
     ("nodes keep node-1", "drain and remove node-2", "POST /v1/nodes/node-2/drain"),
-    ("config raise 22", "level to 22", "PUT /v1/format_level"),
+    ("config raise 28", "level to 28", "PUT /v1/format_level"),
     ("users remove billing", "remove the user billing", "DELETE /v1/users/billing"),
     ("users token billing", "the tokens of billing", "POST /v1/users/billing/token"),
     ("users disable", "authentication off", "PUT /v1/authentication"),

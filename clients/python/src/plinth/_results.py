@@ -24,7 +24,7 @@ class Versioned(NamedTuple):
 
 
 class KeyFields(NamedTuple):
-    """The fields of a key besides its value. Each is None if the cluster's format level does not keep it."""
+    """The fields of a key besides its value. A key that was written before format level 13 may lack them."""
 
     mod_version: int | None = None
     """The version of the last change."""

@@ -49,7 +49,7 @@ class PlinthError(Exception):
         """The key of a failed check or a lock, or one that caused a conflict, if that is known."""
 
     def __str__(self) -> str:
-        # The outcome covers all attempts. The last response knows nothing of them, and release 0.3.0 advises a retry.
+        # The outcome covers all attempts. The last response knows nothing of the earlier ones.
         warning = "; however, a write may have been applied, so check before you repeat it"
         return super().__str__() + (warning if self.outcome == "unknown" else "")
 

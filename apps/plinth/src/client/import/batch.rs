@@ -10,7 +10,6 @@ use serde_json::json;
 
 use super::existing;
 use super::leases::{LeaseName, SharedLeases};
-use crate::client::compat;
 use crate::client::progress::Totals;
 use crate::client::transaction::new_name;
 use crate::connection::request::{GatewayPool, Refused, Sent};
@@ -139,7 +138,7 @@ fn write(
 
 /// Returns the lease whose end has failed a commit.
 fn ended_lease(error: &Refused) -> Option<LeaseId> {
-    error.fact("lease").or_else(|| compat::ended_lease(error))?.parse().ok()
+    error.fact("lease")?.parse().ok()
 }
 
 #[cfg(test)]
@@ -149,15 +148,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_ended_lease_is_a_fact_or_in_the_sentence_of_release_0_4_0() {
+    fn the_ended_lease_is_a_fact() {
         let id = LeaseId(7);
-        let ended = |body, message: &str| {
-            ended_lease(&Refused::of_response(StatusCode::NOT_FOUND, body, message.to_owned()))
-        };
-        assert_eq!(ended(json!({"facts": {"lease": id.to_string()}}), "any wording"), Some(id));
+        let ended =
+            |body| ended_lease(&Refused::of_response(StatusCode::NOT_FOUND, body, String::new()));
 
-        let sentence = format!("there is no lease {id}: it has expired or been revoked");
-        assert_eq!(ended(json!({}), &sentence), Some(id));
-        assert_eq!(ended(json!({}), "there is no such route"), None);
+        assert_eq!(ended(json!({"facts": {"lease": id.to_string()}})), Some(id));
+        assert_eq!(ended(json!({})), None);
     }
 }

@@ -20,11 +20,11 @@ pub(crate) fn du(args: &DuArgs) -> Result<(), Stop> {
     let query = Query::new(SPACE_PATH)
         .with_key("prefix", Some(args.prefix.as_deref().unwrap_or_default()), &args.common)?
         .with_key("delimiter", Some(&args.delimiter), &args.common)?
-        .with("limit", Some(args.limit));
+        .with("limit", Some(args.limit))
+        .with("tuples", Some(true));
     let ask = &args.common.ask;
 
-    // Scripts rely on folders that end with the delimiter.
-    let usage: SpaceUsage = query.with("tuples", (!ask.json).then_some(true)).fetch(ask)?;
+    let usage: SpaceUsage = query.fetch(ask)?;
     say(&if ask.json { json!(usage).to_string() } else { describe(&usage) });
 
     require_complete(usage.unmeasured.iter().map(|UnmeasuredRange { range, reason }| {

@@ -46,7 +46,7 @@ class WriteSet:
 
 
 def _mod_version(item: Json) -> int | None:
-    """Returns 0 for an absent key, and None below format level 13 or if the transaction has written the key."""
+    """Returns 0 for an absent key, and None if the transaction has written the key."""
     if item.get("value") is None:
         return 0
     return int(item["mod_version"]) if "mod_version" in item else None

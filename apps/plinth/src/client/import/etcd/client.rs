@@ -129,7 +129,7 @@ impl Client {
                 token,
                 &(),
             ) {
-                // Release 0.3.0 of Plinth lists no users, and its snapshots have none.
+                // A server that implements only a part of etcd's API may have no users at all.
                 Err(CallError::Status { code: UNIMPLEMENTED, .. }) => return Ok(Some(false)),
                 Err(CallError::Status { code: PERMISSION_DENIED, .. }) => return Ok(None),
                 response => response?.users,

@@ -118,16 +118,14 @@ fn amendment(current: &User, declared: &User) -> Option<Amendment> {
         && current.watches == declared.watches
         && current.exempt == declared.exempt;
 
-    // A cluster below format level 26 refuses these limits even if they are 0.
-    let has_new_limits = current.needs_tenants_level() || declared.needs_tenants_level();
     (!is_equal).then(|| Amendment {
         grant: &declared.grants - &current.grants,
         revoke: &current.grants - &declared.grants,
         requests_per_second: Some(declared.requests_per_second.unwrap_or(0)),
         storage_bytes: Some(declared.storage_bytes.unwrap_or(0)),
-        bytes_per_second: has_new_limits.then_some(declared.bytes_per_second.unwrap_or(0)),
-        watches: has_new_limits.then_some(declared.watches.unwrap_or(0)),
-        exempt: has_new_limits.then(|| declared.exempt.clone()),
+        bytes_per_second: Some(declared.bytes_per_second.unwrap_or(0)),
+        watches: Some(declared.watches.unwrap_or(0)),
+        exempt: Some(declared.exempt.clone()),
     })
 }
 
