@@ -296,9 +296,7 @@ impl JudgedChange {
     /// How far the change has come where it is not made: it is so already, or was only to be tried.
     #[must_use]
     pub fn unmade(&self, dry_run: bool) -> PatchState {
-        // A dry run of parameters has always been answered as one, also where nothing would change.
-        let is_trial = self.next.is_some() || matches!(self.effect, Effect::Parameters(_));
-        if dry_run && is_trial { PatchState::DryRun } else { PatchState::Unchanged }
+        if dry_run && self.next.is_some() { PatchState::DryRun } else { PatchState::Unchanged }
     }
 
     /// What is answered, in this epoch.

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use plinth_types::{Key, ParseError, Version};
+use plinth_types::{Key, ParseError, Version, parse_duration};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 pub use plinth_types::LeaseId;
@@ -43,11 +43,8 @@ impl fmt::Display for Ttl {
 impl FromStr for Ttl {
     type Err = ParseError;
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        let units = [("", 1), ("s", 1), ("m", 60), ("h", 3_600), ("d", DAY)];
-        let seconds = units.iter().find_map(|(unit, seconds)| {
-            let number: u64 = text.strip_suffix(unit)?.parse().ok()?;
-            number.checked_mul(*seconds)
-        });
+        let time = parse_duration(text, "s");
+        let seconds = time.filter(|time| time.subsec_nanos() == 0).map(|time| time.as_secs());
         let expected = "whole seconds from 1s to 366d, such as 30, 30s or 5m";
         seconds.and_then(Ttl::new).ok_or_else(|| ParseError { text: text.to_owned(), expected })
     }
@@ -80,7 +77,7 @@ impl<'de> Deserialize<'de> for Ttl {
 pub enum TtlInput {
     /// A number of seconds.
     Seconds(u32),
-    /// A whole number with the unit `s`, `m`, `h` or `d`.
+    /// A number with the unit `s`, `m`, `h` or `d`, which amounts to whole seconds.
     Text(String),
 }
 
@@ -233,9 +230,15 @@ mod tests {
 
     #[test]
     fn a_time_has_a_unit_and_bounds() {
-        for (text, seconds) in
-            [("1s", 1), ("5", 5), ("90s", 90), ("5m", 300), ("24h", DAY), ("366d", Ttl::LONGEST)]
-        {
+        for (text, seconds) in [
+            ("1s", 1),
+            ("5", 5),
+            ("90s", 90),
+            ("5m", 300),
+            ("1.5h", 5_400),
+            ("24h", DAY),
+            ("366d", Ttl::LONGEST),
+        ] {
             assert_eq!(text.parse().map(Ttl::seconds), Ok(seconds), "{text}");
         }
         for wrong in [

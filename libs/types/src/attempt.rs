@@ -1,8 +1,7 @@
 //! How it is noted which attempts at a commit took effect.
 //!
 //! An attempt has a key of its own, which it reads and writes, so that of several with one key at most one is committed.
-//! What is stored is one row for each batch, which has all of its attempts. An attempt's own key is only stored where
-//! its commit proxy or its client runs a release before these rows.
+//! What is stored is one row for each batch, which has all of its attempts.
 
 use crate::{Key, KeyRange, Mutation, Value, Version, Versionstamp};
 

@@ -52,7 +52,7 @@ pub(crate) fn node(disk: MakeDisk, args: &NodeArgs) -> ExitCode {
     for (flag, bind) in binds {
         let checked = bind.map(|bind| check_bind(flag, bind, has_secret, cluster.insecure));
         if let Some(Err(error)) = checked {
-            return refuse_start(ServiceKind::Foreman, &error);
+            return refuse_start(&error);
         }
     }
     let threads = if args.one_process { Threads::Many } else { Threads::One };
@@ -71,7 +71,7 @@ pub(crate) fn node(disk: MakeDisk, args: &NodeArgs) -> ExitCode {
 fn join(disk: MakeDisk, args: &NodeArgs, threads: Threads) -> ExitCode {
     let node = match JoiningNode::from_args(args) {
         Ok(node) => node,
-        Err(error) => return refuse_start(ServiceKind::Foreman, &error),
+        Err(error) => return refuse_start(&error),
     };
 
     let (stop, stopped) = watch::channel(false);

@@ -140,7 +140,7 @@ where
     let (stop, stopped) = watch::channel(false);
     let launch = match settings::launch(kind, args, etcd, stopped) {
         Ok(launch) => launch,
-        Err(error) => return refuse_start(kind, &error),
+        Err(error) => return refuse_start(&error),
     };
     let (service, cluster) = (launch.service.clone(), Some(launch.cluster.cluster));
     run_service(disk, &service, cluster, args, threads, stop, |world| run(world, launch))

@@ -2,12 +2,9 @@
 //!
 //! At boot, an address may not be assigned yet, a name may not resolve yet, a port may be taken for a moment, and the
 //! clock may be behind the start of a certificate's validity. `plinth.service` restarts a node after exit status 1 and
-//! gives up after status 2, so a foreman reports these with status 1.
+//! gives up after status 2, so every service reports these with status 1.
 
 use std::process::ExitCode;
-
-use plinth_node::errors::asks_for_restart;
-use plinth_types::ServiceKind;
 
 use crate::output::{failure, usage};
 
@@ -17,6 +14,6 @@ use crate::output::{failure, usage};
 pub(crate) struct Temporary(pub(crate) String);
 
 /// Prints why a service cannot start, and returns its exit status.
-pub(crate) fn refuse_start(kind: ServiceKind, error: &anyhow::Error) -> ExitCode {
-    if asks_for_restart(kind) && error.is::<Temporary>() { failure(error) } else { usage(error) }
+pub(crate) fn refuse_start(error: &anyhow::Error) -> ExitCode {
+    if error.is::<Temporary>() { failure(error) } else { usage(error) }
 }

@@ -5,6 +5,7 @@ import math
 import re
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
+from fractions import Fraction
 from typing import Any, Final, Literal
 from urllib.parse import quote
 
@@ -95,9 +96,9 @@ def range_query(start: bytes, end: bytes) -> str:
 def ttl_seconds(ttl: Ttl) -> int:
     """Rounds up to the whole seconds that the cluster accepts, so that nothing expires early."""
     if isinstance(ttl, str):
-        if not (match := re.fullmatch(r"([0-9]+)([smhd]?)", ttl)):
+        if not (match := re.fullmatch(r"([0-9]+(?:\.[0-9]+)?)([smhd]?)", ttl)):
             raise ValueError(f"a TTL is a number of seconds, or text such as 30s or 5m, not {ttl!r}")
-        return int(match[1]) * _TTL_UNITS[match[2]]
+        return math.ceil(Fraction(match[1]) * _TTL_UNITS[match[2]])
 
     seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
     if not isinstance(seconds, float):

@@ -126,12 +126,13 @@ fn a_watch_states_one_value_and_a_bounded_wait() {
         _ => None,
     };
     assert_eq!(watch("wait=250ms"), Some((None, Duration::from_millis(250))));
+    assert_eq!(watch("wait=1.5s"), Some((None, Duration::from_millis(1_500))));
+    assert_eq!(watch("wait=5"), Some((None, Duration::from_secs(5))));
     assert_eq!(watch("absent=true"), Some((Some(None), Duration::from_secs(30))));
     for query in ["value=%fe", "value_b64=/g=="] {
         assert_eq!(watch(query).unwrap().0, Some(Some(vec![0xfe].into())));
     }
-    for wrong in ["wait=", "wait=1m", "wait=1.5s", "wait=31s", "value=v&absent=true", "value_b64=!"]
-    {
+    for wrong in ["wait=", "wait=1m", "wait=31s", "value=v&absent=true", "value_b64=!"] {
         assert_eq!(watch(wrong), None, "{wrong}");
     }
 }
